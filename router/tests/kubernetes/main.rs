@@ -192,7 +192,7 @@ fn packets_of_a_pod_can_be_captured() {
            --field-selector spec.nodeName={node} -o name"
     ));
     let capture = format!(
-        "kubectl -n kube-system exec {router} -- timeout 60 weft capture weft-test/{pod} --port 8080 -c 3"
+        "timeout 60 kubectl -n kube-system exec {router} -- weft capture weft-test/{pod} --port 8080 -c 3"
     );
     thread::scope(|scope| {
         let captured = scope.spawn(|| sh(&format!("{capture} | tcpdump -n -r - 2>/dev/null")));
