@@ -8,6 +8,7 @@ mod cni;
 mod compare;
 mod cpu;
 mod events;
+mod flows;
 mod ipam;
 mod latency;
 mod machine;
@@ -46,7 +47,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run all of the following except tap and policy, and write one record and one page
+    /// Run all of the following except tap, policy and flows, and write one record and one page
     All(all::Args),
     /// Measure the overhead of each encapsulation in bytes and CPU time
     Overhead(overhead::Args),
@@ -70,6 +71,8 @@ enum Verb {
     Torture(torture::Args),
     /// Measure network policies: packets between two pods, and changes of the kernel's tables
     Policy(policy::Args),
+    /// Measure what a router spends while somebody looks at the flows of many connections
+    Flows(flows::Args),
     /// Measure reads and writes of a TAP: single frames (tun-tap) and weft's super-frames
     Tap(tap::Args),
 }
@@ -112,6 +115,7 @@ fn main() -> ExitCode {
             Verb::Ipam(args) => ipam::run(&args, &interrupt),
             Verb::Torture(args) => torture::run(&args, &interrupt),
             Verb::Policy(args) => policy::run(&args, &interrupt),
+            Verb::Flows(args) => flows::run(&args, &interrupt),
             Verb::Tap(args) => tap::run(&args, &interrupt),
         });
     match result {

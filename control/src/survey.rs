@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use wire::{Encapsulation, NextHop, PeerName};
 
 use crate::health::CONNECTING;
-use crate::{DeniedConnection, Fault, PathStatus, PeerState};
+use crate::{ApiError, DeniedConnection, Fault, PathStatus, PeerState};
 
 /// Asks all nodes for a report.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -25,6 +25,45 @@ pub struct SurveyRequest {
     /// Report all paths of the links between these nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths_between: Vec<PeerName>,
+    /// Report nothing but the flows.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_flows: bool,
+}
+
+impl SurveyRequest {
+    /// Most names in a request. Each is compared with every flow of every node.
+    const MOST_NAMES: usize = 16;
+    /// Longest name in bytes: a namespace, a slash and a pod.
+    const LONGEST_NAME: usize = 63 + 1 + 253;
+
+    /// Checks the limits of a request.
+    ///
+    /// # Errors
+    /// It has too many names, or one that is too long.
+    pub fn check(&self) -> Result<(), ApiError> {
+        let queries = self.flows.iter();
+        let nodes = queries.clone().flat_map(|query| &query.nodes);
+        let ends = queries.flat_map(|query| query.about.iter().chain(&query.from).chain(&query.to));
+        let nodes = nodes.chain(&self.paths_between).map(PeerName::as_str);
+        let names: Vec<_> = ends
+            .chain(&self.pods)
+            .map(String::as_str)
+            .chain(nodes)
+            .collect();
+        if names.len() > Self::MOST_NAMES {
+            return Err(ApiError::bad_request(
+                format!("{} names are too many for one question", names.len()),
+                format!("the limit is {}", Self::MOST_NAMES),
+            ));
+        }
+        match names.iter().find(|name| name.len() > Self::LONGEST_NAME) {
+            Some(name) => Err(ApiError::bad_request(
+                format!("a name of {} bytes is too long", name.len()),
+                format!("the limit is {}", Self::LONGEST_NAME),
+            )),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Selects flows. An end is named by its pod, workload, namespace, node or address.
@@ -128,8 +167,8 @@ pub struct NodeReport {
     /// The last hour.
     #[serde(default)]
     pub history: History,
-    /// The flows whose client is on this node, and those from outside the cluster. Empty in a
-    /// [`Survey`], which has the sums.
+    /// The flows whose client is on this node, and those from outside the cluster. Without rows in
+    /// a [`Survey`], which has the sums.
     #[serde(default)]
     pub flows: Flows,
     /// The connections that policies have denied, latest first. [`DeniedConnection::last`] is an
@@ -261,14 +300,15 @@ pub struct History {
 pub struct Flows {
     /// The flows.
     pub rows: Vec<Flow>,
-    /// Number of flows that match the query, including those that are left out.
+    /// Number of flows that match the query, including those that are left out. If nodes have left
+    /// out some, there may be more.
     pub total: u64,
     /// How many of them are denied or get no answer.
     pub failed: u64,
     /// Seconds over which the rates were measured; `None` if the node has just begun to measure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub measured_secs: Option<f64>,
-    /// Why no flows can be read, if so.
+    /// Why flows or their bytes are missing, if so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

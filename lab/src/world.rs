@@ -618,6 +618,11 @@ impl Node {
         Client::new(&self.layout.socket, STATUS_DEADLINE).status()
     }
 
+    /// The process ID of the router, if this world has started it.
+    pub fn router_pid(&self) -> Option<u32> {
+        self.router.as_ref().map(Child::id)
+    }
+
     /// Fails if the router has ended.
     fn check_running(&mut self) -> anyhow::Result<()> {
         match self

@@ -22,6 +22,8 @@ pub struct Api {
     pub parts: Parts,
     /// HTTP connections closed to make room for new ones.
     http_dropped: Arc<AtomicU64>,
+    /// Messages and requests of surveys that were invalid, or too many at once.
+    pub surveys_refused: AtomicU64,
     /// The address pool was reset, and the cluster's record does not say so yet.
     pool_reset: AtomicBool,
 }
@@ -32,6 +34,7 @@ impl Api {
         Self {
             parts,
             http_dropped: Arc::default(),
+            surveys_refused: AtomicU64::default(),
             pool_reset: AtomicBool::default(),
         }
     }

@@ -19,6 +19,7 @@ use control::{DeniedConnection, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, 
 use hostnet::nft::{Counted, TrackedConnection};
 use policy::Cluster;
 
+use crate::rules::TCP;
 use names::Names;
 pub use rows::merge;
 pub use workload::workload;
@@ -27,31 +28,43 @@ pub use workload::workload;
 const MOST_FLOWS: usize = 16_384;
 /// While a list is read, there may be more for a moment. They still fit into 32,768 buckets.
 const SPARE_FLOWS: usize = 8_192;
-/// Most connections whose bytes are remembered. The bytes of further ones are not counted. As many
-/// fit into 262,144 buckets, which take 9 MB.
+/// Most connections whose bytes are remembered, in 7 MB. As many new ones fit into 262,144 buckets,
+/// which take 9 MB during a reading.
 const MOST_ENTRIES: usize = 229_376;
+/// How long a denied connection is reported, in seconds.
+const DENIED_SECS: u64 = 60;
 /// How long a server may take to answer.
 const PATIENCE: Tenths = 30;
 /// The ends of the flow that stands for the smallest ones.
 const OTHERS: &str = "others";
-const TCP: u8 = 6;
 
-/// The flows that this node reports, as of the last reading.
+/// The connections that this node reports, as of the last reading.
 #[derive(Debug)]
 pub struct Table {
-    names: Names,
-    /// The connections by a hash of their number, addresses and ports. The kernel's number alone is
-    /// not unique: of 160,000 connections, some have the same.
-    entries: HashMap<u64, Entry>,
+    sums: Sums,
+    /// The connections, sorted by a hash of their number, addresses and ports. The kernel's number
+    /// alone is not unique: of 160,000 connections, some have the same. A hash table would double
+    /// its size while connections come and go.
+    entries: Vec<(u64, Entry)>,
     hasher: RandomState,
-    flows: HashMap<Key, Traffic>,
-    others: Option<Traffic>,
+    /// Whether `entries` has all connections of the last reading, so that any other one is new.
+    is_complete: bool,
     /// Number of readings.
     readings: u32,
     /// Time of the last reading.
     read: Duration,
+}
+
+/// Their flows.
+#[derive(Debug, Clone)]
+pub struct Sums {
+    names: Names,
+    flows: HashMap<Key, Traffic>,
+    others: Option<Traffic>,
     /// Time between the last two readings.
     measured: Option<Duration>,
+    /// Number of connections whose bytes are missing, because there are too many.
+    uncounted: usize,
 }
 
 /// A connection in the last reading.
@@ -92,28 +105,37 @@ impl Table {
     /// Knows no connections yet. `node` is the name of this node.
     pub fn new(node: &str) -> Self {
         Self {
-            names: Names::new(node),
-            entries: HashMap::new(),
+            sums: Sums {
+                names: Names::new(node),
+                flows: HashMap::new(),
+                others: None,
+                measured: None,
+                uncounted: 0,
+            },
+            entries: Vec::new(),
             hasher: RandomState::new(),
-            flows: HashMap::new(),
-            others: None,
+            is_complete: false,
             readings: 0,
             read: Duration::ZERO,
-            measured: None,
         }
     }
 
     /// Begins a reading. If it fails half-way, the table has to be replaced.
     pub fn read(&mut self, cluster: &Cluster, now: Duration) -> Reading<'_> {
-        self.names.update(cluster, now);
-        self.flows.clear();
-        self.others = None;
+        let sums = &mut self.sums;
+        sums.names.update(cluster, now);
+        sums.flows.clear();
+        (sums.others, sums.uncounted) = (None, 0);
         self.readings += 1;
         let passed = now.saturating_sub(self.read);
-        self.measured = (self.readings > 1 && !passed.is_zero()).then_some(passed);
+        sums.measured = (self.readings > 1 && !passed.is_zero()).then_some(passed);
         self.read = now;
-        let now = tenths(now);
-        Reading { table: self, now }
+        Reading {
+            table: self,
+            now: tenths(now),
+            new: HashMap::new(),
+            is_complete: true,
+        }
     }
 
     /// Whether there was a reading. Rates are known after the second one.
@@ -121,7 +143,14 @@ impl Table {
         self.readings > 0
     }
 
-    /// The flows that match a query. `denied` are the connections that policies have denied lately,
+    /// The result of the last reading.
+    pub const fn sums(&self) -> &Sums {
+        &self.sums
+    }
+}
+
+impl Sums {
+    /// The flows that match a query. `denied` are the connections that policies have denied,
     /// with their age as [`DeniedConnection::last`].
     pub fn answer(&self, query: &FlowQuery, denied: &[DeniedConnection], now: Duration) -> Flows {
         let secs = self
@@ -136,7 +165,8 @@ impl Table {
             let ends = [from, to].map(|end| end.shown(query.by));
             Some(traffic.flow(ends, protocol(key.protocol), key.port, verdict, secs))
         });
-        let denied = denied.iter().filter_map(|denied| {
+        let is_recent = |one: &&DeniedConnection| !one.audited && one.last <= DENIED_SECS;
+        let denied = denied.iter().filter(is_recent).filter_map(|denied| {
             let verdict = FlowVerdict::Denied {
                 reason: denied.reason.clone(),
                 ago_secs: denied.last,
@@ -163,6 +193,13 @@ impl Table {
         });
         let mut answer = rows::answer(flows.chain(denied).chain(others).collect(), query);
         answer.measured_secs = self.measured.map(|time| time.as_secs_f64());
+        answer.problem = (self.uncounted > 0).then(|| {
+            format!(
+                "{}: the bytes of {} connections are missing, because a node counts at most \
+                {MOST_ENTRIES}",
+                self.names.here, self.uncounted
+            )
+        });
         answer
     }
 
@@ -198,13 +235,17 @@ impl Table {
 pub struct Reading<'a> {
     table: &'a mut Table,
     now: Tenths,
+    /// The connections that the table does not have yet.
+    new: HashMap<u64, Entry>,
+    /// Whether all connections so far are remembered.
+    is_complete: bool,
 }
 
 impl Reading<'_> {
     /// Adds a connection. It may come twice.
     pub fn add(&mut self, connection: &TrackedConnection) {
         let table = &mut *self.table;
-        if !table.names.reports(connection) {
+        if !table.sums.names.reports(connection) {
             return;
         }
         let TrackedConnection {
@@ -219,24 +260,34 @@ impl Reading<'_> {
         let bytes = |counted: Option<Counted>| counted.map_or(0, |all| all.bytes);
         let (sent, received) = (bytes(connection.sent), bytes(connection.received));
         // The kernel gives the number again to a connection with the same addresses and ports.
-        let known = table.entries.get(&number).copied();
+        let place = table
+            .entries
+            .binary_search_by_key(&number, |(number, _)| *number);
+        let known = match place {
+            Ok(at) => Some(table.entries[at].1),
+            Err(_) => self.new.get(&number).copied(),
+        };
         let before = known.filter(|before| before.sent <= sent && before.received <= received);
         let is_first = table.readings == 1;
-        let has_room = known.is_some() || table.entries.len() < MOST_ENTRIES;
-        let is_new = before.is_none() && !is_first && has_room;
+        let is_new = before.is_none() && (table.is_complete || known.is_some());
+        table.sums.uncounted += usize::from(before.is_none() && !is_new && !is_first);
         let opened = match before {
             Some(before) => before.opened,
             None if is_first && connection.is_answered => 0,
             None => opened(connection, self.now),
         };
-        if has_room {
-            let entry = Entry {
-                sent,
-                received,
-                opened,
-                reading: table.readings,
-            };
-            table.entries.insert(number, entry);
+        let entry = Entry {
+            sent,
+            received,
+            opened,
+            reading: table.readings,
+        };
+        if let Ok(at) = place {
+            table.entries[at].1 = entry;
+        } else if known.is_some() || self.new.len() < MOST_ENTRIES {
+            self.new.insert(number, entry);
+        } else {
+            self.is_complete = false;
         }
         let counted = match before {
             Some(before) => (before.sent, before.received),
@@ -249,7 +300,7 @@ impl Reading<'_> {
             port,
             protocol,
         };
-        let flow = table.flows.entry(key).or_default();
+        let flow = table.sums.flows.entry(key).or_default();
         flow.sent += sent - counted.0;
         flow.received += received - counted.1;
         flow.opened += u32::from(is_new);
@@ -260,15 +311,20 @@ impl Reading<'_> {
             let (oldest, newest) = flow.waiting.unwrap_or((opened, opened));
             flow.waiting = Some((oldest.min(opened), newest.max(opened)));
         }
-        table.shrink(MOST_FLOWS + SPARE_FLOWS);
+        table.sums.shrink(MOST_FLOWS + SPARE_FLOWS);
     }
 
     /// Ends the reading.
     pub fn end(self) {
         let table = self.table;
         let reading = table.readings;
-        table.entries.retain(|_, entry| entry.reading == reading);
-        table.shrink(MOST_FLOWS);
+        table.entries.retain(|(_, entry)| entry.reading == reading);
+        let room = MOST_ENTRIES - table.entries.len();
+        table.is_complete = self.is_complete && self.new.len() <= room;
+        table.entries.reserve_exact(room.min(self.new.len()));
+        table.entries.extend(self.new.into_iter().take(room));
+        table.entries.sort_unstable_by_key(|(number, _)| *number);
+        table.sums.shrink(MOST_FLOWS);
     }
 }
 

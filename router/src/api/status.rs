@@ -144,6 +144,7 @@ impl Api {
             ("mesh_unproven_dropped", node.connections.unproven_dropped),
             ("mesh_cargo_dropped", node.connections.cargo_dropped),
             ("mesh_gossip_dropped", node.gossip_dropped),
+            ("surveys_refused", self.surveys_refused.load(Relaxed)),
             ("http_connections_dropped", self.http_dropped.load(Relaxed)),
         ]);
         counters.extend(named.map(|(name, value)| (name.to_owned(), value)));

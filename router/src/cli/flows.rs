@@ -5,7 +5,10 @@ use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::Duration;
 
-use control::{Flow, FlowEnd, FlowQuery, FlowVerdict, FlowsBy, Survey, SurveyRequest};
+use control::{
+    Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, MissingNode, Survey, SurveyRequest,
+};
+use serde::Serialize;
 use wire::PeerName;
 
 use super::router::RouterArgs;
@@ -18,6 +21,9 @@ const NEXT_LOOK: Duration = Duration::from_secs(1);
 const LOOKS: usize = 5;
 /// Interval between refreshes. Nodes do not look more often.
 const REFRESH: Duration = Duration::from_secs(2);
+
+/// A client that only repeats its first packets sends fewer bytes a second.
+const FEW_BYTES: u64 = 1000;
 
 /// Flags of `weft flows`.
 #[derive(Debug, clap::Args)]
@@ -92,6 +98,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
 fn ask(args: &Args) -> Result<String, String> {
     let request = SurveyRequest {
         flows: Some(args.query()),
+        only_flows: true,
         ..SurveyRequest::default()
     };
     let client = args.router.client();
@@ -110,11 +117,20 @@ fn ask(args: &Args) -> Result<String, String> {
             for missing in &survey.missing {
                 print_error(Missing(&missing.name, &missing.reason));
             }
-            let json = serde_json::to_string_pretty(&survey.flows);
+            let Survey { flows, missing, .. } = survey;
+            let json = serde_json::to_string_pretty(&Json { flows, missing });
             json.map(|json| json + "\n")
                 .map_err(|error| format!("cannot write the flows as JSON: {error}"))
         }
     }
+}
+
+/// The flows for programs.
+#[derive(Serialize)]
+struct Json {
+    #[serde(flatten)]
+    flows: Flows,
+    missing: Vec<MissingNode>,
 }
 
 impl Args {
@@ -167,7 +183,18 @@ impl fmt::Display for Page<'_> {
         match (ends.is_empty(), left_out) {
             (true, _) => writeln!(f, "no flows")?,
             (false, 0) => {}
-            (false, more) => writeln!(f, "and {more} more: --limit shows them")?,
+            (false, more) => {
+                writeln!(f, "and at least {more} more: name an end, or raise --limit")?
+            }
+        }
+        let failed = flows.rows.iter();
+        let failed = failed.filter(|flow| flow.verdict != FlowVerdict::Forwarded);
+        let hidden = flows.failed.saturating_sub(failed.count() as u64);
+        if hidden > 0 {
+            writeln!(
+                f,
+                "{hidden} of them are denied or get no answer: --failed shows them"
+            )?;
         }
         if let Some(problem) = &flows.problem {
             writeln!(f, "problem: {}", shown(problem))?;
@@ -217,15 +244,18 @@ fn server(flow: &Flow) -> String {
     }
 }
 
-/// The last three columns, or why there is no traffic.
+/// The last three columns, and what fails. A flow that fails and has no traffic has no columns.
 fn result(flow: &Flow) -> String {
-    match &flow.verdict {
-        FlowVerdict::Forwarded => {
-            let [sent, received] = [flow.sent, flow.received].map(bits);
-            format!("{sent:>9}  {received:>9}  {}", opened(flow.opened))
-        }
+    let [sent, received] = [flow.sent, flow.received].map(bits);
+    let columns = format!("{sent:>9}  {received:>9}  {}", opened(flow.opened));
+    let failure = match &flow.verdict {
+        FlowVerdict::Forwarded => return columns,
         FlowVerdict::Unanswered { for_secs } => format!("no answer for {for_secs} s"),
         FlowVerdict::Denied { reason, .. } => shown(&denied(reason)),
+    };
+    match flow.sent.max(flow.received) < FEW_BYTES {
+        true => failure,
+        false => format!("{columns}  {failure}"),
     }
 }
 
@@ -270,7 +300,7 @@ fn opened(rate: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use control::{EndKind, Flows, MissingNode, NodeReport};
+    use control::{EndKind, NodeReport};
     use policy::{NetworkPolicy, Reason, Selector};
 
     use super::*;
@@ -317,7 +347,11 @@ mod tests {
             flows: Flows {
                 rows: vec![
                     flow("shop/worker", "kafka/broker", "tcp", 9092, forwarded()),
-                    flow("shop/api", "payments/db", "tcp", 5432, denied),
+                    Flow {
+                        sent: 60,
+                        received: 0,
+                        ..flow("shop/api", "payments/db", "tcp", 5432, denied)
+                    },
                     flow("shop/web", "shop/cart", "tcp", 8080, unanswered),
                     flow(
                         "shop/\u{1b}[2J\u{202e}",
@@ -330,7 +364,7 @@ mod tests {
                     flow("shop/web", "node-1", "icmp", 0, forwarded()),
                 ],
                 total: 9,
-                failed: 2,
+                failed: 4,
                 measured_secs: Some(4.2),
                 problem: None,
             },
@@ -340,11 +374,12 @@ mod tests {
 FROM                    TO                         SENT   RECEIVED  CONNECTIONS
 shop/worker             kafka/broker:9092      2.0 Gb/s    41 Mb/s  0.3/s
 shop/api                payments/db:5432      denied by NetworkPolicy payments/db-clients
-shop/web                shop/cart:8080        no answer for 12 s
+shop/web                shop/cart:8080         2.0 Gb/s    41 Mb/s  0.3/s  no answer for 12 s
 shop/\\u{1b}[2J\\u{202e}  [2001:db8::1]:53/udp   2.0 Gb/s    41 Mb/s  0.3/s
 others                  others                 2.0 Gb/s    41 Mb/s  0.3/s
 shop/web                node-1 icmp            2.0 Gb/s    41 Mb/s  0.3/s
-and 3 more: --limit shows them
+and at least 3 more: name an end, or raise --limit
+2 of them are denied or get no answer: --failed shows them
 no report from node-3: it is unreachable
 since 4 s, from 2 of 3 nodes
 ";

@@ -1,25 +1,29 @@
 //! Answers what other nodes ask in surveys, and asks them for callers of the API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use control::{ApiError, FlowQuery, Flows, NodeReport, Survey, SurveyRequest};
 use hostnet::netlink::Netlink;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
 use wire::PeerId;
 
 use super::connectivity::{forget_removed, nodes};
 use crate::api::Api;
+use crate::flows::reader::COLD;
 use crate::flows::workload;
 use crate::policies::Policies;
 use crate::questions::SurveyEvent;
 use crate::shared::Shared;
 use crate::state::random;
 use crate::status::conditions::unix_now;
-use crate::survey::{CHANNEL, Gathering, Inputs, Message, Meter, PodCounters, Sample, report};
+use crate::survey::{
+    CHANNEL, Gathering, Inputs, MOST_FLOWS, Message, Meter, PodCounters, Sample, report,
+};
 
 /// How long the asking node waits for reports.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -31,12 +35,10 @@ const SPREAD_OF_NODE: Duration = Duration::from_millis(3);
 const MEASURE: u64 = 0;
 /// Pause until the next question.
 const MEASURING: Duration = Duration::from_millis(1100);
-/// After this time without a question, rates are not those of the last seconds.
-const COLD: Duration = Duration::from_secs(10);
-/// Surveys and reports in preparation. Further questions are refused, those of other nodes silently.
+/// Most questions in preparation: of the API or of one other node, and of all other nodes. Further
+/// ones are refused.
 const MOST_AT_ONCE: usize = 16;
-/// Most flows in a report, so that it fits into a message.
-const MOST_FLOWS: usize = 2000;
+const MOST_OF_PEERS: usize = 4 * MOST_AT_ONCE;
 /// Interval of the history.
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -52,15 +54,22 @@ pub(super) async fn take_part(
         running: Shared::default(),
         asked: Shared::default(),
     };
-    let mut tasks = JoinSet::new();
+    let (mut tasks, mut answers) = (JoinSet::new(), JoinSet::new());
+    // Who has asked for each of the answers.
+    let mut askers = HashMap::new();
+    let refused = || surveys.api.surveys_refused.fetch_add(1, Relaxed);
     let mut minutes = interval(MINUTE);
     minutes.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = minutes.tick() => surveys.end_minute().await,
             Some(_) = tasks.join_next() => {}
+            Some(ended) = answers.join_next_with_id() => {
+                askers.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+            }
             event = events.recv() => match event {
                 Some(SurveyEvent::Ask(_, reply)) if tasks.len() >= MOST_AT_ONCE => {
+                    refused();
                     let error = ApiError::conflict(
                         format!("this node is already asked {MOST_AT_ONCE} times"),
                         "try again in a few seconds",
@@ -79,16 +88,19 @@ pub(super) async fn take_part(
                     });
                 }
                 Some(SurveyEvent::Gossip { from, name, payload, .. }) => {
+                    let has_room = askers.len() < MOST_OF_PEERS
+                        && askers.values().filter(|id| **id == from).count() < MOST_AT_ONCE;
                     match Message::decode(&payload) {
-                        Some(Message::Ask { .. }) if tasks.len() >= MOST_AT_ONCE => {
-                            tracing::debug!(peer = %name, "too many surveys at once");
-                        }
-                        Some(Message::Ask { run, request }) => {
+                        Some(Message::Ask { run, request }) if has_room => {
                             let surveys = surveys.clone();
-                            tasks.spawn(async move { surveys.answer(from, run, &request).await });
+                            let answer = async move { surveys.answer(from, run, &request).await };
+                            askers.insert(answers.spawn(answer).id(), from);
                         }
                         Some(Message::Report { run, report }) => surveys.take(from, run, *report),
-                        None => tracing::debug!(peer = %name, "invalid survey message"),
+                        Some(Message::Ask { .. }) | None => {
+                            refused();
+                            tracing::debug!(peer = %name, "survey message refused");
+                        }
                     }
                 }
                 None => return "the surveys",
@@ -108,13 +120,14 @@ struct Surveys {
     meter: Shared<Meter>,
     /// The surveys that wait for reports.
     running: Shared<BTreeMap<u64, mpsc::Sender<Received>>>,
-    /// When nodes were last asked, without and with flows.
+    /// When nodes were last asked for the rates of their counters, and for flows.
     asked: Shared<[Option<Instant>; 2]>,
 }
 
 impl Surveys {
     /// Asks all nodes. The first time, they only begin to measure.
     async fn survey(&self, request: &SurveyRequest) -> Result<Survey, ApiError> {
+        request.check()?;
         if self.is_cold(request) {
             self.ask(MEASURE, request).await;
             self.report(request).await?;
@@ -142,9 +155,14 @@ impl Surveys {
 
     /// Whether the nodes have to begin to measure. From now on, they do.
     fn is_cold(&self, request: &SurveyRequest) -> bool {
-        let asked = &mut self.asked.lock()[usize::from(request.flows.is_some())];
-        let last = asked.replace(Instant::now());
-        last.is_none_or(|last| last.elapsed() > COLD)
+        let mut asked = self.asked.lock();
+        let parts = asked
+            .iter_mut()
+            .zip([!request.only_flows, request.flows.is_some()]);
+        let last =
+            parts.filter_map(|(last, is_asked)| is_asked.then(|| last.replace(Instant::now())));
+        let cold = last.filter(|last| last.is_none_or(|last| last.elapsed() > COLD));
+        cold.count() > 0
     }
 
     async fn ask(&self, run: u64, request: &SurveyRequest) {
@@ -156,6 +174,7 @@ impl Surveys {
 
     /// Answers another node.
     async fn answer(&self, from: PeerId, run: u64, request: &SurveyRequest) {
+        let asked = tokio::time::Instant::now();
         let mut report = match self.report(request).await {
             Ok(report) => report,
             Err(error) => return tracing::debug!(%error, "cannot answer a survey"),
@@ -167,7 +186,7 @@ impl Surveys {
         let count = u32::try_from(node.peers().await.len()).unwrap_or(u32::MAX);
         let spread = SPREAD_OF_NODE.saturating_mul(count).min(SPREAD);
         let part = random::number().unwrap_or_default() as f64 / u64::MAX as f64;
-        sleep(spread.mul_f64(part)).await;
+        sleep_until(asked + spread.mul_f64(part)).await;
         loop {
             let message = Message::Report {
                 run,
@@ -193,6 +212,30 @@ impl Surveys {
 
     /// What this node sees.
     async fn report(&self, request: &SurveyRequest) -> Result<NodeReport, ApiError> {
+        let parts = &self.api.parts;
+        let mut denied = parts.enforcement.denied().await?.connections;
+        for one in &mut denied {
+            one.last = unix_now().saturating_sub(one.last);
+        }
+        let flows = match &request.flows {
+            Some(query) => {
+                // A workload that is small here may be large in all.
+                let limit = query.limit.max(FlowQuery::MOST).saturating_mul(4);
+                let query = FlowQuery {
+                    limit: limit.min(MOST_FLOWS),
+                    ..query.clone()
+                };
+                parts.flows.answer(query, denied.clone()).await
+            }
+            None => Flows::default(),
+        };
+        if request.only_flows {
+            return Ok(NodeReport {
+                node: parts.settings.name.to_string(),
+                flows,
+                ..NodeReport::default()
+            });
+        }
         let now = self.started.elapsed();
         let status = self.api.status().await?;
         let pods = self.pods().await;
@@ -202,20 +245,6 @@ impl Surveys {
                 meter.add(Sample::new(now, &status, &pods));
             }
         }
-        let parts = &self.api.parts;
-        let flows = match &request.flows {
-            Some(query) => {
-                // A workload that is small here may be large in all.
-                let limit = query.limit.max(FlowQuery::MOST).saturating_mul(4);
-                let query = FlowQuery {
-                    limit: limit.min(MOST_FLOWS),
-                    ..query.clone()
-                };
-                parts.flows.answer(&query).await
-            }
-            None => Flows::default(),
-        };
-        let denied = parts.enforcement.denied().await?.connections;
         Ok(report(Inputs {
             request,
             status: &status,

@@ -15,10 +15,10 @@ use super::workload;
 const REMEMBERED: Duration = Duration::from_secs(120);
 
 /// The owners of all known addresses.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Names {
     /// This node.
-    here: Arc<str>,
+    pub(super) here: Arc<str>,
     owners: HashMap<IpAddr, Owner>,
 }
 

@@ -1,42 +1,56 @@
 //! Reads the tracked connections while somebody asks for flows.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{DeniedConnection, FlowQuery, Flows};
 use hostnet::nft::{Nft, NftError};
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep_until, timeout};
 
-use super::Table;
+use super::{Sums, Table};
 use crate::policies::Policies;
 use crate::policies::enforcement::Enforcement;
 use crate::shared::Shared;
-use crate::status::conditions::unix_now;
 
+/// After this time without a question, rates are not those of the last seconds. The memory is freed
+/// then.
+pub const COLD: Duration = Duration::from_secs(10);
 /// Shortest time between the first two readings, which give the first rates.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// Shortest time between two readings.
 const PAUSE: Duration = Duration::from_secs(2);
-/// A pause is this many times as long as the reading before it. So reading takes less than 5 % of a
-/// processor.
-const PAUSE_FACTOR: u32 = 20;
-/// The memory is freed this long after the last question.
-const IDLE: Duration = Duration::from_secs(60);
-/// How long a denied connection is reported, in seconds.
-const DENIED_SECS: u64 = 60;
+/// A pause is this many times as long as the reading before it. So readings and answers take less
+/// than 5 % of a processor.
+const PAUSE_FACTOR: u32 = 30;
+/// How long a question waits for a reading. After that, it gets the last one.
+const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Answers questions about the flows of this node. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct FlowReader {
     enforcement: Enforcement,
     /// `None` while nobody asks.
-    state: Shared<Option<State>>,
+    running: Shared<Option<Running>>,
 }
 
+/// The task that reads.
 #[derive(Debug)]
-struct State {
-    table: Table,
+struct Running {
+    /// When the last question came.
+    asked: watch::Sender<Instant>,
+    latest: watch::Receiver<Arc<Latest>>,
+}
+
+/// The result of the last reading.
+#[derive(Debug)]
+struct Latest {
+    sums: Sums,
+    /// Why it failed.
+    problem: Option<String>,
+    /// Zero of the clock of `sums`.
     started: Instant,
-    asked: Instant,
     /// When the next reading may begin.
     next: Instant,
 }
@@ -46,112 +60,112 @@ impl FlowReader {
     pub fn new(enforcement: Enforcement) -> Self {
         Self {
             enforcement,
-            state: Shared::default(),
+            running: Shared::default(),
         }
     }
 
-    /// The flows that this node reports. After a pause without questions, the first answer has no
-    /// rates: ask again after a second.
-    pub async fn answer(&self, query: &FlowQuery) -> Flows {
-        let denied = self.denied().await;
-        let (own, query) = (self.clone(), query.clone());
-        let answered = self.state.blocking(move |state| {
-            let is_first = state.is_none();
-            let flows = own.read_and_answer(state, &query, &denied);
-            (flows, is_first && state.is_some())
-        });
-        match answered.await {
-            Ok((flows, is_first)) => {
-                if is_first {
-                    tokio::spawn(free(self.state.clone()));
-                }
-                flows
+    /// The flows that this node reports. `denied` are the connections that policies have denied,
+    /// with their age. After a pause without questions, the first answer has no rates: ask again
+    /// after a second.
+    pub async fn answer(&self, query: FlowQuery, denied: Vec<DeniedConnection>) -> Flows {
+        let (now, mut latest) = self.ask();
+        // A long reading must not make this node miss the survey.
+        drop(timeout(PATIENCE, latest.wait_for(|latest| latest.next > now)).await);
+        let latest = Arc::clone(&latest.borrow());
+        let answered = spawn_blocking(move || {
+            let flows = latest
+                .sums
+                .answer(&query, &denied, latest.started.elapsed());
+            Flows {
+                problem: latest.problem.clone().or(flows.problem),
+                ..flows
             }
-            Err(error) => Flows {
-                problem: Some(error.to_string()),
-                ..Flows::default()
-            },
-        }
+        });
+        answered.await.unwrap_or_else(|error| Flows {
+            problem: Some(error.to_string()),
+            ..Flows::default()
+        })
     }
 
-    /// The connections that policies have denied lately, with their age.
-    async fn denied(&self) -> Vec<DeniedConnection> {
-        // Without an answer, the router stops.
-        let mut denied = self.enforcement.denied().await.unwrap_or_default();
-        let now = unix_now();
-        for one in &mut denied.connections {
-            one.last = now.saturating_sub(one.last);
-        }
-        let is_recent = |one: &DeniedConnection| !one.audited && one.last <= DENIED_SECS;
-        denied.connections.retain(is_recent);
-        denied.connections
-    }
-
-    fn read_and_answer(
-        &self,
-        state: &mut Option<State>,
-        query: &FlowQuery,
-        denied: &[DeniedConnection],
-    ) -> Flows {
+    /// Tells the task of a question, or starts it.
+    fn ask(&self) -> (Instant, watch::Receiver<Arc<Latest>>) {
         let now = Instant::now();
-        let node = self.enforcement.read(|policies| policies.node().clone());
-        let current = state.get_or_insert_with(|| State {
-            table: Table::new(node.as_str()),
-            started: now,
-            asked: now,
-            next: now,
+        let mut running = self.running.lock();
+        let running = running.get_or_insert_with(|| {
+            let node = self.enforcement.read(|policies| policies.node().clone());
+            let table = Table::new(node.as_str());
+            let (publish, latest) = watch::channel(Arc::new(Latest {
+                sums: table.sums().clone(),
+                problem: None,
+                started: now,
+                next: now,
+            }));
+            let (asked, questions) = watch::channel(now);
+            tokio::spawn(self.clone().follow(table, questions, publish));
+            Running { asked, latest }
         });
-        current.asked = now;
-        let read = match now < current.next {
-            true => Ok(()),
-            false => current.read(&self.enforcement),
-        };
-        let time = current.started.elapsed();
-        match read {
-            Ok(()) => current.table.answer(query, denied, time),
-            Err(error) => {
-                *state = None;
-                let answer = Table::new(node.as_str()).answer(query, denied, time);
-                Flows {
-                    problem: Some(format!("{node}: {:#}", anyhow::Error::from(error))),
-                    ..answer
+        running.asked.send_replace(now);
+        (now, running.latest.clone())
+    }
+
+    /// Reads when a question finds the last reading too old, until nobody asks any more.
+    async fn follow(
+        self,
+        table: Table,
+        mut questions: watch::Receiver<Instant>,
+        publish: watch::Sender<Arc<Latest>>,
+    ) {
+        let table = Shared::new(table);
+        loop {
+            let asked = *questions.borrow_and_update();
+            let (started, next) = (publish.borrow().started, publish.borrow().next);
+            if asked >= next {
+                let enforcement = self.enforcement.clone();
+                match table
+                    .blocking(move |table| read(table, &enforcement, started))
+                    .await
+                {
+                    Ok(latest) => drop(publish.send_replace(Arc::new(latest))),
+                    Err(_) => return drop(self.running.lock().take()),
+                }
+            }
+            tokio::select! {
+                _ = questions.changed() => {}
+                () = sleep_until((asked + COLD).into()) => {
+                    // Locked, so that no question comes in between.
+                    let mut running = self.running.lock();
+                    if *questions.borrow() == asked {
+                        return drop(running.take());
+                    }
                 }
             }
         }
     }
 }
 
-impl State {
-    fn read(&mut self, enforcement: &Enforcement) -> Result<(), NftError> {
-        let begun = Instant::now();
-        let cluster = enforcement.read(Policies::cluster);
-        let is_first = !self.table.has_read();
-        let mut reading = self.table.read(&cluster, begun - self.started);
-        Nft::open()?.connections(|connection| reading.add(connection))?;
-        reading.end();
-        let ended = Instant::now();
-        self.next = match is_first {
-            true => ended + FIRST_PAUSE,
-            false => (begun + PAUSE).max(ended + PAUSE_FACTOR * (ended - begun)),
-        };
-        Ok(())
-    }
-}
-
-/// Frees the memory when nobody asks any more.
-async fn free(state: Shared<Option<State>>) {
-    let mut left = IDLE;
-    while !left.is_zero() {
-        sleep(left).await;
-        let look = |state: &mut Option<State>| {
-            let idle = state.as_ref().map_or(IDLE, |state| state.asked.elapsed());
-            let left = IDLE.saturating_sub(idle);
-            if left.is_zero() {
-                *state = None;
-            }
-            left
-        };
-        // Without an answer, the router stops.
-        left = state.blocking(look).await.unwrap_or_default();
+fn read(table: &mut Table, enforcement: &Enforcement, started: Instant) -> Latest {
+    let begun = Instant::now();
+    let (node, cluster) =
+        enforcement.read(|policies| (policies.node().clone(), Policies::cluster(policies)));
+    let is_first = !table.has_read();
+    let mut reading = table.read(&cluster, begun - started);
+    let listed: Result<(), NftError> =
+        Nft::open().and_then(|mut nft| nft.connections(|connection| reading.add(connection)));
+    reading.end();
+    let problem = listed.err().map(|error| {
+        *table = Table::new(node.as_str());
+        format!("{node}: {:#}", anyhow::Error::from(error))
+    });
+    let sums = table.sums().clone();
+    let ended = Instant::now();
+    let next = match is_first {
+        true => ended + FIRST_PAUSE,
+        false => (begun + PAUSE).max(ended + PAUSE_FACTOR * (ended - begun)),
+    };
+    Latest {
+        sums,
+        problem,
+        started,
+        next,
     }
 }

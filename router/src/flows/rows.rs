@@ -45,21 +45,20 @@ pub(super) fn selects(
 
 /// Adds up the flows of several nodes.
 pub fn merge(all: Vec<Flows>, query: &FlowQuery) -> Flows {
-    let (mut total, mut failed) = (0, 0);
+    let (mut total, mut failed) = (0_u64, 0_u64);
     let mut measured = Some(0.0_f64);
     let mut problems = Vec::new();
     let mut rows = Vec::new();
     for flows in all {
-        // The rows that are left out are counted too.
-        total += flows.total.saturating_sub(flows.rows.len() as u64);
-        failed += flows.failed.saturating_sub(count_failed(&flows.rows));
-        match flows.problem {
-            Some(problem) => problems.push(problem),
-            None => {
-                let both = measured.zip(flows.measured_secs);
-                measured = both.map(|(one, other)| one.max(other));
-            }
+        // Several nodes may have left out the same rows.
+        total = total.max(flows.total.saturating_sub(flows.rows.len() as u64));
+        failed = failed.max(flows.failed.saturating_sub(count_failed(&flows.rows)));
+        // A node that cannot read has no rates to wait for.
+        if flows.measured_secs.is_some() || flows.problem.is_none() {
+            let both = measured.zip(flows.measured_secs);
+            measured = both.map(|(one, other)| one.max(other));
         }
+        problems.extend(flows.problem);
         rows.extend(flows.rows);
     }
     let mut merged = answer(rows, query);

@@ -108,7 +108,7 @@ fn shown(flows: &Flows) -> Vec<String> {
 fn rates_need_two_readings() {
     let mut table = Table::new("node-1");
     read(&mut table, SECOND, &[connection(WEB, DB, [1000, 5000])]);
-    let first = table.answer(&all(FlowsBy::Workload), &[], SECOND);
+    let first = table.sums().answer(&all(FlowsBy::Workload), &[], SECOND);
     assert_eq!(first.measured_secs, None);
     assert_eq!(shown(&first), ["shop/web payments/db:80 0 0"]);
     let new = TrackedConnection {
@@ -117,7 +117,9 @@ fn rates_need_two_readings() {
     };
     let connections = [connection(WEB, DB, [3000, 9000]), new];
     read(&mut table, 3 * SECOND, &connections);
-    let second = table.answer(&all(FlowsBy::Workload), &[], 3 * SECOND);
+    let second = table
+        .sums()
+        .answer(&all(FlowsBy::Workload), &[], 3 * SECOND);
     assert_eq!(second.measured_secs, Some(2.0));
     assert_eq!(shown(&second), ["shop/web payments/db:80 1150 2020"]);
     assert_eq!(second.rows[0].opened, 0.5);
@@ -134,7 +136,7 @@ fn a_server_that_does_not_answer_is_reported_after_three_seconds() {
     let mut table = Table::new("node-1");
     let mut verdicts_at = |secs, connections: &[TrackedConnection]| {
         read(&mut table, secs * SECOND, connections);
-        let flows = table.answer(&all(FlowsBy::Pod), &[], secs * SECOND);
+        let flows = table.sums().answer(&all(FlowsBy::Pod), &[], secs * SECOND);
         flows
             .rows
             .into_iter()
@@ -171,7 +173,7 @@ fn repeated_packets_tell_how_long_a_client_waits() {
         ..connection(WEB, DB, [0, 0])
     };
     read(&mut table, Duration::ZERO, &[waiting]);
-    let flows = table.answer(&all(FlowsBy::Pod), &[], Duration::ZERO);
+    let flows = table.sums().answer(&all(FlowsBy::Pod), &[], Duration::ZERO);
     let expected = ["shop/web-5d9-abcde payments/db:80 unanswered 4"];
     assert_eq!(shown(&flows), expected);
     assert_eq!((flows.total, flows.failed), (1, 1));
@@ -184,7 +186,7 @@ fn ended_pods_keep_their_names_for_two_minutes() {
         let mut reading = table.read(cluster, secs * SECOND);
         reading.add(&connection(WEB, DB, [0, 0]));
         reading.end();
-        shown(&table.answer(&all(FlowsBy::Pod), &[], secs * SECOND))
+        shown(&table.sums().answer(&all(FlowsBy::Pod), &[], secs * SECOND))
     };
     let mut without = cluster();
     without.pods.pop();
@@ -225,7 +227,9 @@ fn queries_select_flows_by_their_ends() {
     let ports = |change: &dyn Fn(&mut FlowQuery)| {
         let mut query = FlowQuery::default();
         change(&mut query);
-        let flows = table.answer(&query, std::slice::from_ref(&denied), SECOND);
+        let flows = table
+            .sums()
+            .answer(&query, std::slice::from_ref(&denied), SECOND);
         let mut ports: Vec<_> = flows.rows.iter().map(|row| row.port).collect();
         ports.sort_unstable();
         ports
@@ -278,7 +282,7 @@ fn the_smallest_flows_are_added_up() {
     let mut table = Table::new("node-1");
     read(&mut table, SECOND, &[]);
     read(&mut table, 2 * SECOND, &clients);
-    let flows = table.answer(&all(FlowsBy::Pod), &[], 2 * SECOND);
+    let flows = table.sums().answer(&all(FlowsBy::Pod), &[], 2 * SECOND);
     assert_eq!(flows.rows.len(), MOST_FLOWS + 1);
     let sum = |sizes: &mut dyn Iterator<Item = u64>| sizes.sum::<u64>();
     let sent = sum(&mut flows.rows.iter().map(|row| row.sent));
@@ -290,8 +294,44 @@ fn the_smallest_flows_are_added_up() {
         to: Some("web".to_owned()),
         ..all(FlowsBy::Pod)
     };
-    let named = table.answer(&named, &[], 2 * SECOND);
+    let named = table.sums().answer(&named, &[], 2 * SECOND);
     assert_eq!(named.rows.len(), MOST_FLOWS);
+}
+
+/// Short connections fill the kernel's table with ended ones.
+#[test]
+fn many_connections_are_counted_once_or_reported() {
+    let mut table = Table::new("node-1");
+    let mut secs = 0;
+    let mut count = |ids: std::ops::Range<usize>| {
+        let one = |id| TrackedConnection {
+            id: u32::try_from(id).unwrap(),
+            ..connection(WEB, DB, [1, 0])
+        };
+        secs += 1;
+        read(&mut table, secs * SECOND, &ids.map(one).collect::<Vec<_>>());
+        let flows = table.sums().answer(&all(FlowsBy::Pod), &[], secs * SECOND);
+        let sent = flows.rows.iter().map(|row| row.sent).sum::<u64>();
+        (usize::try_from(sent).unwrap(), flows.problem.is_some())
+    };
+    let (most, step) = (MOST_ENTRIES, 1000);
+    assert_eq!(count(0..most), (0, false));
+    assert_eq!(count(step..most + step), (step, false));
+    assert_eq!(count(step..most + 2 * step), (step, false));
+    // Some were not remembered, and must not count as new.
+    assert_eq!(count(2 * step..most + 2 * step), (0, true));
+    assert_eq!(count(2 * step..most + 2 * step), (0, false));
+}
+
+#[test]
+fn rows_that_many_nodes_leave_out_count_once() {
+    let cut = Flows {
+        total: 3,
+        failed: 1,
+        ..Flows::default()
+    };
+    let merged = merge(vec![cut; 100], &FlowQuery::default());
+    assert_eq!((merged.total, merged.failed), (3, 1));
 }
 
 /// What happens to a connection between two readings.
@@ -372,7 +412,7 @@ proptest! {
                 one.read = one.now;
             }
             read(&mut table, round * SECOND, &listed);
-            for row in table.answer(&all(FlowsBy::Pod), &[], round * SECOND).rows {
+            for row in table.sums().answer(&all(FlowsBy::Pod), &[], round * SECOND).rows {
                 counted = plus(counted, [row.sent, row.received]);
             }
             prop_assert_eq!(counted, expected);

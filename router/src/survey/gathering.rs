@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use control::{FlowQuery, MissingNode, NodeReport, Survey};
+use control::{FlowQuery, Flows, MissingNode, NodeReport, Survey};
 use wire::PeerId;
 
 use crate::connectivity::tester::Candidate;
@@ -58,7 +58,10 @@ impl Gathering {
         let mut survey = self.survey;
         if let Some(query) = flows {
             let reports = survey.reports.iter_mut();
-            let all = reports.map(|report| std::mem::take(&mut report.flows));
+            let all = reports.map(|report| Flows {
+                rows: std::mem::take(&mut report.flows.rows),
+                ..report.flows.clone()
+            });
             survey.flows = merge(all.collect(), query);
         }
         let silent = self.waiting.into_values().map(|node| MissingNode {

@@ -15,6 +15,8 @@ use super::meter::{Counter, Meter, Sample, whole};
 
 /// Most links in a report. In a larger cluster, those in trouble and the busiest are reported.
 const MOST_LINKS: usize = 150;
+/// Most links in the reports of all nodes, so that these fit into one answer of the API.
+const MOST_LINKS_OF_ALL: usize = 30_000;
 /// Most faults, and most pods without a question about some.
 const MOST_FAULTS: usize = 50;
 const MOST_SENDERS: usize = 12;
@@ -83,7 +85,7 @@ pub struct Inputs<'a> {
     pub pods: &'a [PodCounters],
     /// The flows that match the request.
     pub flows: Flows,
-    /// The connections that policies have denied, latest first.
+    /// The connections that policies have denied, latest first, with their age.
     pub denied: Vec<DeniedConnection>,
     /// The time, in seconds since 1970-01-01 UTC.
     pub now: u64,
@@ -104,18 +106,18 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
     let mut links: Vec<_> = peers(status)
         .map(|peer| link(peer, request, status, meter))
         .collect();
-    if links.len() > MOST_LINKS {
+    let most = MOST_LINKS.min(MOST_LINKS_OF_ALL / links.len().max(1));
+    if links.len() > most {
         links.sort_by_key(|link| {
             let is_well = link.state == PeerState::Up && link.via.is_none();
             (is_well, std::cmp::Reverse(link.sent + link.received))
         });
-        links.truncate(MOST_LINKS);
+        links.truncate(most);
     }
     let mut denied = inputs.denied;
+    // The sort is stable.
+    denied.sort_by_key(|one| one.audited);
     denied.truncate(MOST_DENIED);
-    for one in &mut denied {
-        one.last = now.saturating_sub(one.last);
-    }
     NodeReport {
         node: status.node.name.to_string(),
         version: status.version.clone(),
@@ -281,7 +283,7 @@ mod tests {
             .collect();
         let (request, meter) = (SurveyRequest::default(), Meter::default());
         let report = report(inputs(&request, &status, &meter, &[]));
-        assert_eq!(report.links.len(), MOST_LINKS);
+        assert_eq!(report.links.len(), 30);
         let down = report
             .links
             .iter()

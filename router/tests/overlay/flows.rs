@@ -118,7 +118,7 @@ fn real_connections_are_reported_once_with_their_bytes() {
         limit: usize::MAX,
         ..FlowQuery::default()
     };
-    let answers = tables.map(|table| table.answer(&query, &[], Duration::from_secs(2)));
+    let answers = tables.map(|table| table.sums().answer(&query, &[], Duration::from_secs(2)));
     let merged = merge(answers.to_vec(), &query);
     let rows = merged.rows.into_iter();
     let mut rows: Vec<_> = rows
@@ -179,7 +179,7 @@ fn connections_are_read_while_somebody_asks() {
             port: Some(7001),
             ..FlowQuery::default()
         };
-        let ask = || runtime.block_on(reader.answer(&query));
+        let ask = || runtime.block_on(reader.answer(query.clone(), Vec::new()));
         let first = ask();
         assert_eq!((first.problem, first.measured_secs), (None, None));
         let server = (v4(two), 7001);

@@ -6,12 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use control::{
-    Client, Flow, FlowQuery, FlowVerdict, FlowsBy, Problem, ProblemKind, Survey, SurveyRequest,
-    problems,
+    Client, ClusterView, Flow, FlowQuery, FlowVerdict, FlowsBy, Problem, ProblemKind, Survey,
+    SurveyRequest, problems,
 };
 use hostnet::netns::NetNs;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
+use router::views::{self, Seen, TrafficQuery};
 
 use crate::cluster::{PATIENCE, cluster, eventually, nft, v4};
 
@@ -93,7 +94,8 @@ fn traffic_of_known_size_is_found() {
     // Now all nodes read again, and find everything since the last question.
     thread::sleep(BETWEEN_READINGS);
     let found = survey(&world.nodes[1], by_pod());
-    let secs = found.flows.measured_secs.unwrap();
+    // Each node has measured for a time of its own.
+    let secs = |node: usize| found.reports[node - 1].flows.measured_secs.unwrap();
     let row = |port: u16| -> &Flow {
         let row = found.flows.rows.iter().find(|row| row.port == port);
         row.unwrap_or_else(|| panic!("no flow to port {port}: {:?}", found.flows))
@@ -103,30 +105,34 @@ fn traffic_of_known_size_is_found() {
     for (port, from, to) in [(5201, 1, 2), (8080, 1, 3)] {
         let flow = row(port);
         assert_eq!(ends(flow), (name(from), name(to)));
-        assert!(
-            is_about(flow.sent as f64, secs, 20.0 * MB as f64),
-            "{secs} {flow:?}"
-        );
+        let is_right = is_about(flow.sent as f64, secs(from), 20.0 * MB as f64);
+        assert!(is_right, "{found:?}");
     }
     assert_eq!(ends(row(80)), (name(3), name(2)));
-    assert!(
-        is_about(row(80).opened, secs, 100.0),
-        "{secs} {:?}",
-        row(80)
-    );
+    assert!(is_about(row(80).opened, secs(3), 100.0), "{found:?}");
     assert_eq!(ends(row(514)), (name(2), name(3)));
     // The headers of IPv4 and UDP are counted, too.
     let datagrams = row(514).sent as f64;
-    assert!(
-        is_about(datagrams, secs, 10_000.0 * 128.0),
-        "{secs} {:?}",
-        row(514)
-    );
-    // The links' counters agree, which the metrics show.
+    assert!(is_about(datagrams, secs(2), 10_000.0 * 128.0), "{found:?}");
+    // The page shows these rows.
+    let seen = Seen {
+        survey: &found,
+        cluster: &ClusterView::default(),
+        problems: &[],
+    };
+    let query = TrafficQuery::default();
+    let page = views::traffic(&seen, &query, &FlowQuery::default(), &Survey::default());
+    assert_eq!(page.view.flows.rows, found.flows.rows);
     let sent = |from: &Node, to: &str| {
-        let status = from.status().unwrap();
-        let peer = status.peers.iter().find(|peer| peer.name == to);
-        peer.map_or(0.0, |peer| peer.tx_bytes as f64)
+        let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, 6782));
+        let mut server = from.netns.run(connect).unwrap().unwrap();
+        server.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        let metrics = std::io::read_to_string(server).unwrap();
+        let mut lines = metrics
+            .lines()
+            .filter(|line| line.starts_with("weft_link_bytes_total"));
+        let line = lines.find(|line| line.contains(to) && line.contains("\"tx\""));
+        line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
     };
     for to in ["node2", "node3"] {
         eventually("the kernel's counters are read", || {

@@ -180,7 +180,7 @@ proptest! {
             let mut reading = table.read(&cluster, 2 * SECOND);
             listed.iter().for_each(|one| reading.add(one));
             reading.end();
-            table.answer(&query, &[], 2 * SECOND)
+            table.sums().answer(&query, &[], 2 * SECOND)
         });
         let answers: Vec<_> = answers.collect();
         let rows: usize = answers.iter().map(|flows| flows.rows.len()).sum();

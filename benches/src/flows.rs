@@ -1,0 +1,139 @@
+//! Measures what it costs a router when somebody looks at the flows of many connections.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use control::{Client, FlowQuery, SurveyRequest};
+use hostnet::sysctl;
+use lab::interrupt::Interrupt;
+use lab::layout::Layout;
+use lab::progress::Progress;
+use lab::world::{Pod, World, WorldOptions};
+use wire::NextHop;
+
+use crate::binaries::Binaries;
+use crate::process;
+use crate::stats::{Short, Spread};
+
+/// Connections differ in the client's port, and in this many ports of the server.
+const SERVER_PORTS: u32 = 200;
+/// Interval of the page's questions.
+const REFRESH: Duration = Duration::from_secs(2);
+/// A router frees its memory this long after the last question.
+const COLD: Duration = router::flows::reader::COLD;
+/// Payload of a UDP datagram in an Ethernet frame of 64 bytes.
+const PAYLOAD: [u8; 22] = [0; 22];
+/// Datagrams after each question.
+const BURST: u32 = 5_000;
+
+/// Flags of `weft-bench flows`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Number of tracked connections
+    #[arg(long, default_value_t = 160_000, value_parser = clap::value_parser!(u32).range(200..=1_000_000))]
+    connections: u32,
+    /// Number of rounds
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Duration of each half of a round
+    #[arg(long, default_value_t = 30.0, value_parser = crate::seconds)]
+    seconds: f64,
+}
+
+/// What was measured while somebody looked, or nobody.
+#[derive(Default)]
+struct Costs {
+    percent: Vec<f64>,
+    megabytes: Vec<f64>,
+    packet_ns: Vec<f64>,
+}
+
+/// Runs the benchmark.
+pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
+    let options = WorldOptions {
+        layout: Layout {
+            name: format!("flows{}", std::process::id()),
+            nodes: 2,
+            pods: 1,
+            underlay_mtu: 1500,
+        },
+        weft: Binaries::own()?.weft,
+        cni: None,
+        detached: false,
+        policies: None,
+        encrypted: false,
+        router_args: Vec::new(),
+    };
+    let progress = &mut Progress::silent();
+    let world = World::build(&options, interrupt, progress)?;
+    let world = world.settle(NextHop::Direct, interrupt, progress)?;
+    let (node, [client, server]) = (&world.nodes[0], [&world.pods[0], &world.pods[1]]);
+    let keep = || sysctl::write("net/netfilter/nf_conntrack_udp_timeout", "36000");
+    node.netns.run(keep)??;
+    let to = |port| SocketAddr::new(server.address.addr(), port);
+    for client_port in (10_000..).take(args.connections.div_ceil(SERVER_PORTS) as usize) {
+        let socket = bind(client, client_port)?;
+        for port in (1..).take(SERVER_PORTS as usize) {
+            socket.send_to(&PAYLOAD, to(port))?;
+        }
+    }
+    let (sender, _receiver) = (bind(client, 0)?, bind(server, 9000)?);
+    let router = node.router_pid().context("the router has ended")?;
+    let api = Client::new(&node.layout.socket, Duration::from_secs(30));
+    let request = SurveyRequest {
+        flows: Some(FlowQuery::default()),
+        ..SurveyRequest::default()
+    };
+    let busy = || process::busy(router).context("the router has ended");
+    let mut costs: [Costs; 2] = Default::default();
+    for _ in 0..args.rounds {
+        for (costs, looks) in costs.iter_mut().zip([false, true]) {
+            let turn = || -> anyhow::Result<f64> {
+                if looks {
+                    api.survey(&request)?;
+                }
+                let begun = Instant::now();
+                for _ in 0..BURST {
+                    sender.send_to(&PAYLOAD, to(9000))?;
+                }
+                let packet_ns = begun.elapsed().as_secs_f64() * 1e9 / f64::from(BURST);
+                interrupt.sleep(REFRESH)?;
+                Ok(packet_ns)
+            };
+            // The first question reads twice, and the last one is still felt for a while.
+            turn()?;
+            interrupt.sleep(if looks { Duration::ZERO } else { COLD })?;
+            let (begun, before) = (Instant::now(), busy()?);
+            while begun.elapsed().as_secs_f64() < args.seconds {
+                costs.packet_ns.push(turn()?);
+            }
+            let part = (busy()? - before).div_duration_f64(begun.elapsed());
+            costs.percent.push(100.0 * part);
+            let resident = process::resident(router).context("the router has ended")?;
+            costs.megabytes.push(resident as f64 / 1e6);
+        }
+    }
+    let tracked = node.status()?.tracked.map_or(0, |table| table.used);
+    println!(
+        "{tracked} tracked connections; medians of {} rounds\n",
+        args.rounds
+    );
+    let spread = |runs: &[f64]| Spread::of(runs).context("no rounds");
+    let [idle, looking] = &costs;
+    for (what, idle, looking) in [
+        ("router, % of a core", &idle.percent, &looking.percent),
+        ("router, MB", &idle.megabytes, &looking.megabytes),
+        ("ns per 64-byte packet", &idle.packet_ns, &looking.packet_ns),
+    ] {
+        let (idle, looking) = (spread(idle)?, spread(looking)?);
+        let ratio = Short(looking.median / idle.median);
+        println!("{what:23}nobody looks {idle}, somebody looks {looking}, ratio {ratio}");
+    }
+    world.destroy()
+}
+
+fn bind(pod: &Pod, port: u16) -> anyhow::Result<UdpSocket> {
+    let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
+    Ok(pod.netns.run(bind)??)
+}
