@@ -37,7 +37,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Duration of each half of a round
-    #[arg(long, default_value_t = 30.0, value_parser = crate::seconds)]
+    #[arg(long, default_value_t = 60.0, value_parser = crate::seconds)]
     seconds: f64,
 }
 
@@ -101,8 +101,10 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
                 interrupt.sleep(REFRESH)?;
                 Ok(packet_ns)
             };
-            // The first question reads twice, and the last one is still felt for a while.
-            turn()?;
+            // The first rates need two readings without a pause.
+            while looks && api.survey(&request)?.flows.measured_secs.is_none() {
+                interrupt.sleep(REFRESH)?;
+            }
             interrupt.sleep(if looks { Duration::ZERO } else { COLD })?;
             let (begun, before) = (Instant::now(), busy()?);
             while begun.elapsed().as_secs_f64() < args.seconds {

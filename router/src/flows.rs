@@ -377,7 +377,7 @@ impl Traffic {
 }
 
 /// So that there is a time before the first reading.
-const EARLIER: Tenths = 600;
+const EARLIER: Tenths = 1200;
 
 fn tenths(time: Duration) -> Tenths {
     let tenths = u32::try_from(time.as_millis() / 100).unwrap_or(Tenths::MAX);
@@ -385,14 +385,16 @@ fn tenths(time: Duration) -> Tenths {
 }
 
 /// When a new entry was opened. A client without an answer repeats its first packet after a second
-/// or later (RFC 6298 §2), up to six times on Linux.
+/// or later (RFC 6298 §2), up to six times on Linux. Newer kernels do not count these packets, but
+/// leave the entry's timer running.
 fn opened(connection: &TrackedConnection, now: Tenths) -> Tenths {
     let packets = connection.sent.map_or(1, |sent| sent.packets);
     let repeated = match connection.protocol {
         TCP if !connection.is_answered => packets.clamp(1, 7) - 1,
         _ => 0,
     };
-    now - 10 * u32::try_from(repeated).unwrap_or(0)
+    let secs = u32::try_from(repeated).unwrap_or(0).max(connection.waited);
+    now - secs.saturating_mul(10).min(EARLIER - 1)
 }
 
 /// The name of a transport protocol.

@@ -12,6 +12,7 @@ use super::message::{Kind, Messages, NESTED};
 use super::socket::{Counted, NFGENMSG, Nft, NftError};
 use crate::netlink::{Answer, attributes};
 use crate::sockaddr::field;
+use crate::sysctl;
 
 /// A connection that the kernel tracks, some of them for two minutes after their end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +37,8 @@ pub struct TrackedConnection {
     pub is_answered: bool,
     /// Whether both sides have closed a TCP connection.
     pub is_closed: bool,
+    /// Seconds for which a TCP or UDP connection without an answer has waited at least.
+    pub waited: u32,
     /// What the client has sent. `None` if the connection is older than the counting, which a rule
     /// with [`Tracked::Bytes`](super::Tracked::Bytes) switches on.
     pub sent: Option<Counted>,
@@ -68,8 +71,19 @@ impl Nft {
         &mut self,
         mut each: impl FnMut(&TrackedConnection),
     ) -> Result<(), NftError> {
+        let [tcp, udp] = ["tcp_timeout_syn_sent", "udp_timeout"].map(|name| {
+            let value = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}"));
+            value.ok().and_then(|secs| secs.parse().ok()).unwrap_or(0)
+        });
         self.entries(|entry| {
-            if let Some(connection) = entry.connection() {
+            if let Some(mut connection) = entry.connection() {
+                let timeout: u32 = match connection.protocol {
+                    TCP if tcp_state(entry.state) == Some(SYN_SENT) => tcp,
+                    UDP if !connection.is_answered => udp,
+                    _ => 0,
+                };
+                // The kernel rounds down.
+                connection.waited = timeout.saturating_sub(entry.left.saturating_add(1));
                 each(&connection);
             }
         })
@@ -184,6 +198,11 @@ const STATUS: u16 = 3;
 const SEEN_REPLY: u32 = 1 << 1;
 /// `CTA_PROTOINFO`.
 const STATE: u16 = 4;
+/// `TCP_CONNTRACK_SYN_SENT`, and from `TCP_CONNTRACK_LAST_ACK` to `TCP_CONNTRACK_CLOSE`.
+const SYN_SENT: u8 = 1;
+const CLOSED: [u8; 3] = [6, 7, 8];
+/// `CTA_TIMEOUT`.
+const LEFT: u16 = 7;
 /// `CTA_MARK`, `CTA_ID`, `CTA_ZONE` and `CTA_MARK_MASK`.
 const MARK: u16 = 8;
 const ID: u16 = 12;
@@ -209,6 +228,8 @@ struct Entry<'a> {
     reply: &'a [u8],
     status: u32,
     state: &'a [u8],
+    /// Seconds until the entry expires.
+    left: u32,
     mark: u32,
     sent: Option<&'a [u8]>,
     received: Option<&'a [u8]>,
@@ -226,6 +247,7 @@ impl<'a> Entry<'a> {
                 REPLY => entry.reply = value,
                 STATUS => entry.status = be32(value),
                 STATE => entry.state = value,
+                LEFT => entry.left = be32(value),
                 MARK => entry.mark = be32(value),
                 SENT => entry.sent = Some(value),
                 RECEIVED => entry.received = Some(value),
@@ -252,7 +274,8 @@ impl<'a> Entry<'a> {
             port: reply.port,
             protocol: reply.protocol,
             is_answered: self.is_answered(),
-            is_closed: is_closed(self.state),
+            is_closed: tcp_state(self.state).is_some_and(|state| CLOSED.contains(&state)),
+            waited: 0,
             sent: self.sent.map(counted),
             received: self.received.map(counted),
         })
@@ -298,13 +321,11 @@ impl Tuple {
     }
 }
 
-/// Whether both sides have closed a TCP connection, which the kernel still tracks for a while.
-fn is_closed(info: &[u8]) -> bool {
-    // `CTA_PROTOINFO_TCP` with `CTA_PROTOINFO_TCP_STATE`.
-    let tcp = attributes(info).find(|(kind, _)| *kind == 1);
-    let state = tcp.and_then(|(_, tcp)| attributes(tcp).find(|(kind, _)| *kind == 1));
-    // From `TCP_CONNTRACK_LAST_ACK` to `TCP_CONNTRACK_CLOSE`.
-    state.is_some_and(|(_, state)| matches!(state, [6..=8, ..]))
+/// `CTA_PROTOINFO_TCP_STATE` in `CTA_PROTOINFO_TCP`.
+fn tcp_state(info: &[u8]) -> Option<u8> {
+    let (_, tcp) = attributes(info).find(|(kind, _)| *kind == 1)?;
+    let (_, state) = attributes(tcp).find(|(kind, _)| *kind == 1)?;
+    state.first().copied()
 }
 
 /// `CTA_COUNTERS_PACKETS` and `CTA_COUNTERS_BYTES`.

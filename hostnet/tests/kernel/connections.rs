@@ -99,11 +99,23 @@ fn connections_have_their_bytes_in_both_families() {
             protocol: UDP,
             is_answered: true,
             is_closed: false,
+            waited: 0,
             sent: counted(100 + header),
             received: counted(1000 + header),
         };
         assert_eq!(connection, expected);
     }
+}
+
+#[test]
+fn a_connection_without_an_answer_says_how_long_it_waits() {
+    let world = looped();
+    nft(&world, "table inet track { chain out { type filter hook output priority 0; ct state new; }; }");
+    let port = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[100]);
+    let waited = || world.run(|| tracked(&world, UDP, port).waited);
+    let before = waited();
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert!((before + 2..30).contains(&waited()), "{before}");
 }
 
 #[test]

@@ -106,14 +106,23 @@ fn add_up(flows: &mut Vec<Flow>) {
         }
         is_same
     });
+    // What the server's node denies may still look forwarded to the client's node.
+    flows.dedup_by(|flow, row| {
+        let is_denied = matches!(flow.verdict, FlowVerdict::Denied { .. });
+        let is_same = is_denied && row.received == 0 && identity(flow).0 == identity(row).0;
+        if is_same {
+            add(row, flow);
+        }
+        is_same
+    });
 }
 
 type Name<'a> = (&'a str, EndKind);
 
-fn identity(flow: &Flow) -> (Name<'_>, Name<'_>, u16, &str, bool) {
+fn identity(flow: &Flow) -> ((Name<'_>, Name<'_>, u16, &str), bool) {
     let [from, to] = [&flow.from, &flow.to].map(|end| (&*end.name, end.kind));
     let is_failed = is_failed(&flow.verdict);
-    (from, to, flow.port, &flow.protocol, is_failed)
+    ((from, to, flow.port, &flow.protocol), is_failed)
 }
 
 fn add(row: &mut Flow, flow: &Flow) {

@@ -72,6 +72,7 @@ fn connection(client: &str, server: &str, [sent, received]: [u64; 2]) -> Tracked
         protocol: TCP,
         is_answered: true,
         is_closed: false,
+        waited: 0,
         sent: counted(sent),
         received: counted(received),
     }
@@ -177,6 +178,35 @@ fn repeated_packets_tell_how_long_a_client_waits() {
     let expected = ["shop/web-5d9-abcde payments/db:80 unanswered 4"];
     assert_eq!(shown(&flows), expected);
     assert_eq!((flows.total, flows.failed), (1, 1));
+    let waiting = TrackedConnection {
+        id: 2,
+        waited: 65,
+        ..waiting
+    };
+    read(&mut table, SECOND, &[waiting]);
+    let flows = table.sums().answer(&all(FlowsBy::Pod), &[], SECOND);
+    let for_secs = 65;
+    assert_eq!(flows.rows[0].verdict, FlowVerdict::Unanswered { for_secs });
+}
+
+/// The client's node needs some seconds to miss the answer.
+#[test]
+fn a_flow_that_another_node_denies_is_one_row() {
+    let denied = FlowVerdict::Denied {
+        reason: "closed".to_owned(),
+        ago_secs: 0,
+    };
+    for (received, rows) in [(0, 1), (9, 2)] {
+        let mut table = Table::new("node-1");
+        read(&mut table, SECOND, &[]);
+        read(&mut table, 2 * SECOND, &[connection(WEB, DB, [500, received])]);
+        let client = table.sums().answer(&all(FlowsBy::Pod), &[], 2 * SECOND);
+        let mut server = client.clone();
+        (server.rows[0].sent, server.rows[0].verdict) = (0, denied.clone());
+        let merged = merge(vec![client, server], &all(FlowsBy::Pod));
+        assert_eq!((merged.rows.len(), merged.failed), (rows, 1));
+        assert_eq!(merged.rows[0].sent, 500);
+    }
 }
 
 #[test]
