@@ -212,13 +212,10 @@ fn lasting_problem_is_an_event() {
         sh(&format!("kubectl -n weft-test exec {pod} -- {command}"))
     };
     set(1300);
-    let events = "kubectl get events -A --field-selector reason=WeftMtuTooLarge -o json";
-    eventually("an event names the MTU", || {
-        let events = json(events);
-        let event = &events["items"][0];
-        event["message"]
-            .as_str()
-            .is_some_and(|text| text.contains("MTU"))
+    eventually("an event of the node names the MTU", || {
+        let described = sh("kubectl describe node");
+        let mut lines = described.lines();
+        lines.any(|line| line.contains("WeftMtuTooLarge") && line.contains("MTU"))
     });
     set(1500);
 }

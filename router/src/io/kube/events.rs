@@ -29,7 +29,7 @@ impl Cluster {
                 name: Some(node.to_owned()),
                 // Like the kubelet's events. `kubectl describe` looks for both this and the UID.
                 uid: Some(node.to_owned()),
-                namespace: Some("default".to_owned()),
+                // No namespace: `kubectl describe node` selects events with an empty one.
                 ..ObjectReference::default()
             },
         }
