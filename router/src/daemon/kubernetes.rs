@@ -16,7 +16,9 @@ use super::STARTUP_TIMEOUT;
 use crate::api::Api;
 use crate::api::refusal;
 use crate::cluster::{GRACE, Nodes, wrong_network};
-use crate::io::kube::{Cluster, RangeView, ReconcilerOptions, Report, RouterActions, keep};
+use crate::io::kube::{
+    ApiFailure, Cluster, RangeView, ReconcilerOptions, Report, RouterActions, keep,
+};
 use crate::policies::watch::follow_policies;
 use crate::settings::NodeAddressChoice;
 use crate::shared::Shared;
@@ -71,6 +73,7 @@ async fn publish_events(api: &Api, cluster: &Cluster) {
     let (node, started) = (api.parts.settings.name.as_str(), Instant::now());
     let publisher = cluster.events(node);
     let mut events = Events::default();
+    let mut has_warned = false;
     loop {
         sleep(EVENTS).await;
         let Ok(status) = api.status().await else {
@@ -81,7 +84,11 @@ async fn publish_events(api: &Api, cluster: &Cluster) {
         for notice in events.due(node, faults, is_peer, started.elapsed()) {
             match publisher.publish(&notice).await {
                 Ok(()) => events.published(&notice.reason, started.elapsed()),
-                // The manifest of an earlier release does not allow it.
+                // The manifest of an earlier release does not allow it. The error has the remedy.
+                Err(error @ ApiFailure::Forbidden { .. }) if !has_warned => {
+                    has_warned = true;
+                    tracing::warn!(%error, "Kubernetes Event refused");
+                }
                 Err(error) => tracing::debug!(%error, "no Kubernetes Event"),
             }
         }

@@ -39,8 +39,8 @@ impl Events {
         }
     }
 
-    /// The events that are due, until they are published. `is_peer` says whether a fault is about another node: Kubernetes
-    /// has its own events for a silent one.
+    /// The events that are due, until they are published. `faults` has the worst first. `is_peer`
+    /// says whether a fault is about another node: Kubernetes has its own events for a silent one.
     pub fn due(
         &mut self,
         node: &str,
@@ -51,7 +51,8 @@ impl Events {
         let own = faults.into_iter().filter(|fault| {
             fault.health != Health::Starting && !fault.subject.as_deref().is_some_and(&is_peer)
         });
-        let own: BTreeMap<_, _> = own.map(|fault| (reason(&fault), fault)).collect();
+        // Of several with one reason, the map keeps the last.
+        let own: BTreeMap<_, _> = own.rev().map(|fault| (reason(&fault), fault)).collect();
         self.0.retain(|reason, _| own.contains_key(reason));
         let due = own.into_iter().filter_map(|(reason, fault)| {
             let lasting = self.0.entry(reason.clone()).or_insert(Lasting {
@@ -150,5 +151,19 @@ mod tests {
             let now = Duration::from_secs(20 * turn);
             assert_eq!(events.due("node1", faults.collect(), |_| false, now), []);
         }
+    }
+
+    #[test]
+    fn worst_fault_of_a_reason_is_reported() {
+        let lesser = Fault {
+            summary: "little space".to_owned(),
+            ..fault(Some("ipam_disk"), Health::Attention)
+        };
+        let faults = vec![fault(Some("ipam_disk"), Health::Bad), lesser];
+        let mut events = Events::default();
+        events.due("node1", faults.clone(), |_| false, Duration::ZERO);
+        let due = events.due("node1", faults, |_| false, LASTING);
+        let notes: Vec<_> = due.iter().map(|notice| &notice.note).collect();
+        assert_eq!(notes, ["node1 reports: no new pods: free the disk"]);
     }
 }
