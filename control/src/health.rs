@@ -1,5 +1,7 @@
 //! Derives a node's health from its status.
 
+use std::borrow::Borrow;
+
 use serde::{Deserialize, Serialize};
 use wire::Trouble;
 
@@ -174,7 +176,7 @@ impl PeerStatus {
 }
 
 /// Up to three names.
-fn list(names: &[String]) -> String {
+pub(crate) fn list(names: &[impl Borrow<str>]) -> String {
     match names {
         [.., _, _, _, _] => format!("{} and {} more", names[..3].join(", "), names.len() - 3),
         _ => names.join(", "),

@@ -61,6 +61,13 @@ pub struct PolicyEnd {
     pub address: IpAddr,
 }
 
+impl PolicyEnd {
+    /// The node's name, if this end is a node. Its `name` then begins with `node `.
+    pub fn node(&self) -> Option<&str> {
+        self.name.as_deref()?.strip_prefix("node ")
+    }
+}
+
 /// What policies say about one side of a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyDecision {

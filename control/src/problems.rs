@@ -7,7 +7,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use wire::Trouble;
 
+use crate::health::list;
 use crate::{DropRate, Health, LinkReport, NodeReport, PeerState, Survey};
 
 /// Fewer lost packets a second are no problem. Every node drops some now and then.
@@ -16,8 +18,10 @@ pub const FEW_DROPS: f64 = 20.0;
 const DENIED: u64 = 60;
 /// Most problems about denied connections.
 const MOST_DENIED: usize = 5;
-/// Names in a text.
-const MOST_NAMES: usize = 3;
+/// Reasons for drops that follow from a link that is down.
+const WITHOUT_LINK: [&str; 4] = ["no_peer", "no_route", "seal_no_key", "underlay_error"];
+/// Reasons for drops at the queues that the node's own pods fill.
+const FILLED_BY_PODS: [&str; 2] = ["tap_queue_full", "underlay_busy"];
 
 /// A problem: one cause with its remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,7 +67,7 @@ pub fn problems(survey: &Survey) -> Vec<Problem> {
     let explained: BTreeSet<_> = of_links.cloned().collect();
     problems.extend(nodes.silent(&explained));
     problems.extend(nodes.faults());
-    problems.extend(survey.reports.iter().filter_map(drops));
+    problems.extend(drops(&survey.reports));
     problems.extend(denied(&survey.reports));
     problems.extend(nodes.relayed());
     // The sort is stable.
@@ -320,33 +324,60 @@ impl<'a> Nodes<'a> {
     }
 }
 
-/// The reason for which a node loses most packets.
-fn drops(report: &NodeReport) -> Option<Problem> {
-    let lost = report
-        .drops
-        .iter()
-        .filter(|drop| DropRate::is_loss(&drop.reason));
-    let most = lost.max_by(|a, b| a.rate.total_cmp(&b.rate))?;
-    let sender = report.senders.first().filter(|pod| pod.sends > 0);
-    (most.rate >= FEW_DROPS).then(|| Problem {
-        health: Health::Attention,
-        kind: ProblemKind::Degraded,
-        node: Some(report.node.clone()),
-        pod: None,
-        text: format!(
-            "drops {:.0} packets a second: {}",
-            most.rate,
-            match &most.title[..] {
-                "" => most.reason.replace('_', " "),
-                title => uncapitalised(title),
+/// Lost packets that no other problem explains: one problem for each reason, the most first.
+fn drops(reports: &[NodeReport]) -> Vec<Problem> {
+    let mut reasons: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for report in reports {
+        for drop in &report.drops {
+            let reason = &drop.reason[..];
+            if drop.rate >= FEW_DROPS && DropRate::is_loss(reason) && !explains(report, reason) {
+                reasons.entry(reason).or_default().push((report, drop));
             }
-        ),
-        detail: match sender {
-            Some(pod) => format!("the pod that sends most there is {}", pod.pod),
-            None => "weft status -v on that node counts them by reason".to_owned(),
-        },
-        for_secs: None,
-    })
+        }
+    }
+    let problems = reasons.into_iter().filter_map(|(reason, nodes)| {
+        let rate: f64 = nodes.iter().map(|(_, drop)| drop.rate).sum();
+        let (worst, drop) = nodes.iter().min_by(|a, b| b.1.rate.total_cmp(&a.1.rate))?;
+        let verb = match nodes.len() {
+            1 => "drops".to_owned(),
+            2 => "and 1 more node drop".to_owned(),
+            count => format!("and {} more nodes drop", count - 1),
+        };
+        let title = match &drop.title[..] {
+            "" => reason.replace('_', " "),
+            title => uncapitalised(title),
+        };
+        let sender = worst.senders.first();
+        let detail = match sender.filter(|pod| pod.sends > 0 && FILLED_BY_PODS.contains(&reason)) {
+            Some(pod) => format!(
+                "the pod that sends most on {} is {}: limit or move it",
+                worst.node, pod.pod
+            ),
+            None => format!("look up {reason} in docs/troubleshooting.md"),
+        };
+        let problem = Problem {
+            health: Health::Attention,
+            kind: ProblemKind::Degraded,
+            node: Some(worst.node.clone()),
+            pod: None,
+            text: format!("{verb} {rate:.0} packets a second: {title}"),
+            detail,
+            for_secs: None,
+        };
+        Some((rate, problem))
+    });
+    let mut problems: Vec<_> = problems.collect();
+    problems.sort_by(|a, b| b.0.total_cmp(&a.0));
+    problems.into_iter().map(|(_, problem)| problem).collect()
+}
+
+/// Whether a link or a fault in the report is the cause of the drops with this reason.
+fn explains(report: &NodeReport, reason: &str) -> bool {
+    let mut subjects = report.faults.iter().map(|fault| fault.subject.as_deref());
+    match reason {
+        "conntrack_refused" => subjects.any(|name| name == Some(Trouble::ConntrackFull.name())),
+        _ => WITHOUT_LINK.contains(&reason) && report.links.iter().any(LinkReport::is_down),
+    }
 }
 
 /// What policies have denied lately: the connections that fail for one reason are one problem.
@@ -377,12 +408,10 @@ fn denied(reports: &[NodeReport]) -> Vec<Problem> {
         let verb = if clients.len() > 1 { "are" } else { "is" };
         let (others, servers) = (more(clients.len()), more(servers.len()));
         let text = format!("{others} {verb} denied {port} of {server}{servers}");
-        let (node, pod, text) = match &client.name {
-            None => (None, None, format!("{}{text}", client.address)),
-            Some(name) => match name.strip_prefix("node ") {
-                Some(node) => (Some(node.to_owned()), None, text),
-                None => (None, Some(name.clone()), text),
-            },
+        let (node, pod, text) = match (client.node(), &client.name) {
+            (Some(node), _) => (Some(node.to_owned()), None, text),
+            (None, Some(pod)) => (None, Some(pod.clone()), text),
+            (None, None) => (None, None, format!("{}{text}", client.address)),
         };
         Some(Problem {
             health: Health::Attention,
@@ -401,17 +430,8 @@ fn longest(links: &[(&str, &LinkReport)]) -> Option<u64> {
     links.iter().map(|(_, link)| link.since_secs).max()
 }
 
-/// Up to three names.
 fn names(links: &[(&str, &LinkReport)]) -> String {
-    let shown: Vec<_> = links
-        .iter()
-        .take(MOST_NAMES)
-        .map(|(name, _)| *name)
-        .collect();
-    match links.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
-    }
+    list(&links.iter().map(|(name, _)| *name).collect::<Vec<_>>())
 }
 
 /// A title in the middle of a sentence. Abbreviations keep their capitals.

@@ -82,18 +82,25 @@ fn cluster(size: usize, sick: &BTreeMap<usize, Trouble>) -> Survey {
         report
             .faults
             .extend(dead.map(|(dead, _)| fault(&name(*dead))));
+        if !report.faults.is_empty() {
+            report.drops.push(dropped("no_peer", 500.0));
+        }
         match trouble(node) {
-            Some(Trouble::Dropping) => report.drops.push(DropRate {
-                reason: "tap_queue_full".to_owned(),
-                title: "Queue from the pods full".to_owned(),
-                rate: 3000.0,
-            }),
+            Some(Trouble::Dropping) => report.drops.push(dropped("tap_queue_full", 3000.0)),
             Some(Trouble::Condition) => report.faults.push(fault("clock")),
             _ => {}
         }
         survey.reports.push(report);
     }
     survey
+}
+
+fn dropped(reason: &str, rate: f64) -> DropRate {
+    DropRate {
+        reason: reason.to_owned(),
+        title: String::new(),
+        rate,
+    }
 }
 
 fn fault(subject: &str) -> Fault {
@@ -134,7 +141,11 @@ proptest! {
         let found = problems(&cluster(size, &sick));
         let mut named: Vec<_> = found.iter().filter_map(|problem| problem.node.clone()).collect();
         named.sort();
-        let expected: Vec<_> = sick.keys().map(|node| name(*node)).collect();
+        // Nodes that drop for one reason share a problem.
+        let dropping = sick.iter().filter(|(_, one)| **one == Trouble::Dropping);
+        let further: Vec<_> = dropping.skip(1).map(|(node, _)| node).collect();
+        let expected = sick.keys().filter(|node| !further.contains(node));
+        let expected: Vec<_> = expected.map(|node| name(*node)).collect();
         prop_assert_eq!(named, expected, "{:#?}", found);
         let order: Vec<_> = found.iter().map(|problem| Reverse(problem.health)).collect();
         prop_assert!(order.is_sorted());
@@ -163,6 +174,38 @@ fn nodes_with_one_fault_share_a_problem() {
         texts,
         ["node-00 and 4 more nodes report: clock is bad: mend it"]
     );
+}
+
+#[test]
+fn drops_are_one_problem_for_each_reason() {
+    let mut survey = cluster(3, &BTreeMap::new());
+    for (report, rate) in survey.reports.iter_mut().zip([100.0, 300.0, 5.0]) {
+        report.drops.push(dropped("tap_queue_full", rate));
+        report.senders.push(crate::PodTraffic {
+            pod: format!("shop/on-{}", report.node),
+            workload: None,
+            address: None,
+            sends: 1000,
+            receives: 0,
+        });
+    }
+    survey.reports[0].drops.push(dropped("no_peer", 50.0));
+    let expected = [
+        "node-01 and 1 more node drop 400 packets a second: tap queue full: the pod that sends \
+         most on node-01 is shop/on-node-01: limit or move it",
+        "node-00 drops 50 packets a second: no peer: look up no_peer in docs/troubleshooting.md",
+    ];
+    assert_eq!(texts(&problems(&survey)), expected);
+}
+
+#[test]
+fn full_connection_table_is_one_problem() {
+    let mut survey = cluster(3, &BTreeMap::new());
+    let report = &mut survey.reports[0];
+    report.drops.push(dropped("conntrack_refused", 900.0));
+    report.faults.push(fault("conntrack_full"));
+    let expected = ["node-00 reports: conntrack_full is bad: mend it"];
+    assert_eq!(texts(&problems(&survey)), expected);
 }
 
 #[test]
