@@ -58,6 +58,12 @@ pub struct Step {
     pub link: Option<[String; 2]>,
 }
 
+impl Step {
+    fn fails(&self) -> bool {
+        matches!(self.state, State::Down | State::Denied)
+    }
+}
+
 /// What the nodes have to report for this view.
 pub fn trace_request(query: &TraceQuery) -> SurveyRequest {
     let number = query
@@ -157,10 +163,16 @@ pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answ
         steps.push(passed(seen, "Receiving node", to));
     }
     steps.push(decided("Policy, incoming", answer.ingress.as_ref()));
-    steps.push(station(server));
-    let lost = steps
-        .iter()
-        .position(|step| matches!(step.state, State::Down | State::Denied));
+    let flow = flow(seen.survey);
+    let mut last = station(server);
+    if let Some(FlowVerdict::Unanswered { for_secs }) = flow.map(|flow| &flow.verdict)
+        && !steps.iter().any(Step::fails)
+    {
+        last.state = State::Down;
+        last.text = format!("{}: no answer for {for_secs} s", last.text);
+    }
+    steps.push(last);
+    let lost = steps.iter().position(Step::fails);
     for step in steps
         .iter_mut()
         .skip(lost.map_or(usize::MAX, |lost| lost + 1))
@@ -173,7 +185,7 @@ pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answ
         steps,
         remedies: answer.remedies.clone(),
         not_enforced: answer.not_enforced.clone(),
-        flow: flow(seen.survey).cloned(),
+        flow: flow.cloned(),
     };
     let name = |end: &control::FlowEnd| end.name.clone();
     let [from, to] = [name(&client.0), name(&server.0)];
@@ -230,10 +242,15 @@ fn passed(seen: &Seen<'_>, at: &'static str, node: &str) -> Step {
     }
 }
 
+/// A connection needs both directions, so the worse report of the two nodes counts.
 fn crossed(seen: &Seen<'_>, from: &str, to: &str) -> Step {
-    let mut reports = seen.survey.reports.iter();
-    let link = reports.find(|report| report.node == from);
-    let link = link.and_then(|report| between(report, to));
+    let reported = |(node, peer)| {
+        let mut reports = seen.survey.reports.iter();
+        between(reports.find(|report| report.node == node)?, peer)
+    };
+    // Of two equal ones, the last is taken.
+    let links = [(to, from), (from, to)].into_iter().filter_map(reported);
+    let link = links.max_by_key(|link| (link.state, link.loss));
     let state = link.as_ref().map_or(State::Unknown, |link| link.state);
     let text = link.map(|link| match (state, link.via, link.reason, link.rtt_us) {
         (State::Degraded, ..) if link.loss > 0 => format!("{} % of probes are lost", link.loss),

@@ -1,8 +1,8 @@
 //! The views without a browser.
 
 use control::{
-    ClusterView, EndKind, FlowQuery, FlowVerdict, FlowsBy, PolicyQuestion, Problem, Survey,
-    SurveyRequest, problems,
+    ClusterView, EndKind, FlowQuery, FlowVerdict, FlowsBy, PeerState, PolicyQuestion, Problem,
+    Survey, SurveyRequest, problems,
 };
 use libtest_mimic::Trial;
 use router::views::{self, FoundKind, ROWS, Seen, State, TraceQuery, TrafficQuery};
@@ -40,6 +40,14 @@ pub(crate) fn trials() -> Vec<Trial> {
         pure(
             "trace_ends_where_the_policy_denies",
             trace_ends_where_the_policy_denies,
+        ),
+        pure(
+            "trace_marks_a_server_that_does_not_answer",
+            trace_marks_a_server_that_does_not_answer,
+        ),
+        pure(
+            "trace_has_the_worse_direction_of_a_link",
+            trace_has_the_worse_direction_of_a_link,
         ),
         pure(
             "traffic_filter_becomes_a_query_and_a_command",
@@ -298,6 +306,67 @@ fn trace_ends_where_the_policy_denies() {
         views::trace_question(&own, &asked.view, &Survey::default()),
         expected
     );
+}
+
+/// The stations with trouble between pods of two healthy nodes. `change` gets the survey, with the
+/// reports of the sending and the receiving node.
+fn troubled_steps(change: impl FnOnce(&mut Survey)) -> Vec<String> {
+    let request = views::flows_request(FlowQuery::default());
+    let mut asked = Asked::new(Cluster::new(2, 40, false), &request);
+    let [from, to] = [0, 1].map(|node| {
+        let mut pods = asked.view.pods.iter();
+        let pod = pods.find(|pod| pod.node == asked.survey.reports[node].node);
+        pod.unwrap().name.clone()
+    });
+    let port = "80".to_owned();
+    let query = TraceQuery { from, to, port };
+    let question = views::trace_question(&query, &asked.view, &Survey::default());
+    let mut answer = asked.cluster.why(&question).unwrap();
+    (answer.egress, answer.ingress) = (None, None);
+    asked.survey.flows.rows.truncate(1);
+    asked.survey.flows.rows[0].verdict = FlowVerdict::Forwarded;
+    change(&mut asked.survey);
+    let steps = views::trace(&asked.seen(), &query, &answer).view.steps;
+    let troubled = steps.iter().filter(|step| step.state > State::Up);
+    let text = |step: &views::Step| format!("{} {:?}: {}", step.at, step.state, step.text);
+    troubled.map(text).collect()
+}
+
+fn trace_marks_a_server_that_does_not_answer() {
+    assert_eq!(troubled_steps(|_| {}), [""; 0]);
+    let unanswered = FlowVerdict::Unanswered { for_secs: 12 };
+    let steps = troubled_steps(|survey| survey.flows.rows[0].verdict = unanswered.clone());
+    let [step] = &steps[..] else {
+        panic!("{steps:?}")
+    };
+    assert!(
+        step.starts_with("Pod Down") && step.ends_with("no answer for 12 s"),
+        "{step}"
+    );
+    // An earlier station is the cause.
+    let steps = troubled_steps(|survey| {
+        survey.flows.rows[0].verdict = unanswered;
+        let link = &mut survey.reports[0].links[0];
+        (link.state, link.next_hop) = (PeerState::Down, None);
+    });
+    assert_eq!(steps, ["Link Down: down"]);
+}
+
+fn trace_has_the_worse_direction_of_a_link() {
+    for node in [0, 1] {
+        let steps = troubled_steps(|survey| {
+            let link = &mut survey.reports[node].links[0];
+            (link.state, link.loss_percent) = (PeerState::Degraded, Some(9));
+        });
+        assert_eq!(steps, ["Link Degraded: 9 % of probes are lost"]);
+    }
+    // The sending node is dead.
+    let steps = troubled_steps(|survey| {
+        let link = &mut survey.reports[1].links[0];
+        (link.state, link.next_hop) = (PeerState::Down, None);
+        survey.reports.remove(0);
+    });
+    assert_eq!(steps, ["Link Down: down"]);
 }
 
 fn traffic_filter_becomes_a_query_and_a_command() {
