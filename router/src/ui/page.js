@@ -73,10 +73,7 @@ async function update() {
   try {
     const answer = await ask(view, query);
     if (mine !== turn) return;
-    const start = performance.now();
     show(view, answer);
-    performance.clearMeasures();
-    performance.measure("update", { start });
     [answered, failure, period] = [Date.now(), null, Math.max(500, answer.next_ms + 100)];
   } catch (error) {
     if (mine !== turn) return;

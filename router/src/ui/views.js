@@ -31,10 +31,12 @@ function portLink(f, by) {
   return isKnown ? link(port, "trace", { from: f.from.name, to: f.to.name, port }) : port;
 }
 
-function verdict(f) {
-  if (f.verdict === "denied") return h("span", { title: f.reason }, mark("denied"), "denied");
-  if (f.verdict === "unanswered") return h("span", { title: `for ${span(f.for_secs)}` }, mark("down"), "no answer");
-  return bits(f.sent + f.received);
+// A failed flow can carry data, too: a one-way flood gets no answer.
+function withVerdict(f, traffic) {
+  if (f.verdict === "forwarded") return traffic;
+  const verdict = f.verdict === "denied" ? h("span", { title: f.reason }, mark("denied"), "denied")
+    : h("span", { title: `for ${span(f.for_secs)}` }, mark("down"), "no answer");
+  return [f.sent + f.received > 0 && `${traffic}, `, verdict];
 }
 
 // ends: the columns with names, [title, "from" or "to"].
@@ -44,7 +46,7 @@ function flowTable({ id, label, rows, ends, by, empty }) {
     ...ends.map(([text, end]) => [text, (f) => endLink(f[end], by), "name"]),
     ["Port", (f) => portLink(f, by)],
     ["Connections", (f) => rate(f.opened), "number roomy"],
-    ["Traffic", verdict, "number"],
+    ["Traffic", (f) => withVerdict(f, bits(bytes(f))), "number"],
     ...(top > 1 ? [["", (f) => bytes(f) / top, "bar roomy"]] : []),
   ] });
 }
@@ -130,14 +132,14 @@ const views = {
       title("Policies"),
       panel("Can it connect?", null, h("form", { id: "ask" },
         field("From pod, node or address", "from"), field("To pod, node or address", "to"), field("Port", "port"), h("button", "Ask"))),
-      panel("Denied connections", "latest first", table({ id: "denied", label: "Denied connections", rows: a.denied,
+      panel("Denied connections", "the latest of each node", table({ id: "denied", label: "Denied connections", rows: a.denied,
         key: (d) => `${d.from.name} ${d.to.name} ${d.port}`, empty: "No policy has denied a connection.", columns: [
           ["From", (d) => endLink(d.from), "name"],
           ["To", (d) => endLink(d.to), "name"],
           ["Port", (d) => link(port(d), "trace", { from: d.from.name, to: d.to.name, port: port(d) })],
           ["Last", (d) => d.ago_secs < 5 ? "now" : `${span(d.ago_secs)} ago`, "number"],
           ["Why", (d) => [mark(d.audited ? "unknown" : "denied"), d.audited && "only audited: ", d.reason], "name"],
-        ] }), more(a.denied_count, a.denied.length, "earlier ones")),
+        ] }), more(a.denied_count, a.denied.length, "in the nodes' reports")),
       panel(counted(a.policy_count, "policy", "policies"), null, table({ id: "policies", label: "Policies", rows: a.policies,
         key: (p) => p.name, empty: "Every pod reaches every other pod.", columns: [
           ["Name", (p) => p.name, "name"],
@@ -216,8 +218,8 @@ const views = {
   },
 
   trace(a) {
-    const { flow } = a, isSent = flow?.verdict === "forwarded";
-    const now = !flow ? "no connection now" : isSent ? `${bits(flow.sent)}, back ${bits(flow.received)}` : verdict(flow);
+    const { flow } = a;
+    const now = flow ? withVerdict(flow, `${bits(flow.sent)}, back ${bits(flow.received)}`) : "no connection now";
     return [
       title(`${a.from} → ${a.to}`, [`Port ${a.port}: `, now], "Trace"),
       a.not_enforced && h("p.note", mark("unknown"), `Policies do not apply now: ${a.not_enforced}`),

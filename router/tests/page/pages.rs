@@ -74,6 +74,14 @@ pub(crate) fn trials() -> Vec<Trial> {
             "keys_and_clicks_lead_to_the_answers",
             keys_and_clicks_lead_to_the_answers,
         ),
+        in_browser(
+            "views_of_a_large_cluster_are_small",
+            views_of_a_large_cluster_are_small,
+        ),
+        in_browser(
+            "failed_flow_shows_its_traffic",
+            failed_flow_shows_its_traffic,
+        ),
         in_browser("hostile_names_are_text", hostile_names_are_text),
         in_browser(
             "rows_keep_their_places_under_the_pointer",
@@ -158,11 +166,46 @@ fn views_are_accessible(browser: &Browser, axe: &str) {
                 "{view} is wider than {width}"
             );
         }
-        let spent = browser
-            .run("return update().then(() => performance.getEntriesByName('update')[0].duration)");
-        println!("{view}: an update takes {:.0} ms", spent.as_f64().unwrap());
     }
     browser.assert_quiet();
+}
+
+/// The time of an update grows with the answer and with the number of elements.
+fn views_of_a_large_cluster_are_small(browser: &Browser) {
+    let ui = Ui::start(Cluster::new(100, 2000, true));
+    browser.open(&ui.address);
+    for view in VIEWS {
+        browser.show(&ui, view);
+        let elements = browser.run("return document.querySelectorAll('*').length");
+        let (elements, bytes) = (elements.as_u64().unwrap(), ui.ask(view).to_string().len());
+        assert!(elements < 1000, "{view} has {elements} elements");
+        assert!(bytes < 32_000, "{view} has {bytes} bytes");
+    }
+}
+
+/// A one-way flood gets no answer.
+fn failed_flow_shows_its_traffic(browser: &Browser) {
+    let ui = Ui::start(Cluster::new(3, 12, false));
+    browser.open(&ui.address);
+    for (sent, cell, title) in [
+        (
+            125_000_000,
+            "1.0 Gb/s, no answer",
+            "1.0 Gb/s, back 0 b/s, no answer",
+        ),
+        (0, "no answer", ": no answer"),
+    ] {
+        let texts = browser.run(&format!(
+            "return ask('traffic', {{}}).then((a) => {{ \
+               const flow = {{ ...a.flows.rows[0], verdict: 'unanswered', for_secs: 9, \
+                 sent: {sent}, received: 0 }}; \
+               const table = h('div', flowTable({{ id: 'one', rows: [flow], ends: [] }})); \
+               const trace = h('div', views.trace({{ flow, steps: [], remedies: [] }})); \
+               return [table.querySelectorAll('tbody td')[2].textContent, trace.textContent]; }})"
+        ));
+        assert_eq!(texts[0], cell);
+        assert!(texts[1].as_str().unwrap().contains(title), "{texts}");
+    }
 }
 
 fn keys_and_clicks_lead_to_the_answers(browser: &Browser) {
