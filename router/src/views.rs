@@ -29,7 +29,7 @@ pub use traffic::{Traffic, TrafficQuery, flows_request, namespaces_request, traf
 
 use crate::rules::drop_texts;
 
-/// Most rows of a list. The search finds the rest.
+/// Most rows of a list.
 pub const ROWS: usize = 50;
 
 /// What the nodes report, and what follows from it.
@@ -52,7 +52,7 @@ pub struct Answer<T> {
     pub missing: Vec<MissingNode>,
     /// Number of problems in the cluster.
     pub problem_count: usize,
-    /// The command that prints the same.
+    /// The command that answers the same question, for the cluster or for one node.
     pub command: String,
     /// The view.
     #[serde(flatten)]

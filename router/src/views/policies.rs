@@ -8,9 +8,9 @@ use super::{Answer, ROWS, Seen};
 /// Policies and what they deny.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Policies {
-    /// The denied connections of all nodes, latest first.
+    /// The denied connections that the nodes report, latest first.
     pub denied: Vec<Denied>,
-    /// Number of denied connections, with those that are left out.
+    /// Number of denied connections in the reports. Each node reports only its latest ones.
     pub denied_count: usize,
     /// The policies, by name.
     pub policies: Vec<PolicyView>,
@@ -63,14 +63,12 @@ pub fn policies(seen: &Seen<'_>) -> Answer<Policies> {
     seen.answer(&["weft", "policy", "denied"], view)
 }
 
-/// An end of a judged connection. The names of nodes begin with `node `.
+/// An end of a judged connection.
 pub(super) fn end(end: &PolicyEnd) -> FlowEnd {
-    let (name, kind) = match &end.name {
-        Some(name) => match name.strip_prefix("node ") {
-            Some(node) => (node.to_owned(), EndKind::Node),
-            None => (name.clone(), EndKind::Pod),
-        },
-        None => (end.address.to_string(), EndKind::Outside),
+    let (name, kind) = match (end.node(), &end.name) {
+        (Some(node), _) => (node.to_owned(), EndKind::Node),
+        (None, Some(pod)) => (pod.clone(), EndKind::Pod),
+        (None, None) => (end.address.to_string(), EndKind::Outside),
     };
     FlowEnd {
         name,
