@@ -15,8 +15,9 @@ use crate::state::identity::hex;
 use crate::state::random;
 use crate::ui::{Answers, app};
 
-/// Time limit for each request to the router. A view may need three, and the page waits for 12 s.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// Time limit for a view with all its requests to the router. `http::tcp` ends a connection after
+/// 10 s, and the page should get the error before that.
+const DEADLINE: Duration = Duration::from_secs(8);
 
 /// Flags of `weft ui`.
 #[derive(Debug, clap::Args)]
@@ -57,7 +58,12 @@ fn serve(args: &Args) -> Result<(), String> {
         .build();
     runtime.map_err(failed)?.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
-        tcp::serve(listener, app(Answers::new(client), token), Arc::default()).await;
+        tcp::serve(
+            listener,
+            app(Answers::new(client, DEADLINE), token),
+            Arc::default(),
+        )
+        .await;
         Ok(())
     })
 }

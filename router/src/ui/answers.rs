@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use axum::extract::Query;
 use axum::http::Uri;
-use control::{ApiError, Client, ClusterView, Survey, SurveyRequest};
+use control::{ApiError, Client, ClientError, ClusterView, ErrorCode, Survey, SurveyRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::time::timeout;
 use wire::PeerName;
 
 use super::cached::{Cached, SHORTEST, in_background};
@@ -26,6 +27,7 @@ const SURVEYS: usize = 16;
 #[derive(Debug)]
 pub struct Answers {
     client: Client,
+    deadline: Duration,
     cluster: Cached<ClusterView>,
     surveys: Mutex<VecDeque<(SurveyRequest, Arc<Cached<Survey>>)>>,
 }
@@ -55,10 +57,11 @@ struct Words {
 }
 
 impl Answers {
-    /// Answers from the router behind this client.
-    pub fn new(client: Client) -> Self {
+    /// Answers from the router behind this client. Each view takes at most `deadline`.
+    pub fn new(client: Client, deadline: Duration) -> Self {
         Self {
             client,
+            deadline,
             cluster: Cached::default(),
             surveys: Mutex::default(),
         }
@@ -69,6 +72,17 @@ impl Answers {
     /// # Errors
     /// The view or its object does not exist, or the router does not answer.
     pub async fn view(&self, view: &str, uri: &Uri) -> Result<Value, ApiError> {
+        let answer = timeout(self.deadline, self.answer(view, uri)).await;
+        answer.unwrap_or_else(|_| {
+            let late = ClientError::Deadline {
+                socket: self.client.socket().to_owned(),
+                deadline: self.deadline,
+            };
+            Err(ApiError::new(ErrorCode::Deadline, late.to_string(), ""))
+        })
+    }
+
+    async fn answer(&self, view: &str, uri: &Uri) -> Result<Value, ApiError> {
         let (cluster, _) = self
             .cluster
             .get(
@@ -200,8 +214,25 @@ fn node(name: &str) -> Result<PeerName, ApiError> {
 }
 
 fn json(answer: &impl Serialize) -> Result<Value, ApiError> {
-    let invalid = |error: serde_json::Error| {
-        ApiError::new(control::ErrorCode::Internal, error.to_string(), "")
-    };
+    let invalid =
+        |error: serde_json::Error| ApiError::new(ErrorCode::Internal, error.to_string(), "");
     serde_json::to_value(answer).map_err(invalid)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn view_ends_at_its_deadline() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("weft.sock");
+        let _silent = UnixListener::bind(&socket).unwrap();
+        let client = Client::new(socket, Duration::from_secs(5));
+        let answers = Answers::new(client, Duration::from_millis(20));
+        let error = answers.view("overview", &Uri::default()).await.unwrap_err();
+        assert!(error.to_string().contains("within 20ms"), "{error}");
+    }
 }

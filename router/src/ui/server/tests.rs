@@ -6,8 +6,9 @@ use super::*;
 
 /// The status of a request, and whether it reached the API socket. There is none, so that gives 503.
 async fn status(method: &str, target: &str, headers: &[(&str, &str)]) -> u16 {
-    let client = Client::new("/nonexistent/weft.sock", std::time::Duration::from_secs(1));
-    let app = app(Answers::new(client), "secret".to_owned());
+    let deadline = std::time::Duration::from_secs(8);
+    let client = Client::new("/nonexistent/weft.sock", deadline);
+    let app = app(Answers::new(client, deadline), "secret".to_owned());
     let mut request = Request::builder().method(method).uri(target);
     for (name, value) in headers {
         request = request.header(*name, *value);
