@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::value_parser;
@@ -28,6 +28,8 @@ use output::Output;
 
 /// Maximum delay until Ctrl-C ends the capture.
 const TURN: Duration = Duration::from_millis(100);
+/// Maximum delay until the pod's end stops the capture. Another pod may get its address.
+const POD_CHECK: Duration = Duration::from_secs(1);
 
 /// Flags of `weft capture`.
 #[derive(Debug, clap::Args)]
@@ -75,6 +77,8 @@ fn capture(args: &Args) -> anyhow::Result<()> {
     }
     let pod = pods::find(&args.router.client(), &args.pod, &command).map_err(anyhow::Error::msg)?;
     let packets = args.packets(&pod)?;
+    let mut netlink = Netlink::open()?;
+    let interfaces = args.interfaces(&mut netlink, &pod)?;
     let interrupt = Interrupt::install().context("cannot handle signals")?;
     let Some(mut capture) = Capture::start(&packets)? else {
         bail!("too many captures run on this node: end one of them");
@@ -86,7 +90,15 @@ fn capture(args: &Args) -> anyhow::Result<()> {
         None => File::from(io::stdout().as_fd().try_clone_to_owned()?),
     };
     let mut output = Output::start(file.try_clone()?, args.count)?;
+    let mut checked = Instant::now();
     while interrupt.check().is_ok() && output.is_open() {
+        if checked.elapsed() >= POD_CHECK {
+            checked = Instant::now();
+            if !all_exist(&mut netlink, &interfaces)? {
+                let _ = writeln!(io::stderr(), "the pod has ended");
+                break;
+            }
+        }
         let mut fds = [
             PollFd::new(capture.log.as_fd(), PollFlags::POLLIN),
             // Becomes ready when the reader of a pipe has ended.
@@ -110,6 +122,15 @@ fn capture(args: &Args) -> anyhow::Result<()> {
     // Standard error may be closed.
     let _ = writeln!(io::stderr(), "{captured} packets captured, {lost} lost");
     Ok(())
+}
+
+fn all_exist(netlink: &mut Netlink, interfaces: &[u32]) -> anyhow::Result<bool> {
+    for index in interfaces {
+        if netlink.link_by_index(*index)?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn is_ready(log: &PacketLog) -> io::Result<bool> {
@@ -158,16 +179,22 @@ impl Args {
         {
             bail!("invalid --host {host}: the pod has no address of this family");
         }
-        let mut netlink = Netlink::open()?;
-        for interface in &packets.interfaces {
-            if netlink.link(interface)?.is_none() {
-                bail!(
-                    "the interface {interface} of {} is not here: run this command in the network \
-                     namespace of the router",
-                    self.pod
-                );
-            }
-        }
         Ok(packets)
+    }
+
+    /// The indexes of the pod's interfaces. Unlike a name, an index is not used again.
+    fn interfaces(&self, netlink: &mut Netlink, pod: &[PodStatus]) -> anyhow::Result<Vec<u32>> {
+        let index = |interface: &String| match netlink.link(interface)? {
+            Some(link) => Ok(link.index),
+            None => bail!(
+                "the interface {interface} of {} is not here: run this command in the network \
+                 namespace of the router",
+                self.pod
+            ),
+        };
+        pod.iter()
+            .map(|pod| &pod.node_interface)
+            .map(index)
+            .collect()
     }
 }

@@ -13,6 +13,7 @@ use nix::unistd::Pid;
 use crate::cluster::{WEFT, cluster, eventually, nft, v4};
 use crate::encrypted::{MARK, Password};
 use crate::firewalls::shell;
+use crate::outside::delete_pod;
 use crate::verbs::{try_weft, weft};
 
 const PORT: u16 = 53;
@@ -217,6 +218,23 @@ fn capture_ends_with_its_reader() {
     wait_for_header(&mut capture);
     drop(capture.stdout.take());
     assert!(capture.wait().unwrap().success());
+    assert!(!rules(&world).contains("capture"));
+}
+
+/// Otherwise it would show the packets of the next pod with this address.
+#[test]
+fn capture_ends_with_its_pod() {
+    let world = cluster(1, 1, &[]);
+    let mut capture = capture(&world, &[]);
+    wait_for_header(&mut capture);
+    delete_pod(&world, 0);
+    eventually("the capture ends", || capture.try_wait().unwrap().is_some());
+    let output = capture.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(
+        output.stderr.starts_with(b"the pod has ended\n"),
+        "{output:?}"
+    );
     assert!(!rules(&world).contains("capture"));
 }
 
