@@ -20,7 +20,11 @@ pub(super) struct Watch {
 impl Watch {
     /// Raises or clears the conditions.
     pub(super) fn check(&mut self, conditions: &Conditions) {
-        let table = Conntrack::read().unwrap_or_default();
+        self.update(Conntrack::read(), conditions);
+    }
+
+    fn update(&mut self, table: Option<Conntrack>, conditions: &Conditions) {
+        let Some(table) = table else { return };
         self.level = self
             .level
             .next(self.last.as_ref().unwrap_or(&table), &table);
@@ -40,7 +44,7 @@ enum Level {
     #[default]
     Normal,
     NearlyFull,
-    /// The kernel has refused new connections.
+    /// The kernel has refused new connections since the last check.
     Full,
 }
 
@@ -53,8 +57,8 @@ impl Level {
         match self {
             _ if refused => Self::Full,
             _ if !above(LOW) => Self::Normal,
-            Self::Normal if above(HIGH) => Self::NearlyFull,
-            level => level,
+            Self::Normal if !above(HIGH) => Self::Normal,
+            _ => Self::NearlyFull,
         }
     }
 
@@ -105,7 +109,7 @@ mod tests {
             (table(800, 1, 0), Level::Normal),
             (table(850, 1, 0), Level::Normal),
             (table(1000, 2, 0), Level::Full),
-            (table(950, 2, 0), Level::Full),
+            (table(950, 2, 0), Level::NearlyFull),
             (table(700, 2, 0), Level::Normal),
             // The table was full between two checks.
             (table(700, 2, 1), Level::Full),
@@ -129,6 +133,20 @@ mod tests {
             let (raised, message) = level.condition(1000).unwrap();
             assert_eq!(raised, kind);
             assert!(message.contains("nf_conntrack_max=2000"), "{message}");
+        }
+    }
+
+    #[test]
+    fn failed_read_changes_nothing() {
+        let (mut watch, conditions) = (Watch::default(), Conditions::default());
+        let (old_evictions, high) = (Some(table(100, 0, 7)), Some(table(950, 0, 7)));
+        for read in [old_evictions, None, old_evictions] {
+            watch.update(read, &conditions);
+            assert_eq!(conditions.kinds(), [].into());
+        }
+        for read in [high, None] {
+            watch.update(read, &conditions);
+            assert_eq!(conditions.kinds(), [Trouble::ConntrackNearlyFull].into());
         }
     }
 }
