@@ -52,7 +52,10 @@ fn select(pods: Vec<PodStatus>, text: &str) -> Result<Option<Vec<PodStatus>>, St
         Some(other) => Err(format!(
             "{text:?} means {} in container {}, and {} in container {}: name its namespace too, or \
              the container",
-            first.name, first.container_id, other.name, other.container_id
+            shown(&first.name),
+            shown(&first.container_id),
+            shown(&other.name),
+            shown(&other.container_id)
         )),
     }
 }
@@ -110,6 +113,17 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn error_escapes_names() {
+        let all = vec![
+            pod("a\x1b/db", "1\x1b", "eth0", [10, 32, 0, 1]),
+            pod("b\x1b/db", "2\x1b", "eth0", [10, 32, 0, 2]),
+        ];
+        let error = select(all, "db").unwrap_err();
+        assert_eq!(error.matches(r"\u{1b}").count(), 4, "{error:?}");
+    }
+
     #[test]
     fn error_names_the_node_of_another_pod() {
         let web = PodView {
