@@ -142,7 +142,7 @@ const RULES: &[(&str, &str, &str)] = &[
         UNTRACKED,
         "Table of tracked connections full",
         "The kernel could not track the connection of a packet, of a pod or of the node. Its table \
-        is full, which `weft status -v` shows. Or two packets began one connection at once; a few \
+        is full, which `weft status` shows. Or two packets began one connection at once; a few \
         are normal.",
     ),
 ];

@@ -140,10 +140,19 @@ fn pods(status: &Status) -> String {
         .bridge_addresses
         .first()
         .map_or_else(String::new, |net| format!("gateway {}, ", net.addr()));
-    format!(
-        "{} attached, {gateway}MTU {}",
-        status.node.pods, overlay.mtu
-    )
+    let tracked = status.tracked.map_or_else(String::new, |table| {
+        format!(
+            ", conntrack {} % full",
+            table.used * 100 / table.limit.max(1)
+        )
+    });
+    let (pods, mtu) = (status.node.pods, overlay.mtu);
+    let line = |gateway: &str| format!("{pods} attached, {gateway}MTU {mtu}{tracked}");
+    // A long IPv6 address would push the rest out of the line.
+    match line(&gateway) {
+        all if all.len() <= WIDTH - LABEL => all,
+        _ => line(""),
+    }
 }
 
 fn explain(fault: &Fault) -> String {

@@ -40,7 +40,7 @@ health     good
 node       node-1 at 192.0.2.1, weft 0.1.0, up 1m30s
 links      1 of 1 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, 524286 free on this node
-pods       1 attached, gateway 10.32.0.1, MTU 1450
+pods       1 attached, gateway 10.32.0.1, MTU 1450, conntrack 0 % full
 ";
     assert_page(&healthy(), NOW, expected);
 }
@@ -87,7 +87,7 @@ health     bad: node-3 is unreachable
 node       node-1 at 192.0.2.1, weft 0.1.0, up 1m30s
 links      2 of 3 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, 524286 free on this node
-pods       1 attached, gateway 10.32.0.1, MTU 1450
+pods       1 attached, gateway 10.32.0.1, MTU 1450, conntrack 0 % full
 
   node-3, for 1m15s: no reply on UDP 6784 and 6783
 ";
@@ -106,7 +106,7 @@ health     bad: no address can be handed out
 node       node-1 at 192.0.2.1, weft 0.1.0, up 1m30s
 links      1 of 1 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, none for new pods
-pods       1 attached, MTU 1450
+pods       1 attached, MTU 1450, conntrack 0 % full
 
   no address can be handed out: the range is not divided among nodes yet
 ";
@@ -120,7 +120,7 @@ health     starting: no address can be handed out, and 1 more
 node       node-1 at 192.0.2.1, weft 0.1.0, up 2s
 links      0 of 1 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, none for new pods
-pods       1 attached, MTU 1450
+pods       1 attached, MTU 1450, conntrack 0 % full
 
   no address can be handed out: the range is not divided among nodes yet
   node-2, for 2s: no answer yet
@@ -140,7 +140,7 @@ health     bad: the host's firewall blocks pods
 node       node-1 at 192.0.2.1, weft 0.1.0, up 1m30s
 links      1 of 1 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, 524286 free on this node
-pods       1 attached, gateway 10.32.0.1, MTU 1450
+pods       1 attached, gateway 10.32.0.1, MTU 1450, conntrack 0 % full
 
   forwarding_blocked, for 2m10s: {remedy}
 "
@@ -162,7 +162,7 @@ health     bad: this node has left the network, and 1 more
 node       node-1 at 192.0.2.1, weft 0.1.0, up 1m30s
 links      no other node, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, 524286 free on this node
-pods       1 attached, gateway 10.32.0.1, MTU 1450
+pods       1 attached, gateway 10.32.0.1, MTU 1450, conntrack 0 % full
 
   left, for 2m10s: `weft connect ADDRESS` brings it back
   kubernetes_api, for 2m10s: the API server does not answer
@@ -204,4 +204,19 @@ fn colour_marks_the_faulty_line() {
     assert_eq!(red.len(), 2, "{red:?}");
     assert!(red.iter().all(|line| line.contains("\x1b[1;31m")));
     assert!(red[1].starts_with("links "));
+}
+
+#[test]
+fn pods_line_has_the_fill_of_the_connection_table() {
+    let mut status = healthy();
+    status.tracked = None;
+    assert_eq!(pods(&status), "1 attached, gateway 10.32.0.1, MTU 1450");
+    status.tracked = Some(control::TrackedConnections {
+        used: 930,
+        limit: 1000,
+    });
+    let expected = "1 attached, gateway 10.32.0.1, MTU 1450, conntrack 93 % full";
+    assert_eq!(pods(&status), expected);
+    status.overlay.bridge_addresses = vec!["fd12:3456:789a:1:8000::1/64".parse().unwrap()];
+    assert_eq!(pods(&status), "1 attached, MTU 1450, conntrack 93 % full");
 }
