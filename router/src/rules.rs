@@ -138,6 +138,7 @@ pub(crate) const NFPROTO_IPV4: u8 = 2;
 pub(crate) const NFPROTO_IPV6: u8 = 10;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
+pub(crate) const SCTP: u8 = 132;
 /// Flags of TCP (RFC 9293 §3.1).
 pub(crate) const SYN: u8 = 2;
 pub(crate) const ACK: u8 = 16;

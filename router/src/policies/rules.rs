@@ -25,7 +25,7 @@ use policy::{DirectionTables, PortSet, PortSetId, Protocol, Tables};
 
 use crate::rules::{
     ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, NEIGHBOUR_ADVERT, NFPROTO_IPV4,
-    NFPROTO_IPV6, PodInterface, SYN, TCP, UDP, accept, drop_as, is, is_not, load, octets,
+    NFPROTO_IPV6, PodInterface, SCTP, SYN, TCP, UDP, accept, drop_as, is, is_not, load, octets,
     policy_table_of, rule,
 };
 
@@ -81,8 +81,6 @@ impl Generation {
         (self.0 << (marks.trailing_zeros() % u32::BITS)) & marks
     }
 }
-
-const SCTP: u8 = 132;
 
 /// Names of the sets.
 const PEERS: &str = "peers";

@@ -11,13 +11,12 @@ use hostnet::nft::{
     Base, Chain, ChainKind, Expr, Family, Hook, HookPoint, Meta, Table, Verdict, padded,
 };
 
-use super::{TCP, UDP, is, is_ipv4, is_ipv6, is_not, load, octets, rule};
+use super::{SCTP, TCP, UDP, is, is_ipv4, is_ipv6, is_not, load, octets, rule};
 
 /// The counter of logged packets, in both tables.
 pub const LOGGED: &str = "logged";
 /// The chain that logs the packets with the wanted host and port.
 const SELECT: &str = "select";
-const SCTP: u8 = 132;
 /// After connection tracking has joined fragments, and before addresses are translated.
 const BEFORE_TRANSLATION: i32 = -150;
 const AFTER_TRANSLATION: i32 = 200;

@@ -1,5 +1,6 @@
 //! The document: markup, style and script in one, with a policy that allows nothing else.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ring::digest::{SHA256, digest};
 
 const MARKUP: &str = include_str!("page.html");
@@ -46,43 +47,13 @@ impl Default for Page {
 
 /// The hash of an inline script or style (Content Security Policy Level 3, §2.3.1).
 fn hash(text: &str) -> String {
-    format!(
-        "sha256-{}",
-        base64(digest(&SHA256, text.as_bytes()).as_ref())
-    )
-}
-
-/// Encodes bytes as RFC 4648 §4 says.
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for group in bytes.chunks(3) {
-        let byte = |at: usize| u32::from(group.get(at).copied().unwrap_or(0));
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for digit in 0..4 {
-            text.push(match digit <= group.len() {
-                true => DIGITS[(bits >> (18 - 6 * digit) & 63) as usize].into(),
-                false => '=',
-            });
-        }
-    }
-    text
+    let hash = digest(&SHA256, text.as_bytes());
+    format!("sha256-{}", BASE64_STANDARD.encode(hash))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// RFC 4648 §10.
-    #[test]
-    fn base64_has_the_digits_of_the_rfc() {
-        let encoded =
-            ["", "f", "fo", "foo", "foob", "fooba", "foobar"].map(|text| base64(text.as_bytes()));
-        let expected = [
-            "", "Zg==", "Zm8=", "Zm9v", "Zm9vYg==", "Zm9vYmE=", "Zm9vYmFy",
-        ];
-        assert_eq!(encoded, expected);
-    }
 
     /// A browser hashes what is between the tags, so nothing may end them early.
     #[test]

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Value, json};
 
 /// Keys without a character (WebDriver §17.4.2).
@@ -207,7 +208,7 @@ impl Browser {
     /// A picture of the window as PNG.
     pub(crate) fn picture(&self) -> Vec<u8> {
         let picture = self.call("GET", &format!("{}/screenshot", self.session), &Value::Null);
-        from_base64(picture.as_str().unwrap())
+        BASE64_STANDARD.decode(picture.as_str().unwrap()).unwrap()
     }
 }
 
@@ -223,25 +224,4 @@ impl Drop for Browser {
         let _ = self.driver.kill();
         let _ = self.driver.wait();
     }
-}
-
-/// Decodes RFC 4648 §4.
-fn from_base64(text: &str) -> Vec<u8> {
-    let digit = |byte: u8| match byte {
-        b'A'..=b'Z' => byte - b'A',
-        b'a'..=b'z' => byte - b'a' + 26,
-        b'0'..=b'9' => byte - b'0' + 52,
-        b'+' => 62,
-        _ => 63,
-    };
-    let text = text.trim_end_matches('=').as_bytes();
-    let groups = text.chunks(4).flat_map(|group| {
-        let bits = group
-            .iter()
-            .fold(0_u32, |bits, byte| bits << 6 | u32::from(digit(*byte)));
-        let bits = bits << (6 * (4 - group.len()));
-        let [_, bytes @ ..] = bits.to_be_bytes();
-        bytes.into_iter().take(group.len() - 1)
-    });
-    groups.collect()
 }

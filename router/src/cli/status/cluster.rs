@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use control::{Health, Problem, Survey, problems};
+use lab::cleanup::counted;
 use serde::Serialize;
 
 use super::super::shown;
@@ -41,7 +42,7 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
         .map_or(Health::Good, |problem| problem.health);
     let found = match problems.len() {
         0 => String::new(),
-        found => format!(": {}", count(found as u64, "problem")),
+        found => format!(": {}", counted(found, "problem")),
     };
     let (start, end) = match colour {
         true => (paint(health), "\x1b[0m"),
@@ -50,8 +51,8 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
     let mut out = format!(
         "health     {start}{}{found}{end}\ncluster    {}, {}, seen from {}\n",
         health.as_str(),
-        count(nodes as u64, "node"),
-        count(pods, "pod"),
+        counted(nodes, "node"),
+        counted(usize::try_from(pods).unwrap_or(usize::MAX), "pod"),
         survey.via
     );
     for problem in problems {
@@ -67,12 +68,6 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
         );
     }
     out
-}
-
-/// A number of things.
-fn count(number: u64, thing: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {thing}{plural}")
 }
 
 #[cfg(test)]
