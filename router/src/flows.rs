@@ -65,6 +65,8 @@ pub struct Sums {
     measured: Option<Duration>,
     /// Number of connections whose bytes are missing, because there are too many.
     uncounted: usize,
+    /// Number of open connections whose bytes the kernel does not count.
+    without_counters: usize,
 }
 
 /// A connection in the last reading.
@@ -111,6 +113,7 @@ impl Table {
                 others: None,
                 measured: None,
                 uncounted: 0,
+                without_counters: 0,
             },
             entries: Vec::new(),
             hasher: RandomState::new(),
@@ -125,7 +128,7 @@ impl Table {
         let sums = &mut self.sums;
         sums.names.update(cluster, now);
         sums.flows.clear();
-        (sums.others, sums.uncounted) = (None, 0);
+        (sums.others, sums.uncounted, sums.without_counters) = (None, 0, 0);
         self.readings += 1;
         let passed = now.saturating_sub(self.read);
         sums.measured = (self.readings > 1 && !passed.is_zero()).then_some(passed);
@@ -193,14 +196,26 @@ impl Sums {
         });
         let mut answer = rows::answer(flows.chain(denied).chain(others).collect(), query);
         answer.measured_secs = self.measured.map(|time| time.as_secs_f64());
-        answer.problem = (self.uncounted > 0).then(|| {
-            format!(
-                "{}: the bytes of {} connections are missing, because a node counts at most \
-                {MOST_ENTRIES}",
-                self.names.here, self.uncounted
-            )
-        });
+        answer.problem = self.problem();
         answer
+    }
+
+    /// Why bytes are missing.
+    fn problem(&self) -> Option<String> {
+        let (count, cause) = match (self.uncounted, self.without_counters) {
+            (0, 0) => return None,
+            (0, count) => (
+                count,
+                "they began before weft first ran there, or while \
+                net.netfilter.nf_conntrack_acct was 0"
+                    .to_owned(),
+            ),
+            (count, _) => (count, format!("a node counts at most {MOST_ENTRIES}")),
+        };
+        let node = &self.names.here;
+        Some(format!(
+            "{node}: the bytes of {count} connections are missing: {cause}"
+        ))
     }
 
     /// Adds up the smallest flows if there are more than this.
@@ -257,6 +272,8 @@ impl Reading<'_> {
         } = *connection;
         let ends = (client, connection.client_port, server, port);
         let number = table.hasher.hash_one((connection.id, ends, protocol));
+        table.sums.without_counters +=
+            usize::from(connection.sent.is_none() && !connection.is_closed);
         let bytes = |counted: Option<Counted>| counted.map_or(0, |all| all.bytes);
         let (sent, received) = (bytes(connection.sent), bytes(connection.received));
         // The kernel gives the number again to a connection with the same addresses and ports.

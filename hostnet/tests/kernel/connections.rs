@@ -110,7 +110,10 @@ fn connections_have_their_bytes_in_both_families() {
 #[test]
 fn a_connection_without_an_answer_says_how_long_it_waits() {
     let world = looped();
-    nft(&world, "table inet track { chain out { type filter hook output priority 0; ct state new; }; }");
+    nft(
+        &world,
+        "table inet track { chain out { type filter hook output priority 0; ct state new; }; }",
+    );
     let port = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[100]);
     let waited = || world.run(|| tracked(&world, UDP, port).waited);
     let before = waited();

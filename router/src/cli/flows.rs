@@ -1,12 +1,14 @@
 //! `weft flows`: shows who talks to whom in the cluster.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::Duration;
 
 use control::{
-    Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, MissingNode, Survey, SurveyRequest,
+    ClusterView, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, MissingNode, Survey,
+    SurveyRequest,
 };
 use serde::Serialize;
 use wire::PeerName;
@@ -111,6 +113,11 @@ fn ask(args: &Args) -> Result<String, String> {
         sleep(NEXT_LOOK);
         survey = look()?;
     }
+    if survey.flows.total == 0 {
+        // The flows of ended pods are still listed, so an unknown name is no error before.
+        let cluster = client.cluster().map_err(|error| error.to_string())?;
+        args.check_names(&cluster)?;
+    }
     match args.output {
         Format::Text => Ok(Page(&survey).to_string()),
         Format::Json => {
@@ -134,6 +141,38 @@ struct Json {
 }
 
 impl Args {
+    /// Finds names that nothing in the cluster has, so that a typing mistake is not taken for
+    /// silence.
+    fn check_names(&self, cluster: &ClusterView) -> Result<(), String> {
+        let is_node = |name: &str| cluster.nodes.iter().any(|node| node == name);
+        if let Some(node) = self.nodes.iter().find(|node| !is_node(node.as_str())) {
+            return Err(format!(
+                "unknown --node {node}: `weft status peers` lists the nodes"
+            ));
+        }
+        let is_known = |text: &str| {
+            let name = text.split(':').next().unwrap_or(text);
+            let mut pods = cluster.pods.iter();
+            // Addresses may be anywhere.
+            let is_address = text.starts_with(['[', ':'])
+                || text.contains("::")
+                || name
+                    .chars()
+                    .all(|char| char.is_ascii_digit() || "./".contains(char));
+            is_address
+                || cluster.nodes.iter().any(|node| node.contains(name))
+                || pods.any(|pod| pod.name.contains(name))
+        };
+        let mut names = self.about.iter().chain(&self.from).chain(&self.to);
+        match names.find(|name| name.parse::<IpAddr>().is_err() && !is_known(name)) {
+            Some(name) => Err(format!(
+                "no pod, workload, namespace or node is called {}: `weft flows` shows all flows",
+                shown(name)
+            )),
+            None => Ok(()),
+        }
+    }
+
     fn query(&self) -> FlowQuery {
         FlowQuery {
             about: self.about.clone(),
@@ -389,6 +428,35 @@ since 4 s, from 2 of 3 nodes
             Page(&Survey::default()).to_string(),
             "no flows\nwithout rates, from 0 of 0 nodes\n"
         );
+    }
+
+    #[test]
+    fn unknown_names_are_no_silence() {
+        use clap::{Args as _, FromArgMatches as _};
+        let cluster = ClusterView {
+            nodes: vec!["node-1".to_owned()],
+            pods: vec![control::PodView {
+                name: "shop/db-0".to_owned(),
+                workload: None,
+                node: "node-1".to_owned(),
+                addresses: Vec::new(),
+            }],
+            policies: Vec::new(),
+        };
+        for (line, is_known) in [
+            ("shop/db:5432 --from 10.0.0.0/8 --node node-1", true),
+            ("--to fd00::/8 --from node-1", true),
+            ("--to shop/bd", false),
+            ("--node node-9", false),
+        ] {
+            let command = Args::augment_args(clap::Command::new("flows").no_binary_name(true));
+            let args = Args::from_arg_matches(&command.get_matches_from(line.split(' ')));
+            assert_eq!(
+                args.unwrap().check_names(&cluster).is_ok(),
+                is_known,
+                "{line}"
+            );
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use control::{EndKind, FlowEnd, FlowsBy};
 use hostnet::nft::TrackedConnection;
+use ipnet::IpNet;
 use policy::{Cluster, Pod};
 
 use super::workload;
@@ -115,9 +116,12 @@ impl End<'_> {
     }
 
     /// Whether this is the end's pod, with or without its namespace, its workload, its namespace,
-    /// its node, or its address.
+    /// its node, its address or a network around it.
     pub(super) fn is(&self, text: &str) -> bool {
-        if text.parse() == Ok(self.address) || self.node() == Some(text) {
+        let is_within = text
+            .parse()
+            .is_ok_and(|net: IpNet| net.contains(&self.address));
+        if text.parse() == Ok(self.address) || is_within || self.node() == Some(text) {
             return true;
         }
         let Some(Owner::Pod { pod, .. }) = self.owner else {

@@ -30,17 +30,25 @@ pub(super) fn selects(
     verdict: &FlowVerdict,
 ) -> bool {
     let [from, to] = &ends;
-    let is = |end: &End<'_>, wanted: &Option<String>| {
-        wanted.as_ref().is_none_or(|wanted| end.is(wanted))
+    // As the column TO has it: `db:5432`, `[fd00::1]:53/udp`.
+    let is_server = |text: &str| {
+        text.rsplit_once(':').is_some_and(|(name, rest)| {
+            let number = rest.split('/').next().unwrap_or(rest);
+            number.parse() == Ok(port) && to.is(name.trim_matches(['[', ']']))
+        })
     };
+    let is_end = |text: &str| ends.iter().any(|end| end.is(text) || end.contains(text));
     let mut about = query.about.iter();
     let mut nodes = query.nodes.iter();
     query.port.is_none_or(|wanted| port == wanted)
         && (!query.failed || is_failed(verdict))
-        && is(from, &query.from)
-        && is(to, &query.to)
+        && query.from.as_ref().is_none_or(|text| from.is(text))
+        && query
+            .to
+            .as_ref()
+            .is_none_or(|text| to.is(text) || is_server(text))
         && nodes.all(|node| ends.iter().any(|end| end.node() == Some(node.as_str())))
-        && about.all(|text| ends.iter().any(|end| end.is(text) || end.contains(text)))
+        && about.all(|text| is_end(text) || is_server(text))
 }
 
 /// Adds up the flows of several nodes.

@@ -199,7 +199,11 @@ fn a_flow_that_another_node_denies_is_one_row() {
     for (received, rows) in [(0, 1), (9, 2)] {
         let mut table = Table::new("node-1");
         read(&mut table, SECOND, &[]);
-        read(&mut table, 2 * SECOND, &[connection(WEB, DB, [500, received])]);
+        read(
+            &mut table,
+            2 * SECOND,
+            &[connection(WEB, DB, [500, received])],
+        );
         let client = table.sums().answer(&all(FlowsBy::Pod), &[], 2 * SECOND);
         let mut server = client.clone();
         (server.rows[0].sent, server.rows[0].verdict) = (0, denied.clone());
@@ -281,6 +285,9 @@ fn queries_select_flows_by_their_ends() {
         ("shop", &[80, 443], &[22], &[22, 80, 443]),
         ("node-1", &[80, 443], &[22], &[22, 80, 443]),
         ("payments/web", &[], &[], &[]),
+        ("payments/db:80", &[], &[80], &[80]),
+        ("db:81", &[], &[], &[]),
+        ("203.0.113.0/24", &[], &[443], &[443]),
         ("pay", &[], &[], &[22, 80]),
         (DB, &[22], &[80], &[22, 80]),
         (OUTSIDE, &[], &[443], &[443]),
@@ -351,6 +358,19 @@ fn many_connections_are_counted_once_or_reported() {
     // Some were not remembered, and must not count as new.
     assert_eq!(count(2 * step..most + 2 * step), (0, true));
     assert_eq!(count(2 * step..most + 2 * step), (0, false));
+}
+
+#[test]
+fn connections_without_counters_are_reported() {
+    let mut table = Table::new("node-1");
+    let old = TrackedConnection {
+        sent: None,
+        received: None,
+        ..connection(WEB, DB, [0, 0])
+    };
+    read(&mut table, SECOND, &[old]);
+    let flows = table.sums().answer(&all(FlowsBy::Pod), &[], SECOND);
+    assert!(flows.problem.unwrap().contains("nf_conntrack_acct"));
 }
 
 #[test]

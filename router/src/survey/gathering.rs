@@ -8,6 +8,9 @@ use wire::PeerId;
 use crate::connectivity::tester::Candidate;
 use crate::flows::merge;
 
+const SILENT: &str = "no report in time. Its router hangs, is very busy or needs an update: run \
+    `weft status` there";
+
 /// A survey that waits for reports.
 #[derive(Debug)]
 pub struct Gathering {
@@ -67,8 +70,8 @@ impl Gathering {
         let silent = self.waiting.into_values().map(|node| MissingNode {
             name: node.name.to_string(),
             reason: match node.version.filter(|theirs| theirs != version) {
-                Some(theirs) => format!("no report in time. It runs weft {theirs}"),
-                None => "no report in time".to_owned(),
+                Some(theirs) => format!("no report in time. It runs weft {theirs}: update it"),
+                None => SILENT.to_owned(),
             },
         });
         survey.missing.extend(silent);
@@ -117,7 +120,7 @@ mod tests {
             .map(|one| (&one.name[..], &one.reason[..]))
             .collect();
         let expected = [
-            ("node4", "no report in time. It runs weft 0.1.0"),
+            ("node4", "no report in time. It runs weft 0.1.0: update it"),
             ("node5", "unreachable"),
         ];
         assert_eq!(missing, expected);

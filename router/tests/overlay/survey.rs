@@ -162,9 +162,9 @@ fn hanging_node_is_named() {
     });
     let missing = survey.missing.iter();
     let missing: Vec<_> = missing
-        .map(|node| (&node.name[..], &node.reason[..]))
+        .map(|node| (&node.name[..], node.reason.starts_with("no report in time")))
         .collect();
-    assert_eq!(missing, [("node3", "no report in time")]);
+    assert_eq!(missing, [("node3", true)]);
     // Soon, both others miss it. That is one problem.
     let mut found: Vec<Problem> = Vec::new();
     eventually("the links are down", || {
