@@ -1,5 +1,6 @@
 //! The problems of a cluster: each cause once, however many nodes notice it.
 
+mod loss;
 #[cfg(test)]
 mod tests;
 
@@ -182,9 +183,15 @@ impl<'a> Nodes<'a> {
                 node: Some(node.to_owned()),
                 pod: None,
                 text,
-                detail: match kernel {
-                    true => format!("{reason}. The kernel carries what pods send"),
-                    false => reason.to_owned(),
+                detail: match (kernel, all) {
+                    (true, _) => format!("{reason}. The kernel carries what pods send"),
+                    (false, true) => format!(
+                        "{reason}. Check that the node and its router run, and that no firewall \
+                         blocks them. If it is gone for good: weft rmpeer {node}"
+                    ),
+                    (false, false) => {
+                        format!("{reason}. Check the firewalls and routes between these nodes")
+                    }
                 },
                 for_secs: longest(&links),
             }
@@ -254,7 +261,11 @@ impl<'a> Nodes<'a> {
     /// Links that lose packets or carry only small ones.
     fn degraded(&self) -> Vec<Problem> {
         let is_degraded = |link: &LinkReport| link.state == PeerState::Degraded;
-        let groups = self.by_node(self.pairs(is_degraded));
+        let mut pairs = self.pairs(is_degraded);
+        for (pair, link) in self.survey.lossy_links() {
+            pairs.entry(pair).or_insert(link);
+        }
+        let groups = self.by_node(pairs);
         let problem = |(node, links): Group<'_>| {
             let losses = links.iter().filter_map(|(_, link)| link.loss_percent);
             let losses: BTreeSet<_> = losses.filter(|loss| *loss > 0).collect();
@@ -269,7 +280,10 @@ impl<'a> Nodes<'a> {
                 (Some(loss), _) => format!("loses {loss} % of packets on {on}"),
                 _ => format!("has trouble on {on}"),
             };
-            let reason = links.iter().find_map(|(_, link)| link.reason.as_deref());
+            // The reason and the age of a link that is up say nothing about its loss.
+            let degraded = links.iter().copied().filter(|(_, link)| is_degraded(link));
+            let degraded: Vec<_> = degraded.collect();
+            let reason = degraded.iter().find_map(|(_, link)| link.reason.as_deref());
             let detail = match (links.len(), reason) {
                 (2.., _) if !losses.is_empty() => {
                     "the bad links share this node: look at its cable, port or bond".to_owned()
@@ -284,7 +298,7 @@ impl<'a> Nodes<'a> {
                 pod: None,
                 text,
                 detail,
-                for_secs: longest(&links),
+                for_secs: longest(&degraded),
             }
         };
         groups.into_iter().map(problem).collect()
@@ -384,12 +398,13 @@ fn explains(report: &NodeReport, reason: &str) -> bool {
 fn denied(reports: &[NodeReport]) -> Vec<Problem> {
     let denied = reports.iter().flat_map(|report| &report.denied);
     let latest = denied.filter(|one| one.last <= DENIED && !one.audited);
-    let mut causes: BTreeMap<_, BTreeMap<_, BTreeSet<_>>> = BTreeMap::new();
+    let mut causes: BTreeMap<_, BTreeMap<_, BTreeMap<_, u64>>> = BTreeMap::new();
     for one in latest {
         let connection = &one.connection;
         let clients = causes.entry((&one.reason, &connection.port)).or_default();
         let servers = clients.entry(&connection.client).or_default();
-        servers.insert(&connection.server);
+        let last = servers.entry(&connection.server).or_insert(one.last);
+        *last = one.last.min(*last);
     }
     let name = |end: &crate::PolicyEnd| {
         let name = end.name.clone();
@@ -402,9 +417,19 @@ fn denied(reports: &[NodeReport]) -> Vec<Problem> {
     let mut causes: Vec<_> = causes.into_iter().collect();
     causes.sort_by_key(|(_, clients)| Reverse(clients.len()));
     let problems = causes.into_iter().filter_map(|((reason, port), clients)| {
-        let client = clients.keys().next()?;
-        let servers: BTreeSet<_> = clients.values().flatten().collect();
-        let server = name(servers.first()?);
+        let (client, of_client) = clients.first_key_value()?;
+        let server = of_client.keys().next()?;
+        let last = clients.values().flat_map(BTreeMap::values).min()?;
+        let detail = format!(
+            "{reason}, last denied {last} s ago. To see how to allow it: weft policy why {} {} {}",
+            argument(client),
+            argument(server),
+            port.to_lowercase()
+                .replace(' ', "/")
+                .trim_start_matches("tcp/"),
+        );
+        let server = name(server);
+        let servers: BTreeSet<_> = clients.values().flat_map(BTreeMap::keys).collect();
         let verb = if clients.len() > 1 { "are" } else { "is" };
         let (others, servers) = (more(clients.len()), more(servers.len()));
         let text = format!("{others} {verb} denied {port} of {server}{servers}");
@@ -419,11 +444,19 @@ fn denied(reports: &[NodeReport]) -> Vec<Problem> {
             node,
             pod,
             text: text.trim_start().to_owned(),
-            detail: reason.clone(),
+            detail,
             for_secs: None,
         })
     });
     problems.take(MOST_DENIED).collect()
+}
+
+/// Names an end in a command. A name that a shell would change gives way to the address.
+fn argument(end: &crate::PolicyEnd) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    let name = end.node().or(end.name.as_deref());
+    let name = name.filter(|name| name.chars().all(is_plain));
+    name.map_or_else(|| end.address.to_string(), str::to_owned)
 }
 
 fn longest(links: &[(&str, &LinkReport)]) -> Option<u64> {

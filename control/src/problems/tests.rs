@@ -158,7 +158,8 @@ fn problem_names_its_cause_and_extent() {
     let found = problems(&cluster(9, &sick));
     let texts = texts(&found);
     let expected = [
-        "node-03 does not answer any of 8 nodes: no answer to probes",
+        "node-03 does not answer any of 8 nodes: no answer to probes. Check that the node and its \
+         router run, and that no firewall blocks them. If it is gone for good: weft rmpeer node-03",
         "node-05 loses 9 % of packets on 7 of 8 links: the bad links share this node: look at its \
          cable, port or bond",
     ];
@@ -245,10 +246,14 @@ fn connections_denied_for_one_reason_are_one_problem() {
     let texts = texts(&problems(&survey));
     let expected = [
         "shop/api-1 and 2 more are denied TCP 5432 of payments/db-1 and 1 more: no rule of \
-         NetworkPolicy payments/db allows it",
-        "shop/api-4 is denied TCP 5432 of payments/db-1: a rule of X denies it",
+         NetworkPolicy payments/db allows it, last denied 5 s ago. To see how to allow it: weft \
+         policy why shop/api-1 payments/db-1 5432",
+        "shop/api-4 is denied TCP 5432 of payments/db-1: a rule of X denies it, last denied 5 s \
+         ago. To see how to allow it: weft policy why shop/api-4 payments/db-1 5432",
     ];
     assert_eq!(texts, expected);
+    assert_eq!(argument(&end("shop/$(reboot)", 7)), "10.32.0.7");
+    assert_eq!(argument(&end("node a-01", 7)), "a-01");
 }
 
 /// Of two nodes, the silent one has the problem.
@@ -262,6 +267,66 @@ fn silent_node_of_two_is_the_cause() {
             name(dead),
             name(1 - dead)
         );
-        assert_eq!(texts, [expected]);
+        assert_eq!(texts.len(), 1);
+        assert!(texts[0].starts_with(&expected), "{texts:?}");
+    }
+}
+
+/// A cluster whose links are all up. `loss` gives the percent that a node measures to a peer.
+fn measured(size: usize, loss: impl Fn(usize, usize) -> u8) -> Survey {
+    let mut survey = cluster(size, &BTreeMap::new());
+    for (node, report) in survey.reports.iter_mut().enumerate() {
+        let peers = (0..size).filter(|peer| *peer != node);
+        for (peer, link) in peers.zip(&mut report.links) {
+            link.loss_percent = Some(loss(node, peer));
+        }
+    }
+    survey
+}
+
+#[test]
+fn steady_loss_on_links_that_are_up_is_a_problem() {
+    let summary = |survey: Survey| {
+        let found = problems(&survey);
+        assert_eq!((found.len(), found[0].for_secs), (1, None), "{found:?}");
+        found[0].summary()
+    };
+    let small = measured(3, |node, peer| match (node, peer) {
+        (2, 0) | (0, 2) | (2, 1) | (0, 1) => 3,
+        (1, 2) => 6,
+        _ => 0,
+    });
+    assert_eq!(
+        summary(small),
+        "node-02 loses 3 to 6 % of packets on 2 of 2 links"
+    );
+    let large = measured(100, |node, peer| match (node.min(peer), node.max(peer)) {
+        (other @ 0..69, 99) => [6, 9, 12][other % 3],
+        _ => 0,
+    });
+    assert_eq!(
+        summary(large),
+        "node-99 loses 6 to 12 % of packets on 69 of 99 links"
+    );
+    let one_link = measured(100, |node, peer| if node + peer == 1 { 9 } else { 0 });
+    assert_eq!(
+        summary(one_link),
+        "node-00 loses 9 % of packets on the link to node-01"
+    );
+}
+
+#[test]
+fn few_lost_probes_are_no_problem() {
+    for size in [2, 3, 100] {
+        let restart = measured(size, |_, peer| if peer == 0 { 6 } else { 0 });
+        let busy = measured(size, |_, _| 3);
+        let one_link = measured(size, |node, peer| if node + peer == 1 { 6 } else { 0 });
+        // One of the first eight probes.
+        let mut new = measured(size, |_, _| 12);
+        let links = new.reports.iter_mut().flat_map(|report| &mut report.links);
+        links.for_each(|link| link.since_secs = 80);
+        for survey in [restart, busy, one_link, new] {
+            assert_eq!(problems(&survey), []);
+        }
     }
 }
