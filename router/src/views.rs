@@ -14,17 +14,17 @@ mod traffic;
 
 use std::collections::BTreeMap;
 
-use control::{ClusterView, DropRate, MissingNode, PodTraffic, Problem, Survey};
+use control::{ClusterView, DropRate, MissingNode, PodTraffic, Problem, ProblemKind, Survey};
 use serde::Serialize;
 
 pub use find::{Find, Found, FoundKind, find};
 pub use link::{Link, LinkSender, PathRow, link, link_request};
 pub use matrix::{Cell, Matrix, MatrixKind};
 pub use node::{LinkRow, Node, node};
-pub use overview::{Overview, Series, overview};
+pub use overview::{LinkLoss, Overview, Series, overview};
 pub use pod::{Member, Pod, pod, pod_request};
 pub use policies::{Denied, Policies, policies};
-pub use trace::{Step, Trace, TraceQuery, trace, trace_question, trace_request};
+pub use trace::{Check, Step, Trace, TraceQuery, trace, trace_question, trace_request};
 pub use traffic::{Traffic, TrafficQuery, flows_request, namespaces_request, traffic};
 
 use crate::rules::drop_texts;
@@ -60,6 +60,28 @@ pub struct Answer<T> {
 }
 
 impl Seen<'_> {
+    /// The problem, with the number of pods if no node reaches its node. Reports lack that number.
+    fn with_pods(&self, problem: &Problem) -> Problem {
+        let mut problem = problem.clone();
+        let (ProblemKind::Down, Some(node)) = (problem.kind, &problem.node) else {
+            return problem;
+        };
+        let reports = &self.survey.reports;
+        let mut links = reports.iter().flat_map(|report| &report.links);
+        if reports.iter().any(|report| report.node == *node)
+            || links.any(|link| link.peer == *node && (!link.is_down() || link.next_hop.is_some()))
+        {
+            return problem;
+        }
+        let pods = self.cluster.pods.iter().filter(|pod| pod.node == *node);
+        problem.text = match pods.count() {
+            0 => problem.text,
+            1 => format!("{}: 1 pod is out of reach", problem.text),
+            pods => format!("{}: {pods} pods are out of reach", problem.text),
+        };
+        problem
+    }
+
     fn answer<T>(&self, command: &[&str], view: T) -> Answer<T> {
         Answer {
             via: self.survey.via.clone(),

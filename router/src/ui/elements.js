@@ -126,20 +126,23 @@ const title = (text, note, kind) =>
 const panel = (name, note, ...content) =>
   h("section", h("header", h("h2", name), note && h("span.quiet", note)), content);
 
-// columns: [title, cell of a row, class]. Cells of the class "bar" are numbers from 0 to 1.
+// columns: [title, cell of a row, class]. Cells of the class "bar" are numbers from 0 to 1, or null.
 function table({ id, label, rows, key, columns, empty }) {
   if (!rows.length) return h("p.quiet", empty);
   const isBar = (kind) => kind?.startsWith("bar");
   const heads = columns.map(([text, , kind]) => h(isBar(kind) ? "td" : "th", { class: kind }, text));
-  const cells = (row) => columns.map(([, cell, kind]) => isBar(kind) ? h("td", { class: kind, share: cell(row) })
+  const cells = (row) => columns.map(([, cell, kind]) => isBar(kind) && cell(row) !== null ? h("td", { class: kind, share: cell(row) })
     : h("td", { class: kind }, cell(row)));
-  return h("table", { id, "aria-label": label }, h("thead", h("tr", heads)),
-    h("tbody", settled(id, rows, key).map((row) => h("tr", { "data-key": key(row) }, cells(row)))));
+  return h("div.scrolls", h("table", { id, "aria-label": label }, h("thead", h("tr", heads)),
+    h("tbody", settled(id, rows, key).map((row) => h("tr", { "data-key": key(row) }, cells(row))))));
 }
 
 const highest = (rows, value) => rows.reduce((top, row) => Math.max(top, value(row)), 1);
 
-// A curve over the last hour, with a value for each minute.
+// The time that a curve covers. Nodes that have just started have less than an hour.
+const curveSpan = ({ length }) => length > 60 ? "1 h" : length > 1 ? `${length - 1} min` : "now";
+
+// A curve with a value for each minute, and a last one for now.
 function curve(values) {
   const top = highest(values, (value) => value) * 1.05, last = Math.max(1, values.length - 1);
   const points = values.map((value, x) => `${x},${(30 - 30 * value / top).toFixed(1)}`).join("L");

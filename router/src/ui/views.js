@@ -63,26 +63,32 @@ function senderTable({ id, label, rows, columns }) {
 const nodeColumn = ["Node", (pod) => nodeLink(pod.node)];
 
 function lossTable(rows, columns = []) {
-  const top = highest(rows, (loss) => loss.rate);
+  const top = highest(rows, (loss) => loss.rate ?? 0);
   return table({ id: "lost", label: "Lost packets by reason", rows, key: (loss) => loss.reason, empty: "None.", columns: [
     ["Reason", (loss) => loss.advice ? h("details", h("summary", loss.text), h("p.quiet", loss.advice)) : loss.text, "name"],
     ...columns,
-    ["Packets", (loss) => rate(loss.rate), "number"],
-    ["", (loss) => loss.rate / top, "bar roomy"],
+    ["Packets", (loss) => loss.percent ?? rate(loss.rate), "number"],
+    ["", (loss) => loss.percent ? null : loss.rate / top, "bar roomy"],
   ] });
 }
+
+// Only probes measure the loss between nodes, so its row has a percentage instead of a rate.
+const linkLossRow = ({ least, most, node }) => ({
+  reason: "link_loss", text: "Lost between nodes", nodes: [node], percent: `${least < most ? `${least} to ` : ""}${most} %`,
+  advice: "The share of lost probes on the bad links. Look at the cable, port or bond of the node that they share.",
+});
 
 // The state of a link in words.
 function linkState({ state, loss, via, reason }) {
   const words = { degraded: loss ? `${loss} % lost` : reason ?? "degraded", relayed: `through ${via}`, unknown: "no report" };
-  return [mark(state), words[state] ?? state];
+  return [mark(state), words[state] ?? state, loss > 0 && (state === "up" || state === "relayed") && `, ${loss} % lost`];
 }
 
 const more = (total, shown, what) => total > shown && h("p.quiet", `${count(total - shown)} more ${what}`);
 
 const views = {
   overview(a) {
-    const total = (text, name, show) => h("div", h("span", text, h("small", "1 h")),
+    const total = (text, name, show) => h("div", h("span", text, h("small", curveSpan(a.series[name]))),
       h("b", show(a.series[name].at(-1))), curve(a.series[name]));
     const { names, total: all } = a.matrix;
     return [
@@ -100,7 +106,8 @@ const views = {
         h("div.stack",
           panel("Top senders", link("All traffic", "traffic"),
             senderTable({ id: "senders", label: "Top senders", rows: a.senders, columns: [nodeColumn] })),
-          panel("Lost packets", null, lossTable(a.lost, [["Mostly on", (loss) => nodeLink(loss.nodes[0])]])))),
+          panel("Lost packets", null, lossTable(a.link_loss ? [linkLossRow(a.link_loss), ...a.lost] : a.lost,
+            [["Mostly on", (loss) => nodeLink(loss.nodes[0])]])))),
       inTerminal(a),
     ];
   },
@@ -194,9 +201,10 @@ const views = {
 
   link(a) {
     const { from, to, back } = a, top = highest(a.senders, (s) => s.bytes);
-    const now = a.link ? [bits(a.link.bytes), a.link.state !== "up" && [", ", linkState(a.link)]] : "no report";
+    const now = a.link ? [bits(a.link.bytes), (a.link.state !== "up" || a.link.loss > 0) && [", ", linkState(a.link)]] : "no report";
     return [
       title(`${from} → ${to}`, [now, ", back ", link(back ? bits(back.bytes) : "no report", "link", { from: to, to: from }),
+        back?.loss > 0 && `, ${back.loss} % lost`,
         a.link?.reason && ` (${a.link.reason})`], "Link"),
       a.problem && flowNote(a),
       h("div.columns",
@@ -229,6 +237,8 @@ const views = {
         s.node && h("p", nodeLink(s.node)),
         s.link && h("p", link(s.link.join(" → "), "link", { from: s.link[0], to: s.link[1] })),
         h("p", s.state !== "up" && mark(s.state), s.text))))),
+      a.checks.length > 0 && panel("What to check", null,
+        a.checks.map(({ text, command }) => h("p", text, command && [" ", h("code", command)]))),
       a.remedies.length > 0 && panel("To allow it", null, a.remedies.map((remedy) => {
         const [place, ...rule] = remedy.split(": ");
         return [h("p", `Add this rule to the ${place}:`), h("code", rule.join(": "))];

@@ -59,7 +59,7 @@ pub struct Cell {
 /// The links between all nodes. If there are too many, those in trouble and the busiest.
 pub(super) fn links(survey: &Survey) -> Matrix {
     let all: BTreeSet<&str> = names(survey).collect();
-    let links: BTreeMap<(&str, &str), LinkRow> = survey
+    let mut links: BTreeMap<(&str, &str), LinkRow> = survey
         .reports
         .iter()
         .flat_map(|report| {
@@ -72,6 +72,13 @@ pub(super) fn links(survey: &Survey) -> Matrix {
             })
         })
         .collect();
+    for (one, other) in survey.lossy_links().into_keys() {
+        for ends in [(one, other), (other, one)] {
+            if let Some(link) = links.get_mut(&ends) {
+                link.state = link.state.max(State::Degraded);
+            }
+        }
+    }
     let names = chosen(&all, &links);
     let top = links.values().map(|link| link.bytes).max().unwrap_or(0);
     let cell = |from: &&str, to: &&str| match links.get(&(*from, *to)) {

@@ -108,7 +108,7 @@ pub fn node(seen: &Seen<'_>, name: &str) -> Option<Answer<Node>> {
     let problems = seen.problems.iter();
     let problems: Vec<Problem> = problems
         .filter(|problem| problem.node.as_deref() == Some(name))
-        .cloned()
+        .map(|problem| seen.with_pods(problem))
         .collect();
     let mut senders = report.map_or_else(Vec::new, |one| senders(std::slice::from_ref(one)));
     senders.truncate(ROWS);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use control::{DropRate, History, Problem};
+use control::{DropRate, History, Problem, Survey};
 use serde::Serialize;
 
 use super::matrix::{self, Matrix};
@@ -33,6 +33,20 @@ pub struct Overview {
     pub senders: Vec<Sender>,
     /// Lost packets by reason.
     pub lost: Vec<Loss>,
+    /// Steady loss between nodes, if there is any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link_loss: Option<LinkLoss>,
+}
+
+/// Loss between nodes. Only probes measure it, so it has no rate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct LinkLoss {
+    /// Lost probes on the best of the lossy links, in percent.
+    pub least: u8,
+    /// Lost probes on the worst link, in percent.
+    pub most: u8,
+    /// The node with most lossy links.
+    pub node: String,
 }
 
 /// One value for each minute of the last hour, and a last one for now.
@@ -60,14 +74,36 @@ pub fn overview(seen: &Seen<'_>) -> Answer<Overview> {
     let view = Overview {
         nodes: matrix::names(seen.survey).count(),
         pods: reports.iter().map(|report| report.pods).sum(),
-        problems: seen.problems.to_vec(),
+        problems: seen
+            .problems
+            .iter()
+            .map(|one| seen.with_pods(one))
+            .collect(),
         mentions: mentions(seen, seen.problems),
         series: series(seen),
         matrix: matrix::links(seen.survey),
         senders,
         lost,
+        link_loss: link_loss(seen.survey),
     };
     seen.answer(&["weft", "status", "--all"], view)
+}
+
+fn link_loss(survey: &Survey) -> Option<LinkLoss> {
+    let links = survey.lossy_links();
+    let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
+    for (one, other) in links.keys() {
+        *nodes.entry(one).or_default() += 1;
+        *nodes.entry(other).or_default() += 1;
+    }
+    // Of two equal ones, the problems name the first.
+    let (node, _) = nodes.into_iter().rev().max_by_key(|(_, links)| *links)?;
+    let losses = || links.values().filter_map(|link| link.loss_percent);
+    Some(LinkLoss {
+        least: losses().min()?,
+        most: losses().max()?,
+        node: node.to_owned(),
+    })
 }
 
 /// The names in the texts of problems, so that the page can link to them.

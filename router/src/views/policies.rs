@@ -60,7 +60,7 @@ pub fn policies(seen: &Seen<'_>) -> Answer<Policies> {
         policy_count: seen.cluster.policies.len(),
         policies: seen.cluster.policies.iter().take(ROWS).cloned().collect(),
     };
-    seen.answer(&["weft", "policy", "denied"], view)
+    seen.answer(&["weft", "flows", "--failed"], view)
 }
 
 /// An end of a judged connection.

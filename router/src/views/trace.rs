@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::link::between;
 use super::policies::end;
-use super::{Answer, Seen, State, losses};
+use super::{Answer, Seen, State, command_line, losses};
 
 /// The connection that the page asks about.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -31,11 +31,23 @@ pub struct Trace {
     pub steps: Vec<Step>,
     /// Rules that would allow a denied connection.
     pub remedies: Vec<String>,
+    /// What to check if the server does not answer and no station explains it.
+    pub checks: Vec<Check>,
     /// Why policies are not enforced now, if they are not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub not_enforced: Option<String>,
     /// The traffic now, if there is any.
     pub flow: Option<Flow>,
+}
+
+/// A next step in the search for lost packets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Check {
+    /// What to do.
+    pub text: String,
+    /// The command for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
 }
 
 /// A station.
@@ -165,11 +177,13 @@ pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answ
     steps.push(decided("Policy, incoming", answer.ingress.as_ref()));
     let flow = flow(seen.survey);
     let mut last = station(server);
+    let mut checks = Vec::new();
     if let Some(FlowVerdict::Unanswered { for_secs }) = flow.map(|flow| &flow.verdict)
         && !steps.iter().any(Step::fails)
     {
         last.state = State::Down;
         last.text = format!("{}: no answer for {for_secs} s", last.text);
+        checks = unanswered(&client.0, &server.0);
     }
     steps.push(last);
     let lost = steps.iter().position(Step::fails);
@@ -184,12 +198,38 @@ pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answ
         query: query.clone(),
         steps,
         remedies: answer.remedies.clone(),
+        checks,
         not_enforced: answer.not_enforced.clone(),
         flow: flow.cloned(),
     };
     let name = |end: &control::FlowEnd| end.name.clone();
     let [from, to] = [name(&client.0), name(&server.0)];
     seen.answer(&["weft", "policy", "why", &from, &to, &query.port], view)
+}
+
+fn unanswered(client: &control::FlowEnd, server: &control::FlowEnd) -> Vec<Check> {
+    let mut ends = [(server, "arrive and get a reply"), (client, "leave")].into_iter();
+    let capture = ends.find_map(|(end, what)| {
+        let node = end.node.as_ref().filter(|_| end.kind == EndKind::Pod)?;
+        let capture = command_line(&["weft", "capture", &end.name]);
+        Some(Check {
+            text: format!("See whether the packets {what}. As root on {node}:"),
+            command: Some(format!("{capture} | tcpdump -nr -")),
+        })
+    });
+    let mut nodes: Vec<&str> = [client, server]
+        .iter()
+        .filter_map(|end| end.node.as_deref())
+        .collect();
+    nodes.dedup();
+    let firewall = (!nodes.is_empty()).then(|| Check {
+        text: format!(
+            "Look for a firewall rule that drops them on {}.",
+            nodes.join(" or ")
+        ),
+        command: None,
+    });
+    capture.into_iter().chain(firewall).collect()
 }
 
 fn step(at: &'static str, state: State, text: String) -> Step {
@@ -250,16 +290,29 @@ fn crossed(seen: &Seen<'_>, from: &str, to: &str) -> Step {
     };
     // Of two equal ones, the last is taken.
     let links = [(to, from), (from, to)].into_iter().filter_map(reported);
+    let loss = links.clone().map(|link| link.loss).max().unwrap_or(0);
     let link = links.max_by_key(|link| (link.state, link.loss));
-    let state = link.as_ref().map_or(State::Unknown, |link| link.state);
+    let mut state = link.as_ref().map_or(State::Unknown, |link| link.state);
+    if seen
+        .survey
+        .lossy_links()
+        .contains_key(&(from.min(to), from.max(to)))
+    {
+        state = state.max(State::Degraded);
+    }
+    let lost = match loss {
+        0 => "nothing lost".to_owned(),
+        _ => format!("{loss} % of probes are lost"),
+    };
     let text = link.map(|link| match (state, link.via, link.reason, link.rtt_us) {
-        (State::Degraded, ..) if link.loss > 0 => format!("{} % of probes are lost", link.loss),
+        (State::Degraded, ..) if loss > 0 => lost,
+        (State::Relayed, Some(via), ..) if loss > 0 => format!("relayed through {via}, {lost}"),
         (State::Relayed, Some(via), ..) => format!("relayed through {via}"),
         (State::Degraded | State::Down, _, Some(reason), _) => reason,
         (State::Down, ..) => "down".to_owned(),
         #[expect(clippy::cast_precision_loss, reason = "a round trip is short")]
-        (.., Some(us)) => format!("{:.2} ms, nothing lost", us as f64 / 1000.0),
-        _ => "nothing lost".to_owned(),
+        (.., Some(us)) => format!("{:.2} ms, {lost}", us as f64 / 1000.0),
+        _ => lost,
     });
     Step {
         link: Some([from.to_owned(), to.to_owned()]),

@@ -82,6 +82,11 @@ pub(crate) fn trials() -> Vec<Trial> {
             "failed_flow_shows_its_traffic",
             failed_flow_shows_its_traffic,
         ),
+        in_browser("views_fit_a_phone", views_fit_a_phone),
+        in_browser(
+            "loss_spans_and_links_are_visible",
+            loss_spans_and_links_are_visible,
+        ),
         in_browser("hostile_names_are_text", hostile_names_are_text),
         in_browser(
             "rows_keep_their_places_under_the_pointer",
@@ -183,6 +188,43 @@ fn views_of_a_large_cluster_are_small(browser: &Browser) {
     }
 }
 
+fn views_fit_a_phone(browser: &Browser) {
+    let ui = Ui::start(Cluster::new(100, 2000, true));
+    browser.look(390, 800, "light");
+    browser.open(&ui.address);
+    for view in VIEWS {
+        browser.show(&ui, view);
+        let width = browser.run("return document.documentElement.scrollWidth");
+        assert!(width.as_u64().unwrap() <= 390, "{view} is {width} wide");
+    }
+}
+
+fn loss_spans_and_links_are_visible(browser: &Browser) {
+    let ui = Ui::start(Cluster::new(100, 2000, true));
+    browser.open(&ui.address);
+    browser.wait_for(
+        "/^Lost between nodes.*\\d %$/.test(document.querySelector('#lost tbody tr')?.textContent)",
+    );
+    let line = "return getComputedStyle(document.querySelector('td a')).textDecorationLine";
+    assert_eq!(browser.run(line), "underline");
+    let spans = browser.run(
+        "return ask('overview', {}).then((a) => { a.series.bytes.length = 4; \
+           a.series.delay.length = 1; \
+           return [...h('div', views.overview(a)).querySelectorAll('.totals small')] \
+             .map((one) => one.textContent); })",
+    );
+    assert_eq!(spans, json!(["3 min", "now", "1 h", "1 h"]));
+    let link = browser.run(
+        "return ask('link', { from: 'a-01', to: 'a-02' }).then((a) => { a.link.loss = 3; \
+           a.back.loss = 6; return h('div', views.link(a)).textContent; })",
+    );
+    let link = link.as_str().unwrap();
+    assert!(
+        link.contains("up, 3 % lost") && link.contains("6 % lost"),
+        "{link}"
+    );
+}
+
 /// A one-way flood gets no answer.
 fn failed_flow_shows_its_traffic(browser: &Browser) {
     let ui = Ui::start(Cluster::new(3, 12, false));
@@ -200,7 +242,7 @@ fn failed_flow_shows_its_traffic(browser: &Browser) {
                const flow = {{ ...a.flows.rows[0], verdict: 'unanswered', for_secs: 9, \
                  sent: {sent}, received: 0 }}; \
                const table = h('div', flowTable({{ id: 'one', rows: [flow], ends: [] }})); \
-               const trace = h('div', views.trace({{ flow, steps: [], remedies: [] }})); \
+               const trace = h('div', views.trace({{ flow, steps: [], remedies: [], checks: [] }})); \
                return [table.querySelectorAll('tbody td')[2].textContent, trace.textContent]; }})"
         ));
         assert_eq!(texts[0], cell);

@@ -57,6 +57,10 @@ pub(crate) fn trials() -> Vec<Trial> {
             "search_finds_names_addresses_and_ports",
             search_finds_names_addresses_and_ports,
         ),
+        pure(
+            "loss_on_a_link_that_is_up_is_shown",
+            loss_on_a_link_that_is_up_is_shown,
+        ),
         pure("command_quotes_hostile_names", command_quotes_hostile_names),
     ]
 }
@@ -131,6 +135,9 @@ fn overview_names_trouble_and_who_causes_it() {
             .iter()
             .any(|problem| problem.node.as_ref() == Some(missing))
     );
+    let pods = asked.view.pods.iter().filter(|pod| pod.node == *missing);
+    let pods = format!(": {} pods are out of reach", pods.count());
+    assert!(answer.view.problems[0].text.ends_with(&pods));
     let matrix = &answer.view.matrix;
     let silent = matrix
         .names
@@ -199,6 +206,7 @@ fn lists_end_after_50_rows() {
     let traffic = views::traffic(&seen, &TrafficQuery::default(), &flows, &asked.survey).view;
     assert_eq!(traffic.flows.rows.len(), ROWS);
     assert!(traffic.flows.total > 1000);
+    assert_eq!(views::policies(&seen).command, "weft flows --failed");
     let policies = views::policies(&seen).view;
     assert_eq!((policies.denied.len(), policies.policies.len()), (ROWS, 8));
     assert_eq!(policies.denied_count, 61);
@@ -308,9 +316,9 @@ fn trace_ends_where_the_policy_denies() {
     );
 }
 
-/// The stations with trouble between pods of two healthy nodes. `change` gets the survey, with the
-/// reports of the sending and the receiving node.
-fn troubled_steps(change: impl FnOnce(&mut Survey)) -> Vec<String> {
+/// The trace between pods of two healthy nodes. `change` gets the survey, with the reports of the
+/// sending and the receiving node.
+fn changed_trace(change: impl FnOnce(&mut Survey)) -> views::Trace {
     let request = views::flows_request(FlowQuery::default());
     let mut asked = Asked::new(Cluster::new(2, 40, false), &request);
     let [from, to] = [0, 1].map(|node| {
@@ -326,7 +334,12 @@ fn troubled_steps(change: impl FnOnce(&mut Survey)) -> Vec<String> {
     asked.survey.flows.rows.truncate(1);
     asked.survey.flows.rows[0].verdict = FlowVerdict::Forwarded;
     change(&mut asked.survey);
-    let steps = views::trace(&asked.seen(), &query, &answer).view.steps;
+    views::trace(&asked.seen(), &query, &answer).view
+}
+
+/// The stations with trouble in [`changed_trace`].
+fn troubled_steps(change: impl FnOnce(&mut Survey)) -> Vec<String> {
+    let steps = changed_trace(change).steps;
     let troubled = steps.iter().filter(|step| step.state > State::Up);
     let text = |step: &views::Step| format!("{} {:?}: {}", step.at, step.state, step.text);
     troubled.map(text).collect()
@@ -343,6 +356,14 @@ fn trace_marks_a_server_that_does_not_answer() {
         step.starts_with("Pod Down") && step.ends_with("no answer for 12 s"),
         "{step}"
     );
+    assert_eq!(changed_trace(|_| {}).checks, []);
+    let trace = changed_trace(|survey| survey.flows.rows[0].verdict = unanswered.clone());
+    let [capture, firewall] = &trace.checks[..] else {
+        panic!("{trace:?}")
+    };
+    let command = format!("weft capture {} | tcpdump -nr -", trace.query.to);
+    assert_eq!(capture.command, Some(command));
+    assert!(capture.text.ends_with("on node2:") && firewall.text.ends_with("node1 or node2."));
     // An earlier station is the cause.
     let steps = troubled_steps(|survey| {
         survey.flows.rows[0].verdict = unanswered;
@@ -367,6 +388,32 @@ fn trace_has_the_worse_direction_of_a_link() {
         survey.reports.remove(0);
     });
     assert_eq!(steps, ["Link Down: down"]);
+}
+
+fn loss_on_a_link_that_is_up_is_shown() {
+    let trace = changed_trace(|survey| survey.reports[1].links[0].loss_percent = Some(3));
+    let link = trace.steps.iter().find(|step| step.at == "Link").unwrap();
+    assert_eq!(link.state, State::Up);
+    assert!(
+        link.text.ends_with("ms, 3 % of probes are lost"),
+        "{link:?}"
+    );
+
+    let steady = |survey: &mut Survey| {
+        for report in &mut survey.reports {
+            report.links[0].loss_percent = Some(9);
+        }
+    };
+    assert_eq!(
+        troubled_steps(steady),
+        ["Link Degraded: 9 % of probes are lost"]
+    );
+    let mut asked = Asked::new(Cluster::new(2, 40, false), &SurveyRequest::default());
+    assert_eq!(views::overview(&asked.seen()).view.link_loss, None);
+    steady(&mut asked.survey);
+    let overview = views::overview(&asked.seen()).view;
+    assert_eq!(overview.link_loss.unwrap().most, 9);
+    assert_eq!(overview.matrix.rows, [" d", "d "]);
 }
 
 fn traffic_filter_becomes_a_query_and_a_command() {
