@@ -5,8 +5,13 @@ use std::collections::BTreeSet;
 use super::{Chain, Elements, Hook, Observed, ObservedSet, Step, Table};
 
 /// Computes the steps to the wanted state. The table is replaced only if a hook or the type of a
-/// set differs.
+/// set differs. A table without chains is not wanted at all.
 pub fn plan(observed: Option<&Observed>, wanted: &Table) -> Vec<Step> {
+    if wanted.chains.is_empty() {
+        let surplus = observed.filter(|observed| !observed.chains.is_empty());
+        let delete = |_| Step::Delete(wanted.family, wanted.name.clone());
+        return surplus.map(delete).into_iter().collect();
+    }
     let replaced = || vec![Step::Replace(wanted.clone())];
     let Some(observed) = observed else {
         return replaced();
@@ -143,6 +148,18 @@ mod tests {
     fn an_unchanged_table_needs_no_steps() {
         let wanted = table();
         assert_eq!(plan(Some(&wanted.as_observed()), &wanted), []);
+    }
+
+    #[test]
+    fn a_table_without_chains_is_deleted_once() {
+        let empty = Table {
+            chains: Vec::new(),
+            ..table()
+        };
+        let delete = Step::Delete(Family::Bridge, "t".into());
+        assert_eq!(plan(Some(&table().as_observed()), &empty), [delete]);
+        assert_eq!(plan(Some(&empty.as_observed()), &empty), []);
+        assert_eq!(plan(None, &empty), []);
     }
 
     #[test]

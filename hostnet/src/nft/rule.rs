@@ -5,6 +5,7 @@
 
 use nix::libc;
 
+use super::hash;
 use super::message::{Attributes, attributes};
 
 /// A rule: a list of expressions, evaluated until one does not match.
@@ -37,6 +38,16 @@ pub enum Expr {
     },
     /// Stores the first register in the connection's mark.
     SetMark,
+    /// Tracks the packet in the zone in the first register (two bytes in host byte order), apart
+    /// from packets with the same addresses and ports. Answers need no zone. Only before connection
+    /// tracking; the first zone stays.
+    SetZone,
+    /// Replaces this many bytes of the first register by their [`hash`](super::hash), four bytes in
+    /// host byte order.
+    Hash(u32),
+    /// Loads the ID of a control group (version 2) of the packet's socket into the first register,
+    /// eight bytes in host byte order. Level 1 is below the root. Fails before Linux 5.13.
+    ControlGroup(u32),
     /// Writes the start of the first register into the frame's Ethernet header.
     WriteLink {
         /// Offset in bytes.
@@ -81,6 +92,8 @@ pub enum Expr {
     /// Loads the route type for the source address into the first register (`RTN_LOCAL` etc., four
     /// bytes in host byte order).
     SourceType,
+    /// The same for the destination address.
+    DestinationType,
     /// Loads the index of the incoming interface into the first register if the route to the source
     /// address leads there, and else 0 (four bytes). Only for packets that come in.
     SourceInterface,
@@ -108,6 +121,18 @@ pub enum Expr {
     NoTrack,
     /// Replaces the source address by that of the outgoing interface, with a random port.
     Masquerade,
+    /// Sends the connection to this machine, to the port in the first register: to the address of
+    /// the incoming interface, or to loopback.
+    Redirect,
+    /// Sends the connection to the address in the first register.
+    Translate {
+        /// The family of the address.
+        family: Field,
+        /// Where the new port is; `None` keeps it.
+        port: Option<Register>,
+    },
+    /// Gives the connection the IPv4 source address in the first register.
+    TranslateSource,
     /// Ends the rule with a verdict.
     Verdict(Verdict),
 }
@@ -178,6 +203,8 @@ pub enum Tracked {
     Protocol,
     /// The server's port, two bytes in network byte order.
     ServerPort,
+    /// The zone of the client's packets, two bytes in host byte order.
+    Zone,
     /// Number of bytes in both directions, eight bytes in host byte order. A rule that loads it
     /// makes the kernel count the packets and bytes of all new connections in the network
     /// namespace, even if no packet passes the rule (`nft_ct_get_init`, net/netfilter/nft_ct.c).
@@ -204,6 +231,7 @@ impl Tracked {
             Self::Server(family) => (source(family), Some(REPLY)),
             Self::Protocol => (10, None),
             Self::ServerPort => (11, Some(REPLY)),
+            Self::Zone => (17, Some(ORIGINAL)),
             Self::Bytes => (15, None),
         }
     }
@@ -217,6 +245,10 @@ pub enum Operator {
     Is = 0,
     /// Not equal.
     IsNot = 1,
+    /// Less or equal, byte by byte.
+    AtMost = 3,
+    /// Greater or equal, byte by byte.
+    AtLeast = 5,
 }
 
 /// A verdict.
@@ -292,6 +324,8 @@ const FIB_ADDRESS_TYPE: u32 = 3;
 const FIB_INTERFACE: u32 = 1;
 /// `NFTA_FIB_F_SADDR`.
 const FIB_SOURCE: u32 = 1;
+/// `NFTA_FIB_F_DADDR`.
+const FIB_DESTINATION: u32 = 1 << 1;
 /// `NFTA_FIB_F_IIF`.
 const FIB_INCOMING: u32 = 1 << 3;
 /// `NFTA_LIST_ELEM`.
@@ -325,11 +359,15 @@ impl Expr {
         match self {
             Self::Meta(_) | Self::Trace | Self::SetPacketType => "meta",
             Self::Payload { .. } | Self::WriteLink { .. } => "payload",
-            Self::Tracked { .. } | Self::SetMark => "ct",
+            Self::Tracked { .. } | Self::SetMark | Self::SetZone => "ct",
+            Self::Hash(_) => "hash",
+            Self::ControlGroup(_) => "socket",
+            Self::Redirect => "redir",
+            Self::Translate { .. } | Self::TranslateSource => "nat",
             Self::Mask(_) | Self::Flip(_) => "bitwise",
             Self::Compare(..) => "cmp",
             Self::Lookup { .. } | Self::Find { .. } => "lookup",
-            Self::SourceType | Self::SourceInterface => "fib",
+            Self::SourceType | Self::DestinationType | Self::SourceInterface => "fib",
             Self::NextHop(_) => "rt",
             Self::Count(_) => "objref",
             Self::CountHere => "counter",
@@ -370,6 +408,42 @@ impl Expr {
                 data.be32(2, Tracked::Mark.encoded().0);
                 data.be32(4, FIRST);
             }
+            Self::SetZone => {
+                let (key, direction) = Tracked::Zone.encoded();
+                data.be32(2, key);
+                data.bytes(3, direction.as_slice());
+                data.be32(4, FIRST);
+            }
+            Self::Hash(len) => {
+                data.be32(1, FIRST);
+                data.be32(2, FIRST);
+                data.be32(3, *len);
+                data.be32(4, hash::MODULUS);
+                // Without a seed, the kernel chooses one.
+                data.be32(5, hash::SEED);
+            }
+            Self::ControlGroup(level) => {
+                // `NFT_SOCKET_CGROUPV2`.
+                data.be32(1, 3);
+                data.be32(2, FIRST);
+                data.be32(3, *level);
+            }
+            Self::Redirect => data.be32(1, FIRST),
+            Self::Translate { family, port } => {
+                // `NFT_NAT_DNAT`, and `NFPROTO_IPV4` or `NFPROTO_IPV6`.
+                data.be32(1, 1);
+                data.be32(2, if *family == Field::Ipv4 { 2 } else { 10 });
+                data.be32(3, FIRST);
+                if let Some(port) = port {
+                    data.be32(5, port.number());
+                }
+            }
+            Self::TranslateSource => {
+                // `NFT_NAT_SNAT` and `NFPROTO_IPV4`.
+                data.be32(1, 0);
+                data.be32(2, 2);
+                data.be32(3, FIRST);
+            }
             Self::WriteLink { offset, len } => {
                 data.be32(2, Base::Link as u32);
                 data.be32(3, *offset);
@@ -406,6 +480,11 @@ impl Expr {
                 data.be32(1, FIRST);
                 data.be32(2, FIB_ADDRESS_TYPE);
                 data.be32(3, FIB_SOURCE);
+            }
+            Self::DestinationType => {
+                data.be32(1, FIRST);
+                data.be32(2, FIB_ADDRESS_TYPE);
+                data.be32(3, FIB_DESTINATION);
             }
             Self::SourceInterface => {
                 data.be32(1, FIRST);
