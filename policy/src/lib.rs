@@ -30,6 +30,7 @@ pub use compile::{Closed, areas};
 pub use id::{ClassId, PortSetId, ProfileId};
 pub use judge::{Connection, Decision, Judgement, Reason};
 pub use labels::{Labels, Operator, Requirement, Selector};
+pub use manifest::names::{is_label, meant as nearest_namespace};
 pub use manifest::{ManifestError, SyntaxError, documents, is_unrelated, name, namespace, text};
 pub use ports::{NamedPort, Port, PortSet, Protocol};
 pub use rules::{

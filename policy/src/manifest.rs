@@ -3,7 +3,7 @@
 mod cluster;
 mod documents;
 mod field;
-mod names;
+pub(crate) mod names;
 mod network;
 
 use std::borrow::Cow;

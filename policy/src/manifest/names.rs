@@ -38,8 +38,7 @@ pub(super) fn namespace(field: &Field<'_>) -> Option<String> {
 /// Refuses what cannot be the name of a label.
 pub(super) fn check_label(field: &Field<'_>, name: &str) {
     let name = name.trim();
-    let (prefix, own) = name.split_once('/').unwrap_or(("example.com", name));
-    if own.is_empty() || !is_label_value(own) || !is_subdomain(prefix) {
+    if !is_label_name(name) {
         field.refuse_part(
             name,
             "the name of a label has up to 63 letters, digits, and hyphens, dots and underscores \
@@ -57,6 +56,16 @@ pub(super) fn check_label_value(field: &Field<'_>) {
              underscores between them",
         );
     }
+}
+
+/// Whether a policy can name this label.
+pub fn is_label(name: &str, value: &str) -> bool {
+    is_label_name(name) && is_label_value(value)
+}
+
+fn is_label_name(name: &str) -> bool {
+    let (prefix, own) = name.split_once('/').unwrap_or(("example.com", name));
+    !own.is_empty() && is_label_value(own) && is_subdomain(prefix)
 }
 
 fn is_namespace(name: &str) -> bool {
@@ -85,8 +94,8 @@ fn is_label_value(value: &str) -> bool {
             && value.chars().all(is_inside)
 }
 
-/// The valid name that is most like this one. Empty if there is none.
-fn meant(name: &str) -> String {
+/// The valid name of a namespace that is most like this one. Empty if there is none.
+pub fn meant(name: &str) -> String {
     let letters = name.chars().take(LABEL).map(|letter| match letter {
         letter if letter.is_ascii_alphanumeric() => letter.to_ascii_lowercase(),
         _ => '-',
