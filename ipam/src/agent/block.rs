@@ -59,6 +59,9 @@ impl Agent {
         if number > self.freed {
             self.freed = number;
             self.unsaved = true;
+            // It may have paused because nobody records a freed block.
+            self.search = Search::default();
+            self.wants.drop_request();
         }
         let mut blocks = self.blocks.clone();
         blocks.retain(|block| is_known && block.number > self.freed);
@@ -145,20 +148,22 @@ impl Agent {
         if !self.block_from_other_range || !self.is_admitted() {
             return;
         }
-        let is_taken = |block: &NodeBlock| {
-            self.ring.ranges().any(|(range, claim)| {
-                let claim = claim.filter(|claim| claim.is_node_block() && claim.owner != self.me);
-                let both = range.overlap(&block.range);
-                claim.is_some_and(|claim| both.is_some_and(|both| self.names(&claim.owner, both)))
-            })
-        };
         let mut blocks = self.blocks.clone();
-        blocks.retain(|block| !is_taken(block));
+        blocks.retain(|block| !self.is_taken(block));
         self.set_blocks(blocks);
         if self.unrecorded().is_empty() {
             self.block_from_other_range = false;
             self.unsaved = true;
         }
+    }
+
+    /// Whether the ring gives a block of this node to another one, which names it too.
+    pub(super) fn is_taken(&self, block: &NodeBlock) -> bool {
+        self.ring.ranges().any(|(range, claim)| {
+            let claim = claim.filter(|claim| claim.is_node_block() && claim.owner != self.me);
+            let both = range.overlap(&block.range);
+            claim.is_some_and(|claim| both.is_some_and(|both| self.names(&claim.owner, both)))
+        })
     }
 
     fn set_blocks(&mut self, blocks: Vec<NodeBlock>) {

@@ -7,6 +7,7 @@ use wire::{PeerName, Trouble};
 
 use super::Agent;
 use crate::allocator::AllocateError;
+use crate::node_block::NodeBlock;
 use crate::range::Range;
 
 /// A node's share of the address range.
@@ -48,6 +49,8 @@ pub struct AgentView {
     pub blocked: Vec<(Range, PeerName)>,
     /// Addresses of other nodes that containers use here, with a description of the container.
     pub owned_elsewhere: Vec<(u128, String)>,
+    /// This node's blocks that another node has got, because they were freed.
+    pub taken: Vec<NodeBlock>,
     /// Number of windows in which this node needs space.
     pub wanted: usize,
     /// Conditions that need attention.
@@ -105,6 +108,12 @@ impl Agent {
                 .owned_elsewhere()
                 .map(|(at, key)| (at, key.to_string()))
                 .collect(),
+            taken: Vec::from_iter(
+                self.blocks
+                    .iter()
+                    .copied()
+                    .filter(|block| self.is_taken(block)),
+            ),
             wanted: self.wants.len(),
             notices: self.notices(),
         }
