@@ -465,6 +465,8 @@ fn attach_request(
         addresses: delegated
             .map(|delegated| delegated.addresses.clone())
             .unwrap_or_default(),
+        names: parameters.args.names.clone(),
+        ports: parameters.args.ports.clone(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use control::{AttachmentRef, PodRef};
+use control::{AttachmentRef, PodRef, PublishedPorts};
 use wire::Mac;
 
 use crate::error::{CniError, Code};
@@ -128,6 +128,10 @@ pub(crate) struct Args {
     pub(crate) address: Option<IpAddr>,
     /// `MAC`: the requested MAC address of the interface.
     pub(crate) mac: Option<Mac>,
+    /// The container's names, which only Podman gives.
+    pub(crate) names: Vec<String>,
+    /// Its published ports, which only Podman gives.
+    pub(crate) ports: Vec<PublishedPorts>,
 }
 
 impl Args {

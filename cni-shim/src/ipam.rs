@@ -31,6 +31,7 @@ pub(crate) fn add(
         address: config.address.or(parameters.args.address),
         mac: None,
         addresses: Vec::new(),
+        ..AttachRequest::default()
     };
     let given = match attach(router, &request) {
         Ok(given) => given,

@@ -45,6 +45,7 @@ mod error;
 mod gc;
 mod ipam;
 mod namespace;
+pub mod netavark;
 mod replaced;
 mod result;
 mod source_routes;

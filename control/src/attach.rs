@@ -44,6 +44,28 @@ pub struct AttachRequest {
     /// allocates none of its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpNet>,
+    /// The names by which other containers find this one. Those that DNS cannot have are left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// The ports of this machine that lead to the container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<PublishedPorts>,
+}
+
+/// Consecutive ports of a machine that lead to a container.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishedPorts {
+    /// The number of the transport protocol.
+    pub protocol: u8,
+    /// The machine's address; `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
+    /// The first port of the machine.
+    pub host: u16,
+    /// The first port of the container.
+    pub container: u16,
+    /// Number of ports.
+    pub count: u16,
 }
 
 impl AttachRequest {
@@ -153,7 +175,7 @@ impl AttachmentRef {
         Mac::local([a, b, c, d, e, f])
     }
 
-    /// FNV-1a, 64 bits. Need not resist chosen IDs, because runtimes do not take them from users.
+    /// Need not resist chosen IDs, because runtimes do not take them from users.
     /// If two attachments have the same digest, the alias distinguishes them.
     pub(crate) fn digest(&self) -> u64 {
         let bytes = self
@@ -161,10 +183,15 @@ impl AttachmentRef {
             .bytes()
             .chain([b'/'])
             .chain(self.ifname.bytes());
-        bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        })
+        digest(bytes)
     }
+}
+
+/// FNV-1a, 64 bits.
+pub(crate) fn digest(bytes: impl Iterator<Item = u8>) -> u64 {
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
 }
 
 impl fmt::Display for AttachmentRef {

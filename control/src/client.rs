@@ -164,6 +164,11 @@ impl Client {
         self.call(Method::Get, path::CLUSTER)
     }
 
+    /// The names of all containers.
+    pub fn names(&self) -> Result<Vec<crate::NameStatus>, ClientError> {
+        self.call(Method::Get, path::NAMES)
+    }
+
     /// Tests the network between nodes.
     pub fn test(&self, request: &TestRequest) -> Result<TestReport, ClientError> {
         self.call(Method::Post(&self.encode(request)?), path::TEST)

@@ -20,6 +20,7 @@
 //! | `POST /v1/policies/try` | [`PolicyTrial`] | [`PolicyTrialResult`] |
 //! | `POST /v1/survey` | [`SurveyRequest`] | [`Survey`] |
 //! | `GET /v1/cluster` | | [`ClusterView`] |
+//! | `GET /v1/names` | | a list of [`NameStatus`] |
 //! | `POST /v1/test` | [`TestRequest`] | [`TestReport`]; `conflict` while another test runs |
 //!
 //! An error is an [`ApiError`] in the body, with the HTTP status of its code. Both sides ignore
@@ -31,6 +32,7 @@ mod client;
 mod error;
 mod health;
 mod http;
+mod network;
 pub mod pending;
 mod policy;
 mod problems;
@@ -42,11 +44,12 @@ mod test;
 
 pub use attach::{
     AttachRequest, Attachment, AttachmentRef, Collected, DetachRequest, Detached, GcRequest,
-    PodRef, ReleasedAttachment,
+    PodRef, PublishedPorts, ReleasedAttachment,
 };
 pub use client::{Client, ClientError};
 pub use error::{ApiError, ErrorCode};
 pub use health::{Fault, Health};
+pub use network::{Network, ParseNetworkError};
 pub use policy::{
     DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL, PolicyAnswer, PolicyChange,
     PolicyDecision, PolicyEnd, PolicyQuestion, PolicyTrial, PolicyTrialResult,
@@ -54,9 +57,10 @@ pub use policy::{
 pub use problems::{FEW_DROPS, Problem, ProblemKind, problems, uncapitalised};
 pub use remove::{RemoveRequest, Removed};
 pub use status::{
-    AllocationStatus, BRIDGE_HOLDER, BlockedRange, Condition, ForeignAddress, IpamPeer, IpamStatus,
-    KernelPathStatus, MacStatus, NodeStatus, OverlayStatus, OwnedRange, PathStatus, PeerKind,
-    PeerState, PeerStatus, PodStatus, SessionStatus, Status, is_of_router,
+    AllocationStatus, BRIDGE_HOLDER, BlockedRange, Condition, DOCKER_HOLDER, ForeignAddress,
+    IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NameStatus, NodeStatus, OverlayStatus,
+    OwnedRange, PathStatus, PeerKind, PeerState, PeerStatus, PodStatus, SessionStatus, Status,
+    is_of_router,
 };
 pub use survey::{
     ClusterView, DropRate, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, History,
@@ -106,6 +110,8 @@ pub mod path {
     pub const SURVEY: &str = "/v1/survey";
     /// `GET`, [`ClusterView`](crate::ClusterView).
     pub const CLUSTER: &str = "/v1/cluster";
+    /// `GET`, a list of [`NameStatus`](crate::NameStatus).
+    pub const NAMES: &str = "/v1/names";
     /// `POST`, [`TestRequest`](crate::TestRequest).
     pub const TEST: &str = "/v1/test";
 }

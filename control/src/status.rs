@@ -14,6 +14,9 @@ use crate::{TargetStatus, TrackedConnections};
 /// Container ID for the bridge's own address. Real container IDs have no colon.
 pub const BRIDGE_HOLDER: &str = "weft:bridge";
 
+/// Container ID for the addresses that Docker gives to its containers.
+pub const DOCKER_HOLDER: &str = "weft:docker";
+
 /// Whether the router itself holds the address of this container ID, as [`BRIDGE_HOLDER`] does.
 pub fn is_of_router(container_id: &str) -> bool {
     container_id.contains(':')
@@ -348,6 +351,9 @@ pub struct IpamStatus {
     /// All blocks of the node, oldest first. Empty before version 0.2.
     #[serde(default)]
     pub blocks: Vec<String>,
+    /// The addresses that Docker gives to its containers. Only those in use count as used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker: Option<IpNet>,
     /// The parts of the range that this node owns.
     #[serde(default)]
     pub owned: Vec<OwnedRange>,
@@ -464,6 +470,22 @@ pub struct PodStatus {
     pub node_interface: String,
     /// The addresses.
     pub addresses: Vec<IpAddr>,
+    /// The MAC address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<Mac>,
+}
+
+/// A name of a container. `GET /v1/names` lists those of all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct NameStatus {
+    /// The name, without a domain.
+    pub name: String,
+    /// The address.
+    pub address: IpAddr,
+    /// The container as `namespace/name`.
+    pub pod: String,
+    /// Its node.
+    pub node: String,
 }
 
 /// A condition that needs an operator's attention.

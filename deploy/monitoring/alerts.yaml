@@ -299,6 +299,54 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: the CNI plugin cannot be installed'
             description: 'plugin or configuration cannot be written: full disk, or a read-only directory. In Kubernetes, restart the router''s pod if somebody removed the plugin. `weft status` on the node shows the text.'
+        - alert: WeftDockerNetwork
+          expr: weft_conditions{condition="docker_network"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: Docker''s containers cannot use the network'
+            description: 'the router cannot make or correct its network in Docker. The text has Docker''s reason. `--docker off` leaves Docker alone. `weft status` on the node shows the text.'
+        - alert: WeftDockerApi
+          expr: weft_conditions{condition="docker_api"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: docker api'
+            description: 'Docker runs and does not answer. Its containers keep their network, but new ones have no names on other hosts, and no policies. `weft status` on the node shows the text.'
+        - alert: WeftDockerOutdated
+          expr: weft_conditions{condition="docker_outdated"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: docker outdated'
+            description: 'the network in Docker has another MTU than weft, or was not made by weft. The text says what to do. `weft status` on the node shows the text.'
+        - alert: WeftDockerFull
+          expr: weft_conditions{condition="docker_full"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: docker full'
+            description: 'all addresses that Docker has on this host are in use, so no further container starts in the network. Start it on another host. `weft status` on the node shows the text.'
+        - alert: WeftDockerAddress
+          expr: weft_conditions{condition="docker_address"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: a container is cut off'
+            description: 'a container of Docker has lost its interface, or has an address from `--ip` that other hosts may use. The text has the remedy. `weft status` on the node shows the text.'
+        - alert: WeftNames
+          expr: weft_conditions{condition="names"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: containers do not find each other by name'
+            description: 'the router cannot answer questions for names: its port is taken, or the kernel refuses the rules. The text says which. `weft status` on the node shows the text.'
         - alert: WeftMtuTooLarge
           expr: weft_conditions{condition="mtu_too_large"} > 0
           for: 5m

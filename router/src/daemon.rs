@@ -6,6 +6,8 @@
 mod addresses;
 mod connectivity;
 mod conntrack;
+mod dns;
+mod docker;
 mod forwarding;
 mod groups;
 mod kernel_path;
@@ -194,6 +196,8 @@ async fn run_parts(
 ) -> Result<(), Failure> {
     let parts = started.parts;
     let kernel_path = kernel_path::adopt(&parts, started.kernel_paths).await?;
+    let share = crate::rules::DockerShare::of(started.docker.addresses);
+    parts.rules.set_docker(share).await;
     parts.rules.restore().await;
     forwarding::keep(&parts).await;
 
@@ -249,6 +253,12 @@ async fn run_parts(
     ));
     tasks.spawn(survey::take_part(Arc::clone(&api), started.survey_events));
     tasks.spawn(snapshots::follow(parts.clone()));
+    if !parts.settings.kubernetes {
+        let (askers, follower) = docker::follow(parts.clone(), started.docker);
+        tasks.spawn(follower);
+        tasks.spawn(dns::follow(parts.clone(), askers));
+        tasks.spawn(plugin::keep_podman(Arc::clone(&parts.settings)));
+    }
     if let Some(dirs) = parts.settings.cni_dirs.clone() {
         tasks.spawn(plugin::keep(Arc::clone(&api), dirs));
     }

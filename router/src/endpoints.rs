@@ -4,6 +4,7 @@
 mod absent;
 mod attachments;
 mod cleanup;
+mod docker;
 mod found;
 mod gateway;
 mod unknown;
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, BRIDGE_HOLDER, Collected, DetachRequest,
-    Detached, GcRequest, PodStatus, ReleasedAttachment, is_of_router, pending,
+    Detached, GcRequest, PodStatus, PublishedPorts, ReleasedAttachment, is_of_router, pending,
 };
 use ipam::AllocationKey;
 use ipnet::IpNet;
@@ -27,7 +28,6 @@ use crate::io::driver::NodeHandle;
 use crate::packet_rules::PacketRules;
 use crate::policies::OwnPod;
 use crate::policies::enforcement::Enforcement;
-use crate::rules::PodInterface;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use absent::Absences;
@@ -103,6 +103,7 @@ impl Endpoints {
                 "choose another one for the pod",
             ));
         }
+        check_ports(&request.ports)?;
         let foreign = !request.addresses.is_empty();
         let addresses = if foreign {
             check_addresses(&request.addresses)?;
@@ -118,13 +119,9 @@ impl Endpoints {
             true => self.gateway.addresses(),
             false => self.gateway.ensure(left(end)).await?,
         };
-        let pod = self
-            .attachments
-            .lock()
-            .get(&attachment)
-            .and_then(|entry| entry.pod_of(&attachment));
-        if let Some(mac) = request.mac {
-            let interface = PodInterface::new(&attachment, mac, &addresses);
+        let entry = self.attachments.lock().get(&attachment).cloned();
+        let pod = entry.as_ref().and_then(|entry| entry.pod_of(&attachment));
+        if let Some(interface) = entry.and_then(|entry| entry.interface(&attachment)) {
             self.rules.add(attachment.clone(), interface).await;
         }
         if let Some(pod) = pod {
@@ -233,6 +230,7 @@ impl Endpoints {
             ifname: attachment.ifname,
             node_interface: interface.veth,
             addresses: interface.addresses,
+            mac: Some(interface.mac),
         })
         .collect()
     }
@@ -312,6 +310,22 @@ fn check_addresses(addresses: &[IpNet]) -> Result<(), ApiError> {
             "check the IPAM plugin that assigned it",
         )),
         None => Ok(()),
+    }
+}
+
+/// Each port that gets another number needs a rule of its own.
+fn check_ports(ports: &[PublishedPorts]) -> Result<(), ApiError> {
+    const MOST_RULES: usize = 1000;
+    let rules = ports.iter().map(|one| match one.host == one.container {
+        true => 1,
+        false => usize::from(one.count),
+    });
+    match rules.sum() {
+        ..=MOST_RULES => Ok(()),
+        count => Err(ApiError::bad_request(
+            format!("{count} published ports are too many"),
+            format!("the limit is {MOST_RULES}; a range that keeps its numbers counts once"),
+        )),
     }
 }
 

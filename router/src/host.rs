@@ -3,6 +3,7 @@
 //! All changes go through plans (`hostnet::plan`). A plan is the list of steps from the current to
 //! the wanted state, and may be empty. So a restarted router adopts existing interfaces (I7).
 
+mod docker;
 pub mod firewall;
 mod forwarding;
 mod network;
@@ -20,7 +21,7 @@ use anyhow::Context as _;
 use control::{AttachmentRef, BRIDGE_HOLDER};
 use hostnet::link::{Ipv4Setting, LinkKind};
 use hostnet::netlink::Netlink;
-use hostnet::plan::{self, BridgeSpec, Plan, Step, TapSpec};
+use hostnet::plan::{self, ApplyError, BridgeSpec, Plan, Step, TapSpec};
 use hostnet::sysctl;
 use ipam::{AllocationKey, Family, NodeBlock, Range};
 use ipnet::IpNet;
@@ -74,6 +75,10 @@ pub struct Host {
     block_names: Vec<String>,
     /// Whether the bridge was created by this run.
     created: bool,
+    /// The address range of the pods.
+    range: IpNet,
+    /// Whether Docker has a network on the bridge.
+    is_shared: bool,
     /// Hairpin mode of the pods' ports, by interface index, as it was when they were first seen.
     hairpin: BTreeMap<u32, bool>,
 }
@@ -103,6 +108,8 @@ impl Host {
             has_routes: !settings.next_hops.is_empty(),
             block_names: Vec::new(),
             created: false,
+            range: settings.range,
+            is_shared: false,
             hairpin: BTreeMap::new(),
         })
     }
@@ -327,11 +334,12 @@ impl Host {
             .iter()
             .filter(|link| link.master == Some(bridge.index));
         let pods = on_it.filter(|link| link.name != self.tap).count();
-        if pods > 0 {
+        if pods > 0 || self.is_shared {
             tracing::info!(
                 bridge = self.spec.name,
                 pods,
-                "keeping the bridge, because it has pods"
+                docker = self.is_shared,
+                "keeping the bridge, because it has pods or Docker uses it"
             );
             return Ok(false);
         }
@@ -371,6 +379,7 @@ impl Host {
     ) -> anyhow::Result<Vec<String>> {
         let mut done = Vec::new();
         for _ in 0..MOST_ROUNDS {
+            done.extend(self.claim_bridge()?);
             let observed = plan::observe(&mut self.netlink, &self.spec)?;
             let lacks_tap = self.spec.tap.is_some() && observed.tap.is_none();
             if (observed.bridge.is_none() || lacks_tap)
@@ -399,7 +408,13 @@ impl Host {
             let before = done.len();
             done.extend(changed);
             done.extend(self.answer_for_peers()?);
-            plan::apply(&mut self.netlink, &Plan { steps: others })?;
+            match plan::apply(&mut self.netlink, &Plan { steps: others }) {
+                // Docker may start at the same moment, and makes the same changes.
+                Err(ApplyError::Kernel { source, .. }) if self.is_shared && source.is_exists() => {
+                    continue;
+                }
+                applied => applied?,
+            }
             done.extend(plan.steps.iter().map(ToString::to_string));
             if done.len() == before {
                 break;

@@ -6,6 +6,7 @@
 
 mod chained;
 mod copy;
+pub mod podman;
 
 use std::fs;
 use std::io::{self, Write as _};

@@ -10,6 +10,8 @@ pub mod cli;
 pub mod cluster;
 pub mod connectivity;
 pub mod daemon;
+pub mod dns;
+pub mod docker;
 pub mod endpoints;
 pub mod flows;
 pub mod forwarder;

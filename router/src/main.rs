@@ -4,13 +4,12 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Under this name, the executable is the CNI plugin. So a node needs only one file.
-const PLUGIN: &str = "weft-cni";
-
 fn main() -> ExitCode {
     let called = std::env::args_os().next().unwrap_or_default();
-    if Path::new(&called).file_name() == Some(OsStr::new(PLUGIN)) {
-        return cni_shim::process_main();
+    // Under other names, the executable is a plugin. So a node needs only one file.
+    match Path::new(&called).file_name().and_then(OsStr::to_str) {
+        Some(router::install::PLUGIN) => cni_shim::process_main(),
+        Some(cni_shim::netavark::DRIVER) => cni_shim::netavark::process_main(),
+        _ => router::cli::main(std::env::args_os()),
     }
-    router::cli::main(std::env::args_os())
 }

@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 
 use control::AttachmentRef;
 use hostnet::nft::NftError;
-
 use wire::{Mac, Trouble};
 
 use crate::endpoints::Attachments;
 use crate::io::route_counters::Carried;
 use crate::io::rules_keeper::RulesKeeper;
-use crate::rules::{PeerRoutes, PodInterface, RuleSettings};
+use crate::rules::{ContainerRules, DockerShare, PeerRoutes, PodInterface, RuleSettings};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::status::conditions::Conditions;
@@ -48,10 +47,8 @@ impl PacketRules {
             masquerade: settings.masquerade,
             spoof_guard: settings.spoof_guard,
         };
-        let pods = attachments.iter().filter_map(|(attachment, entry)| {
-            let pod = PodInterface::new(attachment, entry.mac?, &entry.addresses);
-            Some((attachment.clone(), pod))
-        });
+        let pods = attachments.iter();
+        let pods = pods.filter_map(|(of, entry)| Some((of.clone(), entry.interface(of)?)));
         let keeper = match RulesKeeper::open(rules, pods.collect()) {
             Ok(keeper) => Some(Shared::new(keeper)),
             Err(error) => {
@@ -86,6 +83,18 @@ impl PacketRules {
     /// Removes the rules of a pod.
     pub async fn remove(&self, attachment: AttachmentRef) {
         self.change(move |rules| rules.remove(&attachment)).await;
+    }
+
+    /// Says which addresses Docker's containers may use.
+    pub async fn set_docker(&self, share: DockerShare) {
+        let set = move |all: &mut ContainerRules| all.docker = share;
+        self.change(move |rules| rules.change_containers(set)).await;
+    }
+
+    /// Says whether any node has containers of Docker or Podman.
+    pub async fn set_containers_used(&self, is_used: bool) {
+        let set = move |all: &mut ContainerRules| all.is_used = is_used;
+        self.change(move |rules| rules.change_containers(set)).await;
     }
 
     /// What the rules of the last run knew of routes to other nodes.

@@ -33,6 +33,7 @@ use serde_json::Value;
 use wire::{PeerId, PeerName};
 
 use crate::cluster::Nodes;
+use crate::dns::NodeNames;
 use crate::rules::PodInterface;
 use announcement::Announcement;
 pub use manifests::{Kind, Manifests, Name, parse};
@@ -77,6 +78,8 @@ pub struct OwnPod {
     pub interface: PodInterface,
     /// The labels that the container runtime has given.
     pub labels: Labels,
+    /// The names by which other containers find it.
+    pub names: Vec<String>,
 }
 
 /// What the API server says of a pod.
@@ -100,6 +103,7 @@ struct Peer {
     number: u64,
     addresses: [BTreeSet<IpAddr>; 2],
     pods: Vec<Arc<Pod>>,
+    names: NodeNames,
 }
 
 impl Policies {
@@ -252,16 +256,29 @@ impl Policies {
             number: self.announced,
             addresses: <[_; 2]>::default(),
             pods: Vec::new(),
+            names: NodeNames::default(),
             name,
         };
+        let mut names = Vec::new();
         for record in records {
             match record {
                 Announcement::Node(node) => {
                     peer.addresses = [node.addresses, node.overlay_addresses]
                 }
-                Announcement::Pod(pod) => peer.pods.push(Arc::new(pod.on(&peer.name))),
+                Announcement::Pod(mut pod) => {
+                    names.push(std::mem::take(&mut pod.names));
+                    peer.pods.push(Arc::new(pod.on(&peer.name)));
+                }
             }
         }
+        // A member must not lead containers out of the overlay.
+        let named = peer.pods.iter().zip(names.iter().map(Vec::as_slice));
+        let is_inside = |pod: &Pod| {
+            pod.addresses
+                .iter()
+                .all(|address| self.range.contains(address))
+        };
+        peer.names = NodeNames::new(named.filter(|(pod, _)| is_inside(pod)));
         self.peers.insert(id, peer);
     }
 
@@ -269,10 +286,24 @@ impl Policies {
     pub fn announcements(&self) -> BTreeSet<Vec<u8>> {
         let [addresses, overlay_addresses] = self.addresses.clone();
         let node = Announcement::node(addresses, overlay_addresses);
-        let pods = self.pods.values().map(|pod| self.pod(pod));
-        let pods = pods.filter(|pod| !pod.labels.contains_key(UNKNOWN));
-        let pods = pods.map(|pod| Announcement::pod(&pod));
+        let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
+        let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
+        let pods = pods.map(|(pod, names)| Announcement::pod(&pod, names.clone()));
         pods.chain([node]).map(|record| record.encode()).collect()
+    }
+
+    /// The names of the containers on this node, and on each other one that was not `removed`.
+    pub fn names(&self, removed: &BTreeSet<PeerName>) -> (NodeNames, Vec<NodeNames>) {
+        let named = self.pods.values().filter(|own| !own.names.is_empty());
+        let own: Vec<_> = named
+            .map(|own| (Arc::new(self.pod(own)), &own.names[..]))
+            .collect();
+        let own = NodeNames::new(own.iter().map(|(pod, names)| (pod, *names)));
+        let others = self
+            .peers
+            .values()
+            .filter(|peer| !removed.contains(&peer.name));
+        (own, others.map(|peer| peer.names.clone()).collect())
     }
 
     /// The pods on this node, each with the host's end of its interface.

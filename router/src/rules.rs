@@ -5,26 +5,33 @@
 //! restores them.
 
 pub mod capture;
+mod containers;
+mod docker;
 mod drops;
 mod forwarding;
 mod guard;
+mod names;
 pub mod peer_routes;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use control::AttachmentRef;
+use control::{AttachmentRef, PublishedPorts};
 use hostnet::nft::{
-    Base, Element, Expr, Field, Meta, Operator, Register, Rule, Set, Table, Verdict,
+    Base, Chain, ChainKind, Element, Expr, Field, Hook, HookPoint, Meta, Operator, Register, Rule,
+    Set, Table, Tracked, Verdict,
 };
 use ipnet::IpNet;
 use wire::Mac;
 
+pub use containers::{ContainerRules, containers_table_of};
+pub use docker::{DockerShare, is_docker_port};
 pub use drops::{
     DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT, LOOPBACK,
-    OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT, ROUTER_PORT, SPOOFED_ADDRESS, SPOOFED_MAC,
-    STALE_ROUTE, STRANGER, UNTRACKED, drop_texts,
+    OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT, ROUTER_PORT,
+    SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER, UNPUBLISHED, UNTRACKED, drop_texts,
 };
+pub use names::{HostAskers, NameRules, name_hashes, names_table_of};
 pub use peer_routes::{
     NETWORKS, OWN, PeerRoutes, RECEIVED, SELECTED, SENT, VTEPS, kernel_vxlan_port, vxlan_device_of,
 };
@@ -85,6 +92,8 @@ pub struct PodInterface {
     pub mac: Mac,
     /// The only IP addresses that it may use, besides IPv6 link-local ones.
     pub addresses: Vec<IpAddr>,
+    /// The ports of this machine that lead to it.
+    pub ports: Vec<PublishedPorts>,
 }
 
 impl PodInterface {
@@ -94,6 +103,7 @@ impl PodInterface {
             veth: attachment.host_veth(),
             mac,
             addresses: addresses.iter().map(IpNet::addr).collect(),
+            ports: Vec::new(),
         }
     }
 }
@@ -108,13 +118,18 @@ impl RuleSettings {
     /// in every chain, which Linux can since 5.19.
     pub fn tables<'a>(
         &self,
-        pods: impl Iterator<Item = &'a PodInterface>,
+        pods: impl Iterator<Item = &'a PodInterface> + Clone,
         for_pods: &ForPods,
         routes: &PeerRoutes,
+        containers: ContainerRules,
         knows_way_back: bool,
-    ) -> [Table; 2] {
-        let forwarding = self.forwarding(for_pods, routes, knows_way_back);
-        [self.guard(pods, routes), forwarding]
+    ) -> [Table; 4] {
+        [
+            self.guard(pods.clone(), routes),
+            self.forwarding(for_pods, routes, knows_way_back),
+            self.docker_guard(containers.docker),
+            self.ports(pods, containers),
+        ]
     }
 
     /// Whether a connection without an answer needs another client address: that of this machine,
@@ -132,6 +147,8 @@ impl RuleSettings {
 pub(crate) const SECOND: Register = Register(4);
 /// Prefix of the names of pods' veths ([`AttachmentRef::host_veth`]).
 pub const VETH_PREFIX: &str = "vw";
+/// The address type for this machine's own addresses (linux/rtnetlink.h).
+const RTN_LOCAL: u32 = 2;
 /// `IPS_DST_NAT`.
 pub(crate) const DST_NAT: u32 = 1 << 5;
 pub(crate) const NFPROTO_IPV4: u8 = 2;
@@ -186,12 +203,56 @@ pub(crate) fn load(base: Base, offset: u32, len: u32) -> Expr {
     }
 }
 
+pub(crate) fn constant(value: &[u8]) -> Expr {
+    Expr::Constant {
+        value: value.to_vec(),
+        to: Register::FIRST,
+    }
+}
+
 pub(crate) fn lookup(set: &str, absent: bool) -> Expr {
     Expr::Lookup {
         set: set.to_owned(),
         key: Register::FIRST,
         absent,
     }
+}
+
+/// Compares the address at this offset with a network, by [`is`] or [`is_not`].
+fn within(offset: u32, network: IpNet, compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
+    vec![
+        load(
+            Base::Network,
+            offset,
+            u32::from(network.max_prefix_len() / 8),
+        ),
+        Expr::Mask(octets(network.netmask())),
+        compare(&octets(network.network())),
+    ]
+}
+
+/// Compares these bits of the packet's connection with zero, by [`is`] or [`is_not`].
+fn flags(key: Tracked, bits: u32, compare: fn(&[u8]) -> Expr) -> [Expr; 3] {
+    let to = Register::FIRST;
+    [
+        Expr::Tracked { key, to },
+        Expr::Mask(bits.to_ne_bytes().to_vec()),
+        compare(&[0; 4]),
+    ]
+}
+
+fn jump(chain: &str) -> Expr {
+    Expr::Verdict(Verdict::Jump(chain.to_owned()))
+}
+
+fn chain(name: &str, hook: Option<Hook>, rules: Vec<Rule>) -> Chain {
+    let name = name.to_owned();
+    Chain { name, hook, rules }
+}
+
+const fn filter(at: HookPoint, priority: i32) -> Option<Hook> {
+    let kind = ChainKind::Filter;
+    Some(Hook { kind, at, priority })
 }
 
 pub(crate) fn accept() -> Expr {
@@ -235,11 +296,14 @@ mod tests {
 
     fn tables<'a>(
         settings: &RuleSettings,
-        pods: impl Iterator<Item = &'a PodInterface>,
+        pods: impl Iterator<Item = &'a PodInterface> + Clone,
         knows_way_back: bool,
     ) -> [Table; 2] {
         let (for_pods, routes) = (ForPods::default(), PeerRoutes::default());
-        settings.tables(pods, &for_pods, &routes, knows_way_back)
+        let containers = ContainerRules::default();
+        let [guard, forwarding, ..] =
+            settings.tables(pods, &for_pods, &routes, containers, knows_way_back);
+        [guard, forwarding]
     }
 
     fn pod() -> PodInterface {

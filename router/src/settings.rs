@@ -19,15 +19,14 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use control::Network;
 pub use endpoint::{Endpoint, ParseEndpointError};
 pub use given::{Given, Source};
 pub use options::Options;
-pub use resolved::{NodeAddressChoice, Settings};
+pub use resolved::{DockerChoice, NodeAddressChoice, Settings};
 
 use crate::state::{durable, named_file};
 
-/// The configuration file that is read if it exists, unless `--config` is set.
-pub const DEFAULT_FILE: &str = "/etc/weft/weft.toml";
 /// Name of the file in the state directory with the settings of the last start.
 const LAST: &str = "settings.toml";
 /// Largest configuration file in bytes.
@@ -114,7 +113,7 @@ impl fmt::Display for Faults<'_> {
 }
 
 /// Combines flags, environment and file into settings. A file given as `file` must exist;
-/// [`DEFAULT_FILE`] is optional.
+/// that of the network is optional.
 ///
 /// # Errors
 /// The file cannot be read, or values are invalid. All errors are reported together.
@@ -123,7 +122,12 @@ pub fn load(
     file: Option<&Path>,
     host_name: &str,
 ) -> Result<Settings, SettingsError> {
-    let path = file.unwrap_or(Path::new(DEFAULT_FILE));
+    // Validation reports an invalid name.
+    let network = flags
+        .text("network")
+        .and_then(|name| name.parse::<Network>().ok());
+    let default = network.unwrap_or_default().file();
+    let path = file.unwrap_or(&default);
     match named_file::read(path, MAX_FILE) {
         Ok(text) => {
             let (lower, unknown) = read_file(path, named_file::without_mark(&text))?;

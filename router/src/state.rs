@@ -3,6 +3,7 @@
 
 pub mod clock;
 pub mod copied;
+pub mod docker;
 pub mod durable;
 pub mod files;
 pub mod identity;

@@ -488,6 +488,7 @@ pub(crate) mod sample {
             ready: true,
             reason: None,
             block: None,
+            docker: None,
             blocks: Vec::new(),
             owned: vec![control::OwnedRange {
                 range: "10.32.0.0-10.39.255.255".to_owned(),

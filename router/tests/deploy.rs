@@ -332,3 +332,22 @@ fn image_is_reproducible_and_has_two_files() {
     let pod = pod(&one("DaemonSet"));
     assert_eq!(pod.containers[0].image, Some(format!("weft:{version}")));
 }
+
+#[test]
+fn units_of_all_networks_are_alike() {
+    let settings = |unit: &str| -> Vec<String> {
+        let lines = unit
+            .lines()
+            .filter(|line| !line.starts_with('#') && !line.starts_with("Description"));
+        lines.map(str::to_owned).collect()
+    };
+    let further = include_str!("../../deploy/weft@.service");
+    let further = further
+        .replace("@%i", "")
+        .replace("%i.", "")
+        .replace(" --network %i", "");
+    assert_eq!(
+        settings(&further),
+        settings(include_str!("../../deploy/weft.service"))
+    );
+}

@@ -99,6 +99,18 @@ troubles! {
         "another network of the machine, another node, or the Service range has addresses of the overlay's range. They cannot be reached. The text offers a free range";
     CniInstall, "cni_install", "the CNI plugin cannot be installed",
         "plugin or configuration cannot be written: full disk, or a read-only directory. In Kubernetes, restart the router's pod if somebody removed the plugin";
+    DockerNetwork, "docker_network", "Docker's containers cannot use the network",
+        "the router cannot make or correct its network in Docker. The text has Docker's reason. `--docker off` leaves Docker alone";
+    DockerApi, "docker_api", "",
+        "Docker runs and does not answer. Its containers keep their network, but new ones have no names on other hosts, and no policies";
+    DockerOutdated, "docker_outdated", "",
+        "the network in Docker has another MTU than weft, or was not made by weft. The text says what to do";
+    DockerFull, "docker_full", "",
+        "all addresses that Docker has on this host are in use, so no further container starts in the network. Start it on another host";
+    DockerAddress, "docker_address", "a container is cut off",
+        "a container of Docker has lost its interface, or has an address from `--ip` that other hosts may use. The text has the remedy";
+    Names, "names", "containers do not find each other by name",
+        "the router cannot answer questions for names: its port is taken, or the kernel refuses the rules. The text says which";
     MtuTooLarge, "mtu_too_large", "",
         "the pods' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface's MTU fell while the router ran. Pods are told by ICMP or their packets fragmented. With `WEFT_MTU` set, the node is not ready";
     SettingsInvalid, "settings_invalid", "",

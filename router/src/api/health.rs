@@ -1,5 +1,6 @@
 //! Health and readiness of the node, for probes and metrics.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use control::{ApiError, ErrorCode, IpamStatus, Status};
@@ -44,6 +45,7 @@ impl Observed for Api {
         );
         let mut reasons = self.cannot_attach(ipam.as_ref());
         reasons.extend(self.wrong_settings());
+        reasons.extend(self.awaits_docker().filter(|_| reasons.is_empty()));
         match mesh {
             Ok(mesh) => reasons.extend(isolated(&mesh)),
             Err(error) => reasons.push(error.message),
@@ -82,6 +84,7 @@ impl Api {
     pub(super) fn not_ready(&self, ipam: &IpamStatus, mesh: &NodeView) -> Vec<String> {
         let mut reasons = self.cannot_attach(Ok(ipam));
         reasons.extend(self.wrong_settings());
+        reasons.extend(self.awaits_docker().filter(|_| reasons.is_empty()));
         reasons.extend(isolated(mesh));
         reasons
     }
@@ -94,6 +97,12 @@ impl Api {
         let told = conditions.message(Trouble::MtuTooLarge);
         let told = told.filter(|_| self.parts.settings.mtu.is_some());
         conditions.message(Trouble::SettingsInvalid).or(told)
+    }
+
+    /// So `docker run` works after `weft status --wait`.
+    fn awaits_docker(&self) -> Option<String> {
+        let awaits = self.parts.awaits_docker.load(Relaxed);
+        awaits.then(|| format!("Docker has no network {} yet", self.parts.settings.network))
     }
 
     fn cannot_attach(&self, ipam: Result<&IpamStatus, &ApiError>) -> Vec<String> {

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use mesh::noise::Fingerprint;
 use tokio::sync::watch;
@@ -12,6 +13,7 @@ use crate::flows::reader::FlowReader;
 use crate::forwarder::Forwarder;
 use crate::host::{Host, Underlay};
 use crate::http::health::Loops;
+use crate::io::dns::Names;
 use crate::io::driver::NodeHandle;
 use crate::kernel_path;
 use crate::packet_rules::PacketRules;
@@ -49,6 +51,10 @@ pub struct Parts {
     pub enforcement: Enforcement,
     /// Who talks to whom.
     pub flows: FlowReader,
+    /// The names of containers.
+    pub names: Names,
+    /// Whether Docker runs and has yet to get its first network from this router.
+    pub awaits_docker: Arc<AtomicBool>,
     /// The pods.
     pub endpoints: Arc<Endpoints>,
     /// Where the node looks for others.

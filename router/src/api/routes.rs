@@ -9,9 +9,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, ClusterView, Collected, ConnectRequest,
-    DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, PolicyAnswer,
-    PolicyQuestion, PolicyTrial, PolicyTrialResult, RemoveRequest, Removed, Status, Survey,
-    SurveyRequest, Targets, TestReport, TestRequest, path,
+    DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, NameStatus,
+    PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult, RemoveRequest, Removed, Status,
+    Survey, SurveyRequest, Targets, TestReport, TestRequest, path,
 };
 
 use super::Api;
@@ -40,6 +40,7 @@ pub fn router(api: Arc<Api>, own_uid: u32, limit: Duration) -> Router {
         .route(path::TRY, try_policies)
         .route(path::SURVEY, post(survey))
         .route(path::CLUSTER, get(cluster))
+        .route(path::NAMES, get(names))
         .route(path::TEST, post(test));
     json::guard(routes, own_uid, limit).with_state(api)
 }
@@ -136,6 +137,10 @@ async fn survey(State(api): State<Arc<Api>>, Body(request): Body<SurveyRequest>)
 
 async fn cluster(State(api): State<Arc<Api>>) -> Answer<ClusterView> {
     Ok(Json(api.parts.enforcement.cluster_view().await?))
+}
+
+async fn names(State(api): State<Arc<Api>>) -> Json<Vec<NameStatus>> {
+    Json(api.parts.names.directory().list())
 }
 
 async fn status(State(api): State<Arc<Api>>) -> Answer<Status> {

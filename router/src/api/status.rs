@@ -5,10 +5,11 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 
 use control::{
-    ApiError, AttachmentRef, Condition, IpamStatus, NodeStatus, OverlayStatus, SessionStatus,
-    Status, TrackedConnections, is_of_router,
+    ApiError, AttachmentRef, Condition, DOCKER_HOLDER, IpamStatus, NodeStatus, OverlayStatus,
+    SessionStatus, Status, TrackedConnections, is_of_router,
 };
 use hostnet::Conntrack;
+use ipnet::IpNet;
 use wire::Trouble;
 
 use super::Api;
@@ -29,6 +30,7 @@ impl Api {
             // The most important reason comes first.
             ipam.reason = refusal::reason(&parts.conditions).or(ipam.reason);
         }
+        show_docker(&mut ipam, parts.endpoints.of_docker());
         for held in &mut ipam.allocations {
             let attachment = AttachmentRef::new(&held.container_id, &held.ifname);
             held.mac = parts.endpoints.mac(&attachment);
@@ -147,10 +149,25 @@ impl Api {
             ("surveys_refused", self.surveys_refused.load(Relaxed)),
             ("http_connections_dropped", self.http_dropped.load(Relaxed)),
         ]);
+        let named = named.chain(self.parts.names.counters());
         counters.extend(named.map(|(name, value)| (name.to_owned(), value)));
         let dropped = dropped_by_rules.into_iter();
         counters.extend(dropped.map(|(name, packets)| (format!("drop_{name}"), packets)));
     }
+}
+
+/// Replaces the addresses that are reserved for Docker by their network, and counts those that its
+/// containers have.
+fn show_docker(ipam: &mut IpamStatus, containers: usize) {
+    let held = ipam
+        .allocations
+        .extract_if(.., |held| held.container_id == DOCKER_HOLDER);
+    let held: Vec<IpNet> = held.map(|held| held.address.addr().into()).collect();
+    ipam.used = (ipam.used + containers as u64).saturating_sub(held.len() as u64);
+    // The last address of the range is never reserved.
+    let last = held.first().map(|_| ipam.range.broadcast().into());
+    let networks = IpNet::aggregate(&held.into_iter().chain(last).collect());
+    ipam.docker = networks.into_iter().min_by_key(IpNet::prefix_len);
 }
 
 fn session_status(node: &NodeView) -> Vec<SessionStatus> {

@@ -15,6 +15,7 @@ use crate::host::forget_exceptions;
 use crate::install::{CONFLIST, CniDirs, Installer, PLUGIN};
 use crate::io::rules_keeper;
 use crate::kernel_path::routes;
+use crate::settings::Settings;
 use crate::state::password;
 
 /// Flags of both verbs.
@@ -77,7 +78,7 @@ impl Args {
 
 pub(super) fn install(args: &InstallArgs) -> ExitCode {
     let InstallArgs { args, plugin_only } = args;
-    let mut installer = Installer::new(args.dirs(), args.router.socket());
+    let mut installer = Installer::new(args.dirs(), &args.router.socket());
     let installed = match plugin_only {
         true => installer.install_plugin(),
         false => installer.install(),
@@ -115,7 +116,7 @@ pub(super) fn uninstall(args: &UninstallArgs) -> ExitCode {
     }
     println!("removed");
     let forgotten = args.forget_password.as_deref().map(password::forget);
-    match clean_up(&args.bridge, args.force) {
+    match clean_up(&args.bridge, args.force, None) {
         Ok(found) => found.iter().for_each(|line| println!("{line}")),
         Err(error) => {
             print_error(format_args!("{error:#}"));
@@ -135,17 +136,32 @@ pub(super) fn uninstall(args: &UninstallArgs) -> ExitCode {
 /// Removes what routers have left in the kernel: bridges with their packet rules, routing rules and
 /// packet forwarding. A bridge stays if a running router uses it, or if it has pods, unless these
 /// are cut off by `force`. The rules of the bridge `expected` are removed even if it is gone.
-/// Returns what to say about each bridge.
-pub(super) fn clean_up(expected: &str, force: bool) -> anyhow::Result<Vec<String>> {
+/// With the `settings` of one network, those of `--network` stay. Returns what to say about each
+/// bridge.
+pub(super) fn clean_up(
+    expected: &str,
+    force: bool,
+    settings: Option<&Settings>,
+) -> anyhow::Result<Vec<String>> {
     let mut netlink = Netlink::open().context("open a netlink socket")?;
     let links = netlink.links()?;
     let ours: Vec<_> = links.iter().filter(|link| is_ours(link)).collect();
     let is_tap = |link: &Link| link.kind == Some(LinkKind::Tun);
     // The TAP disappears with its router.
     let mut is_in_use = ours.iter().any(|link| is_tap(link));
+    let is_spared = |link: &Link| {
+        let is_other = |own: &Settings| link.name.starts_with("weft-") || !own.network.is_default();
+        link.kind == Some(LinkKind::Bridge)
+            && link.name != expected
+            && settings.is_some_and(is_other)
+    };
+    // The routes of other networks stay too.
+    let only = settings.filter(|_| ours.iter().any(|link| is_spared(link)));
+    let only = only.map(|settings| vec![settings.range]);
+    is_in_use |= only.is_some();
     let mut said = Vec::new();
     for bridge in &ours {
-        if bridge.kind != Some(LinkKind::Bridge) {
+        if bridge.kind != Some(LinkKind::Bridge) || is_spared(bridge) {
             continue;
         }
         let name = &bridge.name;
@@ -170,18 +186,20 @@ pub(super) fn clean_up(expected: &str, force: bool) -> anyhow::Result<Vec<String
         }
         forget_exceptions(&mut netlink, bridge.index)?;
         let addresses = netlink.addresses(bridge.index)?;
-        routes::withdraw(&mut netlink, name, &addresses)?;
+        routes::withdraw(&mut netlink, name, only.as_ref().unwrap_or(&addresses))?;
         delete(&mut netlink, bridge)?;
         remove_rules(name)?;
         said.push(format!("removed the bridge {name}"));
     }
+    if !is_in_use || (only.is_some() && netlink.link(expected)?.is_none()) {
+        // Docker or the operator may have deleted the bridge.
+        routes::withdraw(&mut netlink, expected, &only.unwrap_or_default())?;
+        remove_rules(expected)?;
+    }
     if !is_in_use {
-        // Somebody may have deleted the bridge by hand.
-        routes::withdraw(&mut netlink, expected, &[])?;
         for link in netlink.links()?.iter().filter(|link| is_ours(link)) {
             delete(&mut netlink, link)?;
         }
-        remove_rules(expected)?;
         for any in netlink.all_rules()? {
             // Otherwise it may be the rule that every machine has for the main table.
             if any.suppressed.is_some() && any.is_exception(any.rule.to) {

@@ -80,6 +80,7 @@ mod tests {
             ifname: ifname.to_owned(),
             node_interface: format!("vw-{container_id}-{ifname}"),
             addresses: vec![address.into()],
+            mac: None,
         }
     }
 

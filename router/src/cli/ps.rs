@@ -1,6 +1,6 @@
 //! `weft ps`: lists the containers of this node with their addresses and interfaces.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::process::ExitCode;
 
 use control::Status;
@@ -75,6 +75,38 @@ fn table(status: &Status) -> String {
             pod.map_or("-", |pod| &pod.node_interface),
             &pod.map_or_else(|| "-".to_owned(), |pod| shown(&pod.name)),
         ]);
+    }
+    // Docker and other IPAM plugins give addresses that the router has not allocated.
+    let held = status.ipam.allocations.iter();
+    let held: HashSet<_> = held
+        .map(|held| (&held.container_id, &held.ifname))
+        .collect();
+    for pod in status
+        .pods
+        .iter()
+        .filter(|pod| !held.contains(&(&pod.container_id, &pod.ifname)))
+    {
+        let mac = pod.mac.map(|mac| mac.to_string());
+        for address in &pod.addresses {
+            let length = status
+                .ipam
+                .range
+                .contains(address)
+                .then(|| status.ipam.range.prefix_len());
+            text += &row([
+                &pod.container_id,
+                &pod.ifname,
+                mac.as_deref().unwrap_or("-"),
+                &length.map_or_else(
+                    || address.to_string(),
+                    |length| format!("{address}/{length}"),
+                ),
+                Some(&*pod.node_interface)
+                    .filter(|name| !name.is_empty())
+                    .unwrap_or("-"),
+                &shown(&pod.name),
+            ]);
+        }
     }
     text
 }

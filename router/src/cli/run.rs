@@ -17,7 +17,7 @@ use crate::state::password::{self, PasswordError, Passwords};
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Configuration file in TOML; its keys are the flags below with _ instead of -
-    /// [default: /etc/weft/weft.toml, if it exists]
+    /// [default: /etc/weft/weft.toml, or NAME.toml there with --network, if it exists]
     #[arg(long, env = "WEFT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 

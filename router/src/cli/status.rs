@@ -2,6 +2,7 @@
 
 mod cluster;
 pub(super) mod follow;
+mod names;
 mod network;
 mod summary;
 
@@ -70,6 +71,8 @@ enum Part {
     Targets,
     /// The address pool: owners, and addresses in use, free, quarantined and requested
     Ipam,
+    /// The names of the containers of all nodes, with their addresses
+    Names,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -119,6 +122,14 @@ fn now(args: &Args) -> Result<String, String> {
 
 /// Formats the status as the flags ask.
 fn show(status: &Status, args: &Args) -> Result<String, String> {
+    if args.part == Some(Part::Names) {
+        let names = args
+            .router
+            .client()
+            .names()
+            .map_err(|error| error.to_string())?;
+        return names::show(&names, args.output);
+    }
     match args.output {
         Format::Text => Ok(page(status, args.part, args.verbose, summary::has_colour())),
         Format::Json => json(status, args.part)
@@ -134,7 +145,7 @@ fn json(status: &Status, part: Option<Part>) -> serde_json::Result<String> {
         Some(Part::Links) => serde_json::to_string_pretty(&network::links(status)),
         Some(Part::Routes) => serde_json::to_string_pretty(&network::routes(status)),
         Some(Part::Targets) => serde_json::to_string_pretty(&status.targets),
-        None => serde_json::to_string_pretty(status),
+        Some(Part::Names) | None => serde_json::to_string_pretty(status),
     }
 }
 
@@ -154,6 +165,8 @@ fn page(status: &Status, part: Option<Part>, verbose: bool, colour: bool) -> Str
         Some(Part::Routes) => network::write_routes(&mut out, status),
         Some(Part::Targets) => network::write_targets(&mut out, status),
         Some(Part::Ipam) => write_plan(&mut out, &status.ipam),
+        // They are no part of the status.
+        Some(Part::Names) => Ok(()),
     };
     // Writing to a `String` does not fail.
     let _ = written;
@@ -162,6 +175,9 @@ fn page(status: &Status, part: Option<Part>, verbose: bool, colour: bool) -> Str
 
 fn write_plan(out: &mut String, ipam: &IpamStatus) -> fmt::Result {
     write_pool(out, ipam)?;
+    if let Some(docker) = ipam.docker {
+        writeln!(out, "           Docker's containers get {docker}")?;
+    }
     if ipam.pending > 0 {
         writeln!(out, "           {} requests wait", ipam.pending)?;
     }

@@ -8,19 +8,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, bail};
-use control::{Client, ClientError, IpamPeer, Status, is_of_router};
+use control::{Client, ClientError, IpamPeer, Network, Status};
 use hostnet::Netlink;
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::cni::clean_up;
 use super::print_error;
 use super::router::DEADLINE;
-use crate::settings::{self, Options};
+use crate::install::podman;
+use crate::io::docker::{self, Docker, Dockerd};
+use crate::settings::{self, DockerChoice, Options, Settings};
+use crate::state::docker::DockerState;
 
-/// The unit in `deploy/weft.service`.
-const UNIT: &str = "weft.service";
-/// Name of the router's directories. Others may also contain files of other programs.
-const OWN: &str = "weft";
 /// Stands for the node's name if the settings have none. The router may have got one by a flag.
 const UNNAMED: &str = "NAME";
 
@@ -35,6 +34,10 @@ pub(super) struct Args {
     /// [default: /etc/weft/weft.toml, if it exists]
     #[arg(long, env = "WEFT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+
+    /// The network to remove, if this host has several
+    #[arg(long, env = "WEFT_NETWORK", value_name = "NAME")]
+    network: Option<Network>,
 }
 
 pub(super) fn run(args: &Args) -> ExitCode {
@@ -51,13 +54,21 @@ fn uninstall(args: &Args) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("only root can remove weft from a host: try sudo");
     }
-    let settings = settings::load(Options::default(), args.config.as_deref(), UNNAMED)?;
+    let flags = args
+        .network
+        .as_ref()
+        .map(Options::of_network)
+        .unwrap_or_default();
+    let settings = settings::load(flags, args.config.as_deref(), UNNAMED)?;
+    // Directories with other names may also contain files of other programs.
+    let own = settings.network.unit();
+    let unit = &format!("{own}.service");
 
     let client = Client::new(&settings.socket, DEADLINE);
     match client.status() {
         Ok(status) => {
             check(&status, args.force)?;
-            if !is_run_by_systemd(&settings.socket).context("find the router's process")? {
+            if !is_run_by_systemd(&settings.socket, unit).context("find the router's process")? {
                 let first = if status.node.left {
                     ""
                 } else {
@@ -70,36 +81,47 @@ fn uninstall(args: &Args) -> anyhow::Result<()> {
             if !status.node.left {
                 leave(&client, args.force)?;
             }
-            disable()?;
+            disable(unit)?;
             if others(&status).next().is_some() {
-                println!("{}", last_step(status.node.name.as_str()));
+                println!(
+                    "{}",
+                    last_step(status.node.name.as_str(), &settings.network)
+                );
             }
         }
         Err(ClientError::Connect { .. }) => println!(
             "no router runs. If this host was in a network with others: {}",
-            last_step(settings.name.as_str())
+            last_step(settings.name.as_str(), &settings.network)
         ),
         Err(error) => return Err(error.into()),
     }
 
-    for line in clean_up(&settings.bridge, args.force)? {
+    if remove_from_docker(&settings, args.force).context("remove the network from Docker")? {
+        println!("removed the network {} from Docker", settings.network);
+    }
+    for line in clean_up(&settings.bridge, args.force, Some(&settings))? {
         println!("{line}");
     }
     if Netlink::open()?.link(&settings.bridge)?.is_some() {
         bail!("the rest stays until then");
     }
-    if is_enabled() {
-        disable()?;
+    if is_enabled(unit) {
+        disable(unit)?;
     }
-    settings.cni_dirs.unwrap_or_default().uninstall()?;
-    println!("removed the plugin and its configuration");
+    if settings.socket == settings.network.socket() && podman::uninstall(&settings.network)? {
+        println!("removed the network {} from Podman", settings.network);
+    }
+    if settings.network.is_default() {
+        settings.cni_dirs.unwrap_or_default().uninstall()?;
+        println!("removed the plugin and its configuration");
+    }
     for dir in [Some(&*settings.state_dir), settings.socket.parent()] {
         let Some(dir) = dir.filter(|dir| dir.exists()) else {
             continue;
         };
         // The state may be on another disk.
         let real = dir.canonicalize()?;
-        if real.ends_with(OWN) {
+        if real.ends_with(&own) {
             let removed = remove(&real).and_then(|()| match dir.is_symlink() {
                 true => fs::remove_file(dir),
                 false => Ok(()),
@@ -111,6 +133,39 @@ fn uninstall(args: &Args) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns whether Docker had the network. It needs to run.
+fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Result<bool> {
+    let name = settings.network.as_str();
+    let socket = match &settings.docker {
+        DockerChoice::Socket(socket) => socket,
+        DockerChoice::Auto | DockerChoice::Off => Path::new(docker::SOCKET),
+    };
+    if Dockerd::find().is_none() {
+        if DockerState::load(&settings.state_dir).addresses.is_some() {
+            println!("Docker does not run. When it does: docker network rm {name}");
+        }
+        return Ok(false);
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let Ok(mut docker) = Docker::connect(socket).await else {
+            return Ok(false);
+        };
+        let found = docker.network(name).await?;
+        let Some(network) = found.filter(|network| network.is_of(&settings.bridge)) else {
+            return Ok(false);
+        };
+        for container in network.containers.keys().filter(|_| force) {
+            docker.leave(name, container).await?;
+        }
+        docker.remove(&network.id).await?;
+        docker.remove_stand_ins(name, &[]).await?;
+        Ok(true)
+    })
 }
 
 /// Removes a directory. Only its files, if something is mounted there.
@@ -129,10 +184,7 @@ fn check(status: &Status, force: bool) -> anyhow::Result<()> {
     if force {
         return Ok(());
     }
-    let held = status.ipam.allocations.iter();
-    let containers = held
-        .filter(|held| !is_of_router(&held.container_id))
-        .count();
+    let containers = status.node.pods;
     if containers > 0 {
         bail!(
             "{containers} interfaces of containers use the network (weft ps): end the containers, \
@@ -170,9 +222,13 @@ fn leave(client: &Client, force: bool) -> anyhow::Result<()> {
 }
 
 /// A node that leaves keeps its own block, and addresses that no other node could take.
-fn last_step(name: &str) -> String {
+fn last_step(name: &str, network: &Network) -> String {
+    let flag = match network.is_default() {
+        true => String::new(),
+        false => format!(" --network {network}"),
+    };
     let mut text = format!(
-        "run `weft rmpeer --forget {name}` on another host, which frees the addresses that this \
+        "run `weft rmpeer{flag} --forget {name}` on another host, which frees the addresses that this \
          one still has"
     );
     if name == UNNAMED {
@@ -182,27 +238,27 @@ fn last_step(name: &str) -> String {
 }
 
 /// Whether systemd starts the router with the host.
-fn is_enabled() -> bool {
+fn is_enabled(unit: &str) -> bool {
     let mut systemctl = Command::new("systemctl");
-    let status = systemctl.args(["is-enabled", "--quiet", UNIT]).status();
+    let status = systemctl.args(["is-enabled", "--quiet", unit]).status();
     status.is_ok_and(|status| status.success())
 }
 
 /// Stops the router, and keeps systemd from starting it again.
-fn disable() -> anyhow::Result<()> {
+fn disable(unit: &str) -> anyhow::Result<()> {
     let mut systemctl = Command::new("systemctl");
-    let status = systemctl.args(["disable", "--now", UNIT]).status();
+    let status = systemctl.args(["disable", "--now", unit]).status();
     if !status.context("run systemctl")?.success() {
-        bail!("systemctl could not stop and disable {UNIT}");
+        bail!("systemctl could not stop and disable {unit}");
     }
-    println!("stopped and disabled {UNIT}");
+    println!("stopped and disabled {unit}");
     Ok(())
 }
 
 /// systemd names a service's control group after its unit.
-fn is_run_by_systemd(socket: &Path) -> io::Result<bool> {
+fn is_run_by_systemd(socket: &Path, unit: &str) -> io::Result<bool> {
     let router = getsockopt(&UnixStream::connect(socket)?, sockopt::PeerCredentials)?;
     let groups = fs::read_to_string(format!("/proc/{}/cgroup", router.pid()))?;
-    let unit = format!("/{UNIT}");
+    let unit = format!("/{unit}");
     Ok(groups.lines().any(|group| group.ends_with(&unit)))
 }

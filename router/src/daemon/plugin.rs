@@ -1,4 +1,5 @@
-//! Installs the CNI plugin once pods can be attached, and again if somebody removes it.
+//! Installs the CNI plugin once pods can be attached, and the network in Podman. Installs them again
+//! if somebody removes them.
 //!
 //! A host without Kubernetes may have containers in another network. There the router waits for
 //! `weft install-cni` before it installs a configuration.
@@ -6,12 +7,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
-
+use tokio::task::spawn_blocking;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use wire::Trouble;
 
 use crate::api::Api;
-use crate::install::{CniDirs, InstallError, Installer};
+use crate::install::{CniDirs, InstallError, Installer, podman};
+use crate::settings::Settings;
 use crate::shared::Shared;
 
 /// Interval between checks whether pods can be attached.
@@ -56,6 +58,28 @@ pub(super) async fn keep(api: Arc<Api>, dirs: CniDirs) -> &'static str {
             Err(error) => tracing::error!(%error, "installing the CNI plugin failed"),
         }
     }
+}
+
+/// Never returns. The plugin finds the router by the network's name, so it serves no router with
+/// another socket, such as those of the lab.
+pub(super) async fn keep_podman(settings: Arc<Settings>) -> &'static str {
+    let mut has_failed = false;
+    while settings.socket == settings.network.socket() {
+        let network = settings.network.clone();
+        match spawn_blocking(move || podman::install(&network)).await {
+            Ok(Ok(true)) => {
+                tracing::info!(network = %settings.network, "network installed in Podman")
+            }
+            // No condition: many hosts have Podman and do not need weft there.
+            Ok(Err(error)) if !std::mem::replace(&mut has_failed, true) => {
+                let error = format!("{:#}", anyhow::Error::from(error));
+                tracing::warn!(error, "cannot install the network in Podman");
+            }
+            _ => {}
+        }
+        sleep(5 * INTERVAL).await;
+    }
+    std::future::pending().await
 }
 
 fn install(installer: &mut Installer, is_only_network: bool) -> Result<bool, InstallError> {

@@ -14,8 +14,7 @@ use crate::io::table_watch::TableWatch;
 use crate::policies::Policies;
 use crate::policies::enforcement::{Enforcement, Progress, SavedPolicies};
 use crate::policies::files::PolicyFiles;
-use crate::rules::policy_table_of;
-use crate::rules::table_of;
+use crate::rules::{containers_table_of, policy_table_of, table_of};
 use crate::shared::Shared;
 
 /// Shortest interval between two changes of the rules.
@@ -33,11 +32,14 @@ const PATIENCE: u32 = 15;
 /// Interval at which saved nodes that the mesh does not know are forgotten, in turns.
 const MISSING: u32 = 60;
 
-pub(super) async fn follow(parts: Parts) -> &'static str {
+/// Loads the policies that the last run has saved, and returns the task.
+pub(super) fn follow(parts: Parts) -> impl Future<Output = &'static str> {
+    let (saved, is_saved) = SavedPolicies::load(&parts.settings.state_dir, &parts.enforcement);
+    keep(parts, Shared::new(saved), is_saved)
+}
+
+async fn keep(parts: Parts, saved: Shared<SavedPolicies>, is_saved: bool) -> &'static str {
     let enforcement = &parts.enforcement;
-    let state_dir = &parts.settings.state_dir;
-    let (saved, is_saved) = SavedPolicies::load(state_dir, enforcement);
-    let saved = Shared::new(saved);
     let mut files = parts.settings.policies.clone().map(PolicyFiles::new);
     if !parts.settings.kubernetes && files.is_none() {
         enforcement.advance(Progress::Meeting);
@@ -46,7 +48,9 @@ pub(super) async fn follow(parts: Parts) -> &'static str {
     let mut turns = interval(INTERVAL);
     turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let bridge = &parts.settings.bridge;
-    let tables = TableWatch::open(vec![table_of(bridge), policy_table_of(bridge)]);
+    let tables = TableWatch::open(Vec::from(
+        [table_of, policy_table_of, containers_table_of].map(|table| table(bridge)),
+    ));
     let tables = tables.ok().map(Shared::new);
     let mut watched = interval(WATCH);
     watched.set_missed_tick_behavior(MissedTickBehavior::Delay);

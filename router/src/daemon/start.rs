@@ -23,6 +23,7 @@ use crate::forwarder::{self, Forwarder};
 use crate::host::preflight::listen_address;
 use crate::host::{Host, Underlay};
 use crate::http::health::Loops;
+use crate::io::dns::Names;
 use crate::io::driver::{self, Opening, Outlets};
 use crate::io::kube::Cluster;
 use crate::kernel_path;
@@ -32,6 +33,7 @@ use crate::questions::{SurveyEvent, SurveyQueue, TestEvent, TestQueue};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::state::clock::unix_ms;
+use crate::state::docker::DockerState;
 use crate::state::identity::Identity;
 use crate::status::conditions::{Conditions, unix_now};
 use crate::targets::{self, Remembered, Targets};
@@ -47,6 +49,7 @@ pub(super) struct Started {
     pub(super) passwords: StartPasswords,
     pub(super) keys: Vec<Psk>,
     pub(super) cluster: Option<Cluster>,
+    pub(super) docker: DockerState,
     pub(super) group_messages: mpsc::Receiver<Vec<u8>>,
     pub(super) test_events: mpsc::Receiver<TestEvent>,
     pub(super) survey_events: mpsc::Receiver<SurveyEvent>,
@@ -62,6 +65,9 @@ pub(super) async fn start(
     host: &Shared<Host>,
 ) -> anyhow::Result<Started> {
     let started_unix = unix_now();
+    // Also with `--docker off`: the network stays in Docker until somebody removes it.
+    let docker = DockerState::load(&settings.state_dir);
+    host.lock().share_bridge(docker.addresses.is_some());
     let mut attachments = Attachments::load(&settings.state_dir);
     attachments.complete(find_pods(&settings.bridge)?);
     SavedPolicies::enforce(settings, attachments.pods()).await;
@@ -206,6 +212,8 @@ pub(super) async fn start(
         rules,
         flows: FlowReader::new(enforcement.clone()),
         enforcement,
+        names: Names::default(),
+        awaits_docker: Arc::default(),
         endpoints: Arc::new(endpoints),
         targets: Arc::new(targets),
         tests,
@@ -226,6 +234,7 @@ pub(super) async fn start(
         passwords,
         keys,
         cluster,
+        docker,
         group_messages: received.group_messages,
         test_events,
         survey_events,

@@ -13,7 +13,10 @@ use crate::state::files::StateFiles;
 pub(super) async fn keep_host(parts: &Parts) {
     let endpoints = Arc::clone(&parts.endpoints);
     let kept = parts.host.blocking(move |host| {
-        let bridge = host.restore_bridge();
+        let bridge = host.restore_bridge().and_then(|mut steps| {
+            steps.extend(host.restore_docker_ports(&endpoints.docker_ports())?);
+            Ok(steps)
+        });
         let ports = host.restore_ports(|pod| endpoints.mac(pod).is_some());
         (bridge, ports, host.restore_routes(), host.keep_route())
     });

@@ -11,12 +11,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use control::{AttachRequest, AttachmentRef, PodRef, is_of_router};
+use control::{AttachRequest, AttachmentRef, PodRef, PublishedPorts, is_of_router};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::Mac;
 
 use super::found::FoundPod;
+use crate::dns::valid_names;
+use crate::docker::Container;
 use crate::policies::{self, OwnPod};
 use crate::rules::PodInterface;
 
@@ -33,7 +35,7 @@ pub struct Attachments {
 }
 
 /// Data about an attachment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Entry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     network: Option<String>,
@@ -54,24 +56,51 @@ pub struct Entry {
     /// Whether another IPAM plugin assigned them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub foreign: bool,
+    /// The names by which other containers find this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    names: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<PublishedPorts>,
+    /// The port of a container of Docker; empty while that starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub docker_port: Option<String>,
 }
 
 impl Entry {
     /// The entry of a pod whose record is lost. Policies isolate it until it is known again.
     fn unknown(attachment: &AttachmentRef) -> Self {
         Self {
-            network: None,
-            netns: None,
             pod: Some(PodRef {
                 namespace: String::new(),
                 name: attachment.container_id.clone(),
                 uid: None,
             }),
             labels: BTreeMap::from([(policies::UNKNOWN.to_owned(), String::new())]),
-            mac: None,
-            addresses: Vec::new(),
-            foreign: false,
+            ..Self::default()
         }
+    }
+
+    pub(super) fn of_docker(container: Container, port: String) -> Self {
+        Self {
+            pod: Some(container.pod),
+            labels: container.labels,
+            mac: Some(container.mac),
+            addresses: vec![container.address],
+            foreign: true,
+            names: container.names,
+            docker_port: Some(port),
+            ..Self::default()
+        }
+    }
+
+    /// The interface; `None` if it is not on the bridge.
+    pub fn interface(&self, attachment: &AttachmentRef) -> Option<PodInterface> {
+        let made = PodInterface::new(attachment, self.mac?, &self.addresses);
+        Some(PodInterface {
+            veth: self.docker_port.clone().unwrap_or(made.veth),
+            ports: self.ports.clone(),
+            ..made
+        })
     }
 
     fn is_unknown(&self) -> bool {
@@ -81,7 +110,7 @@ impl Entry {
     /// The pod; `None` if the interface is not on the bridge, or is the router's own.
     pub fn pod_of(&self, attachment: &AttachmentRef) -> Option<OwnPod> {
         let container = &attachment.container_id;
-        let interface = PodInterface::new(attachment, self.mac?, &self.addresses);
+        let interface = self.interface(attachment)?;
         let unnamed = || PodRef {
             namespace: "default".to_owned(),
             name: container.clone(),
@@ -91,6 +120,7 @@ impl Entry {
             pod: self.pod.clone().unwrap_or_else(unnamed),
             interface,
             labels: self.labels.clone(),
+            names: self.names.clone(),
         })
     }
 }
@@ -194,11 +224,32 @@ impl Attachments {
             mac: request.mac,
             addresses: addresses.to_vec(),
             foreign: !request.addresses.is_empty(),
+            names: valid_names(&request.names),
+            ports: request.ports.clone(),
+            docker_port: None,
         };
         if self.entries.get(&attachment) != Some(&entry) {
             self.entries.insert(attachment, entry);
             self.save();
         }
+    }
+
+    /// The entries of Docker's containers.
+    pub(super) fn of_docker(&self) -> BTreeMap<AttachmentRef, Entry> {
+        let found = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.docker_port.is_some());
+        found
+            .map(|(of, entry)| (of.clone(), entry.clone()))
+            .collect()
+    }
+
+    /// Replaces them.
+    pub(super) fn replace_docker(&mut self, entries: BTreeMap<AttachmentRef, Entry>) {
+        self.entries.retain(|_, entry| entry.docker_port.is_none());
+        self.entries.extend(entries);
+        self.save();
     }
 
     /// Removes attachments.

@@ -50,6 +50,7 @@ impl Endpoints {
             .iter()
             // The router's own endpoint has a TAP.
             .filter(|(of, entry)| entry.mac.is_some() && !is_of_router(&of.container_id))
+            .filter(|(_, entry)| entry.docker_port.is_none())
             .map(|(attachment, _)| attachment.clone())
             .collect();
         let now = self.started.elapsed();

@@ -112,10 +112,11 @@ impl Gateway {
             {
                 // Locked until the address is gone, so that no pod gets it as its gateway.
                 let attachments = attachments.lock();
-                if attachments
+                // Docker's containers are connected again.
+                let mut pods = attachments
                     .iter()
-                    .any(|(of, _)| !is_of_router(&of.container_id))
-                {
+                    .filter(|(_, entry)| entry.docker_port.is_none());
+                if pods.any(|(of, _)| !is_of_router(&of.container_id)) {
                     return Ok(());
                 }
                 self.addresses.lock().clear();
@@ -153,6 +154,19 @@ impl Gateway {
 
     fn key(&self) -> Result<AllocationKey, ApiError> {
         key(&AttachmentRef::new(BRIDGE_HOLDER, &self.bridge))
+    }
+}
+
+impl Endpoints {
+    /// The bridge's address, after it was replaced if it has to be.
+    ///
+    /// # Errors
+    /// There is none within some seconds.
+    pub async fn lasting_gateway(&self) -> Result<IpNet, ApiError> {
+        self.gateway.renew(&self.attachments, ATTEMPT).await?;
+        let addresses = self.gateway.ensure(ATTEMPT).await?;
+        let none = || ApiError::not_ready("the bridge has no address yet", "");
+        addresses.first().copied().ok_or_else(none)
     }
 }
 

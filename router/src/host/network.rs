@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::net::IpAddr;
 
+use hostnet::link::{Link, LinkKind};
 use hostnet::netlink::{Netlink, NetlinkError};
 
 use super::Host;
@@ -51,7 +52,7 @@ pub fn network(
     let overlay = overlay.map(|link| link.index);
     let others: BTreeMap<u32, String> = links
         .into_iter()
-        .filter(|link| !is_of_weft(link))
+        .filter(|link| !is_of_weft(link) || is_other_network(link, bridge))
         .filter(|link| overlay.is_none() || ![Some(link.index), link.master].contains(&overlay))
         .map(|link| (link.index, link.name))
         .collect();
@@ -80,4 +81,11 @@ pub fn network(
         peers: peers.to_vec(),
         service: env::var(SERVICE).ok().and_then(|host| host.parse().ok()),
     })
+}
+
+/// Whether it is the bridge of another of weft's networks (`--network`).
+fn is_other_network(link: &Link, own: &str) -> bool {
+    let is_named = |name: &str| name.starts_with("weft-");
+    link.kind == Some(LinkKind::Bridge)
+        && (is_named(&link.name) || link.name == "weft" && is_named(own))
 }

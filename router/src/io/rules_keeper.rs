@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use control::AttachmentRef;
-use hostnet::iptables;
 use hostnet::netlink::Netlink;
 use hostnet::nft::{ClosedChain, Family, Nft, NftError, Passage, Step, Table, TableRef};
+use hostnet::{iptables, sysctl};
 use ipnet::IpNet;
 
 use super::capture;
@@ -18,8 +18,9 @@ use super::route_counters::{Carried, RouteCounters};
 use crate::host::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use crate::host::{LOOPBACK, for_pods, put_back};
 use crate::rules::{
-    ForPods, LEFT, NETWORKS, OWN, PeerRoutes, PodInterface, RECEIVED, RuleSettings, SELECTED, SENT,
-    VETH_PREFIX, VTEPS, peer_routes, policy_table_of, table_of,
+    ContainerRules, ForPods, LEFT, NETWORKS, OWN, PeerRoutes, PodInterface, RECEIVED, RuleSettings,
+    SELECTED, SENT, VETH_PREFIX, VTEPS, containers_table_of, names_table_of, peer_routes,
+    policy_table_of, table_of,
 };
 
 /// The packet rules of a node.
@@ -30,6 +31,7 @@ pub struct RulesKeeper {
     pods: BTreeMap<AttachmentRef, PodInterface>,
     for_pods: ForPods,
     routes: PeerRoutes,
+    containers: ContainerRules,
     carried: RouteCounters,
     /// See [`RuleSettings::tables`].
     knows_way_back: bool,
@@ -47,8 +49,10 @@ pub fn withdraw(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
     }
     capture::clear(nft)?;
     withdraw_policies(nft, bridge)?;
-    let delete = |family| Step::Delete(family, table_of(bridge));
-    nft.apply(&[Family::Bridge, Family::Inet].map(delete))?;
+    for table in [table_of, containers_table_of, names_table_of] {
+        let delete = |family| Step::Delete(family, table(bridge));
+        nft.apply(&[Family::Bridge, Family::Inet].map(delete))?;
+    }
     for step in nft.remove_accept_rules(bridge)? {
         // Separately, because another program may have deleted one of them.
         if let Err(error) = nft.apply(&[step]) {
@@ -82,6 +86,7 @@ impl RulesKeeper {
             pods,
             for_pods: ForPods::default(),
             routes: PeerRoutes::default(),
+            containers: ContainerRules::default(),
             carried: RouteCounters::default(),
             knows_way_back: true,
             is_installed: false,
@@ -109,6 +114,7 @@ impl RulesKeeper {
             }
             restored => restored?,
         };
+        self.route_loopback();
         if let Err(error) = capture::clear(&mut self.installed.nft) {
             let error = format!("{error:#}");
             tracing::debug!(error, "cannot look for the rules of killed captures");
@@ -123,10 +129,15 @@ impl RulesKeeper {
         Ok(is_restored)
     }
 
-    fn tables(&self) -> [Table; 2] {
+    fn tables(&self) -> [Table; 4] {
         let (pods, for_pods) = (self.pods.values(), &self.for_pods);
-        self.settings
-            .tables(pods, for_pods, &self.routes, self.knows_way_back)
+        self.settings.tables(
+            pods,
+            for_pods,
+            &self.routes,
+            self.containers,
+            self.knows_way_back,
+        )
     }
 
     /// Forgets connections that began without the rules. They would keep their client's address as
@@ -197,8 +208,12 @@ impl RulesKeeper {
         if self.pods.get(&attachment) == Some(&pod) {
             return Ok(());
         }
-        self.pods.insert(attachment, pod);
-        self.apply_pods()
+        let needs_rules = self.needs_rules(&pod);
+        let before = self.pods.insert(attachment, pod);
+        match needs_rules || before.is_some() {
+            true => self.apply_pods(),
+            false => Ok(()),
+        }
     }
 
     /// Removes the rules of a pod.
@@ -207,8 +222,8 @@ impl RulesKeeper {
     /// As [`RulesKeeper::assert`].
     pub fn remove(&mut self, attachment: &AttachmentRef) -> Result<(), NftError> {
         match self.pods.remove(attachment) {
-            Some(_) => self.apply_pods(),
-            None => Ok(()),
+            Some(pod) if self.needs_rules(&pod) => self.apply_pods(),
+            _ => Ok(()),
         }
     }
 
@@ -274,12 +289,48 @@ impl RulesKeeper {
         Ok(())
     }
 
+    /// Changes the rules for the containers of Docker and Podman. Before [`RulesKeeper::assert`],
+    /// they are only noted.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn change_containers(
+        &mut self,
+        change: impl FnOnce(&mut ContainerRules),
+    ) -> Result<(), NftError> {
+        let before = self.containers;
+        change(&mut self.containers);
+        match self.containers != before && self.is_installed {
+            true => self.apply(),
+            false => Ok(()),
+        }
+    }
+
+    fn needs_rules(&self, pod: &PodInterface) -> bool {
+        self.settings.spoof_guard || !pod.ports.is_empty() || !pod.veth.starts_with(VETH_PREFIX)
+    }
+
     /// Applies a change of the pods.
     fn apply_pods(&mut self) -> Result<(), NftError> {
-        if !self.settings.spoof_guard {
-            return Ok(());
+        self.apply()?;
+        self.route_loopback();
+        Ok(())
+    }
+
+    /// Lets connections to 127.0.0.1 reach published ports, as long as there are any. weft writes 2,
+    /// so it leaves the setting of other programs alone.
+    fn route_loopback(&self) {
+        const BY_WEFT: &str = "2";
+        let name = sysctl::interface(sysctl::Family::V4, &self.settings.bridge, "route_localnet");
+        let is_needed = self.pods.values().any(|pod| !pod.ports.is_empty());
+        let wanted = match (sysctl::read(&name).as_deref(), is_needed) {
+            (Ok("0"), true) => BY_WEFT,
+            (Ok(BY_WEFT), false) => "0",
+            _ => return,
+        };
+        if let Err(error) = sysctl::write(&name, wanted) {
+            tracing::warn!(%error, "cannot open published ports on 127.0.0.1");
         }
-        self.apply()
     }
 
     /// Applies a change without reading the kernel's rules first.
@@ -296,6 +347,8 @@ impl RulesKeeper {
         let names = [
             self.settings.table(),
             policy_table_of(&self.settings.bridge),
+            containers_table_of(&self.settings.bridge),
+            names_table_of(&self.settings.bridge),
         ];
         let tables = names.into_iter().flat_map(|name| {
             [Family::Bridge, Family::Inet].map(|family| TableRef {

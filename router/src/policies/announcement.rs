@@ -37,6 +37,8 @@ pub(super) struct AnnouncedPod {
     labels: Labels,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     ports: Vec<(String, String, u16)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) names: Vec<String>,
 }
 
 impl Announcement {
@@ -50,7 +52,7 @@ impl Announcement {
         })
     }
 
-    pub(super) fn pod(pod: &Pod) -> Self {
+    pub(super) fn pod(pod: &Pod, names: Vec<String>) -> Self {
         let ports = pod.ports.iter();
         let ports = ports.map(|port| (port.name.clone(), port.protocol.to_string(), port.port));
         Self::Pod(AnnouncedPod {
@@ -59,6 +61,7 @@ impl Announcement {
             addresses: pod.addresses.clone(),
             labels: pod.labels.clone(),
             ports: ports.collect(),
+            names,
         })
     }
 

@@ -155,6 +155,14 @@ fn addresses(cluster: &Cluster, text: &str) -> Result<Vec<IpAddr>, String> {
         ([], None) => Err(format!(
             "no pod, node or address {text:?}: name a pod as namespace/name, as kubectl get pods -A does"
         )),
+        ([one, two, ..], _) if one.namespace == two.namespace => {
+            let addresses = found.iter().flat_map(|pod| &pod.addresses);
+            let addresses: Vec<_> = addresses.take(8).map(ToString::to_string).collect();
+            Err(format!(
+                "several pods are called {text:?}: name one by its address, such as {}",
+                addresses.join(" or ")
+            ))
+        }
         ([one, two, ..], _) => Err(format!(
             "{text:?} means {}/{name} and {}/{name}: name its namespace too",
             one.namespace, two.namespace

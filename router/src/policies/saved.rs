@@ -1,5 +1,8 @@
 //! The state that survives a restart, as JSON.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use wire::{PeerId, PeerName};
@@ -25,11 +28,27 @@ impl Policies {
             .pods
             .values()
             .filter(|pod| self.described(&pod.pod).is_some());
-        let own = own.map(|pod| (pod.pod.uid.clone(), Announcement::pod(&self.pod(pod))));
+        let own = own.map(|pod| {
+            (
+                pod.pod.uid.clone(),
+                Announcement::pod(&self.pod(pod), Vec::new()),
+            )
+        });
         let peers = self.peers.iter().map(|(id, peer)| {
             let [addresses, overlay_addresses] = peer.addresses.clone();
             let node = Announcement::node(addresses, overlay_addresses);
-            let pods = peer.pods.iter().map(|pod| Announcement::pod(pod));
+            let mut names: HashMap<_, Vec<_>> = HashMap::new();
+            for (name, pod) in peer.names.iter() {
+                names
+                    .entry(Arc::as_ptr(pod))
+                    .or_default()
+                    .push(name.to_owned());
+            }
+            let mut names = |pod| names.remove(&Arc::as_ptr(pod)).unwrap_or_default();
+            let pods = peer
+                .pods
+                .iter()
+                .map(|pod| Announcement::pod(pod, names(pod)));
             (*id, peer.name.clone(), pods.chain([node]).collect())
         });
         let state = State {

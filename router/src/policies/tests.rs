@@ -15,6 +15,7 @@ fn own_pod(namespace: &str, name: &str, address: &str) -> (AttachmentRef, OwnPod
     let attachment = AttachmentRef::new(name, "eth0");
     let address = format!("{address}/12").parse().unwrap();
     let pod = OwnPod {
+        names: Vec::new(),
         pod: PodRef {
             namespace: namespace.to_owned(),
             name: name.to_owned(),

@@ -20,6 +20,10 @@ pub const OUTSIDE_SOURCE: &str = "outside_pod_address";
 pub const STRANGER: &str = "stranger_forwarded";
 /// See [`SPOOFED_MAC`].
 pub const STALE_ROUTE: &str = "stale_route";
+/// See [`SPOOFED_MAC`].
+pub const OTHER_NETWORK: &str = "other_network";
+/// See [`SPOOFED_MAC`].
+pub const UNPUBLISHED: &str = "port_not_published";
 /// Counters of packets that policies have dropped, as in the metrics.
 pub const DENIED_EGRESS: &str = "policy_egress";
 /// See [`DENIED_EGRESS`].
@@ -108,6 +112,18 @@ const RULES: &[(&str, &str, &str)] = &[
         "A machine tried to use this node as a router between other networks. The node forwards for \
         pods only, unless somebody else enables forwarding: `sysctl -w net.ipv4.ip_forward=1`, or \
         `net.ipv6.conf.all.forwarding=1`.",
+    ),
+    (
+        OTHER_NETWORK,
+        "Container of another network",
+        "A container tried to reach another of weft's networks on its host. Connect it to both, or \
+        publish the port.",
+    ),
+    (
+        UNPUBLISHED,
+        "Port that is not published",
+        "A machine outside the overlay sent a packet to a container's own address. Where Docker or \
+        Podman use the network, others reach published ports only, unless `--masquerade` is off.",
     ),
     (
         STALE_ROUTE,

@@ -8,6 +8,7 @@
 //! - Packets from this node to the overlay are masqueraded if they have another of its addresses.
 //!   Otherwise the pod's answer would go to that address in the clear, outside of the overlay.
 //! - Pods cannot reach the ports of routers, neither here nor on other machines.
+//! - The networks of other routers on this machine reach neither this one nor its routers.
 //! - The node forwards only what comes from or goes to the overlay, unless somebody else has enabled
 //!   forwarding (`host::forwarding`).
 //! - VXLAN is excluded from connection tracking, because each direction is a separate flow, and
@@ -26,9 +27,9 @@ use hostnet::nft::{
 use ipnet::IpNet;
 
 use super::{
-    ACK, DST_NAT, ForPods, LEFT, NFPROTO_IPV4, NFPROTO_IPV6, OUTSIDE_SOURCE, PeerRoutes,
-    ROUTER_PORT, RuleSettings, STALE_ROUTE, STRANGER, SYN, TCP, UDP, accept, drop_as, is, is_not,
-    load, lookup, octets, rule, set, vxlan_device_of,
+    ACK, DST_NAT, ForPods, LEFT, NFPROTO_IPV4, NFPROTO_IPV6, OTHER_NETWORK, OUTSIDE_SOURCE,
+    PeerRoutes, ROUTER_PORT, RTN_LOCAL, RuleSettings, STALE_ROUTE, STRANGER, SYN, TCP, UDP, accept,
+    drop_as, flags, is, is_not, load, lookup, octets, rule, set, vxlan_device_of, within,
 };
 use crate::connectivity::endpoint::{LEAVING_SEQUENCE, beyond};
 
@@ -38,8 +39,6 @@ const RAW: i32 = -300;
 const FILTER: i32 = 0;
 const SRCNAT: i32 = 100;
 const LAST: i32 = i32::MAX;
-/// The address type for this machine's own addresses (linux/rtnetlink.h).
-const RTN_LOCAL: u32 = 2;
 /// The set of interfaces that forward because of weft alone.
 const FOR_PODS: &str = "forward_for_pods";
 /// The chains for packets with a pod's address from other interfaces than the bridge: to this
@@ -89,6 +88,12 @@ impl RuleSettings {
         let mut received = vec![self.outside_sources(FROM_OUTSIDE)];
         received.extend(self.router_ports(&of_bridge));
         let mut forwarded = vec![self.between_pods(), self.outside_sources(THROUGH)];
+        if let Some(of_others) = self.of_other_networks() {
+            let leaves = [Expr::Meta(Meta::OutName), is_not(b"weft")];
+            received.extend(self.router_ports(&of_others));
+            forwarded.extend(self.router_ports(&[&of_others[..], &leaves].concat()));
+            forwarded.push(self.entering_from(&of_others));
+        }
         forwarded.extend(self.strangers(&for_pods.bridges));
         forwarded.extend(self.router_ports(&[of_bridge, elsewhere].concat()));
         received.push(self.only_vteps());
@@ -111,9 +116,16 @@ impl RuleSettings {
         Table {
             family: Family::Inet,
             name: self.table(),
-            counters: [ROUTER_PORT, OUTSIDE_SOURCE, STRANGER, STALE_ROUTE, LEFT]
-                .map(str::to_owned)
-                .to_vec(),
+            counters: [
+                ROUTER_PORT,
+                OUTSIDE_SOURCE,
+                STRANGER,
+                STALE_ROUTE,
+                OTHER_NETWORK,
+                LEFT,
+            ]
+            .map(str::to_owned)
+            .to_vec(),
             sets: [vec![for_pods], self.peer_sets(routes).to_vec()].concat(),
             chains: vec![
                 from_peer,
@@ -241,6 +253,34 @@ impl RuleSettings {
         ])
     }
 
+    /// Matches packets from the bridges of other networks (`--network`).
+    fn of_other_networks(&self) -> Option<[Expr; 3]> {
+        let others = match &*self.bridge {
+            "weft" => "weft-",
+            named if named.starts_with("weft-") => "weft",
+            _ => return None,
+        };
+        let own = padded(&vxlan_device_of(&self.bridge));
+        Some([
+            Expr::Meta(Meta::InName),
+            is(others.as_bytes()),
+            is_not(&own),
+        ])
+    }
+
+    /// Drops these packets if they are for the range, except for published ports and their answers.
+    fn entering_from(&self, of_others: &[Expr]) -> Rule {
+        let (_, _, destination, _) = self.addresses();
+        let parts = [
+            of_others,
+            &self.of_family(),
+            &within(destination, self.range, is),
+            &flags(Tracked::Status, DST_NAT, is),
+            &drop_as(OTHER_NETWORK),
+        ];
+        rule(parts.concat())
+    }
+
     /// Leads to [`Self::untracked`].
     fn vxlan(&self, side: Meta, port: u16) -> Rule {
         rule([
@@ -310,7 +350,14 @@ impl RuleSettings {
     /// Counts the endpoint's packets to another network.
     fn leaving(&self) -> Rule {
         let (proto, _, destination, len) = self.addresses();
+        // Each of weft's networks sends them. Before Linux 5.5, the name is empty in this hook.
+        let is_own = match self.bridge.starts_with("weft-") {
+            true => is(&self.bridge_name()),
+            false => is_not(b"weft-"),
+        };
         let packet = vec![
+            Expr::Meta(Meta::InName),
+            is_own,
             Expr::Meta(Meta::NfProto),
             is(&[proto]),
             load(Base::Network, destination, len),

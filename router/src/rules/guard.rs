@@ -1,4 +1,4 @@
-//! The `bridge` table filters frames from pods' veths (`vw*`):
+//! The `bridge` table filters frames from pods' veths (`vw*`, and those of Docker once they are known):
 //! - Router advertisements are dropped, because no pod may give others a route (CVE-2020-13401 and
 //!   similar).
 //! - Frames whose outer tag has VLAN ID 0 are dropped. Linux removes such tags one after the other,
@@ -35,6 +35,7 @@ const ETHERTYPE_CTAG: [u8; 2] = [0x81, 0x00];
 const ETHERTYPE_STAG: [u8; 2] = [0x88, 0xa8];
 /// Names of the sets.
 const PODS: &str = "pods";
+const OF_DOCKER: &str = "docker_ports";
 const MACS: &str = "pod_macs";
 const V4: &str = "pod_ipv4";
 const V6: &str = "pod_ipv6";
@@ -46,14 +47,22 @@ impl RuleSettings {
         routes: &PeerRoutes,
     ) -> Table {
         let mut keys = Keys::default();
-        if self.spoof_guard {
-            pods.for_each(|pod| keys.add(pod));
+        let mut of_docker = BTreeSet::new();
+        for pod in pods.filter(|pod| !pod.veth.is_empty()) {
+            if !pod.veth.starts_with(VETH_PREFIX) {
+                of_docker.insert(padded(&pod.veth).into());
+            }
+            if self.spoof_guard {
+                keys.add(pod);
+            }
         }
         let mut rules: Vec<_> = self.answer_only_pods().into_iter().collect();
         rules.extend([
             rule([
                 Expr::Meta(Meta::InName),
                 is_not(VETH_PREFIX.as_bytes()),
+                Expr::Meta(Meta::InName),
+                lookup(OF_DOCKER, true),
                 accept(),
             ]),
             priority_tagged(ETHERTYPE_CTAG),
@@ -66,19 +75,7 @@ impl RuleSettings {
                 ]
                 .concat(),
             ),
-            rule(
-                [
-                    is_ipv6(),
-                    vec![
-                        Expr::Meta(Meta::L4Proto),
-                        is(&[ICMPV6]),
-                        load(Base::Transport, 0, 1),
-                        is(&[ROUTER_ADVERT]),
-                    ],
-                    drop_as(ROUTER_ADVERTISEMENT),
-                ]
-                .concat(),
-            ),
+            rule(router_advertisements()),
         ]);
         if self.spoof_guard {
             rules.extend(spoof_rules());
@@ -100,6 +97,7 @@ impl RuleSettings {
             sets: [
                 vec![
                     set(PODS, &[Field::Interface], keys.pods),
+                    set(OF_DOCKER, &[Field::Interface], of_docker),
                     set(MACS, &[Field::Interface, Field::Ether], keys.macs),
                     set(V4, &[Field::Interface, Field::Ipv4], keys.v4),
                     set(V6, &[Field::Interface, Field::Ipv6], keys.v6),
@@ -119,6 +117,17 @@ impl RuleSettings {
             }],
         }
     }
+}
+
+/// Drops router advertisements.
+pub(super) fn router_advertisements() -> Vec<Expr> {
+    let is_advert = vec![
+        Expr::Meta(Meta::L4Proto),
+        is(&[ICMPV6]),
+        load(Base::Transport, 0, 1),
+        is(&[ROUTER_ADVERT]),
+    ];
+    [is_ipv6(), is_advert, drop_as(ROUTER_ADVERTISEMENT)].concat()
 }
 
 /// Drops frames whose outer tag has this type and VLAN ID 0, with any priority.

@@ -17,8 +17,8 @@ use ipnet::IpNet;
 use wire::Mac;
 
 use super::{
-    DST_NAT, OUTSIDE_SOURCE, ROUTER_PORT, RuleSettings, SECOND, STALE_ROUTE, UDP, accept, drop_as,
-    is, is_not, load, lookup, octets, rule, set,
+    DST_NAT, OUTSIDE_SOURCE, ROUTER_PORT, RuleSettings, SECOND, STALE_ROUTE, UDP, accept, constant,
+    drop_as, is, is_not, load, lookup, octets, rule, set,
 };
 use crate::kernel_path::offer;
 
@@ -304,13 +304,6 @@ impl RuleSettings {
     /// The UDP port of the kernel's VXLAN device. No socket can share it.
     pub fn kernel_vxlan_port(&self) -> u16 {
         kernel_vxlan_port(self.vxlan_port, self.sleeve_port)
-    }
-}
-
-fn constant(value: &[u8]) -> Expr {
-    Expr::Constant {
-        value: value.to_vec(),
-        to: Register::FIRST,
     }
 }
 

@@ -30,6 +30,11 @@ impl Options {
         self
     }
 
+    /// Selects a network, as its flag does.
+    pub fn of_network(network: &control::Network) -> Self {
+        Self([("network", vec![Given::by_flag(network.as_str())])].into())
+    }
+
     /// This setting alone.
     pub(super) fn only(&self, key: &'static str) -> Self {
         let values = self.0.get_key_value(key);

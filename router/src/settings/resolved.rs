@@ -6,18 +6,24 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use control::Network;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use mesh::noise::Fingerprint;
 use wire::{NextHop, PeerName, Vni};
 
 use super::Endpoint;
 use crate::install::CniDirs;
+use crate::rules::kernel_vxlan_port;
 
 /// The settings of a router. All values are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// This node's name.
     pub name: PeerName,
+    /// The network's name.
+    pub network: Network,
+    /// Where Docker is.
+    pub docker: DockerChoice,
     /// Directory for state that survives a restart.
     pub state_dir: PathBuf,
     /// Path of the API socket.
@@ -113,6 +119,17 @@ pub struct Settings {
     pub(super) file: String,
 }
 
+/// Which Docker gets the network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DockerChoice {
+    /// That of this machine, if it runs.
+    Auto,
+    /// None.
+    Off,
+    /// The one on this socket.
+    Socket(PathBuf),
+}
+
 /// Selects an address of a Kubernetes node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeAddressChoice {
@@ -164,6 +181,18 @@ impl Settings {
             Some(false) => vec![Ipv4Net::default().into(), Ipv6Net::default().into()],
             _ => self.trusted_subnets.clone(),
         }
+    }
+
+    /// The UDP port on which containers' names are answered: the first one after that of VXLAN that
+    /// the router does not use otherwise.
+    pub fn names_port(&self) -> u16 {
+        let taken = [
+            0,
+            self.sleeve_port,
+            kernel_vxlan_port(self.vxlan_port, self.sleeve_port),
+        ];
+        let mut next = (1..=4).map(|step| self.vxlan_port.wrapping_add(step));
+        next.find(|port| !taken.contains(port)).unwrap_or_default()
     }
 
     /// The settings as a complete configuration file. Loading it results in the same settings.

@@ -343,6 +343,25 @@ const SPEED: &[Setting] = &[
 ];
 
 const MACHINE: &[Setting] = &[
+    see(
+        "docker.md#several-networks",
+        one(
+            "network",
+            "NAME",
+            "weft",
+            "the network's name in Docker and Podman; with another name, the range, the ports, the \
+             interfaces and the directories have other defaults",
+        ),
+    ),
+    see(
+        "docker.md",
+        one(
+            "docker",
+            "auto|off|SOCKET",
+            "(auto; with --kubernetes, off)",
+            "whether the router makes its network in Docker; auto: whenever Docker runs",
+        ),
+    ),
     one(
         "control_port",
         "PORT",

@@ -6,12 +6,13 @@ use std::fmt::{Display, Write as _};
 use super::resolved::Settings;
 use super::table::{self, Form};
 use super::values::{
-    IpamInit, absolute_path, address_or_off, conn_limit, duration, ifname, ipam_init, listen,
-    log_level, marks, mtu, next_hops, node_address, parsed, port, queues, range, rekey_interval,
-    secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
+    IpamInit, absolute_path, address_or_off, conn_limit, docker, duration, ifname, ipam_init,
+    listen, log_level, marks, mtu, next_hops, node_address, parsed, port, queues, range,
+    rekey_interval, secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
 };
-use super::{Endpoint, Given, Options, Problem, Source};
+use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use crate::install::CniDirs;
+use control::Network;
 use mesh::noise::Fingerprint;
 use wire::PeerName;
 
@@ -25,7 +26,9 @@ pub(super) fn validate(
         options,
         problems,
         effective: BTreeMap::new(),
+        network: Network::default(),
     };
+    v.network = v.read("network", parsed);
     let control_port = v.read("control_port", port);
     let vxlan_port = v.read("vxlan_port", port);
     let kubernetes = v.read("kubernetes", switch);
@@ -39,6 +42,8 @@ pub(super) fn validate(
     };
     let mut settings = Settings {
         name: v.name(host_name),
+        network: v.network.clone(),
+        docker: v.read_or("docker", if kubernetes { "off" } else { "auto" }, docker),
         state_dir: v.read("state_dir", absolute_path),
         socket: v.read("socket", socket),
         bridge: v.read("bridge", ifname),
@@ -109,6 +114,8 @@ struct Validator<'a> {
     problems: Vec<Problem>,
     /// The effective values by key, including defaults.
     effective: BTreeMap<&'static str, toml::Value>,
+    /// The network, from which defaults follow.
+    network: Network,
 }
 
 impl Validator<'_> {
@@ -126,14 +133,15 @@ impl Validator<'_> {
         self.problem(key, self.options.get(key).first(), message);
     }
 
-    /// Reads a value, or the default from the table.
+    /// Reads a value, or the default of the network or the table.
     fn read<T, E: Display>(
         &mut self,
         key: &'static str,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> T {
         let default = table::find(key).map_or("", |setting| setting.default);
-        self.read_or(key, default, parse)
+        let own = self.network.default_of(key);
+        self.read_or(key, own.as_deref().unwrap_or(default), parse)
     }
 
     fn read_or<T, E: Display>(
@@ -291,6 +299,14 @@ impl Validator<'_> {
             let message =
                 "the policies of a Kubernetes cluster come from its API server: remove it";
             self.conflict("policies", message);
+        }
+        for (key, is_set) in [
+            ("network", !settings.network.is_default()),
+            ("docker", settings.docker != DockerChoice::Off),
+        ] {
+            if settings.kubernetes && is_set {
+                self.conflict(key, "this is only for hosts without Kubernetes: remove it");
+            }
         }
         if !settings.kubernetes {
             for (key, set, message) in [

@@ -318,6 +318,19 @@ pub(super) fn switch(text: &str) -> Result<bool, String> {
     }
 }
 
+pub(super) fn docker(text: &str) -> Result<super::DockerChoice, String> {
+    use super::DockerChoice::{Auto, Off, Socket};
+    match switch(text) {
+        Ok(false) => Ok(Off),
+        Ok(true) => Ok(Auto),
+        Err(_) if text.eq_ignore_ascii_case("auto") => Ok(Auto),
+        Err(_) => match text.strip_prefix("unix://").unwrap_or(text) {
+            path if path.starts_with('/') => socket(path).map(Socket),
+            _ => Err("use auto, off, or the path of Docker's socket on this machine".to_owned()),
+        },
+    }
+}
+
 pub(super) fn next_hops(text: &str) -> Result<&'static [NextHop], String> {
     match &text.to_lowercase()[..] {
         "auto" => Ok(&NextHop::ALL),

@@ -192,7 +192,7 @@ fn plugin(seen: &Observations) -> Vec<Finding> {
         other => found.push(finding(
             Level::Remark,
             format!(
-                "weft's network configuration is not installed{}",
+                "weft's configuration for CNI, which Docker does not need, is not installed{}",
                 other.map_or_else(String::new, |other| format!(
                     ", and the runtime uses {other}"
                 ))

@@ -159,6 +159,7 @@ fn connections_are_read_while_somebody_asks() {
     let pods = world.pods.iter().map(|pod| {
         let attachment = AttachmentRef::new(&pod.layout.container_id, "eth0");
         let own = OwnPod {
+            names: Vec::new(),
             pod: PodRef {
                 namespace: "shop".to_owned(),
                 name: pod.layout.name.clone(),

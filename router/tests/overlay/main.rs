@@ -35,6 +35,7 @@ mod kernel_path;
 mod lost_records;
 mod membership;
 mod multicast;
+mod names;
 mod network_policy;
 mod networks;
 mod order;

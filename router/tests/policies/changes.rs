@@ -149,6 +149,7 @@ fn pods(node: &Node, cluster: &Cluster) -> Vec<(AttachmentRef, OwnPod)> {
     let pods = pods.map(|(number, (interface, pod))| {
         let attachment = AttachmentRef::new(format!("c{}", number + 1), "eth0");
         let own = OwnPod {
+            names: Vec::new(),
             pod: PodRef {
                 namespace: pod.namespace.clone(),
                 name: pod.name.clone(),

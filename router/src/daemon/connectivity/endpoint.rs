@@ -303,6 +303,10 @@ async fn serve(
                 if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(&api.parts, &ipam)) {
                     return End::Yielded;
                 }
+                let gateway = api.parts.endpoints.gateways().first().map(IpNet::addr);
+                if gateway.is_some_and(|gateway| gateway != own.ready.host) {
+                    return End::Renewed;
+                }
             }
         }
     }

@@ -255,7 +255,7 @@ async fn report(
     if faults.to_node && !inside {
         let cause = cause(parts, own, Path::ToNode, dropped).await;
         machine = cause.map(|cause| {
-            format!("pods do not reach their own node. If they need its services: {cause}")
+            format!("pods do not reach their own node. If they need its services, such as the names of containers: {cause}")
         });
     }
     for (trouble, message) in CONDITIONS.into_iter().zip([pods, outside, nodes, machine]) {

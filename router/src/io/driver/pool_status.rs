@@ -18,6 +18,7 @@ pub(super) fn pool_status(view: AddressView) -> IpamStatus {
         reason: view.refusal,
         block: blocks.first().cloned(),
         blocks,
+        docker: None,
         owned: view
             .owned
             .iter()

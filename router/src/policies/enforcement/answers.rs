@@ -111,7 +111,7 @@ impl Enforcement {
     fn not_enforced(&self) -> Option<String> {
         let failed = self.conditions.message(Trouble::PoliciesNotEnforced);
         failed.or_else(|| match self.is_on() {
-            false => Some("network policies are off on this node (--network-policy)".to_owned()),
+            false => Some("network policies are off on this node (--network-policy in Kubernetes, --policies on hosts)".to_owned()),
             true => (self.progress() < Progress::Enforcing)
                 .then(|| "the router has just started, or waits for other nodes".to_owned()),
         })

@@ -1,0 +1,195 @@
+//! Docker's containers, and the pods that they are to weft.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use control::PodRef;
+use ipnet::IpNet;
+use policy::Labels;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use wire::Mac;
+
+use super::nullable;
+use crate::dns::valid_names;
+
+const PROJECT: &str = "com.docker.compose.project";
+/// The label that names the namespace of a container without a Compose project.
+const NAMESPACE: &str = "weft/namespace";
+/// The settings of an endpoint that users choose, besides its address.
+const CHOSEN: [&str; 4] = ["Aliases", "Links", "DriverOpts", "GwPriority"];
+
+/// A container's place in a network, as the network lists it. That is known before the container's
+/// program starts.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Endpoint {
+    /// Differs for each start of the container.
+    #[serde(rename = "EndpointID")]
+    pub id: String,
+    mac_address: String,
+    #[serde(rename = "IPv4Address")]
+    address: String,
+}
+
+/// A container in Docker's list.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Listed {
+    /// Its ID.
+    pub id: String,
+    #[serde(deserialize_with = "nullable")]
+    names: Vec<String>,
+    #[serde(deserialize_with = "nullable")]
+    labels: Labels,
+    state: String,
+    /// See [`HostConfig`].
+    #[serde(deserialize_with = "nullable")]
+    pub host_config: HostConfig,
+    #[serde(deserialize_with = "nullable")]
+    network_settings: Networks,
+}
+
+/// What only the inspection of a container shows.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Details {
+    #[serde(deserialize_with = "nullable")]
+    config: Config,
+    /// See [`HostConfig`].
+    #[serde(deserialize_with = "nullable")]
+    pub host_config: HostConfig,
+    #[serde(deserialize_with = "nullable")]
+    network_settings: Networks,
+}
+
+/// Settings that a container keeps for good.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HostConfig {
+    network_mode: String,
+}
+
+impl HostConfig {
+    /// The container's first network, if it was named by its ID.
+    pub fn network_id(&self) -> Option<&str> {
+        let id = &*self.network_mode;
+        (id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(id)
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Config {
+    hostname: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Networks {
+    #[serde(deserialize_with = "nullable")]
+    networks: BTreeMap<String, Value>,
+}
+
+/// A running container in the network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Container {
+    /// Its ID.
+    pub id: String,
+    /// Its name, and its Compose project as namespace.
+    pub pod: PodRef,
+    /// The labels that policies can name. Others may be long or secret, and stay on this host.
+    pub labels: Labels,
+    /// Its names in DNS.
+    pub names: Vec<String>,
+    /// Its MAC address.
+    pub mac: Mac,
+    /// Its address.
+    pub address: IpNet,
+}
+
+impl Listed {
+    /// Its name. Containers that link to it add others, which have a second slash.
+    pub fn name(&self) -> &str {
+        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
+        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+    }
+
+    /// Whether its start is over. Until then, an inspection waits.
+    pub fn has_started(&self) -> bool {
+        ["running", "paused"].contains(&&*self.state)
+    }
+
+    /// The ID of the network with this name that it was last in; empty before its first start.
+    /// `None` if it is in no such network.
+    pub fn network_id(&self, network: &str) -> Option<&str> {
+        let endpoint = self.network_settings.networks.get(network)?;
+        Some(endpoint["NetworkID"].as_str().unwrap_or_default())
+    }
+
+    /// The container with this endpoint and these further names.
+    pub fn container(&self, endpoint: &Endpoint, aliases: &[String]) -> Option<Container> {
+        let namespace = [NAMESPACE, PROJECT]
+            .iter()
+            .find_map(|key| self.labels.get(*key));
+        let namespace = namespace.map(|name| policy::nearest_namespace(name));
+        let mut labels = self.labels.clone();
+        labels.retain(|name, value| match name.starts_with(control::PORT_LABEL) {
+            true => value.len() <= "sctp/65535".len(),
+            false => policy::is_label(name, value),
+        });
+        Some(Container {
+            id: self.id.clone(),
+            pod: PodRef {
+                namespace: namespace
+                    .filter(|name| !name.is_empty())
+                    .unwrap_or_else(|| "default".to_owned()),
+                name: self.name().to_owned(),
+                uid: None,
+            },
+            labels,
+            names: valid_names(
+                [self.name()]
+                    .into_iter()
+                    .chain(aliases.iter().map(String::as_str)),
+            ),
+            mac: endpoint.mac_address.parse().ok()?,
+            address: endpoint.address.parse().ok()?,
+        })
+    }
+}
+
+impl Details {
+    /// The names that Docker answers on the container's own host.
+    pub fn aliases(&self, network: &str) -> Vec<String> {
+        let endpoint = self.network_settings.networks.get(network);
+        // `DNSNames` exists since release 25.
+        let lists = ["Aliases", "DNSNames"].map(|key| endpoint.and_then(|all| all[key].as_array()));
+        let names = lists
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(Value::as_str);
+        valid_names(names.chain([&*self.config.hostname]))
+    }
+
+    /// What the user has chosen for the container in this network, to connect it again. A fixed
+    /// address stays if it is among `addresses`.
+    pub fn chosen(&self, network: &str, addresses: IpNet) -> Value {
+        let mut chosen = Map::new();
+        let endpoint = self.network_settings.networks.get(network);
+        for (key, value) in endpoint.and_then(Value::as_object).into_iter().flatten() {
+            let fixed = value["IPv4Address"]
+                .as_str()
+                .and_then(|text| text.parse::<IpAddr>().ok());
+            let is_kept = match &**key {
+                "IPAMConfig" => fixed.is_some_and(|fixed| addresses.contains(&fixed)),
+                key => CHOSEN.contains(&key),
+            };
+            if is_kept {
+                chosen.insert(key.clone(), value.clone());
+            }
+        }
+        chosen.into()
+    }
+}

@@ -1,0 +1,113 @@
+//! Docker's containers as endpoints. Docker makes their interfaces and chooses their addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use control::AttachmentRef;
+use wire::Mac;
+
+use super::Endpoints;
+use super::attachments::Entry;
+use crate::docker::Container;
+
+/// Stands for the name of the interface, which Docker's API does not tell.
+const IFNAME: &str = "docker";
+
+impl Endpoints {
+    /// Replaces Docker's containers. The port of one is empty while it has none.
+    ///
+    /// `ports` have the MAC address at their other end. A container can change that, so it keeps the
+    /// port that was found first.
+    pub async fn set_docker(&self, containers: Vec<Container>, mut ports: BTreeMap<String, Mac>) {
+        let known = self.attachments.lock().of_docker();
+        let containers = containers.into_iter().map(|container| {
+            let attachment = AttachmentRef::new(&container.id, IFNAME);
+            let port = known
+                .get(&attachment)
+                .and_then(|entry| entry.docker_port.clone());
+            (
+                attachment,
+                port.filter(|port| ports.remove(port).is_some()),
+                container,
+            )
+        });
+        let containers: Vec<_> = containers.collect();
+        let entries = containers.into_iter().map(|(attachment, port, container)| {
+            let found = || ports.iter().find(|(_, mac)| **mac == container.mac);
+            let port = port.or_else(|| found().map(|(port, _)| port.clone()));
+            (
+                attachment,
+                Entry::of_docker(container, port.unwrap_or_default()),
+            )
+        });
+        self.replace_docker(entries.collect()).await;
+    }
+
+    /// Forgets Docker's containers that have none of these ports.
+    pub async fn keep_docker(&self, ports: &BTreeSet<String>) {
+        let mut entries = self.attachments.lock().of_docker();
+        entries.retain(|_, entry| {
+            entry
+                .docker_port
+                .as_ref()
+                .is_some_and(|port| ports.contains(port))
+        });
+        self.replace_docker(entries).await;
+    }
+
+    /// The name of a container of Docker that has no port.
+    pub fn docker_without_port(&self) -> Option<String> {
+        let mut entries = self.attachments.lock().of_docker().into_values();
+        let found = entries.find(|entry| entry.docker_port.as_deref() == Some(""))?;
+        found.pod.map(|pod| pod.name)
+    }
+
+    /// The ports of Docker's containers.
+    pub fn docker_ports(&self) -> BTreeSet<String> {
+        let attachments = self.attachments.lock();
+        attachments
+            .iter()
+            .filter_map(|(_, entry)| entry.docker_port.clone())
+            .collect()
+    }
+
+    /// Number of Docker's containers.
+    pub fn of_docker(&self) -> usize {
+        self.attachments.lock().of_docker().len()
+    }
+
+    async fn replace_docker(&self, entries: BTreeMap<AttachmentRef, Entry>) {
+        let before = self.attachments.lock().of_docker();
+        if before == entries {
+            return;
+        }
+        let gone: Vec<_> = before
+            .keys()
+            .filter(|old| !entries.contains_key(old))
+            .collect();
+        let changed = entries
+            .iter()
+            .filter(|(attachment, entry)| before.get(attachment) != Some(entry));
+        let changed =
+            changed.filter_map(|(attachment, entry)| Some((attachment, entry.pod_of(attachment)?)));
+        let changed: Vec<_> = changed.collect();
+        // At once, because Docker gives the address of one container to the next.
+        self.enforcement.update(|policies| {
+            for attachment in &gone {
+                policies.remove_pod(attachment);
+            }
+            for (attachment, pod) in &changed {
+                policies.add_pod((*attachment).clone(), pod.clone());
+            }
+            true
+        });
+        // The condition says why it failed.
+        let _ = self.enforcement.enforce().await;
+        for attachment in gone {
+            self.rules.remove(attachment.clone()).await;
+        }
+        for (attachment, pod) in changed {
+            self.rules.add(attachment.clone(), pod.interface).await;
+        }
+        self.attachments.lock().replace_docker(entries.clone());
+    }
+}

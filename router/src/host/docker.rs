@@ -1,0 +1,82 @@
+//! The bridge that the router shares with Docker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hostnet::link::LinkKind;
+use hostnet::netlink::NetlinkError;
+use wire::Mac;
+
+use super::Host;
+use crate::rules::is_docker_port;
+
+impl Host {
+    /// Says whether Docker has a network on the bridge. Then the bridge stays when the router stops.
+    pub const fn share_bridge(&mut self, is_shared: bool) {
+        self.is_shared = is_shared;
+    }
+
+    /// Marks the bridge as weft's if Docker has made it, because it started first. Returns the
+    /// change.
+    pub(super) fn claim_bridge(&mut self) -> Result<Option<String>, NetlinkError> {
+        let bridge = self.netlink.link(&self.spec.name)?;
+        let bridge =
+            bridge.filter(|link| link.kind == Some(LinkKind::Bridge) && link.alias.is_none());
+        let Some(bridge) = bridge else {
+            return Ok(None);
+        };
+        let addresses = self.netlink.addresses(bridge.index)?;
+        if !self.is_shared
+            && addresses
+                .iter()
+                .all(|address| address.trunc() != self.range)
+        {
+            return Ok(None);
+        }
+        self.netlink.set_alias(bridge.index, &self.spec.mark())?;
+        Ok(Some(format!("adopt the bridge {}", bridge.name)))
+    }
+
+    /// The ports on the bridge that may be Docker's, with the MAC address at their other end.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn docker_ports(&mut self) -> Result<BTreeMap<String, Mac>, NetlinkError> {
+        let links = self.netlink.links()?;
+        let bridge = links.iter().find(|link| link.name == self.spec.name);
+        let bridge = bridge.map(|link| link.index);
+        let mut ports = BTreeMap::new();
+        for port in links {
+            if is_docker_port(&port.name) && (port.master == bridge || port.master.is_none()) {
+                ports.extend(self.netlink.peer(&port)?.map(|peer| (port.name, peer.mac)));
+            }
+        }
+        Ok(ports)
+    }
+
+    /// Puts these ports of Docker back on the bridge. Returns the changes.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn restore_docker_ports(
+        &mut self,
+        ports: &BTreeSet<String>,
+    ) -> Result<Vec<String>, NetlinkError> {
+        let links = self.netlink.links()?;
+        let Some(bridge) = links.iter().find(|link| link.name == self.spec.name) else {
+            return Ok(Vec::new());
+        };
+        let loose = links
+            .iter()
+            .filter(|link| ports.contains(&link.name) && (link.master.is_none() || !link.up));
+        // The container may end meanwhile.
+        let back = loose.filter(|port| {
+            self.netlink
+                .set_master(port.index, Some(bridge.index))
+                .and_then(|()| self.netlink.set_up(port.index))
+                .is_ok()
+        });
+        Ok(back
+            .map(|port| format!("add {} to bridge {}", port.name, bridge.name))
+            .collect())
+    }
+}

@@ -1,0 +1,222 @@
+//! The table for the ports of containers. It exists only where Docker or Podman is used.
+//! - Published ports of Podman's containers. Docker has rules of its own for them.
+//! - Other machines reach containers by published ports only. Docker protects its networks like
+//!   this, and weft's exception in the host's firewall would open them.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use control::PublishedPorts;
+use hostnet::nft::{
+    Base, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Operator, Rule, Table, Tracked,
+};
+use ipnet::IpNet;
+
+use super::{
+    DST_NAT, DockerShare, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings, SECOND, UNPUBLISHED,
+    accept, chain, constant, drop_as, filter, flags, is, is_ipv4, is_not, jump, load, octets, rule,
+    table_of, within,
+};
+
+/// The chain for connections to this machine.
+const PUBLISHED: &str = "published";
+const LOOPBACK_NET: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
+/// `NF_CT_STATE_BIT` of answers and of errors about a connection.
+const ANSWERS: u32 = 0b110;
+
+/// What the tables depend on, besides the pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ContainerRules {
+    /// The addresses that Docker's containers may use.
+    pub docker: DockerShare,
+    /// Whether any node has containers of Docker or Podman.
+    pub is_used: bool,
+}
+
+/// The name of this table and of Docker's guard, for the router with this bridge.
+pub fn containers_table_of(bridge: &str) -> String {
+    table_of(bridge) + "_containers"
+}
+
+impl RuleSettings {
+    pub(super) fn ports<'a>(
+        &self,
+        pods: impl Iterator<Item = &'a PodInterface>,
+        containers: ContainerRules,
+    ) -> Table {
+        let (mut published, mut hairpin) = (Vec::new(), Vec::new());
+        for pod in pods.filter(|pod| !pod.ports.is_empty()) {
+            let Some(&address) = pod.addresses.iter().find(|own| self.range.contains(*own)) else {
+                continue;
+            };
+            published.extend(
+                pod.ports
+                    .iter()
+                    .flat_map(|ports| self.publish(ports, address)),
+            );
+            hairpin.push(self.hairpin(address));
+        }
+        let is_wanted = containers.docker != DockerShare::NoNetwork
+            || containers.is_used
+            || !published.is_empty();
+        let to_machine = || {
+            let is_local = [
+                Expr::DestinationType,
+                is(&RTN_LOCAL.to_ne_bytes()),
+                jump(PUBLISHED),
+            ];
+            vec![rule([&self.of_family(), &is_local[..]].concat())]
+        };
+        // The kernel would refuse such packets, but only after they are translated.
+        let to_loopback = [is_ipv4(), within(16, LOOPBACK_NET, is), vec![accept()]];
+        let arriving = [vec![rule(to_loopback.concat())], to_machine()].concat();
+        let nat = |at, priority| {
+            let kind = ChainKind::Nat;
+            Some(Hook { kind, at, priority })
+        };
+        let chains = vec![
+            chain(PUBLISHED, None, published),
+            chain(
+                "loopback",
+                filter(HookPoint::PreRouting, -300),
+                self.no_loopback().to_vec(),
+            ),
+            chain("prerouting", nat(HookPoint::PreRouting, -100), arriving),
+            chain("output", nat(HookPoint::Output, -100), to_machine()),
+            chain(
+                "forward",
+                filter(HookPoint::Forward, 0),
+                self.unpublished(containers),
+            ),
+            chain(
+                "between_hosts",
+                nat(HookPoint::PostRouting, 99),
+                Vec::from_iter(self.same_source(containers)),
+            ),
+            chain("postrouting", nat(HookPoint::PostRouting, 100), hairpin),
+        ];
+        Table {
+            family: Family::Inet,
+            name: containers_table_of(&self.bridge),
+            counters: [UNPUBLISHED, LOOPBACK].map(str::to_owned).to_vec(),
+            sets: Vec::new(),
+            chains: if is_wanted { chains } else { Vec::new() },
+        }
+    }
+
+    /// One rule if the ports keep their numbers, and otherwise one for each.
+    fn publish(&self, ports: &PublishedPorts, to: IpAddr) -> Vec<Rule> {
+        let (_, _, destination, len) = self.addresses();
+        let mut condition = self.of_family().to_vec();
+        match ports.address {
+            Some(address) if address.is_ipv4() != to.is_ipv4() => return Vec::new(),
+            Some(address) if !address.is_unspecified() => {
+                condition.extend([load(Base::Network, destination, len), is(&octets(address))]);
+            }
+            _ => {}
+        }
+        condition.extend([
+            Expr::Meta(Meta::L4Proto),
+            is(&[ports.protocol]),
+            load(Base::Transport, 2, 2),
+        ]);
+        let family = if to.is_ipv4() {
+            Field::Ipv4
+        } else {
+            Field::Ipv6
+        };
+        let translate = |port| [constant(&octets(to)), Expr::Translate { family, port }];
+        if ports.host == ports.container {
+            let last = ports.host.saturating_add(ports.count.saturating_sub(1));
+            let between = [(Operator::AtLeast, ports.host), (Operator::AtMost, last)];
+            let between = between
+                .map(|(operator, port)| Expr::Compare(operator, port.to_be_bytes().to_vec()));
+            return vec![rule([&condition[..], &between, &translate(None)].concat())];
+        }
+        let pairs = (ports.host..=u16::MAX).zip(ports.container..=u16::MAX);
+        let one = |(host, container): (u16, u16)| {
+            let port = Expr::Constant {
+                value: container.to_be_bytes().to_vec(),
+                to: SECOND,
+            };
+            rule(
+                [
+                    &condition[..],
+                    &[is(&host.to_be_bytes()), port],
+                    &translate(Some(SECOND)),
+                ]
+                .concat(),
+            )
+        };
+        pairs.take(ports.count.into()).map(one).collect()
+    }
+
+    /// A container would answer another one directly, under an address that it has not asked for.
+    fn hairpin(&self, to: IpAddr) -> Rule {
+        let (_, source, destination, len) = self.addresses();
+        let parts = [
+            &self.of_family()[..],
+            &[load(Base::Network, destination, len), is(&octets(to))],
+            &within(source, self.range, is),
+            &flags(Tracked::Status, DST_NAT, is_not),
+            &[Expr::Masquerade],
+        ];
+        rule(parts.concat())
+    }
+
+    /// Docker masquerades all that leaves its bridge, also for other nodes' pods. The first
+    /// translation of a connection counts, and this one changes nothing.
+    fn same_source(&self, containers: ContainerRules) -> Option<Rule> {
+        let parts = [
+            &self.of_family()[..],
+            &[Expr::Meta(Meta::OutName), is_not(&self.bridge_name())],
+            &within(12, self.range, is),
+            &within(16, self.range, is),
+            &[load(Base::Network, 12, 4), Expr::TranslateSource],
+        ];
+        let is_needed = containers.docker != DockerShare::NoNetwork && self.range.addr().is_ipv4();
+        is_needed.then(|| rule(parts.concat()))
+    }
+
+    /// For published ports on 127.0.0.1, the kernel routes such addresses by the bridge
+    /// (CVE-2020-8558). Answers still have the bridge's address here.
+    fn no_loopback(&self) -> [Rule; 2] {
+        let of_bridge = vec![Expr::Meta(Meta::InName), is(&self.bridge_name())];
+        [12, 16].map(|offset| {
+            let parts = [
+                of_bridge.clone(),
+                is_ipv4(),
+                within(offset, LOOPBACK_NET, is),
+                drop_as(LOOPBACK),
+            ];
+            rule(parts.concat())
+        })
+    }
+
+    /// A host is the way to the containers of all hosts. Without masquerading, the operator routes
+    /// the range.
+    fn unpublished(&self, containers: ContainerRules) -> Vec<Rule> {
+        let (_, source, destination, _) = self.addresses();
+        let closed = Some(self.range)
+            .filter(|_| containers.is_used)
+            .or(containers.docker.addresses());
+        let Some(closed) = closed.filter(|_| self.masquerade) else {
+            return Vec::new();
+        };
+        let parts = [
+            &self.of_family()[..],
+            &within(source, self.range, is_not),
+            &within(destination, closed, is),
+            &flags(Tracked::State, ANSWERS, is),
+            &drop_as(UNPUBLISHED),
+        ];
+        vec![
+            rule([Expr::Meta(Meta::InName), is(&self.bridge_name()), accept()]),
+            rule([&flags(Tracked::Status, DST_NAT, is_not)[..], &[accept()]].concat()),
+            rule(parts.concat()),
+        ]
+    }
+
+    pub(super) fn of_family(&self) -> [Expr; 2] {
+        [Expr::Meta(Meta::NfProto), is(&[self.addresses().0])]
+    }
+}

@@ -1,0 +1,284 @@
+//! Hosts with systemd, Docker and Podman on a LAN with a resolver. All are namespaces.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::{Ipv4Addr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use hostnet::netns::NetNs;
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Packet, PacketFlag, RCODE, ResourceRecord, TYPE};
+use tempfile::TempDir;
+
+/// Time limit for things that take a second on an idle machine.
+const PATIENCE: Duration = Duration::from_secs(90);
+const HERE: &str = env!("CARGO_MANIFEST_DIR");
+
+/// Files that each host has. No controller of control groups is delegated to it.
+const FILES: [(&str, &str); 3] = [
+    ("etc/hosts", "127.0.0.1 localhost\n"),
+    (
+        "etc/containers/containers.conf",
+        "[containers]\npids_limit = 0\n",
+    ),
+    (
+        "etc/systemd/resolved.conf",
+        "[Resolve]\nDNS=192.0.2.254\nFallbackDNS=\nDomains=\nLLMNR=no\nMulticastDNS=no\nResolveUnicastSingleLabel=yes\n",
+    ),
+];
+
+/// Each image is busybox, which answers on TCP 80 with the address of the client.
+const IMAGES: &str = r#"
+    mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image && cp /usr/bin/busybox bin && busybox --install -s bin
+    for link in bin/*; do [ $link = bin/busybox ] || ln -sf busybox $link; done
+    printf '#!/bin/sh\necho; echo client $REMOTE_ADDR\n' >www/cgi-bin/index.cgi && chmod +x www/cgi-bin/index.cgi
+    tar -cf ../image.tar .
+    for runtime in $runtimes; do
+      $runtime import -c 'CMD ["httpd", "-f", "-h", "/www"]' -c 'STOPSIGNAL SIGKILL' ../image.tar alpine
+      for name in postgres nginx redis; do $runtime tag alpine $name; done
+    done"#;
+
+/// A process that ends with its standard input.
+struct Held(Child);
+
+impl Held {
+    /// Returns the process ID that it prints.
+    fn spawn(command: &mut Command) -> (Self, String) {
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut line = String::new();
+        BufReader::new(child.stdout.take().unwrap())
+            .read_line(&mut line)
+            .unwrap();
+        assert!(!line.is_empty(), "{command:?} has failed");
+        (Self(child), line.trim().to_owned())
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        drop(self.0.stdin.take());
+        self.0.wait().unwrap();
+    }
+}
+
+/// 192.0.2.0/24. Its resolver, 192.0.2.254, knows `hostN`, `nas` and `example.test`.
+pub(crate) struct Lan {
+    root: PathBuf,
+    pid: String,
+    _held: Held,
+}
+
+impl Lan {
+    pub(crate) fn new(root: &Path) -> Self {
+        let script = "ip link set lo up; ip link add lan up address 02:00:00:00:00:fe type bridge; \
+            ip address add 192.0.2.254/24 dev lan; echo $$; exec cat";
+        let (held, pid) = Held::spawn(Command::new("unshare").args(["--net", "sh", "-ec", script]));
+        let netns = NetNs::open(Path::new(&format!("/proc/{pid}/ns/net"))).unwrap();
+        let socket = netns
+            .run(|| UdpSocket::bind("192.0.2.254:53"))
+            .unwrap()
+            .unwrap();
+        thread::spawn(move || resolve(&socket));
+        Self {
+            root: root.to_owned(),
+            pid,
+            _held: held,
+        }
+    }
+
+    /// Starts hosts with images for these runtimes. They are called host1 and so on.
+    pub(crate) fn hosts<const N: usize>(&self, runtimes: &str) -> [Host<'_>; N] {
+        thread::scope(|scope| {
+            let started = std::array::from_fn(|index| {
+                scope.spawn(move || Host::new(self, index + 1, runtimes))
+            });
+            started.map(|host| host.join().unwrap())
+        })
+    }
+
+    /// Runs a script on another machine of the LAN. Returns whether it succeeds.
+    pub(crate) fn can(&self, script: &str) -> bool {
+        let mut command = Command::new("nsenter");
+        command.args(["--target", &self.pid, "--net", "bash", "-ec", script]);
+        command.output().unwrap().status.success()
+    }
+}
+
+fn resolve(socket: &UdpSocket) {
+    let mut buffer = [0; 1500];
+    while let Ok((len, asker)) = socket.recv_from(&mut buffer) {
+        let asked = Packet::parse(&buffer[..len]).unwrap();
+        let question = &asked.questions[0];
+        let last = match &*question.qname.to_string().to_lowercase() {
+            "nas" | "example.test" => Some(99),
+            name => name
+                .strip_prefix("host")
+                .and_then(|number| number.parse().ok()),
+        };
+        let mut reply = Packet::new_reply(asked.id());
+        reply.set_flags(PacketFlag::RECURSION_AVAILABLE | PacketFlag::RECURSION_DESIRED);
+        reply.questions.push(question.clone());
+        *reply.opt_mut() = asked.opt().cloned();
+        match last {
+            None => *reply.rcode_mut() = RCODE::NameError,
+            Some(last) if question.qtype == TYPE::A.into() => {
+                let address = RData::A(Ipv4Addr::new(192, 0, 2, last).into());
+                reply.answers.push(ResourceRecord::new(
+                    question.qname.clone(),
+                    CLASS::IN,
+                    0,
+                    address,
+                ));
+            }
+            Some(_) => {}
+        }
+        // The host may be gone.
+        let _ = socket.send_to(&reply.build_bytes_vec().unwrap(), asker);
+    }
+}
+
+/// A host. Its resolver is on 127.0.0.53.
+pub(crate) struct Host<'a> {
+    lan: &'a Lan,
+    number: usize,
+    /// With the process ID of its systemd; `None` while it is off.
+    running: Option<(Held, String)>,
+    disk: TempDir,
+}
+
+impl<'a> Host<'a> {
+    fn new(lan: &'a Lan, number: usize, runtimes: &str) -> Self {
+        let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let units = ["weft.service", "weft@.service"].map(|unit| {
+            let text = fs::read_to_string(format!("{HERE}/../deploy/{unit}")).unwrap();
+            (format!("etc/systemd/system/{unit}"), text)
+        });
+        let files = FILES.map(|(path, text)| (path.to_owned(), text.to_owned()));
+        for (path, text) in files.into_iter().chain(units) {
+            let path = disk.path().join("upper").join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let mut host = Self {
+            lan,
+            number,
+            running: None,
+            disk,
+        };
+        host.boot();
+        host.run(&format!("runtimes='{runtimes}'{IMAGES}"));
+        host
+    }
+
+    /// Starts it, after a loss of power if it runs.
+    pub(crate) fn boot(&mut self) {
+        self.halt();
+        let mut command = Command::new(format!("{HERE}/tests/docker/host"));
+        command.arg(&self.lan.root).arg(self.disk.path());
+        command.args([&self.number.to_string(), &self.lan.pid]);
+        self.running = Some(Held::spawn(command.env("WEFT", env!("CARGO_BIN_EXE_weft"))));
+        // Until then, a command would see the files of this machine.
+        let name = format!("/proc/{}/comm", self.pid());
+        while fs::read_to_string(&name).unwrap_or_else(|_| panic!("{}", self.console()))
+            != "systemd\n"
+        {
+            thread::sleep(Duration::from_millis(20));
+        }
+        self.until("state=$(systemctl is-system-running --wait) || [ \"$state\" = degraded ]");
+    }
+
+    pub(crate) fn halt(&mut self) {
+        self.running = None;
+    }
+
+    fn pid(&self) -> &str {
+        &self.running.as_ref().expect("the host runs").1
+    }
+
+    fn console(&self) -> String {
+        fs::read_to_string(self.disk.path().join("console")).unwrap_or_default()
+    }
+
+    fn output(&self, script: &str) -> Output {
+        let mut command = Command::new("nsenter");
+        command.args(["--target", self.pid(), "--all", "env", "-i", "HOME=/root"]);
+        command.args([
+            "PATH=/usr/local/bin:/usr/sbin:/usr/bin",
+            "timeout",
+            "120",
+            "bash",
+            "-ec",
+        ]);
+        // Unlike `!`, `not` ends a script.
+        command.arg(format!("not() {{ ! \"$@\"; }}; cd; {script}"));
+        command.stdin(Stdio::null()).output().unwrap()
+    }
+
+    /// Runs a script that has to succeed. Returns its output.
+    #[track_caller]
+    pub(crate) fn run(&self, script: &str) -> String {
+        self.within(Duration::ZERO, script)
+    }
+
+    /// Repeats a script until it succeeds. Returns its output.
+    #[track_caller]
+    pub(crate) fn until(&self, script: &str) -> String {
+        self.within(PATIENCE, script)
+    }
+
+    #[track_caller]
+    fn within(&self, limit: Duration, script: &str) -> String {
+        let end = Instant::now() + limit;
+        loop {
+            let Output {
+                status,
+                stdout,
+                stderr,
+            } = self.output(script);
+            let [stdout, stderr] =
+                [stdout, stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+            if status.success() {
+                return stdout.trim().to_owned();
+            }
+            if Instant::now() > end {
+                let log = self
+                    .output("weft status || :; journalctl -o cat -n 40 -u 'weft*'")
+                    .stdout;
+                let log = String::from_utf8_lossy(&log);
+                panic!("host{}: {script}\n{stdout}{stderr}\n{log}", self.number);
+            }
+            thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Starts the router as a service with these settings, and as the packages install it.
+    pub(crate) fn start_weft(&self, settings: &str) {
+        let peer = if self.number == 1 {
+            "ipam_init = \"seed=host1\""
+        } else {
+            "peer = \"host1\""
+        };
+        self.run(&format!(
+            "mkdir -p /etc/weft /usr/lib/netavark; ln -sf /usr/local/bin/weft /usr/lib/netavark/weft-netavark
+            printf '%s\n' '{peer}' '{settings}' >/etc/weft/weft.toml
+            systemctl enable weft; systemctl restart weft; weft status --wait"
+        ));
+    }
+
+    /// Makes Docker ask the LAN's resolver from its containers.
+    pub(crate) fn use_resolver_of_lan(&self) {
+        self.run("rm /etc/resolv.conf; echo nameserver 192.0.2.254 >/etc/resolv.conf");
+    }
+
+    /// The address of one of Docker's containers.
+    #[track_caller]
+    pub(crate) fn address(&self, container: &str) -> String {
+        self.until(&format!("docker inspect -f '{{{{.NetworkSettings.Networks.weft.IPAddress}}}}' {container} | grep '^10'"))
+    }
+}

@@ -1,0 +1,439 @@
+//! The real Docker and Podman, on hosts made of namespaces. `WEFT_TEST_HOST` is the directory of a
+//! Debian that has them, which `.ci/test` makes. Without it, the tests are listed as ignored.
+
+#![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
+
+mod hosts;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use libtest_mimic::{Arguments, Completion, Trial};
+
+use hosts::{Host, Lan};
+
+macro_rules! tests {
+    ($($test:ident),* $(,)?) => { [$((stringify!($test), $test as fn(&Lan))),*] };
+}
+
+fn main() -> ExitCode {
+    let tests = tests![
+        containers_return_in_any_order_of_start,
+        documentation_is_followed,
+        names_are_found_and_other_look_ups_need_no_router,
+        network_is_kept_right,
+        i1_no_container_takes_the_address_of_another,
+        i1_forgotten_host_gives_up_its_addresses,
+        policies_select_containers_by_their_labels,
+        podman_publishes_ports_and_returns_after_a_reboot,
+        networks_do_not_reach_each_other,
+    ];
+    let trials = tests.map(|(name, test)| {
+        Trial::ignorable_test(name, move || {
+            let Some(root) = std::env::var_os("WEFT_TEST_HOST").map(PathBuf::from) else {
+                return Ok(Completion::ignored_with(
+                    "no host with Docker and Podman: .ci/test makes one",
+                ));
+            };
+            if !std::fs::read_to_string("/proc/mounts")?.contains(" cgroup2 rw") {
+                return Ok(Completion::ignored_with(
+                    "this machine has no control groups of version 2",
+                ));
+            }
+            test(&Lan::new(&root));
+            Ok(Completion::Completed)
+        })
+    });
+    let mut arguments = Arguments::from_args();
+    // A host that starts keeps a core busy.
+    arguments.test_threads.get_or_insert(3);
+    libtest_mimic::run(&arguments, trials.into()).exit_code()
+}
+
+/// Two hosts with Docker, whose routers run as services.
+fn pair<'a>(lan: &'a Lan, settings: &str) -> [Host<'a>; 2] {
+    let hosts = lan.hosts("docker");
+    hosts.iter().for_each(|host| host.start_weft(settings));
+    hosts
+}
+
+/// Types the commands of docs/docker.md, and writes the files whose first line says where.
+fn documentation_is_followed(lan: &Lan) {
+    let hosts: [Host<'_>; 2] = lan.hosts("docker podman");
+    let page = include_str!("../../../docs/docker.md");
+    let mut commands = 0;
+    for block in page.split("```").skip(1).step_by(2) {
+        let (kind, text) = block.split_once('\n').unwrap();
+        if kind != "console" {
+            let (names, path) = text.lines().next().unwrap().split_once(": ").unwrap();
+            let named = hosts
+                .iter()
+                .zip(["host1", "host2"])
+                .filter(|(_, name)| names.contains(name));
+            named.for_each(|(host, _)| drop(host.run(&format!("cat >{path} <<'END'\n{text}END"))));
+            continue;
+        }
+        for line in text.lines() {
+            let (prompt, command) = line.split_once(' ').unwrap();
+            let host = &hosts[usize::from(prompt.starts_with("host2"))];
+            commands += 1;
+            if command.starts_with("weft run") {
+                let network = if command.contains("shop") {
+                    "shop"
+                } else {
+                    "weft"
+                };
+                host.run(&format!("systemd-run --unit weft-{commands} {command}; weft status --wait --network {network}"));
+            } else if command.ends_with("ping db") {
+                host.until(&format!("grep -m 1 'bytes from' <({command})"));
+            } else if command.contains("ping") || command.contains("wget") {
+                // Nobody types as fast as this test.
+                host.until(command);
+            } else {
+                host.run(command);
+            }
+        }
+    }
+    assert!(commands > 20, "{commands}");
+    for host in &hosts {
+        host.until(
+            "weft status | grep 'health *good'; weft status --network shop | grep 'health *good'",
+        );
+    }
+    hosts[0].run("weft ps | grep ' docker .* veth.* default/db'; weft status names | grep 'api .* host2 *shop/shop-api-1'");
+}
+
+fn names_are_found_and_other_look_ups_need_no_router(lan: &Lan) {
+    let hosts = pair(lan, "");
+    hosts[1].use_resolver_of_lan();
+    for (number, host) in (1..).zip(&hosts) {
+        host.run(&format!(
+            "docker run -d --network weft --name Box{number} -h inner{number} --network-alias both alpine
+            docker run -d --network weft --name old{number} alpine"
+        ));
+    }
+    for (number, other) in [(1, 2), (2, 1)] {
+        let (host, there) = (&hosts[number - 1], &hosts[other - 1]);
+        let finds = |name: &str| format!("docker exec Box{number} nslookup -type=a {name}");
+        let address = there.address(&format!("Box{other}"));
+        for name in [
+            format!("box{other}"),
+            format!("INNER{other}"),
+            "both.weft.internal".to_owned(),
+        ] {
+            host.until(&format!("{} | grep -w {address}", finds(&name)));
+        }
+        host.run(&format!(
+            "[ $({} | grep -c 'Address: 10') = 2 ]",
+            finds("both.weft.internal")
+        ));
+        host.run(&format!(
+            "getent hosts box{other}.weft.internal; not getent hosts box{other}"
+        ));
+        there.run(&format!("docker rename old{other} new{other}"));
+        host.until(&finds(&format!("new{other}")));
+        there.run(&format!("docker stop new{other}"));
+        host.until(&format!(
+            "not {}; not {}",
+            finds(&format!("new{other}")),
+            finds(&format!("old{other}"))
+        ));
+
+        let others = ["nas", "example.test"].map(|name| finds(name) + " | grep 192.0.2.99");
+        let others = format!("{}; getent hosts nas", others.join(";"));
+        // Without the supervisor, which would start the router again.
+        for fault in [
+            "systemctl kill -s STOP weft",
+            "systemctl kill -s KILL weft; systemctl stop weft",
+            "systemctl start weft; weft status --wait; systemctl stop weft",
+        ] {
+            host.run(&format!("{fault}; {others}"));
+        }
+        host.run("systemctl start weft; nft flush ruleset");
+        host.until(&finds(&format!("box{other}")));
+    }
+}
+
+fn containers_return_in_any_order_of_start(lan: &Lan) {
+    let [one, mut two] = pair(lan, "");
+    one.run("docker run -d --network weft --name client alpine");
+    two.run("docker run -d --network weft --name web --restart always -p 8080:80 nginx");
+    let is_back = |two: &Host<'_>| {
+        one.until("docker exec client wget -T 2 -qO- web | grep 'client .*10\\.'");
+        one.until("busybox wget -T 2 -qO- 192.0.2.2:8080 | grep 192.0.2.1");
+        two.until("docker exec web ping -c 1 -W 1 client; weft status | grep 'health *good'");
+    };
+    is_back(&two);
+    for script in [
+        "systemctl restart docker",
+        "systemctl kill -s KILL weft",
+        "systemctl restart weft",
+    ] {
+        two.run(script);
+        is_back(&two);
+    }
+    // The router must not wake it through its socket, and needs the bridge for it.
+    two.run("systemctl stop docker.service; sleep 2; not systemctl is-active docker.service");
+    one.until("not docker exec client nslookup -type=a web");
+    two.run("systemctl stop weft; systemctl start docker; docker run --rm --network weft alpine ping -c 1 web");
+    // Both at once, as no unit waits for the other to be ready.
+    two.boot();
+    is_back(&two);
+    two.run("systemctl disable weft docker.service docker.socket");
+    for [first, second] in [["docker", "weft"], ["weft", "docker"]] {
+        two.boot();
+        two.run(&format!("systemctl start {first}; [ {first} = docker ] || weft status --wait; systemctl start {second}"));
+        is_back(&two);
+    }
+}
+
+fn network_is_kept_right(lan: &Lan) {
+    let [one, two] = pair(lan, "");
+    two.run("docker run -d --network weft --name client alpine");
+    one.run("docker run -d --network weft --name db --network-alias sql postgres; docker stop db");
+    // Compose names the network by its ID.
+    one.run(
+        "echo '{name: shop, services: {api: {image: nginx}}, networks: {default: {name: weft, external: true}}}' >compose.yaml
+        docker compose up -d; docker compose stop",
+    );
+    let has_mtu = |mtu: u16| format!("docker network inspect weft | grep 'mtu\": \"{mtu}'");
+    let starts = |mtu: u16| {
+        one.until(&format!(
+            "{}; grep -q '\"returning\":{{}}' /var/lib/weft/docker.json; docker start db shop-api-1",
+            has_mtu(mtu)
+        ));
+        two.until("for name in sql api; do docker exec client ping -c 1 -W 1 $name; done");
+        one.run(&format!("docker exec db ip link | grep 'mtu {mtu}'"));
+    };
+    one.run("docker network prune -f | grep weft");
+    starts(1450);
+
+    one.start_weft("mtu = 1400");
+    one.until("weft status | grep 'have MTU 1450, and weft has 1400'");
+    one.run(&format!("{}; docker stop db shop-api-1", has_mtu(1450)));
+    starts(1400);
+
+    // A router that is killed while it replaces the network still brings the containers back.
+    let before = one.address("db");
+    one.run(
+        "echo 'name = \"other\"' >>/etc/weft/weft.toml; systemctl restart --no-block weft
+        grep -q -m 1 disconnect <(timeout 60 docker events --since 1s --filter event=disconnect)
+        systemctl kill -s KILL weft",
+    );
+    two.until(&format!(
+        "docker exec client ping -c 1 -W 1 sql >out; not grep -w {before} out"
+    ));
+
+    two.until("docker exec client ping -c 1 -W 1 api");
+    one.until("weft status | grep 'health *good'");
+    one.run("docker compose down");
+    one.until("[ -z \"$(docker network ls -qf label=weft.stands-in-for)\" ]");
+
+    let port = one.run("weft ps | grep default/db | grep -o 'veth[0-9a-f]*'");
+    one.run(&format!("ip link set {port} down"));
+    two.until("docker exec client ping -c 1 -W 1 sql");
+    one.run(&format!("ip link delete {port}"));
+    one.until("weft status | grep 'docker restart db'; docker restart db");
+    one.until("weft ps | grep 'veth.*default/db'; ip link delete weft");
+    two.until("docker exec client ping -c 1 -W 1 sql");
+    two.start_weft("docker = \"off\"");
+    two.run("weft status ipam | grep Docker; docker rm -f client; docker network rm weft");
+    two.until("weft status ipam >ipam; not grep Docker ipam");
+    one.run("not weft uninstall; weft uninstall --force; not docker network inspect weft");
+    one.run("not ip link show weft; nft list tables >tables; not grep weft tables");
+}
+
+fn i1_no_container_takes_the_address_of_another(lan: &Lan) {
+    let [one, two] = pair(lan, "");
+    one.run("docker run -d --network weft --name db postgres");
+    two.run("docker run -d --network weft --name client alpine");
+    let (db, client) = (one.address("db"), two.address("client"));
+    let reaches_db = format!("docker exec client wget -T 2 -qO- {db} | grep -w {client}");
+    two.until(&format!(
+        "weft status links | grep 'direct *yes *up'; {reaches_db}"
+    ));
+    // Two hosts have routed it, so the routers did not carry it.
+    two.until(&format!("docker exec client ping -c 1 {db} | grep ttl=62"));
+
+    let takes = |name| {
+        format!(
+            "docker run -d --network weft --name {name} --ip {db} alpine sleep 999; not docker exec {name} ping -c 1 -W 1 {client}"
+        )
+    };
+    two.run(&format!("{}; {reaches_db}", takes("thief")));
+    two.until("weft status | grep 'the container thief has'; weft status names >names; not grep thief names");
+    two.run(&format!(
+        "docker rm -f thief; systemctl stop weft; {}; {reaches_db}",
+        takes("late")
+    ));
+    two.run("docker rm -f late; systemctl start weft");
+    two.until("weft status | grep 'health *good'");
+
+    // A machine with a route reaches containers by no host.
+    for host in 1..=2 {
+        assert!(lan.can(&format!("ip route replace 10.32.0.0/12 via 192.0.2.{host}")));
+        assert!(!lan.can(&format!("timeout 1 bash -c '</dev/tcp/{db}/80'")));
+    }
+    for host in [one, two] {
+        host.run("weft status -v | grep port_not_published");
+    }
+}
+
+/// In this range, the names `next` and `other` lead to the same block.
+fn i1_forgotten_host_gives_up_its_addresses(lan: &Lan) {
+    let [one, mut two, three] = lan.hosts("docker");
+    let range = "range = \"10.32.0.0/24\"";
+    one.start_weft(range);
+    two.start_weft(&format!("{range}\nname = \"next\""));
+    one.run("docker run -d --network weft --name client alpine");
+    two.run("docker run -d --network weft --name old --restart always nginx");
+    let address = two.address("old");
+    two.halt();
+    one.until("weft rmpeer --forget next");
+    one.until("weft status names >names; not grep old names");
+    three.start_weft(&format!("{range}\nname = \"other\""));
+    three.run("docker run -d --network weft --name new nginx");
+    assert_eq!(three.address("new"), address);
+
+    two.boot();
+    one.until(&format!(
+        "docker exec client ping -c 1 -W 1 old >out; not grep -w {address} out"
+    ));
+    one.until("docker exec client ping -c 1 -W 1 new");
+    assert_eq!(three.address("new"), address);
+    for host in [&one, &two, &three] {
+        host.until("weft status | grep 'health *good'");
+    }
+}
+
+fn policies_select_containers_by_their_labels(lan: &Lan) {
+    let hosts: [Host<'_>; 2] = lan.hosts("docker");
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}, spec: {
+        podSelector: {matchLabels: {app: db}}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}}";
+    for host in &hosts {
+        host.run(&format!(
+            "mkdir /srv/policies; echo '{policy}' >/srv/policies/db.yaml"
+        ));
+        host.start_weft("policies = \"/srv/policies\"");
+    }
+    let [one, two] = &hosts;
+    one.run("docker run -d --network weft --name db -l app=db postgres");
+    let judged = || {
+        for (number, host) in hosts.iter().enumerate() {
+            host.until(&format!("docker exec web{number} wget -T 2 -qO- db"));
+            host.run(&format!(
+                "not docker exec other{number} wget -T 1 -qO- {}",
+                one.address("db")
+            ));
+        }
+    };
+    for (number, host) in hosts.iter().enumerate() {
+        host.run(&format!(
+            "docker run -d --network weft --name other{number} alpine"
+        ));
+        host.run(&format!(
+            "docker run -d --network weft --name web{number} -l app=web alpine"
+        ));
+    }
+    judged();
+    two.run("weft policy why other1 db 80 | grep 'NetworkPolicy default/db'");
+    two.until("weft flows db | grep 'default/other1 *default/db:80 *denied'");
+    // A restart while Docker hangs opens nothing.
+    one.run("systemctl kill -s STOP docker; systemctl restart weft; weft status --wait; sleep 2");
+    two.run("docker exec web1 wget -T 9 -qO- db; not docker exec other1 wget -T 1 -qO- db");
+    one.run("systemctl kill -s CONT docker");
+    // The spoof guard knows Docker's ports.
+    let web = two.address("web1");
+    two.run(&format!(
+        "net=$(docker inspect -f '{{{{.NetworkSettings.SandboxKey}}}}' other1); nsenter --net=$net ip address add {web}/32 dev eth0
+        not docker exec other1 ping -c 1 -W 1 -I {web} {}; weft status -v | grep pod_spoofed_address",
+        one.address("db")
+    ));
+    // It still does when a container has another MAC address.
+    two.run(
+        "net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' other1); nsenter --net=$net ip link set eth0 address 02:00:00:00:01:01
+        docker run -d --network weft --name later alpine"
+    );
+    two.until("weft ps | grep default/later");
+    two.run("weft ps | grep 'veth.*default/other1'");
+    judged();
+}
+
+fn podman_publishes_ports_and_returns_after_a_reboot(lan: &Lan) {
+    let [one, mut two] = lan.hosts("podman");
+    // Podman needs no Docker.
+    for host in [&one, &two] {
+        host.run("systemctl disable --now docker.socket docker.service");
+        host.start_weft("");
+    }
+    two.run(
+        "printf '%s\n' [Container] Image=nginx ContainerName=web Network=weft:app=web NetworkAlias=www \
+          PublishPort=8080:80 PublishPort=127.0.0.1:8090:80 PublishPort=192.0.2.2:79-81:79-81 [Install] WantedBy=multi-user.target \
+          >/etc/containers/systemd/web.container
+        systemctl daemon-reload; systemctl start web",
+    );
+    one.run("podman run -d --network weft --name client alpine");
+    for _ in 0..2 {
+        one.until("podman exec client wget -T 2 -qO- www");
+        one.run(
+            "for port in 8080 80; do busybox wget -T 9 -qO- 192.0.2.2:$port | grep 192.0.2.1; done",
+        );
+        two.run("busybox wget -T 9 -qO- 127.0.0.1:8080; not busybox wget -T 1 -qO- 127.0.0.1:80");
+        two.run("podman exec web wget -T 9 -qO- host2:8080; busybox wget -T 9 -qO- 127.0.0.1:8090");
+        assert!(lan.can(
+            "ip route flush table local dev lo; sysctl net.ipv4.conf.lan.route_localnet=1
+            ip route replace 127.0.0.1 via 192.0.2.2; ! timeout 1 bash -c '</dev/tcp/127.0.0.1/8090'"
+        ));
+        two.boot();
+    }
+    two.run("systemctl stop weft web; not podman run --rm --network weft alpine 2>error; grep 'systemctl start weft' error");
+    two.run("systemctl start weft; weft status --wait; weft ps >ps; not grep web ps; not busybox wget -T 1 -qO- 192.0.2.2:8080");
+    two.run("sysctl net.ipv4.conf.weft.route_localnet | grep '= 0'");
+    two.run("weft uninstall; podman network ls >networks; not grep weft networks");
+}
+
+fn networks_do_not_reach_each_other(lan: &Lan) {
+    let hosts = pair(lan, "");
+    let [one, two] = &hosts;
+    two.use_resolver_of_lan();
+    one.run("systemctl enable --now weft@shop; weft status --network shop --wait");
+    two.run("echo 'peer = \"host1\"' >/etc/weft/shop.toml; systemctl enable --now weft@shop; weft status --network shop --wait");
+    for (number, host) in (1..).zip(&hosts) {
+        host.run(&format!(
+            "for net in weft shop; do docker run -d --network $net --name ${{net}}{number} alpine; done"
+        ));
+    }
+    let in_shop = |host: &Host<'_>, name| {
+        host.run(&format!(
+            "docker inspect -f '{{{{.NetworkSettings.Networks.shop.IPAddress}}}}' {name}"
+        ))
+    };
+    let weft = [one.address("weft1"), two.address("weft2")].join(" ");
+    let shop = [in_shop(one, "shop1"), in_shop(two, "shop2")].join(" ");
+    for (number, host) in (1..).zip(&hosts) {
+        let other = 3 - number;
+        host.until("for net in weft shop; do weft status --network $net links | grep 'direct *yes *up'; done");
+        for (own, foreign) in [("weft", &shop), ("shop", &weft)] {
+            host.until(&format!(
+                "docker exec {own}{number} ping -c 1 -W 1 {own}{other}"
+            ));
+            host.run(&format!(
+                "for to in {foreign}; do not docker exec {own}{number} ping -c 1 -W 1 $to; done"
+            ));
+        }
+    }
+    two.run("docker exec shop2 ping -c 1 shop1.shop.weft.internal; not docker exec weft2 nslookup -type=a shop1");
+    one.run("not weft run --network other --range 10.56.0.0/16 2>error; grep -e --range error");
+    one.run("docker run -d --network weft -p 8080:80 nginx; docker run -d -p 8081:80 nginx");
+    one.until("for port in 8080 8081; do for from in weft1 shop1; do docker exec $from wget -T 2 -qO- 192.0.2.1:$port; done; done");
+    // The routers of a network are closed to the containers of the other one.
+    for (container, port) in [("shop2", 6783), ("weft2", 18383)] {
+        two.run(&format!("for to in 192.0.2.1 192.0.2.2; do not docker exec {container} nc -w 1 $to {port} -e true; done; busybox nc -w 9 192.0.2.1 {port} -e true"));
+    }
+    two.run("systemctl stop weft; weft uninstall --network shop --force; not docker network inspect shop; not ls /var/lib/weft@shop");
+    two.run(&format!(
+        "docker exec weft2 ping -c 1 {}",
+        one.address("weft1")
+    ));
+    two.run("nft list tables >tables; not grep shop tables");
+}
