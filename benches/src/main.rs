@@ -14,6 +14,7 @@ mod latency;
 mod machine;
 mod mesh;
 mod mtu;
+mod names;
 mod node;
 mod overhead;
 mod pair;
@@ -47,7 +48,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run all of the following except tap, policy and flows, and write one record and one page
+    /// Run all of the following except policy, flows, names and tap, and write one record and one page
     All(all::Args),
     /// Measure the overhead of each encapsulation in bytes and CPU time
     Overhead(overhead::Args),
@@ -73,6 +74,8 @@ enum Verb {
     Policy(policy::Args),
     /// Measure what a router spends while somebody looks at the flows of many connections
     Flows(flows::Args),
+    /// Measure the names of containers: memory, time until all nodes know one, and look-ups
+    Names(names::Args),
     /// Measure reads and writes of a TAP: single frames (tun-tap) and weft's super-frames
     Tap(tap::Args),
 }
@@ -116,6 +119,7 @@ fn main() -> ExitCode {
             Verb::Torture(args) => torture::run(&args, &interrupt),
             Verb::Policy(args) => policy::run(&args, &interrupt),
             Verb::Flows(args) => flows::run(&args, &interrupt),
+            Verb::Names(args) => names::run(&args, &interrupt),
             Verb::Tap(args) => tap::run(&args, &interrupt),
         });
     match result {
