@@ -43,7 +43,7 @@ pub struct Listed {
     #[serde(deserialize_with = "nullable")]
     labels: Labels,
     state: String,
-    /// See [`HostConfig`].
+    /// The settings that it keeps for good.
     #[serde(deserialize_with = "nullable")]
     pub host_config: HostConfig,
     #[serde(deserialize_with = "nullable")]
@@ -56,7 +56,7 @@ pub struct Listed {
 pub struct Details {
     #[serde(deserialize_with = "nullable")]
     config: Config,
-    /// See [`HostConfig`].
+    /// The settings that it keeps for good.
     #[serde(deserialize_with = "nullable")]
     pub host_config: HostConfig,
     #[serde(deserialize_with = "nullable")]
