@@ -37,6 +37,10 @@ const JOIN: Duration = Duration::from_secs(15);
 /// Pause before a silent peer is asked for its endpoint again, and one that has no kernel path.
 const ASK: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_secs(600);
+/// A peer that starts has no endpoint yet, and is asked this often after a shorter pause. Its trial
+/// fails unless this node begins its own meanwhile, because probes of other nodes are dropped.
+const FIRST_ASKS: u32 = 20;
+const ASK_SOON: Duration = Duration::from_secs(1);
 
 /// Probes of a round: small and full-size to the endpoint, and the same to the peer's kernel. Their
 /// numbers follow each other.
@@ -61,6 +65,7 @@ pub(super) struct Peer {
     endpoint: Option<Ready>,
     /// When it was last asked for its endpoint.
     asked: Option<Duration>,
+    asks: u32,
     /// Why a next hop does not work.
     failed: [Option<&'static str>; 2],
     failures: u32,
@@ -153,6 +158,7 @@ impl Peer {
             },
             endpoint: None,
             asked: None,
+            asks: 0,
             failed: [None; 2],
             failures: 0,
             failed_at: Duration::ZERO,
@@ -290,11 +296,21 @@ impl Peer {
 
     /// Whether to ask for the endpoint, which then counts as done.
     pub(super) fn may_ask(&mut self, now: Duration) -> bool {
-        let may = self.asked.is_none_or(|asked| now >= asked + ASK);
+        let may = self
+            .asked
+            .is_none_or(|asked| now >= asked + self.ask_pause());
         if may {
             self.asked = Some(now);
+            self.asks = self.asks.saturating_add(1);
         }
         may
+    }
+
+    const fn ask_pause(&self) -> Duration {
+        match self.endpoint.is_none() && self.asks < FIRST_ASKS {
+            true => ASK_SOON,
+            false => ASK,
+        }
     }
 
     pub(super) fn wants_endpoint(&self, now: Duration) -> bool {
@@ -309,7 +325,7 @@ impl Peer {
             Some(_) if self.trial.silent < LOST && self.asked >= Some(self.failed_at) => {
                 return Duration::MAX;
             }
-            _ => ASK,
+            _ => self.ask_pause(),
         };
         self.asked.map_or(Duration::ZERO, |asked| asked + pause)
     }

@@ -38,6 +38,8 @@ struct World {
     machines: [Machine; 2],
     /// When pods' packets were lost.
     lost: Vec<Duration>,
+    /// Until then, the second node has no endpoint, so neither learns that of the other one.
+    attached: Duration,
 }
 
 fn octet(n: usize) -> u8 {
@@ -86,6 +88,7 @@ impl World {
             network,
             machines: [0, 1].map(machine),
             lost: Vec::new(),
+            attached: Duration::ZERO,
         };
         world.start(0);
         world.start(1);
@@ -161,6 +164,7 @@ impl World {
             let both_run = self.machines.iter().all(|machine| machine.paths.is_some());
             let is_sealed = self.machines.iter().any(|machine| machine.is_sealed);
             let is_known = both_run && self.now > self.machines[1 - n].started + STEP * 10;
+            let is_known = is_known && (n == 0 || self.now >= self.attached);
             let Some(paths) = &mut self.machines[n].paths else {
                 continue;
             };
@@ -178,7 +182,7 @@ impl World {
             let mut probes = Vec::new();
             while let Some(output) = paths.poll_output() {
                 match output {
-                    Output::Ask(_) if both_run => {
+                    Output::Ask(_) if both_run && self.now >= self.attached => {
                         paths.found(id(1 - n), endpoint(1 - n), self.now);
                     }
                     Output::Ask(_) => {}
@@ -266,6 +270,19 @@ fn the_best_next_hop_that_works_is_used_and_nothing_lost() {
             );
             assert_eq!(found.is_some(), reason.is_some());
         }
+    }
+}
+
+#[test]
+fn a_peer_that_gets_its_endpoint_late_is_reached_directly() {
+    for tenths in (0..120).step_by(7) {
+        let mut world = World::new(Network {
+            strict: true,
+            ..GOOD
+        });
+        world.attached = Duration::from_millis(100) * tenths;
+        world.run(world.attached + S(6));
+        assert_eq!(world.used(), DIRECT, "{tenths}");
     }
 }
 
