@@ -42,7 +42,7 @@ pub enum Expr {
     /// from packets with the same addresses and ports. Answers need no zone. Only before connection
     /// tracking; the first zone stays.
     SetZone,
-    /// Replaces this many bytes of the first register by their [`hash`](super::hash), four bytes in
+    /// Replaces this many bytes of the first register by their [`hash`](super::hash()), four bytes in
     /// host byte order.
     Hash(u32),
     /// Loads the ID of a control group (version 2) of the packet's socket into the first register,
