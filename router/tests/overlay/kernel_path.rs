@@ -337,7 +337,9 @@ fn a_node_without_kernel_path_talks_to_the_others() {
         });
     }
     for node in &world.nodes {
-        assert_eq!(shell(&node.netns, ROUTES, ""), "");
+        eventually("the routes are gone", || {
+            shell(&node.netns, ROUTES, "").is_empty()
+        });
     }
 }
 
