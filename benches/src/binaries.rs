@@ -4,6 +4,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use lab::layout::Layout;
+use lab::world::WorldOptions;
 
 /// Paths of `weft` and `weft-cni`.
 #[derive(Debug)]
@@ -15,6 +17,24 @@ pub(crate) struct Binaries {
 }
 
 impl Binaries {
+    /// A cluster of these routers with default settings, and with `pods` on each node.
+    pub(crate) fn world(self, name: &str, nodes: u16, pods: u16) -> WorldOptions {
+        WorldOptions {
+            layout: Layout {
+                name: format!("{name}{}", std::process::id()),
+                nodes,
+                pods,
+                underlay_mtu: 1500,
+            },
+            weft: self.weft,
+            cni: None,
+            detached: false,
+            policies: None,
+            encrypted: false,
+            router_args: Vec::new(),
+        }
+    }
+
     /// Finds them in the directory of this executable.
     pub(crate) fn find() -> anyhow::Result<Self> {
         let this = env::current_exe().context("cannot tell where weft-bench is")?;

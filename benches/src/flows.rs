@@ -7,9 +7,8 @@ use anyhow::Context as _;
 use control::{Client, FlowQuery, SurveyRequest};
 use hostnet::sysctl;
 use lab::interrupt::Interrupt;
-use lab::layout::Layout;
 use lab::progress::Progress;
-use lab::world::{Pod, World, WorldOptions};
+use lab::world::{Pod, World};
 use wire::NextHop;
 
 use crate::binaries::Binaries;
@@ -51,20 +50,7 @@ struct Costs {
 
 /// Runs the benchmark.
 pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
-    let options = WorldOptions {
-        layout: Layout {
-            name: format!("flows{}", std::process::id()),
-            nodes: 2,
-            pods: 1,
-            underlay_mtu: 1500,
-        },
-        weft: Binaries::own()?.weft,
-        cni: None,
-        detached: false,
-        policies: None,
-        encrypted: false,
-        router_args: Vec::new(),
-    };
+    let options = Binaries::own()?.world("flows", 2, 1);
     let progress = &mut Progress::silent();
     let world = World::build(&options, interrupt, progress)?;
     let world = world.settle(NextHop::Direct, interrupt, progress)?;

@@ -9,9 +9,8 @@ use anyhow::{Context as _, ensure};
 use control::{AttachRequest, AttachmentRef, Client, PodRef};
 use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
-use lab::layout::Layout;
 use lab::progress::Progress;
-use lab::world::{Node, World, WorldOptions};
+use lab::world::{Node, World};
 
 use crate::binaries::Binaries;
 use crate::process;
@@ -43,20 +42,7 @@ pub(crate) struct Args {
 
 /// Runs the benchmark.
 pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
-    let options = WorldOptions {
-        layout: Layout {
-            name: format!("names{}", std::process::id()),
-            nodes: args.nodes,
-            pods: 1,
-            underlay_mtu: 1500,
-        },
-        weft: Binaries::own()?.weft,
-        cni: None,
-        detached: false,
-        policies: None,
-        encrypted: false,
-        router_args: Vec::new(),
-    };
+    let options = Binaries::own()?.world("names", args.nodes, 1);
     let world = World::build(&options, interrupt, &mut Progress::silent())?;
     let (first, last) = (&world.nodes[0], &world.nodes[world.nodes.len() - 1]);
     let resident = || {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use hostnet::caps;
 use lab::interrupt::Interrupt;
-use lab::layout::Layout;
 use lab::progress::Progress;
 use lab::torture::{ROUTER_ARGS, torture};
 use lab::world::{World, WorldOptions};
@@ -35,18 +34,8 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
         );
     }
     let options = WorldOptions {
-        layout: Layout {
-            name: format!("torture{}", std::process::id()),
-            nodes: args.nodes,
-            pods: 0,
-            underlay_mtu: 1500,
-        },
-        weft: Binaries::own()?.weft,
-        cni: None,
-        detached: false,
-        policies: None,
-        encrypted: false,
         router_args: ROUTER_ARGS.iter().map(Into::into).collect(),
+        ..Binaries::own()?.world("torture", args.nodes, 0)
     };
     let mut world = World::build(&options, interrupt, &mut Progress::silent())?;
     let span = Duration::from_secs(60) * args.minutes;
