@@ -230,7 +230,8 @@ fn the_plan_after_applying_is_empty() {
     let mut netlink = world.netlink();
     let _tap = tap(&world);
     let address = prop_oneof![
-        (0u8..4, 8u8..=32).prop_map(|(host, len)| net(&format!("10.32.0.{host}/{len}"))),
+        // 10.32.0.3 could be the broadcast address of another one.
+        (0u8..3, 8u8..=32).prop_map(|(host, len)| net(&format!("10.32.0.{host}/{len}"))),
         (1u8..4).prop_map(|host| net(&format!("fd00::{host}/64"))),
     ];
     let specs = (

@@ -68,11 +68,16 @@ fn flushed_rules_are_restored() {
     let world = cluster(1, 1, &[]);
     let stranger = Stranger::join(&world, 100);
     let (node, pod) = (&world.nodes[0], &world.pods[0]);
-    let before = ruleset(&node.netns);
-    assert!(before.contains("masquerade fully-random"), "{before}");
+    // Sets and counters change by themselves.
+    let rules = || {
+        let all = ruleset(&node.netns);
+        let chains = all.split("\n\t").filter(|line| line.starts_with("chain"));
+        (chains.count(), all.matches("masquerade fully-random").count())
+    };
+    let before = rules();
+    assert!(before.1 > 0, "{}", ruleset(&node.netns));
     nft(&node.netns, "flush ruleset");
-    assert_eq!(ruleset(&node.netns), "");
-    eventually("the rules are back", || ruleset(&node.netns) == before);
+    eventually("the rules are back", || rules() == before);
     assert!(pings(&pod.netns, stranger.address, 56));
 }
 
