@@ -25,6 +25,7 @@ impl Binaries {
                 nodes,
                 pods,
                 underlay_mtu: 1500,
+                underlay: lab::layout::Families::Ipv4,
             },
             weft: self.weft,
             cni: None,

@@ -143,12 +143,11 @@ impl Node {
         let receiver = sockets.pop().context("two pods")?;
         let sender = sockets.pop().context("two pods")?;
         sender.connect(SocketAddr::from((address(2), 9)))?;
-        let range = "10.32.0.0/12".parse()?;
         let settings = RuleSettings {
             bridge: BRIDGE.to_owned(),
             bridge_mac,
             tap: "weft-tap".to_owned(),
-            range,
+            ranges: "10.32.0.0/12".parse()?,
             seals: false,
             control_port: 6783,
             vxlan_port: 6784,
@@ -158,7 +157,6 @@ impl Node {
         };
         let policy = PolicyRules {
             bridge: BRIDGE.to_owned(),
-            range,
             marks: 0xffff_0000,
         };
         let (mut rules, keeper) = netns.run(|| {

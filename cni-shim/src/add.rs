@@ -7,11 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use control::{AttachRequest, Attachment, AttachmentRef, Client, ClientError, ErrorCode};
-use hostnet::sysctl::{self, Family, SysctlError};
 use hostnet::{Link, LinkKind, NetNs, Netlink, VethRequest};
 use ipnet::IpNet;
 use serde_json::Value;
 use wire::Mac;
+use wire::ethernet::IPV6_MIN_MTU;
 
 use crate::config::{Config, Dns, Route};
 use crate::delegate::{Addresses, Delegate};
@@ -19,7 +19,7 @@ use crate::env::{Parameters, Verb};
 use crate::error::{CniError, Code};
 use crate::namespace::{self, NamespaceLock};
 use crate::result::{Interface, PrevResult, Wired, add_result};
-use crate::{del, replaced, source_routes, veth};
+use crate::{del, pod_settings, replaced, source_routes, veth};
 
 /// The result of a successful `ADD`.
 pub(crate) struct Added {
@@ -148,6 +148,10 @@ pub(crate) struct InterfaceConfig {
 }
 
 impl InterfaceConfig {
+    fn has_ipv6(&self) -> bool {
+        self.addresses.iter().any(|net| net.addr().is_ipv6())
+    }
+
     fn of(config: &Config, attachment: Attachment, delegated: Option<Addresses>) -> Self {
         let own = with_gateway(config.gateway, &attachment.gateways);
         let (addresses, gateways, routes, dns) = match delegated {
@@ -319,6 +323,7 @@ impl Wiring<'_> {
             .link_by_index(pair.peer)
             .map_err(in_pod("read"))?
             .ok_or_else(|| missing(ifname))?;
+        pod_settings::prepare(self.ns, ifname, self.interface_config.has_ipv6())?;
         for &address in &self.interface_config.addresses {
             pod.add_address(link.index, address)
                 .map_err(in_pod("set an address of"))?;
@@ -335,7 +340,7 @@ impl Wiring<'_> {
             }
         }
         let host_link = wait_for_carrier(host, pair.host)?.ok_or_else(|| missing(&host_name))?;
-        let remark = match announce(self.ns, pod, &link) {
+        let remark = match pod_settings::announce(self.ns, pod, &link) {
             Ok(()) => String::new(),
             // Other nodes also learn the pod's location from its first frame.
             Err(error) => format!(" (not announced: {error})"),
@@ -363,11 +368,7 @@ impl Wiring<'_> {
     fn mtu(&self) -> Result<u16, CniError> {
         let largest = self.interface_config.attachment.mtu;
         let mtu = self.config.mtu.unwrap_or(largest);
-        let has_ipv6 = self
-            .interface_config
-            .addresses
-            .iter()
-            .any(|address| address.addr().is_ipv6());
+        let has_ipv6 = self.interface_config.has_ipv6();
         let bad = |why: String| {
             Err(CniError::new(
                 Code::InvalidConfig,
@@ -439,9 +440,6 @@ pub(crate) fn default_routes(gateways: &[IpAddr]) -> Vec<Route> {
         .collect()
 }
 
-/// Smallest MTU that IPv6 works over (RFC 8200 §5).
-const IPV6_MIN_MTU: u16 = 1280;
-
 fn attach_request(
     parameters: &Parameters,
     config: &Config,
@@ -450,8 +448,10 @@ fn attach_request(
     delegated: Option<&Addresses>,
 ) -> AttachRequest {
     // With another IPAM plugin, subnet and address were meant for that one.
-    let ours = delegated.is_none();
-    let address = config.address.or(parameters.args.address);
+    let [address, second_address] = match delegated {
+        Some(_) => [None; 2],
+        None => requested(config, parameters),
+    };
     AttachRequest {
         container_id: parameters.attachment.container_id.clone(),
         ifname: parameters.attachment.ifname.clone(),
@@ -460,7 +460,8 @@ fn attach_request(
         pod: parameters.args.pod.clone(),
         labels: config.labels.clone(),
         subnet: config.subnet,
-        address: address.filter(|_| ours),
+        address,
+        second_address,
         mac: Some(mac),
         addresses: delegated
             .map(|delegated| delegated.addresses.clone())
@@ -468,6 +469,15 @@ fn attach_request(
         names: parameters.args.names.clone(),
         ports: parameters.args.ports.clone(),
     }
+}
+
+/// The exact addresses that the runtime asks for.
+pub(crate) fn requested(config: &Config, parameters: &Parameters) -> [Option<IpAddr>; 2] {
+    let addresses = match &config.addresses[..] {
+        [] => &parameters.args.addresses,
+        addresses => addresses,
+    };
+    [0, 1].map(|place| addresses.get(place).copied())
 }
 
 fn refuse_taken_name(pod: &mut Netlink, ifname: &str) -> Result<(), CniError> {
@@ -505,35 +515,6 @@ fn wait_for_carrier(host: &mut Netlink, index: u32) -> Result<Option<Link>, CniE
 /// would be too long to wait for an announcement.
 const LONGEST_CARRIER_WAIT: Duration = Duration::from_millis(100);
 const CARRIER_PAUSE: Duration = Duration::from_micros(200);
-
-/// Announces the pod's addresses on the overlay, because other hosts may still have the previous
-/// owner in their neighbour tables.
-///
-/// The kernel sends the gratuitous ARP (RFC 5227 §3) and the unsolicited neighbour advertisement
-/// (RFC 4861 §7.2.6) if `arp_notify` and `ndisc_notify` are set and the interface's MAC address is
-/// written, even with the same value. A raw socket would also work, but closing it waits for an RCU
-/// grace period, which would double the time of an `ADD`. The settings stay, so the kernel also
-/// announces a MAC address that a chained plugin changes.
-fn announce(ns: &NetNs, pod: &mut Netlink, link: &Link) -> Result<(), String> {
-    let allow = || {
-        sysctl::write(
-            &sysctl::interface(Family::V4, &link.name, "arp_notify"),
-            "1",
-        )?;
-        if sysctl::has_ipv6() {
-            sysctl::write(
-                &sysctl::interface(Family::V6, &link.name, "ndisc_notify"),
-                "1",
-            )?;
-        }
-        Ok(())
-    };
-    ns.run(allow)
-        .map_err(|error| error.to_string())?
-        .map_err(|error: SysctlError| error.to_string())?;
-    pod.set_mac(link.index, link.mac)
-        .map_err(|error| error.to_string())
-}
 
 fn list(addresses: &[IpNet]) -> String {
     addresses

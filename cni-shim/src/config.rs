@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use wire::Mac;
 
-use crate::env::{is_plain_name, parse_address, parse_mac};
+use crate::env::{is_plain_name, one_per_family, parse_address, parse_mac};
 use crate::error::{CniError, Code};
 use crate::version::SpecVersion;
 
@@ -55,8 +55,8 @@ pub(crate) struct Config {
     pub(crate) routes: Option<Vec<Route>>,
     /// `dns`: copied to the result.
     pub(crate) dns: Dns,
-    /// The address requested by the runtime, in `runtimeConfig.ips` or `args.cni.ips`.
-    pub(crate) address: Option<IpAddr>,
+    /// The addresses requested by the runtime, in `runtimeConfig.ips` or `args.cni.ips`.
+    pub(crate) addresses: Vec<IpAddr>,
     /// `args.cni.labels`: the pod's labels, for network policies.
     pub(crate) labels: BTreeMap<String, String>,
     /// `runtimeConfig.mac`.
@@ -206,9 +206,9 @@ impl Config {
             gateway: field(&keys, "gateway")?,
             routes: routes(&keys)?,
             dns: field(&keys, "dns")?.unwrap_or_default(),
-            address: match runtime.ips {
-                Some(ips) => one_address("runtimeConfig.ips", &ips)?,
-                None => one_address("args.cni.ips", &args.cni.ips)?,
+            addresses: match runtime.ips {
+                Some(ips) => addresses("runtimeConfig.ips", &ips)?,
+                None => addresses("args.cni.ips", &args.cni.ips)?,
             },
             labels: args
                 .cni
@@ -469,18 +469,15 @@ fn routes(keys: &Map<String, Value>) -> Result<Option<Vec<Route>>, CniError> {
     Ok(routes.map(|routes| routes.into_iter().map(trunc).collect()))
 }
 
-fn one_address(key: &str, ips: &[String]) -> Result<Option<IpAddr>, CniError> {
-    match ips {
-        [] => Ok(None),
-        [text] => parse_address(text)
-            .map(Some)
-            .map_err(|why| invalid(key, text, &why)),
-        more => Err(CniError::new(
-            Code::UnsupportedField,
-            format!("unsupported field in the network configuration: {key}={more:?}"),
-            "request only one address",
-        )),
-    }
+fn addresses(key: &str, ips: &[String]) -> Result<Vec<IpAddr>, CniError> {
+    let parsed = ips
+        .iter()
+        .map(|text| parse_address(text).map_err(|why| invalid(key, text, &why)));
+    let addresses = parsed.collect::<Result<Vec<_>, _>>()?;
+    one_per_family(addresses).map_err(|why| {
+        let msg = format!("unsupported field in the network configuration: {key}={ips:?}");
+        CniError::new(Code::UnsupportedField, msg, why)
+    })
 }
 
 /// The value of a key; `None` if it is missing or null.
@@ -557,7 +554,7 @@ mod tests {
         assert_eq!(routes[0], Route::via("10.96.0.0/12".parse().unwrap(), None));
         assert_eq!(routes[1].gw, Some("10.32.0.254".parse().unwrap()));
         assert_eq!(config.dns.search, ["a.local"]);
-        assert_eq!(config.address, Some("10.33.0.5".parse().unwrap()));
+        assert_eq!(config.addresses, [IpAddr::from([10, 33, 0, 5])]);
         assert_eq!(config.mac, Some(Mac([2, 0, 0, 0, 0, 7])));
         assert_eq!(
             config.valid_attachments,

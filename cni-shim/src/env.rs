@@ -124,8 +124,8 @@ impl Parameters {
 pub(crate) struct Args {
     /// `K8S_POD_NAMESPACE`, `K8S_POD_NAME` and `K8S_POD_UID`.
     pub(crate) pod: Option<PodRef>,
-    /// `IP`: the requested address.
-    pub(crate) address: Option<IpAddr>,
+    /// `IP`: the requested addresses, with a comma between them.
+    pub(crate) addresses: Vec<IpAddr>,
     /// `MAC`: the requested MAC address of the interface.
     pub(crate) mac: Option<Mac>,
     /// The container's names, which only Podman gives.
@@ -159,7 +159,11 @@ impl Args {
                 "K8S_POD_UID" => pod.uid = Some(value.to_owned()).filter(|uid| !uid.is_empty()),
                 // Always the same as `CNI_CONTAINERID`.
                 "K8S_POD_INFRA_CONTAINER_ID" => {}
-                "IP" => args.address = Some(parse_address(value).map_err(|why| bad(&why))?),
+                "IP" => {
+                    let parsed = value.split(',').map(|text| parse_address(text.trim()));
+                    let parsed: Result<_, _> = parsed.collect();
+                    args.addresses = parsed.and_then(one_per_family).map_err(|why| bad(&why))?;
+                }
                 "MAC" => args.mac = Some(parse_mac(value).map_err(|why| bad(&why))?),
                 name => unknown = unknown.or(Some(name)),
             }
@@ -188,6 +192,15 @@ pub(crate) fn parse_address(text: &str) -> Result<IpAddr, String> {
         Some(_) => Err(format!(
             "{text:?} must have a prefix length from 0 to {longest}"
         )),
+    }
+}
+
+/// Checks the addresses that a runtime requests for an interface.
+pub(crate) fn one_per_family(addresses: Vec<IpAddr>) -> Result<Vec<IpAddr>, String> {
+    match addresses[..] {
+        [] | [_] => Ok(addresses),
+        [first, second] if first.is_ipv4() != second.is_ipv4() => Ok(addresses),
+        _ => Err("request only one address of each family".to_owned()),
     }
 }
 
@@ -358,7 +371,7 @@ mod tests {
                 ("web", "nginx-0")
             );
             assert_eq!(pod.uid.as_deref(), Some("8e1c"));
-            assert_eq!(args.address, Some("10.32.0.9".parse().unwrap()));
+            assert_eq!(args.addresses, [IpAddr::from([10, 32, 0, 9])]);
             assert_eq!(args.mac, Some(Mac([2, 0, 0, 0, 0, 1])));
         }
         assert_eq!(Args::parse(";;").unwrap(), Args::default());

@@ -4,7 +4,7 @@
 use control::{AttachRequest, Client};
 use serde_json::{Value, json};
 
-use crate::add::{attach, default_routes, with_gateway, with_next_hops};
+use crate::add::{attach, default_routes, requested, with_gateway, with_next_hops};
 use crate::check::{known_attachment, unlisted_addresses};
 use crate::config::Config;
 use crate::del;
@@ -20,6 +20,7 @@ pub(crate) fn add(
     release: &Client,
 ) -> Result<(Value, String), CniError> {
     let attachment = &parameters.attachment;
+    let [address, second_address] = requested(config, parameters);
     let request = AttachRequest {
         container_id: attachment.container_id.clone(),
         ifname: attachment.ifname.clone(),
@@ -28,7 +29,8 @@ pub(crate) fn add(
         pod: parameters.args.pod.clone(),
         labels: config.labels.clone(),
         subnet: config.subnet,
-        address: config.address.or(parameters.args.address),
+        address,
+        second_address,
         mac: None,
         addresses: Vec::new(),
         ..AttachRequest::default()

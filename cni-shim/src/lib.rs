@@ -46,6 +46,7 @@ mod gc;
 mod ipam;
 mod namespace;
 pub mod netavark;
+mod pod_settings;
 mod replaced;
 mod result;
 mod source_routes;

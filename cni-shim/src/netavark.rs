@@ -166,11 +166,7 @@ impl Container {
 
     fn parameters(&self, netns: PathBuf) -> Result<Parameters, String> {
         let options = &self.network_options;
-        let address = match options.static_ips.as_deref().unwrap_or_default() {
-            [] => None,
-            [address] => Some(*address),
-            more => return Err(format!("{} addresses: give --ip once", more.len())),
-        };
+        let addresses = crate::env::one_per_family(options.static_ips.clone().unwrap_or_default())?;
         let mac = options.static_mac.as_deref().map(crate::env::parse_mac);
         let namespace = options.options.as_ref().and_then(|all| all.get(NAMESPACE));
         let aliases = options.aliases.iter().flatten();
@@ -182,7 +178,7 @@ impl Container {
                 name: self.container_name.clone(),
                 uid: None,
             }),
-            address,
+            addresses,
             mac: mac.transpose()?,
             names: [&self.container_name]
                 .into_iter()

@@ -29,12 +29,15 @@ pub struct AttachRequest {
     /// The pod's labels, which network policies refer to. A Kubernetes cluster has its own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Subnet of the range to take the address from.
+    /// Subnet to take the address from, of either family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subnet: Option<IpNet>,
     /// The exact address to use. Fails with `conflict` if it is not available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
+    /// The exact address of the other family. It has to be the counterpart of `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_address: Option<IpAddr>,
     /// The MAC address of the container's interface, if the caller creates a veth on the bridge.
     /// The spoof guard drops frames with any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -36,6 +36,7 @@ mod network;
 pub mod pending;
 mod policy;
 mod problems;
+mod ranges;
 mod remove;
 mod status;
 mod survey;
@@ -55,6 +56,7 @@ pub use policy::{
     PolicyDecision, PolicyEnd, PolicyQuestion, PolicyTrial, PolicyTrialResult,
 };
 pub use problems::{FEW_DROPS, Problem, ProblemKind, problems, uncapitalised};
+pub use ranges::{ParseRangesError, Ranges};
 pub use remove::{RemoveRequest, Removed};
 pub use status::{
     AllocationStatus, BRIDGE_HOLDER, BlockedRange, Condition, DOCKER_HOLDER, ForeignAddress,

@@ -38,6 +38,9 @@ pub struct PolicyAnswer {
     /// Why policies are not enforced now, if they are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_enforced: Option<String>,
+    /// The answer for the other family, if both ends have two and the verdict differs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_family: Option<Box<Self>>,
 }
 
 /// A connection between pods, nodes or others.

@@ -198,6 +198,9 @@ pub struct PeerStatus {
     /// The way of pods' IP packets. `None` for a VTEP, or if nothing is known yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<KernelPathStatus>,
+    /// The way of pods' IPv6 packets, if pods have both families. `kernel` is that of IPv4 then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel_ipv6: Option<KernelPathStatus>,
     /// All known paths to the peer, including the one in use; empty for a VTEP.
     #[serde(default)]
     pub ways: Vec<PathStatus>,
@@ -340,6 +343,9 @@ pub struct MacStatus {
 pub struct IpamStatus {
     /// The whole range of the overlay.
     pub range: IpNet,
+    /// The network of the IPv6 addresses that new pods get besides one of `range`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipv6_network: Option<IpNet>,
     /// Whether this node can allocate an address now.
     pub ready: bool,
     /// Why not.
@@ -394,6 +400,19 @@ pub struct IpamStatus {
     /// Conditions for the operator. [`Status::conditions`] contains them too.
     #[serde(default)]
     pub conditions: Vec<Condition>,
+}
+
+impl IpamStatus {
+    /// The networks from which new pods get addresses.
+    pub fn networks(&self) -> impl Iterator<Item = IpNet> + use<> {
+        [self.range].into_iter().chain(self.ipv6_network)
+    }
+
+    /// These networks, for people.
+    pub fn networks_text(&self) -> String {
+        let networks: Vec<_> = self.networks().map(|net| net.to_string()).collect();
+        networks.join(" and ")
+    }
 }
 
 /// A node in the address pool.

@@ -55,6 +55,9 @@ pub struct TestResult {
     pub to: PeerName,
     /// What was sent.
     pub check: TestCheck,
+    /// Whether the packets were of IPv6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
     /// The round-trip time in microseconds, if there was an answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,

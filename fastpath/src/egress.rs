@@ -7,12 +7,13 @@ use wire::{Encapsulation, Mac, Protection, checksum, flow, membership};
 use crate::batch::{BatchContext, FrameSink};
 use crate::counters::{DropReason, add};
 use crate::forwarding::{LinkEntry, Slot};
+use crate::fragments::Fragments;
 use crate::group_messages::GroupMessages;
 use crate::mac_table::{MacCache, Port};
 use crate::recipients::Recipients;
 use crate::seal::{MAX_COUNTER, Seal, SealKey};
 use crate::segment::{Sums, SuperFrame};
-use crate::too_big::{Fragments, report};
+use crate::too_big::report;
 use crate::train::{Outbox, TrainLimits, TrainSink};
 use crate::vnet::{GsoType, VnetHdr};
 
@@ -28,6 +29,8 @@ pub struct Egress {
     reports: u32,
     /// Buffer for segments that have to be fragmented.
     scratch: Vec<u8>,
+    /// The identification of the last IPv6 packet that was fragmented.
+    fragmented: u32,
     /// IGMP and MLD messages from pods in this batch.
     group_messages: GroupMessages,
 }
@@ -46,6 +49,7 @@ impl Egress {
             now: 0,
             reports: REPORTS,
             scratch: Vec::new(),
+            fragmented: 0,
             group_messages: GroupMessages::default(),
         }
     }
@@ -392,7 +396,11 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
         entry: &LinkEntry,
         sealing: Option<&SealKey>,
     ) -> Result<usize, DropReason> {
-        let fragments = Fragments::new(frame, entry.longest_frame()).ok_or(DropReason::TooBig)?;
+        // Each worker counts for itself, and has other flows.
+        self.engine.fragmented = self.engine.fragmented.wrapping_add(1);
+        let identification = flow::hash(frame).wrapping_add(self.engine.fragmented);
+        let fragments = Fragments::new(frame, entry.longest_frame(), identification);
+        let fragments = fragments.ok_or(DropReason::TooBig)?;
         let mut seal = seal(sealing, fragments.count())?;
         for i in 0..fragments.count() {
             let (outbox, len) = (&mut self.engine.outbox, fragments.len(i));

@@ -17,6 +17,7 @@ mod counters;
 mod dissect;
 mod egress;
 mod forwarding;
+mod fragments;
 mod group_messages;
 mod groups;
 mod ingress;

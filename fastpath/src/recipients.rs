@@ -34,13 +34,15 @@ impl<'a> Recipients<'a> {
         message: Option<&Message<'_>>,
         BatchContext {
             forwarding,
+            macs,
             counters,
             now,
-            ..
         }: BatchContext<'a>,
     ) -> Self {
         let query = match may_be_query(dst) && !new {
-            true => forwarding.resolver().destination(frame, forwarding, now),
+            true => forwarding
+                .resolver()
+                .destination(frame, forwarding, macs, now),
             false => None,
         };
         let (recipients, counter) = match query {

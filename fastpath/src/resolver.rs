@@ -3,7 +3,8 @@
 //!
 //! The address plan maps each address to the node that owns it. A pod's query is sent only to that
 //! node. A query for an address of this node is not forwarded, because the bridge has already
-//! delivered it to all local pods.
+//! delivered it to all local pods. A link-local address that is derived from a MAC address is
+//! where that was learned.
 //!
 //! An address can also be on another node than its owner, for example if it was configured manually
 //! or its pod moved. A repeated query without an answer is therefore flooded. Kernels repeat
@@ -16,7 +17,7 @@
 mod owners;
 mod pending;
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV6, HEADER_LEN};
@@ -27,6 +28,7 @@ pub use pending::PendingQueries;
 use pending::Verdict;
 
 use crate::forwarding::{Forwarding, Slot};
+use crate::mac_table::{MacTable, Port};
 
 /// The address plan and the pending queries. Without a plan, all queries are flooded.
 #[derive(Debug, Clone, Default)]
@@ -63,16 +65,21 @@ impl Resolver {
         &self,
         frame: &[u8],
         forwarding: &Forwarding,
+        macs: &MacTable,
         now: u32,
     ) -> Option<Destination> {
         let plan = self.0.as_ref()?;
         let target = query_target(frame)?;
         let asker = wire::ethernet::src(frame)?;
-        let to = match plan.owners.owner(target)? {
+        let to = match plan.owners.owner(target) {
             // The bridge's own address cannot be on another node.
-            Owner::Me if is_own(target, forwarding) => return Some(Destination::Here),
-            Owner::Me => Destination::Here,
-            Owner::Peer(peer) => Destination::Owner(forwarding.peer(peer)?),
+            Some(Owner::Me) if is_own(target, forwarding) => return Some(Destination::Here),
+            Some(Owner::Me) => Destination::Here,
+            Some(Owner::Peer(peer)) => Destination::Owner(forwarding.peer(peer)?),
+            None => match macs.lookup(mac_of(target)?)? {
+                Port::Local => Destination::Here,
+                Port::Link(slot) => Destination::Owner(slot),
+            },
         };
         Some(match plan.pending.ask(asker, target, now) {
             Verdict::Owner => to,
@@ -101,7 +108,8 @@ impl Plan {
         };
         let by_owner = match self.owners.owner(target) {
             Some(Owner::Peer(peer)) => forwarding.peer(peer) == Some(slot),
-            Some(Owner::Me) | None => false,
+            Some(Owner::Me) => false,
+            None => mac_of(target).is_some(),
         };
         self.pending.answered(asker, target, by_owner, now);
     }
@@ -157,8 +165,18 @@ fn ethertype(frame: &[u8]) -> Option<u16> {
 }
 
 fn is_own(target: IpAddr, forwarding: &Forwarding) -> bool {
-    let own: Option<Ipv4Addr> = forwarding.own().and_then(|own| own.v4);
-    own.is_some_and(|own| target == own)
+    forwarding.own().is_some_and(|own| match target {
+        IpAddr::V4(v4) => own.v4 == Some(v4),
+        IpAddr::V6(v6) => own.v6 == Some(v6),
+    })
+}
+
+/// The MAC address from which a link-local address is derived.
+fn mac_of(address: IpAddr) -> Option<Mac> {
+    match address {
+        IpAddr::V4(_) => None,
+        IpAddr::V6(v6) => Mac::of_ipv6_link_local(v6),
+    }
 }
 
 /// Whether a frame to this address can be a query: a broadcast, or a solicited-node address

@@ -1,20 +1,23 @@
-//! Handles IP packets that exceed the link's MTU. A packet without DF is fragmented (RFC 791 §3.2).
-//! Otherwise the sender gets an ICMP "fragmentation needed" (RFC 1191 §4) or ICMPv6 "packet too
-//! big" message (RFC 4443 §3.2) from the overlay address of this node.
+//! Tells the sender of an IP packet that exceeds the link's MTU: by an ICMP "fragmentation needed"
+//! (RFC 1191 §4) or ICMPv6 "packet too big" message (RFC 4443 §3.2) from this node.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Mac, checksum};
 
 use crate::dissect::{Version, network, put_ipv4_checksum, put16};
+use crate::fragments::{DONT_FRAGMENT, OFFSET};
 
-/// The source of "packet too big" reports.
+/// The bridge, which is the source of "packet too big" reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnAddress {
     /// The bridge's MAC.
     pub mac: Mac,
     /// The bridge's IPv4 address in the overlay, if any.
     pub v4: Option<Ipv4Addr>,
+    /// Its IPv6 address, if any.
+    pub v6: Option<Ipv6Addr>,
 }
 
 impl OwnAddress {
@@ -32,10 +35,6 @@ const QUOTE_V4: usize = 576 - 20 - 8;
 /// The same for ICMPv6, whose messages must fit into 1280 bytes, the minimum IPv6 MTU (RFC 4443
 /// §3.1).
 const QUOTE_V6: usize = 1280 - 40 - 8;
-
-const DONT_FRAGMENT: u16 = 0x4000;
-const MORE_FRAGMENTS: u16 = 0x2000;
-const OFFSET: u16 = 0x1fff;
 
 /// Builds a report for the sender of `frame`, whose link allows frames of `longest` bytes. Returns
 /// `None` for group frames, later fragments and ICMP errors (RFC 1122 §3.2.2), and for packets that
@@ -96,7 +95,8 @@ pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<V
                 own.mac.ipv6_link_local()
             };
             let mut icmp = vec![2, 0, 0, 0, 0, 0];
-            icmp.extend(mtu.to_be_bytes());
+            // Hosts ignore less, and packets of this size are fragmented.
+            icmp.extend(mtu.max(IPV6_MIN_MTU).to_be_bytes());
             icmp.extend(&packet[..packet.len().min(QUOTE_V6)]);
             let len = u32::try_from(icmp.len()).ok()?;
             let pseudo = checksum::pseudo_header_v6(reporter, source, 58, len);
@@ -111,79 +111,4 @@ pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<V
         }
     }
     Some(reply)
-}
-
-/// An IPv4 packet to be fragmented.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Fragments<'a> {
-    frame: &'a [u8],
-    /// Offset of the IP header in the frame.
-    ip: usize,
-    headers: usize,
-    /// Offset of the end of the packet in the frame.
-    end: usize,
-    /// Payload length of each fragment except the last, a multiple of eight.
-    step: usize,
-}
-
-impl<'a> Fragments<'a> {
-    /// Prepares fragments with frames of at most `longest` bytes. Returns `None` unless the packet
-    /// is IPv4 without DF.
-    ///
-    /// All IP options are copied to all fragments, which is harmless.
-    pub(crate) fn new(frame: &'a [u8], longest: usize) -> Option<Self> {
-        let network = network(frame).filter(|network| network.version == Version::V4)?;
-        let ip = &frame[network.at..];
-        let header_len = usize::from(ip[0] & 0x0f) * 4;
-        let total = usize::from(u16::from_be_bytes([ip[2], ip[3]]));
-        let may = ip[0] >> 4 == 4
-            && u16::from_be_bytes([ip[6], ip[7]]) & DONT_FRAGMENT == 0
-            && (20..=total).contains(&header_len)
-            && total <= ip.len();
-        let headers = network.at + header_len;
-        let step = longest.checked_sub(headers)? & !7;
-        let (ip, end) = (network.at, network.at + total);
-        (may && step > 0).then_some(Self {
-            frame,
-            ip,
-            headers,
-            end,
-            step,
-        })
-    }
-
-    /// Number of fragments.
-    pub(crate) fn count(&self) -> usize {
-        (self.end - self.headers).div_ceil(self.step).max(1)
-    }
-
-    /// Frame length of fragment `i`.
-    pub(crate) fn len(&self, i: usize) -> usize {
-        self.headers + (self.end - self.headers - i * self.step).min(self.step)
-    }
-
-    /// Writes fragment `i` to `out`, which must have [`Fragments::len`] bytes.
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "an IPv4 packet has at most 65,535 bytes"
-    )]
-    pub(crate) fn write(&self, i: usize, out: &mut [u8]) {
-        let (ip, headers) = (self.ip, self.headers);
-        let from = headers + i * self.step;
-        let payload_len = out.len() - headers;
-        out[..headers].copy_from_slice(&self.frame[..headers]);
-        out[headers..].copy_from_slice(&self.frame[from..from + payload_len]);
-        let packet_len = out.len() - ip;
-        put16(out, ip + 2, packet_len as u16);
-        // The packet may itself be a fragment, so its offset and MF flag are kept.
-        let field = u16::from_be_bytes([self.frame[ip + 6], self.frame[ip + 7]]);
-        let offset = (field & OFFSET) + (i * self.step / 8) as u16;
-        let more = if i + 1 < self.count() {
-            MORE_FRAGMENTS
-        } else {
-            field & MORE_FRAGMENTS
-        };
-        put16(out, ip + 6, offset | more);
-        put_ipv4_checksum(out, ip, headers - ip);
-    }
 }

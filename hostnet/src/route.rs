@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
-    RouteType,
+    RouteType, RouteVia,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
@@ -22,7 +22,8 @@ use crate::sockaddr::field;
 pub struct Route {
     /// The destination. A prefix of length 0 is the default route.
     pub dst: IpNet,
-    /// The next hop. `None`: the destination is on the link.
+    /// The next hop. `None`: the destination is on the link. That of an IPv4 destination may be an
+    /// IPv6 address (Linux 5.2).
     pub gateway: Option<IpAddr>,
     /// Index of the outgoing interface.
     pub oif: Option<u32>,
@@ -416,9 +417,11 @@ fn message(route: &Route) -> RouteMessage {
             .attributes
             .push(RouteAttribute::Destination(route.dst.network().into()));
     }
-    message
-        .attributes
-        .extend(route.gateway.map(|ip| RouteAttribute::Gateway(ip.into())));
+    let gateway = route.gateway.map(|ip| match (route.dst, ip) {
+        (IpNet::V4(_), IpAddr::V6(v6)) => RouteAttribute::Via(RouteVia::Inet6(v6)),
+        _ => RouteAttribute::Gateway(ip.into()),
+    });
+    message.attributes.extend(gateway);
     message
         .attributes
         .extend(route.oif.map(RouteAttribute::Oif));
@@ -464,6 +467,8 @@ impl Attributes {
             match kind {
                 libc::RTA_DST => this.dst = ip(value),
                 libc::RTA_GATEWAY => this.gateway = ip(value),
+                // After the family.
+                RTA_VIA => this.gateway = value.get(2..).and_then(ip),
                 libc::RTA_OIF => this.oif = int(value),
                 libc::RTA_PREFSRC => this.src = ip(value),
                 libc::RTA_CACHEINFO => {
@@ -571,6 +576,7 @@ const CONNECTED_V6: u32 = 256;
 /// `struct rtmsg`.
 const HEADER_LEN: usize = 12;
 /// linux/rtnetlink.h.
+const RTA_VIA: u16 = 18;
 const RTAX_MTU: u16 = 2;
 const RTAX_ADVMSS: u16 = 8;
 /// Offset of `rta_expires` in `struct rta_cacheinfo` (linux/rtnetlink.h).

@@ -44,11 +44,18 @@ pub fn read(name: &str) -> Result<String, SysctlError> {
 
 /// Writes a setting if it has another value. So this succeeds on a read-only `/proc/sys`, as in
 /// many containers, if the value is already correct. Returns whether it changed.
+///
+/// A container can have the host's `/proc/sys/net` in `/host/proc/sys/net`, which is used then.
 pub fn write(name: &str, value: &str) -> Result<bool, SysctlError> {
     if read(name)? == value {
         return Ok(false);
     }
-    fs::write(path(name), value).map_err(|source| failed("write", name, source))?;
+    let of_host = Path::new("/host/proc/sys").join(name);
+    let written = match fs::write(path(name), value) {
+        Err(_) if of_host.exists() => fs::write(of_host, value),
+        written => written,
+    };
+    written.map_err(|source| failed("write", name, source))?;
     Ok(true)
 }
 

@@ -49,6 +49,7 @@ impl Leftovers {
             nodes: layout::MAX_NODES,
             pods: 1,
             underlay_mtu: 0,
+            underlay: layout::Families::Ipv4,
         };
         for node in names
             .nodes()
@@ -178,6 +179,7 @@ mod tests {
             nodes: 1,
             pods: 1,
             underlay_mtu: 1500,
+            underlay: layout::Families::Ipv4,
         };
         let node = layout.node(1);
         let stranger = format!("{lab}-mine");

@@ -15,7 +15,7 @@ use wire::NextHop;
 use super::cleanup::Leftovers;
 use super::examine::{Examination, examine};
 use super::interrupt::{Interrupt, Interrupted};
-use super::layout::{Layout, MAX_NODES, MAX_PODS};
+use super::layout::{Families, Layout, MAX_NODES, MAX_PODS};
 use super::page;
 use super::policies::{self, Matrix, PolicyFile};
 use super::preflight;
@@ -93,6 +93,9 @@ struct BuildArgs {
     /// How pods' packets reach other nodes, as in `weft run`
     #[arg(long, value_name = "PATH", default_value = "auto", value_parser = ["auto", "vxlan", "userspace"])]
     datapath: String,
+    /// Give pods and nodes addresses of both families, IPv4 and IPv6
+    #[arg(long)]
+    dual: bool,
     /// Give the routers a password, so that they encrypt what pods send to other nodes
     #[arg(long)]
     encrypt: bool,
@@ -478,6 +481,10 @@ impl BuildArgs {
                 nodes: self.nodes,
                 pods,
                 underlay_mtu: self.underlay_mtu,
+                underlay: match self.dual {
+                    true => Families::Dual,
+                    false => Families::Ipv4,
+                },
             },
             weft: weft(),
             cni: self.cni.clone(),
@@ -485,8 +492,9 @@ impl BuildArgs {
             policies,
             encrypted: self.encrypt,
             router_args: [
-                ("--datapath", Some(&self.datapath)),
-                ("--log-level", self.log_level.as_ref()),
+                ("--datapath", Some(&*self.datapath)),
+                ("--log-level", self.log_level.as_deref()),
+                ("--range", self.dual.then_some("dual")),
             ]
             .into_iter()
             .filter_map(|(flag, value)| Some([flag.into(), value?.into()]))

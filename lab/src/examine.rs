@@ -33,6 +33,8 @@ const MANY_PAIRS: usize = 1000;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(700);
 const MEASURED: usize = 10;
 
+const OVER_IPV6: &str = " over IPv6";
+
 /// Selects tests to skip.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Examination {
@@ -84,6 +86,7 @@ pub fn examine(
             samples: SAMPLES,
             pairs: Vec::new(),
         },
+        pings_ipv6: None,
         neighbours: Vec::new(),
         throughput: None,
         frame: None,
@@ -97,11 +100,22 @@ pub fn examine(
         .zip(1..)
         .map(|(pod, identifier)| Pinger::open(&pod.netns, identifier))
         .collect::<anyhow::Result<Vec<_>>>()?;
-    report.pings = ping_all(world, &mut pingers, interrupt, progress)?;
-    for pair in report.pings.pairs.iter().filter(|pair| !pair.reached) {
-        report
-            .failures
-            .push(format!("{} did not reach {}", pair.from, pair.to));
+    let first: Vec<_> = world.pods.iter().map(|pod| pod.address.addr()).collect();
+    report.pings = ping_all(world, &first, &mut pingers, interrupt, progress)?;
+    let second = world.pods.iter().map(|pod| pod.addresses().nth(1));
+    if let Some(second) = second.collect::<Option<Vec<_>>>() {
+        let pings = ping_all(world, &second, &mut pingers, interrupt, progress)?;
+        report.pings_ipv6 = Some(pings);
+    }
+    let families = [
+        (Some(&report.pings), ""),
+        (report.pings_ipv6.as_ref(), OVER_IPV6),
+    ];
+    for (pings, over) in families {
+        let pairs = pings.into_iter().flat_map(|pings| &pings.pairs);
+        let lost = pairs.filter(|pair| !pair.reached);
+        let lost = lost.map(|pair| format!("{} did not reach {}{over}", pair.from, pair.to));
+        report.failures.extend(lost);
     }
 
     progress.step("reading the pods' neighbour tables");
@@ -170,9 +184,17 @@ fn across_nodes(
                 rtt_us: microseconds(rtt),
             }
         });
-    if report.mtu.full_size.is_none() {
+    let is_ipv6_lost = to.addresses().nth(1).is_some_and(|target| {
+        let payload = payload.saturating_sub(ping::IPV6_HEADER - ping::IPV4_HEADER);
+        !matches!(pinger.ping(target, payload, PING_TIMEOUT), Ok(Some(_)))
+    });
+    let lost = [
+        (report.mtu.full_size.is_none(), ""),
+        (is_ipv6_lost, OVER_IPV6),
+    ];
+    for (_, over) in lost.into_iter().filter(|(is_lost, _)| *is_lost) {
         report.failures.push(format!(
-            "a packet of {} bytes, the pods' MTU, from {} was not answered by {}",
+            "a packet of {} bytes, the pods' MTU, from {} was not answered by {}{over}",
             report.mtu.pod, from.layout.name, to.layout.name
         ));
     }
@@ -284,19 +306,15 @@ fn measure(
 /// First pings all pods at once to see whether they answer, then measures round trips one by one.
 fn ping_all(
     world: &World,
+    targets: &[IpAddr],
     pingers: &mut [Pinger],
     interrupt: &Interrupt,
     progress: &Progress,
 ) -> anyhow::Result<PingReport> {
-    let targets = world
-        .pods
-        .iter()
-        .map(ipv4)
-        .collect::<anyhow::Result<Vec<_>>>()?;
     let reached: Vec<Vec<bool>> = thread::scope(|scope| {
         let threads: Vec<_> = pingers
             .iter_mut()
-            .map(|pinger| scope.spawn(|| pinger.reach(&targets, REACH_ATTEMPTS, REACH_TIMEOUT)))
+            .map(|pinger| scope.spawn(|| pinger.reach(targets, REACH_ATTEMPTS, REACH_TIMEOUT)))
             .collect();
         threads
             .into_iter()
@@ -312,7 +330,7 @@ fn ping_all(
     let mut pairs = Vec::with_capacity(count);
     for ((from, pinger), reached) in world.pods.iter().zip(pingers).zip(reached) {
         progress.detail(&from.layout.name);
-        for ((to, target), reached) in world.pods.iter().zip(&targets).zip(reached) {
+        for ((to, target), reached) in world.pods.iter().zip(targets).zip(reached) {
             if from.layout == to.layout {
                 continue;
             }
@@ -339,7 +357,7 @@ fn ping_all(
     })
 }
 
-fn round_trips(pinger: &mut Pinger, target: Ipv4Addr, samples: usize) -> anyhow::Result<Vec<f64>> {
+fn round_trips(pinger: &mut Pinger, target: IpAddr, samples: usize) -> anyhow::Result<Vec<f64>> {
     let mut times = Vec::with_capacity(samples);
     for _ in 0..samples {
         if let Some(rtt) = pinger.ping(target, ping::PAYLOAD, PING_TIMEOUT)? {
@@ -389,13 +407,14 @@ fn pod_report(world: &World, pod: &Pod) -> anyhow::Result<PodReport> {
         node: world.node_of(pod).layout.name.clone(),
         netns: pod.layout.netns.clone(),
         address: pod.address,
+        second_address: pod.second_address,
         gateway: pod.gateway,
         mac: pod.mac,
         mtu: neighbours::mtu(pod)?,
     })
 }
 
-/// The pod's IPv4 address. The lab only supports ICMP for IPv4.
+/// The pod's IPv4 address. Only such packets are captured.
 fn ipv4(pod: &Pod) -> anyhow::Result<Ipv4Addr> {
     match pod.address.addr() {
         IpAddr::V4(address) => Ok(address),

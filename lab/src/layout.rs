@@ -3,9 +3,10 @@
 //! All names begin with that of the lab, so that its remains can be recognised.
 //! [`Layout::owns_netns`] is the only check before a namespace is removed.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// Parent of the labs' directories. It is cleared at a reboot, like the namespaces.
@@ -16,7 +17,7 @@ pub const IFNAME: &str = "eth0";
 pub const BRIDGE: &str = "weft";
 /// The bridge that simulates the nodes' network.
 pub const UNDERLAY_BRIDGE: &str = "underlay";
-/// Prefix length of the underlay's addresses.
+/// Prefix length of the underlay's IPv4 addresses.
 pub const UNDERLAY_PREFIX: u8 = 24;
 /// Most nodes in a lab. Each runs a router, and its number is the last byte of its address.
 pub const MAX_NODES: u16 = 32;
@@ -34,6 +35,21 @@ pub struct Layout {
     pub pods: u16,
     /// MTU of the nodes' network, in bytes.
     pub underlay_mtu: u16,
+    /// The addresses that the nodes have there.
+    #[serde(default)]
+    pub underlay: Families,
+}
+
+/// The address families of a network.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Families {
+    /// IPv4 alone.
+    #[default]
+    Ipv4,
+    /// IPv6 alone.
+    Ipv6,
+    /// Both.
+    Dual,
 }
 
 impl Layout {
@@ -73,6 +89,17 @@ impl Layout {
             log: dir.join("router.log"),
             name,
             dir,
+        }
+    }
+
+    /// The addresses on the underlay of the machine with this number. Nodes meet at the first.
+    pub fn underlay_addresses(&self, number: u16) -> Vec<IpNet> {
+        let four = IpNet::new_assert(self.node(number).address.into(), UNDERLAY_PREFIX);
+        let six = IpNet::new_assert(Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, number).into(), 64);
+        match self.underlay {
+            Families::Ipv4 => vec![four],
+            Families::Ipv6 => vec![six],
+            Families::Dual => vec![four, six],
         }
     }
 
@@ -127,7 +154,7 @@ pub struct NodeLayout {
     pub name: String,
     /// Its network namespace.
     pub netns: String,
-    /// Its address on the underlay.
+    /// Its address on an underlay with IPv4.
     pub address: Ipv4Addr,
     /// Its directory.
     pub dir: PathBuf,
@@ -164,6 +191,7 @@ mod tests {
             nodes: 3,
             pods: 2,
             underlay_mtu: 1500,
+            underlay: Families::Ipv4,
         }
     }
 

@@ -6,14 +6,19 @@ mod sections;
 #[cfg(test)]
 mod tests;
 
-use super::report::Report;
+use super::report::{PingReport, Report};
 
 /// Formats the whole page.
 pub fn render(report: &Report) -> String {
+    let pings = |pings| sections::pings(report, pings);
     let sections = [
         ("The network", sections::network(report)),
         ("Addresses", sections::addresses(report)),
-        ("Everyone reaches everyone", sections::pings(report)),
+        ("Everyone reaches everyone", pings(&report.pings)),
+        (
+            "The same over IPv6",
+            report.pings_ipv6.as_ref().map(pings).unwrap_or_default(),
+        ),
         ("One Ethernet", sections::neighbours(report)),
         ("Between the nodes", sections::links(report)),
         ("MTU", sections::mtu(report)),
@@ -32,17 +37,18 @@ pub fn render(report: &Report) -> String {
 
 /// The last lines: whether all tests passed.
 pub fn verdict(report: &Report) -> String {
-    let pairs = report.pings.pairs.len();
-    let reached = report
-        .pings
-        .pairs
-        .iter()
-        .filter(|pair| pair.reached)
-        .count();
-    if report.ok {
-        return format!("OK: {reached} of {pairs} pairs of pods reached each other.\n");
-    }
-    let mut text = format!("FAILED: {reached} of {pairs} pairs of pods reached each other.\n");
+    let count = |pings: &PingReport| {
+        let reached = pings.pairs.iter().filter(|pair| pair.reached);
+        format!("{} of {}", reached.count(), pings.pairs.len())
+    };
+    let word = if report.ok { "OK" } else { "FAILED" };
+    let ipv6 = report.pings_ipv6.as_ref();
+    let ipv6 = ipv6.map(|pings| format!(" over IPv4, and {} over IPv6", count(pings)));
+    let mut text = format!(
+        "{word}: {} pairs of pods reached each other{}.\n",
+        count(&report.pings),
+        ipv6.unwrap_or_default()
+    );
     for failure in &report.failures {
         text.push_str(&format!("  - {failure}\n"));
     }

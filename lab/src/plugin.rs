@@ -34,6 +34,8 @@ pub struct Plugin {
 pub struct Attached {
     /// Address with the prefix length of the overlay's range.
     pub address: IpNet,
+    /// The address of the other family, if there are both.
+    pub second_address: Option<IpNet>,
     /// Next hop of the default route.
     pub gateway: Option<IpAddr>,
     /// MAC address of the interface in the pod.
@@ -193,6 +195,7 @@ impl Attached {
         let ip = result.ips.first().context("no address")?;
         Ok(Self {
             address: ip.address,
+            second_address: result.ips.get(1).map(|ip| ip.address),
             gateway: ip.gateway,
             mac,
         })

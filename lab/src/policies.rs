@@ -220,25 +220,23 @@ impl std::fmt::Display for Identity {
 /// Connects from every pod to every port of all others, and asks the routers why.
 pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<Matrix> {
     progress.step("connecting from every pod to every other");
-    let services: Vec<_> = world
-        .pods
-        .iter()
-        .flat_map(|pod| {
-            let ports = pod.identity.ports.iter();
-            ports.map(move |port| Service {
-                netns: &pod.netns,
-                address: pod.address.addr(),
-                port: port.clone(),
+    let services = world.pods.iter().flat_map(|pod| {
+        let ports = pod.identity.ports.iter();
+        ports.flat_map(move |port| {
+            pod.addresses().map(move |address| {
+                let (netns, port) = (&pod.netns, port.clone());
+                let service = Service {
+                    netns,
+                    address,
+                    port,
+                };
+                (pod, service)
             })
         })
-        .collect();
+    });
+    let (owners, services): (Vec<_>, Vec<_>) = services.unzip();
     let clients: Vec<_> = world.pods.iter().map(|pod| &pod.netns).collect();
     let results = reach::all(&clients, &services)?;
-    let owners = world
-        .pods
-        .iter()
-        .flat_map(|pod| pod.identity.ports.iter().map(move |_| pod));
-    let owners: Vec<_> = owners.collect();
     let mut connections = Vec::new();
     for (pod, reached) in world.pods.iter().zip(results) {
         let router = Client::new(&world.node_of(pod).layout.socket, DEADLINE);
@@ -246,8 +244,12 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
             if owner.layout == pod.layout {
                 continue;
             }
+            let mut own = pod.addresses();
+            let from = own.find(|own| own.is_ipv4() == service.address.is_ipv4());
             let answer = router.why(&PolicyQuestion {
-                from: pod.address.addr().to_string(),
+                from: from
+                    .context("the pods have different families")?
+                    .to_string(),
                 to: service.address.to_string(),
                 port: service.port.to_string(),
             })?;
@@ -259,7 +261,10 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
             connections.push(Reached {
                 from: pod.identity.to_string(),
                 to: owner.identity.to_string(),
-                port: service.port.to_string(),
+                port: match service.address == owner.address.addr() {
+                    true => service.port.to_string(),
+                    false => format!("{} over IPv6", service.port),
+                },
                 reached,
                 reason: deciding.map_or_else(String::new, |decision| decision.reason.clone()),
                 allowed: answer.allowed,

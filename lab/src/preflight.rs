@@ -156,6 +156,7 @@ mod tests {
             nodes,
             pods,
             underlay_mtu: 1500,
+            underlay: crate::layout::Families::Ipv4,
         };
         check_neighbours(&layout(3, 2), 1024).unwrap();
         check_neighbours(&layout(7, 4), 1024).unwrap();

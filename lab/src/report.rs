@@ -28,6 +28,9 @@ pub struct Report {
     pub pods: Vec<PodReport>,
     /// Results of the pings.
     pub pings: PingReport,
+    /// Those over IPv6, if pods have both families.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pings_ipv6: Option<PingReport>,
     /// Entries for other pods in the pods' neighbour tables.
     pub neighbours: Vec<NeighbourReport>,
     /// The pods' MTU.
@@ -116,6 +119,9 @@ pub struct PeerReport {
     pub state: String,
     /// Where the kernel sends pods' packets for it. `None`: to the router.
     pub next_hop: Option<NextHop>,
+    /// Where it sends those of IPv6, if pods have both families and it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_hop_ipv6: Option<NextHop>,
     /// The encapsulation of what the router sends.
     pub encapsulation: Encapsulation,
     /// Whether the router encrypts it.
@@ -134,6 +140,7 @@ impl PeerReport {
             name: peer.name.clone(),
             state: peer.state.as_str().to_owned(),
             next_hop: kernel.and_then(|kernel| kernel.next_hop),
+            next_hop_ipv6: peer.kernel_ipv6.as_ref().and_then(|kernel| kernel.next_hop),
             encapsulation: peer.encapsulation,
             encrypted: node.overlay.encrypted && peer.plain.is_none(),
             reason: kernel.and_then(|kernel| kernel.reason.clone()),
@@ -162,6 +169,9 @@ pub struct PodReport {
     pub netns: String,
     /// Its address with the prefix length of the overlay's range.
     pub address: IpNet,
+    /// Its IPv6 address, if it has both families.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub second_address: Option<IpNet>,
     /// Next hop of its default route.
     pub gateway: Option<IpAddr>,
     /// The MAC address of its interface.

@@ -42,6 +42,9 @@ pub struct PodState {
     pub identity: Option<Identity>,
     /// Its address with the prefix length of the overlay's range.
     pub address: IpNet,
+    /// Its address of the other family, if it has both.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub second_address: Option<IpNet>,
     /// Its gateway, which is the bridge's address on its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<std::net::IpAddr>,
@@ -198,6 +201,7 @@ mod tests {
             nodes: 2,
             pods: 1,
             underlay_mtu: 1500,
+            underlay: layout::Families::Ipv4,
         };
         let process = ProcessId {
             pid: 1,
@@ -216,6 +220,7 @@ mod tests {
                 address: "10.32.0.2/12".parse().unwrap(),
                 gateway: Some("10.32.0.1".parse().unwrap()),
                 mac: Mac([2, 0, 0, 0, 0, 1]),
+                second_address: None,
             }],
         };
         state.save().unwrap();

@@ -33,6 +33,8 @@ struct PodLine {
     name: String,
     netns: String,
     address: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    second_address: Option<String>,
     mac: String,
     /// The pod's name in policies.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,6 +78,7 @@ pub(super) fn print(world: &World, json: bool) -> anyhow::Result<ExitCode> {
             name: pod.layout.name.clone(),
             netns: pod.layout.netns.clone(),
             address: pod.address.to_string(),
+            second_address: pod.second_address.map(|net| net.to_string()),
             mac: pod.mac.to_string(),
             identity: world.has_policies().then(|| pod.identity.to_string()),
         })
@@ -114,6 +117,9 @@ fn render(status: &LabStatus) -> String {
     for pod in &status.pods {
         let columns = [&pod.name, &pod.address, &pod.mac, &pod.netns].into_iter();
         pods.row(columns.chain(&pod.identity));
+        if let Some(second) = &pod.second_address {
+            pods.row(["", second]);
+        }
     }
     format!("{}\n{}", nodes.render(0), pods.render(0))
 }
@@ -139,6 +145,7 @@ mod tests {
             address: "10.32.0.2/12".to_owned(),
             mac: "02:00:00:00:00:01".to_owned(),
             identity: None,
+            second_address: None,
         };
         let status = LabStatus {
             nodes: vec![

@@ -26,6 +26,7 @@ mod faults;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -37,14 +38,12 @@ use control::{Client, Status};
 use hostnet::link::{BridgeOptions, VethRequest};
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use wire::{Mac, NextHop};
 
 use super::cleanup::{Leftovers, counted};
 use super::interrupt::Interrupt;
-use super::layout::{
-    self, IFNAME, Layout, NodeLayout, PodLayout, UNDERLAY_BRIDGE, UNDERLAY_PREFIX,
-};
+use super::layout::{self, IFNAME, Layout, NodeLayout, PodLayout, UNDERLAY_BRIDGE};
 use super::plugin::Plugin;
 use super::policies::{Identity, PolicyFile};
 use super::preflight;
@@ -124,10 +123,20 @@ pub struct Pod {
     pub netns: NetNs,
     /// Its address with the prefix length of the overlay's range.
     pub address: IpNet,
+    /// Its address of the other family, if it has both.
+    pub second_address: Option<IpNet>,
     /// Next hop of its default route.
-    pub gateway: Option<std::net::IpAddr>,
+    pub gateway: Option<IpAddr>,
     /// The MAC address of its interface.
     pub mac: Mac,
+}
+
+impl Pod {
+    /// Its addresses.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        let both = [self.address].into_iter().chain(self.second_address);
+        both.map(|address| address.addr())
+    }
 }
 
 impl World {
@@ -191,7 +200,8 @@ impl World {
         progress.step("waiting for the kernel's paths between the nodes");
         let takes = |peer: &control::PeerStatus| {
             let kernel = peer.kernel.as_ref();
-            kernel.is_some_and(|kernel| kernel.next_hop == Some(hop))
+            let mut both = kernel.into_iter().chain(&peer.kernel_ipv6);
+            kernel.is_some() && both.all(|kernel| kernel.next_hop == Some(hop))
         };
         let is_settled = |node: &Node| {
             let status = node.status();
@@ -241,6 +251,7 @@ impl World {
                         .unwrap_or_else(|| Identity::default_of(&layout)),
                     layout,
                     address: pod.address,
+                    second_address: pod.second_address,
                     gateway: pod.gateway,
                     mac: pod.mac,
                 })
@@ -397,10 +408,9 @@ impl World {
             let link = inside
                 .link(IFNAME)?
                 .with_context(|| format!("{} has no {IFNAME}", node.name))?;
-            inside.add_address(
-                link.index,
-                Ipv4Net::new(node.address, UNDERLAY_PREFIX)?.into(),
-            )?;
+            for address in layout.underlay_addresses(node.number) {
+                inside.add_address(link.index, address)?;
+            }
             inside.set_up(link.index)?;
             fs::create_dir_all(&node.dir)
                 .with_context(|| format!("cannot create {}", node.dir.display()))?;
@@ -443,7 +453,8 @@ impl World {
                 .arg(format!("seed={}", first.name));
         }
         if node.number != first.number {
-            command.arg("--peer").arg(first.address.to_string());
+            let address = options.layout.underlay_addresses(first.number)[0].addr();
+            command.arg("--peer").arg(address.to_string());
         }
         if !options.detached {
             command.arg("--exit-with-stdin");
@@ -532,6 +543,7 @@ impl World {
             name: layout.name.clone(),
             identity: Some(identity.clone()),
             address: attached.address,
+            second_address: attached.second_address,
             gateway: attached.gateway,
             mac: attached.mac,
         });
@@ -541,6 +553,7 @@ impl World {
             identity,
             netns,
             address: attached.address,
+            second_address: attached.second_address,
             gateway: attached.gateway,
             mac: attached.mac,
         });

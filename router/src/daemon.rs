@@ -10,6 +10,7 @@ mod dns;
 mod docker;
 mod forwarding;
 mod groups;
+mod ipv6;
 mod kernel_path;
 mod kubernetes;
 mod mesh_config;
@@ -106,6 +107,7 @@ pub fn run(
     crash: Option<Crash>,
 ) -> Result<(), Failure> {
     check_machine(&settings)?;
+    ipv6::fit_ranges(&mut settings).context("read the addresses of the bridge")?;
     let passwords = StartPasswords::find(&settings, password)?;
     settings.check_password(passwords.are_expected())?;
     // The cluster's password alone does not encrypt pods' frames.
@@ -271,6 +273,7 @@ async fn run_parts(
     servers.spawn(async move { servers::serve_api(served, socket.await, closed).await });
     servers::serve_metrics(&mut tasks, &api, listeners.metrics, listeners.health);
     range::check(&parts).await;
+    ipv6::check(&parts).await;
     upkeep::check_services(&parts);
     if let Err(error) = settings::keep(&parts.settings) {
         tracing::warn!(%error, "cannot keep a copy of the settings");

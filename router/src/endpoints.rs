@@ -7,11 +7,13 @@ mod cleanup;
 mod docker;
 mod found;
 mod gateway;
+mod requested;
 mod unknown;
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -110,8 +112,13 @@ impl Endpoints {
             request.addresses.clone()
         } else {
             self.gateway.ensure(left(end)).await?;
-            let (subnet, address) = (request.subnet, request.address);
-            vec![self.node.allocate(key, subnet, address, left(end)).await?]
+            let ranges = match is_of_router(&request.container_id) {
+                true => self.settings.ranges,
+                false => self.settings.ranges.of_new_pods(),
+            };
+            let (subnet, address) = requested::in_ring(&request, ranges)?;
+            let address = self.node.allocate(key, subnet, address, left(end)).await?;
+            ranges.counterparts(address).collect()
         };
         self.attachments.lock().insert(&request, &addresses);
         // From here on the bridge keeps its address (`Gateway::renew`). It may have changed before.
@@ -148,14 +155,16 @@ impl Endpoints {
     /// It has none, or the address pool fails.
     pub async fn look_up(&self, attachment: AttachmentRef) -> Result<Attachment, ApiError> {
         let address = self.node.lookup(key(&attachment)?).await?;
-        let addresses = match address {
-            Some(address) => Some(vec![address]),
-            None => self
-                .attachments
-                .lock()
-                .get(&attachment)
+        let entry = self.attachments.lock().get(&attachment).cloned();
+        let addresses = match (address, entry) {
+            // A pod keeps what it was given, also if the ranges have changed since.
+            (Some(address), Some(entry)) if entry.addresses.contains(&address) => {
+                Some(entry.addresses)
+            }
+            (Some(address), _) => Some(vec![address]),
+            (None, entry) => entry
                 .filter(|entry| entry.foreign)
-                .map(|entry| entry.addresses.clone()),
+                .map(|entry| entry.addresses),
         };
         match addresses {
             Some(addresses) => Ok(self.attachment(addresses, &self.gateway.addresses())),
@@ -235,6 +244,18 @@ impl Endpoints {
         .collect()
     }
 
+    /// The addresses that pods on the bridge have got from weft, each with the pod's name.
+    pub fn allocated(&self) -> Vec<(String, IpAddr)> {
+        let attachments = self.attachments.lock();
+        let own = attachments.iter().filter(|(_, entry)| !entry.foreign);
+        let pods = own.filter_map(|(attachment, entry)| entry.pod_of(attachment));
+        let addresses = pods.flat_map(|OwnPod { pod, interface, .. }| {
+            let addresses = interface.addresses.into_iter();
+            addresses.map(move |address| (pod.to_string(), address))
+        });
+        addresses.collect()
+    }
+
     /// Number of interfaces with addresses from another IPAM plugin.
     pub fn foreign(&self) -> usize {
         let attachments = self.attachments.lock();
@@ -256,10 +277,14 @@ impl Endpoints {
     }
 
     fn attachment(&self, addresses: Vec<IpNet>, gateways: &[IpNet]) -> Attachment {
+        let gateways = gateways.iter().map(IpNet::addr).filter(|gateway| {
+            let mut own = addresses.iter();
+            own.any(|own| own.addr().is_ipv4() == gateway.is_ipv4())
+        });
         Attachment {
+            gateways: gateways.collect(),
             addresses,
-            gateways: gateways.iter().map(IpNet::addr).collect(),
-            range: vec![self.settings.range],
+            range: self.settings.ranges.of_new_pods().networks().collect(),
             mtu: self.mtu,
             bridge: self.settings.bridge.clone(),
         }
@@ -276,8 +301,17 @@ impl Endpoints {
     async fn release(&self, attachment: &AttachmentRef) -> Result<Vec<IpNet>, ApiError> {
         // Policies must not take the address's next pod for this one.
         self.enforcement.detach(attachment).await;
-        let released = self.node.release(key(attachment)?).await?;
-        self.attachments.lock().remove([attachment]);
+        let mut released = self.node.release(key(attachment)?).await?;
+        {
+            let mut attachments = self.attachments.lock();
+            let given = attachments.get(attachment).map(|entry| &entry.addresses);
+            if let Some(given) =
+                given.filter(|given| given.iter().any(|net| released.contains(net)))
+            {
+                released.clone_from(given);
+            }
+            attachments.remove([attachment]);
+        }
         self.rules.remove(attachment.clone()).await;
         if let Err(error) = self.forget_pending(attachment) {
             tracing::warn!(container = attachment.container_id, %error, "cannot forget a pending release");

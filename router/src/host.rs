@@ -19,7 +19,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::Context as _;
 use control::{AttachmentRef, BRIDGE_HOLDER};
-use hostnet::link::{Ipv4Setting, LinkKind};
+use hostnet::link::{Ipv4Setting, Link, LinkKind};
 use hostnet::netlink::Netlink;
 use hostnet::plan::{self, ApplyError, BridgeSpec, Plan, Step, TapSpec};
 use hostnet::sysctl;
@@ -28,7 +28,7 @@ use ipnet::IpNet;
 use wire::{Mac, PeerId};
 
 use crate::settings::Settings;
-pub use forwarding::{dotted, for_pods, forwarding_off, put_back};
+pub use forwarding::{dotted, forwarding_off, outer_interfaces, put_back};
 pub use network::network;
 pub use ports::Ports;
 pub use routes::forget_exceptions;
@@ -75,7 +75,7 @@ pub struct Host {
     block_names: Vec<String>,
     /// Whether the bridge was created by this run.
     created: bool,
-    /// The address range of the pods.
+    /// The range of the address ring.
     range: IpNet,
     /// Whether Docker has a network on the bridge.
     is_shared: bool,
@@ -108,7 +108,7 @@ impl Host {
             has_routes: !settings.next_hops.is_empty(),
             block_names: Vec::new(),
             created: false,
-            range: settings.range,
+            range: settings.ranges.ring(),
             is_shared: false,
             hairpin: BTreeMap::new(),
         })
@@ -318,6 +318,16 @@ impl Host {
             .mac)
     }
 
+    /// The bridge's MTU, if it has pods.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn mtu_in_use(&mut self) -> anyhow::Result<Option<u32>> {
+        let has_pods = self.has_pods()?;
+        let bridge = self.netlink.link(&self.spec.name)?;
+        Ok(bridge.filter(|_| has_pods).map(|bridge| bridge.mtu))
+    }
+
     /// Removes the bridge if it is ours and has no pods. With pods it stays, and the next run
     /// adopts it (I7). The TAP has to be closed, or disappears with its process. Returns whether
     /// the bridge is gone.
@@ -394,26 +404,25 @@ impl Host {
                 tracing::debug!(%step, "applying a step");
                 self.created |= matches!(step, Step::AddBridge { .. });
             }
-            // The kernel derives the link-local address from the MAC as soon as IPv6 is enabled.
-            // All other addresses need IPv6.
-            let is_mac = |step: &Step| matches!(step, Step::SetMac { .. });
-            let (macs, others) = plan.steps.iter().cloned().partition(is_mac);
-            plan::apply(&mut self.netlink, &Plan { steps: macs })?;
-            let settings = match &observed.bridge {
-                Some(_) => self.settings(),
-                None => Vec::new(),
+            // The kernel derives the link-local address from the MAC as soon as IPv6 is enabled, which
+            // needs an MTU of 1280. All other addresses need IPv6.
+            let is_basic = |step: &Step| {
+                matches!(
+                    step,
+                    Step::AddBridge { .. } | Step::SetMac { .. } | Step::SetMtu { .. }
+                )
             };
-            let settings = settings.into_iter();
+            let (basics, others) = plan.steps.iter().cloned().partition(is_basic);
+            if !self.apply_steps(basics)? {
+                continue;
+            }
+            let settings = self.settings().into_iter();
             let changed = settings.filter_map(|(name, value)| set(&name, value));
             let before = done.len();
             done.extend(changed);
             done.extend(self.answer_for_peers()?);
-            match plan::apply(&mut self.netlink, &Plan { steps: others }) {
-                // Docker may start at the same moment, and makes the same changes.
-                Err(ApplyError::Kernel { source, .. }) if self.is_shared && source.is_exists() => {
-                    continue;
-                }
-                applied => applied?,
+            if !self.apply_steps(others)? {
+                continue;
             }
             done.extend(plan.steps.iter().map(ToString::to_string));
             if done.len() == before {
@@ -422,6 +431,16 @@ impl Host {
         }
         self.name_blocks()?;
         Ok(done)
+    }
+
+    /// Returns false if Docker was quicker. It may start at the same moment, and makes the same changes.
+    fn apply_steps(&mut self, steps: Vec<Step>) -> Result<bool, ApplyError> {
+        match plan::apply(&mut self.netlink, &Plan { steps }) {
+            Err(ApplyError::Kernel { source, .. }) if self.is_shared && source.is_exists() => {
+                Ok(false)
+            }
+            applied => applied.map(|()| true),
+        }
     }
 
     /// Lets the kernel answer the pods' ARP requests for addresses with a route to another node. So
@@ -502,33 +521,23 @@ impl Host {
             .iter()
             .find(|link| link.name == self.spec.name)
             .map(|link| link.index);
-        let hidden = |kind: &LinkKind| match kind {
-            // Ports of pods and virtual machines.
-            LinkKind::Veth | LinkKind::Tun => true,
-            LinkKind::Bridge | LinkKind::Vxlan | LinkKind::Other(_) => false,
-        };
-        let outward: BTreeSet<u32> = links
-            .iter()
-            .filter(|link| !link.kind.as_ref().is_some_and(hidden))
-            .filter_map(|link| link.master)
-            .collect();
         let mut interfaces = Vec::new();
-        for link in links {
+        for link in &links {
             let overlay = Some(link.index) == bridge
                 || (bridge.is_some() && link.master == bridge)
                 || link.name == self.tap;
-            if overlay || !link.up || forwarding::is_of_weft(&link) {
+            if overlay || !link.up || forwarding::is_of_weft(link) {
                 continue;
             }
             let mut addresses = self.netlink.addresses(link.index)?;
             addresses.retain(|address| is_reachable(address.addr()));
             interfaces.push(Interface {
                 index: link.index,
-                name: link.name,
+                name: link.name.clone(),
                 mtu: link.mtu,
                 addresses,
                 inner: match &link.kind {
-                    Some(LinkKind::Bridge) => !outward.contains(&link.index),
+                    Some(LinkKind::Bridge) => leads_nowhere(link, &links),
                     Some(LinkKind::Other(kind)) => kind == "dummy",
                     _ => false,
                 },
@@ -559,6 +568,14 @@ impl Host {
         }
         routes
     }
+}
+
+/// Whether a bridge has no other ports than those of pods and virtual machines.
+fn leads_nowhere(bridge: &Link, links: &[Link]) -> bool {
+    let mut ports = links
+        .iter()
+        .filter(|link| link.master == Some(bridge.index));
+    ports.all(|port| matches!(port.kind, Some(LinkKind::Veth | LinkKind::Tun)))
 }
 
 /// Parses a name written by [`Host::note_blocks`].

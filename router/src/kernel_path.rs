@@ -10,9 +10,12 @@
 //!                           └─ VXLAN device ─▶ peer   any other
 //! ```
 //!
+//! Each family of the pods has paths of its own.
+//!
 //! Pure: [`Paths`] decides which routes there are. `daemon::kernel_path` does the I/O, with the
 //! node's endpoint (`connectivity`) for the probes and [`routes`] for the kernel.
 
+mod device;
 pub mod offer;
 pub mod paths;
 mod peer;
@@ -43,6 +46,8 @@ pub struct Ping {
 pub struct Report {
     /// The path to each peer.
     pub views: BTreeMap<PeerId, View>,
+    /// The paths of IPv6, if pods have both families. `views` are those of IPv4 then.
+    pub ipv6_views: BTreeMap<PeerId, View>,
     /// What the kernel has sent to the pods of each peer, and received from them.
     pub carried: BTreeMap<PeerId, [Counted; 2]>,
 }

@@ -11,7 +11,7 @@ use wire::{Mac, Trouble};
 use crate::endpoints::Attachments;
 use crate::io::route_counters::Carried;
 use crate::io::rules_keeper::RulesKeeper;
-use crate::rules::{ContainerRules, DockerShare, PeerRoutes, PodInterface, RuleSettings};
+use crate::rules::{ContainerRules, DockerShare, IpFamily, PeerRoutes, PodInterface, RuleSettings};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::status::conditions::Conditions;
@@ -39,7 +39,7 @@ impl PacketRules {
             bridge: settings.bridge.clone(),
             bridge_mac,
             tap: settings.tap.clone(),
-            range: settings.range,
+            ranges: settings.ranges,
             seals,
             control_port: settings.control_port,
             vxlan_port: settings.vxlan_port,
@@ -143,11 +143,11 @@ impl PacketRules {
     }
 
     /// Packets of the node's endpoint that would have left the node. `None` without the rule.
-    pub async fn endpoint_left(&self) -> Option<u64> {
+    pub async fn endpoint_left(&self, family: IpFamily) -> Option<u64> {
         let read = self
             .keeper
             .as_ref()?
-            .blocking(RulesKeeper::endpoint_left)
+            .blocking(move |rules| rules.endpoint_left(family))
             .await;
         read.ok()?.ok()?
     }

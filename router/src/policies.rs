@@ -23,8 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use control::{AttachmentRef, PodRef};
-use ipnet::IpNet;
+use control::{AttachmentRef, PodRef, Ranges};
 use policy::{
     Action, Cluster, ClusterPolicy, Labels, NamedPort, NetworkPolicy, Node, Operator,
     Peer as RulePeer, Pod, Requirement, Selector,
@@ -49,7 +48,7 @@ const ISOLATES_UNKNOWN: &str = "pod-is-not-known-yet";
 pub struct Policies {
     node: PeerName,
     /// The pods' addresses.
-    range: IpNet,
+    ranges: Ranges,
     /// Whether the API server describes the pods.
     kubernetes: bool,
     /// Namespaces and policies.
@@ -108,10 +107,10 @@ struct Peer {
 
 impl Policies {
     /// Nothing is known yet.
-    pub fn new(node: PeerName, range: IpNet, kubernetes: bool) -> Self {
+    pub fn new(node: PeerName, ranges: Ranges, kubernetes: bool) -> Self {
         Self {
             node,
-            range,
+            ranges,
             kubernetes,
             manifests: Manifests::default(),
             nodes: Nodes::new(),
@@ -168,7 +167,7 @@ impl Policies {
     pub fn may_be_stranger(&self, address: IpAddr) -> bool {
         let mut own = self.pods.values();
         let mut others = self.peers.values().flat_map(|peer| &peer.pods);
-        self.range.contains(&address)
+        self.ranges.contains(address)
             && !own.any(|pod| pod.interface.addresses.contains(&address))
             && !others.any(|pod| pod.addresses.contains(&address))
     }
@@ -271,15 +270,26 @@ impl Policies {
                 }
             }
         }
-        // A member must not lead containers out of the overlay.
-        let named = peer.pods.iter().zip(names.iter().map(Vec::as_slice));
-        let is_inside = |pod: &Pod| {
-            pod.addresses
-                .iter()
-                .all(|address| self.range.contains(address))
-        };
-        peer.names = NodeNames::new(named.filter(|(pod, _)| is_inside(pod)));
+        let inside: Vec<_> = peer.pods.iter().map(|pod| self.inside(pod)).collect();
+        let named = inside.iter().zip(names.iter().map(Vec::as_slice));
+        peer.names = NodeNames::new(named.filter(|(pod, _)| !pod.addresses.is_empty()));
         self.peers.insert(id, peer);
+    }
+
+    /// A pod without its addresses outside of the ranges. A member must not lead containers there by
+    /// a name.
+    fn inside(&self, pod: &Arc<Pod>) -> Arc<Pod> {
+        let mut pod = Arc::clone(pod);
+        let is_inside = |address: &IpAddr| self.ranges.contains(*address);
+        if !pod.addresses.iter().all(is_inside) {
+            Arc::make_mut(&mut pod).addresses.retain(is_inside);
+        }
+        pod
+    }
+
+    /// The addresses that another node has announced: outside the overlay, and on its bridge.
+    pub fn addresses_of(&self, id: PeerId) -> Option<&[BTreeSet<IpAddr>; 2]> {
+        self.peers.get(&id).map(|peer| &peer.addresses)
     }
 
     /// What this node announces to all others.
@@ -353,7 +363,7 @@ impl Policies {
             let peers = &mut rule.rule.peers;
             if peers.iter().any(|peer| matches!(peer, RulePeer::Pods(_))) {
                 // The labels of a new pod arrive a moment after it starts.
-                peers.push(RulePeer::NewPods(self.range));
+                peers.extend(self.ranges.networks().map(RulePeer::NewPods));
             }
         }
         let unknown = own.iter().filter(|pod| pod.labels.contains_key(UNKNOWN));

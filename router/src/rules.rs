@@ -8,15 +8,16 @@ pub mod capture;
 mod containers;
 mod docker;
 mod drops;
+mod family;
 mod forwarding;
 mod guard;
 mod names;
 pub mod peer_routes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use control::{AttachmentRef, PublishedPorts};
+use control::{AttachmentRef, PublishedPorts, Ranges};
 use hostnet::nft::{
     Base, Chain, ChainKind, Element, Expr, Field, Hook, HookPoint, Meta, Operator, Register, Rule,
     Set, Table, Tracked, Verdict,
@@ -31,6 +32,8 @@ pub use drops::{
     OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT, ROUTER_PORT,
     SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER, UNPUBLISHED, UNTRACKED, drop_texts,
 };
+pub use family::IpFamily;
+pub(crate) use family::Side;
 pub use names::{HostAskers, NameRules, name_hashes, names_table_of};
 pub use peer_routes::{
     NETWORKS, OWN, PeerRoutes, RECEIVED, SELECTED, SENT, VTEPS, kernel_vxlan_port, vxlan_device_of,
@@ -45,8 +48,8 @@ pub struct RuleSettings {
     pub bridge_mac: Mac,
     /// The router's port on the bridge.
     pub tap: String,
-    /// The address range of the pods.
-    pub range: IpNet,
+    /// The address ranges of the pods.
+    pub ranges: Ranges,
     /// Whether pods' frames are encrypted.
     pub seals: bool,
     /// TCP port of the connections between routers.
@@ -59,6 +62,15 @@ pub struct RuleSettings {
     pub masquerade: bool,
     /// Whether pods can only send from their own addresses.
     pub spoof_guard: bool,
+}
+
+/// What the rules have to know of the interfaces outside of the overlay.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OuterInterfaces {
+    /// Those that forward because of weft alone, for each of the overlay's networks.
+    pub for_pods: BTreeMap<IpNet, ForPods>,
+    /// Those whose names begin like the bridge of one of weft's networks, and that are none.
+    pub namesakes: BTreeSet<String>,
 }
 
 /// The interfaces outside of the overlay that forward packets because of weft alone.
@@ -119,14 +131,14 @@ impl RuleSettings {
     pub fn tables<'a>(
         &self,
         pods: impl Iterator<Item = &'a PodInterface> + Clone,
-        for_pods: &ForPods,
+        outer: &OuterInterfaces,
         routes: &PeerRoutes,
         containers: ContainerRules,
         knows_way_back: bool,
     ) -> [Table; 4] {
         [
             self.guard(pods.clone(), routes),
-            self.forwarding(for_pods, routes, knows_way_back),
+            self.forwarding(outer, routes, knows_way_back),
             self.docker_guard(containers.docker),
             self.ports(pods, containers),
         ]
@@ -135,7 +147,7 @@ impl RuleSettings {
     /// Whether a connection without an answer needs another client address: that of this machine,
     /// if it leaves the overlay, or that of the bridge, if this machine opened it.
     pub fn translates(&self, client: IpAddr, server: IpAddr) -> bool {
-        match [client, server].map(|address| self.range.contains(&address)) {
+        match [client, server].map(|address| self.ranges.contains(address)) {
             [true, false] => self.masquerade && !server.is_multicast(),
             [false, true] => true,
             [true, true] | [false, false] => false,
@@ -284,7 +296,7 @@ mod tests {
             bridge: "weft".into(),
             bridge_mac: Mac([2, 0, 0, 0, 0, 1]),
             tap: "weft-tap".into(),
-            range: "10.32.0.0/12".parse().unwrap(),
+            ranges: "dual".parse().unwrap(),
             seals: true,
             control_port: 6783,
             vxlan_port: 6784,
@@ -299,10 +311,10 @@ mod tests {
         pods: impl Iterator<Item = &'a PodInterface> + Clone,
         knows_way_back: bool,
     ) -> [Table; 2] {
-        let (for_pods, routes) = (ForPods::default(), PeerRoutes::default());
+        let (outer, routes) = (OuterInterfaces::default(), PeerRoutes::default());
         let containers = ContainerRules::default();
         let [guard, forwarding, ..] =
-            settings.tables(pods, &for_pods, &routes, containers, knows_way_back);
+            settings.tables(pods, &outer, &routes, containers, knows_way_back);
         [guard, forwarding]
     }
 
@@ -328,8 +340,8 @@ mod tests {
     /// Packets from the node itself to pods are still masqueraded.
     #[test]
     fn without_masquerade_pods_keep_their_addresses() {
-        let to_pods =
-            ["weft", "weft-vx"].map(|name| [Expr::Meta(Meta::OutName), is(&padded(name))]);
+        let to_pods = ["weft", "weft-vx", "weft-v6"]
+            .map(|name| [Expr::Meta(Meta::OutName), is(&padded(name))]);
         for masquerade in [true, false] {
             let settings = RuleSettings {
                 masquerade,

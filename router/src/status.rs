@@ -214,6 +214,7 @@ fn peer(
         rtt_us: quality.rtt.or(view.rtt).map(micros),
         loss_percent: quality.loss,
         kernel: None,
+        kernel_ipv6: None,
         ways: link_views
             .iter()
             .flat_map(|link_views| &link_views.paths)
@@ -233,11 +234,13 @@ fn add_kernel_path(peer: &mut PeerStatus, id: PeerId, report: &kernel_path::Repo
     peer.tx_bytes += sent.bytes;
     peer.rx_frames += received.packets;
     peer.rx_bytes += received.bytes;
-    peer.kernel = report.views.get(&id).map(|view| KernelPathStatus {
-        next_hop: view.hop,
-        reason: view.reason.clone(),
-        since_secs: view.since.as_secs(),
-        rtt_us: view.rtt.map(micros),
+    [peer.kernel, peer.kernel_ipv6] = [&report.views, &report.ipv6_views].map(|views| {
+        views.get(&id).map(|view| KernelPathStatus {
+            next_hop: view.hop,
+            reason: view.reason.clone(),
+            since_secs: view.since.as_secs(),
+            rtt_us: view.rtt.map(micros),
+        })
     });
 }
 
@@ -297,6 +300,7 @@ fn unknown_target(view: &TargetView) -> Option<PeerStatus> {
         rtt_us: None,
         loss_percent: None,
         kernel: None,
+        kernel_ipv6: None,
         ways: Vec::new(),
         tx_frames: 0,
         rx_frames: 0,
@@ -366,6 +370,7 @@ fn vtep_peer(vtep: &Vtep, used: &VtepUse, links: &LinkMap<'_>, now: Duration) ->
         rtt_us: None,
         loss_percent: None,
         kernel: None,
+        kernel_ipv6: None,
         ways: Vec::new(),
         tx_frames: totals.tx_frames,
         rx_frames: totals.rx_frames,
@@ -507,6 +512,7 @@ pub(crate) mod sample {
             gossip_messages: 0,
             gossip_bytes: 0,
             conditions: Vec::new(),
+            ipv6_network: None,
         };
         let counters = [
             ("asked_all", 1),

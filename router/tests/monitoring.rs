@@ -120,6 +120,7 @@ fn scrape() -> [String; 2] {
             nodes: 2,
             pods: 1,
             underlay_mtu: 1500,
+            underlay: lab::layout::Families::Ipv4,
         },
         weft: PathBuf::from(env!("CARGO_BIN_EXE_weft")),
         cni: None,

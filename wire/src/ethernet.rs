@@ -13,6 +13,8 @@ use crate::Mac;
 
 /// Length of an untagged header.
 pub const HEADER_LEN: usize = 14;
+/// Smallest MTU of a link with IPv6 (RFC 8200 §5).
+pub const IPV6_MIN_MTU: u16 = 1280;
 /// Length of a VLAN tag.
 pub const VLAN_TAG_LEN: usize = 4;
 /// Maximum number of VLAN tags parsed: a customer tag within a provider tag (IEEE 802.1ad). Further

@@ -62,6 +62,12 @@ impl Mac {
         ])
     }
 
+    /// The MAC address from which a link-local address is derived, if it is.
+    pub fn of_ipv6_link_local(address: Ipv6Addr) -> Option<Self> {
+        let [.., a, b, c, _, _, d, e, f] = address.octets();
+        Some(Self([a ^ 2, b, c, d, e, f])).filter(|mac| mac.ipv6_link_local() == address)
+    }
+
     /// Makes a locally administered unicast address from six arbitrary bytes.
     pub const fn local(mut bytes: [u8; 6]) -> Self {
         bytes[0] = (bytes[0] | 0x02) & 0xfe;

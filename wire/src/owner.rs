@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::PeerId;
 
 /// The owner of an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Owner {
     /// This node.
     Me,

@@ -97,6 +97,10 @@ troubles! {
         "a firewall of the host may drop what pods send: weft cannot read all of its rules. If pods do not reach each other, run the command in the text";
     RangeInUse, "range_in_use", "pods cannot reach another network of this machine",
         "another network of the machine, another node, or the Service range has addresses of the overlay's range. They cannot be reached. The text offers a free range";
+    Ipv6Missing, "ipv6_missing", "pods get no IPv6 addresses",
+        "`WEFT_RANGE` has both families, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel's command line, and reboot";
+    Ipv6Range, "ipv6_range", "some pods do not reach each other over IPv6",
+        "another node, or a pod of this one, has another IPv6 range than this node. Give all nodes the same `WEFT_RANGE`, and recreate the pods that have addresses of another one";
     CniInstall, "cni_install", "the CNI plugin cannot be installed",
         "plugin or configuration cannot be written: full disk, or a read-only directory. In Kubernetes, restart the router's pod if somebody removed the plugin";
     DockerNetwork, "docker_network", "Docker's containers cannot use the network",

@@ -21,6 +21,7 @@ pub(crate) const POD_B: Mac = Mac([0x02, 0, 0, 0, 0, 0x0b]);
 pub(crate) const OWN: OwnAddress = OwnAddress {
     mac: Mac([0x02, 0, 0, 0, 0, 1]),
     v4: Some(std::net::Ipv4Addr::new(10, 32, 0, 1)),
+    v6: None,
 };
 
 pub(crate) fn endpoint(n: u8) -> SocketAddr {

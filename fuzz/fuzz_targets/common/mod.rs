@@ -25,6 +25,7 @@ pub fn forwarding(sealed: bool, mtu: u16) -> Forwarding {
     let own = OwnAddress {
         mac: Mac([2, 0, 0, 0, 0, 1]),
         v4: Some(Ipv4Addr::new(10, 32, 0, 1)),
+        v6: None,
     };
     let sealer = |takes| {
         let sealer = Sealer::new();

@@ -4,7 +4,7 @@ use wire::{NextHop, sleeve, vxlan};
 
 use crate::cleanup::counted;
 use crate::layout::IFNAME;
-use crate::report::{FrameReport, PeerReport, PodReport, Report};
+use crate::report::{FrameReport, PeerReport, PingReport, PodReport, Report};
 use crate::table::{Align, Table, WIDTH, wrap};
 
 /// Indentation of a section.
@@ -174,6 +174,9 @@ pub(super) fn addresses(report: &Report) -> String {
                 .unwrap_or_default(),
             pod.mtu.to_string(),
         ]);
+        if let Some(second) = pod.second_address {
+            table.row([String::new(), second.to_string()]);
+        }
     }
     let mut text = table.render(INDENT);
     let blocks: Vec<_> = report
@@ -195,12 +198,11 @@ pub(super) fn addresses(report: &Report) -> String {
     text
 }
 
-pub(super) fn pings(report: &Report) -> String {
-    let pings = &report.pings;
+pub(super) fn pings(report: &Report, pings: &PingReport) -> String {
     let mut text = if report.pods.len() <= MATRIX_PODS {
-        pods_matrix(report)
+        pods_matrix(report, pings)
     } else {
-        nodes_matrix(report)
+        nodes_matrix(report, pings)
     };
     let reached = pings.pairs.iter().filter(|pair| pair.reached).count();
     text.push_str(&format!(
@@ -226,7 +228,7 @@ pub(super) fn pings(report: &Report) -> String {
     text
 }
 
-fn pods_matrix(report: &Report) -> String {
+fn pods_matrix(report: &Report, pings: &PingReport) -> String {
     let columns = report.pods.len() + 2;
     let mut align = vec![Align::Right; columns];
     align[1] = Align::Left;
@@ -242,7 +244,7 @@ fn pods_matrix(report: &Report) -> String {
             if from.name == to.name {
                 return "·".to_owned();
             }
-            match report.pings.pair(&from.name, &to.name) {
+            match pings.pair(&from.name, &to.name) {
                 Some(pair) if pair.reached => pair
                     .median_us
                     .map_or_else(|| "lost".to_owned(), milliseconds),
@@ -258,11 +260,11 @@ fn pods_matrix(report: &Report) -> String {
     format!(
         "{}   Milliseconds, the median of {}.\n",
         table.render(INDENT),
-        report.pings.samples
+        pings.samples
     )
 }
 
-fn nodes_matrix(report: &Report) -> String {
+fn nodes_matrix(report: &Report, pings: &PingReport) -> String {
     let node_of = |name: &str| {
         report
             .pods
@@ -284,16 +286,14 @@ fn nodes_matrix(report: &Report) -> String {
             let between = |pair: &crate::report::PingPair| {
                 node_of(&pair.from) == from.name && node_of(&pair.to) == to.name
             };
-            if report
-                .pings
+            if pings
                 .pairs
                 .iter()
                 .any(|pair| between(pair) && !pair.reached)
             {
                 return "FAIL".to_owned();
             }
-            report
-                .pings
+            pings
                 .median_us(between)
                 .map_or_else(|| "·".to_owned(), milliseconds)
         });

@@ -23,6 +23,7 @@ fn report() -> Report {
         gateway: Some(format!("10.{}.0.1", 24 + 8 * node).parse().unwrap()),
         mac: Mac([2, 0, 0, 0, node, pod]),
         mtu: 1450,
+        second_address: None,
     })
     .collect();
     let node = |number: u8, other: u8, block: &str| NodeReport {
@@ -45,6 +46,7 @@ fn report() -> Report {
                 encrypted: false,
                 reason: Some("--datapath is userspace".to_owned()),
                 gbit_per_s: Some(6.0),
+                next_hop_ipv6: None,
             }],
         }),
     };
@@ -183,6 +185,7 @@ fn report() -> Report {
             hex: String::new(),
         }),
         broadcast: None,
+        pings_ipv6: None,
     }
 }
 

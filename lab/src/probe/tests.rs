@@ -69,9 +69,11 @@ impl Drop for Pair {
 fn ping_detects_missing_answers() {
     let pair = Pair::new("ping");
     let mut pinger = Pinger::open(&pair.left, 7).unwrap();
-    assert_eq!(pinger.reach(&[RIGHT], 3, PATIENCE).unwrap(), [true]);
+    assert_eq!(pinger.reach(&[RIGHT.into()], 3, PATIENCE).unwrap(), [true]);
     assert_eq!(
-        pinger.reach(&[RIGHT, NOBODY, LEFT], 1, IMPATIENCE).unwrap(),
+        pinger
+            .reach(&[RIGHT, NOBODY, LEFT].map(Into::into), 1, IMPATIENCE)
+            .unwrap(),
         [true, false, true]
     );
     let rtt = pinger.ping(RIGHT, PAYLOAD, PATIENCE).unwrap().unwrap();

@@ -84,4 +84,6 @@ pub struct Facts {
     pub peer_addresses: Vec<IpAddr>,
     /// Time of the start, in seconds since 1970.
     pub started_unix: u64,
+    /// Whether the machine was no node before this start.
+    pub is_new: bool,
 }

@@ -30,6 +30,7 @@ impl Api {
             // The most important reason comes first.
             ipam.reason = refusal::reason(&parts.conditions).or(ipam.reason);
         }
+        ipam.ipv6_network = parts.settings.ranges.of_new_pods().embedded();
         show_docker(&mut ipam, parts.endpoints.of_docker());
         for held in &mut ipam.allocations {
             let attachment = AttachmentRef::new(&held.container_id, &held.ifname);

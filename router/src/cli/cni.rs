@@ -157,7 +157,7 @@ pub(super) fn clean_up(
     };
     // The routes of other networks stay too.
     let only = settings.filter(|_| ours.iter().any(|link| is_spared(link)));
-    let only = only.map(|settings| vec![settings.range]);
+    let only = only.map(|settings| settings.ranges.networks().collect::<Vec<_>>());
     is_in_use |= only.is_some();
     let mut said = Vec::new();
     for bridge in &ours {

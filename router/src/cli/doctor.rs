@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use control::Client;
+use control::{Client, Ranges};
 use hostnet::netlink::Netlink;
 use hostnet::nft::{Family, Nft, NftError};
 use ipnet::IpNet;
@@ -18,7 +18,7 @@ use crate::host::{forwarding_off, network};
 use crate::install::{CONFLIST, PLUGIN, configurations, newest};
 use crate::io::rules_keeper;
 use crate::state::clock::since_1970;
-use crate::status::doctor::{Level, Observations, examine};
+use crate::status::doctor::{Level, NeighbourTable, Observations, examine};
 
 /// Time limit for the router's answer.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -65,14 +65,14 @@ pub(super) struct Args {
     )]
     vxlan_port: u16,
 
-    /// Address range of the pods
+    /// Address ranges of the pods
     #[arg(
         long,
         env = "WEFT_RANGE",
         value_name = "CIDR",
         default_value = "10.32.0.0/12"
     )]
-    range: IpNet,
+    range: Ranges,
 }
 
 /// Defaults, unless a running router reports other names.
@@ -97,15 +97,15 @@ fn inspect(args: &Args) -> Observations {
         .read(true)
         .write(true)
         .open("/dev/net/tun");
-    let (bridge, tap, range) = match &router {
+    let (bridge, tap, networks): (_, _, Vec<_>) = match &router {
         Ok(status) => (
             &status.overlay.bridge[..],
             &status.overlay.tap[..],
-            status.ipam.range,
+            status.ipam.networks().collect(),
         ),
-        Err(_) => (BRIDGE, TAP, args.range),
+        Err(_) => (BRIDGE, TAP, args.range.networks().collect()),
     };
-    let (nftables, blocked) = match firewalls(bridge, tap, range) {
+    let (nftables, blocked) = match firewalls(bridge, tap, &networks) {
         Ok(blocked) => (None, blocked),
         Err(error) => (Some(error.to_string()), Vec::new()),
     };
@@ -115,10 +115,19 @@ fn inspect(args: &Args) -> Observations {
     Observations {
         tun: tun.err().map(|error| error.to_string()),
         nftables,
-        forwarding: forwarding_off(bridge, range),
+        forwarding: networks
+            .iter()
+            .find_map(|range| forwarding_off(bridge, *range)),
         blocked,
-        overlap: network.refusal(range),
-        wider: network.wider(range),
+        overlap: network.refusal(networks.iter().copied()),
+        wider: networks
+            .iter()
+            .flat_map(|range| network.wider(*range))
+            .collect(),
+        neighbours: networks
+            .iter()
+            .filter_map(|range| neighbours(*range))
+            .collect(),
         // A running router uses them itself.
         ports: match router {
             Ok(_) => Vec::new(),
@@ -133,10 +142,18 @@ fn inspect(args: &Args) -> Observations {
     }
 }
 
-fn firewalls(bridge: &str, tap: &str, range: IpNet) -> Result<Vec<Blocked>, NftError> {
+/// Only the machine's first network namespace has the setting.
+fn neighbours(range: IpNet) -> Option<NeighbourTable> {
+    let ipv6 = range.addr().is_ipv6();
+    let limit = hostnet::sysctl::read(&NeighbourTable::setting(ipv6)).ok()?;
+    let limit = limit.parse().ok()?;
+    Some(NeighbourTable { ipv6, limit })
+}
+
+fn firewalls(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Vec<Blocked>, NftError> {
     let mut nft = Nft::open()?;
     nft.observe(Family::Bridge, "weft")?;
-    Ok(rules_keeper::firewalls(&mut nft, bridge, tap, range)?.1)
+    Ok(rules_keeper::firewalls(&mut nft, bridge, tap, networks.iter().copied())?.1)
 }
 
 fn ports(args: &Args) -> Vec<String> {

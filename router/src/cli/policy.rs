@@ -146,8 +146,9 @@ fn why(args: &WhyArgs) -> ExitCode {
         port: args.port.clone(),
     };
     let answer = args.output.router.client().why(&question);
-    args.output
-        .print(answer, show_answer, |answer| answer.allowed)
+    // The other family is only there if its verdict differs.
+    let is_allowed = |answer: &PolicyAnswer| answer.allowed && answer.other_family.is_none();
+    args.output.print(answer, show_answer, is_allowed)
 }
 
 impl OutputArgs {
@@ -226,6 +227,9 @@ fn show_answer(answer: &PolicyAnswer) -> String {
         for remedy in &answer.remedies {
             text += &format!("  {remedy}\n");
         }
+    }
+    if let Some(other) = &answer.other_family {
+        text += &show_answer(other);
     }
     if let Some(why) = &answer.not_enforced {
         text += &format!("Policies are not enforced here now: {why}\n");

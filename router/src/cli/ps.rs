@@ -1,9 +1,11 @@
 //! `weft ps`: lists the containers of this node with their addresses and interfaces.
 
 use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
 use std::process::ExitCode;
 
-use control::Status;
+use control::{BRIDGE_HOLDER, Status};
+use ipnet::IpNet;
 
 use super::router::RouterArgs;
 use super::{pods, print_error, shown};
@@ -44,16 +46,24 @@ pub(super) fn run(args: &Args) -> ExitCode {
     }
 }
 
-/// Scripts rely on the order of the first four columns.
+/// One row for each address. Scripts rely on the order of the first four columns.
 fn table(status: &Status) -> String {
     let pods = status.pods.iter();
     let pods: HashMap<_, _> = pods
         .map(|pod| ((&pod.container_id, &pod.ifname), pod))
         .collect();
+    let networks = status.overlay.bridge_addresses.iter().map(IpNet::trunc);
+    let networks: Vec<_> = networks.chain([status.ipam.range]).collect();
+    let longest = |net: &IpNet| format!("{}/{}", net.broadcast(), net.prefix_len()).len();
+    let width = networks.iter().map(longest).fold(18, usize::max);
+    let shown_address = |address: &IpAddr| match networks.iter().find(|net| net.contains(address)) {
+        Some(net) => format!("{address}/{}", net.prefix_len()),
+        None => address.to_string(),
+    };
     let row = |cells: [&str; 6]| {
         let [container, interface, mac, address, node_interface, pod] = cells;
         format!(
-            "{container:<64}  {interface:<15}  {mac:<17}  {address:<18}  {node_interface:<14}  {pod}\n"
+            "{container:<64}  {interface:<15}  {mac:<17}  {address:<width$}  {node_interface:<14}  {pod}\n"
         )
     };
     let mut text = row([
@@ -67,14 +77,30 @@ fn table(status: &Status) -> String {
     for held in &status.ipam.allocations {
         let mac = held.mac.map(|mac| mac.to_string());
         let pod = pods.get(&(&held.container_id, &held.ifname));
-        text += &row([
-            &held.container_id,
-            &held.ifname,
-            mac.as_deref().unwrap_or("-"),
-            &held.address.to_string(),
-            pod.map_or("-", |pod| &pod.node_interface),
-            &pod.map_or_else(|| "-".to_owned(), |pod| shown(&pod.name)),
-        ]);
+        let given = match pod {
+            Some(pod) => pod.addresses.clone(),
+            None if held.container_id == BRIDGE_HOLDER => {
+                let gateways = status.overlay.bridge_addresses.iter();
+                gateways.map(IpNet::addr).collect()
+            }
+            None => Vec::new(),
+        };
+        // The counterpart has as many host bits.
+        let host_bits = held.address.max_prefix_len() - held.address.prefix_len();
+        let counterparts = given
+            .iter()
+            .filter(|own| held.address.addr().is_ipv4() && own.is_ipv6());
+        let counterparts = counterparts.map(|own| format!("{own}/{}", 128 - host_bits));
+        for address in [held.address.to_string()].into_iter().chain(counterparts) {
+            text += &row([
+                &held.container_id,
+                &held.ifname,
+                mac.as_deref().unwrap_or("-"),
+                &address,
+                pod.map_or("-", |pod| &pod.node_interface),
+                &pod.map_or_else(|| "-".to_owned(), |pod| shown(&pod.name)),
+            ]);
+        }
     }
     // Docker and other IPAM plugins give addresses that the router has not allocated.
     let held = status.ipam.allocations.iter();
@@ -88,19 +114,11 @@ fn table(status: &Status) -> String {
     {
         let mac = pod.mac.map(|mac| mac.to_string());
         for address in &pod.addresses {
-            let length = status
-                .ipam
-                .range
-                .contains(address)
-                .then(|| status.ipam.range.prefix_len());
             text += &row([
                 &pod.container_id,
                 &pod.ifname,
                 mac.as_deref().unwrap_or("-"),
-                &length.map_or_else(
-                    || address.to_string(),
-                    |length| format!("{address}/{length}"),
-                ),
+                &shown_address(address),
                 Some(&*pod.node_interface)
                     .filter(|name| !name.is_empty())
                     .unwrap_or("-"),

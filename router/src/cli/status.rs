@@ -340,7 +340,7 @@ fn write_pool(out: &mut String, ipam: &IpamStatus) -> fmt::Result {
         (Some(reason), true) => format!("ready, but {reason}"),
         (Some(reason), false) => format!("not ready: {reason}"),
     };
-    writeln!(out, "addresses  {}, {state}", ipam.range)?;
+    writeln!(out, "addresses  {}, {state}", ipam.networks_text())?;
     writeln!(
         out,
         "           {} in use and {} free on this node",

@@ -74,6 +74,37 @@ struct Page<'a>(&'a TestReport);
 impl fmt::Display for Page<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.0;
+        let (six, four): (Vec<_>, Vec<_>) = report.results.iter().cloned().partition(|r| r.ipv6);
+        // Earlier releases do not name the family.
+        let mut addresses = report.nodes.iter().filter_map(|node| node.address);
+        if six.is_empty() || !addresses.any(|address| address.is_ipv4()) {
+            Family(report).fmt(f)?;
+        } else {
+            for (title, results) in [("IPv4", four), ("\nIPv6", six)] {
+                let nodes = report.nodes.clone();
+                let part = TestReport {
+                    passed: report.passed,
+                    nodes,
+                    results,
+                };
+                write!(f, "{title}\n{}", Family(&part))?;
+            }
+        }
+        if report.passed {
+            f.write_str(
+                "passed: ping, full-size packets, DNS-sized UDP, and from pods to nodes\n",
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// Formats the results of one family.
+struct Family<'a>(&'a TestReport);
+
+impl fmt::Display for Family<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let report = self.0;
         if report.nodes.len() <= MATRIX {
             f.write_str(&matrix(report))?;
         } else {
@@ -96,11 +127,6 @@ impl fmt::Display for Page<'_> {
         }
         if let Some(more) = failures.len().checked_sub(FAILURES + 1) {
             writeln!(f, "and {} more: weft test --json shows all", more + 1)?;
-        }
-        if report.passed {
-            f.write_str(
-                "passed: ping, full-size packets, DNS-sized UDP, and from pods to nodes\n",
-            )?;
         }
         Ok(())
     }
@@ -269,6 +295,7 @@ mod tests {
                     check,
                     rtt_us: (!failed).then_some(1234),
                     error: failed.then(|| "no answer to 5 pings".to_owned()),
+                    ipv6: false,
                 });
             }
         }

@@ -56,7 +56,7 @@ const FIRST_PORTS: [u16; 2] = [49_152, 57_344];
 const FLOWS: u64 = 136;
 const PORTS: u16 = 60;
 
-/// An endpoint. Pure: frames and the time are the input, frames and results the output.
+/// An endpoint with one address. Pure: frames and the time are the input, frames and results the output.
 #[derive(Debug)]
 pub struct Endpoint {
     me: Station,
@@ -145,11 +145,19 @@ impl Endpoint {
         }
     }
 
+    /// Whether an address is of the endpoint's family.
+    pub const fn serves(&self, address: IpAddr) -> bool {
+        address.is_ipv4() == self.me.ip.is_ipv4()
+    }
+
     /// Starts the checks of `weft test`. For its own node, only checks that the endpoint reaches
     /// the host.
     pub fn start(&mut self, targets: &[Target], now: Duration) {
         let mut probes = Vec::new();
         for Target { name, ready } in targets {
+            let Some(ready) = ready.like(self.me.ip) else {
+                continue;
+            };
             let mut add = |check, address| {
                 let probe = Probe {
                     to: name.clone(),
@@ -232,7 +240,7 @@ impl Endpoint {
                 self.watch.found(station, now);
             }
             Some(Frame::Packet(packet)) if packet.to == self.me => self.handle_packet(&packet, now),
-            Some(Frame::Refused { by, transport, mtu }) => {
+            Some(Frame::Refused { by, transport, mtu }) if self.serves(by) => {
                 self.test.refused(by, transport, mtu, now);
                 self.watch.refused(by, transport, mtu, now);
             }
@@ -573,6 +581,7 @@ impl Run {
                 from: self.name.clone(),
                 to: to.clone(),
                 check: *kind,
+                ipv6: self.me.ip.is_ipv6(),
                 rtt_us,
                 error,
             }

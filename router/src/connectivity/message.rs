@@ -74,6 +74,29 @@ pub struct Ready {
     /// Whether the node takes part in the kernel path. Earlier releases do not say.
     #[serde(default)]
     pub kernel_path: bool,
+    /// The IPv6 counterparts of `address` and `host`, if the node serves both families.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counterparts: Option<[IpAddr; 2]>,
+}
+
+impl Ready {
+    /// The endpoint as it is for each of its families.
+    pub fn families(self) -> impl Iterator<Item = Self> {
+        let first = [self.address, self.host];
+        let both = [first].into_iter().chain(self.counterparts);
+        both.map(move |[address, host]| Self {
+            address,
+            host,
+            counterparts: None,
+            ..self
+        })
+    }
+
+    /// The endpoint as it is for the family of this address.
+    pub fn like(self, address: IpAddr) -> Option<Self> {
+        let mut families = self.families();
+        families.find(|ready| ready.address.is_ipv4() == address.is_ipv4())
+    }
 }
 
 /// A node to check.

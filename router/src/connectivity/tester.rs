@@ -428,8 +428,8 @@ impl Participant {
                 self.problem = Some(sanitized(&reason));
             }
             Message::Results { mut results, .. } if self.is_checking() => {
-                // Four for each node.
-                results.truncate(4 * TestRequest::MAX_NODES);
+                // Four for each node and family.
+                results.truncate(8 * TestRequest::MAX_NODES);
                 for result in &mut results {
                     result.from = self.candidate.name.clone();
                     result.error = result.error.as_deref().map(sanitized);

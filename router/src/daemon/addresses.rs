@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context as _, anyhow};
-use control::{BRIDGE_HOLDER, GcRequest};
+use control::{BRIDGE_HOLDER, GcRequest, Ranges};
 use ipam::NodeBlock;
 use ipnet::IpNet;
 use node::{AddressConfig, RangeStart};
@@ -29,11 +29,14 @@ pub(super) struct Pool {
 
 pub(super) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result<Pool> {
     let mut host = host.lock();
-    let live = host.live_addresses().unwrap_or_else(|error| {
+    let mut live = host.live_addresses().unwrap_or_else(|error| {
         let error = format!("{error:#}");
         tracing::warn!(error, "cannot read the pods' addresses from the kernel");
         Vec::new()
     });
+    let (ranges, ring) = (settings.ranges, settings.ranges.ring());
+    // Counterparts follow from the ring, also those of an earlier IPv6 range.
+    live.retain(|(_, net)| Ranges::from(ring).ending(net.addr()).is_none());
     let blocks = host.blocks()?;
     let named = settings.seeds.contains(&settings.name);
     let start = match settings.cluster_starts || !(named || settings.seeds.is_empty()) {
@@ -45,7 +48,8 @@ pub(super) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
     let of_bridge = live
         .iter()
         .filter(|(key, _)| key.container_id() == BRIDGE_HOLDER);
-    let gateways = of_bridge.map(|(_, address)| *address).collect();
+    let gateways = of_bridge.flat_map(|(_, address)| ranges.counterparts(*address));
+    let gateways = gateways.collect();
     let config = AddressConfig {
         start,
         hold_down: settings.ipam_hold_down,
@@ -54,7 +58,7 @@ pub(super) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
         awaits_record: settings.cluster_starts && !has_pods,
         default_subnet: settings.default_subnet,
         seed: random::number()?,
-        ..AddressConfig::new(settings.name.clone(), settings.range)
+        ..AddressConfig::new(settings.name.clone(), ring)
     };
     Ok(Pool { config, gateways })
 }
@@ -124,7 +128,7 @@ pub(super) async fn follow_blocks(parts: Parts) -> &'static str {
 
 /// Stores this node's blocks in the kernel, as names of the bridge.
 async fn note_blocks(parts: &Parts, blocks: Vec<NodeBlock>) {
-    let range = parts.settings.range;
+    let range = parts.settings.ranges.ring();
     let noted = parts
         .host
         .blocking(move |host| host.note_blocks(&blocks, range));

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{ApiError, TestReport, TestRequest, TestResult};
+use futures::future::join_all;
 use mesh::PeerView;
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::sleep;
@@ -45,8 +46,8 @@ pub(super) enum Command {
     Check(Vec<Target>),
     /// The test is over.
     Detach,
-    /// Make these checks besides.
-    Watch(Turn, oneshot::Sender<Vec<TestResult>>),
+    /// Make these checks besides, from this address of the endpoint.
+    Watch(IpAddr, Turn, oneshot::Sender<Vec<TestResult>>),
     /// Create the ports again, because another program may have changed them.
     Renew,
     /// Send a ping of the kernel path.
@@ -72,10 +73,16 @@ pub(super) async fn take_part(
     let (commands, inbox) = mpsc::channel(QUEUE);
     let (events, done) = mpsc::channel(QUEUE);
     let (attached, own) = latest::channel(None);
-    let (found, endpoints) = mpsc::channel(QUEUE);
     let (found_for_path, found_by_path) = mpsc::channel(PINGS);
     let (pings, received) = mpsc::channel(PINGS);
     let parts = &api.parts;
+    let mut found = vec![found_for_path];
+    let watches = parts.settings.ranges.networks().map(|range| {
+        let (found_for_watch, endpoints) = mpsc::channel(QUEUE);
+        found.push(found_for_watch);
+        keep_watch(parts, range, own.clone(), commands.clone(), endpoints)
+    });
+    let watches = join_all(watches);
     let channels = kernel_path::EndpointChannels {
         own: own.clone(),
         commands: commands.clone(),
@@ -88,10 +95,10 @@ pub(super) async fn take_part(
             requests,
             commands.clone(),
             done,
-            (own.clone(), [found, found_for_path])
+            (own.clone(), found)
         ),
         keep_endpoint(&api, inbox, events, (attached, pings)),
-        keep_watch(parts, own, commands, endpoints),
+        watches,
         kernel_path::keep(parts, kernel_path, channels)
     );
     "the checks between nodes"
@@ -102,7 +109,7 @@ async fn decide(
     mut requests: mpsc::Receiver<TestEvent>,
     commands: mpsc::Sender<Command>,
     mut done: mpsc::Receiver<Input>,
-    (own, found): (latest::Receiver<Option<Own>>, [Found; 2]),
+    (own, found): (latest::Receiver<Option<Own>>, Vec<Found>),
 ) {
     let started = Instant::now();
     let (me, name) = (parts.facts.id, parts.settings.name.clone());

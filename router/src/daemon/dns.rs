@@ -96,7 +96,7 @@ fn rules(parts: &Parts, askers: HostAskers) -> NameRules {
     let settings = &parts.settings;
     NameRules {
         bridge: settings.bridge.clone(),
-        range: settings.range,
+        ranges: settings.ranges,
         domain: settings.network.domain(),
         port: settings.names_port(),
         askers,

@@ -61,10 +61,10 @@ pub(super) fn follow(
         dockerd: (parts.settings.docker != DockerChoice::Off)
             .then(Dockerd::find)
             .flatten(),
+        presence: addresses::Presence::new(parts.facts.is_new),
         parts,
         state,
         askers,
-        presence: addresses::Presence::default(),
         is_refused: false,
         portless: None,
         aliases: members::Aliases::default(),

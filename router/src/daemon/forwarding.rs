@@ -4,11 +4,11 @@ use hostnet::sysctl;
 use wire::Trouble;
 
 use crate::api::parts::Parts;
-use crate::host::{dotted, put_back};
+use crate::host::{Host, dotted, put_back};
 
 /// Enables packet forwarding, also after somebody has reloaded the machine's settings.
 pub(super) async fn keep(parts: &Parts) {
-    let range = parts.settings.range;
+    let networks = parts.settings.ranges.networks();
     // Without masquerading, packets do not leave the overlay.
     if !parts.settings.masquerade {
         return parts.conditions.clear(Trouble::ForwardingOff);
@@ -17,7 +17,11 @@ pub(super) async fn keep(parts: &Parts) {
     if parts.conditions.message(Trouble::PacketRules).is_some() {
         return;
     }
-    match parts.host.blocking(move |host| host.forward(range)).await {
+    let forward = move |host: &mut Host| {
+        let off: anyhow::Result<Vec<_>> = networks.map(|range| host.forward(range)).collect();
+        off.map(|off| off.concat())
+    };
+    match parts.host.blocking(forward).await {
         Ok(Ok(off)) if off.is_empty() => parts.conditions.clear(Trouble::ForwardingOff),
         Ok(Ok(off)) => parts.conditions.raise(Trouble::ForwardingOff, remedy(&off)),
         Ok(Err(error)) => {
@@ -41,11 +45,16 @@ pub(super) async fn end(parts: &Parts) {
 fn remedy(off: &[String]) -> String {
     const ALL: &str = "net/ipv4/ip_forward";
     let is_off = |setting| sysctl::read(setting).is_ok_and(|value| value == "0");
-    let of_v4 = off.iter().any(|setting| setting.starts_with("net/ipv4"));
-    let settings: Vec<_> = match of_v4 && is_off(ALL) {
-        true => vec![dotted(ALL)],
-        false => off.iter().map(|setting| dotted(setting)).collect(),
-    };
+    let mut settings: Vec<_> = off
+        .iter()
+        .map(
+            |setting| match setting.starts_with("net/ipv4") && is_off(ALL) {
+                true => dotted(ALL),
+                false => dotted(setting),
+            },
+        )
+        .collect();
+    settings.dedup();
     let values: Vec<_> = settings.iter().map(|name| format!("{name}=1")).collect();
     format!(
         "this machine does not forward packets, so pods cannot reach anything outside: {} is 0, and \

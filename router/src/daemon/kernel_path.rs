@@ -1,16 +1,17 @@
 //! Keeps the kernel path: carries out what `kernel_path::Paths` decides.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod hops;
+
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hostnet::nft::Counted;
-use hostnet::sysctl;
 use ipnet::IpNet;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep_until, timeout};
-use wire::{Link, NextHop, Owner, PeerId, PeerName, Trouble};
+use wire::{NextHop, Owner, PeerId};
 
 use super::connectivity::Command;
 use crate::api::parts::Parts;
@@ -18,12 +19,13 @@ use crate::connectivity::message::{CHANNEL, Message, Ready};
 use crate::connectivity::watch::Own;
 use crate::io::driver::NodeView;
 use crate::io::route_counters::Carried;
-use crate::kernel_path::paths::{Facts, HopState, Output};
+use crate::kernel_path::paths::{Facts, Output};
 use crate::kernel_path::routes::KernelRoutes;
-use crate::kernel_path::{Paths, Ping, Report, Table};
-use crate::rules::PeerRoutes;
+use crate::kernel_path::{Paths, Ping, Report, Table, View};
+use crate::rules::{IpFamily, PeerRoutes};
 use crate::shared::Shared;
 use crate::state::random;
+use hops::{Hops, Underlays};
 
 /// Shortest interval between changes of the routes. Many change at once when nodes start.
 const STEP: Duration = Duration::from_millis(100);
@@ -50,8 +52,16 @@ pub(super) struct EndpointChannels {
 /// The routes of the kernel, and what the last run has left.
 pub(super) struct KernelPath {
     routes: Shared<KernelRoutes>,
-    paths: Paths,
+    networks: Vec<Network>,
     report: watch::Sender<Arc<Report>>,
+}
+
+/// The paths of one of the overlay's networks.
+struct Network {
+    range: IpNet,
+    paths: Paths,
+    /// The next hops to each address on the underlay.
+    hops: BTreeMap<IpAddr, Hops>,
 }
 
 /// Takes over the routes of the last run, so that no packet notices the start. If pods' frames are
@@ -93,9 +103,19 @@ pub(super) async fn adopt(
             "kept the routes to pods of other nodes"
         );
     }
+    let nonce = u32::from_ne_bytes(random::bytes()?);
+    let networks = settings.ranges.networks().map(|range| {
+        let own = kept.iter().filter(|(net, _)| range.contains(*net));
+        let own = own.map(|(net, route)| (*net, *route)).collect();
+        Network {
+            range,
+            paths: Paths::new(facts.id, nonce, own),
+            hops: BTreeMap::new(),
+        }
+    });
     Ok(KernelPath {
         routes: Shared::new(routes),
-        paths: Paths::new(facts.id, u32::from_ne_bytes(random::bytes()?), kept),
+        networks: networks.collect(),
         report,
     })
 }
@@ -104,17 +124,16 @@ pub(super) async fn adopt(
 pub(super) async fn keep(parts: &Parts, path: KernelPath, mut channels: EndpointChannels) {
     let KernelPath {
         routes,
-        paths,
+        networks,
         report,
     } = path;
     let mut keeper = Keeper {
         parts,
         routes,
-        paths,
+        networks,
         report,
         started: Instant::now(),
         applied: None,
-        hops: BTreeMap::new(),
         carried: Carried::new(),
         owners: BTreeMap::new(),
         own: Vec::new(),
@@ -142,11 +161,13 @@ pub(super) async fn keep(parts: &Parts, path: KernelPath, mut channels: Endpoint
             while let Ok(ping) = channels.pings.try_recv() {
                 keeper.received(ping);
             }
-            keeper.paths.handle_timeout(keeper.started.elapsed());
+            for network in &mut keeper.networks {
+                network.paths.handle_timeout(keeper.started.elapsed());
+            }
             // Routes come first, because the probes take them.
             keeper.apply(own).await;
         }
-        while let Some(output) = keeper.paths.poll_output() {
+        while let Some(output) = keeper.poll_output() {
             match output {
                 Output::Ask(id) => {
                     let ask = Message::Where.encode();
@@ -165,14 +186,13 @@ pub(super) async fn keep(parts: &Parts, path: KernelPath, mut channels: Endpoint
                 }
             }
         }
-        let due = keeper.paths.poll_timeout();
+        let networks = keeper.networks.iter();
+        let due = networks.filter_map(|one| one.paths.poll_timeout()).min();
         let due = due.map_or(next_turn, |due| keeper.started + due);
         let wake = next_turn.min(due.max(next_step));
         tokio::select! {
             () = sleep_until(wake.into()) => {}
-            Some((id, ready)) = channels.found.recv() => {
-                keeper.paths.found(id, ready, keeper.started.elapsed());
-            }
+            Some((id, ready)) = channels.found.recv() => keeper.found(id, ready),
             Some(ping) = channels.pings.recv() => keeper.received(ping),
             changed = channels.own.changed() => if changed.is_err() {
                 return;
@@ -184,13 +204,11 @@ pub(super) async fn keep(parts: &Parts, path: KernelPath, mut channels: Endpoint
 struct Keeper<'a> {
     parts: &'a Parts,
     routes: Shared<KernelRoutes>,
-    paths: Paths,
+    networks: Vec<Network>,
     report: watch::Sender<Arc<Report>>,
     started: Instant,
-    /// The table that the kernel has, and this node's address in it.
-    applied: Option<(Table, IpAddr)>,
-    /// The next hops to each address on the underlay.
-    hops: BTreeMap<IpAddr, [HopState; 2]>,
+    /// The table that the kernel has, and this node's addresses in it.
+    applied: Option<(Table, Vec<IpAddr>)>,
     carried: Carried,
     /// The last known owner of each network with traffic.
     owners: BTreeMap<IpNet, PeerId>,
@@ -200,11 +218,33 @@ struct Keeper<'a> {
 }
 
 impl Keeper<'_> {
+    /// The paths that lead to this address.
+    fn paths_to(&mut self, address: IpAddr) -> Option<&mut Paths> {
+        let mut networks = self.networks.iter_mut();
+        let network = networks.find(|one| IpFamily::from(one.range).has(address))?;
+        Some(&mut network.paths)
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        let mut networks = self.networks.iter_mut();
+        networks.find_map(|one| one.paths.poll_output())
+    }
+
+    fn found(&mut self, id: PeerId, ready: Ready) {
+        let now = self.started.elapsed();
+        for ready in ready.families() {
+            if let Some(paths) = self.paths_to(ready.address) {
+                paths.found(id, ready, now);
+            }
+        }
+    }
+
     fn received(&mut self, ping: Ping) {
         let now = self.started.elapsed();
-        match ping.is_answer {
-            true => self.paths.answered(ping.offer, now),
-            false => self.paths.received(ping.from, ping.offer, now),
+        match self.paths_to(ping.from) {
+            Some(paths) if ping.is_answer => paths.answered(ping.offer, now),
+            Some(paths) => paths.received(ping.from, ping.offer, now),
+            None => {}
         }
     }
 
@@ -212,44 +252,66 @@ impl Keeper<'_> {
     async fn take_turn(&mut self, own: Own) {
         self.turn = self.turn.wrapping_add(1);
         // Neighbours may have new network cards, and somebody may have deleted a route.
-        let is_check = self.turn.is_multiple_of(CHECK) || self.paths.is_losing();
+        let is_losing = self.networks.iter().any(|one| one.paths.is_losing());
+        let is_check = self.turn.is_multiple_of(CHECK) || is_losing;
         let Some(view) = self.parts.node.view().await else {
             return;
         };
         let now = self.started.elapsed();
-        self.paths.set_mtu(own.ready.mtu);
-        let (blocks, mine) = self.blocks();
-        self.own.clone_from(&mine);
-        if view.left {
-            self.paths.clear();
-        } else {
-            self.look_up_hops(&view, is_check).await;
-            let known = view.link_table.peers().iter();
-            let known = known.map(|(id, (name, link))| {
-                let facts = Facts {
-                    name: name.clone(),
-                    blocks: blocks.get(id).cloned().unwrap_or_default(),
-                    hops: self.hops_of(name, link),
-                };
-                (*id, facts)
-            });
-            let known = known.collect();
-            self.paths.update(known, &mine, now);
+        let blocks = self.blocks();
+        self.own = blocks.of(Owner::Me).collect();
+        for network in &mut self.networks {
+            network.paths.set_mtu(own.ready.mtu);
+            if view.left {
+                network.paths.clear();
+                continue;
+            }
+            let look_up = network.look_up_hops(self.parts, &self.routes, &view, is_check);
+            for address in look_up.await {
+                network.paths.moved(address, self.started.elapsed());
+            }
+            network.update(self.parts, &view, &blocks, now);
         }
+        let carried = self.count(&blocks, now).await;
+        let mut report = Report {
+            carried,
+            ..Report::default()
+        };
+        for Network { range, paths, .. } in &self.networks {
+            let before = self.report.borrow();
+            let (before, views) = match *range == self.parts.settings.ranges.ring() {
+                true => (&before.views, &mut report.views),
+                false => (&before.ipv6_views, &mut report.ipv6_views),
+            };
+            *views = paths.views(now);
+            log_changes(*range, before, views);
+        }
+        self.report.send_replace(Arc::new(report));
+        if is_check {
+            self.applied = None;
+        }
+    }
+
+    /// What the routes to each peer have carried. Tells the paths which are busy.
+    async fn count(&mut self, blocks: &Blocks, now: Duration) -> BTreeMap<PeerId, [Counted; 2]> {
         let carried = self.parts.rules.carried().await;
         // A peer whose router is down has traffic too, but owns nothing in the address plan.
         self.owners
             .retain(|network, _| carried.contains_key(network));
-        let owners = blocks.iter();
-        let owners = owners.flat_map(|(id, blocks)| blocks.iter().map(|block| (*block, *id)));
-        self.owners.extend(owners);
+        for (owner, blocks) in &blocks.0 {
+            if let Owner::Peer(id) = owner {
+                self.owners.extend(blocks.iter().map(|block| (*block, *id)));
+            }
+        }
         let mut peers = BTreeMap::new();
         for (network, counted) in &carried {
             let Some(id) = self.owners.get(network).copied() else {
                 continue;
             };
-            if self.carried.get(network) != Some(counted) {
-                self.paths.busy(id, now);
+            if self.carried.get(network) != Some(counted)
+                && let Some(paths) = self.paths_to(network.addr())
+            {
+                paths.busy(id, now);
             }
             let totals: &mut [Counted; 2] = peers.entry(id).or_default();
             for (total, counted) in totals.iter_mut().zip(counted) {
@@ -259,162 +321,42 @@ impl Keeper<'_> {
             }
         }
         self.carried = carried;
-        let views = self.paths.views(now);
-        for (id, now) in &views {
-            let before = self.report.borrow().views.get(id).and_then(|old| old.hop);
-            if before != now.hop {
-                let path = now.hop.map_or("the router", NextHop::as_str);
-                let reason = now.reason.as_deref().unwrap_or_default();
-                tracing::info!(peer = %now.name, path, reason, "pods' packets take another path");
-            }
-        }
-        let report = Report {
-            views,
-            carried: peers,
-        };
-        self.report.send_replace(Arc::new(report));
-        if is_check {
-            self.applied = None;
-        }
+        peers
     }
 
-    /// The blocks of other nodes, and those of this one.
-    fn blocks(&self) -> (BTreeMap<PeerId, Vec<IpNet>>, Vec<IpNet>) {
-        let (mut blocks, mut mine) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
-        for (owner, network) in self.parts.node.owned_blocks().borrow().iter() {
-            match owner {
-                Owner::Me => mine.push(*network),
-                Owner::Peer(id) => blocks.entry(*id).or_default().push(*network),
-            }
+    fn blocks(&self) -> Blocks {
+        let mut blocks = Blocks::default();
+        for (owner, block) in self.parts.node.owned_blocks().borrow().iter() {
+            let both = self.parts.settings.ranges.counterparts(*block);
+            blocks.0.entry(*owner).or_default().extend(both);
         }
-        (blocks, mine)
-    }
-
-    /// Asks the kernel how it reaches the peers. `again`: also those that are known.
-    async fn look_up_hops(&mut self, view: &NodeView, again: bool) {
-        let links = view.link_table.peers().values();
-        let addresses: BTreeSet<IpAddr> = links.map(|(_, link)| link.endpoint.ip()).collect();
-        self.hops.retain(|address, _| addresses.contains(address));
-        let asked = addresses.into_iter();
-        let asked: Vec<_> = asked
-            .filter(|at| again || !self.hops.contains_key(at))
-            .collect();
-        if asked.is_empty() {
-            return;
-        }
-        let bridge = self.parts.settings.bridge.clone();
-        let range = self.parts.settings.range;
-        let look = move |routes: &mut KernelRoutes| {
-            let forwards = |interface: &str| {
-                let setting = match range {
-                    IpNet::V4(_) => sysctl::interface(sysctl::Family::V4, interface, "forwarding"),
-                    IpNet::V6(_) => sysctl::interface(sysctl::Family::V6, "all", "forwarding"),
-                };
-                sysctl::read(&setting).is_ok_and(|value| value != "0")
-            };
-            let is_router = forwards(&bridge);
-            let found = asked.into_iter().map(|address| {
-                let way = match routes.gateway(address) {
-                    _ if !is_router => Err("this machine does not forward packets".to_owned()),
-                    Ok(Some(way)) => Ok(way),
-                    Ok(None) => Err(format!("there is no route to {address}")),
-                    Err(error) => Err(format!("{error:#}")),
-                };
-                (address, way)
-            });
-            let found: Vec<_> = found.collect();
-            let fault = routes.device_fault().map(str::to_owned);
-            let neighbours = found.iter().filter_map(|(address, way)| match way {
-                Ok((gateway, None)) => Some((gateway.interface, *address)),
-                _ => None,
-            });
-            let moved = routes.read_neighbours(&neighbours.collect());
-            (found, moved.unwrap_or_default(), fault)
-        };
-        let Ok((found, moved, fault)) = self.routes.blocking(look).await else {
-            return;
-        };
-        for address in moved {
-            self.paths.moved(address, self.started.elapsed());
-        }
-        for (address, route) in found {
-            let hops = match route {
-                Err(reason) => [HopState::Closed(reason.clone()), HopState::Closed(reason)],
-                Ok((gateway, router)) => {
-                    let direct = match router {
-                        Some(router) => {
-                            HopState::Closed(format!("it is in another subnet, behind {router}"))
-                        }
-                        None if address.is_ipv4() != range.addr().is_ipv4() => HopState::Closed(
-                            "pods and nodes have addresses of different families".to_owned(),
-                        ),
-                        None => HopState::Open(gateway),
-                    };
-                    let vxlan = match (address.is_ipv4() && range.addr().is_ipv4(), &fault) {
-                        (true, None) => HopState::Open(gateway),
-                        (true, Some(fault)) => HopState::Closed(fault.clone()),
-                        (false, _) => HopState::Closed(
-                            "the kernel's VXLAN device is used for IPv4 only".to_owned(),
-                        ),
-                    };
-                    [direct, vxlan]
-                }
-            };
-            self.hops.insert(address, hops);
-        }
-    }
-
-    /// The state of each next hop to a peer.
-    fn hops_of(&self, name: &PeerName, link: &Link) -> [HopState; 2] {
-        let settings = &self.parts.settings;
-        let address = link.endpoint.ip();
-        if !link.protection.allows_clear(address) {
-            return [HopState::Sealed, HopState::Sealed];
-        }
-        let closed = |reason: String| [HopState::Closed(reason.clone()), HopState::Closed(reason)];
-        if link.relay.is_some() {
-            return closed(format!("{name} is only reached through a relay"));
-        }
-        if self
-            .parts
-            .conditions
-            .message(Trouble::PacketRules)
-            .is_some()
-        {
-            return closed("the packet rules are not in place".to_owned());
-        }
-        let unknown = [HopState::Unknown, HopState::Unknown];
-        let mut hops = self.hops.get(&address).cloned().unwrap_or(unknown);
-        for hop in NextHop::ALL {
-            if !settings.next_hops.contains(&hop) {
-                let mode = if settings.next_hops.is_empty() {
-                    "userspace"
-                } else {
-                    "vxlan"
-                };
-                hops[hop as usize] = HopState::Closed(format!("--datapath is {mode}"));
-            }
-        }
-        hops
+        blocks
     }
 
     /// Gives the kernel the routes and the packet rules that fit. The rules pass packets before
     /// there is a route, and pods' packets take it last; and the other way round at the end.
     async fn apply(&mut self, own: Own) {
-        self.set(self.paths.table(), own.ready.host).await;
+        let mut table = Table::default();
+        for network in &self.networks {
+            let Table { routes, selected } = network.paths.table();
+            table.routes.extend(routes);
+            table.selected.extend(selected);
+        }
+        let hosts = own.ready.families().map(|ready| ready.host);
+        self.set(table, hosts.collect()).await;
     }
 
     /// Lets pods' packets take the router.
     async fn pause(&mut self) {
-        if let Some((mut table, host)) = self.applied.clone() {
+        if let Some((mut table, hosts)) = self.applied.clone() {
             table.selected.clear();
-            self.set(table, host).await;
+            self.set(table, hosts).await;
         }
     }
 
-    async fn set(&mut self, table: Table, host: IpAddr) {
+    async fn set(&mut self, table: Table, hosts: Vec<IpAddr>) {
         let before = match &self.applied {
-            Some((before, address)) if (before, *address) == (&table, host) => return,
+            Some((before, addresses)) if (before, addresses) == (&table, &hosts) => return,
             Some((before, _)) => before.clone(),
             None => table.clone(),
         };
@@ -457,13 +399,17 @@ impl Keeper<'_> {
                 .routes
                 .retain(|net, _| before.routes.contains_key(net));
         }
+        let sources = hosts.clone();
         let applied = self
             .routes
-            .blocking(move |routes| routes.apply(&wanted, host));
+            .blocking(move |routes| routes.apply(&wanted, &sources));
         match applied.await {
             Ok(Ok(refused)) => {
-                for (id, hop) in refused {
-                    self.paths.refused(id, hop, self.started.elapsed());
+                let now = self.started.elapsed();
+                for (dst, route) in refused {
+                    if let Some(paths) = self.paths_to(dst.addr()) {
+                        paths.refused(route.peer, route.hop, now);
+                    }
                 }
             }
             Ok(Err(error)) => {
@@ -478,6 +424,76 @@ impl Keeper<'_> {
             return;
         }
         self.parts.rules.set_routes(rules).await;
-        self.applied = Some((table, host));
+        self.applied = Some((table, hosts));
+    }
+}
+
+/// The blocks of all nodes, with their counterparts.
+#[derive(Default)]
+struct Blocks(HashMap<Owner, Vec<IpNet>>);
+
+impl Blocks {
+    fn of(&self, owner: Owner) -> impl Iterator<Item = IpNet> {
+        self.0.get(&owner).into_iter().flatten().copied()
+    }
+}
+
+impl Network {
+    /// Asks the kernel how it reaches the peers. `again`: also those that are known. Returns the
+    /// gateways that have another network card.
+    async fn look_up_hops(
+        &mut self,
+        parts: &Parts,
+        routes: &Shared<KernelRoutes>,
+        view: &NodeView,
+        again: bool,
+    ) -> Vec<IpAddr> {
+        let links = view.link_table.peers().iter();
+        let links = links.map(|(id, (_, link))| (link.endpoint.ip(), *id));
+        let links: BTreeMap<_, _> = links.collect();
+        self.hops.retain(|address, _| links.contains_key(address));
+        let asked = links.into_iter();
+        let asked = asked.filter(|(at, _)| again || !self.hops.contains_key(at));
+        let asked: Underlays = asked
+            .map(|(at, id)| (at, hops::candidates(parts, id)))
+            .collect();
+        if asked.is_empty() {
+            return Vec::new();
+        }
+        let (bridge, family) = (parts.settings.bridge.clone(), self.range.into());
+        let look = move |routes: &mut KernelRoutes| hops::look_up(routes, &bridge, family, asked);
+        let (found, moved) = routes.blocking(look).await.unwrap_or_default();
+        self.hops.extend(found);
+        moved
+    }
+
+    /// Tells the paths what is known without probes.
+    fn update(&mut self, parts: &Parts, view: &NodeView, blocks: &Blocks, now: Duration) {
+        let family = IpFamily::from(self.range);
+        let blocks_of = |owner| -> Vec<_> {
+            let blocks = blocks.of(owner);
+            blocks.filter(|block| family.has(block.addr())).collect()
+        };
+        let known = view.link_table.peers().iter().map(|(id, (name, link))| {
+            let found = self.hops.get(&link.endpoint.ip());
+            let facts = Facts {
+                name: name.clone(),
+                blocks: blocks_of(Owner::Peer(*id)),
+                hops: hops::of_peer(parts, self.range, (*id, name, link), found),
+            };
+            (*id, facts)
+        });
+        let known = known.collect();
+        self.paths.update(known, &blocks_of(Owner::Me), now);
+    }
+}
+
+fn log_changes(range: IpNet, before: &BTreeMap<PeerId, View>, now: &BTreeMap<PeerId, View>) {
+    for (id, now) in now {
+        if before.get(id).and_then(|old| old.hop) != now.hop {
+            let path = now.hop.map_or("the router", NextHop::as_str);
+            let reason = now.reason.as_deref().unwrap_or_default();
+            tracing::info!(peer = %now.name, %range, path, reason, "pods' packets take another path");
+        }
     }
 }

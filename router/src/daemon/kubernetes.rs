@@ -45,7 +45,7 @@ pub(super) async fn follow(api: Arc<Api>, cluster: Cluster) -> &'static str {
     let settings = &api.parts.settings;
     let options = ReconcilerOptions {
         me: settings.name.clone(),
-        range: settings.range,
+        range: settings.ranges.ring(),
         starts_range: settings.cluster_starts,
         within: settings.node_address.as_ref().and_then(network),
         watch_secs: WATCH_SECS,

@@ -7,7 +7,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::conntrack;
 use super::traffic::Traffic;
-use super::{forwarding, range, upkeep};
+use super::{forwarding, ipv6, range, upkeep};
 use crate::api::parts::Parts;
 use crate::api::refusal::Refusal;
 use crate::host::Host;
@@ -63,6 +63,7 @@ pub(super) async fn run(parts: Parts) -> &'static str {
             parts.enforcement.restore().await;
             forwarding::keep(&parts).await;
             range::check(&parts).await;
+            ipv6::check(&parts).await;
             upkeep::check_services(&parts);
             conntrack.check(&parts.conditions);
         }

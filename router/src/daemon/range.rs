@@ -9,7 +9,6 @@ use wire::Trouble;
 use super::STARTUP_TIMEOUT;
 use crate::api::parts::Parts;
 use crate::host::Host;
-use crate::io::ipam_store;
 use crate::io::kube::Cluster;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -19,12 +18,12 @@ use crate::shared::Shared;
 pub(super) async fn check_start(
     settings: &Settings,
     host: &Shared<Host>,
+    is_new: bool,
     peers: &[IpAddr],
     cluster: Option<&Cluster>,
 ) -> anyhow::Result<()> {
-    let known = ipam_store::exists(&settings.state_dir) || host.lock().has_pods()?;
     let mut nodes = peers.to_vec();
-    if let (false, Some(cluster)) = (known, cluster) {
+    if let (true, Some(cluster)) = (is_new, cluster) {
         match timeout(STARTUP_TIMEOUT, cluster.node_addresses()).await {
             Ok(Ok(addresses)) => nodes.extend(addresses),
             // `check` does it again later.
@@ -35,15 +34,17 @@ pub(super) async fn check_start(
         }
     }
     let network = host.lock().network(&nodes)?;
-    if let (false, Some(refusal)) = (known, network.refusal(settings.range)) {
+    if let (true, Some(refusal)) = (is_new, network.refusal(settings.ranges.networks())) {
         anyhow::bail!(refusal);
     }
-    for wider in network.wider(settings.range) {
-        tracing::warn!(
-            range = %settings.range, route = wider,
-            "the range overlaps a larger network: machines there with addresses of the range are \
-            unreachable"
-        );
+    for range in settings.ranges.networks() {
+        for wider in network.wider(range) {
+            tracing::warn!(
+                %range, route = wider,
+                "the range overlaps a larger network: machines there with addresses of the range \
+                are unreachable"
+            );
+        }
     }
     Ok(())
 }
@@ -66,7 +67,7 @@ pub(super) async fn check(parts: &Parts) {
             return;
         }
     };
-    match network.refusal(parts.settings.range) {
+    match network.refusal(parts.settings.ranges.networks()) {
         Some(refusal) => parts.conditions.raise(Trouble::RangeInUse, refusal),
         None => parts.conditions.clear(Trouble::RangeInUse),
     }

@@ -39,9 +39,10 @@ pub(super) async fn shut_down(
     match timeout(STEP, stop_forwarding(parts)).await {
         Ok(Ok(Ok(true))) => {
             tracing::info!("bridge removed");
-            let (bridge, range) = (parts.settings.bridge.clone(), parts.settings.range);
+            let bridge = parts.settings.bridge.clone();
+            let networks: Vec<_> = parts.settings.ranges.networks().collect();
             let withdraw =
-                move |_: &mut Host| routes::withdraw(&mut Netlink::open()?, &bridge, &[range]);
+                move |_: &mut Host| routes::withdraw(&mut Netlink::open()?, &bridge, &networks);
             if let Ok(Err(error)) = parts.host.blocking(withdraw).await {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "cannot delete the routes to pods of other nodes");

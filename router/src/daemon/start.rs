@@ -25,6 +25,7 @@ use crate::host::{Host, Underlay};
 use crate::http::health::Loops;
 use crate::io::dns::Names;
 use crate::io::driver::{self, Opening, Outlets};
+use crate::io::ipam_store;
 use crate::io::kube::Cluster;
 use crate::kernel_path;
 use crate::packet_rules::PacketRules;
@@ -89,7 +90,8 @@ pub(super) async fn start(
         names::look_up(&settings.vteps)
     );
     let peer_addresses: Vec<_> = peers.iter().chain(&vteps).map(SocketAddr::ip).collect();
-    range::check_start(settings, host, &peer_addresses, cluster.as_ref()).await?;
+    let is_new = !ipam_store::exists(&settings.state_dir) && !host.lock().has_pods()?;
+    range::check_start(settings, host, is_new, &peer_addresses, cluster.as_ref()).await?;
     let Pool {
         config: addresses,
         gateways,
@@ -98,6 +100,9 @@ pub(super) async fn start(
     wait_for_tap(settings, host).await?;
     let (underlay, mtu) = underlay::detect(settings, host, &peer_addresses, has_password)?;
     host.lock().raise_bridge(mtu, gateways)?;
+    if !settings.ranges.has_ipv6() {
+        host.lock().end_ipv6_forwarding()?;
+    }
     let targets = targets::file::load(&settings.state_dir);
     let targets = node::Targets::new(peer_targets(settings)?, targets);
     let has_left = targets.has_left();
@@ -137,6 +142,7 @@ pub(super) async fn start(
     let (surveys, survey_events) = SurveyQueue::new();
     let enforcement = Enforcement::new(settings, attachments.pods(), conditions.clone());
     let outlets = Outlets {
+        ranges: Some(settings.ranges),
         forwarder: forwarder.clone(),
         conditions: conditions.clone(),
         tests: tests.clone(),
@@ -180,9 +186,10 @@ pub(super) async fn start(
         control,
         peer_addresses,
         started_unix,
+        is_new,
     };
     let gateway = Gateway::new(
-        settings.bridge.clone(),
+        settings,
         bridge_mac,
         host.clone(),
         node.clone(),

@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
-use wire::Trouble;
+use wire::ethernet::IPV6_MIN_MTU;
+use wire::{Trouble, vxlan};
 
 use crate::api::parts::Parts;
 use crate::host::{Host, Underlay};
@@ -27,10 +28,21 @@ pub(super) fn detect(
     has_password: bool,
 ) -> anyhow::Result<(Underlay, u16)> {
     let mut underlay = host.lock().underlay(peers)?;
+    let is_ipv4 = underlay.overhead == vxlan::OVERHEAD_IPV4;
     if has_password && settings.encryption != Some(false) {
         underlay.overhead += SEALED_OVERHEAD;
     }
-    let mtu = settings.mtu.unwrap_or_else(|| underlay.overlay_mtu());
+    let mut mtu = largest_mtu(settings, &underlay);
+    // Links may move to an underlay of IPv6. But pods of one bridge need the same MTU.
+    let may_move = is_ipv4 && underlay.addresses.iter().any(IpAddr::is_ipv6);
+    if may_move
+        && settings.ranges.embedded().is_some()
+        && host.lock().mtu_in_use()? != Some(mtu.into())
+    {
+        let spare = vxlan::OVERHEAD_IPV6 - vxlan::OVERHEAD_IPV4;
+        mtu = (mtu - spare).max(IPV6_MIN_MTU);
+    }
+    let mtu = settings.mtu.unwrap_or(mtu);
     tracing::info!(
         underlay_mtu = underlay.mtu,
         mtu,
@@ -38,6 +50,15 @@ pub(super) fn detect(
         "underlay detected"
     );
     Ok((underlay, mtu))
+}
+
+/// The largest MTU that pods should have. IPv6 needs 1280 bytes, even if the router has to fragment
+/// such packets.
+fn largest_mtu(settings: &Settings, underlay: &Underlay) -> u16 {
+    match settings.ranges.has_ipv6() {
+        true => underlay.overlay_mtu().max(IPV6_MIN_MTU),
+        false => underlay.overlay_mtu(),
+    }
 }
 
 /// Checks the underlay's interfaces. The data path notices only a smaller MTU, not a larger one.
@@ -98,7 +119,7 @@ async fn changed(parts: &Parts, underlay: &watch::Sender<Underlay>) -> Option<Un
 /// because running pods keep theirs. Pods that send larger packets get an ICMP error.
 pub(super) fn check_mtu(parts: &Parts) {
     let (underlay, mtu) = (parts.underlay.borrow().clone(), parts.facts.mtu);
-    let fits = underlay.overlay_mtu();
+    let fits = largest_mtu(&parts.settings, &underlay);
     if mtu <= fits {
         return parts.conditions.clear(Trouble::MtuTooLarge);
     }

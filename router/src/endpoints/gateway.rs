@@ -1,11 +1,11 @@
-//! The bridge's own address, which is the pods' gateway. It comes from the address pool like any
+//! The bridge's own address and its counterpart, which are the pods' gateways. It comes from the address pool like any
 //! other. Another node has it if this one was declared gone and came back.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::{ApiError, AttachmentRef, BRIDGE_HOLDER, ErrorCode, is_of_router};
+use control::{ApiError, AttachmentRef, BRIDGE_HOLDER, ErrorCode, Ranges, is_of_router};
 use fastpath::OwnAddress;
 use ipam::AllocationKey;
 use ipnet::IpNet;
@@ -17,6 +17,8 @@ use super::{Attachments, Endpoints, key, left};
 use crate::forwarder::Forwarder;
 use crate::host::Host;
 use crate::io::driver::NodeHandle;
+use crate::rules::IpFamily;
+use crate::settings::Settings;
 use crate::shared::Shared;
 
 /// Interval between checks that the bridge's address still belongs to this node.
@@ -30,6 +32,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Gateway {
     bridge: String,
+    ranges: Ranges,
     mac: Mac,
     host: Shared<Host>,
     node: NodeHandle,
@@ -42,14 +45,15 @@ pub struct Gateway {
 impl Gateway {
     /// The gateway on this bridge, without an address.
     pub fn new(
-        bridge: String,
+        settings: &Settings,
         mac: Mac,
         host: Shared<Host>,
         node: NodeHandle,
         forwarder: Forwarder,
     ) -> Self {
         Self {
-            bridge,
+            bridge: settings.bridge.clone(),
+            ranges: settings.ranges,
             mac,
             host,
             node,
@@ -77,11 +81,12 @@ impl Gateway {
             // the same address each time.
             let address = self.node.allocate(key.clone(), None, None, left(end));
             let address = address.await?;
-            if self.addresses() == [address] {
-                return Ok(vec![address]);
+            let addresses = self.addresses();
+            if addresses.contains(&address) {
+                return Ok(addresses);
             }
             let _one_at_a_time = self.changing.lock().await;
-            let is_set = self.addresses() == [address];
+            let is_set = self.addresses().contains(&address);
             if !is_set && self.node.lookup(key.clone()).await? == Some(address) {
                 return self.set(address).await;
             }
@@ -129,17 +134,21 @@ impl Gateway {
 
     /// The caller holds `changing`.
     async fn set(&self, address: IpNet) -> Result<Vec<IpNet>, ApiError> {
-        let (bridge, addresses) = (&self.bridge, vec![address]);
+        let bridge = &self.bridge;
+        let addresses: Vec<_> = self.ranges.counterparts(address).collect();
         let wanted = addresses.clone();
         let set = self.host.blocking(move |host| host.set_addresses(wanted));
         match set.await {
             Ok(Ok(())) => {
                 tracing::info!(%address, bridge, "bridge address set");
-                let v4 = match address.addr() {
-                    IpAddr::V4(v4) => Some(v4),
-                    IpAddr::V6(_) => None,
-                };
-                let own = OwnAddress { mac: self.mac, v4 };
+                let (mac, mut v4, mut v6) = (self.mac, None, None);
+                for address in &addresses {
+                    match address.addr() {
+                        IpAddr::V4(address) => v4 = Some(address),
+                        IpAddr::V6(address) => v6 = Some(address),
+                    }
+                }
+                let own = OwnAddress { mac, v4, v6 };
                 self.forwarder.with(|datapath| datapath.set_own(own));
                 self.addresses.lock().clone_from(&addresses);
                 Ok(addresses)
@@ -158,7 +167,7 @@ impl Gateway {
 }
 
 impl Endpoints {
-    /// The bridge's address, after it was replaced if it has to be.
+    /// The bridge's address of the ring, after it was replaced if it has to be.
     ///
     /// # Errors
     /// There is none within some seconds.
@@ -166,7 +175,11 @@ impl Endpoints {
         self.gateway.renew(&self.attachments, ATTEMPT).await?;
         let addresses = self.gateway.ensure(ATTEMPT).await?;
         let none = || ApiError::not_ready("the bridge has no address yet", "");
-        addresses.first().copied().ok_or_else(none)
+        let family = IpFamily::from(self.settings.ranges.ring());
+        let mut addresses = addresses.into_iter();
+        addresses
+            .find(|net| family.has(net.addr()))
+            .ok_or_else(none)
     }
 }
 

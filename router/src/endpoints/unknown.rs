@@ -86,7 +86,15 @@ impl Endpoints {
             let held = status.allocations.iter().filter(|held| {
                 held.container_id == attachment.container_id && held.ifname == attachment.ifname
             });
-            let held: Vec<_> = held.map(|held| held.address).collect();
+            let ranges = self.settings.ranges;
+            let had = self.attachments.lock().get(&attachment).cloned();
+            let had = had.map(|entry| entry.addresses).unwrap_or_default();
+            // A pod from before the IPv6 range has no counterpart.
+            let held = held.flat_map(|held| {
+                let both = ranges.counterparts(held.address);
+                both.filter(|net| *net == held.address || had.contains(net))
+            });
+            let held: Vec<_> = held.collect();
             self.attachments.lock().correct(&attachment, &held);
             self.apply(&attachment).await;
         }

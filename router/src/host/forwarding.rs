@@ -16,8 +16,8 @@ use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::sysctl::{self, Family};
 use ipnet::IpNet;
 
-use super::{Host, LOOPBACK, OUTSIDE};
-use crate::rules::ForPods;
+use super::{Host, LOOPBACK, OUTSIDE, is_reachable, leads_nowhere};
+use crate::rules::{ForPods, OuterInterfaces};
 
 /// What weft writes to enable forwarding.
 const BY_WEFT: &str = "2";
@@ -45,7 +45,13 @@ impl Host {
         for setting in settings.iter().filter(|setting| is(setting, OFF)) {
             let changed = match range {
                 IpNet::V4(_) => Vec::new(),
-                IpNet::V6(_) => self.keep_advertised_routes()?,
+                IpNet::V6(_) => match self.keep_advertised_routes() {
+                    Ok(changed) => changed,
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot keep advertised routes");
+                        continue;
+                    }
+                },
             };
             match sysctl::write(setting, BY_WEFT) {
                 Ok(_) => tracing::info!(setting, "packet forwarding enabled for pods"),
@@ -75,6 +81,29 @@ impl Host {
             }
         }
         Ok(changed)
+    }
+
+    /// Disables forwarding of IPv6 if weft has enabled it for pods that have no IPv6 any more. The
+    /// packet rules that limit it end too.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn end_ipv6_forwarding(&mut self) -> Result<(), NetlinkError> {
+        if !is(&all_v6(), BY_WEFT) {
+            return Ok(());
+        }
+        let links = self.netlink.links()?;
+        let bridges = links
+            .iter()
+            .filter(|link| link.kind == Some(LinkKind::Bridge));
+        for bridge in bridges.filter(|link| is_of_weft(link)) {
+            let mut addresses = self.netlink.addresses(bridge.index)?.into_iter();
+            if addresses.any(|net| net.addr().is_ipv6() && is_reachable(net.addr())) {
+                return Ok(());
+            }
+        }
+        put_back_ipv6(&links);
+        Ok(())
     }
 
     /// Names of the interfaces that lead out of the overlay. The packet rules have them.
@@ -119,22 +148,40 @@ fn off(netlink: &mut Netlink, bridge: &str, range: IpNet) -> Result<Vec<String>,
     Ok(settings.filter(|setting| is(setting, OFF)).collect())
 }
 
-/// The interfaces between which this machine forwards nothing, or only because of weft.
+/// What the packet rules have to know of the machine's interfaces. The router enables forwarding for
+/// these `networks`.
 ///
 /// # Errors
 /// The kernel does not answer.
-pub fn for_pods(range: IpNet) -> Result<ForPods, NetlinkError> {
+pub fn outer_interfaces(
+    networks: impl Iterator<Item = IpNet>,
+) -> Result<OuterInterfaces, NetlinkError> {
+    let links = Netlink::open()?.links()?;
+    let is_namesake = |link: &&Link| {
+        let may_be_network = link.kind == Some(LinkKind::Bridge) && leads_nowhere(link, &links);
+        link.name.starts_with("weft") && !may_be_network
+    };
+    let namesakes = others(&links).filter(is_namesake);
+    Ok(OuterInterfaces {
+        for_pods: networks
+            .map(|range| (range, for_pods(&links, range)))
+            .collect(),
+        namesakes: namesakes.map(|link| link.name.clone()).collect(),
+    })
+}
+
+/// The interfaces between which this machine forwards nothing, or only because of weft.
+fn for_pods(links: &[Link], range: IpNet) -> ForPods {
     let is_asked_for = |setting: &str| {
         let value = sysctl::read(setting);
         value.is_ok_and(|value| ![OFF, BY_WEFT, BY_WEFT_WITH_RA].contains(&&value[..]))
     };
     let family = match range {
         IpNet::V4(_) => Family::V4,
-        IpNet::V6(_) if is_asked_for(&all_v6()) => return Ok(ForPods::default()),
+        IpNet::V6(_) if is_asked_for(&all_v6()) => return ForPods::default(),
         IpNet::V6(_) => Family::V6,
     };
-    let links = Netlink::open()?.links()?;
-    let apart = others(&links)
+    let apart = others(links)
         .filter(|link| !is_asked_for(&sysctl::interface(family, &link.name, "forwarding")));
     let mut found = ForPods::default();
     for link in apart {
@@ -143,7 +190,7 @@ pub fn for_pods(range: IpNet) -> Result<ForPods, NetlinkError> {
         }
         found.interfaces.insert(link.name.clone());
     }
-    Ok(found)
+    found
 }
 
 /// Disables what only weft has enabled, unless this machine still has pods.
@@ -160,26 +207,33 @@ pub fn put_back() -> Result<(), NetlinkError> {
     if pods.any(is_port) {
         return Ok(());
     }
+    links.iter().for_each(|link| disable(&of_v4(link)));
+    put_back_ipv6(&links);
+    Ok(())
+}
+
+fn disable(setting: &str) {
+    if !is(setting, BY_WEFT) {
+        return;
+    }
+    match sysctl::write(setting, OFF) {
+        Ok(_) => tracing::info!(setting, "packet forwarding disabled again"),
+        Err(error) => tracing::warn!(%error, "cannot disable packet forwarding"),
+    }
+}
+
+fn put_back_ipv6(links: &[Link]) {
     let with_ra = links
         .iter()
         .filter(|link| is(&of_v6(link, "forwarding"), BY_WEFT_WITH_RA));
     let with_ra: Vec<_> = with_ra.map(|link| of_v6(link, "accept_ra")).collect();
-    for setting in links.iter().map(of_v4).chain([all_v6()]) {
-        if !is(&setting, BY_WEFT) {
-            continue;
-        }
-        match sysctl::write(&setting, OFF) {
-            Ok(_) => tracing::info!(setting, "packet forwarding disabled again"),
-            Err(error) => tracing::warn!(%error, "cannot disable packet forwarding"),
-        }
-    }
+    disable(&all_v6());
     // Only now, because a machine that forwards would drop its advertised routes.
     for setting in with_ra.iter().filter(|setting| is(setting, "2")) {
         if let Err(error) = sysctl::write(setting, "1") {
             tracing::warn!(%error, "cannot restore a setting");
         }
     }
-    Ok(())
 }
 
 /// The interfaces that lead out of the overlay. Ports of bridges do not route.

@@ -117,12 +117,12 @@ impl Network {
         alone.or_else(|| offered.first()).copied()
     }
 
-    /// Why the range cannot be used here, with a remedy; `None` if it can.
-    pub fn refusal(&self, range: IpNet) -> Option<String> {
-        let conflicts = self.conflicts(range);
-        if conflicts.is_empty() {
-            return None;
-        }
+    /// Why one of these ranges cannot be used here, with a remedy; `None` if all can.
+    pub fn refusal(&self, ranges: impl IntoIterator<Item = IpNet>) -> Option<String> {
+        let mut all = ranges
+            .into_iter()
+            .map(|range| (range, self.conflicts(range)));
+        let (range, conflicts) = all.find(|(_, conflicts)| !conflicts.is_empty())?;
         let free = match (range, self.free()) {
             (IpNet::V4(_), Some(free)) => format!(", such as --range {free}"),
             _ => String::new(),
@@ -198,7 +198,7 @@ mod tests {
             ),
         ];
         for (network, text) in cases {
-            let refusal = network.refusal(RANGE.parse().unwrap()).unwrap();
+            let refusal = network.refusal([RANGE.parse().unwrap()]).unwrap();
             assert!(refusal.contains(text), "{refusal}");
             assert!(refusal.contains("--range 10.48.0.0/12"), "{refusal}");
         }
@@ -213,7 +213,7 @@ mod tests {
             route("0.0.0.0/0", Some("192.168.1.1")),
             route("10.0.0.0/8", None),
         ]);
-        assert_eq!(network.refusal(range), None);
+        assert_eq!(network.refusal([range]), None);
         assert_eq!(network.wider(range), ["10.0.0.0/8 by eth0"]);
         assert_eq!(network.free(), Some("100.64.0.0/12".parse().unwrap()));
         network.routes.push(route("100.64.0.0/10", None));

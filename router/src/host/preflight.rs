@@ -47,6 +47,13 @@ pub fn check(settings: &Settings) -> Result<(), PreflightError> {
             settings.state_dir.display()
         ));
     }
+    if settings.ranges.ring().addr().is_ipv6() && !hostnet::sysctl::has_ipv6() {
+        problems.push(format!(
+            "the kernel has no IPv6, and --range is {}: remove ipv6.disable=1 from its command \
+             line, and reboot",
+            settings.ranges
+        ));
+    }
     problems.extend(port_problems(settings));
     if problems.is_empty() {
         Ok(())

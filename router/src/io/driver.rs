@@ -469,7 +469,7 @@ impl Driver {
             Output::ToPods(frames) => self.outlets.send_to_pods(&frames),
             Output::Owners(owners) => {
                 self.owned_blocks.send_replace(owned_blocks(&owners));
-                self.outlets.set_owners(owners);
+                self.outlets.set_owners(&owners);
             }
             Output::Blocks(blocks) => drop(self.blocks.send_replace(blocks)),
             Output::Announced { id, name, records } => {

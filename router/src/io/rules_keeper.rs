@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use control::AttachmentRef;
 use hostnet::netlink::Netlink;
-use hostnet::nft::{ClosedChain, Family, Nft, NftError, Passage, Step, Table, TableRef};
+use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table, TableRef};
 use hostnet::{iptables, sysctl};
 use ipnet::IpNet;
 
@@ -16,11 +16,11 @@ use super::capture;
 use super::installed_tables::InstalledTables;
 use super::route_counters::{Carried, RouteCounters};
 use crate::host::firewall::{Blocked, LegacyIptables, blocked, dropped};
-use crate::host::{LOOPBACK, for_pods, put_back};
+use crate::host::{LOOPBACK, outer_interfaces, put_back};
 use crate::rules::{
-    ContainerRules, ForPods, LEFT, NETWORKS, OWN, PeerRoutes, PodInterface, RECEIVED, RuleSettings,
-    SELECTED, SENT, VETH_PREFIX, VTEPS, containers_table_of, names_table_of, peer_routes,
-    policy_table_of, table_of,
+    ContainerRules, IpFamily, LEFT, NETWORKS, OWN, OuterInterfaces, PeerRoutes, PodInterface,
+    RECEIVED, RuleSettings, SELECTED, SENT, VETH_PREFIX, VTEPS, containers_table_of,
+    names_table_of, peer_routes, policy_table_of, table_of,
 };
 
 /// The packet rules of a node.
@@ -29,7 +29,7 @@ pub struct RulesKeeper {
     settings: RuleSettings,
     installed: InstalledTables,
     pods: BTreeMap<AttachmentRef, PodInterface>,
-    for_pods: ForPods,
+    outer: OuterInterfaces,
     routes: PeerRoutes,
     containers: ContainerRules,
     carried: RouteCounters,
@@ -84,7 +84,7 @@ impl RulesKeeper {
             settings,
             installed: InstalledTables::open()?,
             pods,
-            for_pods: ForPods::default(),
+            outer: OuterInterfaces::default(),
             routes: PeerRoutes::default(),
             containers: ContainerRules::default(),
             carried: RouteCounters::default(),
@@ -98,11 +98,11 @@ impl RulesKeeper {
     /// # Errors
     /// The kernel refuses. Then its rules are unchanged.
     pub fn assert(&mut self) -> Result<bool, NftError> {
-        if self.settings.masquerade {
-            match for_pods(self.settings.range) {
-                Ok(found) => self.for_pods = found,
-                Err(error) => tracing::warn!(%error, "cannot read the interfaces' forwarding"),
-            }
+        // Without masquerading, the router enables no forwarding.
+        let forwarded = self.settings.ranges.networks();
+        match outer_interfaces(forwarded.filter(|_| self.settings.masquerade)) {
+            Ok(found) => self.outer = found,
+            Err(error) => tracing::warn!(%error, "cannot read the machine's interfaces"),
         }
         let is_restored = match self.installed.restore(&self.tables()) {
             Err(error) if error.is_unsupported() && self.knows_way_back => {
@@ -130,10 +130,9 @@ impl RulesKeeper {
     }
 
     fn tables(&self) -> [Table; 4] {
-        let (pods, for_pods) = (self.pods.values(), &self.for_pods);
         self.settings.tables(
-            pods,
-            for_pods,
+            self.pods.values(),
+            &self.outer,
             &self.routes,
             self.containers,
             self.knows_way_back,
@@ -162,7 +161,7 @@ impl RulesKeeper {
         let mut forgotten = 0u32;
         for connection in found {
             let (to_client, to_server) = (leads_to(connection.client), leads_to(connection.server));
-            let is_of_pod = settings.range.contains(&connection.client);
+            let is_of_pod = settings.ranges.contains(connection.client);
             let is_wrong = match is_of_pod {
                 true => to_server.is_some_and(|to| to != bridge.index && to != LOOPBACK),
                 false => to_client == Some(LOOPBACK) && to_server == Some(bridge.index),
@@ -188,8 +187,8 @@ impl RulesKeeper {
     /// # Errors
     /// The kernel refuses.
     pub fn pass_firewalls(&mut self, tap: &str) -> Result<Vec<Blocked>, NftError> {
-        let RuleSettings { bridge, range, .. } = &self.settings;
-        let (closed, blocked) = firewalls(&mut self.installed.nft, bridge, tap, *range)?;
+        let RuleSettings { bridge, ranges, .. } = &self.settings;
+        let (closed, blocked) = firewalls(&mut self.installed.nft, bridge, tap, ranges.networks())?;
         for chain in closed.iter().filter(|chain| chain.is_iptables()) {
             let steps = chain.accept(bridge);
             if !steps.is_empty() {
@@ -233,16 +232,19 @@ impl RulesKeeper {
     /// The kernel does not answer.
     pub fn left(&mut self) -> Result<PeerRoutes, NftError> {
         let table = self.settings.table();
-        let mut elements = |family, set| {
-            let observed = self.installed.nft.observe(family, &table)?;
-            let set = observed.and_then(|mut table| table.sets.remove(set));
-            Ok::<_, NftError>(set.map(|set| set.elements).unwrap_or_default())
+        let [frames, packets] =
+            [Family::Bridge, Family::Inet].map(|family| self.installed.nft.observe(family, &table));
+        let (frames, packets) = (frames?, packets?);
+        let elements = |table: &Option<Observed>, name| {
+            let sets = IpFamily::ALL.map(|family| table.as_ref()?.sets.get(&family.name(name)));
+            let sets = sets.into_iter().flatten();
+            sets.flat_map(|set| set.elements.iter().cloned()).collect()
         };
         Ok(PeerRoutes {
-            networks: peer_routes::networks(&elements(Family::Bridge, NETWORKS)?),
-            selected: peer_routes::networks(&elements(Family::Bridge, SELECTED)?),
-            own: peer_routes::networks(&elements(Family::Bridge, OWN)?),
-            vteps: peer_routes::addresses(&elements(Family::Inet, VTEPS)?),
+            networks: peer_routes::networks(&elements(&frames, NETWORKS)),
+            selected: peer_routes::networks(&elements(&frames, SELECTED)),
+            own: peer_routes::networks(&elements(&frames, OWN)),
+            vteps: peer_routes::addresses(&elements(&packets, VTEPS)),
             ..PeerRoutes::default()
         })
     }
@@ -280,11 +282,13 @@ impl RulesKeeper {
 
     fn count(&mut self) -> Result<(), NftError> {
         let table = self.settings.table();
-        let mut read = |set| {
-            let nft = &mut self.installed.nft;
-            nft.counted_by_element(Family::Inet, &table, set)
-        };
-        let now = [read(SENT)?, read(RECEIVED)?];
+        let mut now = [BTreeMap::new(), BTreeMap::new()];
+        for family in self.settings.ranges.networks().map(IpFamily::from) {
+            for (counted, set) in now.iter_mut().zip([SENT, RECEIVED]) {
+                let nft = &mut self.installed.nft;
+                counted.extend(nft.counted_by_element(Family::Inet, &table, &family.name(set))?);
+            }
+        }
         self.carried.add(&self.routes.networks, &now);
         Ok(())
     }
@@ -357,7 +361,7 @@ impl RulesKeeper {
             })
         });
         let mut counted = self.installed.counted(tables)?;
-        counted.remove(LEFT);
+        counted.retain(|name, _| !name.starts_with(LEFT));
         Ok(counted)
     }
 
@@ -365,12 +369,14 @@ impl RulesKeeper {
     ///
     /// # Errors
     /// As [`RulesKeeper::dropped`].
-    pub fn endpoint_left(&mut self) -> Result<Option<u64>, NftError> {
+    pub fn endpoint_left(&mut self, family: IpFamily) -> Result<Option<u64>, NftError> {
         let counters = self
             .installed
             .nft
             .counters(Family::Inet, &self.settings.table())?;
-        Ok(counters.get(LEFT).map(|counted| counted.packets))
+        Ok(counters
+            .get(&family.name(LEFT))
+            .map(|counted| counted.packets))
     }
 
     /// Removes the rules.
@@ -390,13 +396,20 @@ pub fn firewalls(
     nft: &mut Nft,
     bridge: &str,
     tap: &str,
-    range: IpNet,
+    networks: impl IntoIterator<Item = IpNet>,
 ) -> Result<(Vec<ClosedChain>, Vec<Blocked>), NftError> {
-    let closed = nft.closed_chains(bridge, range)?;
-    let dropping = nft.dropping_chains(bridge, tap, VETH_PREFIX, range)?;
-    let mut all = blocked(&closed, legacy_iptables(range, bridge), bridge);
-    all.extend(dropping.iter().map(|chain| dropped(chain, bridge, tap)));
-    Ok((closed, all))
+    let (mut all_closed, mut all) = (Vec::new(), Vec::new());
+    for range in networks {
+        let closed = nft.closed_chains(bridge, range)?;
+        let dropping = nft.dropping_chains(bridge, tap, VETH_PREFIX, range)?;
+        let mut found = blocked(&closed, legacy_iptables(range, bridge), bridge);
+        found.extend(dropping.iter().map(|chain| dropped(chain, bridge, tap)));
+        // Some tables serve both families.
+        found.retain(|firewall| !all.contains(firewall));
+        all.extend(found);
+        all_closed.extend(closed);
+    }
+    Ok((all_closed, all))
 }
 
 /// The rules of iptables-legacy that affect pods.

@@ -1,19 +1,20 @@
-//! The kernel's routes to pods of other nodes, and its VXLAN device.
+//! The kernel's routes to pods of other nodes, and their next hops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use hostnet::link::Ipv4Setting;
+use control::Ranges;
 use hostnet::neigh::Neighbour;
-use hostnet::{Link, LinkKind, Netlink, Route, VxlanOptions};
+use hostnet::{Netlink, Route};
 use ipnet::IpNet;
-use wire::{Mac, NextHop, PeerId, Vni};
+use wire::{Mac, NextHop, PeerId};
 
 use super::Table;
+use super::device::{Device, lower, vxlan_mac};
 use super::paths::{self, Gateway};
-use crate::rules::{PeerRoutes, kernel_vxlan_port, vxlan_device_of};
+use crate::rules::{IpFamily, PeerRoutes, vxlan_device_of};
 use crate::settings::Settings;
 
 /// Marks weft's routes (`rtm_protocol`). No other program in /etc/iproute2/rt_protos has it.
@@ -26,33 +27,26 @@ const FAULT: Duration = Duration::from_secs(60);
 /// Most neighbours that are remembered. Beyond it, they are read again.
 const MOST_KNOWN: usize = 10_000;
 
+/// A route that the kernel has refused, with its destination.
+pub type Refused = (IpNet, paths::Route);
+
 /// The routes of one router.
 #[derive(Debug)]
 pub struct KernelRoutes {
     netlink: Netlink,
-    range: IpNet,
-    device: Device,
+    ranges: Ranges,
+    /// By the family of the underlay.
+    devices: [Device; 2],
     /// The neighbours that were found last, by interface and address. The kernel forgets those that
     /// are silent.
     known: BTreeMap<(u32, IpAddr), Mac>,
-    /// Why there is no VXLAN device, although a route needed it, and since when.
-    device_fault: Option<(String, Instant)>,
+    /// Why there is no such device, although a route needed it, and since when.
+    device_faults: [Option<(String, Instant)>; 2],
     /// What the VXLAN device was told about each network: the peer's MAC address and its address on
     /// the underlay.
     told: BTreeMap<IpNet, (u32, Mac, IpAddr)>,
     /// Addresses of nodes behind the VXLAN device in the last run.
     left_vteps: BTreeSet<IpAddr>,
-}
-
-/// The wanted VXLAN device.
-#[derive(Debug)]
-struct Device {
-    name: String,
-    alias: String,
-    mac: Mac,
-    vni: Vni,
-    port: u16,
-    mtu: u16,
 }
 
 impl KernelRoutes {
@@ -61,25 +55,12 @@ impl KernelRoutes {
     /// # Errors
     /// The kernel does not answer.
     pub fn open(settings: &Settings, me: PeerId, mtu: u16) -> anyhow::Result<Self> {
-        let port = kernel_vxlan_port(settings.vxlan_port, settings.sleeve_port);
         Ok(Self {
             netlink: Netlink::open().context("open a netlink socket")?,
-            range: settings.range,
-            device: Device {
-                name: vxlan_device_of(&settings.bridge),
-                // With another one, the device is made anew.
-                alias: format!(
-                    "weft:{} VNI {} port {port} MTU {mtu}",
-                    settings.name,
-                    settings.vni.get()
-                ),
-                mac: vxlan_mac(me),
-                vni: settings.vni,
-                port,
-                mtu,
-            },
+            ranges: settings.ranges,
+            devices: IpFamily::ALL.map(|underlay| Device::new(settings, me, mtu, underlay)),
             known: BTreeMap::new(),
-            device_fault: None,
+            device_faults: [None, None],
             told: BTreeMap::new(),
             left_vteps: BTreeSet::new(),
         })
@@ -91,11 +72,10 @@ impl KernelRoutes {
     /// The kernel does not answer.
     pub fn left(&mut self, vteps: BTreeSet<IpAddr>) -> anyhow::Result<BTreeMap<IpNet, NextHop>> {
         self.left_vteps = vteps;
-        let device = self.netlink.link(&self.device.name)?;
-        let device = device.map(|device| device.index);
+        let devices = self.indices()?;
         let routes = self.routes()?.into_iter();
         let routes = routes.map(|route| {
-            let hop = match device.is_some() && route.oif == device {
+            let hop = match route.oif.is_some() && devices.contains(&route.oif) {
                 true => NextHop::Vxlan,
                 false => NextHop::Direct,
             };
@@ -104,9 +84,16 @@ impl KernelRoutes {
         Ok(routes.collect())
     }
 
+    /// The indices of the VXLAN devices that exist.
+    fn indices(&mut self) -> anyhow::Result<[Option<u32>; 2]> {
+        let devices = self.devices.each_ref();
+        let [four, six] = devices.map(|device| self.netlink.link(&device.name));
+        Ok([four?, six?].map(|link| Some(link?.index)))
+    }
+
     fn routes(&mut self) -> anyhow::Result<Vec<Route>> {
         let mut routes = self.netlink.routes_of(PROTOCOL)?;
-        routes.retain(|route| self.range.contains(&route.dst));
+        routes.retain(|route| self.ranges.contains(route.dst.addr()));
         Ok(routes)
     }
 
@@ -126,35 +113,41 @@ impl KernelRoutes {
         }))
     }
 
-    /// Gives the kernel the routes of the table, and deletes all others of weft. `host` is the
-    /// bridge's address, which packets of this node get. Returns the peers to which it refuses a
-    /// route.
+    /// Gives the kernel the routes of the table, and deletes all others of weft. `hosts` are the
+    /// bridge's addresses, which packets of this node get. Returns the routes
+    /// that it refuses.
     ///
     /// # Errors
     /// The kernel does not answer, or keeps a route.
-    pub fn apply(&mut self, table: &Table, host: IpAddr) -> anyhow::Result<Vec<(PeerId, NextHop)>> {
+    pub fn apply(&mut self, table: &Table, hosts: &[IpAddr]) -> anyhow::Result<Vec<Refused>> {
         let has = self.routes()?;
-        let mut hops = table.routes.values();
-        let uses_device = hops.any(|route| route.is_none_or(|route| route.hop == NextHop::Vxlan));
-        let device = match uses_device {
-            true => self.raise_device(host),
+        let indices = self.indices()?;
+        let is_used = IpFamily::ALL.map(|underlay| {
+            let index = indices[underlay as usize];
+            let is_kept = |route: &Route| table.routes.get(&route.dst) == Some(&None);
+            let mut wanted = table.routes.values().flatten();
+            wanted.any(|to| to.hop == NextHop::Vxlan && underlay.has(to.gateway.address))
+                || (index.is_some() && has.iter().any(|old| old.oif == index && is_kept(old)))
+        });
+        let devices = IpFamily::ALL.map(|underlay| match is_used[underlay as usize] {
+            true => self.raise_device(underlay, hosts),
             false => None,
-        };
+        });
         let mut refused = Vec::new();
         for (dst, wanted) in &table.routes {
             let Some(wanted) = wanted else {
                 continue;
             };
+            let own = own(*dst, hosts);
+            let device = devices[IpFamily::of(wanted.gateway.address) as usize];
             let set = match (wanted.hop, device) {
-                (NextHop::Vxlan, Some(device)) => {
-                    self.set_by_vxlan(*dst, wanted, device, host, &has)
-                }
+                (NextHop::Vxlan, Some(device)) => self.set_by_vxlan(own, wanted, device, &has),
                 (NextHop::Vxlan, None) => Err(anyhow::anyhow!("there is no VXLAN device")),
                 (NextHop::Direct, _) => self.set(
                     Route {
                         gateway: Some(wanted.gateway.address),
                         oif: Some(wanted.gateway.interface),
-                        ..own(*dst, host)
+                        ..own
                     },
                     &has,
                 ),
@@ -162,7 +155,7 @@ impl KernelRoutes {
             if let Err(error) = set {
                 let error = format!("{error:#}");
                 tracing::debug!(error, %dst, "cannot set a route to another node");
-                refused.push((wanted.peer, wanted.hop));
+                refused.push((*dst, *wanted));
             }
         }
         let surplus = has
@@ -171,33 +164,35 @@ impl KernelRoutes {
         for route in surplus {
             self.delete_one(route)?;
         }
-        if !uses_device {
-            self.device.lower(&mut self.netlink)?;
+        for (device, _) in self.devices.iter().zip(is_used).filter(|(_, used)| !used) {
+            lower(&mut self.netlink, &device.name)?;
         }
         Ok(refused)
     }
 
-    fn raise_device(&mut self, host: IpAddr) -> Option<u32> {
-        match self.device.raise(&mut self.netlink, host) {
-            Ok(index) => {
-                self.device_fault = None;
-                Some(index)
-            }
-            Err(error) => {
-                let fault = format!("the kernel has no VXLAN device: {error:#}");
-                self.device_fault = Some((fault, Instant::now()));
-                None
-            }
-        }
+    fn raise_device(&mut self, underlay: IpFamily, hosts: &[IpAddr]) -> Option<u32> {
+        let raised = self.devices[underlay as usize].raise(&mut self.netlink, hosts);
+        self.device_faults[underlay as usize] = raised.as_ref().err().map(|error| {
+            let fault = format!("the kernel has no VXLAN device: {error:#}");
+            (fault, Instant::now())
+        });
+        raised.ok()
     }
 
     fn delete_one(&mut self, route: &Route) -> anyhow::Result<()> {
         self.netlink.del_route(route)?;
-        if let Some((device, mac, _)) = self.told.remove(&route.dst) {
-            self.netlink.del_neighbour(device, route.dst.network())?;
-            if self.told.values().all(|(_, other, _)| *other != mac) {
-                self.netlink.del_vxlan_destination(device, mac)?;
-            }
+        let Some((device, mac, _)) = self.told.remove(&route.dst) else {
+            return Ok(());
+        };
+        let others = self.told.iter();
+        let others = others.filter(|(_, (of, other, _))| (*of, *other) == (device, mac));
+        let gateways: Vec<_> = others.map(|(dst, _)| inner_gateway(*dst, mac)).collect();
+        let gateway = inner_gateway(route.dst, mac);
+        if !gateways.contains(&gateway) {
+            self.netlink.del_neighbour(device, gateway)?;
+        }
+        if gateways.is_empty() {
+            self.netlink.del_vxlan_destination(device, mac)?;
         }
         Ok(())
     }
@@ -208,14 +203,14 @@ impl KernelRoutes {
     /// The kernel refuses.
     pub fn delete(&mut self, networks: &BTreeSet<IpNet>) -> anyhow::Result<()> {
         for route in self.netlink.routes_of(PROTOCOL)? {
-            if networks.contains(&route.dst) && !self.range.contains(&route.dst) {
+            if networks.contains(&route.dst) && !self.ranges.contains(route.dst.addr()) {
                 self.netlink.del_route(&route)?;
             }
         }
         Ok(())
     }
 
-    /// Deletes all routes, and the VXLAN device.
+    /// Deletes all routes, and the VXLAN devices.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -223,7 +218,8 @@ impl KernelRoutes {
         for route in self.routes()? {
             self.netlink.del_route(&route)?;
         }
-        self.device.lower(&mut self.netlink)
+        let mut devices = self.devices.iter();
+        devices.try_for_each(|device| lower(&mut self.netlink, &device.name))
     }
 
     fn set(&mut self, wanted: Route, has: &[Route]) -> anyhow::Result<()> {
@@ -236,32 +232,35 @@ impl KernelRoutes {
     /// The next hop is a neighbour of the device that nobody has to be asked for.
     fn set_by_vxlan(
         &mut self,
-        dst: IpNet,
+        own: Route,
         wanted: &paths::Route,
         device: u32,
-        host: IpAddr,
         has: &[Route],
     ) -> anyhow::Result<()> {
-        let (inner, mac) = (dst.network(), vxlan_mac(wanted.peer));
-        let told = (device, mac, wanted.gateway.address);
-        if self.told.get(&dst) != Some(&told) {
+        let (dst, mac) = (own.dst, vxlan_mac(wanted.peer));
+        let (inner, told) = (
+            inner_gateway(dst, mac),
+            (device, mac, wanted.gateway.address),
+        );
+        let route = Route {
+            gateway: Some(inner),
+            oif: Some(device),
+            onlink: inner.is_ipv4(),
+            ..own
+        };
+        // Whatever has removed the route may have removed the neighbour too.
+        if self.told.get(&dst) != Some(&told) || !has.iter().any(|old| old.carries_out(&route)) {
             self.netlink
                 .add_vxlan_destination(device, mac, wanted.gateway.address)?;
             self.netlink.add_neighbour(device, inner, mac)?;
             self.told.insert(dst, told);
         }
-        let route = Route {
-            gateway: Some(inner),
-            oif: Some(device),
-            onlink: true,
-            ..own(dst, host)
-        };
         self.set(route, has)
     }
 
-    /// Why there is no VXLAN device, although a route needed it.
-    pub fn device_fault(&self) -> Option<&str> {
-        let fault = self.device_fault.as_ref();
+    /// Why there is no VXLAN device for this underlay, although a route needed it.
+    pub fn device_fault(&self, underlay: IpFamily) -> Option<&str> {
+        let fault = self.device_faults[underlay as usize].as_ref();
         let fault = fault.filter(|(_, since)| since.elapsed() < FAULT);
         fault.map(|(fault, _)| fault.as_str())
     }
@@ -312,7 +311,8 @@ impl KernelRoutes {
                 NextHop::Vxlan => {
                     found.vteps.insert(route.gateway.address);
                     let mac = vxlan_mac(route.peer);
-                    found.neighbours.insert((self.device.name.clone(), mac));
+                    let device = &self.devices[IpFamily::of(route.gateway.address) as usize];
+                    found.neighbours.insert((device.name.clone(), mac));
                 }
             }
         }
@@ -348,7 +348,7 @@ impl KernelRoutes {
     }
 }
 
-/// Deletes the routes to addresses of these networks, or else all of weft, and the VXLAN device of the
+/// Deletes the routes to addresses of these networks, or else all of weft, and the VXLAN devices of the
 /// router with this bridge.
 ///
 /// # Errors
@@ -359,93 +359,25 @@ pub fn withdraw(netlink: &mut Netlink, bridge: &str, range: &[IpNet]) -> anyhow:
             netlink.del_route(&route)?;
         }
     }
-    if let Some(link) = netlink.link(&vxlan_device_of(bridge))? {
-        delete(netlink, &link)?;
-    }
-    Ok(())
+    let mut underlays = IpFamily::ALL.into_iter();
+    underlays.try_for_each(|underlay| lower(netlink, &vxlan_device_of(bridge, underlay)))
 }
 
-fn own(dst: IpNet, host: IpAddr) -> Route {
+/// The next hop on the VXLAN device. IPv6 refuses one for which another interface has a route.
+fn inner_gateway(dst: IpNet, peer: Mac) -> IpAddr {
+    match dst {
+        IpNet::V4(_) => dst.network(),
+        IpNet::V6(_) => peer.ipv6_link_local().into(),
+    }
+}
+
+fn own(dst: IpNet, hosts: &[IpAddr]) -> Route {
+    let family = IpFamily::from(dst);
     Route {
-        src: Some(host),
+        src: hosts.iter().copied().find(|host| family.has(*host)),
         protocol: PROTOCOL,
         // Another program's route to the same network comes first, and is never replaced.
         priority: Some(PRIORITY),
         ..Route::to(dst)
-    }
-}
-
-/// The MAC address of a node's VXLAN device. Others know it without asking.
-fn vxlan_mac(id: PeerId) -> Mac {
-    let [.., a, b, c, d, e, f] = id.0;
-    Mac::local([a, b, c, d, e, f])
-}
-
-fn delete(netlink: &mut Netlink, link: &Link) -> anyhow::Result<()> {
-    // It has no alias yet if the router was killed while it made the device.
-    let is_ours = link
-        .alias
-        .as_deref()
-        .is_none_or(|alias| alias.starts_with("weft:"));
-    if link.kind == Some(LinkKind::Vxlan) && is_ours {
-        netlink.delete_link(link.index)?;
-    }
-    Ok(())
-}
-
-impl Device {
-    /// Creates the device if it does not exist, and returns its index. Its address is that of the
-    /// bridge, because packets that leave by it may get the interface's address.
-    fn raise(&self, netlink: &mut Netlink, host: IpAddr) -> anyhow::Result<u32> {
-        let Self { name, alias, .. } = self;
-        let found = netlink.link(name)?;
-        let index = match &found {
-            Some(link) if (link.mac, &link.alias) == (self.mac, &Some(alias.clone())) => link.index,
-            found => {
-                if let Some(other) = found {
-                    delete(netlink, other)?;
-                }
-                let options = VxlanOptions {
-                    learning: false,
-                    // As the router's own. The inner packets have checksums.
-                    udp_csum: false,
-                    ..VxlanOptions::new(self.vni, self.port)
-                };
-                let index = netlink.add_vxlan(name, &options)?;
-                netlink.set_alias(index, alias)?;
-                netlink.set_mac(index, self.mac)?;
-                if hostnet::sysctl::has_ipv6() {
-                    netlink.set_no_link_local(index)?;
-                }
-                // Last, because interfaces with less than 1280 bytes have no IPv6.
-                netlink.set_mtu(index, self.mtu)?;
-                index
-            }
-        };
-        if found.is_none_or(|link| !link.up) {
-            let other = || format!("another program or device may use UDP port {}", self.port);
-            netlink.set_up(index).with_context(other)?;
-            if host.is_ipv4() {
-                // Answers may come by another next hop for a moment.
-                netlink.set_ipv4(index, Ipv4Setting::RpFilter, 2)?;
-                netlink.set_ipv4(index, Ipv4Setting::Forwarding, 1)?;
-            }
-        }
-        let address = IpNet::from(host);
-        let has = netlink.addresses(index)?;
-        for old in has.iter().filter(|old| **old != address) {
-            netlink.del_address(index, *old)?;
-        }
-        if !has.contains(&address) {
-            netlink.add_address(index, address)?;
-        }
-        Ok(index)
-    }
-
-    fn lower(&self, netlink: &mut Netlink) -> anyhow::Result<()> {
-        match netlink.link(&self.name)? {
-            Some(link) => delete(netlink, &link),
-            None => Ok(()),
-        }
     }
 }

@@ -91,11 +91,10 @@ impl Enforcement {
         conditions: Conditions,
     ) -> Self {
         let mut policies =
-            Policies::new(settings.name.clone(), settings.range, settings.kubernetes);
+            Policies::new(settings.name.clone(), settings.ranges, settings.kubernetes);
         pods.for_each(|(attachment, pod)| policies.add_pod(attachment, pod));
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
-            range: settings.range,
             marks: settings.policy_marks,
         };
         let keeper = match settings.network_policy {

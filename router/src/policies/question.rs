@@ -35,17 +35,34 @@ pub fn answer(
 ) -> Result<PolicyAnswer, String> {
     let clients = addresses(cluster, &question.from)?;
     let servers = addresses(cluster, &question.to)?;
-    // Nodes have addresses of both families.
     let pairs = clients
         .iter()
         .flat_map(|client| servers.iter().map(move |server| (*client, *server)));
     let mut pairs = pairs.filter(|(client, server)| client.is_ipv4() == server.is_ipv4());
-    let (client, server) = pairs.next().ok_or_else(|| {
+    let first = pairs.next().ok_or_else(|| {
         format!(
             "{} and {} have no addresses of one family",
             question.from, question.to
         )
     })?;
+    let judge = |pair| answer_for(cluster, pair, question, guarded, closed);
+    let mut answer = judge(first)?;
+    // A rule with an address block is about one family.
+    let other = pairs.find(|(client, _)| client.is_ipv4() != first.0.is_ipv4());
+    let other = other.map(judge).transpose()?;
+    answer.other_family = other
+        .filter(|other| other.allowed != answer.allowed)
+        .map(Box::new);
+    Ok(answer)
+}
+
+fn answer_for(
+    cluster: &Cluster,
+    (client, server): (IpAddr, IpAddr),
+    question: &PolicyQuestion,
+    guarded: &[Guarded],
+    closed: &Closed,
+) -> Result<PolicyAnswer, String> {
     let (protocol, port) = port(cluster, server, &question.port)?;
     let connection = Connection {
         client,
@@ -71,6 +88,7 @@ pub fn answer(
         ingress: judgement.ingress.as_ref().map(decision),
         remedies: remedies(cluster, &connection, &judgement, closed),
         not_enforced: None,
+        other_family: None,
     };
     let is_guarded = guarded.contains(&(protocol, port));
     if is_guarded && pod(cluster, client).is_some() && pod(cluster, server).is_none() {

@@ -9,24 +9,26 @@
 //! that may forbid something has a new generation, so all connections are judged again at their
 //! next packet.
 //!
+//! The rules judge both families, whatever the ranges are: another IPAM plugin may give pods any
+//! addresses.
+//!
 //! A `bridge` table (`frames`) drops what connection tracking does not see.
 
 mod frames;
+mod sets;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hostnet::nft::{
-    Base, Chain, ChainKind, Element, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule,
-    Set, Table, Tracked, Verdict, padded,
+    Base, Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Table,
+    Tracked, Verdict, padded,
 };
-use ipnet::IpNet;
-use policy::{DirectionTables, PortSet, PortSetId, Protocol, Tables};
+use policy::Tables;
 
 use crate::rules::{
-    ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, NEIGHBOUR_ADVERT, NFPROTO_IPV4,
-    NFPROTO_IPV6, PodInterface, SCTP, SYN, TCP, UDP, accept, drop_as, is, is_not, load, octets,
-    policy_table_of, rule,
+    ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
+    PodInterface, SYN, Side, TCP, accept, drop_as, is, is_not, load, lookup, policy_table_of, rule,
 };
 
 /// The group of logged packets for [`PacketLog`](hostnet::nft::PacketLog).
@@ -56,8 +58,6 @@ pub struct Enforced {
 pub struct PolicyRules {
     /// The bridge. Its name distinguishes two routers in one network namespace.
     pub bridge: String,
-    /// The address range of the pods. Its family is the only one that pods have.
-    pub range: IpNet,
     /// The bits of connections' marks that hold the generation. If there are none, every packet is
     /// judged.
     pub marks: u32,
@@ -82,13 +82,17 @@ impl Generation {
     }
 }
 
-/// Names of the sets.
+/// Names of the sets. Those with addresses exist for each family ([`IpFamily::name`]).
 const PEERS: &str = "peers";
 const NETWORKS: &str = "networks";
 const HAIRPIN: &str = "hairpin";
 const PORTS: &str = "ports";
 const GENERATION: &str = "generation";
 const AUDIT: &str = "audited_pods";
+
+/// Names of chains that exist for each family.
+const JUDGE: &str = "judge";
+const REMEMBER: &str = "remember";
 
 /// The registers. An address needs up to four.
 const ADDRESS: Register = Register::FIRST;
@@ -136,9 +140,6 @@ const INGRESS: Direction = Direction {
     counter: DENIED_INGRESS,
 };
 
-/// A key of four numbers. The program `nft` crashes if such a key begins with the result of another
-/// lookup, or has ranges and several fields.
-const WIDE: [Field; 1] = [Field::Ipv6];
 /// Before the chains of other programs, which may drop packets too.
 const BEFORE_FILTER: i32 = -10;
 /// `NF_CT_STATE_INVALID_BIT` and `NF_CT_STATE_UNTRACKED_BIT`.
@@ -171,18 +172,6 @@ impl PolicyRules {
         Some(Generation(u32::from_be_bytes(*number)))
     }
 
-    const fn family(&self) -> Field {
-        match self.range {
-            IpNet::V4(_) => Field::Ipv4,
-            IpNet::V6(_) => Field::Ipv6,
-        }
-    }
-
-    /// The register after an address.
-    fn second_address(&self) -> Register {
-        Register(if self.range.addr().is_ipv4() { 1 } else { 4 })
-    }
-
     fn connections(&self, enforced: &Enforced, generation: Generation) -> Table {
         let chain = |name: &str, at: Option<HookPoint>, rules| Chain {
             name: name.to_owned(),
@@ -193,10 +182,9 @@ impl PolicyRules {
             }),
             rules,
         };
-        let side = |direction: &Direction| {
-            let counter = direction.counter;
+        let denied = |direction: &Direction| {
             let mut denied = vec![
-                rule([Expr::Count(counter.to_owned())]),
+                rule([Expr::Count(direction.counter.to_owned())]),
                 log(DENIED),
                 rule([Expr::Verdict(Verdict::Drop)]),
             ];
@@ -204,56 +192,38 @@ impl PolicyRules {
                 // Otherwise its mark would be valid again when generations repeat.
                 denied.insert(0, rule(self.mark(Generation(0))));
             }
-            [
-                chain(direction.denied, None, denied),
-                chain(direction.chain, None, self.direction(direction)),
-            ]
+            chain(direction.denied, None, denied)
         };
-        let [denied_egress, egress] = side(&EGRESS);
-        let [denied_ingress, ingress] = side(&INGRESS);
+        let mut chains = vec![
+            denied(&EGRESS),
+            denied(&INGRESS),
+            chain("strays", None, strays()),
+            chain("audit", None, vec![log(AUDITED)]),
+        ];
+        for family in IpFamily::ALL {
+            let of_family = [
+                (EGRESS.chain, EGRESS.rules(family)),
+                (INGRESS.chain, INGRESS.rules(family)),
+                (REMEMBER, self.remember(family, generation)),
+                (JUDGE, judge(family)),
+            ];
+            chains.extend(of_family.map(|(name, rules)| chain(&family.name(name), None, rules)));
+        }
+        let (forward, input) = (self.forward(generation), self.input(generation));
+        chains.push(chain("forward", Some(HookPoint::Forward), forward));
+        chains.push(chain("input", Some(HookPoint::Input), input));
         Table {
             family: Family::Inet,
             name: self.table(),
             counters: [DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY]
                 .map(str::to_owned)
                 .to_vec(),
-            sets: self.sets(enforced, generation),
-            chains: vec![
-                denied_egress,
-                denied_ingress,
-                egress,
-                ingress,
-                chain("strays", None, self.strays()),
-                chain("audit", None, vec![log(AUDITED)]),
-                chain("remember", None, self.remember(generation)),
-                chain(
-                    "forward",
-                    Some(HookPoint::Forward),
-                    self.forward(generation),
-                ),
-                chain("input", Some(HookPoint::Input), self.input(generation)),
-            ],
+            sets: sets::all(enforced, generation),
+            chains,
         }
     }
 
     fn forward(&self, generation: Generation) -> Vec<Rule> {
-        let pair = || {
-            [
-                tracked(Tracked::Client(self.family()), ADDRESS),
-                tracked(Tracked::Server(self.family()), self.second_address()),
-            ]
-        };
-        let hairpin = || {
-            let found = find(HAIRPIN, ADDRESS, PORT_SET);
-            [pair().to_vec(), vec![zeros(PORT_KEY), found]].concat()
-        };
-        let judged = |direction: &Direction| {
-            rule([
-                tracked((direction.pod)(self.family()), ADDRESS),
-                find(direction.pods, ADDRESS, PROFILE),
-                jump(direction.chain),
-            ])
-        };
         let mut rules = self.remembered(generation);
         rules.extend([
             rule([
@@ -282,12 +252,9 @@ impl PolicyRules {
                 is_not(&[SYN]),
                 jump("strays"),
             ]),
-            rule([hairpin(), in_port_set(), vec![goto("remember")]].concat()),
-            rule([hairpin(), vec![goto(INGRESS.denied)]].concat()),
-            judged(&EGRESS),
-            judged(&INGRESS),
-            rule([goto("remember")]),
         ]);
+        let judged = |family: IpFamily| [family.packets(), vec![goto(&family.name(JUDGE))]];
+        rules.extend(IpFamily::ALL.map(|family| rule(judged(family).concat())));
         rules
     }
 
@@ -299,17 +266,17 @@ impl PolicyRules {
             accept(),
         ])];
         rules.extend(self.remembered(generation));
-        let server = tracked(Tracked::Server(self.family()), ADDRESS);
-        rules.extend([
-            rule([self.allowed(&EGRESS, PEERS), vec![goto("remember")]].concat()),
-            rule([
-                tracked(Tracked::Client(self.family()), ADDRESS),
-                find(EGRESS.pods, ADDRESS, PROFILE),
-                server,
-                find(PEERS, ADDRESS, CLASS),
-                goto(EGRESS.denied),
-            ]),
-        ]);
+        for family in IpFamily::ALL {
+            let remember = vec![goto(&family.name(REMEMBER))];
+            let allowed = [EGRESS.allows(family, PEERS), remember].concat();
+            let denied = [
+                find_side(family, Tracked::Client, EGRESS.pods, PROFILE),
+                find_side(family, Tracked::Server, PEERS, CLASS),
+                vec![goto(EGRESS.denied)],
+            ];
+            let both = [allowed, denied.concat()];
+            rules.extend(both.map(|rest| rule([family.packets(), rest].concat())));
+        }
         rules
     }
 
@@ -326,10 +293,10 @@ impl PolicyRules {
         ])]
     }
 
-    fn remember(&self, generation: Generation) -> Vec<Rule> {
+    fn remember(&self, family: IpFamily, generation: Generation) -> Vec<Rule> {
         let audited = |side: fn(Field) -> Tracked| {
-            let address = tracked(side(self.family()), ADDRESS);
-            rule([address, crate::rules::lookup(AUDIT, false), jump("audit")])
+            let address = tracked(side(family.field()), ADDRESS);
+            rule([address, lookup(&family.name(AUDIT), false), jump("audit")])
         };
         let mut rules = vec![audited(Tracked::Client), audited(Tracked::Server)];
         if self.marks != 0 {
@@ -350,149 +317,86 @@ impl PolicyRules {
             Expr::SetMark,
         ]
     }
+}
 
+impl Direction {
     /// Returns if the policies of the pod's profile allow the connection.
-    fn direction(&self, direction: &Direction) -> Vec<Rule> {
-        let pass = || vec![Expr::Verdict(Verdict::Return)];
-        vec![
-            rule([self.allowed(direction, PEERS), pass()].concat()),
-            rule([
-                tracked((direction.other)(self.family()), ADDRESS),
-                find(PEERS, ADDRESS, CLASS),
-                goto(direction.denied),
-            ]),
-            rule([self.allowed(direction, NETWORKS), pass()].concat()),
-            rule([goto(direction.denied)]),
-        ]
+    fn rules(&self, family: IpFamily) -> Vec<Rule> {
+        let (pass, deny) = (Expr::Verdict(Verdict::Return), goto(self.denied));
+        let rules = [
+            (self.allows(family, PEERS), &pass),
+            (find_side(family, self.other, PEERS, CLASS), &deny),
+            (self.allows(family, NETWORKS), &pass),
+            (Vec::new(), &deny),
+        ];
+        let rules = rules.map(|(condition, verdict)| [condition, vec![verdict.clone()]].concat());
+        rules.map(rule).to_vec()
     }
 
     /// Matches if policies allow the connection. `classes` is the map with the other side's class.
-    fn allowed(&self, direction: &Direction, classes: &str) -> Vec<Expr> {
-        let conditions = vec![
-            tracked((direction.pod)(self.family()), ADDRESS),
-            zeros(VERDICT_KEY),
-            find(direction.pods, ADDRESS, PROFILE),
-            tracked((direction.other)(self.family()), ADDRESS),
-            find(classes, ADDRESS, CLASS),
-            zeros(PORT_KEY),
-            find(direction.verdicts, VERDICT_KEY, PORT_SET),
+    fn allows(&self, family: IpFamily, classes: &str) -> Vec<Expr> {
+        let parts = [
+            vec![zeros(VERDICT_KEY)],
+            find_side(family, self.pod, self.pods, PROFILE),
+            find_side(family, self.other, classes, CLASS),
+            vec![zeros(PORT_KEY), find(self.verdicts, VERDICT_KEY, PORT_SET)],
+            in_port_set(),
         ];
-        [conditions, in_port_set()].concat()
+        parts.concat()
     }
+}
 
-    /// Packets without a connection: invalid ones, and neighbour discovery.
-    fn strays(&self) -> Vec<Rule> {
-        let (proto, source, destination, len) = match self.range {
-            IpNet::V4(_) => (NFPROTO_IPV4, 12, 16, 4),
-            IpNet::V6(_) => (NFPROTO_IPV6, 8, 24, 16),
-        };
-        let of_family = || vec![Expr::Meta(Meta::NfProto), is(&[proto])];
-        let mut rules = Vec::new();
-        if proto == NFPROTO_IPV6 {
-            rules.extend([NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(|kind| {
-                let exempt = vec![Expr::Verdict(Verdict::Return)];
-                rule([of_family(), is_icmpv6(kind), exempt].concat())
-            }));
-        }
-        for offset in [source, destination] {
+/// Judges a connection that this node forwards.
+fn judge(family: IpFamily) -> Vec<Rule> {
+    let after_address = Register(if family == IpFamily::V4 { 1 } else { 4 });
+    let hairpin = vec![
+        tracked(Tracked::Client(family.field()), ADDRESS),
+        tracked(Tracked::Server(family.field()), after_address),
+        zeros(PORT_KEY),
+        find(&family.name(HAIRPIN), ADDRESS, PORT_SET),
+    ];
+    let judged = |direction: &Direction| {
+        let pod = find_side(family, direction.pod, direction.pods, PROFILE);
+        rule([pod, vec![jump(&family.name(direction.chain))]].concat())
+    };
+    let remember = vec![goto(&family.name(REMEMBER))];
+    vec![
+        rule([hairpin.clone(), in_port_set(), remember.clone()].concat()),
+        rule([hairpin, vec![goto(INGRESS.denied)]].concat()),
+        judged(&EGRESS),
+        judged(&INGRESS),
+        rule(remember),
+    ]
+}
+
+/// Packets without a connection: invalid ones, and neighbour discovery.
+fn strays() -> Vec<Rule> {
+    let exempt = |kind| {
+        let pass = vec![Expr::Verdict(Verdict::Return)];
+        rule([IpFamily::V6.packets(), is_icmpv6(kind), pass].concat())
+    };
+    let mut rules = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(exempt).to_vec();
+    for family in IpFamily::ALL {
+        for side in [Side::Source, Side::Destination] {
             for pods in [EGRESS.pods, INGRESS.pods] {
                 let judged = vec![
-                    load(Base::Network, offset, len),
-                    find(pods, ADDRESS, PROFILE),
+                    family.load(side),
+                    find(&family.name(pods), ADDRESS, PROFILE),
                 ];
-                rules.push(rule([of_family(), judged, drop_as(DENIED_STRAY)].concat()));
+                let parts = [family.packets(), judged, drop_as(DENIED_STRAY)];
+                rules.push(rule(parts.concat()));
             }
         }
-        rules
     }
+    rules
+}
 
-    fn sets(&self, enforced: &Enforced, generation: Generation) -> Vec<Set> {
-        let verdicts = &enforced.verdicts;
-        let number = [Field::Number];
-        let map = |name: &str, key: &[Field], value: &[Field], elements| Set {
-            name: name.to_owned(),
-            key: key.to_vec(),
-            value: value.to_vec(),
-            ranges: false,
-            counts: false,
-            elements,
-        };
-        // Nodes have addresses of both families.
-        let is_of_family = |address: &IpAddr| address.is_ipv4() == self.range.addr().is_ipv4();
-        let of_direction = |direction: &Direction, tables: &DirectionTables| {
-            let pods = tables.pods.iter().filter(|(pod, _)| is_of_family(pod));
-            let pods = pods.map(|(pod, profile)| element(octets(*pod), profile.0));
-            let allowed = tables.verdicts.iter().map(|((profile, class), ports)| {
-                let numbers = [0, 0, profile.0, class.0].map(u32::to_be_bytes);
-                element(numbers.concat(), ports.0)
-            });
-            [
-                map(direction.pods, &[self.family()], &number, pods.collect()),
-                map(direction.verdicts, &WIDE, &number, allowed.collect()),
-            ]
-        };
-        let peers = verdicts.peers.iter();
-        let peers = peers.filter(|(address, _)| is_of_family(address));
-        let peers = peers.map(|(address, class)| element(octets(*address), class.0));
-        let hairpin = verdicts.hairpin.iter();
-        let hairpin = hairpin.filter(|(pod, _)| is_of_family(pod));
-        let hairpin = hairpin.map(|(pod, ports)| {
-            let pod = octets(*pod);
-            element([&pod[..], &pod].concat(), ports.0)
-        });
-        let port_sets = verdicts.port_sets.iter();
-        let port_sets = port_sets.flat_map(|(id, ports)| port_ranges(*id, ports));
-        let audited = enforced.audited.iter();
-        let audited = audited.filter(|address| is_of_family(address));
-        let audited = audited.map(|address| octets(*address).into());
-        let current = Element::from(generation.0.to_be_bytes().to_vec());
-        let [egress_pods, egress_verdicts] = of_direction(&EGRESS, &verdicts.egress);
-        let [ingress_pods, ingress_verdicts] = of_direction(&INGRESS, &verdicts.ingress);
-        vec![
-            map(PEERS, &[self.family()], &number, peers.collect()),
-            Set {
-                ranges: true,
-                ..map(NETWORKS, &[self.family()], &number, self.networks(verdicts))
-            },
-            egress_pods,
-            egress_verdicts,
-            ingress_pods,
-            ingress_verdicts,
-            map(
-                HAIRPIN,
-                &[self.family(), self.family()],
-                &number,
-                hairpin.collect(),
-            ),
-            Set {
-                ranges: true,
-                ..map(PORTS, &WIDE, &[], port_sets.collect())
-            },
-            map(AUDIT, &[self.family()], &[], audited.collect()),
-            // No rule uses it. The next router reads it.
-            map(GENERATION, &[Field::Ipv4], &[], BTreeSet::from([current])),
-        ]
-    }
-
-    /// Each class holds from its address up to the next.
-    fn networks(&self, verdicts: &Tables) -> BTreeSet<Element> {
-        let is_v4 = self.range.addr().is_ipv4();
-        let starts = verdicts.networks.iter();
-        let starts: Vec<_> = starts
-            .filter(|(address, _)| address.is_ipv4() == is_v4)
-            .map(|(address, class)| (octets(*address), class.0))
-            .collect();
-        let ends = starts.iter().skip(1).map(|(start, _)| Some(start.clone()));
-        let ends = ends.chain([None]);
-        let ranges = starts
-            .iter()
-            .zip(ends)
-            .map(|((start, class), end)| Element {
-                end,
-                ..element(start.clone(), *class)
-            });
-        ranges.collect()
-    }
+/// Looks up one side of the connection in the family's map.
+fn find_side(family: IpFamily, side: fn(Field) -> Tracked, map: &str, to: Register) -> Vec<Expr> {
+    vec![
+        tracked(side(family.field()), ADDRESS),
+        find(&family.name(map), ADDRESS, to),
+    ]
 }
 
 /// Logs packets of clients. Those of servers belong to connections that were allowed before.
@@ -507,50 +411,6 @@ fn log(prefix: &str) -> Rule {
             prefix: prefix.to_owned(),
         },
     ])
-}
-
-/// The ranges of a set of ports. Their keys are the set's ID, the protocol and the port.
-fn port_ranges(id: PortSetId, ports: &PortSet) -> Vec<Element> {
-    let key = |protocol: u8, port: u16, last: u8| {
-        let [high, low] = port.to_be_bytes();
-        let words = [
-            [0; 4],
-            id.0.to_be_bytes(),
-            [protocol, 0, 0, 0],
-            [high, low, 0, last],
-        ];
-        words.concat()
-    };
-    let range = |protocols: (u8, u8), ports: (u16, u16)| Element {
-        key: key(protocols.0, ports.0, 0),
-        // Larger than the key of the last port, and smaller than the next one.
-        end: Some(key(protocols.1, ports.1, 1)),
-        value: Vec::new(),
-    };
-    let elements = ports.ranges().flat_map(|(protocol, ports)| {
-        let ports = (*ports.start(), *ports.end());
-        match protocol {
-            Protocol::Tcp => vec![range((TCP, TCP), ports)],
-            Protocol::Udp => vec![range((UDP, UDP), ports)],
-            Protocol::Sctp => vec![range((SCTP, SCTP), ports)],
-            Protocol::Other => [
-                (0, TCP - 1),
-                (TCP + 1, UDP - 1),
-                (UDP + 1, SCTP - 1),
-                (SCTP + 1, u8::MAX),
-            ]
-            .map(|protocols| range(protocols, (0, u16::MAX)))
-            .to_vec(),
-        }
-    });
-    elements.collect()
-}
-
-fn element(key: Vec<u8>, number: u32) -> Element {
-    Element {
-        value: number.to_be_bytes().to_vec(),
-        ..Element::from(key)
-    }
 }
 
 /// Matches if the set of ports contains the server's port.

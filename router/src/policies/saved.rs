@@ -1,7 +1,6 @@
 //! The state that survives a restart, as JSON.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -39,16 +38,13 @@ impl Policies {
             let node = Announcement::node(addresses, overlay_addresses);
             let mut names: HashMap<_, Vec<_>> = HashMap::new();
             for (name, pod) in peer.names.iter() {
-                names
-                    .entry(Arc::as_ptr(pod))
-                    .or_default()
-                    .push(name.to_owned());
+                let key = (&pod.namespace, &pod.name);
+                names.entry(key).or_default().push(name.to_owned());
             }
-            let mut names = |pod| names.remove(&Arc::as_ptr(pod)).unwrap_or_default();
-            let pods = peer
-                .pods
-                .iter()
-                .map(|pod| Announcement::pod(pod, names(pod)));
+            let pods = peer.pods.iter().map(|pod| {
+                let names = names.get(&(&pod.namespace, &pod.name));
+                Announcement::pod(pod, names.cloned().unwrap_or_default())
+            });
             (*id, peer.name.clone(), pods.chain([node]).collect())
         });
         let state = State {

@@ -7,7 +7,7 @@ use super::*;
 const SERVER: &str = "10.32.0.2";
 const CLIENT: &str = "10.40.0.3";
 
-fn range() -> IpNet {
+fn range() -> Ranges {
     "10.32.0.0/12".parse().unwrap()
 }
 

@@ -3,23 +3,25 @@
 //! - Other machines reach containers by published ports only. Docker protects its networks like
 //!   this, and weft's exception in the host's firewall would open them.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use control::PublishedPorts;
 use hostnet::nft::{
-    Base, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Operator, Rule, Table, Tracked,
+    Base, ChainKind, Expr, Family, Hook, HookPoint, Meta, Operator, Rule, Table, Tracked,
 };
 use ipnet::IpNet;
 
+use super::Side::{Destination, Source};
 use super::{
-    DST_NAT, DockerShare, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings, SECOND, UNPUBLISHED,
-    accept, chain, constant, drop_as, filter, flags, is, is_ipv4, is_not, jump, load, octets, rule,
-    table_of, within,
+    DST_NAT, DockerShare, IpFamily, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings, SECOND,
+    UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4, is_not, jump, load,
+    octets, rule, table_of, within,
 };
 
 /// The chain for connections to this machine.
 const PUBLISHED: &str = "published";
 const LOOPBACK_NET: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
+const LOOPBACK_IPV6: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
 /// `NF_CT_STATE_BIT` of answers and of errors about a connection.
 const ANSWERS: u32 = 0b110;
 
@@ -45,15 +47,13 @@ impl RuleSettings {
     ) -> Table {
         let (mut published, mut hairpin) = (Vec::new(), Vec::new());
         for pod in pods.filter(|pod| !pod.ports.is_empty()) {
-            let Some(&address) = pod.addresses.iter().find(|own| self.range.contains(*own)) else {
-                continue;
-            };
-            published.extend(
-                pod.ports
-                    .iter()
-                    .flat_map(|ports| self.publish(ports, address)),
-            );
-            hairpin.push(self.hairpin(address));
+            for range in self.ranges.networks() {
+                let Some(&address) = pod.addresses.iter().find(|own| range.contains(*own)) else {
+                    continue;
+                };
+                published.extend(pod.ports.iter().flat_map(|ports| publish(ports, address)));
+                hairpin.push(self::hairpin(range, address));
+            }
         }
         let is_wanted = containers.docker != DockerShare::NoNetwork
             || containers.is_used
@@ -64,11 +64,15 @@ impl RuleSettings {
                 is(&RTN_LOCAL.to_ne_bytes()),
                 jump(PUBLISHED),
             ];
-            vec![rule([&self.of_family(), &is_local[..]].concat())]
+            vec![rule(is_local)]
         };
-        // The kernel would refuse such packets, but only after they are translated.
-        let to_loopback = [is_ipv4(), within(16, LOOPBACK_NET, is), vec![accept()]];
-        let arriving = [vec![rule(to_loopback.concat())], to_machine()].concat();
+        let untranslated = |network| {
+            let spared = rule([Destination.within(network, is), vec![accept()]].concat());
+            [vec![spared], to_machine()].concat()
+        };
+        // The kernel would refuse other machines' packets to 127.0.0.1, but only after they are
+        // translated. It never routes from ::1, and clients try 127.0.0.1 after a refusal.
+        let (arriving, sent) = (untranslated(LOOPBACK_NET), untranslated(LOOPBACK_IPV6));
         let nat = |at, priority| {
             let kind = ChainKind::Nat;
             Some(Hook { kind, at, priority })
@@ -81,7 +85,7 @@ impl RuleSettings {
                 self.no_loopback().to_vec(),
             ),
             chain("prerouting", nat(HookPoint::PreRouting, -100), arriving),
-            chain("output", nat(HookPoint::Output, -100), to_machine()),
+            chain("output", nat(HookPoint::Output, -100), sent),
             chain(
                 "forward",
                 filter(HookPoint::Forward, 0),
@@ -103,87 +107,26 @@ impl RuleSettings {
         }
     }
 
-    /// One rule if the ports keep their numbers, and otherwise one for each.
-    fn publish(&self, ports: &PublishedPorts, to: IpAddr) -> Vec<Rule> {
-        let (_, _, destination, len) = self.addresses();
-        let mut condition = self.of_family().to_vec();
-        match ports.address {
-            Some(address) if address.is_ipv4() != to.is_ipv4() => return Vec::new(),
-            Some(address) if !address.is_unspecified() => {
-                condition.extend([load(Base::Network, destination, len), is(&octets(address))]);
-            }
-            _ => {}
-        }
-        condition.extend([
-            Expr::Meta(Meta::L4Proto),
-            is(&[ports.protocol]),
-            load(Base::Transport, 2, 2),
-        ]);
-        let family = if to.is_ipv4() {
-            Field::Ipv4
-        } else {
-            Field::Ipv6
-        };
-        let translate = |port| [constant(&octets(to)), Expr::Translate { family, port }];
-        if ports.host == ports.container {
-            let last = ports.host.saturating_add(ports.count.saturating_sub(1));
-            let between = [(Operator::AtLeast, ports.host), (Operator::AtMost, last)];
-            let between = between
-                .map(|(operator, port)| Expr::Compare(operator, port.to_be_bytes().to_vec()));
-            return vec![rule([&condition[..], &between, &translate(None)].concat())];
-        }
-        let pairs = (ports.host..=u16::MAX).zip(ports.container..=u16::MAX);
-        let one = |(host, container): (u16, u16)| {
-            let port = Expr::Constant {
-                value: container.to_be_bytes().to_vec(),
-                to: SECOND,
-            };
-            rule(
-                [
-                    &condition[..],
-                    &[is(&host.to_be_bytes()), port],
-                    &translate(Some(SECOND)),
-                ]
-                .concat(),
-            )
-        };
-        pairs.take(ports.count.into()).map(one).collect()
-    }
-
-    /// A container would answer another one directly, under an address that it has not asked for.
-    fn hairpin(&self, to: IpAddr) -> Rule {
-        let (_, source, destination, len) = self.addresses();
-        let parts = [
-            &self.of_family()[..],
-            &[load(Base::Network, destination, len), is(&octets(to))],
-            &within(source, self.range, is),
-            &flags(Tracked::Status, DST_NAT, is_not),
-            &[Expr::Masquerade],
-        ];
-        rule(parts.concat())
-    }
-
     /// Docker masquerades all that leaves its bridge, also for other nodes' pods. The first
     /// translation of a connection counts, and this one changes nothing.
     fn same_source(&self, containers: ContainerRules) -> Option<Rule> {
+        let range = self.ranges.ring();
         let parts = [
-            &self.of_family()[..],
-            &[Expr::Meta(Meta::OutName), is_not(&self.bridge_name())],
-            &within(12, self.range, is),
-            &within(16, self.range, is),
-            &[load(Base::Network, 12, 4), Expr::TranslateSource],
+            &[Expr::Meta(Meta::OutName), is_not(&self.bridge_name())][..],
+            &Source.within(range, is),
+            &Destination.within(range, is),
+            &[IpFamily::V4.load(Source), Expr::TranslateSource],
         ];
-        let is_needed = containers.docker != DockerShare::NoNetwork && self.range.addr().is_ipv4();
+        let is_needed = containers.docker != DockerShare::NoNetwork && range.addr().is_ipv4();
         is_needed.then(|| rule(parts.concat()))
     }
 
     /// For published ports on 127.0.0.1, the kernel routes such addresses by the bridge
     /// (CVE-2020-8558). Answers still have the bridge's address here.
     fn no_loopback(&self) -> [Rule; 2] {
-        let of_bridge = vec![Expr::Meta(Meta::InName), is(&self.bridge_name())];
         [12, 16].map(|offset| {
             let parts = [
-                of_bridge.clone(),
+                self.of_bridge(),
                 is_ipv4(),
                 within(offset, LOOPBACK_NET, is),
                 drop_as(LOOPBACK),
@@ -195,28 +138,82 @@ impl RuleSettings {
     /// A host is the way to the containers of all hosts. Without masquerading, the operator routes
     /// the range.
     fn unpublished(&self, containers: ContainerRules) -> Vec<Rule> {
-        let (_, source, destination, _) = self.addresses();
-        let closed = Some(self.range)
-            .filter(|_| containers.is_used)
-            .or(containers.docker.addresses());
-        let Some(closed) = closed.filter(|_| self.masquerade) else {
+        let closed = self.ranges.networks().filter_map(|range| {
+            let of_docker = containers.docker.addresses();
+            let closed = match containers.is_used {
+                true => range,
+                false => of_docker.filter(|_| range == self.ranges.ring())?,
+            };
+            let parts = [
+                &Source.within(range, is_not)[..],
+                &Destination.within(closed, is),
+                &flags(Tracked::State, ANSWERS, is),
+                &drop_as(UNPUBLISHED),
+            ];
+            Some(rule(parts.concat()))
+        });
+        let closed: Vec<_> = closed.collect();
+        if closed.is_empty() || !self.masquerade {
             return Vec::new();
-        };
-        let parts = [
-            &self.of_family()[..],
-            &within(source, self.range, is_not),
-            &within(destination, closed, is),
-            &flags(Tracked::State, ANSWERS, is),
-            &drop_as(UNPUBLISHED),
+        }
+        let passed = [
+            self.of_bridge(),
+            flags(Tracked::Status, DST_NAT, is_not).to_vec(),
         ];
-        vec![
-            rule([Expr::Meta(Meta::InName), is(&self.bridge_name()), accept()]),
-            rule([&flags(Tracked::Status, DST_NAT, is_not)[..], &[accept()]].concat()),
-            rule(parts.concat()),
-        ]
+        let passed = passed.map(|condition| rule([condition, vec![accept()]].concat()));
+        [passed.to_vec(), closed].concat()
     }
+}
 
-    pub(super) fn of_family(&self) -> [Expr; 2] {
-        [Expr::Meta(Meta::NfProto), is(&[self.addresses().0])]
+/// One rule if the ports keep their numbers, and otherwise one for each.
+fn publish(ports: &PublishedPorts, to: IpAddr) -> Vec<Rule> {
+    let mut condition = IpFamily::of(to).packets();
+    match ports.address {
+        Some(address) if address.is_ipv4() != to.is_ipv4() => return Vec::new(),
+        Some(address) if !address.is_unspecified() => {
+            condition.extend([IpFamily::of(to).load(Destination), is(&octets(address))]);
+        }
+        _ => {}
     }
+    condition.extend([
+        Expr::Meta(Meta::L4Proto),
+        is(&[ports.protocol]),
+        load(Base::Transport, 2, 2),
+    ]);
+    let family = IpFamily::of(to).field();
+    let translate = |port| [constant(&octets(to)), Expr::Translate { family, port }];
+    if ports.host == ports.container {
+        let last = ports.host.saturating_add(ports.count.saturating_sub(1));
+        let between = [(Operator::AtLeast, ports.host), (Operator::AtMost, last)];
+        let between =
+            between.map(|(operator, port)| Expr::Compare(operator, port.to_be_bytes().to_vec()));
+        return vec![rule([&condition[..], &between, &translate(None)].concat())];
+    }
+    let pairs = (ports.host..=u16::MAX).zip(ports.container..=u16::MAX);
+    let one = |(host, container): (u16, u16)| {
+        let port = Expr::Constant {
+            value: container.to_be_bytes().to_vec(),
+            to: SECOND,
+        };
+        rule(
+            [
+                &condition[..],
+                &[is(&host.to_be_bytes()), port],
+                &translate(Some(SECOND)),
+            ]
+            .concat(),
+        )
+    };
+    pairs.take(ports.count.into()).map(one).collect()
+}
+
+/// A container would answer another one directly, under an address that it has not asked for.
+fn hairpin(range: IpNet, to: IpAddr) -> Rule {
+    let parts = [
+        &Destination.within(to.into(), is)[..],
+        &Source.within(range, is),
+        &flags(Tracked::Status, DST_NAT, is_not),
+        &[Expr::Masquerade],
+    ];
+    rule(parts.concat())
 }

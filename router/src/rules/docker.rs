@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::guard::router_advertisements;
 use super::{
     ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, chain, containers_table_of, drop_as,
-    filter, is, is_ipv4, is_not, jump, rule, within,
+    filter, is, is_ipv4, is_ipv6, is_not, jump, rule, within,
 };
 
 /// Docker calls its ports `veth` and seven hexadecimal digits. Other programs have other lengths.
@@ -63,20 +63,28 @@ impl RuleSettings {
         ];
         // The rules cannot tell the bridge of a port. But Docker has no other network in the range.
         let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
-        let sources = [(is_arp, 14), (is_ipv4(), 12)].map(|(protocol, offset)| {
+        let of_ipv4 = [(is_arp, 14), (is_ipv4(), 12)].map(|(protocol, offset)| {
             let others = share.addresses().map(|own| within(offset, own, is_not));
             let parts = [
                 protocol,
-                within(offset, self.range, is),
+                within(offset, self.ranges.ring(), is),
                 others.unwrap_or_default(),
             ];
             rule([parts.concat(), drop_as(SPOOFED_ADDRESS)].concat())
+        });
+        // Docker gives out no counterparts.
+        let of_ipv6 = self.ranges.embedded().map(|range| {
+            rule([is_ipv6(), within(8, range, is), drop_as(SPOOFED_ADDRESS)].concat())
         });
         let to_tap = [Expr::Meta(Meta::OutName), is(&padded(&self.tap))];
         let of_veth = [Expr::Meta(Meta::InName), is(DOCKER_PREFIX)];
         let advertises = rule([&to_tap, &of_veth, &router_advertisements()[..]].concat());
         let chains = vec![
-            chain(OF_DOCKER, None, sources.to_vec()),
+            chain(
+                OF_DOCKER,
+                None,
+                of_ipv4.into_iter().chain(of_ipv6).collect(),
+            ),
             chain(
                 "prerouting",
                 filter(HookPoint::PreRouting, -351),

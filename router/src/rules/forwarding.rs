@@ -18,18 +18,18 @@
 //! - A packet of the node's endpoint to another network shows that pods get out (`connectivity`). It
 //!   is counted and dropped where it would leave.
 
-use std::collections::BTreeSet;
-
 use hostnet::nft::{
-    Base, Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Table,
+    Base, Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Set, Table,
     Tracked, Verdict, padded,
 };
 use ipnet::IpNet;
 
+use super::Side::{Destination, Source};
 use super::{
-    ACK, DST_NAT, ForPods, LEFT, NFPROTO_IPV4, NFPROTO_IPV6, OTHER_NETWORK, OUTSIDE_SOURCE,
+    ACK, DST_NAT, ForPods, IpFamily, LEFT, OTHER_NETWORK, OUTSIDE_SOURCE, OuterInterfaces,
     PeerRoutes, ROUTER_PORT, RTN_LOCAL, RuleSettings, STALE_ROUTE, STRANGER, SYN, TCP, UDP, accept,
-    drop_as, flags, is, is_not, load, lookup, octets, rule, set, vxlan_device_of, within,
+    chain, drop_as, filter, flags, is, is_not, jump, load, lookup, octets, rule, set,
+    vxlan_device_of,
 };
 use crate::connectivity::endpoint::{LEAVING_SEQUENCE, beyond};
 
@@ -41,6 +41,8 @@ const SRCNAT: i32 = 100;
 const LAST: i32 = i32::MAX;
 /// The set of interfaces that forward because of weft alone.
 const FOR_PODS: &str = "forward_for_pods";
+/// The set of interfaces that [`RuleSettings::of_other_networks`] would mistake by their names.
+const NAMESAKES: &str = "namesakes";
 /// The chains for packets with a pod's address from other interfaces than the bridge: to this
 /// machine, and through it.
 const FROM_OUTSIDE: &str = "from_outside";
@@ -51,108 +53,61 @@ const UNTRACKED: &str = "untracked";
 impl RuleSettings {
     pub(super) fn forwarding(
         &self,
-        for_pods: &ForPods,
+        outer: &OuterInterfaces,
         routes: &PeerRoutes,
         knows_way_back: bool,
     ) -> Table {
-        let chain = |name: &str, kind, at, priority, rules| Chain {
-            name: name.to_owned(),
-            hook: Some(Hook { kind, at, priority }),
-            rules,
-        };
-        let raw = |name, at, rules| chain(name, ChainKind::Filter, at, RAW, rules);
-        let filter = |name, at, rules| chain(name, ChainKind::Filter, at, FILTER, rules);
-        let vxlan_device = padded(&vxlan_device_of(&self.bridge));
-        let mut translated = vec![
-            self.own_sources(&self.bridge_name()),
-            self.own_sources(&vxlan_device),
-        ];
-        if self.masquerade {
-            translated.extend(self.masquerade_rules());
+        let devices = IpFamily::ALL.map(|underlay| vxlan_device_of(&self.bridge, underlay));
+        let mut counters = [
+            ROUTER_PORT,
+            OUTSIDE_SOURCE,
+            STRANGER,
+            STALE_ROUTE,
+            OTHER_NETWORK,
+        ]
+        .map(str::to_owned)
+        .to_vec();
+        let mut sets = self.peer_sets(routes);
+        sets.push(interfaces(
+            NAMESAKES,
+            outer.namesakes.iter().chain(&devices),
+        ));
+        let (mut chains, mut leaving) = (Vec::new(), Vec::new());
+        for range in self.ranges.networks() {
+            let family = IpFamily::from(range);
+            let for_pods = outer.for_pods.get(&range).into_iter();
+            let for_pods = for_pods.flat_map(|found| &found.interfaces);
+            counters.push(family.name(LEFT));
+            sets.push(interfaces(&family.name(FOR_PODS), for_pods));
+            chains.extend(self.peer_chains(range));
+            chains.extend(self.outside_chains(range, knows_way_back));
+            leaving.extend([self.leaving(family), self.leaving_to_range(range)]);
         }
-        let of_bridge = vec![Expr::Meta(Meta::InName), is(&self.bridge_name())];
-        let elsewhere = vec![Expr::Meta(Meta::OutName), is_not(&self.bridge_name())];
-        let [mut to_machine, mut to_overlay] = self.entering();
-        if knows_way_back {
-            let no_way_back = [Expr::SourceInterface, is(&[0; 4])];
-            to_machine.extend(no_way_back.clone());
-            to_overlay.extend(no_way_back);
-        }
-        let outside = |condition: Vec<Expr>| rule([condition, drop_as(OUTSIDE_SOURCE)].concat());
-        let mut from_outside = self.router_ports(&[]);
-        from_outside.extend(self.peer_sources());
-        from_outside.push(outside(to_machine));
-        let mut through = self.peer_sources().to_vec();
-        through.push(outside(to_overlay));
-        let [from_peer, to_peer] = self.peer_chains();
-        let mut received = vec![self.outside_sources(FROM_OUTSIDE)];
-        received.extend(self.router_ports(&of_bridge));
-        let mut forwarded = vec![self.between_pods(), self.outside_sources(THROUGH)];
-        if let Some(of_others) = self.of_other_networks() {
-            let leaves = [Expr::Meta(Meta::OutName), is_not(b"weft")];
-            received.extend(self.router_ports(&of_others));
-            forwarded.extend(self.router_ports(&[&of_others[..], &leaves].concat()));
-            forwarded.push(self.entering_from(&of_others));
-        }
-        forwarded.extend(self.strangers(&for_pods.bridges));
-        forwarded.extend(self.router_ports(&[of_bridge, elsewhere].concat()));
-        received.push(self.only_vteps());
         let ports = [self.vxlan_port, self.kernel_vxlan_port()];
         let untracked = |side| ports.map(|port| self.vxlan(side, port)).to_vec();
-        let jumped_to = |name: &str, rules| Chain {
-            name: name.to_owned(),
-            hook: None,
-            rules,
-        };
-        let for_pods = set(
-            FOR_PODS,
-            &[Field::Interface],
-            for_pods
-                .interfaces
-                .iter()
-                .map(|name| padded(name).into())
-                .collect(),
-        );
+        let nat = Some(Hook {
+            kind: ChainKind::Nat,
+            at: HookPoint::PostRouting,
+            priority: SRCNAT,
+        });
+        let (arriving, sent) = (untracked(Meta::InName), untracked(Meta::OutName));
+        let forwarded = self.forwarded(outer);
+        chains.extend([
+            chain(UNTRACKED, None, self.untracked()),
+            chain("accounting", None, vec![accounting()]),
+            chain("prerouting", filter(HookPoint::PreRouting, RAW), arriving),
+            chain("output", filter(HookPoint::Output, RAW), sent),
+            chain("input", filter(HookPoint::Input, FILTER), self.received()),
+            chain("forward", filter(HookPoint::Forward, FILTER), forwarded),
+            chain("postrouting", nat, self.translated(&devices)),
+            chain("leaving", filter(HookPoint::PostRouting, LAST), leaving),
+        ]);
         Table {
             family: Family::Inet,
             name: self.table(),
-            counters: [
-                ROUTER_PORT,
-                OUTSIDE_SOURCE,
-                STRANGER,
-                STALE_ROUTE,
-                OTHER_NETWORK,
-                LEFT,
-            ]
-            .map(str::to_owned)
-            .to_vec(),
-            sets: [vec![for_pods], self.peer_sets(routes).to_vec()].concat(),
-            chains: vec![
-                from_peer,
-                to_peer,
-                jumped_to(FROM_OUTSIDE, from_outside),
-                jumped_to(THROUGH, through),
-                jumped_to(UNTRACKED, self.untracked().to_vec()),
-                jumped_to("accounting", vec![accounting()]),
-                raw("prerouting", HookPoint::PreRouting, untracked(Meta::InName)),
-                raw("output", HookPoint::Output, untracked(Meta::OutName)),
-                filter("input", HookPoint::Input, received),
-                filter("forward", HookPoint::Forward, forwarded),
-                chain(
-                    "postrouting",
-                    ChainKind::Nat,
-                    HookPoint::PostRouting,
-                    SRCNAT,
-                    translated,
-                ),
-                chain(
-                    "leaving",
-                    ChainKind::Filter,
-                    HookPoint::PostRouting,
-                    LAST,
-                    vec![self.leaving(), self.leaving_to_range()],
-                ),
-            ],
+            counters,
+            sets,
+            chains,
         }
     }
 
@@ -160,125 +115,121 @@ impl RuleSettings {
         padded(&self.bridge)
     }
 
+    /// Matches packets that arrive on the bridge.
+    pub(super) fn of_bridge(&self) -> Vec<Expr> {
+        vec![Expr::Meta(Meta::InName), is(&self.bridge_name())]
+    }
+
+    /// The rules for packets to this machine.
+    fn received(&self) -> Vec<Rule> {
+        let networks = self.ranges.networks();
+        let mut rules: Vec<_> = networks
+            .map(|range| self.outside_sources(range, FROM_OUTSIDE))
+            .collect();
+        rules.extend(self.router_ports(&self.of_bridge()));
+        if let Some(of_others) = self.of_other_networks() {
+            rules.extend(self.router_ports(&of_others));
+        }
+        rules.extend(IpFamily::ALL.map(|underlay| self.only_vteps(underlay)));
+        rules
+    }
+
+    /// The rules for packets through this machine.
+    fn forwarded(&self, outer: &OuterInterfaces) -> Vec<Rule> {
+        let networks = || self.ranges.networks();
+        let mut rules: Vec<_> = networks().map(|range| self.between_pods(range)).collect();
+        rules.extend(networks().map(|range| self.outside_sources(range, THROUGH)));
+        if let Some(of_others) = self.of_other_networks() {
+            let leaves = [Expr::Meta(Meta::OutName), is_not(b"weft")];
+            rules.extend(self.router_ports(&[&of_others[..], &leaves].concat()));
+            rules.extend(networks().map(|range| entering_from(&of_others, range)));
+        }
+        for range in networks() {
+            rules.extend(strangers(range.into(), outer.for_pods.get(&range)));
+        }
+        let elsewhere = vec![Expr::Meta(Meta::OutName), is_not(&self.bridge_name())];
+        rules.extend(self.router_ports(&[self.of_bridge(), elsewhere].concat()));
+        rules
+    }
+
+    /// The rules that masquerade. `devices` are those of the kernel path.
+    fn translated(&self, devices: &[String]) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for range in self.ranges.networks() {
+            let inwards = [&self.bridge].into_iter().chain(devices);
+            rules.extend(inwards.map(|device| own_sources(range, device)));
+        }
+        if self.masquerade {
+            let to_bridge = [Expr::Meta(Meta::OutName), is(&self.bridge_name()), accept()];
+            rules.push(rule(to_bridge));
+            rules.extend(self.ranges.networks().map(masquerade));
+        }
+        rules
+    }
+
     /// Leads to a chain for packets with a pod's address that do not come from the bridge.
-    fn outside_sources(&self, chain: &str) -> Rule {
-        let (proto, source, _, len) = self.addresses();
-        rule([
+    fn outside_sources(&self, range: IpNet, chain: &str) -> Rule {
+        let elsewhere = vec![
             Expr::Meta(Meta::InName),
             is_not(&self.bridge_name()),
             // Packets of this machine to itself.
             is_not(&padded("lo")),
-            Expr::Meta(Meta::NfProto),
-            is(&[proto]),
-            load(Base::Network, source, len),
-            Expr::Mask(octets(self.range.netmask())),
-            is(&octets(self.range.network())),
-            Expr::Verdict(Verdict::Jump(chain.to_owned())),
-        ])
+        ];
+        let chain = vec![jump(&IpFamily::from(range).name(chain))];
+        rule([elsewhere, Source.within(range, is), chain].concat())
     }
 
-    /// Of [`Self::outside_sources`], the packets that enter this machine, and those that enter the
-    /// overlay: `br_netfilter` also passes frames that stay on another bridge. Packets with a route
-    /// back to their interface are excepted, because another plugin may give addresses of the range
-    /// to interfaces of its own. Without masquerading, pods reach other nodes and their Services
-    /// under their own address.
-    fn entering(&self) -> [Vec<Expr>; 2] {
-        let (_, _, destination, len) = self.addresses();
+    /// The chains of [`Self::outside_sources`]. They drop the packets that enter this machine, and
+    /// those that enter the overlay: `br_netfilter` also passes frames that stay on another bridge.
+    /// Packets with a route back to their interface are excepted, because another plugin may give
+    /// addresses of the range to interfaces of its own. Without masquerading, pods reach other nodes
+    /// and their Services under their own address.
+    fn outside_chains(&self, range: IpNet, knows_way_back: bool) -> [Chain; 2] {
+        let family = IpFamily::from(range);
         let mut to_machine = Vec::new();
         let mut to_overlay = vec![Expr::Meta(Meta::OutName), is(&self.bridge_name())];
         if !self.masquerade {
-            to_machine = vec![
-                load(Base::Network, destination, len),
-                Expr::Mask(octets(self.range.netmask())),
-                is(&octets(self.range.network())),
-            ];
-            to_overlay.extend([
-                Expr::Tracked {
-                    key: Tracked::Status,
-                    to: Register::FIRST,
-                },
-                Expr::Mask(DST_NAT.to_ne_bytes().to_vec()),
-                is(&[0; 4]),
-            ]);
+            to_machine = Destination.within(range, is);
+            to_overlay.extend(flags(Tracked::Status, DST_NAT, is));
         }
-        [to_machine, to_overlay]
-    }
-
-    /// Drops what this machine would not forward without weft. Published ports and Services are
-    /// excepted: whoever redirects a connection wants it forwarded.
-    fn strangers(&self, bridges: &BTreeSet<String>) -> Vec<Rule> {
-        let (proto, ..) = self.addresses();
-        let between = [Meta::InName, Meta::OutName]
-            .map(|side| vec![Expr::Meta(side), lookup(FOR_PODS, false)])
-            .concat();
-        let of_family = vec![Expr::Meta(Meta::NfProto), is(&[proto])];
-        let redirected = vec![
-            Expr::Tracked {
-                key: Tracked::Status,
-                to: Register::FIRST,
-            },
-            Expr::Mask(DST_NAT.to_ne_bytes().to_vec()),
-            is_not(&[0; 4]),
-            accept(),
+        let chains = [
+            (FROM_OUTSIDE, self.router_ports(&[]), to_machine),
+            (THROUGH, Vec::new(), to_overlay),
         ];
-        // `br_netfilter` also passes frames here that stay on a bridge.
-        let bridged = bridges.iter().map(|bridge| {
-            let bridge = padded(bridge);
-            rule([
-                Expr::Meta(Meta::InName),
-                is(&bridge),
-                Expr::Meta(Meta::OutName),
-                is(&bridge),
-                accept(),
-            ])
-        });
-        let rules = [redirected, drop_as(STRANGER)];
-        bridged
-            .chain(rules.map(|last| rule([of_family.clone(), between.clone(), last].concat())))
-            .collect()
+        chains.map(|(name, mut rules, mut entering)| {
+            if knows_way_back {
+                entering.extend([Expr::SourceInterface, is(&[0; 4])]);
+            }
+            rules.extend(super::peer_routes::peer_sources(family));
+            rules.push(rule([entering, drop_as(OUTSIDE_SOURCE)].concat()));
+            chain(&family.name(name), None, rules)
+        })
     }
 
     /// Skips the rest of the chain for packets between pods, which is most of the traffic.
-    fn between_pods(&self) -> Rule {
-        let (proto, _, destination, len) = self.addresses();
-        rule([
-            Expr::Meta(Meta::InName),
-            is(&self.bridge_name()),
-            Expr::Meta(Meta::NfProto),
-            is(&[proto]),
-            load(Base::Network, destination, len),
-            Expr::Mask(octets(self.range.netmask())),
-            is(&octets(self.range.network())),
-            accept(),
-        ])
+    fn between_pods(&self, range: IpNet) -> Rule {
+        let parts = [
+            self.of_bridge(),
+            Destination.within(range, is),
+            vec![accept()],
+        ];
+        rule(parts.concat())
     }
 
-    /// Matches packets from the bridges of other networks (`--network`).
-    fn of_other_networks(&self) -> Option<[Expr; 3]> {
+    /// Matches packets from the bridges of other networks (`--network`). They are known by their
+    /// names, because Docker may make one before its router runs.
+    fn of_other_networks(&self) -> Option<[Expr; 4]> {
         let others = match &*self.bridge {
             "weft" => "weft-",
             named if named.starts_with("weft-") => "weft",
             _ => return None,
         };
-        let own = padded(&vxlan_device_of(&self.bridge));
         Some([
             Expr::Meta(Meta::InName),
             is(others.as_bytes()),
-            is_not(&own),
+            Expr::Meta(Meta::InName),
+            lookup(NAMESAKES, true),
         ])
-    }
-
-    /// Drops these packets if they are for the range, except for published ports and their answers.
-    fn entering_from(&self, of_others: &[Expr]) -> Rule {
-        let (_, _, destination, _) = self.addresses();
-        let parts = [
-            of_others,
-            &self.of_family(),
-            &within(destination, self.range, is),
-            &flags(Tracked::Status, DST_NAT, is),
-            &drop_as(OTHER_NETWORK),
-        ];
-        rule(parts.concat())
     }
 
     /// Leads to [`Self::untracked`].
@@ -296,17 +247,10 @@ impl RuleSettings {
 
     /// VXLAN on the underlay. Packets between pods also pass here, and pods may use the port for
     /// anything.
-    fn untracked(&self) -> [Rule; 2] {
-        let (proto, source, _, len) = self.addresses();
-        let of_pods = [
-            Expr::Meta(Meta::NfProto),
-            is(&[proto]),
-            load(Base::Network, source, len),
-            Expr::Mask(octets(self.range.netmask())),
-            is(&octets(self.range.network())),
-            accept(),
-        ];
-        [rule(of_pods), rule([Expr::NoTrack])]
+    fn untracked(&self) -> Vec<Rule> {
+        let of_pods = |range| rule([Source.within(range, is), vec![accept()]].concat());
+        let of_pods = self.ranges.networks().map(of_pods);
+        of_pods.chain([rule([Expr::NoTrack])]).collect()
     }
 
     /// Drops packets to a router's port, under a condition.
@@ -339,97 +283,94 @@ impl RuleSettings {
         .collect()
     }
 
-    /// The family's number, the header offsets of source and destination, and their length.
-    pub(super) const fn addresses(&self) -> (u8, u32, u32, u32) {
-        match self.range {
-            IpNet::V4(_) => (NFPROTO_IPV4, 12, 16, 4),
-            IpNet::V6(_) => (NFPROTO_IPV6, 8, 24, 16),
-        }
-    }
-
     /// Counts the endpoint's packets to another network.
-    fn leaving(&self) -> Rule {
-        let (proto, _, destination, len) = self.addresses();
+    fn leaving(&self, family: IpFamily) -> Rule {
         // Each of weft's networks sends them. Before Linux 5.5, the name is empty in this hook.
         let is_own = match self.bridge.starts_with("weft-") {
             true => is(&self.bridge_name()),
             false => is_not(b"weft-"),
         };
         let packet = vec![
-            Expr::Meta(Meta::InName),
-            is_own,
-            Expr::Meta(Meta::NfProto),
-            is(&[proto]),
-            load(Base::Network, destination, len),
-            is(&octets(beyond(proto == NFPROTO_IPV4))),
+            family.load(Destination),
+            is(&octets(beyond(family == IpFamily::V4))),
             Expr::Meta(Meta::L4Proto),
             is(&[TCP]),
             load(Base::Transport, 4, 4),
             is(&LEAVING_SEQUENCE),
         ];
-        rule([packet, drop_as(LEFT)].concat())
+        let parts = [
+            vec![Expr::Meta(Meta::InName), is_own],
+            family.packets(),
+            packet,
+            drop_as(&family.name(LEFT)),
+        ];
+        rule(parts.concat())
     }
+}
 
-    /// For packets that leave by this interface.
-    fn own_sources(&self, device: &[u8]) -> Rule {
-        let (proto, source, _, len) = self.addresses();
-        rule([
-            Expr::Meta(Meta::OutName),
-            is(device),
-            Expr::Meta(Meta::NfProto),
-            is(&[proto]),
-            load(Base::Network, source, len),
-            Expr::Mask(octets(self.range.netmask())),
-            is_not(&octets(self.range.network())),
-            Expr::SourceType,
-            is(&RTN_LOCAL.to_ne_bytes()),
-            Expr::Masquerade,
-        ])
-    }
+fn interfaces<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Set {
+    let elements = names.map(|name| padded(name).into());
+    set(name, &[Field::Interface], elements.collect())
+}
 
-    fn masquerade_rules(&self) -> Vec<Rule> {
-        let (proto, source, destination, len) = self.addresses();
-        let (network, mask) = (octets(self.range.network()), octets(self.range.netmask()));
-        let of_family = vec![Expr::Meta(Meta::NfProto), is(&[proto])];
-        let masked = |offset| vec![load(Base::Network, offset, len), Expr::Mask(mask.clone())];
-        // 224.0.0.0/4 and ff00::/8.
-        let multicast: (u32, &[u8], &[u8]) = match self.range {
-            IpNet::V4(_) => (1, &[0xf0], &[0xe0]),
-            IpNet::V6(_) => (1, &[0xff], &[0xff]),
-        };
-        vec![
-            rule(
-                [
-                    of_family.clone(),
-                    masked(source),
-                    vec![is_not(&network), accept()],
-                ]
-                .concat(),
-            ),
-            rule(
-                [
-                    of_family.clone(),
-                    masked(destination),
-                    vec![is(&network), accept()],
-                ]
-                .concat(),
-            ),
-            rule(
-                [
-                    of_family.clone(),
-                    vec![
-                        load(Base::Network, destination, multicast.0),
-                        Expr::Mask(multicast.1.to_vec()),
-                        is(multicast.2),
-                        accept(),
-                    ],
-                ]
-                .concat(),
-            ),
-            rule([Expr::Meta(Meta::OutName), is(&self.bridge_name()), accept()]),
-            rule([of_family, vec![Expr::Masquerade]].concat()),
-        ]
-    }
+/// Drops what this machine would not forward without weft. Published ports and Services are
+/// excepted: whoever redirects a connection wants it forwarded.
+fn strangers(family: IpFamily, for_pods: Option<&ForPods>) -> Vec<Rule> {
+    let between = [Meta::InName, Meta::OutName]
+        .map(|side| vec![Expr::Meta(side), lookup(&family.name(FOR_PODS), false)])
+        .concat();
+    let redirected = [&flags(Tracked::Status, DST_NAT, is_not)[..], &[accept()]].concat();
+    // `br_netfilter` also passes frames here that stay on a bridge.
+    let bridges = for_pods.into_iter().flat_map(|found| &found.bridges);
+    let bridged = bridges.map(|bridge| {
+        let stays =
+            [Meta::InName, Meta::OutName].map(|side| [Expr::Meta(side), is(&padded(bridge))]);
+        [stays.concat(), vec![accept()]].concat()
+    });
+    let others = [redirected, drop_as(STRANGER)].map(|last| [between.clone(), last].concat());
+    let rules = bridged.chain(others);
+    rules
+        .map(|rest| rule([family.packets(), rest].concat()))
+        .collect()
+}
+
+/// Drops packets of other networks if they are for the range, except for published ports and their
+/// answers.
+fn entering_from(of_others: &[Expr], range: IpNet) -> Rule {
+    let parts = [
+        of_others,
+        &Destination.within(range, is),
+        &flags(Tracked::Status, DST_NAT, is),
+        &drop_as(OTHER_NETWORK),
+    ];
+    rule(parts.concat())
+}
+
+/// Masquerades packets of this machine that leave by this interface of the overlay.
+fn own_sources(range: IpNet, device: &str) -> Rule {
+    let is_local = [Expr::SourceType, is(&RTN_LOCAL.to_ne_bytes())];
+    let parts = [
+        &[Expr::Meta(Meta::OutName), is(&padded(device))][..],
+        &Source.within(range, is_not),
+        &is_local,
+        &[Expr::Masquerade],
+    ];
+    rule(parts.concat())
+}
+
+/// Masquerades packets from the range to other networks.
+fn masquerade(range: IpNet) -> Rule {
+    let multicast = match range {
+        IpNet::V4(_) => IpNet::new_assert([224, 0, 0, 0].into(), 4),
+        IpNet::V6(_) => IpNet::new_assert([0xff00, 0, 0, 0, 0, 0, 0, 0].into(), 8),
+    };
+    let parts = [
+        Source.within(range, is),
+        Destination.within(range, is_not),
+        Destination.within(multicast, is_not),
+        vec![Expr::Masquerade],
+    ];
+    rule(parts.concat())
 }
 
 /// No packet passes this rule. Loading it makes the kernel count the bytes of new connections, which

@@ -80,8 +80,8 @@ impl RuleSettings {
         if self.spoof_guard {
             rules.extend(spoof_rules());
         }
-        // The last one, so that only frames are routed that may be sent.
-        rules.push(self.select_routed());
+        // The last ones, so that only frames are routed that may be sent.
+        rules.extend(self.families().map(|family| self.select_routed(family)));
         Table {
             family: Family::Bridge,
             name: self.table(),
@@ -102,7 +102,7 @@ impl RuleSettings {
                     set(V4, &[Field::Interface, Field::Ipv4], keys.v4),
                     set(V6, &[Field::Interface, Field::Ipv6], keys.v6),
                 ],
-                self.sets_for_frames(routes).to_vec(),
+                self.sets_for_frames(routes),
             ]
             .concat(),
             chains: vec![Chain {

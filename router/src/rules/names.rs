@@ -9,15 +9,15 @@
 
 use std::ops::Range;
 
+use control::Ranges;
 use hostnet::nft::{
     Base, ChainKind, Elements, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Table,
     TableRef, Tracked, hash, padded,
 };
-use ipnet::IpNet;
 
 use super::{
-    DST_NAT, NFPROTO_IPV4, NFPROTO_IPV6, ROUTER_PORT, UDP, accept, chain, constant, drop_as, flags,
-    is, is_not, jump, load, lookup, rule, set, table_of, within,
+    DST_NAT, ROUTER_PORT, Side, UDP, accept, chain, constant, drop_as, flags, is, is_not, jump,
+    load, lookup, rule, set, table_of,
 };
 use crate::dns::LONGEST;
 
@@ -55,8 +55,8 @@ pub enum HostAskers {
 pub struct NameRules {
     /// The bridge.
     pub bridge: String,
-    /// The address range of the pods.
-    pub range: IpNet,
+    /// The address ranges of the pods.
+    pub ranges: Ranges,
     /// What may follow a name.
     pub domain: String,
     /// The router's UDP port for questions. It is also the number of the zone.
@@ -128,20 +128,12 @@ impl NameRules {
 
     /// Questions to a resolver in a container are left alone.
     fn of_pods(&self) -> Vec<Rule> {
-        let (family, destination) = match self.range {
-            IpNet::V4(_) => (NFPROTO_IPV4, 16),
-            IpNet::V6(_) => (NFPROTO_IPV6, 24),
-        };
-        let mut leaves = vec![
-            Expr::Meta(Meta::InName),
-            is(&padded(&self.bridge)),
-            Expr::Meta(Meta::NfProto),
-            is(&[family]),
-        ];
-        leaves.extend(within(destination, self.range, is_not));
-        [KNOWN, IN_DOMAIN]
-            .map(|chain| asks(&leaves, chain))
-            .to_vec()
+        let rules = self.ranges.networks().flat_map(|range| {
+            let mut leaves = vec![Expr::Meta(Meta::InName), is(&padded(&self.bridge))];
+            leaves.extend(Side::Destination.within(range, is_not));
+            [KNOWN, IN_DOMAIN].map(|chain| asks(&leaves, chain))
+        });
+        rules.collect()
     }
 
     fn of_host(&self) -> Vec<Rule> {

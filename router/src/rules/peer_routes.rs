@@ -10,19 +10,19 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use hostnet::nft::{
-    Base, Chain, Element, Expr, Field, Meta, Register, Rule, Set, Tracked, Verdict, padded,
-};
+use hostnet::nft::{Base, Chain, Element, Expr, Field, Meta, Rule, Set, Tracked, Verdict, padded};
 use ipnet::IpNet;
 use wire::Mac;
 
+use super::Side::{self, Destination, Source};
 use super::{
-    DST_NAT, OUTSIDE_SOURCE, ROUTER_PORT, RuleSettings, SECOND, STALE_ROUTE, UDP, accept, constant,
-    drop_as, is, is_not, load, lookup, octets, rule, set,
+    DST_NAT, ICMPV6, IpFamily, OUTSIDE_SOURCE, ROUTER_PORT, RuleSettings, SECOND, STALE_ROUTE, UDP,
+    accept, chain, constant, drop_as, flags, is, is_not, jump, load, lookup, octets, rule, set,
 };
 use crate::kernel_path::offer;
 
-/// The set of blocks that are routed for pods, and that of this node's own blocks.
+/// The set of blocks that are routed for pods, and that of this node's own blocks. Each set of
+/// addresses exists for each family ([`IpFamily::name`]).
 pub const SELECTED: &str = "routed";
 /// See [`SELECTED`].
 pub const OWN: &str = "own_blocks";
@@ -61,35 +61,37 @@ pub struct PeerRoutes {
     pub vteps: BTreeSet<IpAddr>,
 }
 
-/// The name of the kernel's VXLAN device, for the router with this bridge. Names of interfaces have
-/// at most 15 bytes.
-pub fn vxlan_device_of(bridge: &str) -> String {
+/// The name of the kernel's VXLAN device for an underlay of this family, for the router with this
+/// bridge. Names of interfaces have at most 15 bytes.
+pub fn vxlan_device_of(bridge: &str, underlay: IpFamily) -> String {
     let start: String = bridge.chars().take(12).collect();
-    start + "-vx"
+    match underlay {
+        IpFamily::V4 => start + "-vx",
+        IpFamily::V6 => start + "-v6",
+    }
 }
 
 impl RuleSettings {
     /// The rule in `bridge` that passes frames to the kernel's routes.
-    pub(super) fn select_routed(&self) -> Rule {
-        let (protocol, ttl) = match self.range {
-            IpNet::V4(_) => (super::is_ipv4(), 8),
-            IpNet::V6(_) => (super::is_ipv6(), 7),
+    pub(super) fn select_routed(&self, family: IpFamily) -> Rule {
+        let ttl = match family {
+            IpFamily::V4 => 8,
+            IpFamily::V6 => 7,
         };
-        let (_, source, destination, len) = self.addresses();
         let rewrite = vec![
-            load(Base::Network, ttl, 1),
-            is_not(&[1]),
-            is_not(&[255]),
-            load(Base::Network, destination, len),
-            lookup(SELECTED, false),
-            load(Base::Network, source, len),
-            lookup(OWN, false),
             constant(&self.bridge_mac.0),
             Expr::WriteLink { offset: 0, len: 6 },
             constant(&[FOR_THIS_MACHINE]),
             Expr::SetPacketType,
         ];
-        rule([protocol, rewrite].concat())
+        let parts = [
+            family.frames(),
+            vec![load(Base::Network, ttl, 1), is_not(&[1]), is_not(&[255])],
+            is_in(family, Destination, SELECTED),
+            is_in(family, Source, OWN),
+            rewrite,
+        ];
+        rule(parts.concat())
     }
 
     /// Hides ARP requests of other nodes for routed addresses from the kernel, which answers pods in
@@ -108,202 +110,175 @@ impl RuleSettings {
             Expr::SetPacketType,
         ]);
         // IPv6 has no such answers.
-        self.range.addr().is_ipv4().then_some(hide)
+        self.ranges.ring().addr().is_ipv4().then_some(hide)
+    }
+
+    /// The families of the pods.
+    pub(super) fn families(&self) -> impl Iterator<Item = IpFamily> + use<> {
+        self.ranges.networks().map(IpFamily::from)
     }
 
     /// The sets of the `bridge` table.
-    pub(super) fn sets_for_frames(&self, routes: &PeerRoutes) -> [Set; 3] {
-        [
-            self.networks(SELECTED, &routes.selected),
-            self.networks(OWN, &routes.own),
-            self.networks(NETWORKS, &routes.networks),
-        ]
-    }
-
-    fn networks(&self, name: &str, networks: &BTreeSet<IpNet>) -> Set {
-        Set {
-            ranges: true,
-            ..set(name, &[self.family()], ranges(networks))
-        }
-    }
-
-    const fn family(&self) -> Field {
-        match self.range {
-            IpNet::V4(_) => Field::Ipv4,
-            IpNet::V6(_) => Field::Ipv6,
-        }
+    pub(super) fn sets_for_frames(&self, routes: &PeerRoutes) -> Vec<Set> {
+        let sets = self.families().flat_map(|family| {
+            [
+                set_of(family, SELECTED, &routes.selected),
+                set_of(family, OWN, &routes.own),
+                set_of(family, NETWORKS, &routes.networks),
+            ]
+        });
+        sets.collect()
     }
 
     /// The sets of the `inet` table.
-    pub(super) fn peer_sets(&self, routes: &PeerRoutes) -> [Set; 5] {
-        let counting = |name| Set {
-            counts: true,
-            ..self.networks(name, &routes.networks)
-        };
+    pub(super) fn peer_sets(&self, routes: &PeerRoutes) -> Vec<Set> {
         let neighbours = routes.neighbours.iter().map(|(interface, mac)| {
             let mut key = [&padded(interface)[..], &mac.0].concat();
             key.resize(key.len().next_multiple_of(4), 0);
             key.into()
         });
-        let is_v4 = |address: &&IpAddr| address.is_ipv4();
-        let vteps = routes.vteps.iter().filter(is_v4);
-        [
-            counting(SENT),
-            counting(RECEIVED),
-            self.networks(NETWORKS, &routes.networks),
-            set(
-                NEIGHBOURS,
-                &[Field::Interface, Field::Ether],
-                neighbours.collect(),
-            ),
-            set(
-                VTEPS,
-                &[Field::Ipv4],
-                vteps.map(|address| octets(*address).into()).collect(),
-            ),
-        ]
-    }
-
-    /// Accept packets from the pods of nodes with a route, and drop those that other machines send
-    /// under their addresses.
-    pub(super) fn peer_sources(&self) -> [Rule; 2] {
-        let (_, source, _, len) = self.addresses();
-        let known = rule([
-            Expr::Meta(Meta::InName),
-            Expr::Payload {
-                base: Base::Link,
-                offset: 6,
-                len: 6,
-                to: SECOND,
-            },
-            lookup(NEIGHBOURS, false),
-            Expr::Verdict(Verdict::Goto(FROM_PEERS.to_owned())),
-        ]);
-        let forged = vec![load(Base::Network, source, len), lookup(NETWORKS, false)];
-        [known, rule([forged, drop_as(OUTSIDE_SOURCE)].concat())]
+        let key = [Field::Interface, Field::Ether];
+        let mut sets = vec![set(NEIGHBOURS, &key, neighbours.collect())];
+        for family in self.families() {
+            sets.extend([SENT, RECEIVED, NETWORKS].map(|name| Set {
+                counts: name != NETWORKS,
+                ..set_of(family, name, &routes.networks)
+            }));
+        }
+        for underlay in IpFamily::ALL {
+            let vteps = routes.vteps.iter().filter(|vtep| underlay.has(**vtep));
+            let vteps = vteps.map(|vtep| octets(*vtep).into()).collect();
+            sets.push(set(&underlay.name(VTEPS), &[underlay.field()], vteps));
+        }
+        sets
     }
 
     /// Drops what another node sent and would return to the underlay, because two nodes disagree about
     /// who has a block. So no packet circulates (I3). Services may redirect a connection to a third
     /// node.
-    fn never_back(&self) -> Rule {
-        let (_, _, destination, len) = self.addresses();
-        let back = vec![
-            Expr::Meta(Meta::OutName),
-            is_not(&self.bridge_name()),
-            load(Base::Network, destination, len),
-            lookup(NETWORKS, false),
-            Expr::Tracked {
-                key: Tracked::Status,
-                to: Register::FIRST,
-            },
-            Expr::Mask(DST_NAT.to_ne_bytes().to_vec()),
-            is(&[0; 4]),
+    fn never_back(&self, family: IpFamily) -> Rule {
+        let parts = [
+            &[Expr::Meta(Meta::OutName), is_not(&self.bridge_name())][..],
+            &is_in(family, Destination, NETWORKS),
+            &flags(Tracked::Status, DST_NAT, is),
+            &drop_as(STALE_ROUTE),
         ];
-        rule([back, drop_as(STALE_ROUTE)].concat())
+        rule(parts.concat())
     }
 
     /// The chains of packets that take a route. An address of a block may be on another node than
     /// the block's owner, so members may send from any.
-    pub(super) fn peer_chains(&self) -> [Chain; 2] {
-        let (_, source, destination, len) = self.addresses();
-        let echo = match self.range {
-            IpNet::V4(_) => ICMP,
-            IpNet::V6(_) => super::ICMPV6,
+    pub(super) fn peer_chains(&self, range: IpNet) -> [Chain; 2] {
+        let family = IpFamily::from(range);
+        let echo = match family {
+            IpFamily::V4 => ICMP,
+            IpFamily::V6 => ICMPV6,
         };
-        let counted = |offset, set| {
-            rule([
-                load(Base::Network, offset, len),
-                lookup(set, false),
-                accept(),
-            ])
-        };
-        // Another plugin may have interfaces with addresses of the range. They are on the link.
-        let by_underlay = rule(
-            [
-                vec![
-                    Expr::NextHop(self.family()),
-                    Expr::Mask(octets(self.range.netmask())),
-                    is_not(&octets(self.range.network())),
-                ],
-                drop_as(STALE_ROUTE),
-            ]
-            .concat(),
-        );
-        let uncounted = |offset| {
-            rule([
+        let accepted = |side, set| [is_in(family, side, set), vec![accept()]].concat();
+        let uncounted = |side| {
+            let is_probe = vec![
                 Expr::Meta(Meta::L4Proto),
                 is(&[echo]),
                 // The identifier of probes, which are no traffic.
                 load(Base::Transport, 4, 2),
                 is(&offer::IDENTIFIER.to_be_bytes()),
-                load(Base::Network, offset, len),
-                lookup(NETWORKS, false),
-                accept(),
-            ])
+            ];
+            rule([is_probe, accepted(side, NETWORKS)].concat())
         };
-        let mut to_peers = vec![uncounted(destination), counted(destination, SENT)];
+        let mut to_peers = vec![uncounted(Destination), rule(accepted(Destination, SENT))];
         if self.seals {
-            let device = padded(&vxlan_device_of(&self.bridge));
-            let by_device = vec![Expr::Meta(Meta::OutName), is(&device)];
-            to_peers.push(rule([by_device, drop_as(STALE_ROUTE)].concat()));
-            to_peers.push(by_underlay);
+            let by_device = IpFamily::ALL.map(|underlay| {
+                let device = padded(&vxlan_device_of(&self.bridge, underlay));
+                vec![Expr::Meta(Meta::OutName), is(&device)]
+            });
+            // Another plugin may have interfaces with addresses of the range. They are on the link.
+            let by_underlay = vec![
+                Expr::NextHop(family.field()),
+                Expr::Mask(octets(range.netmask())),
+                is_not(&octets(range.network())),
+            ];
+            let stale = by_device.into_iter().chain([by_underlay]);
+            to_peers.extend(stale.map(|way| rule([way, drop_as(STALE_ROUTE)].concat())));
         }
-        let chain = |name: &str, rules| Chain {
-            name: name.to_owned(),
-            hook: None,
-            rules,
-        };
+        let from_peers = vec![
+            self.never_back(family),
+            uncounted(Source),
+            rule(accepted(Source, RECEIVED)),
+            rule([accept()]),
+        ];
         [
-            chain(
-                FROM_PEERS,
-                vec![
-                    self.never_back(),
-                    uncounted(source),
-                    counted(source, RECEIVED),
-                    rule([accept()]),
-                ],
-            ),
-            chain(TO_PEERS, to_peers),
+            chain(&family.name(FROM_PEERS), None, from_peers),
+            chain(&family.name(TO_PEERS), None, to_peers),
         ]
     }
 
     /// Leads to one of [`Self::peer_chains`].
-    pub(super) fn leaving_to_range(&self) -> Rule {
-        let (proto, _, destination, len) = self.addresses();
-        rule([
-            Expr::Meta(Meta::NfProto),
-            is(&[proto]),
-            load(Base::Network, destination, len),
-            Expr::Mask(octets(self.range.netmask())),
-            is(&octets(self.range.network())),
+    pub(super) fn leaving_to_range(&self, range: IpNet) -> Rule {
+        let elsewhere = vec![
             Expr::Meta(Meta::OutName),
             is_not(&self.bridge_name()),
             is_not(&padded("lo")),
-            Expr::Verdict(Verdict::Jump(TO_PEERS.to_owned())),
-        ])
+            jump(&IpFamily::from(range).name(TO_PEERS)),
+        ];
+        rule([Destination.within(range, is), elsewhere].concat())
     }
 
     /// Only nodes with a route may send to the kernel's VXLAN device.
-    pub(super) fn only_vteps(&self) -> Rule {
-        let others = vec![
+    pub(super) fn only_vteps(&self, underlay: IpFamily) -> Rule {
+        let to_device = vec![
             Expr::Meta(Meta::InName),
             is_not(&self.bridge_name()),
             Expr::Meta(Meta::L4Proto),
             is(&[UDP]),
             load(Base::Transport, 2, 2),
             is(&self.kernel_vxlan_port().to_be_bytes()),
-            Expr::Meta(Meta::NfProto),
-            is(&[super::NFPROTO_IPV4]),
-            load(Base::Network, 12, 4),
-            lookup(VTEPS, true),
         ];
-        rule([others, drop_as(ROUTER_PORT)].concat())
+        let of_others = vec![underlay.load(Source), lookup(&underlay.name(VTEPS), true)];
+        let parts = [
+            to_device,
+            underlay.packets(),
+            of_others,
+            drop_as(ROUTER_PORT),
+        ];
+        rule(parts.concat())
     }
 
     /// The UDP port of the kernel's VXLAN device. No socket can share it.
     pub fn kernel_vxlan_port(&self) -> u16 {
         kernel_vxlan_port(self.vxlan_port, self.sleeve_port)
+    }
+}
+
+/// Accept packets from the pods of nodes with a route, and drop those that other machines send
+/// under their addresses.
+pub(super) fn peer_sources(family: IpFamily) -> [Rule; 2] {
+    let known = rule([
+        Expr::Meta(Meta::InName),
+        Expr::Payload {
+            base: Base::Link,
+            offset: 6,
+            len: 6,
+            to: SECOND,
+        },
+        lookup(NEIGHBOURS, false),
+        Expr::Verdict(Verdict::Goto(family.name(FROM_PEERS))),
+    ]);
+    let forged = is_in(family, Source, NETWORKS);
+    [known, rule([forged, drop_as(OUTSIDE_SOURCE)].concat())]
+}
+
+/// Matches if the family's set has this address of the packet.
+fn is_in(family: IpFamily, side: Side, set: &str) -> Vec<Expr> {
+    vec![family.load(side), lookup(&family.name(set), false)]
+}
+
+/// The set with the networks of one family.
+fn set_of(family: IpFamily, name: &str, networks: &BTreeSet<IpNet>) -> Set {
+    let own = networks.iter().filter(|network| family.has(network.addr()));
+    let elements = ranges(&own.copied().collect());
+    Set {
+        ranges: true,
+        ..set(&family.name(name), &[family.field()], elements)
     }
 }
 
@@ -345,12 +320,13 @@ fn ranges(networks: &BTreeSet<IpNet>) -> BTreeSet<Element> {
     found
 }
 
-/// The IPv4 addresses in a set.
+/// The addresses in a set.
 pub fn addresses(elements: &BTreeSet<Element>) -> BTreeSet<IpAddr> {
-    let keys = elements
-        .iter()
-        .filter_map(|element| element.key.first_chunk::<4>());
-    keys.map(|octets| IpAddr::from(*octets)).collect()
+    let address = |element: &Element| {
+        let v4 = <[u8; 4]>::try_from(&element.key[..]).map(IpAddr::from);
+        v4.or_else(|_| <[u8; 16]>::try_from(&element.key[..]).map(IpAddr::from))
+    };
+    elements.iter().flat_map(address).collect()
 }
 
 /// The networks of a set. Each has a range of its own.
@@ -417,7 +393,8 @@ mod tests {
 
     #[test]
     fn the_device_has_a_valid_name() {
-        assert_eq!(vxlan_device_of("weft"), "weft-vx");
-        assert_eq!(vxlan_device_of("a-long-bridge-0").len(), 15);
+        let names = |bridge| IpFamily::ALL.map(|underlay| vxlan_device_of(bridge, underlay));
+        assert_eq!(names("weft"), ["weft-vx", "weft-v6"]);
+        assert_eq!(names("a-long-bridge-0").map(|name| name.len()), [15; 2]);
     }
 }

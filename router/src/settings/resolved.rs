@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use control::Network;
+use control::{Network, Ranges};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use mesh::noise::Fingerprint;
 use wire::{NextHop, PeerName, Vni};
@@ -50,9 +50,11 @@ pub struct Settings {
     pub metrics_address: Option<SocketAddr>,
     /// Address for health only; `None` if disabled.
     pub health_address: Option<SocketAddr>,
-    /// The address range of the pods.
-    pub range: IpNet,
-    /// Subnet for pods whose network has none; `None` for the whole range.
+    /// The address ranges of the pods.
+    pub ranges: Ranges,
+    /// Whether the IPv6 range was left out of `ranges`, because the kernel has no IPv6.
+    pub lacks_ipv6: bool,
+    /// Subnet of the ring for pods whose network has none; `None` for the whole range.
     pub default_subnet: Option<IpNet>,
     /// Nodes that may start the range; empty for the first node.
     pub seeds: Vec<PeerName>,

@@ -152,12 +152,16 @@ const NODES: &[Setting] = &[
 ];
 
 const ADDRESSES: &[Setting] = &[
-    one(
-        "range",
-        "CIDR",
-        "10.32.0.0/12",
-        "the overlay's addresses, the same on all nodes",
-    ),
+    Setting {
+        default: "10.32.0.0/12",
+        more: "dual-stack.md",
+        ..list(
+            "range",
+            "CIDR",
+            "the overlay's addresses, the same on all nodes: one range, one of each family, or dual \
+             for 10.32.0.0/12,fd32::/48",
+        )
+    },
     one(
         "ipam_default_subnet",
         "CIDR",

@@ -86,7 +86,7 @@ fn defaults() {
     let settings = settings(&[], "").unwrap();
     assert_eq!(settings.name.as_str(), "host-1");
     assert_eq!(settings.socket, Path::new("/run/weft/weft.sock"));
-    assert_eq!(settings.range.to_string(), "10.32.0.0/12");
+    assert_eq!(settings.ranges.to_string(), "10.32.0.0/12");
     assert_eq!((settings.control_port, settings.vxlan_port), (6783, 6784));
     assert_eq!(settings.sleeve_port, 6783);
     assert_eq!(settings.metrics_address, Some("[::]:6782".parse().unwrap()));

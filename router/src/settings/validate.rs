@@ -7,14 +7,16 @@ use super::resolved::Settings;
 use super::table::{self, Form};
 use super::values::{
     IpamInit, absolute_path, address_or_off, conn_limit, docker, duration, ifname, ipam_init,
-    listen, log_level, marks, mtu, next_hops, node_address, parsed, port, queues, range,
-    rekey_interval, secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
+    listen, log_level, marks, mtu, next_hops, node_address, parsed, port, queues, rekey_interval,
+    secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use crate::install::CniDirs;
-use control::Network;
+use control::{Network, Ranges};
+use ipnet::IpNet;
 use mesh::noise::Fingerprint;
 use wire::PeerName;
+use wire::ethernet::IPV6_MIN_MTU;
 
 /// Validates all options. `problems` already contains the unknown keys of the file.
 pub(super) fn validate(
@@ -40,6 +42,7 @@ pub(super) fn validate(
     } else {
         "off"
     };
+    let ranges = v.ranges();
     let mut settings = Settings {
         name: v.name(host_name),
         network: v.network.clone(),
@@ -57,8 +60,9 @@ pub(super) fn validate(
         listen: v.read("listen", listen),
         metrics_address: v.read("metrics_address", address_or_off),
         health_address: v.read("health_address", address_or_off),
-        range: v.read("range", range),
-        default_subnet: v.optional("ipam_default_subnet", subnet),
+        ranges,
+        lacks_ipv6: false,
+        default_subnet: v.default_subnet(ranges),
         // Without `seeds`, the cluster's record decides.
         cluster_starts: cluster || (kubernetes && seeds.is_empty()),
         seeds,
@@ -139,9 +143,13 @@ impl Validator<'_> {
         key: &'static str,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> T {
+        self.read_or(key, &self.default_of(key), parse)
+    }
+
+    fn default_of(&self, key: &str) -> String {
         let default = table::find(key).map_or("", |setting| setting.default);
         let own = self.network.default_of(key);
-        self.read_or(key, own.as_deref().unwrap_or(default), parse)
+        own.unwrap_or_else(|| default.to_owned())
     }
 
     fn read_or<T, E: Display>(
@@ -150,13 +158,21 @@ impl Validator<'_> {
         default: &str,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> T {
-        self.optional(key, &parse).unwrap_or_else(|| {
-            self.effective.insert(key, scalar(default));
-            match parse(default) {
-                Ok(value) => value,
-                Err(error) => unreachable!("the default of {key} is invalid: {error}"),
-            }
-        })
+        let given = self.optional(key, &parse);
+        given.unwrap_or_else(|| self.default(key, default, parse))
+    }
+
+    fn default<T, E: Display>(
+        &mut self,
+        key: &'static str,
+        default: &str,
+        parse: impl Fn(&str) -> Result<T, E>,
+    ) -> T {
+        self.effective.insert(key, scalar(default));
+        match parse(default) {
+            Ok(value) => value,
+            Err(error) => unreachable!("the default of {key} is invalid: {error}"),
+        }
     }
 
     /// Reads an optional value. An invalid one is reported and then treated as missing.
@@ -165,7 +181,16 @@ impl Validator<'_> {
         key: &'static str,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Option<T> {
-        let given = self.options.get(key).first()?;
+        self.parse(key, self.options.get(key).first(), parse)
+    }
+
+    fn parse<T, E: Display>(
+        &mut self,
+        key: &'static str,
+        given: Option<&Given>,
+        parse: impl Fn(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        let given = given?;
         let text = plain(&given.text);
         match parse(text) {
             Ok(value) => {
@@ -240,6 +265,29 @@ impl Validator<'_> {
                 }
             }
             "invalid".parse().expect("a valid node name")
+        })
+    }
+
+    /// The ranges may be written like a list, but are valid only together.
+    fn ranges(&mut self) -> Ranges {
+        const KEY: &str = "range";
+        let given = self.options.get(KEY);
+        let texts: Vec<_> = given.iter().map(|given| plain(&given.text)).collect();
+        let joined = given.first().map(|first| Given {
+            text: texts.join(","),
+            source: first.source,
+        });
+        let ranges = self.parse(KEY, joined.as_ref(), parsed);
+        ranges.unwrap_or_else(|| self.default(KEY, &self.default_of(KEY), parsed))
+    }
+
+    fn default_subnet(&mut self, ranges: Ranges) -> Option<IpNet> {
+        self.optional("ipam_default_subnet", |text| {
+            let subnet = subnet(text)?;
+            ranges.ring_subnet(subnet).ok_or_else(|| {
+                let range = ranges.ring();
+                format!("{subnet} is not part of the range: use a subnet of {range}")
+            })
         })
     }
 
@@ -332,13 +380,9 @@ impl Validator<'_> {
                 }
             }
         }
-        let range = settings.range;
-        let outside = |subnet: &_| !range.contains(subnet);
-        if let Some(subnet) = settings.default_subnet.filter(outside) {
-            self.conflict(
-                "ipam_default_subnet",
-                format_args!("{subnet} is not part of the range: use a subnet of {range}"),
-            );
+        if settings.ranges.has_ipv6() && settings.mtu.is_some_and(|mtu| mtu < IPV6_MIN_MTU) {
+            let message = format_args!("IPv6 needs at least {IPV6_MIN_MTU}: use that, or auto");
+            self.conflict("mtu", message);
         }
     }
 

@@ -107,43 +107,6 @@ pub(super) fn address_or_off(text: &str) -> Result<Option<SocketAddr>, String> {
     }
 }
 
-/// Accepted prefix lengths: there must be room for a node's bridge and a few pods, and an IPv4
-/// range must not exceed the largest private block (RFC 1918 §3).
-pub(super) fn range(text: &str) -> Result<IpNet, String> {
-    let range: IpNet = text.parse().map_err(|_| {
-        "not a CIDR: write a network and prefix length as in 10.32.0.0/12".to_owned()
-    })?;
-    let (min, max) = match range {
-        IpNet::V4(_) => (8, 29),
-        IpNet::V6(_) => (32, 120),
-    };
-    if !(min..=max).contains(&range.prefix_len()) {
-        return Err(format!(
-            "prefix length {} is not from {min} to {max}",
-            range.prefix_len()
-        ));
-    }
-    if range.trunc() != range {
-        return Err(format!(
-            "has bits set behind the prefix: write {}",
-            range.trunc()
-        ));
-    }
-    let address = range.addr();
-    let link_local = match address {
-        IpAddr::V4(v4) => v4.is_link_local(),
-        IpAddr::V6(v6) => v6.is_unicast_link_local(),
-    };
-    if address.is_multicast() || address.is_loopback() || address.is_unspecified() || link_local {
-        return Err(
-            "pods need ordinary unicast addresses: use a private block such as \
-                    10.32.0.0/12 or fd00:32::/64"
-                .to_owned(),
-        );
-    }
-    Ok(range)
-}
-
 /// The nodes that may start the range, or the cluster's choice.
 #[derive(Default)]
 pub(super) struct IpamInit {

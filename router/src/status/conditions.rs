@@ -59,6 +59,11 @@ impl Conditions {
         }
     }
 
+    /// Whether a condition is raised for this subject.
+    pub fn has(&self, kind: Trouble, subject: &str) -> bool {
+        self.0.lock().contains_key(&(kind, subject.to_owned()))
+    }
+
     /// The message of a raised condition. If it has several subjects, that of the first.
     pub fn message(&self, kind: Trouble) -> Option<String> {
         let conditions = self.0.lock();

@@ -25,6 +25,8 @@ pub struct Observations {
     pub overlap: Option<String>,
     /// Routes that contain the range.
     pub wider: Vec<String>,
+    /// The kernel's neighbour table of each of the pods' families, if its limit can be read.
+    pub neighbours: Vec<NeighbourTable>,
     /// Ports that the router needs but another program uses.
     pub ports: Vec<String>,
     /// Files in the runtime's configuration directory, sorted; `None` if there is no such
@@ -41,6 +43,42 @@ pub struct Observations {
     pub clock: u64,
     /// The router's status, or why there is none; `None` if unknown.
     pub router: Option<Result<Status, String>>,
+}
+
+/// A neighbour table. All pods of the machine share it.
+#[derive(Debug, Clone, Copy)]
+pub struct NeighbourTable {
+    /// Whether it is that of IPv6.
+    pub ipv6: bool,
+    /// Its limit, `gc_thresh3`.
+    pub limit: u64,
+}
+
+impl NeighbourTable {
+    /// The setting with the limit, as a path in `/proc/sys`.
+    pub fn setting(ipv6: bool) -> String {
+        format!(
+            "net/ipv{}/neigh/default/gc_thresh3",
+            if ipv6 { 6 } else { 4 }
+        )
+    }
+
+    /// A remark if the table is too small for this many pods. An IPv6 neighbour takes two entries,
+    /// one of them for its link-local address.
+    fn finding(self, pods: u64) -> Option<Finding> {
+        /// Neighbours of a usual pod.
+        const NEIGHBOURS: u64 = 10;
+        let needed = pods * NEIGHBOURS * if self.ipv6 { 2 } else { 1 };
+        let setting = Self::setting(self.ipv6).replace('/', ".");
+        let what = format!(
+            "{setting} is {}, and {pods} pods with {NEIGHBOURS} neighbours each need {needed}: new \
+             connections fail when the table is full",
+            self.limit
+        );
+        let limit = (2 * needed).next_power_of_two();
+        let remedy = format!("sysctl -w {setting}={limit}, and set it in /etc/sysctl.d");
+        (needed > self.limit).then(|| finding(Level::Remark, what, &remedy))
+    }
 }
 
 /// Severity of a finding.
@@ -164,7 +202,11 @@ pub fn examine(seen: &Observations) -> Vec<Finding> {
             format!("the router does not answer: {why}"),
             "see its log: journalctl -u weft, or kubectl -n kube-system logs daemonset/weft",
         )),
-        Some(Ok(status)) => found.extend(router(status, seen.clock)),
+        Some(Ok(status)) => {
+            found.extend(router(status, seen.clock));
+            let tables = seen.neighbours.iter();
+            found.extend(tables.filter_map(|table| table.finding(status.node.pods)));
+        }
     }
     found
 }
@@ -266,14 +308,14 @@ fn router(status: &Status, now: u64) -> Vec<Finding> {
     found.push(match (ipam.ready, &ipam.reason) {
         (true, _) => finding(
             Level::Good,
-            format!("addresses of {} can be handed out", ipam.range),
+            format!("addresses of {} can be handed out", ipam.networks_text()),
             "",
         ),
         (false, why) => finding(
             Level::Bad,
             format!(
                 "no address of {} can be handed out: {}",
-                ipam.range,
+                ipam.networks_text(),
                 text(why)
             ),
             match is_condition {
@@ -524,5 +566,13 @@ mod tests {
             ..healthy()
         };
         assert_eq!(bad(&seen).len(), 1);
+    }
+
+    #[test]
+    fn ipv6_needs_twice_the_neighbour_table() {
+        let remark = |ipv6| NeighbourTable { ipv6, limit: 1024 }.finding(60);
+        assert_eq!(remark(false), None);
+        let remedy = remark(true).unwrap().remedy;
+        assert!(remedy.contains("net.ipv6.neigh.default.gc_thresh3=4096"));
     }
 }

@@ -67,6 +67,6 @@ fn portmap_and_bandwidth_work() {
             .expect_ok();
     }
     let address = result["ips"][0]["address"].as_str().unwrap();
-    let address = address.split('/').next().unwrap().parse().unwrap();
+    let address: std::net::IpAddr = address.split('/').next().unwrap().parse().unwrap();
     assert!(!pings(&world.pods[0].netns, address, 56));
 }

@@ -13,7 +13,7 @@ use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use hostnet::packet::PacketSocket;
 use lab::interrupt::Interrupt;
-use lab::layout::{IFNAME, Layout};
+use lab::layout::{Families, IFNAME, Layout};
 use lab::probe::ping::{PAYLOAD, Pinger};
 use lab::progress::Progress;
 use lab::world::{Pod, World, WorldOptions};
@@ -36,12 +36,23 @@ pub(crate) fn switched(nodes: u16, pods: u16, router_args: &[&str]) -> World {
 
 /// Like [`cluster`], with this MTU of the underlay.
 pub(crate) fn cluster_on(nodes: u16, pods: u16, underlay_mtu: u16, args: &[&str]) -> World {
+    cluster_over(Families::Ipv4, (nodes, pods), underlay_mtu, args)
+}
+
+/// Like [`cluster_on`], on an underlay with these families.
+pub(crate) fn cluster_over(
+    underlay: Families,
+    (nodes, pods): (u16, u16),
+    underlay_mtu: u16,
+    args: &[&str],
+) -> World {
     let name = unique("wt");
     let layout = Layout {
         name,
         nodes,
         pods,
         underlay_mtu,
+        underlay,
     };
     let options = WorldOptions {
         layout,
@@ -66,7 +77,8 @@ pub(crate) fn unique(prefix: &str) -> String {
     )
 }
 
-/// Another machine on the cluster's underlay: a namespace with `eth0` at 10.99.0.`host`.
+/// Another machine on the cluster's underlay: a namespace with `eth0` at 10.99.0.`host`, or at
+/// the IPv6 address with this number.
 pub(crate) struct Stranger {
     name: String,
     pub(crate) netns: NetNs,
@@ -91,9 +103,9 @@ impl Stranger {
             .unwrap();
         let mut inside = Netlink::open_in(&netns).unwrap();
         let link = inside.link(IFNAME).unwrap().unwrap();
-        inside
-            .add_address(link.index, format!("{address}/24").parse().unwrap())
-            .unwrap();
+        for address in world.layout().underlay_addresses(host.into()) {
+            inside.add_address(link.index, address).unwrap();
+        }
         inside.set_up(link.index).unwrap();
         Self {
             name,
@@ -118,7 +130,8 @@ pub(crate) fn v4(pod: &Pod) -> Ipv4Addr {
 }
 
 /// Whether a ping with this many bytes of data is answered in time.
-pub(crate) fn pings(from: &NetNs, to: Ipv4Addr, payload: usize) -> bool {
+pub(crate) fn pings(from: &NetNs, to: impl Into<IpAddr>, payload: usize) -> bool {
+    let to = to.into();
     let mut pinger = Pinger::open(from, 77).unwrap();
     (0..5).any(|_| {
         pinger
@@ -133,13 +146,15 @@ pub(crate) fn pings(from: &NetNs, to: Ipv4Addr, payload: usize) -> bool {
 pub(crate) fn assert_all_reach(world: &World) {
     for a in &world.pods {
         for b in &world.pods {
-            assert!(
-                pings(&a.netns, v4(b), PAYLOAD),
-                "{} does not reach {}\n{}",
-                a.layout.name,
-                b.layout.name,
-                world.log_tails()
-            );
+            for address in b.addresses() {
+                assert!(
+                    pings(&a.netns, address, PAYLOAD),
+                    "{} does not reach {address} of {}\n{}",
+                    a.layout.name,
+                    b.layout.name,
+                    world.log_tails()
+                );
+            }
         }
     }
 }

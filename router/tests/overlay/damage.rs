@@ -79,8 +79,9 @@ fn works(world: &World, outside: Ipv4Addr) -> bool {
     let node = &world.nodes[0];
     let reaches = |netns, targets: &[Ipv4Addr]| {
         let mut pinger = Pinger::open(netns, 78).unwrap();
+        let targets: Vec<_> = targets.iter().copied().map(Into::into).collect();
         // The kernel may say that there is no route.
-        let reached = pinger.reach(targets, 2, Duration::from_millis(400));
+        let reached = pinger.reach(&targets, 2, Duration::from_millis(400));
         reached.is_ok_and(|reached| reached.into_iter().all(|reached| reached))
     };
     let targets = [node.layout.address, v4(neighbour), v4(far), outside];

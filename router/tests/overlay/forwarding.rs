@@ -101,6 +101,7 @@ fn disabled_forwarding_is_reported() {
             nodes: 1,
             pods: 1,
             underlay_mtu: 1500,
+            underlay: lab::layout::Families::Ipv4,
         },
         weft,
         cni: Some(WEFT.into()),

@@ -2,7 +2,7 @@
 //! the router or the API server is away.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
@@ -24,26 +24,30 @@ const PORT: u16 = 80;
 const SOON: Duration = Duration::from_millis(300);
 
 /// The directory with the policies of all nodes.
-struct Policies(TempDir);
+pub(crate) struct Policies(TempDir);
 
 impl Policies {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
 
-    fn args(&self) -> [&str; 2] {
+    pub(crate) fn args(&self) -> [&str; 2] {
         ["--policies", self.0.path().to_str().unwrap()]
     }
 
-    fn apply(&self, name: &str, spec: &str) {
+    pub(crate) fn apply(&self, name: &str, spec: &str) {
+        self.apply_in("lab", name, spec);
+    }
+
+    pub(crate) fn apply_in(&self, namespace: &str, name: &str, spec: &str) {
         let text = format!(
             "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
-             metadata: {{name: {name}, namespace: lab}}, spec: {spec}}}"
+             metadata: {{name: {name}, namespace: {namespace}}}, spec: {spec}}}"
         );
         std::fs::write(self.file(name), text).unwrap();
     }
 
-    fn delete(&self, name: &str) {
+    pub(crate) fn delete(&self, name: &str) {
         std::fs::remove_file(self.file(name)).unwrap();
     }
 
@@ -53,8 +57,8 @@ impl Policies {
 }
 
 /// Answers each byte on all connections to a namespace.
-fn echo(netns: &NetNs) -> Arc<AtomicU32> {
-    let any = SocketAddr::from(([0; 4], PORT));
+pub(crate) fn echo(netns: &NetNs) -> Arc<AtomicU32> {
+    let any = SocketAddr::from(([0_u8; 16], PORT));
     let listener = netns.run(|| TcpListener::bind(any)).unwrap().unwrap();
     let accepted = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&accepted);
@@ -71,8 +75,8 @@ fn echo(netns: &NetNs) -> Arc<AtomicU32> {
     accepted
 }
 
-fn connect(from: &NetNs, to: Ipv4Addr) -> Option<TcpStream> {
-    let address = SocketAddr::from((to, PORT));
+pub(crate) fn connect(from: &NetNs, to: impl Into<IpAddr>) -> Option<TcpStream> {
+    let address = SocketAddr::new(to.into(), PORT);
     let connect = || TcpStream::connect_timeout(&address, SOON);
     let stream = from.run(connect).unwrap().ok()?;
     stream.set_nodelay(true).unwrap();
@@ -81,11 +85,11 @@ fn connect(from: &NetNs, to: Ipv4Addr) -> Option<TcpStream> {
 }
 
 /// Whether a byte comes back soon. Late answers to earlier bytes count, too.
-fn answers(stream: &mut TcpStream) -> bool {
+pub(crate) fn answers(stream: &mut TcpStream) -> bool {
     stream.write_all(&[1]).is_ok() && stream.read_exact(&mut [0]).is_ok()
 }
 
-fn why(node: &Node, from: &Pod, to: &Pod) -> control::PolicyAnswer {
+pub(crate) fn why(node: &Node, from: &Pod, to: &Pod) -> control::PolicyAnswer {
     let question = PolicyQuestion {
         from: from.identity.to_string(),
         to: to.identity.to_string(),

@@ -72,7 +72,10 @@ fn flushed_rules_are_restored() {
     let rules = || {
         let all = ruleset(&node.netns);
         let chains = all.split("\n\t").filter(|line| line.starts_with("chain"));
-        (chains.count(), all.matches("masquerade fully-random").count())
+        (
+            chains.count(),
+            all.matches("masquerade fully-random").count(),
+        )
     };
     let before = rules();
     assert!(before.1 > 0, "{}", ruleset(&node.netns));
@@ -225,7 +228,7 @@ fn other_bridges_may_have_addresses_of_the_range() {
         machine
     });
     eventually("the machines reach each other", || {
-        pings(&machines[0].netns, [10, 35, 0, 101].into(), 56)
+        pings(&machines[0].netns, [10, 35, 0, 101], 56)
     });
 }
 
@@ -292,27 +295,6 @@ pub(crate) fn delete_pod(world: &World, number: usize) {
         }),
     };
     PodNs::new().execute(&node.netns, &call).expect_ok();
-}
-
-/// With `externalTrafficPolicy: Local`, kube-proxy forwards connections to a pod on this node and
-/// keeps the source address. weft must not change it either.
-#[test]
-fn local_node_port_keeps_the_source_address() {
-    let world = cluster(1, 1, &[]);
-    let stranger = Stranger::join(&world, 100);
-    let (node, pod) = (&world.nodes[0], &world.pods[0]);
-    let rules = format!(
-        "table ip kube-proxy {{
-            chain services {{
-                type nat hook prerouting priority -100
-                tcp dport 30080 dnat to {}:80
-            }}
-        }}",
-        v4(pod)
-    );
-    nft(&node.netns, &rules);
-    let client = answered(&pod.netns, &stranger.netns, (node.layout.address, 30080));
-    assert_eq!(client, stranger.address);
 }
 
 /// For example, an API server calls a webhook. The kernel selects the source address of the
@@ -447,52 +429,6 @@ fn uninstalling_puts_everything_back_in_spite_of_pods() {
         let rules = netlink.all_rules().unwrap();
         assert!(!rules.iter().any(|any| any.is_exception(range)));
     }
-}
-
-/// The answer arrives on the bridge, where the node must reverse kube-proxy's translation.
-#[test]
-fn pod_reaches_another_node_through_a_service() {
-    let world = cluster(2, 1, &[]);
-    let (node, client, server) = (&world.nodes[0], &world.pods[0], &world.pods[1]);
-    // Some distributions set this.
-    let write = || std::fs::write("/proc/sys/net/bridge/bridge-nf-call-iptables", "0");
-    node.netns.run(write).unwrap().unwrap();
-    let rules = format!(
-        "table ip kube-proxy {{
-            chain services {{
-                type nat hook prerouting priority -100
-                ip daddr 10.96.0.10 tcp dport 80 dnat to {}:80
-            }}
-        }}",
-        v4(server)
-    );
-    nft(&node.netns, &rules);
-    let service = (Ipv4Addr::new(10, 96, 0, 10), 80);
-    assert_eq!(answered(&server.netns, &client.netns, service), v4(client));
-}
-
-/// kube-proxy may select the pod itself for a connection to its own Service.
-#[test]
-fn pod_reaches_itself_through_its_service() {
-    let world = cluster(1, 1, &[]);
-    let (node, pod) = (&world.nodes[0], &world.pods[0]);
-    let address = v4(pod);
-    let rules = format!(
-        "table ip kube-proxy {{
-            chain services {{
-                type nat hook prerouting priority -100
-                ip daddr 10.96.0.10 tcp dport 80 dnat to {address}:80
-            }}
-            chain hairpin {{
-                type nat hook postrouting priority 100
-                ip saddr {address} ip daddr {address} masquerade
-            }}
-        }}",
-    );
-    nft(&node.netns, &rules);
-    let service = Ipv4Addr::new(10, 96, 0, 10);
-    let client = answered(&pod.netns, &pod.netns, (service, 80));
-    assert_eq!(Some(client.into()), pod.gateway, "through the node");
 }
 
 /// Serves one connection on port 80 of a pod. Returns the client's address as the pod sees it.

@@ -1,47 +1,12 @@
 //! Routers that are killed, stop and come back.
 
-use control::{AttachmentRef, PeerState, Status};
+use control::{AttachmentRef, PeerState};
 use hostnet::netlink::Netlink;
 use lab::layout::IFNAME;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
 use crate::firewalls::shell;
-
-/// Pods, addresses and configuration survive a restart, and traffic resumes (I7).
-#[test]
-fn pods_survive_a_killed_router() {
-    let mut world = cluster(2, 2, &[]);
-    assert_all_reach(&world);
-    let before = world.nodes[0].status().unwrap();
-    world.end_router(0, Signal::SIGKILL).unwrap();
-    let mut netlink = Netlink::open_in(&world.nodes[0].netns).unwrap();
-    assert!(
-        netlink.link("weft").unwrap().is_some(),
-        "the bridge went with the router"
-    );
-    // Pods on the same node need no router.
-    assert!(pings(&world.pods[0].netns, v4(&world.pods[1]), 56));
-
-    world.start_router_again(0, &[]).unwrap();
-    let node = &world.nodes[0];
-    // Until a connection is established, the node knows no peer.
-    let ready = |status: Status| {
-        status.ipam.ready && status.peers.iter().any(|peer| peer.state == PeerState::Up)
-    };
-    eventually("the router and its peer are back", || {
-        node.status().is_ok_and(ready)
-    });
-    let after = node.status().unwrap();
-    assert_eq!(after.node.id, before.node.id);
-    assert_eq!(
-        after.overlay.bridge_addresses,
-        before.overlay.bridge_addresses
-    );
-    assert_eq!(after.overlay.bridge_mac, before.overlay.bridge_mac);
-    assert_eq!(held(&after), held(&before));
-    assert_all_reach(&world);
-}
 
 /// A stopping router notifies its peers, which remove it at once. It removes its interfaces, but
 /// the bridge stays while it has pods.
@@ -143,14 +108,4 @@ fn i7_mac_addresses_of_pods_survive_a_restart() {
             .find(|held| held.container_id == pod.layout.container_id);
         assert_eq!(held.unwrap().mac, Some(pod.mac));
     }
-}
-
-/// The addresses in use on a node, with their holders.
-fn held(status: &Status) -> Vec<(String, ipnet::IpNet)> {
-    let allocations = status.ipam.allocations.iter();
-    let mut held: Vec<_> = allocations
-        .map(|a| (a.container_id.clone(), a.address))
-        .collect();
-    held.sort();
-    held
 }

@@ -6,9 +6,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use hostnet::netns::NetNs;
+use nix::sys::signal::Signal;
 
-use crate::cluster::{cluster, counter, v4};
+use crate::cluster::{cluster, counter, eventually, pings, v4};
 use crate::encrypted::{MARK, capture, holding};
+use crate::firewalls::shell;
 
 const MESH: u16 = 6783;
 const VXLAN: u16 = 6784;
@@ -65,4 +67,21 @@ fn pods_only_reach_router_ports_of_other_pods() {
         let (_, source) = to.recv_from(&mut [0; 64]).unwrap();
         assert_eq!(source, SocketAddr::from((v4(one), port)));
     }
+}
+
+/// The bridges of other networks have such names, and do not reach the routers.
+#[test]
+fn the_underlay_may_be_named_like_a_network() {
+    let mut world = cluster(2, 1, &[]);
+    let rename = "ip link set eth0 down && ip link set eth0 name weft-lan up";
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    shell(&world.nodes[0].netns, rename, "");
+    world.start_router_again(0, &[]).unwrap();
+    let (other, address) = (&world.nodes[1].netns, world.nodes[0].layout.address);
+    eventually("the router is reached", || {
+        connects(other, address.into(), MESH)
+    });
+    eventually("pods are reached", || {
+        pings(&world.pods[1].netns, v4(&world.pods[0]), 56)
+    });
 }

@@ -133,7 +133,7 @@ fn saved(directory: &Path, spec: &Value) -> Settings {
         format!("state_dir = {directory:?}\npolicies = {directory:?}\nbridge = {BRIDGE:?}\n");
     fs::write(&file, text).unwrap();
     let settings = settings::load(Options::default(), Some(&file), "node0").unwrap();
-    let mut policies = Policies::new(settings.name.clone(), settings.range, false);
+    let mut policies = Policies::new(settings.name.clone(), settings.ranges, false);
     let manifest = json!({
         "kind": "NetworkPolicy", "metadata": {"name": "closed", "namespace": "x"}, "spec": spec,
     });

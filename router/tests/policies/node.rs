@@ -202,7 +202,6 @@ impl Node {
             .unwrap();
         let rules = PolicyRules {
             bridge: BRIDGE.to_owned(),
-            range: plan.overlay.parse::<IpNet>().unwrap().trunc(),
             marks: 0xff00_0000,
         };
         let keeper = netns.run(|| PolicyKeeper::open(rules)).unwrap().unwrap();

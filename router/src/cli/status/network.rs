@@ -25,6 +25,9 @@ pub(super) struct Link<'a> {
     /// Whether the kernel forwards pods' packets itself. Only on the node's first path.
     #[serde(skip_serializing_if = "Option::is_none")]
     kernel: Option<&'a KernelPathStatus>,
+    /// The same for IPv6, if pods have both families.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kernel_ipv6: Option<&'a KernelPathStatus>,
     #[serde(skip)]
     state_age: String,
 }
@@ -63,6 +66,7 @@ pub(super) fn links(status: &Status) -> Vec<Link<'_>> {
                 _ => span(way.since_secs),
             },
             kernel: peer.kernel.as_ref().filter(|_| number == 0),
+            kernel_ipv6: peer.kernel_ipv6.as_ref().filter(|_| number == 0),
             way,
         })
     })
@@ -155,8 +159,12 @@ pub(super) fn write_links(out: &mut String, status: &Status) -> fmt::Result {
             true => String::new(),
             false => link.peer.to_owned(),
         };
-        if let Some(kernel) = link.kernel {
-            rows.push(kernel_path(std::mem::take(&mut name), kernel));
+        let families = match link.kernel_ipv6 {
+            Some(_) => [", IPv4", ", IPv6"],
+            None => [""; 2],
+        };
+        for (kernel, family) in [link.kernel, link.kernel_ipv6].into_iter().zip(families) {
+            rows.extend(kernel.map(|one| kernel_path(std::mem::take(&mut name), one, family)));
         }
         rows.push([
             name,
@@ -179,11 +187,11 @@ pub(super) fn write_links(out: &mut String, status: &Status) -> fmt::Result {
 }
 
 /// The kernel path of a node. Its other paths carry everything else.
-fn kernel_path(name: String, kernel: &KernelPathStatus) -> [String; 10] {
+fn kernel_path(name: String, kernel: &KernelPathStatus, family: &str) -> [String; 10] {
     let is_used = kernel.next_hop.is_some();
     [
         name,
-        kernel.next_hop.map_or("kernel", NextHop::as_str).to_owned(),
+        kernel.next_hop.map_or("kernel", NextHop::as_str).to_owned() + family,
         if is_used { "yes" } else { "-" }.to_owned(),
         if is_used { "up" } else { "-" }.to_owned(),
         span(kernel.since_secs),

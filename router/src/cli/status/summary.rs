@@ -131,7 +131,11 @@ fn addresses(status: &Status) -> String {
         (true, COUNTLESS..) => "billions free on this node".to_owned(),
         (true, free) => format!("{free} free on this node"),
     };
-    format!("{}, {} in use, {free}", ipam.range, ipam.used)
+    let line = format!("{}, {} in use, {free}", ipam.networks_text(), ipam.used);
+    match line.strip_suffix(" on this node") {
+        Some(short) if line.len() > WIDTH - LABEL => short.to_owned(),
+        _ => line,
+    }
 }
 
 fn pods(status: &Status) -> String {

@@ -33,6 +33,7 @@ fn target(n: u8) -> Target {
             host: station(n + 100).ip,
             mtu: MTU,
             kernel_path: false,
+            counterparts: None,
         },
     }
 }

@@ -18,6 +18,7 @@ fn ready(n: u8) -> Ready {
         host: IpAddr::from([10, 32, 1, n]),
         mtu: 1450,
         kernel_path: false,
+        counterparts: None,
     }
 }
 
@@ -91,6 +92,7 @@ impl Cluster {
                     check: TestCheck::Host,
                     rtt_us: Some(100),
                     error: None,
+                    ipv6: false,
                 });
                 let results = results.collect();
                 (at, Input::Checked { run, results })

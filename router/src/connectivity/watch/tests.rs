@@ -24,6 +24,7 @@ fn ready(n: u16) -> Ready {
         host: [10, 33, a, b].into(),
         mtu: 1450,
         kernel_path: false,
+        counterparts: None,
     }
 }
 
@@ -100,6 +101,7 @@ impl Network {
                 check: probe.check,
                 rtt_us: passes.then_some(1),
                 error: (!passes).then(|| "lost".to_owned()),
+                ipv6: false,
             }
         });
         let seen = Seen {

@@ -13,7 +13,7 @@ use crate::connectivity::watch::Own;
 use crate::host::firewall::{Blocked, Effect, dropped_by};
 use crate::host::forwarding_off;
 use crate::io::rules_keeper::firewalls;
-use crate::rules::table_of;
+use crate::rules::{IpFamily, table_of};
 
 /// Where the packets get lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,20 +58,20 @@ impl Path {
 }
 
 /// The tables of a trace.
-fn table(parts: &Parts) -> String {
-    format!("{}_trace", table_of(&parts.settings.bridge))
+fn table(parts: &Parts, family: IpFamily) -> String {
+    family.name(&format!("{}_trace", table_of(&parts.settings.bridge)))
 }
 
 /// Removes what a killed router has left.
-pub(super) async fn clear_trace(parts: &Parts) {
-    let table = table(parts);
+pub(super) async fn clear_trace(parts: &Parts, family: IpFamily) {
+    let table = table(parts, family);
     // Without nftables there is none.
     let _ = tokio::task::spawn_blocking(move || Trace::clear(&table)).await;
 }
 
 /// Asks the kernel which rules drop packets of the endpoint. The trace ends when it is dropped.
 pub(super) async fn trace(parts: &Parts, own: Own) -> Option<Trace> {
-    let table = table(parts);
+    let table = table(parts, IpFamily::of(own.ready.address));
     let start = move || Trace::start(&table, own.ready.address);
     match tokio::task::spawn_blocking(start).await.ok()? {
         Ok(trace) => Some(trace),
@@ -98,6 +98,7 @@ pub(super) async fn traced(parts: &Parts, trace: Option<Trace>) -> Vec<DroppedPa
 /// The cause of lost packets, with a remedy. `None` if another condition tells it.
 pub(super) async fn cause(
     parts: &Parts,
+    range: IpNet,
     own: Own,
     path: Path,
     dropped: &[DroppedPacket],
@@ -107,11 +108,7 @@ pub(super) async fn cause(
         return None;
     }
     let settings = &parts.settings;
-    let (bridge, tap, range) = (
-        settings.bridge.clone(),
-        settings.tap.clone(),
-        settings.range,
-    );
+    let (bridge, tap) = (settings.bridge.clone(), settings.tap.clone());
     let mut dropped = dropped.iter();
     let dropped = dropped.find(|packet| path.has(packet, own, range));
     let rule = dropped.map(|packet| dropped_by(packet, &bridge, &tap, range));
@@ -179,8 +176,9 @@ fn taken_route(address: IpAddr, bridge: &str, range: IpNet) -> Option<String> {
     };
     // Before the rules of all other programs.
     Some(format!(
-        "another routing table or rule of this machine {harm}, run: ip rule add to {} lookup main \
+        "another routing table or rule of this machine {harm}, run: {} rule add to {} lookup main \
         priority 1",
+        ip(address),
         range.trunc()
     ))
 }
@@ -194,15 +192,24 @@ fn refused_route(address: IpAddr, bridge: &str) -> Option<String> {
     let forwards = netlink.forwards(index, address, beyond).ok()?;
     (!forwards).then(|| {
         format!(
-            "a routing rule of this machine has no route for them, see: ip rule; ip route get \
-            {beyond} from {address} iif {bridge}"
+            "a routing rule of this machine has no route for them, see: {} rule; ip route get \
+            {beyond} from {address} iif {bridge}",
+            ip(address)
         )
     })
 }
 
+/// The command for the routing rules of an address's family.
+const fn ip(address: IpAddr) -> &'static str {
+    match address {
+        IpAddr::V4(_) => "ip",
+        IpAddr::V6(_) => "ip -6",
+    }
+}
+
 /// The firewalls that drop such packets.
 fn blocking(path: Path, bridge: &str, tap: &str, range: IpNet) -> Result<Vec<Blocked>, NftError> {
-    let (_, mut blocked) = firewalls(&mut Nft::open()?, bridge, tap, range)?;
+    let (_, mut blocked) = firewalls(&mut Nft::open()?, bridge, tap, [range])?;
     let effect = match path {
         Path::FromNode | Path::ToNode => Effect::DropsToMachine,
         Path::Pods | Path::Outside => Effect::Drops,

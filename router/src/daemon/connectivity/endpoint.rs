@@ -1,6 +1,7 @@
 //! The node's endpoint: two TAPs on the bridge that behave like pods.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -9,16 +10,16 @@ use control::{
 };
 use hostnet::nft::{Nft, NftError};
 use ipnet::IpNet;
-use tokio::sync::{mpsc, watch as latest};
+use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use wire::ethernet;
+use wire::{Mac, PeerName, ethernet};
 
 use super::Command;
 use crate::api::Api;
 use crate::api::parts::Parts;
 use crate::api::reports;
 use crate::connectivity::Endpoint;
-use crate::connectivity::message::Ready;
+use crate::connectivity::message::{Ready, Target};
 use crate::connectivity::packet::{Packet, Station, Transport};
 use crate::connectivity::tester::{GATHERING, Input};
 use crate::connectivity::watch::Own;
@@ -56,8 +57,63 @@ enum End {
 #[derive(Debug)]
 struct Ports {
     own: Own,
-    main: (Station, EndpointTap),
-    twin: (Station, EndpointTap),
+    main: (Mac, EndpointTap),
+    twin: (Mac, EndpointTap),
+}
+
+/// The endpoint under one of its addresses.
+#[derive(Debug)]
+struct Host {
+    main: Endpoint,
+    twin: Endpoint,
+    /// Who waits for the permanent checks.
+    watching: Option<oneshot::Sender<Vec<TestResult>>>,
+    /// The results of a test, until those of all families are there.
+    results: Option<Vec<TestResult>>,
+}
+
+impl Host {
+    fn new(ready: Ready, macs: [Mac; 2], name: &PeerName) -> Self {
+        let ip = ready.address;
+        let [main, twin] =
+            macs.map(|mac| Endpoint::new(Station { mac, ip }, ready.mtu, name.clone()));
+        Self {
+            main,
+            twin,
+            watching: None,
+            results: None,
+        }
+    }
+
+    /// Passes on what the endpoint has to say.
+    fn flush(&mut self, [tap, twin_tap]: [&mut EndpointTap; 2], pings: &mpsc::Sender<Ping>) {
+        while let Some(frame) = self.main.poll_frame() {
+            tap.send(&frame);
+        }
+        while let Some(frame) = self.twin.poll_frame() {
+            twin_tap.send(&frame);
+        }
+        while let Some(ping) = self.main.poll_ping() {
+            // If there are too many, the next ones count.
+            let _ = pings.try_send(ping);
+        }
+        if let Some(results) = self.main.take_watched()
+            && let Some(reply) = self.watching.take()
+        {
+            // Fails only when the router stops.
+            let _ = reply.send(results);
+        }
+        self.results = self.main.take_results().or(self.results.take());
+    }
+
+    fn start(&mut self, targets: &[Target], now: Duration) {
+        self.results = None;
+        self.main.start(targets, now);
+    }
+}
+
+fn host_for(hosts: &mut [Host], address: IpAddr) -> Option<&mut Host> {
+    hosts.iter_mut().find(|host| host.main.serves(address))
 }
 
 /// Keeps the endpoint attached. `attached` has its address for others.
@@ -152,23 +208,28 @@ async fn attach(api: &Api, for_test: bool) -> anyhow::Result<Ports> {
             "run weft status ipam for the reason",
         ))
     })?;
-    let (address, host) = (attached.addresses.first(), attached.gateways.first());
-    let address = address.context("the endpoint has no address")?.addr();
+    let of_family = |v4: bool| {
+        let mut addresses = attached.addresses.iter().map(IpNet::addr);
+        let mut gateways = attached.gateways.iter().copied();
+        let is_it = |address: &IpAddr| address.is_ipv4() == v4;
+        Some([addresses.find(is_it)?, gateways.find(is_it)?])
+    };
+    let mut families = [true, false].into_iter().filter_map(of_family);
+    let [address, host] = families
+        .next()
+        .context("the endpoint or the bridge has no address")?;
     let ready = Ready {
         address,
-        host: *host.context("the bridge has no address")?,
+        host,
         mtu: attached.mtu,
         kernel_path: !parts.settings.next_hops.is_empty(),
+        counterparts: families.next(),
     };
-    let guarded = PodInterface::new(&twin, twin.mac(), &[IpNet::from(address)]);
+    let guarded = PodInterface::new(&twin, twin.mac(), &attached.addresses);
     parts.rules.add(twin.clone(), guarded).await;
     let open = |attachment: &AttachmentRef| {
-        let station = Station {
-            mac: attachment.mac(),
-            ip: address,
-        };
         let tap = EndpointTap::open(attachment, &attached.bridge, ready.mtu)?;
-        Ok::<_, anyhow::Error>((station, tap))
+        Ok::<_, anyhow::Error>((attachment.mac(), tap))
     };
     Ok(Ports {
         own: Own {
@@ -206,16 +267,19 @@ async fn serve(
     let started = Instant::now();
     let Ports {
         own,
-        main: (station, mut tap),
+        main: (mac, mut tap),
         twin: (twin, mut twin_tap),
     } = ports;
     let name = &api.parts.settings.name;
-    let mut endpoint = Endpoint::new(station, own.ready.mtu, name.clone());
-    let mut answering = Endpoint::new(twin, own.ready.mtu, name.clone());
+    let families = own.ready.families();
+    let mut hosts: Vec<_> = families
+        .map(|ready| Host::new(ready, [mac, twin], name))
+        .collect();
     // Teaches the bridge where the second port is.
+    let ip = own.ready.address;
     let greeting = Packet {
-        from: twin,
-        to: station,
+        from: Station { mac: twin, ip },
+        to: Station { mac, ip },
         transport: Transport::Echo {
             reply: true,
             identifier: 0,
@@ -224,36 +288,26 @@ async fn serve(
         data: &[],
     };
     twin_tap.send(&greeting.frame());
-    let mut watching = None;
     let mut needed = interval(YIELD);
     needed.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        while let Some(frame) = endpoint.poll_frame() {
-            tap.send(&frame);
+        for host in &mut hosts {
+            host.flush([&mut tap, &mut twin_tap], pings);
         }
-        while let Some(frame) = answering.poll_frame() {
-            twin_tap.send(&frame);
-        }
-        while let Some(ping) = endpoint.poll_ping() {
-            // If there are too many, the next ones count.
-            let _ = pings.try_send(ping);
-        }
-        if let Some(results) = endpoint.take_watched()
-            && let Some(reply) = watching.take()
-        {
-            let reply: tokio::sync::oneshot::Sender<_> = reply;
-            // Fails only when the router stops.
-            let _ = reply.send(results);
-        }
-        if let Some(mut results) = endpoint.take_results()
-            && let Some(run) = *run
-        {
-            explain(api, &mut results).await;
-            if events.send(Input::Checked { run, results }).await.is_err() {
-                return End::Stopped;
+        if hosts.iter().all(|host| host.results.is_some()) {
+            let all = hosts.iter_mut().filter_map(|host| host.results.take());
+            let mut results: Vec<_> = all.flatten().collect();
+            if let Some(run) = *run {
+                explain(api, &mut results).await;
+                if events.send(Input::Checked { run, results }).await.is_err() {
+                    return End::Stopped;
+                }
             }
         }
-        let due = endpoint.poll_timeout();
+        let due = hosts
+            .iter()
+            .filter_map(|host| host.main.poll_timeout())
+            .min();
         let due = due.map(|due| due.saturating_sub(started.elapsed()));
         tokio::select! {
             command = commands.recv() => match command {
@@ -264,47 +318,56 @@ async fn serve(
                         return End::Stopped;
                     }
                 }
-                Some(Command::Check(targets)) => endpoint.start(&targets, started.elapsed()),
+                Some(Command::Check(targets)) => {
+                    hosts.iter_mut().for_each(|host| host.start(&targets, started.elapsed()));
+                }
                 Some(Command::Detach) => {
                     *run = None;
-                    endpoint.start(&[], started.elapsed());
+                    hosts.iter_mut().for_each(|host| host.start(&[], started.elapsed()));
                 }
-                Some(Command::Watch(turn, reply)) => {
-                    watching = Some(reply);
-                    if let Some(beyond) = turn.beyond {
-                        endpoint.leave(beyond);
+                Some(Command::Watch(from, turn, reply)) => {
+                    if let Some(host) = host_for(&mut hosts, from) {
+                        host.watching = Some(reply);
+                        if let Some(beyond) = turn.beyond {
+                            host.main.leave(beyond);
+                        }
+                        host.main.watch(turn.probes, started.elapsed());
                     }
-                    endpoint.watch(turn.probes, started.elapsed());
                 }
                 Some(Command::Ping { to, via, data }) => {
-                    endpoint.ping(Station { mac: via, ip: to }, &data);
+                    if let Some(host) = host_for(&mut hosts, to) {
+                        host.main.ping(Station { mac: via, ip: to }, &data);
+                    }
                 }
                 Some(Command::Renew) if run.is_none() => return End::Renewed,
                 Some(Command::Renew) => {}
                 None => return End::Stopped,
             },
             frame = tap.receive() => match frame {
-                Some(frame) => endpoint.receive(&frame, started.elapsed()),
+                Some(frame) => {
+                    hosts.iter_mut().for_each(|host| host.main.receive(&frame, started.elapsed()));
+                }
                 None => return End::Renewed,
             },
             frame = twin_tap.receive() => match frame {
                 // The first port answers requests for their address.
-                Some(frame) if ethernet::dst(&frame) == Some(twin.mac) => {
-                    answering.receive(&frame, started.elapsed());
+                Some(frame) if ethernet::dst(&frame) == Some(twin) => {
+                    hosts.iter_mut().for_each(|host| host.twin.receive(&frame, started.elapsed()));
                 }
                 Some(_) => {}
                 None => return End::Renewed,
             },
             () = sleep(due.unwrap_or_default()), if due.is_some() => {
-                endpoint.handle_timeout(started.elapsed());
+                hosts.iter_mut().for_each(|host| host.main.handle_timeout(started.elapsed()));
             }
             _ = needed.tick(), if run.is_none() => {
                 let ipam = reports::ipam(&api.parts.node).await;
                 if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(&api.parts, &ipam)) {
                     return End::Yielded;
                 }
-                let gateway = api.parts.endpoints.gateways().first().map(IpNet::addr);
-                if gateway.is_some_and(|gateway| gateway != own.ready.host) {
+                let gateways = api.parts.endpoints.gateways();
+                let mut others = gateways.iter().map(IpNet::addr);
+                if !gateways.is_empty() && others.all(|gateway| gateway != own.ready.host) {
                     return End::Renewed;
                 }
             }
@@ -317,19 +380,21 @@ async fn explain(api: &Api, results: &mut [TestResult]) {
     if results.iter().all(|result| result.error.is_none()) {
         return;
     }
-    let mut pods = results
-        .iter()
-        .filter(|result| result.check == TestCheck::Pod);
-    let drops = if pods.all(|result| result.error.is_some()) {
+    // The networks in which no other endpoint answers.
+    let is_cut_off = |range: &IpNet| {
+        let own = results.iter();
+        let own = own.filter(|result| result.ipv6 == range.addr().is_ipv6());
+        let mut pods = own.filter(|result| result.check == TestCheck::Pod);
+        pods.all(|result| result.error.is_some())
+    };
+    let networks = api.parts.settings.ranges.networks();
+    let cut_off: Vec<_> = networks.filter(is_cut_off).collect();
+    let drops = if !cut_off.is_empty() {
         // Without nftables there are no drops to read.
         let settings = &api.parts.settings;
-        let (bridge, tap, range) = (
-            settings.bridge.clone(),
-            settings.tap.clone(),
-            settings.range,
-        );
+        let (bridge, tap) = (settings.bridge.clone(), settings.tap.clone());
         let look = move || {
-            let (_, blocked) = firewalls(&mut Nft::open()?, &bridge, &tap, range)?;
+            let (_, blocked) = firewalls(&mut Nft::open()?, &bridge, &tap, cut_off)?;
             Ok::<_, NftError>(blocked)
         };
         let found = tokio::task::spawn_blocking(look).await;

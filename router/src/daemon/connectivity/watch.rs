@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hostnet::Netlink;
 use hostnet::nft::DroppedPacket;
+use ipnet::IpNet;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -20,6 +21,7 @@ use crate::connectivity::endpoint::{self, CLOSED_PORT, ECHO_PORT, ROUND, ROUNDS}
 use crate::connectivity::message::{CHANNEL, Message, Ready};
 use crate::connectivity::packet::Station;
 use crate::connectivity::watch::{Faults, Linked, Own, Seen, Turn, Watch};
+use crate::rules::IpFamily;
 
 /// Time limit for other nodes to tell their endpoints. Late answers count in the next turn.
 const ANSWER: Duration = Duration::from_millis(500);
@@ -33,25 +35,29 @@ const CONDITIONS: [Trouble; 4] = [
 /// Most nodes that a condition names.
 const NAMED: usize = 3;
 
-/// Makes the permanent checks.
+/// Makes the permanent checks in one of the overlay's networks.
 pub(super) async fn keep_watch(
     parts: &Parts,
+    range: IpNet,
     own: latest::Receiver<Option<Own>>,
     commands: mpsc::Sender<Command>,
     mut found: mpsc::Receiver<(PeerId, Ready)>,
 ) {
     let (started, me) = (Instant::now(), &parts.settings.name);
     let mut watch = Watch::default();
-    let v4 = parts.settings.range.addr().is_ipv4();
-    clear_trace(parts).await;
+    let v4 = range.addr().is_ipv4();
+    clear_trace(parts, range.into()).await;
     loop {
         sleep(watch.interval()).await;
-        let current = *own.borrow();
+        let current = own.borrow().and_then(|own| {
+            let ready = own.ready.like(range.addr())?;
+            Some(Own { ready, ..own })
+        });
         let Some(own) = current else {
             // Nothing is known without an endpoint.
             watch.pause();
             for trouble in CONDITIONS {
-                parts.conditions.clear(trouble);
+                parts.conditions.clear_for(trouble, subject(parts, range));
             }
             continue;
         };
@@ -80,7 +86,8 @@ pub(super) async fn keep_watch(
             && let Ok(Some((id, ready))) = timeout_at(end.into(), found.recv()).await
         {
             // The endpoint sends to no other addresses, whatever a node says.
-            if parts.settings.range.contains(&ready.address) {
+            let mut families = ready.families();
+            if let Some(ready) = families.find(|ready| range.contains(&ready.address)) {
                 watch.found(id, ready);
             }
         }
@@ -93,7 +100,7 @@ pub(super) async fn keep_watch(
         watch.record(me, &seen);
         // Without a trace nothing new is known.
         if is_tracing || !watch.faults().to_node {
-            report(parts, [own, suspect], &watch.faults(), &dropped).await;
+            report(parts, range, [own, suspect], &watch.faults(), &dropped).await;
         }
         if watch.renews() && commands.send(Command::Renew).await.is_err() {
             return;
@@ -109,17 +116,18 @@ async fn look(
     commands: &mpsc::Sender<Command>,
 ) -> Option<Seen> {
     let (reply, results) = oneshot::channel();
-    let outside = turn.outside;
+    let (outside, family) = (turn.outside, IpFamily::of(own.ready.address));
     let endpoints = mem::take(&mut turn.endpoints);
     let left = match turn.beyond {
-        Some(_) => parts.rules.endpoint_left().await,
+        Some(_) => parts.rules.endpoint_left(family).await,
         None => None,
     };
     if left.is_none() {
         // Without the rule, the packet would really leave.
         turn.beyond = None;
     }
-    commands.send(Command::Watch(turn, reply)).await.ok()?;
+    let watch = Command::Watch(own.ready.address, turn, reply);
+    commands.send(watch).await.ok()?;
     let endpoint = SocketAddr::new(own.ready.address, ECHO_PORT);
     let reached = endpoints.into_iter().map(|(name, address)| async move {
         let endpoint = SocketAddr::new(address, ECHO_PORT);
@@ -141,7 +149,7 @@ async fn look(
         _ => true,
     };
     let left_now = match left {
-        Some(_) => parts.rules.endpoint_left().await,
+        Some(_) => parts.rules.endpoint_left(family).await,
         None => None,
     };
     Some(Seen {
@@ -219,16 +227,17 @@ async fn refuses(endpoint: SocketAddr) -> bool {
 /// `suspect` has the address of the endpoint whose packets `dropped` are.
 async fn report(
     parts: &Parts,
+    range: IpNet,
     [own, suspect]: [Own; 2],
     faults: &Faults,
     dropped: &[DroppedPacket],
 ) {
     let mut pods = None;
     if faults.node {
-        let cause = cause(parts, own, Path::FromNode, dropped).await;
+        let cause = cause(parts, range, own, Path::FromNode, dropped).await;
         pods = cause.map(|cause| format!("this node does not reach its pods: {cause}"));
     } else if faults.pods {
-        let cause = cause(parts, own, Path::Pods, dropped).await;
+        let cause = cause(parts, range, own, Path::Pods, dropped).await;
         pods = cause.map(|cause| format!("pods of this node do not reach each other: {cause}"));
     }
     // What stops packets inside the node stops all others, too.
@@ -239,30 +248,45 @@ async fn report(
             true => "pods of this node do not reach other machines, and the node itself does",
             false => "connections of pods to other networks do not leave this node",
         };
-        let cause = cause(parts, own, Path::Outside, dropped).await;
+        let cause = cause(parts, range, own, Path::Outside, dropped).await;
         outside = cause.map(|cause| format!("{harm}: {cause}"));
     }
     let mut nodes = None;
     if !faults.nodes.is_empty() && !inside {
-        let cause = cause(parts, own, Path::Pods, dropped).await;
+        let cause = cause(parts, range, own, Path::Pods, dropped).await;
         nodes = cause.map(|cause| format!("{}: {cause}", lost(&faults.nodes)));
     } else if !faults.unreached.is_empty() && !inside {
-        let cause = cause(parts, suspect, Path::FromNode, dropped).await;
+        let cause = cause(parts, range, suspect, Path::FromNode, dropped).await;
         let names = named(faults.unreached.iter());
         nodes = cause.map(|cause| format!("this node does not reach pods of {names}: {cause}"));
     }
     let mut machine = None;
     if faults.to_node && !inside {
-        let cause = cause(parts, own, Path::ToNode, dropped).await;
+        let cause = cause(parts, range, own, Path::ToNode, dropped).await;
         machine = cause.map(|cause| {
             format!("pods do not reach their own node. If they need its services, such as the names of containers: {cause}")
         });
     }
+    let subject = subject(parts, range);
     for (trouble, message) in CONDITIONS.into_iter().zip([pods, outside, nodes, machine]) {
+        let message = match subject {
+            "" => message,
+            // What stops both families is said once.
+            _ if parts.conditions.has(trouble, "") => None,
+            _ => message.map(|message| format!("over IPv6, {message}")),
+        };
         match message {
-            Some(message) => parts.conditions.raise(trouble, message),
-            None => parts.conditions.clear(trouble),
+            Some(message) => parts.conditions.raise_for(trouble, subject, message),
+            None => parts.conditions.clear_for(trouble, subject),
         }
+    }
+}
+
+/// The subject of a network's conditions. Only that of the counterparts has one.
+fn subject(parts: &Parts, range: IpNet) -> &'static str {
+    match range == parts.settings.ranges.ring() {
+        true => "",
+        false => "IPv6",
     }
 }
 

@@ -24,16 +24,29 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The time in which this node has been connected to others. The wall clock also runs while a
 /// machine is suspended.
-#[derive(Debug, Default)]
-pub(super) struct Presence(Option<(SystemTime, SystemTime)>);
+#[derive(Debug)]
+pub(super) struct Presence {
+    /// Its begin and its end so far.
+    stay: Option<(SystemTime, SystemTime)>,
+    /// Whether the next stay is the node's first. Then its block is new, and whoever else uses it
+    /// is the one that returns.
+    is_new: bool,
+}
 
 impl Presence {
+    pub(super) const fn new(is_new: bool) -> Self {
+        Self { stay: None, is_new }
+    }
+
     /// Notes a connection. Returns whether this node has just returned.
     fn has_returned(&mut self, now: SystemTime) -> bool {
         let is_within = |time, limit| now.duration_since(time).unwrap_or_default() < limit;
-        let stay = self.0.filter(|(_, last)| is_within(*last, AWAY));
-        let first = stay.map_or(now, |(first, _)| first.min(now));
-        self.0 = Some((first, now));
+        let first = match self.stay.filter(|(_, last)| is_within(*last, AWAY)) {
+            Some((first, _)) => first.min(now),
+            None if std::mem::take(&mut self.is_new) => SystemTime::UNIX_EPOCH,
+            None => now,
+        };
+        self.stay = Some((first, now));
         is_within(first, RETURNING)
     }
 }
@@ -50,7 +63,7 @@ impl Follower {
             node.freed_up_to(Some(lost.number)).await;
             return Ok(None);
         }
-        let range = self.parts.settings.range;
+        let range = self.parts.settings.ranges.ring();
         let blocks = view
             .blocks
             .iter()
@@ -121,7 +134,7 @@ impl Follower {
             .iter()
             .find(|block| block.range.covers(&addresses))?;
         // A node that holds the whole block, or Docker's half, has returned itself.
-        let is_of_pods = |held: &Range| !held.covers(&block.range) && *held != addresses;
+        let is_of_pods = |held: &Range| !held.covers(&addresses);
         let mut held = view.agent.blocked.iter().map(|(held, _)| held);
         let is_used = held.any(|held| held.overlap(&addresses).is_some() && is_of_pods(held));
         (is_returning && (is_used || view.agent.taken.contains(block))).then_some(*block)
@@ -133,8 +146,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_new_node_has_not_returned() {
+        let mut presence = Presence::new(true);
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let seen = [1000, 1010, 2000].map(|seconds| presence.has_returned(at(seconds)));
+        assert_eq!(seen, [false, false, true]);
+    }
+
+    #[test]
     fn each_absence_is_followed_by_a_minute_of_return() {
-        let mut presence = Presence::default();
+        let mut presence = Presence::new(false);
         let mut at =
             |seconds| presence.has_returned(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
         for start in [1000, 2000] {

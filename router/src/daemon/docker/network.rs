@@ -28,7 +28,7 @@ impl Follower {
             conditions.raise(Trouble::DockerOutdated, message);
             return self.note(None).await.map(|()| true);
         }
-        if settings.range.addr().is_ipv6() {
+        if settings.ranges.ring().addr().is_ipv6() {
             tracing::debug!("no network in Docker, which needs an IPv4 range");
             return Ok(true);
         }
@@ -198,7 +198,7 @@ impl Follower {
     fn check_room(&self, network: &Network, addresses: IpNet) {
         let (used, room) = (
             network.containers.len(),
-            hosts(addresses, self.parts.settings.range).count(),
+            hosts(addresses, self.parts.settings.ranges.ring()).count(),
         );
         match used < room {
             true => self.parts.conditions.clear(Trouble::DockerFull),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::{Health, PeerKind, PeerState, PeerStatus, Status};
+use control::{Health, PeerKind, PeerState, PeerStatus, PodStatus, Status};
 
 use super::exposition::{Exposition, Format, Labels};
 
@@ -77,6 +77,15 @@ fn node(out: &mut Exposition, status: &Status, now: u64) {
         let help = "Most connections that the kernel can track";
         out.gauge("conntrack_entries_limit", help, only(tracked.limit));
     }
+    let with = |v4: bool| {
+        let has = |pod: &&PodStatus| pod.addresses.iter().any(|own| own.is_ipv4() == v4);
+        status.pods.iter().filter(has).count() as u64
+    };
+    out.gauge(
+        "pod_addresses",
+        "Pods' interfaces on the bridge with an address of this family",
+        by("family", [("ipv4", with(true)), ("ipv6", with(false))]),
+    );
     out.gauge("mtu_bytes", "The pods' MTU", only(overlay.mtu));
     let help = "The underlay's MTU";
     out.gauge("underlay_mtu_bytes", help, only(overlay.underlay_mtu));
@@ -157,6 +166,12 @@ fn links(out: &mut Exposition, status: &Status) {
     });
     let help = "Where the kernel sends pods' packets for a peer, always 1";
     out.gauge("link_next_hop", help, hops);
+    let hops = peers.iter().filter_map(|peer| {
+        let next_hop = ("next_hop", peer.kernel_ipv6.as_ref()?.name());
+        Some((vec![("peer", &peer.name[..]), next_hop], 1))
+    });
+    let help = "Where it sends their IPv6 packets if they have both families, always 1";
+    out.gauge("link_next_hop_ipv6", help, hops);
     let password = status.overlay.password_required;
     out.gauge(
         "link_encrypted",

@@ -38,6 +38,7 @@ pub fn start_bare(
     let conditions = Conditions::default();
     let (tests, gossip) = TestQueue::new();
     let outlets = Outlets {
+        ranges: None,
         forwarder: Forwarder::default(),
         conditions: conditions.clone(),
         tests,

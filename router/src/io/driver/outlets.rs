@@ -1,7 +1,9 @@
 //! The parts of the router that the node's decisions go to.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use control::Ranges;
 use fastpath::OwnerMap;
 use ipam::Notice;
 use mesh::ConditionChange;
@@ -19,6 +21,8 @@ use crate::survey;
 /// See the module.
 #[derive(Debug, Clone)]
 pub struct Outlets {
+    /// The ranges of the pods, if there is a data path.
+    pub ranges: Option<Ranges>,
     /// Gets the links, the groups, and who owns which addresses.
     pub forwarder: Forwarder,
     /// Gets the conditions.
@@ -53,8 +57,16 @@ impl Outlets {
         }
     }
 
-    pub(super) fn set_owners(&self, owners: Vec<OwnedRange>) {
-        let owners = Arc::new(OwnerMap::new(owners));
+    pub(super) fn set_owners(&self, owners: &[OwnedRange]) {
+        let counterparts = owners.iter().filter_map(|range| {
+            let of = |ring: IpAddr| Some(self.ranges?.counterpart(ring.into())?.addr());
+            Some(OwnedRange {
+                first: of(range.first)?,
+                last: of(range.last)?,
+                ..*range
+            })
+        });
+        let owners = Arc::new(OwnerMap::new(owners.iter().copied().chain(counterparts)));
         self.forwarder.with(|datapath| datapath.set_owners(owners));
     }
 

@@ -14,6 +14,7 @@ pub(super) fn pool_status(view: AddressView) -> IpamStatus {
         .collect();
     IpamStatus {
         range: view.universe.net(),
+        ipv6_network: None,
         ready: view.refusal.is_none(),
         reason: view.refusal,
         block: blocks.first().cloned(),

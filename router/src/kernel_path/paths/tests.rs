@@ -64,6 +64,7 @@ fn endpoint(n: usize) -> Ready {
         host: address(n, 1),
         mtu: 1450,
         kernel_path: true,
+        counterparts: None,
     }
 }
 

@@ -1,19 +1,16 @@
 //! The table that drops frames from and to pods with policies if connection tracking does not see
 //! them.
 
-use std::collections::BTreeSet;
-
 use hostnet::nft::{
-    Base, Chain, ChainKind, Element, Expr, Family, Field, Hook, HookPoint, Meta, Rule, Table,
-    Verdict, padded,
+    Base, Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Rule, Set, Table, Verdict,
+    padded,
 };
-use ipnet::IpNet;
 use policy::{DirectionTables, Tables};
 
 use super::{NEIGHBOUR_SOLICIT, PolicyRules, is_icmpv6, jump};
 use crate::rules::{
-    DENIED_FRAME, NEIGHBOUR_ADVERT, PodInterface, SECOND, drop_as, is, is_ipv6, is_not, load,
-    lookup, octets, rule, set,
+    DENIED_FRAME, IpFamily, NEIGHBOUR_ADVERT, PodInterface, SECOND, Side, drop_as, is, is_ipv6,
+    load, lookup, octets, rule, set,
 };
 
 /// Names of the sets.
@@ -29,28 +26,8 @@ const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
 impl PolicyRules {
     pub(super) fn frames(&self, verdicts: &Tables, pods: &[PodInterface]) -> Table {
-        let mut receivers = BTreeSet::new();
-        let mut receiver_addresses = BTreeSet::new();
-        let mut senders = BTreeSet::new();
-        let mut sender_addresses = BTreeSet::new();
-        for pod in pods {
-            let veth = padded(&pod.veth);
-            let is_judged = |tables: &DirectionTables| {
-                let mut addresses = pod.addresses.iter();
-                addresses.any(|address| tables.pods.contains_key(address))
-            };
-            let own = pod.addresses.iter().copied();
-            let own = own.filter(|address| address.is_ipv4() == self.range.addr().is_ipv4());
-            let own = own.map(|address| Element::from([&veth[..], &octets(address)].concat()));
-            if is_judged(&verdicts.ingress) {
-                receiver_addresses.extend(own.clone());
-                receivers.insert(veth.clone().into());
-            }
-            if is_judged(&verdicts.egress) {
-                sender_addresses.extend(own);
-                senders.insert(veth.clone().into());
-            }
-        }
+        let receivers = sets([RECEIVERS, RECEIVER_ADDRESSES], &verdicts.ingress, pods);
+        let senders = sets([SENDERS, SENDER_ADDRESSES], &verdicts.egress, pods);
         let chain = |name: &str, hook, rules| Chain {
             name: name.to_owned(),
             hook,
@@ -63,23 +40,10 @@ impl PolicyRules {
             family: Family::Bridge,
             name: self.table(),
             counters: vec![DENIED_FRAME.to_owned()],
-            sets: vec![
-                set(RECEIVERS, &[Field::Interface], receivers),
-                set(
-                    RECEIVER_ADDRESSES,
-                    &[Field::Interface, self.family()],
-                    receiver_addresses,
-                ),
-                set(SENDERS, &[Field::Interface], senders),
-                set(
-                    SENDER_ADDRESSES,
-                    &[Field::Interface, self.family()],
-                    sender_addresses,
-                ),
-            ],
+            sets: [receivers, senders].concat(),
             chains: vec![
-                chain("to_pod", None, self.sent_to_pod()),
-                chain("from_pod", None, self.sent_by_pod()),
+                chain("to_pod", None, sent_to_pod()),
+                chain("from_pod", None, sent_by_pod()),
                 chain(
                     "forward",
                     Some(Hook {
@@ -95,82 +59,99 @@ impl PolicyRules {
             ],
         }
     }
+}
 
-    /// Passes ARP and neighbour discovery, and drops all frames that are not of the pods' family.
-    /// Tagged frames have another type.
-    fn outer_frames(&self) -> Vec<Rule> {
-        let pass = || Expr::Verdict(Verdict::Return);
-        let of_type = || load(Base::Link, 12, 2);
-        let solicit_or_advert = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT];
-        let discovery = solicit_or_advert.map(|kind| {
-            let untagged = vec![of_type(), is(&ETHERTYPE_IPV6)];
-            rule([untagged, is_ipv6(), is_icmpv6(kind), vec![pass()]].concat())
+/// The set of the interfaces of pods with these policies, and the sets of their addresses.
+fn sets(names: [&str; 2], tables: &DirectionTables, pods: &[PodInterface]) -> Vec<Set> {
+    let is_judged = |pod: &&PodInterface| {
+        let mut addresses = pod.addresses.iter();
+        addresses.any(|address| tables.pods.contains_key(address))
+    };
+    let judged = || pods.iter().filter(is_judged);
+    let interfaces = judged().map(|pod| padded(&pod.veth).into());
+    let mut sets = vec![set(names[0], &[Field::Interface], interfaces.collect())];
+    for family in IpFamily::ALL {
+        let addresses = judged().flat_map(|pod| {
+            let own = pod.addresses.iter().filter(|own| family.has(**own));
+            own.map(|own| [padded(&pod.veth), octets(*own)].concat().into())
         });
-        let family = match self.range {
-            IpNet::V4(_) => ETHERTYPE_IPV4,
-            IpNet::V6(_) => ETHERTYPE_IPV6,
-        };
-        let mut rules = vec![rule([of_type(), is(&ETHERTYPE_ARP), pass()])];
-        rules.extend(discovery);
-        let other = vec![of_type(), is_not(&family)];
-        rules.push(rule([other, drop_as(DENIED_FRAME)].concat()));
-        rules
+        let key = [Field::Interface, family.field()];
+        sets.push(set(&family.name(names[1]), &key, addresses.collect()));
     }
+    sets
+}
 
-    /// Only packets to the pod's own address: no multicast, broadcast or link-local ones.
-    fn sent_to_pod(&self) -> Vec<Rule> {
-        let [source, destination] = self.address_offsets();
-        let mut rules = self.outer_frames();
-        rules.extend(self.link_local(source));
-        rules.push(self.own_address(Meta::OutName, destination, RECEIVER_ADDRESSES));
-        rules.push(rule(drop_as(DENIED_FRAME)));
-        rules
-    }
+/// Matches frames of this type. Tagged frames have another one.
+fn of_type(ethertype: [u8; 2]) -> Vec<Expr> {
+    vec![load(Base::Link, 12, 2), is(&ethertype)]
+}
 
-    /// Only packets from the pod's own address, and no multicast, broadcast or link-local ones.
-    fn sent_by_pod(&self) -> Vec<Rule> {
-        let [source, destination] = self.address_offsets();
-        let mut rules = self.outer_frames();
-        let to_group = vec![load(Base::Link, 0, 1), Expr::Mask(vec![1]), is(&[1])];
-        rules.push(rule([to_group, drop_as(DENIED_FRAME)].concat()));
-        rules.extend(self.link_local(destination));
-        rules.push(self.own_address(Meta::InName, source, SENDER_ADDRESSES));
-        rules.push(rule(drop_as(DENIED_FRAME)));
-        rules
-    }
+fn pass(condition: Vec<Expr>) -> Rule {
+    rule([condition, vec![Expr::Verdict(Verdict::Return)]].concat())
+}
 
-    /// Where the IP header has its addresses.
-    const fn address_offsets(&self) -> [u32; 2] {
-        match self.range {
-            IpNet::V4(_) => [12, 16],
-            IpNet::V6(_) => [8, 24],
-        }
-    }
+/// Passes ARP and neighbour discovery.
+fn discovery() -> Vec<Rule> {
+    let ndp = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT]
+        .map(|kind| pass([of_type(ETHERTYPE_IPV6), is_ipv6(), is_icmpv6(kind)].concat()));
+    [&[pass(of_type(ETHERTYPE_ARP))][..], &ndp].concat()
+}
 
-    /// Passes packets if the set has the pod with this address.
-    fn own_address(&self, pod: Meta, offset: u32, set: &str) -> Rule {
+/// Only packets to the pod's own address: no multicast, broadcast or link-local ones.
+fn sent_to_pod() -> Vec<Rule> {
+    let mut rules = discovery();
+    rules.push(link_local(Side::Source));
+    rules.extend(own_addresses(
+        Meta::OutName,
+        Side::Destination,
+        RECEIVER_ADDRESSES,
+    ));
+    rules.push(rule(drop_as(DENIED_FRAME)));
+    rules
+}
+
+/// Only packets from the pod's own address, and no multicast, broadcast or link-local ones.
+fn sent_by_pod() -> Vec<Rule> {
+    let mut rules = discovery();
+    let to_group = vec![load(Base::Link, 0, 1), Expr::Mask(vec![1]), is(&[1])];
+    rules.push(rule([to_group, drop_as(DENIED_FRAME)].concat()));
+    rules.push(link_local(Side::Destination));
+    rules.extend(own_addresses(Meta::InName, Side::Source, SENDER_ADDRESSES));
+    rules.push(rule(drop_as(DENIED_FRAME)));
+    rules
+}
+
+/// Passes packets if their family's set has the pod with this address.
+fn own_addresses(pod: Meta, side: Side, set: &str) -> [Rule; 2] {
+    let types = [
+        (IpFamily::V4, ETHERTYPE_IPV4),
+        (IpFamily::V6, ETHERTYPE_IPV6),
+    ];
+    types.map(|(family, ethertype)| {
+        let (offset, len) = family.place(side);
         let address = Expr::Payload {
             base: Base::Network,
             offset,
-            len: if self.range.addr().is_ipv4() { 4 } else { 16 },
+            len,
             to: SECOND,
         };
-        rule([
-            Expr::Meta(pod),
-            address,
-            lookup(set, false),
-            Expr::Verdict(Verdict::Return),
-        ])
-    }
+        let is_own = vec![Expr::Meta(pod), address, lookup(&family.name(set), false)];
+        pass([of_type(ethertype), is_own].concat())
+    })
+}
 
-    /// Drops packets with a link-local address, which no policy can mean. Every IPv6 host has one.
-    fn link_local(&self, offset: u32) -> Option<Rule> {
-        let is_link_local = vec![
-            load(Base::Network, offset, 2),
-            Expr::Mask(vec![0xff, 0xc0]),
-            is(&[0xfe, 0x80]),
-        ];
-        let drop = || rule([is_link_local, drop_as(DENIED_FRAME)].concat());
-        self.range.addr().is_ipv6().then(drop)
-    }
+/// Drops packets with a link-local address, which no policy can mean. Every IPv6 host has one.
+fn link_local(side: Side) -> Rule {
+    let (offset, _) = IpFamily::V6.place(side);
+    let is_link_local = vec![
+        load(Base::Network, offset, 2),
+        Expr::Mask(vec![0xff, 0xc0]),
+        is(&[0xfe, 0x80]),
+    ];
+    let parts = [
+        of_type(ETHERTYPE_IPV6),
+        is_link_local,
+        drop_as(DENIED_FRAME),
+    ];
+    rule(parts.concat())
 }

@@ -108,6 +108,7 @@ impl Cluster {
             }),
             remedies: if allowed { Vec::new() } else { vec![rule] },
             not_enforced: None,
+            other_family: None,
         })
     }
 }

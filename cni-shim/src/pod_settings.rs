@@ -1,0 +1,56 @@
+//! The kernel's settings for a pod's interface.
+
+use hostnet::sysctl::{self, Family, SysctlError};
+use hostnet::{Link, NetNs, Netlink};
+
+use crate::error::{CniError, Code};
+
+/// Settings of IPv6 that become 0. Without router solicitations and duplicate address detection, a
+/// pod floods less, and its addresses work at once. Its link-local address follows from its MAC
+/// address, so the spoof guard knows it.
+const OFF: [&str; 3] = ["accept_ra", "accept_dad", "addr_gen_mode"];
+
+/// Prepares an interface that is still down. Enables IPv6 on it if it `needs_ipv6`, whatever the
+/// runtime or the node have chosen for others.
+pub(crate) fn prepare(ns: &NetNs, ifname: &str, needs_ipv6: bool) -> Result<(), CniError> {
+    let write = |setting| sysctl::write(&sysctl::interface(Family::V6, ifname, setting), "0");
+    let enabled = ns.run(|| {
+        for setting in OFF {
+            // The pod also works without them, as with a read-only `/proc/sys`.
+            let _ = write(setting);
+        }
+        match needs_ipv6 {
+            true => write("disable_ipv6").map(drop),
+            false => Ok(()),
+        }
+    });
+    let reason = match enabled {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => format!("{error}: {}", error.source),
+        Err(error) => error.to_string(),
+    };
+    let msg = format!("cannot enable IPv6 on {ifname} in the pod");
+    Err(CniError::new(Code::Kernel, msg, reason))
+}
+
+/// Announces the pod's addresses on the overlay, because other hosts may still have the previous
+/// owner in their neighbour tables.
+///
+/// The kernel sends the gratuitous ARP (RFC 5227 §3) and the unsolicited neighbour advertisement
+/// (RFC 4861 §7.2.6) if `arp_notify` and `ndisc_notify` are set and the interface's MAC address is
+/// written, even with the same value. A raw socket would also work, but closing it waits for an RCU
+/// grace period, which would double the time of an `ADD`. The settings stay, so the kernel also
+/// announces a MAC address that a chained plugin changes.
+pub(crate) fn announce(ns: &NetNs, pod: &mut Netlink, link: &Link) -> Result<(), String> {
+    let enable = |family, name| sysctl::write(&sysctl::interface(family, &link.name, name), "1");
+    let allow = || {
+        // An interface with an MTU below 1280 has no IPv6.
+        let _ = enable(Family::V6, "ndisc_notify");
+        enable(Family::V4, "arp_notify")
+    };
+    ns.run(allow)
+        .map_err(|error| error.to_string())?
+        .map_err(|error: SysctlError| error.to_string())?;
+    pod.set_mac(link.index, link.mac)
+        .map_err(|error| error.to_string())
+}

@@ -1,0 +1,144 @@
+//! The sets and maps of the `inet` table. They hold what policies say.
+
+use std::collections::BTreeSet;
+
+use hostnet::nft::{Element, Field, Set};
+use policy::{PortSet, PortSetId, Protocol, Tables};
+
+use super::{
+    AUDIT, EGRESS, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, PEERS, PORTS,
+};
+use crate::rules::{IpFamily, SCTP, TCP, UDP, octets, set};
+
+/// A key of four numbers. The program `nft` crashes if such a key begins with the result of another
+/// lookup, or has ranges and several fields.
+const WIDE: [Field; 1] = [Field::Ipv6];
+
+/// All of them.
+pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
+    let verdicts = &enforced.verdicts;
+    let mut sets = Vec::new();
+    for (direction, tables) in [(EGRESS, &verdicts.egress), (INGRESS, &verdicts.ingress)] {
+        let allowed = tables.verdicts.iter().map(|((profile, class), ports)| {
+            let numbers = [0, 0, profile.0, class.0].map(u32::to_be_bytes);
+            element(numbers.concat(), ports.0)
+        });
+        sets.push(map(direction.verdicts, &WIDE, allowed.collect()));
+        for family in IpFamily::ALL {
+            let pods = tables.pods.iter().filter(|(pod, _)| family.has(**pod));
+            let pods = pods.map(|(pod, profile)| element(octets(*pod), profile.0));
+            let name = family.name(direction.pods);
+            sets.push(map(&name, &[family.field()], pods.collect()));
+        }
+    }
+    sets.extend(
+        IpFamily::ALL
+            .into_iter()
+            .flat_map(|family| of_family(family, enforced)),
+    );
+    let ports = verdicts.port_sets.iter();
+    let ports = ports.flat_map(|(id, ports)| port_ranges(*id, ports));
+    sets.push(Set {
+        ranges: true,
+        ..set(PORTS, &WIDE, ports.collect())
+    });
+    // No rule uses it. The next router reads it.
+    let current = Element::from(generation.0.to_be_bytes().to_vec());
+    sets.push(set(GENERATION, &[Field::Ipv4], BTreeSet::from([current])));
+    sets
+}
+
+/// Those with addresses that serve both directions.
+fn of_family(family: IpFamily, enforced: &Enforced) -> [Set; 4] {
+    let (verdicts, address) = (&enforced.verdicts, family.field());
+    let peers = verdicts.peers.iter().filter(|(peer, _)| family.has(**peer));
+    let peers = peers.map(|(peer, class)| element(octets(*peer), class.0));
+    let hairpin = verdicts.hairpin.iter().filter(|(pod, _)| family.has(**pod));
+    let hairpin = hairpin.map(|(pod, ports)| element(octets(*pod).repeat(2), ports.0));
+    let audited = enforced.audited.iter().filter(|pod| family.has(**pod));
+    let audited = audited.map(|pod| octets(*pod).into());
+    [
+        map(&family.name(PEERS), &[address], peers.collect()),
+        Set {
+            ranges: true,
+            ..map(
+                &family.name(NETWORKS),
+                &[address],
+                networks(family, verdicts),
+            )
+        },
+        map(&family.name(HAIRPIN), &[address; 2], hairpin.collect()),
+        set(&family.name(AUDIT), &[address], audited.collect()),
+    ]
+}
+
+/// A map to numbers.
+fn map(name: &str, key: &[Field], elements: BTreeSet<Element>) -> Set {
+    Set {
+        value: vec![Field::Number],
+        ..set(name, key, elements)
+    }
+}
+
+/// Each class holds from its address up to the next.
+fn networks(family: IpFamily, verdicts: &Tables) -> BTreeSet<Element> {
+    let starts = verdicts.networks.iter();
+    let starts: Vec<_> = starts
+        .filter(|(address, _)| family.has(**address))
+        .map(|(address, class)| (octets(*address), class.0))
+        .collect();
+    let ends = starts.iter().skip(1).map(|(start, _)| Some(start.clone()));
+    let ends = ends.chain([None]);
+    let ranges = starts
+        .iter()
+        .zip(ends)
+        .map(|((start, class), end)| Element {
+            end,
+            ..element(start.clone(), *class)
+        });
+    ranges.collect()
+}
+
+/// The ranges of a set of ports. Their keys are the set's ID, the protocol and the port.
+fn port_ranges(id: PortSetId, ports: &PortSet) -> Vec<Element> {
+    let key = |protocol: u8, port: u16, last: u8| {
+        let [high, low] = port.to_be_bytes();
+        let words = [
+            [0; 4],
+            id.0.to_be_bytes(),
+            [protocol, 0, 0, 0],
+            [high, low, 0, last],
+        ];
+        words.concat()
+    };
+    let range = |protocols: (u8, u8), ports: (u16, u16)| Element {
+        key: key(protocols.0, ports.0, 0),
+        // Larger than the key of the last port, and smaller than the next one.
+        end: Some(key(protocols.1, ports.1, 1)),
+        value: Vec::new(),
+    };
+    let elements = ports.ranges().flat_map(|(protocol, ports)| {
+        let ports = (*ports.start(), *ports.end());
+        match protocol {
+            Protocol::Tcp => vec![range((TCP, TCP), ports)],
+            Protocol::Udp => vec![range((UDP, UDP), ports)],
+            Protocol::Sctp => vec![range((SCTP, SCTP), ports)],
+            Protocol::Other => [
+                (0, TCP - 1),
+                (TCP + 1, UDP - 1),
+                (UDP + 1, SCTP - 1),
+                (SCTP + 1, u8::MAX),
+            ]
+            .map(|protocols| range(protocols, (0, u16::MAX)))
+            .to_vec(),
+        }
+    });
+    elements.collect()
+}
+
+fn element(key: Vec<u8>, number: u32) -> Element {
+    Element {
+        value: number.to_be_bytes().to_vec(),
+        ..Element::from(key)
+    }
+}
