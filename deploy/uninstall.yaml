@@ -59,6 +59,8 @@ spec:
               mountPath: /etc/cni/net.d
             - name: state
               mountPath: /var/lib/weft
+            - name: sysctl
+              mountPath: /host/proc/sys/net
       volumes:
         - name: cni-bin
           hostPath:
@@ -72,3 +74,8 @@ spec:
           hostPath:
             path: /var/lib/weft
             type: DirectoryOrCreate
+        # To disable the forwarding that weft has enabled.
+        - name: sysctl
+          hostPath:
+            path: /proc/sys/net
+            type: Directory

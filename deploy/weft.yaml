@@ -112,7 +112,8 @@ metadata:
   labels:
     app.kubernetes.io/name: weft
 data:
-  # Must be the same on all nodes, and must not change while there are pods.
+  # Must be the same on all nodes, and must not change while there are pods, except that an IPv6
+  # range can be added: 10.32.0.0/12,fd32::/48.
   WEFT_RANGE: 10.32.0.0/12
   WEFT_LOG_LEVEL: info
   WEFT_PASSWORD_SECRET: weft-password
@@ -258,6 +259,8 @@ spec:
               readOnly: true
             - name: cni-conf
               mountPath: /etc/cni/net.d
+            - name: sysctl
+              mountPath: /host/proc/sys/net
       volumes:
         - name: tun
           hostPath:
@@ -281,3 +284,8 @@ spec:
           hostPath:
             path: /etc/cni/net.d
             type: DirectoryOrCreate
+        # To enable IPv6 and its forwarding. The container's own /proc/sys is read-only.
+        - name: sysctl
+          hostPath:
+            path: /proc/sys/net
+            type: Directory

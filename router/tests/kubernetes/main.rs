@@ -27,6 +27,7 @@ const IMAGE: &str = "WEFT_TEST_IMAGE";
 /// Commands in `docs/install.md`: the section, and the index of its code block.
 const INSTALL: (&str, usize) = ("The manifest", 0);
 const ENCRYPTION: (&str, usize) = ("The manifest", 2);
+const DUAL_STACK: (&str, usize) = ("Dual stack", 0);
 const FIRST_PASSWORD: (&str, usize) = ("The first password of a running cluster", 0);
 const REMOVE: (&str, usize) = ("Removing it", 0);
 const CLEAN_NODE: (&str, usize) = ("Removing it", 1);
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         step(pods_reach_a_service),
         step(nodes_reach_pods),
         step(host_ports_lead_to_pods),
+        step(cluster_becomes_dual),
         step(weft_test_passes),
         step(traffic_is_shown_by_workload),
         step(packets_of_a_pod_can_be_captured),
@@ -98,7 +100,14 @@ fn step<F: Fn() + Send + 'static>(run: F) -> Trial {
 
 /// Needs no cluster, so that changes of the page are checked early.
 fn documented_commands_are_shell() -> Result<(), Failed> {
-    for block in [INSTALL, ENCRYPTION, FIRST_PASSWORD, REMOVE, CLEAN_NODE] {
+    for block in [
+        INSTALL,
+        ENCRYPTION,
+        DUAL_STACK,
+        FIRST_PASSWORD,
+        REMOVE,
+        CLEAN_NODE,
+    ] {
         // The shell parses all commands, but executes none.
         sh(&format!("if false; then\n{}\nfi", documented(block)));
     }
@@ -139,13 +148,47 @@ fn pods_reach_pods() {
 }
 
 fn pods_reach_a_service() {
-    let address = sh("kubectl -n weft-test get service pod -o 'jsonpath={.spec.clusterIP}'");
-    // kube-proxy selects a random pod each time.
-    assert_reach("pod", &[SocketAddr::new(address.parse().unwrap(), 80); 10]);
-    let port = sh("kubectl -n weft-test get service pod -o 'jsonpath={.spec.ports[0].nodePort}'");
-    for from in ["pod", "node"] {
-        assert_reach(from, &sockets("node", port.parse().unwrap()));
+    for (service, address) in [("pod", services("pod")), ("local", services("local"))] {
+        // kube-proxy selects a random pod each time.
+        assert_reach("pod", &address.repeat(5));
+        let path = "jsonpath={.spec.ports[0].nodePort}";
+        let port = sh(&format!(
+            "kubectl -n weft-test get service {service} -o '{path}'"
+        ));
+        for from in ["pod", "node"] {
+            assert_reach(from, &sockets("node", port.parse().unwrap()));
+        }
     }
+}
+
+/// The later steps use both families. Services have both if the nodes do.
+fn cluster_becomes_dual() {
+    let before = sockets("pod", 8080);
+    sh(&documented(DUAL_STACK));
+    assert_eq!(sockets("pod", 8080), before);
+    pods_reach_pods();
+    sh("kubectl -n weft-test rollout restart daemonset pod");
+    pods_start_on_all_nodes();
+    eventually("all pods have both families", || {
+        sockets("pod", 8080).len() == 2 * before.len()
+    });
+    let patch = r#"{"spec":{"ipFamilyPolicy":"PreferDualStack"}}"#;
+    sh(&format!(
+        "kubectl -n weft-test patch service pod local -p '{patch}'"
+    ));
+    let pod = &names("weft-test", "app=pod")[0];
+    for address in [services("pod"), services("local")].concat() {
+        let connect = format!("busybox timeout 2 busybox nc {} 80", address.ip());
+        eventually("kube-proxy knows the Service", || {
+            let exec = format!("kubectl -n weft-test exec {pod} -- {connect}");
+            sh(&format!("{exec} 2>/dev/null | wc -c")) != "0"
+        });
+    }
+    pods_reach_pods();
+    pods_reach_a_service();
+    nodes_reach_pods();
+    host_ports_lead_to_pods();
+    assert_status("health     good");
 }
 
 fn nodes_reach_pods() {
@@ -233,13 +276,12 @@ fn policies_decide_who_reaches_pods() {
         )) == "yes"
     };
     let address = |pod: &str| {
-        let path = "jsonpath={.status.podIP}";
+        let path = "jsonpath={.status.podIPs[-1:].ip}";
         let address = sh(&format!("kubectl -n weft-test get {pod} -o '{path}'"));
         SocketAddr::new(address.parse().unwrap(), 8080)
     };
     let [first, second] = [0, 1].map(|index| address(&pods[index]));
-    let service = sh("kubectl -n weft-test get service pod -o 'jsonpath={.spec.clusterIP}'");
-    let service = SocketAddr::new(service.parse().unwrap(), 80);
+    let service = services("pod")[0];
     eventually("pods are closed", || {
         !reaches(0, second) && !reaches(1, first)
     });
@@ -370,7 +412,7 @@ fn addresses_of_a_deleted_node_come_back() {
     nodes_become_ready();
     let nodes = sh("kubectl get nodes -o name").lines().count();
     eventually("the node has a pod again", || {
-        sockets("pod", 8080).len() == nodes
+        sockets("pod", 8080).len() == 2 * nodes
     });
     pods_start_on_all_nodes();
     pods_reach_pods();
@@ -413,14 +455,28 @@ fn assert_reach(from: &str, sockets: &[SocketAddr]) {
     }
 }
 
-/// This port on each pod of a DaemonSet.
+/// This port on each pod of a DaemonSet, in the families that weft's pods have.
 fn sockets(app: &str, port: u16) -> Vec<SocketAddr> {
-    let path = "jsonpath={.items[*].status.podIP}";
-    let addresses = sh(&format!(
-        "kubectl -n weft-test get pods -l app={app} -o '{path}'"
+    let of = |app| {
+        let path = "{.items[*].status.podIPs[*].ip}";
+        addresses(&format!("pods -l app={app}"), path, port)
+    };
+    let is_dual = of("pod").iter().any(SocketAddr::is_ipv6);
+    let mut sockets = of(app);
+    sockets.retain(|socket| is_dual || socket.is_ipv4());
+    sockets
+}
+
+fn services(name: &str) -> Vec<SocketAddr> {
+    addresses(&format!("service {name}"), "{.spec.clusterIPs[*]}", 80)
+}
+
+fn addresses(objects: &str, path: &str, port: u16) -> Vec<SocketAddr> {
+    let found = sh(&format!(
+        "kubectl -n weft-test get {objects} -o 'jsonpath={path}'"
     ));
-    let addresses = addresses.split_whitespace();
-    addresses
+    let found = found.split_whitespace();
+    found
         .map(|address| SocketAddr::new(address.parse().unwrap(), port))
         .collect()
 }

@@ -19,6 +19,20 @@ spec:
     - port: 80
       targetPort: 8080
 ---
+apiVersion: v1
+kind: Service
+metadata:
+  name: local
+  namespace: weft-test
+spec:
+  type: NodePort
+  externalTrafficPolicy: Local
+  selector:
+    app: pod
+  ports:
+    - port: 80
+      targetPort: 8080
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
