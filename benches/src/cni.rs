@@ -1,6 +1,6 @@
-//! Measures ADD and DEL of `weft-cni`, and of Debian's `bridge` with `host-local`. The plugins take
-//! turns, so that they run under the same conditions. Then measures many simultaneous calls, as
-//! when a node starts, and the cost of an idle router on a full node.
+//! Measures ADD and DEL of `weft-cni` with one family and with both, and of Debian's `bridge` with
+//! `host-local`. The plugins take turns, so that they run under the same conditions. Then measures
+//! many simultaneous calls, as when a node starts, and the cost of an idle router on a full node.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread;
@@ -79,13 +79,19 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
         );
     }
     let count = if args.quick { 40 } else { args.pods.into() };
-    let node = Node::start(&binaries.weft, interrupt)?;
+    let node = Node::start(&binaries.weft, "10.32.0.0/12", interrupt)?;
+    let dual_node = Node::start(&binaries.weft, "dual", interrupt)?;
+    let mut dual = Plugin::weft(&binaries.weft_cni, &dual_node.socket());
+    dual.title = "weft-cni, dual stack";
     let weft = Plugin::weft(&binaries.weft_cni, &node.socket());
     let debian = Plugin::debian(node.directory());
 
-    let mut contestants = vec![Contestant::new(&weft, "w", count)?];
+    let mut contestants = vec![
+        Contestant::new(&weft, &node, "w", count)?,
+        Contestant::new(&dual, &dual_node, "b", count)?,
+    ];
     match &debian {
-        Ok(debian) => contestants.push(Contestant::new(debian, "d", count)?),
+        Ok(debian) => contestants.push(Contestant::new(debian, &node, "d", count)?),
         Err(reason) => record.not_run.push(NotRun {
             subject: "bridge + host-local".to_owned(),
             reason: reason.clone(),
@@ -93,11 +99,9 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
     }
     let calls = contestants.len() * 2 * (WARM_UP + count);
     let bar = Bar::new("cni", calls);
-    node.netns().run(|| {
-        one_at_a_time(&mut contestants, &bar, interrupt)?;
-        bar.prepare(&format!("{} calls at once", args.parallel));
-        at_once(&mut contestants, args.parallel.into(), interrupt)
-    })??;
+    one_at_a_time(&mut contestants, &bar, interrupt)?;
+    bar.prepare(&format!("{} calls at once", args.parallel));
+    at_once(&mut contestants, args.parallel.into(), interrupt)?;
     for contestant in &contestants {
         contestant.write(&mut record, args.parallel);
     }
@@ -110,6 +114,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
 #[derive(Debug)]
 struct Contestant<'a> {
     plugin: &'a Plugin,
+    node: &'a Node,
     pods: Pods,
     alone: Calls,
     at_once: Calls,
@@ -126,10 +131,11 @@ struct Calls {
 }
 
 impl<'a> Contestant<'a> {
-    fn new(plugin: &'a Plugin, kind: &str, pods: usize) -> anyhow::Result<Self> {
+    fn new(plugin: &'a Plugin, node: &'a Node, kind: &str, pods: usize) -> anyhow::Result<Self> {
         let pods = Pods::create(kind, WARM_UP + pods)?;
         Ok(Self {
             plugin,
+            node,
             pods,
             alone: Calls::default(),
             at_once: Calls::default(),
@@ -139,7 +145,8 @@ impl<'a> Contestant<'a> {
     }
 
     fn call(&mut self, verb: Verb, pod: usize) -> anyhow::Result<()> {
-        let took = self.plugin.call(verb, &self.pods.names()[pod])?;
+        let call = || self.plugin.call(verb, &self.pods.names()[pod]);
+        let took = self.node.netns().run(call)??;
         if pod >= WARM_UP {
             self.alone.of(verb).push(took);
         }
@@ -260,8 +267,11 @@ fn at_once(
         for contestant in &mut *contestants {
             interrupt.check()?;
             let pods = contestant.pods.names().to_vec();
-            contestant.burst(Verb::Add, &pods, parallel)?;
-            contestant.burst(Verb::Del, &pods, parallel)?;
+            let node = contestant.node;
+            node.netns().run(|| {
+                contestant.burst(Verb::Add, &pods, parallel)?;
+                contestant.burst(Verb::Del, &pods, parallel)
+            })??;
         }
     }
     Ok(())

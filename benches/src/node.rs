@@ -36,11 +36,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Starts the router and waits until it can allocate addresses.
-    pub(crate) fn start(weft: &Path, interrupt: &Interrupt) -> anyhow::Result<Self> {
+    /// Starts the router with this `--range`, and waits until it can allocate addresses.
+    pub(crate) fn start(weft: &Path, range: &str, interrupt: &Interrupt) -> anyhow::Result<Self> {
         let directory =
             TempDir::with_prefix(pods::name("node-")).context("cannot make a directory")?;
-        let name = pods::name("node");
+        let name = pods::name(&format!("node-{range}").replace(['.', '/'], "-"));
         let netns = NetNs::create(&name)?;
         let mut node = Self {
             netns,
@@ -48,7 +48,7 @@ impl Node {
             directory,
             router: None,
         };
-        node.router = Some(node.spawn(weft)?);
+        node.router = Some(node.spawn(weft, range)?);
         node.wait_until_ready(interrupt)
             .with_context(|| node.log_tail())?;
         Ok(node)
@@ -78,7 +78,7 @@ impl Node {
         self.directory().join("weft.log")
     }
 
-    fn spawn(&self, weft: &Path) -> anyhow::Result<Child> {
+    fn spawn(&self, weft: &Path, range: &str) -> anyhow::Result<Child> {
         // Neither this machine's configuration nor the shell's environment may affect the results.
         let config = self.directory().join("weft.toml");
         fs::write(&config, "").context("cannot write an empty configuration")?;
@@ -100,7 +100,7 @@ impl Node {
                 "--metrics-address",
                 "off",
             ])
-            .args(["--mtu", &MTU.to_string()])
+            .args(["--mtu", &MTU.to_string(), "--range", range])
             // If this program is killed, the router stops too.
             .arg("--exit-with-stdin")
             .env_clear()
