@@ -1,7 +1,7 @@
 //! The overlay's address ranges: one of either family, or one of each.
 //!
-//! The address ring divides one range. With two, that is the IPv4 range, and each IPv4 address has a
-//! *counterpart*: the prefix of the IPv6 range with the IPv4 address in its last 32 bits. Whoever
+//! The address ring divides one range. With two, that is the IPv4 range, and each IPv4 address has
+//! a *counterpart*: the prefix of the IPv6 range with the IPv4 address in its last 32 bits. Whoever
 //! owns an address owns its counterpart.
 
 use std::fmt;
@@ -23,7 +23,7 @@ pub struct Ranges {
     embedding: Option<(Ipv6Net, Role)>,
 }
 
-/// The place of the counterpart among a new pod's addresses.
+/// Whether new pods get a counterpart, and as which of their addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     First,
@@ -118,8 +118,13 @@ impl Ranges {
             return None;
         };
         let embedding = Some((Ipv6Net::new_assert(v6, PREFIX_LEN).trunc(), Role::Ending));
-        let is_counterpart = self.ring.contains(&IpAddr::from(last_bits(v6)));
-        (is_counterpart && self.embedding.is_none()).then_some(Self { embedding, ..*self })
+        let is_ending = self.embedding.is_none() && self.is_counterpart(gateway);
+        is_ending.then_some(Self { embedding, ..*self })
+    }
+
+    /// Whether an address ends with one of the ring, whatever its prefix is.
+    pub fn is_counterpart(&self, address: IpAddr) -> bool {
+        matches!(address, IpAddr::V6(v6) if self.ring.contains(&IpAddr::from(last_bits(v6))))
     }
 }
 

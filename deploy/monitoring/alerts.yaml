@@ -291,6 +291,22 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach another network of this machine'
             description: 'another network of the machine, another node, or the Service range has addresses of the overlay''s range. They cannot be reached. The text offers a free range. `weft status` on the node shows the text.'
+        - alert: WeftIpv6Missing
+          expr: weft_conditions{condition="ipv6_missing"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: pods get no IPv6 addresses'
+            description: '`WEFT_RANGE` has both families, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel''s command line, and reboot. `weft status` on the node shows the text.'
+        - alert: WeftIpv6Range
+          expr: weft_conditions{condition="ipv6_range"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: some pods do not reach each other over IPv6'
+            description: 'another node, or a pod of this one, has another IPv6 range than this node. Give all nodes the same `WEFT_RANGE`, and recreate the pods that have addresses of another one. `weft status` on the node shows the text.'
         - alert: WeftCniInstall
           expr: weft_conditions{condition="cni_install"} > 0
           for: 5m

@@ -1,4 +1,4 @@
-//! Splits IP packets that exceed the link's MTU and whose sender cannot be told to send smaller ones:
+//! Splits IP packets that exceed the link's MTU, if their sender cannot be told to send less:
 //! IPv4 without DF (RFC 791 §3.2), and IPv6 of at most 1280 bytes, which every link has to carry
 //! (RFC 8200 §5).
 
@@ -10,8 +10,8 @@ pub(crate) const DONT_FRAGMENT: u16 = 0x4000;
 const MORE_FRAGMENTS: u16 = 0x2000;
 pub(crate) const OFFSET: u16 = 0x1fff;
 
-/// Extension headers of IPv6 that each fragment repeats: hop-by-hop options, routing and destination
-/// options (RFC 8200 §4.5).
+/// Extension headers of IPv6 that each fragment repeats: hop-by-hop options, routing and
+/// destination options (RFC 8200 §4.5).
 const REPEATED: [u8; 3] = [0, 43, 60];
 const FRAGMENT_HEADER: u8 = 44;
 const FRAGMENT_HEADER_LEN: usize = 8;
@@ -24,7 +24,8 @@ pub(crate) struct Fragments<'a> {
     payload: &'a [u8],
     /// Offset of the IP header in the frame.
     ip: usize,
-    /// For IPv6: the fragment header of the whole payload, and the offset of the byte that names it.
+    /// For IPv6: the fragment header of the whole payload, and the offset of the byte that names
+    /// it.
     ipv6: Option<([u8; FRAGMENT_HEADER_LEN], usize)>,
     /// Payload length of each fragment except the last, a multiple of eight.
     step: usize,
@@ -74,7 +75,7 @@ impl<'a> Fragments<'a> {
             FRAGMENT_HEADER => rest.split_first_chunk().map(|(own, rest)| (*own, rest))?,
             protocol => ([protocol, 0, 0, 0, a, b, c, d], rest),
         };
-        // No packet is longer.
+        // Offsets must stay below 65,536.
         let offset = u16::from_be_bytes([header[2], header[3]]) & !7;
         offset.checked_add(u16::try_from(payload.len()).ok()?)?;
         Some(Self {
@@ -100,8 +101,8 @@ impl<'a> Fragments<'a> {
         self.headers_len() + (self.payload.len() - i * self.step).min(self.step)
     }
 
-    /// Writes fragment `i` to `out`, which must have [`Fragments::len`] bytes. The packet may itself
-    /// be a fragment, so its offset and its flag for more fragments are kept.
+    /// Writes fragment `i` to `out`, which must have [`Fragments::len`] bytes. The packet may
+    /// itself be a fragment, so its offset and its flag for more fragments are kept.
     #[expect(
         clippy::cast_possible_truncation,
         reason = "an IP packet has at most 65,535 bytes"

@@ -37,8 +37,8 @@ const QUOTE_V4: usize = 576 - 20 - 8;
 const QUOTE_V6: usize = 1280 - 40 - 8;
 
 /// Builds a report for the sender of `frame`, whose link allows frames of `longest` bytes. Returns
-/// `None` for group frames, later fragments and ICMP errors (RFC 1122 §3.2.2), and for packets that
-/// may be fragmented.
+/// `None` for group frames, later fragments and ICMP errors (RFC 1122 §3.2.2), and for IPv4 packets
+/// without DF.
 pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<Vec<u8>> {
     let (to, network) = (wire::ethernet::src(frame)?, network(frame)?);
     if !wire::ethernet::dst(frame)?.is_unicast() {
@@ -92,7 +92,8 @@ pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<V
             let reporter = if from_node {
                 destination
             } else {
-                own.mac.ipv6_link_local()
+                // Pods with a network policy take nothing from link-local addresses.
+                own.v6.unwrap_or_else(|| own.mac.ipv6_link_local())
             };
             let mut icmp = vec![2, 0, 0, 0, 0, 0];
             // Hosts ignore less, and packets of this size are fragmented.

@@ -28,7 +28,7 @@ use ipnet::IpNet;
 use wire::{Mac, PeerId};
 
 use crate::settings::Settings;
-pub use forwarding::{dotted, forwarding_off, outer_interfaces, put_back};
+pub use forwarding::{advertised_settings, dotted, forwarding_off, outer_interfaces, put_back};
 pub use network::network;
 pub use ports::Ports;
 pub use routes::forget_exceptions;
@@ -404,8 +404,8 @@ impl Host {
                 tracing::debug!(%step, "applying a step");
                 self.created |= matches!(step, Step::AddBridge { .. });
             }
-            // The kernel derives the link-local address from the MAC as soon as IPv6 is enabled, which
-            // needs an MTU of 1280. All other addresses need IPv6.
+            // The kernel derives the link-local address from the MAC as soon as IPv6 is enabled,
+            // which needs an MTU of 1280. All other addresses need IPv6.
             let is_basic = |step: &Step| {
                 matches!(
                     step,
@@ -433,7 +433,7 @@ impl Host {
         Ok(done)
     }
 
-    /// Returns false if Docker was quicker. It may start at the same moment, and makes the same changes.
+    /// Returns false if Docker was quicker. It may start at once, and makes the same changes.
     fn apply_steps(&mut self, steps: Vec<Step>) -> Result<bool, ApplyError> {
         match plan::apply(&mut self.netlink, &Plan { steps }) {
             Err(ApplyError::Kernel { source, .. }) if self.is_shared && source.is_exists() => {
@@ -504,6 +504,8 @@ impl Host {
         // Otherwise a pod could give this node routes by router advertisements.
         settings.push((bridge(V6, "accept_ra"), "0"));
         if self.spec.addresses.iter().any(|net| net.addr().is_ipv6()) {
+            // The spoof guard protects the link-local address that follows from the MAC address.
+            settings.push((bridge(V6, "addr_gen_mode"), "0"));
             settings.push((bridge(V6, "disable_ipv6"), "0"));
         }
         // The port itself must not send neighbour solicitations or MLD reports to the overlay.

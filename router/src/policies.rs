@@ -276,8 +276,8 @@ impl Policies {
         self.peers.insert(id, peer);
     }
 
-    /// A pod without its addresses outside of the ranges. A member must not lead containers there by
-    /// a name.
+    /// A pod without its addresses outside of the ranges. A member must not lead containers there
+    /// by a name.
     fn inside(&self, pod: &Arc<Pod>) -> Arc<Pod> {
         let mut pod = Arc::clone(pod);
         let is_inside = |address: &IpAddr| self.ranges.contains(*address);

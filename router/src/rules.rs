@@ -69,8 +69,8 @@ pub struct RuleSettings {
 pub struct OuterInterfaces {
     /// Those that forward because of weft alone, for each of the overlay's networks.
     pub for_pods: BTreeMap<IpNet, ForPods>,
-    /// Those whose names begin like the bridge of one of weft's networks, and that are none.
-    pub namesakes: BTreeSet<String>,
+    /// Those whose names begin with `weft`, but that are not the bridge of a network.
+    pub no_networks: BTreeSet<String>,
 }
 
 /// The interfaces outside of the overlay that forward packets because of weft alone.
@@ -340,7 +340,7 @@ mod tests {
     /// Packets from the node itself to pods are still masqueraded.
     #[test]
     fn without_masquerade_pods_keep_their_addresses() {
-        let to_pods = ["weft", "weft-vx", "weft-v6"]
+        let to_pods = ["weft", "weft-vx", "weft_v6"]
             .map(|name| [Expr::Meta(Meta::OutName), is(&padded(name))]);
         for masquerade in [true, false] {
             let settings = RuleSettings {

@@ -129,6 +129,7 @@ fn scrape() -> [String; 2] {
         encrypted: true,
         router_args: vec![
             "--password-transition=on".into(),
+            "--range=dual".into(),
             "--policies".into(),
             policies.path().into(),
         ],
@@ -140,6 +141,7 @@ fn scrape() -> [String; 2] {
         "weft_link_loss_ratio{",
         "weft_link_rtt_seconds{",
         "weft_link_next_hop{",
+        "weft_link_next_hop_ipv6{",
     ];
     loop {
         let text = get(&world.nodes[0], "*/*", "text/plain; version=0.0.4");

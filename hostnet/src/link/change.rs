@@ -271,13 +271,14 @@ impl Netlink {
     }
 
     /// Disables the automatic IPv6 link-local address, so that the interface sends no packets of
-    /// its own. Returns EAFNOSUPPORT without IPv6 support.
+    /// its own. Does nothing if the interface has no IPv6, as with an MTU below 1280.
     pub fn set_no_link_local(&mut self, index: u32) -> Result<(), NetlinkError> {
         let message = with(index, no_link_local());
-        self.set(
-            format_args!("disable the link-local address of interface {index}"),
-            message,
-        )
+        let what = format_args!("disable the link-local address of interface {index}");
+        match self.set(what, message) {
+            Err(error) if error.errno() == Some(Errno::EAFNOSUPPORT) => Ok(()),
+            result => result,
+        }
     }
 
     /// Changes an IPv4 setting of an interface. Unlike [`sysctl`](crate::sysctl), this does not need

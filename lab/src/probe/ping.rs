@@ -73,8 +73,8 @@ impl Pinger {
         Ok(None)
     }
 
-    /// Pings all targets, which are of one family, at once, and repeats that for those without an answer, up to `attempts`
-    /// times. Returns whether each answered. `timeout` applies to each attempt.
+    /// Pings targets of one family at once, and repeats that for those without an answer, up to
+    /// `attempts` times. Returns whether each answered. `timeout` applies to each attempt.
     pub fn reach(
         &mut self,
         targets: &[IpAddr],

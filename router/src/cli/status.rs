@@ -423,6 +423,13 @@ fn via(peer: &PeerStatus, sessions: &[SessionStatus]) -> String {
         Some(next_hop) => next_hop.as_str().to_owned(),
         None => network::encapsulation_and_relay(peer.encapsulation, peer.via.as_deref()),
     };
+    if let Some(ipv6) = peer
+        .kernel_ipv6
+        .as_ref()
+        .filter(|path| path.next_hop != next_hop)
+    {
+        let _ = write!(text, ", IPv6 {}", ipv6.name());
+    }
     if let Some(subnet) = peer.plain {
         let _ = write!(text, ", {}", network::plain(subnet));
         return text;

@@ -78,7 +78,7 @@ impl fmt::Display for Page<'_> {
         // Earlier releases do not name the family.
         let mut addresses = report.nodes.iter().filter_map(|node| node.address);
         if six.is_empty() || !addresses.any(|address| address.is_ipv4()) {
-            Family(report).fmt(f)?;
+            Section(report).fmt(f)?;
         } else {
             for (title, results) in [("IPv4", four), ("\nIPv6", six)] {
                 let nodes = report.nodes.clone();
@@ -87,7 +87,7 @@ impl fmt::Display for Page<'_> {
                     nodes,
                     results,
                 };
-                write!(f, "{title}\n{}", Family(&part))?;
+                write!(f, "{title}\n{}", Section(&part))?;
             }
         }
         if report.passed {
@@ -100,9 +100,9 @@ impl fmt::Display for Page<'_> {
 }
 
 /// Formats the results of one family.
-struct Family<'a>(&'a TestReport);
+struct Section<'a>(&'a TestReport);
 
-impl fmt::Display for Family<'_> {
+impl fmt::Display for Section<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.0;
         if report.nodes.len() <= MATRIX {

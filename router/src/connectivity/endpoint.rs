@@ -56,7 +56,8 @@ const FIRST_PORTS: [u16; 2] = [49_152, 57_344];
 const FLOWS: u64 = 136;
 const PORTS: u16 = 60;
 
-/// An endpoint with one address. Pure: frames and the time are the input, frames and results the output.
+/// An endpoint with one address. Pure: frames and the time are the input, frames and results the
+/// output.
 #[derive(Debug)]
 pub struct Endpoint {
     me: Station,
@@ -155,7 +156,7 @@ impl Endpoint {
     pub fn start(&mut self, targets: &[Target], now: Duration) {
         let mut probes = Vec::new();
         for Target { name, ready } in targets {
-            let Some(ready) = ready.like(self.me.ip) else {
+            let Some(ready) = ready.for_family(self.me.ip) else {
                 continue;
             };
             let mut add = |check, address| {

@@ -80,7 +80,7 @@ pub struct Ready {
 }
 
 impl Ready {
-    /// The endpoint as it is for each of its families.
+    /// One value for each family, without counterparts.
     pub fn families(self) -> impl Iterator<Item = Self> {
         let first = [self.address, self.host];
         let both = [first].into_iter().chain(self.counterparts);
@@ -92,8 +92,8 @@ impl Ready {
         })
     }
 
-    /// The endpoint as it is for the family of this address.
-    pub fn like(self, address: IpAddr) -> Option<Self> {
+    /// The one of [`Self::families`] that has the family of this address.
+    pub fn for_family(self, address: IpAddr) -> Option<Self> {
         let mut families = self.families();
         families.find(|ready| ready.address.is_ipv4() == address.is_ipv4())
     }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context as _, anyhow};
-use control::{BRIDGE_HOLDER, GcRequest, Ranges};
+use control::{BRIDGE_HOLDER, GcRequest};
 use ipam::NodeBlock;
 use ipnet::IpNet;
 use node::{AddressConfig, RangeStart};
@@ -36,7 +36,7 @@ pub(super) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
     });
     let (ranges, ring) = (settings.ranges, settings.ranges.ring());
     // Counterparts follow from the ring, also those of an earlier IPv6 range.
-    live.retain(|(_, net)| Ranges::from(ring).ending(net.addr()).is_none());
+    live.retain(|(_, net)| !ranges.is_counterpart(net.addr()));
     let blocks = host.blocks()?;
     let named = settings.seeds.contains(&settings.name);
     let start = match settings.cluster_starts || !(named || settings.seeds.is_empty()) {

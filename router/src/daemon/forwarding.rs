@@ -4,7 +4,7 @@ use hostnet::sysctl;
 use wire::Trouble;
 
 use crate::api::parts::Parts;
-use crate::host::{Host, dotted, put_back};
+use crate::host::{Host, advertised_settings, dotted, put_back};
 
 /// Enables packet forwarding, also after somebody has reloaded the machine's settings.
 pub(super) async fn keep(parts: &Parts) {
@@ -55,7 +55,12 @@ fn remedy(off: &[String]) -> String {
         )
         .collect();
     settings.dedup();
-    let values: Vec<_> = settings.iter().map(|name| format!("{name}=1")).collect();
+    let mut values = Vec::new();
+    if off.iter().any(|setting| setting.starts_with("net/ipv6")) {
+        // First, or the machine loses a default route from router advertisements.
+        values.extend(advertised_settings().iter().map(|name| dotted(name) + "=2"));
+    }
+    values.extend(settings.iter().map(|name| format!("{name}=1")));
     format!(
         "this machine does not forward packets, so pods cannot reach anything outside: {} is 0, and \
         the router cannot change it. If systemd-networkd sets it, write IPv4Forwarding=yes or \

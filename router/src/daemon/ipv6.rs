@@ -99,6 +99,5 @@ async fn of_peers(parts: &Parts) -> Option<String> {
 
 /// Whether it is a counterpart with another prefix.
 fn is_of_other_range(ranges: Ranges, address: IpAddr) -> bool {
-    let is_counterpart = Ranges::from(ranges.ring()).ending(address).is_some();
-    is_counterpart && !ranges.contains(address)
+    ranges.is_counterpart(address) && !ranges.contains(address)
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use control::Ranges;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -32,17 +33,11 @@ pub(super) fn detect(
     if has_password && settings.encryption != Some(false) {
         underlay.overhead += SEALED_OVERHEAD;
     }
-    let mut mtu = largest_mtu(settings, &underlay);
-    // Links may move to an underlay of IPv6. But pods of one bridge need the same MTU.
+    // Links may move to an underlay of IPv6.
     let may_move = is_ipv4 && underlay.addresses.iter().any(IpAddr::is_ipv6);
-    if may_move
-        && settings.ranges.embedded().is_some()
-        && host.lock().mtu_in_use()? != Some(mtu.into())
-    {
-        let spare = vxlan::OVERHEAD_IPV6 - vxlan::OVERHEAD_IPV4;
-        mtu = (mtu - spare).max(IPV6_MIN_MTU);
-    }
-    let mtu = settings.mtu.unwrap_or(mtu);
+    let in_use = host.lock().mtu_in_use()?;
+    let choose = || pods_mtu(settings.ranges, &underlay, may_move, in_use);
+    let mtu = settings.mtu.unwrap_or_else(choose);
     tracing::info!(
         underlay_mtu = underlay.mtu,
         mtu,
@@ -52,10 +47,25 @@ pub(super) fn detect(
     Ok((underlay, mtu))
 }
 
+/// The pods' MTU, unless it is set. With both families it leaves room for an underlay of IPv6, if
+/// the links `may_move` there. A bridge with pods keeps its choice, which is `in_use`, because it
+/// silently drops packets that are too large for a pod.
+fn pods_mtu(ranges: Ranges, underlay: &Underlay, may_move: bool, in_use: Option<u32>) -> u16 {
+    let largest = largest_mtu(ranges, underlay);
+    let spare = vxlan::OVERHEAD_IPV6 - vxlan::OVERHEAD_IPV4;
+    let smaller = largest.saturating_sub(spare).max(IPV6_MIN_MTU).min(largest);
+    let mut choices = [largest, smaller].into_iter();
+    match choices.find(|mtu| in_use == Some(u32::from(*mtu))) {
+        Some(kept) => kept,
+        None if may_move && ranges.embedded().is_some() => smaller,
+        None => largest,
+    }
+}
+
 /// The largest MTU that pods should have. IPv6 needs 1280 bytes, even if the router has to fragment
 /// such packets.
-fn largest_mtu(settings: &Settings, underlay: &Underlay) -> u16 {
-    match settings.ranges.has_ipv6() {
+fn largest_mtu(ranges: Ranges, underlay: &Underlay) -> u16 {
+    match ranges.has_ipv6() {
         true => underlay.overlay_mtu().max(IPV6_MIN_MTU),
         false => underlay.overlay_mtu(),
     }
@@ -119,7 +129,7 @@ async fn changed(parts: &Parts, underlay: &watch::Sender<Underlay>) -> Option<Un
 /// because running pods keep theirs. Pods that send larger packets get an ICMP error.
 pub(super) fn check_mtu(parts: &Parts) {
     let (underlay, mtu) = (parts.underlay.borrow().clone(), parts.facts.mtu);
-    let fits = largest_mtu(&parts.settings, &underlay);
+    let fits = largest_mtu(parts.settings.ranges, &underlay);
     if mtu <= fits {
         return parts.conditions.clear(Trouble::MtuTooLarge);
     }
@@ -136,4 +146,32 @@ pub(super) fn check_mtu(parts: &Parts) {
         underlay.mtu, underlay.overhead
     );
     parts.conditions.raise(Trouble::MtuTooLarge, message);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_change_of_the_families_changes_the_mtu_of_a_bridge_with_pods() {
+        let ranges = ["10.32.0.0/12", "dual"].map(|text| text.parse().unwrap());
+        let states = ranges
+            .map(|ranges| [(ranges, false), (ranges, true)])
+            .concat();
+        for mtu in (1330..1360).chain([1500, 9000]) {
+            let underlay = Underlay {
+                mtu,
+                overhead: vxlan::OVERHEAD_IPV4,
+                addresses: Vec::new(),
+                reason: String::new(),
+            };
+            for (ranges, may_move) in &states {
+                let first = pods_mtu(*ranges, &underlay, *may_move, None);
+                for (ranges, may_move) in &states {
+                    let next = pods_mtu(*ranges, &underlay, *may_move, Some(first.into()));
+                    assert_eq!(next, first, "{mtu}");
+                }
+            }
+        }
+    }
 }

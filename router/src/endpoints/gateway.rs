@@ -1,5 +1,5 @@
-//! The bridge's own address and its counterpart, which are the pods' gateways. It comes from the address pool like any
-//! other. Another node has it if this one was declared gone and came back.
+//! The bridge's own address and its counterpart, which are the pods' gateways. It comes from the
+//! address pool like any other. Another node has it if this one was declared gone and came back.
 
 use std::net::IpAddr;
 use std::sync::Arc;

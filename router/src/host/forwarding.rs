@@ -123,6 +123,14 @@ pub fn forwarding_off(bridge: &str, range: IpNet) -> Option<String> {
     off.ok()?.first().map(|setting| dotted(setting))
 }
 
+/// The `accept_ra` of the interfaces that would lose their advertised routes with IPv6 forwarding.
+pub fn advertised_settings() -> Vec<String> {
+    let links = Netlink::open().and_then(|mut netlink| netlink.links());
+    let links = links.unwrap_or_default();
+    let settings = others(&links).map(|link| of_v6(link, "accept_ra"));
+    settings.filter(|setting| is(setting, "1")).collect()
+}
+
 /// A setting in the format of `sysctl`, which exchanges dots and slashes.
 pub fn dotted(setting: &str) -> String {
     let exchange = |letter| match letter {
@@ -148,8 +156,8 @@ fn off(netlink: &mut Netlink, bridge: &str, range: IpNet) -> Result<Vec<String>,
     Ok(settings.filter(|setting| is(setting, OFF)).collect())
 }
 
-/// What the packet rules have to know of the machine's interfaces. The router enables forwarding for
-/// these `networks`.
+/// What the packet rules have to know of the machine's interfaces. The router enables forwarding
+/// for these `networks`.
 ///
 /// # Errors
 /// The kernel does not answer.
@@ -157,16 +165,16 @@ pub fn outer_interfaces(
     networks: impl Iterator<Item = IpNet>,
 ) -> Result<OuterInterfaces, NetlinkError> {
     let links = Netlink::open()?.links()?;
-    let is_namesake = |link: &&Link| {
+    let is_no_network = |link: &&Link| {
         let may_be_network = link.kind == Some(LinkKind::Bridge) && leads_nowhere(link, &links);
         link.name.starts_with("weft") && !may_be_network
     };
-    let namesakes = others(&links).filter(is_namesake);
+    let no_networks = others(&links).filter(is_no_network);
     Ok(OuterInterfaces {
         for_pods: networks
             .map(|range| (range, for_pods(&links, range)))
             .collect(),
-        namesakes: namesakes.map(|link| link.name.clone()).collect(),
+        no_networks: no_networks.map(|link| link.name.clone()).collect(),
     })
 }
 

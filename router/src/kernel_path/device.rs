@@ -61,8 +61,8 @@ impl Device {
         }
     }
 
-    /// Creates the device if it does not exist, and returns its index. Its addresses are the `hosts`
-    /// of the bridge, because packets that leave by it may get the interface's address.
+    /// Creates the device if it does not exist, and returns its index. Its addresses are the
+    /// `hosts` of the bridge, because packets that leave by it may get the interface's address.
     pub(super) fn raise(&self, netlink: &mut Netlink, hosts: &[IpAddr]) -> anyhow::Result<u32> {
         let is_right =
             |link: &Link| link.mac == self.mac && link.alias.as_ref() == Some(&self.alias);
@@ -108,10 +108,7 @@ impl Device {
         let index = netlink.add_vxlan(&self.name, &options)?;
         netlink.set_alias(index, &self.alias)?;
         netlink.set_mac(index, self.mac)?;
-        if sysctl::has_ipv6() {
-            netlink.set_no_link_local(index)?;
-        }
-        // Last, because interfaces with less than 1280 bytes have no IPv6.
+        netlink.set_no_link_local(index)?;
         netlink.set_mtu(index, self.mtu)?;
         Ok(index)
     }

@@ -348,8 +348,8 @@ impl KernelRoutes {
     }
 }
 
-/// Deletes the routes to addresses of these networks, or else all of weft, and the VXLAN devices of the
-/// router with this bridge.
+/// Deletes the routes to addresses of these networks, or else all of weft, and the VXLAN devices of
+/// the router with this bridge.
 ///
 /// # Errors
 /// The kernel refuses.

@@ -42,7 +42,7 @@ const LAST: i32 = i32::MAX;
 /// The set of interfaces that forward because of weft alone.
 const FOR_PODS: &str = "forward_for_pods";
 /// The set of interfaces that [`RuleSettings::of_other_networks`] would mistake by their names.
-const NAMESAKES: &str = "namesakes";
+const NO_NETWORKS: &str = "no_networks";
 /// The chains for packets with a pod's address from other interfaces than the bridge: to this
 /// machine, and through it.
 const FROM_OUTSIDE: &str = "from_outside";
@@ -69,8 +69,8 @@ impl RuleSettings {
         .to_vec();
         let mut sets = self.peer_sets(routes);
         sets.push(interfaces(
-            NAMESAKES,
-            outer.namesakes.iter().chain(&devices),
+            NO_NETWORKS,
+            outer.no_networks.iter().chain(&devices),
         ));
         let (mut chains, mut leaving) = (Vec::new(), Vec::new());
         for range in self.ranges.networks() {
@@ -140,8 +140,10 @@ impl RuleSettings {
         let mut rules: Vec<_> = networks().map(|range| self.between_pods(range)).collect();
         rules.extend(networks().map(|range| self.outside_sources(range, THROUGH)));
         if let Some(of_others) = self.of_other_networks() {
-            let leaves = [Expr::Meta(Meta::OutName), is_not(b"weft")];
-            rules.extend(self.router_ports(&[&of_others[..], &leaves].concat()));
+            for is_outer in [is_not(b"weft"), lookup(NO_NETWORKS, false)] {
+                let leaves = [Expr::Meta(Meta::OutName), is_outer];
+                rules.extend(self.router_ports(&[&of_others[..], &leaves].concat()));
+            }
             rules.extend(networks().map(|range| entering_from(&of_others, range)));
         }
         for range in networks() {
@@ -182,8 +184,8 @@ impl RuleSettings {
     /// The chains of [`Self::outside_sources`]. They drop the packets that enter this machine, and
     /// those that enter the overlay: `br_netfilter` also passes frames that stay on another bridge.
     /// Packets with a route back to their interface are excepted, because another plugin may give
-    /// addresses of the range to interfaces of its own. Without masquerading, pods reach other nodes
-    /// and their Services under their own address.
+    /// addresses of the range to interfaces of its own. Without masquerading, pods reach other
+    /// nodes and their Services under their own address.
     fn outside_chains(&self, range: IpNet, knows_way_back: bool) -> [Chain; 2] {
         let family = IpFamily::from(range);
         let mut to_machine = Vec::new();
@@ -228,7 +230,7 @@ impl RuleSettings {
             Expr::Meta(Meta::InName),
             is(others.as_bytes()),
             Expr::Meta(Meta::InName),
-            lookup(NAMESAKES, true),
+            lookup(NO_NETWORKS, true),
         ])
     }
 

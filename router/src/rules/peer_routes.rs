@@ -67,7 +67,8 @@ pub fn vxlan_device_of(bridge: &str, underlay: IpFamily) -> String {
     let start: String = bridge.chars().take(12).collect();
     match underlay {
         IpFamily::V4 => start + "-vx",
-        IpFamily::V6 => start + "-v6",
+        // No network's name has an underscore.
+        IpFamily::V6 => start + "_v6",
     }
 }
 
@@ -394,7 +395,7 @@ mod tests {
     #[test]
     fn the_device_has_a_valid_name() {
         let names = |bridge| IpFamily::ALL.map(|underlay| vxlan_device_of(bridge, underlay));
-        assert_eq!(names("weft"), ["weft-vx", "weft-v6"]);
+        assert_eq!(names("weft"), ["weft-vx", "weft_v6"]);
         assert_eq!(names("a-long-bridge-0").map(|name| name.len()), [15; 2]);
     }
 }

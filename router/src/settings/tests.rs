@@ -273,9 +273,9 @@ fn all_errors_are_reported_with_their_source() {
         text,
         "5 invalid settings:
   mtuu (/etc/weft/test.toml): unknown key; did you mean mtu?
+  range = \"10.32.0.1/12\" (/etc/weft/test.toml): has bits set behind the prefix: write 10.32.0.0/12
   bridge = \"a-name-of-16-bytes\" (/etc/weft/test.toml): not a device name: use 1 to 15 letters, digits, '-', '_' or '.'
   peer = \"a:0\" (--peer or WEFT_PEER): port \"0\" is not a number from 1 to 65535
-  range = \"10.32.0.1/12\" (/etc/weft/test.toml): has bits set behind the prefix: write 10.32.0.0/12
   mtu = \"99\" (--mtu or WEFT_MTU): use a number from 576 to 65485, or auto"
     );
 }

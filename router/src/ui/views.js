@@ -163,14 +163,14 @@ const views = {
       flowTable({ id, label: name, rows, ends: [[end === "from" ? "From" : "To", end]], empty }));
     return [
       a.is_workload ? title(a.name, `${counted(a.count, "pod")}, ${sums}`, "Workload")
-        : title(a.name, [first.address && `${first.address} `, "on ", nodeLink(first.node),
+        : title(a.name, [`${first.addresses.join(", ")} `, "on ", nodeLink(first.node),
           a.workload && [", part of ", podLink(a.workload)], `, ${sums}`], "Pod"),
       a.problem && flowNote(a),
       h("div.columns",
         list("clients", "Incoming connections", a.clients, "from", "Nobody connects to it."),
         list("servers", "Outgoing connections", a.servers, "to", "It connects to nobody.")),
       a.is_workload && panel("Pods", null,
-        senderTable({ id: "members", label: "Pods", rows: a.members, columns: [["Address", (pod) => pod.address, "roomy"], nodeColumn] }),
+        senderTable({ id: "members", label: "Pods", rows: a.members, columns: [["Address", (pod) => pod.addresses.join(", "), "roomy"], nodeColumn] }),
         more(a.count, a.members.length, "pods")),
       inTerminal(a),
     ];

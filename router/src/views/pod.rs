@@ -49,8 +49,8 @@ pub struct Member {
     pub pod: String,
     /// Its node.
     pub node: String,
-    /// Its first address.
-    pub address: Option<IpAddr>,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
     /// Bytes a second; `None` without a report.
     pub sends: Option<u64>,
     /// Bytes a second; `None` without a report.
@@ -100,7 +100,7 @@ pub fn pod(seen: &Seen<'_>, name: &str) -> Option<Answer<Pod>> {
         Member {
             pod: pod.name.clone(),
             node: pod.node.clone(),
-            address: pod.addresses.first().copied(),
+            addresses: pod.addresses.clone(),
             sends: traffic.map(|traffic| traffic.sends),
             receives: traffic.map(|traffic| traffic.receives),
         }

@@ -125,8 +125,15 @@ fn flow(survey: &Survey) -> Option<&Flow> {
     failed.or_else(|| survey.flows.rows.first())
 }
 
-/// The view of a connection. `answer` is that to [`trace_question`].
+/// The view of a connection. `answer` is that to [`trace_question`]. If policies deny one
+/// family only, it shows that one.
 pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answer<Trace> {
+    let not_enforced = answer.not_enforced.clone();
+    let denied = answer
+        .other_family
+        .as_deref()
+        .filter(|other| !other.allowed);
+    let answer = denied.unwrap_or(answer);
     let connection = &answer.connection;
     let ends = [&connection.client, &connection.server].map(|one| {
         let mut found = end(one);
@@ -199,7 +206,7 @@ pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answ
         steps,
         remedies: answer.remedies.clone(),
         checks,
-        not_enforced: answer.not_enforced.clone(),
+        not_enforced,
         flow: flow.cloned(),
     };
     let name = |end: &control::FlowEnd| end.name.clone();

@@ -172,6 +172,30 @@ fn underlay_with_an_mtu_of_1280() {
 }
 
 #[test]
+fn pods_with_a_policy_are_told_of_a_narrow_link() {
+    let policies = Policies::new();
+    let from_pods = "{podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}";
+    policies.apply("pods", from_pods);
+    let args = [
+        DUAL,
+        policies.args(),
+        ["--datapath", "userspace"],
+        ["--mtu", "1450"],
+    ]
+    .concat();
+    let world = cluster_over(Families::Ipv4, (2, 1), 1400, &args);
+    let [from, to] = [&world.pods[0], &world.pods[1]];
+    eventually("the policy applies", || {
+        shell(&world.nodes[0].netns, "nft list tables", "").contains("weft_policy")
+    });
+    let six = to.addresses().nth(1).unwrap();
+    eventually("the pod sends smaller packets", || {
+        pings(&from.netns, six, 1400)
+    });
+    assert!(counter(&world.nodes[0].status().unwrap(), "too_big_reports") > 0);
+}
+
+#[test]
 fn ipv6_may_be_disabled_on_the_node_and_in_the_pod() {
     let disable = "echo 1 | tee /proc/sys/net/ipv6/conf/all/disable_ipv6";
     let mut world = cluster(2, 0, &[]);

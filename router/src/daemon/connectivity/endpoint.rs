@@ -61,9 +61,9 @@ struct Ports {
     twin: (Mac, EndpointTap),
 }
 
-/// The endpoint under one of its addresses.
+/// The endpoint's stack of one family.
 #[derive(Debug)]
-struct Host {
+struct Stack {
     main: Endpoint,
     twin: Endpoint,
     /// Who waits for the permanent checks.
@@ -72,7 +72,7 @@ struct Host {
     results: Option<Vec<TestResult>>,
 }
 
-impl Host {
+impl Stack {
     fn new(ready: Ready, macs: [Mac; 2], name: &PeerName) -> Self {
         let ip = ready.address;
         let [main, twin] =
@@ -112,8 +112,8 @@ impl Host {
     }
 }
 
-fn host_for(hosts: &mut [Host], address: IpAddr) -> Option<&mut Host> {
-    hosts.iter_mut().find(|host| host.main.serves(address))
+fn stack_for(stacks: &mut [Stack], address: IpAddr) -> Option<&mut Stack> {
+    stacks.iter_mut().find(|stack| stack.main.serves(address))
 }
 
 /// Keeps the endpoint attached. `attached` has its address for others.
@@ -272,8 +272,8 @@ async fn serve(
     } = ports;
     let name = &api.parts.settings.name;
     let families = own.ready.families();
-    let mut hosts: Vec<_> = families
-        .map(|ready| Host::new(ready, [mac, twin], name))
+    let mut stacks: Vec<_> = families
+        .map(|ready| Stack::new(ready, [mac, twin], name))
         .collect();
     // Teaches the bridge where the second port is.
     let ip = own.ready.address;
@@ -291,11 +291,11 @@ async fn serve(
     let mut needed = interval(YIELD);
     needed.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        for host in &mut hosts {
-            host.flush([&mut tap, &mut twin_tap], pings);
+        for stack in &mut stacks {
+            stack.flush([&mut tap, &mut twin_tap], pings);
         }
-        if hosts.iter().all(|host| host.results.is_some()) {
-            let all = hosts.iter_mut().filter_map(|host| host.results.take());
+        if stacks.iter().all(|stack| stack.results.is_some()) {
+            let all = stacks.iter_mut().filter_map(|stack| stack.results.take());
             let mut results: Vec<_> = all.flatten().collect();
             if let Some(run) = *run {
                 explain(api, &mut results).await;
@@ -304,9 +304,9 @@ async fn serve(
                 }
             }
         }
-        let due = hosts
+        let due = stacks
             .iter()
-            .filter_map(|host| host.main.poll_timeout())
+            .filter_map(|stack| stack.main.poll_timeout())
             .min();
         let due = due.map(|due| due.saturating_sub(started.elapsed()));
         tokio::select! {
@@ -319,24 +319,24 @@ async fn serve(
                     }
                 }
                 Some(Command::Check(targets)) => {
-                    hosts.iter_mut().for_each(|host| host.start(&targets, started.elapsed()));
+                    stacks.iter_mut().for_each(|stack| stack.start(&targets, started.elapsed()));
                 }
                 Some(Command::Detach) => {
                     *run = None;
-                    hosts.iter_mut().for_each(|host| host.start(&[], started.elapsed()));
+                    stacks.iter_mut().for_each(|stack| stack.start(&[], started.elapsed()));
                 }
                 Some(Command::Watch(from, turn, reply)) => {
-                    if let Some(host) = host_for(&mut hosts, from) {
-                        host.watching = Some(reply);
+                    if let Some(stack) = stack_for(&mut stacks, from) {
+                        stack.watching = Some(reply);
                         if let Some(beyond) = turn.beyond {
-                            host.main.leave(beyond);
+                            stack.main.leave(beyond);
                         }
-                        host.main.watch(turn.probes, started.elapsed());
+                        stack.main.watch(turn.probes, started.elapsed());
                     }
                 }
                 Some(Command::Ping { to, via, data }) => {
-                    if let Some(host) = host_for(&mut hosts, to) {
-                        host.main.ping(Station { mac: via, ip: to }, &data);
+                    if let Some(stack) = stack_for(&mut stacks, to) {
+                        stack.main.ping(Station { mac: via, ip: to }, &data);
                     }
                 }
                 Some(Command::Renew) if run.is_none() => return End::Renewed,
@@ -345,20 +345,20 @@ async fn serve(
             },
             frame = tap.receive() => match frame {
                 Some(frame) => {
-                    hosts.iter_mut().for_each(|host| host.main.receive(&frame, started.elapsed()));
+                    stacks.iter_mut().for_each(|stack| stack.main.receive(&frame, started.elapsed()));
                 }
                 None => return End::Renewed,
             },
             frame = twin_tap.receive() => match frame {
                 // The first port answers requests for their address.
                 Some(frame) if ethernet::dst(&frame) == Some(twin) => {
-                    hosts.iter_mut().for_each(|host| host.twin.receive(&frame, started.elapsed()));
+                    stacks.iter_mut().for_each(|stack| stack.twin.receive(&frame, started.elapsed()));
                 }
                 Some(_) => {}
                 None => return End::Renewed,
             },
             () = sleep(due.unwrap_or_default()), if due.is_some() => {
-                hosts.iter_mut().for_each(|host| host.main.handle_timeout(started.elapsed()));
+                stacks.iter_mut().for_each(|stack| stack.main.handle_timeout(started.elapsed()));
             }
             _ = needed.tick(), if run.is_none() => {
                 let ipam = reports::ipam(&api.parts.node).await;

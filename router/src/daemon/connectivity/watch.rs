@@ -50,7 +50,7 @@ pub(super) async fn keep_watch(
     loop {
         sleep(watch.interval()).await;
         let current = own.borrow().and_then(|own| {
-            let ready = own.ready.like(range.addr())?;
+            let ready = own.ready.for_family(range.addr())?;
             Some(Own { ready, ..own })
         });
         let Some(own) = current else {

@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// machine is suspended.
 #[derive(Debug)]
 pub(super) struct Presence {
-    /// Its begin and its end so far.
+    /// The times of the first and of the last connection.
     stay: Option<(SystemTime, SystemTime)>,
     /// Whether the next stay is the node's first. Then its block is new, and whoever else uses it
     /// is the one that returns.

@@ -95,8 +95,8 @@ fn direct(
     found.map_or_else(none, HopState::Open)
 }
 
-/// The state of each next hop to a peer's part of `network`. `found` is what [`look_up`] said of the
-/// link's address.
+/// The state of each next hop to a peer's part of `network`. `found` is what [`look_up`] said of
+/// the link's address.
 pub(super) fn of_peer(
     parts: &Parts,
     network: IpNet,
