@@ -10,8 +10,8 @@ use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv6Net};
 
-/// What `dual` stands for.
-const DUAL: &str = "10.32.0.0/12,fd32::/48";
+/// What `dual` stands for, unless the network has another IPv4 range.
+const DUAL: [&str; 2] = ["10.32.0.0/12", "fd32::/48"];
 /// Bits of a counterpart before the IPv4 address.
 const PREFIX_LEN: u8 = 96;
 
@@ -38,6 +38,38 @@ enum Role {
 pub struct ParseRangesError(String);
 
 impl Ranges {
+    /// Reads a value of `--range`, in which `dual` adds IPv6 to the network's `default` range.
+    ///
+    /// # Errors
+    /// The text has neither one range, nor one of each family.
+    pub fn parse(text: &str, default: &str) -> Result<Self, ParseRangesError> {
+        let dual = format!("{default},{}", DUAL[1]);
+        let text = match text.trim().eq_ignore_ascii_case("dual") {
+            true => &dual,
+            false => text,
+        };
+        let words = text.split([',', ' ', '\t']).filter(|word| !word.is_empty());
+        let ranges: Result<Vec<_>, _> = words.map(range).collect();
+        let (ring, ipv6, role) = match ranges.map_err(ParseRangesError)?[..] {
+            [ring] => return Ok(ring.into()),
+            [ring @ IpNet::V4(_), IpNet::V6(ipv6)] => (ring, ipv6, Role::Second),
+            [IpNet::V6(ipv6), ring @ IpNet::V4(_)] => (ring, ipv6, Role::First),
+            _ => {
+                return Err(ParseRangesError(format!(
+                    "write one range, or one of each family as in {dual}"
+                )));
+            }
+        };
+        if ipv6.prefix_len() > PREFIX_LEN {
+            return Err(ParseRangesError(format!(
+                "{ipv6} has no room for the IPv4 address in its last 32 bits: use a prefix of \
+                 /{PREFIX_LEN} or shorter"
+            )));
+        }
+        let embedding = Some((ipv6, role));
+        Ok(Self { ring, embedding })
+    }
+
     /// The range that the address ring divides.
     pub const fn ring(&self) -> IpNet {
         self.ring
@@ -157,30 +189,7 @@ impl FromStr for Ranges {
     type Err = ParseRangesError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let text = match text.trim().eq_ignore_ascii_case("dual") {
-            true => DUAL,
-            false => text,
-        };
-        let words = text.split([',', ' ', '\t']).filter(|word| !word.is_empty());
-        let ranges: Result<Vec<_>, _> = words.map(range).collect();
-        let (ring, ipv6, role) = match ranges.map_err(ParseRangesError)?[..] {
-            [ring] => return Ok(ring.into()),
-            [ring @ IpNet::V4(_), IpNet::V6(ipv6)] => (ring, ipv6, Role::Second),
-            [IpNet::V6(ipv6), ring @ IpNet::V4(_)] => (ring, ipv6, Role::First),
-            _ => {
-                return Err(ParseRangesError(format!(
-                    "write one range, or one of each family as in {DUAL}"
-                )));
-            }
-        };
-        if ipv6.prefix_len() > PREFIX_LEN {
-            return Err(ParseRangesError(format!(
-                "{ipv6} has no room for the IPv4 address in its last 32 bits: use a prefix of \
-                 /{PREFIX_LEN} or shorter"
-            )));
-        }
-        let embedding = Some((ipv6, role));
-        Ok(Self { ring, embedding })
+        Self::parse(text, DUAL[0])
     }
 }
 

@@ -324,6 +324,9 @@ pub struct Flow {
     pub protocol: String,
     /// The server's port; 0 without ports.
     pub port: u16,
+    /// Whether all its connections are of IPv6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ipv6: bool,
     /// Bytes a second that the client sends.
     pub sent: u64,
     /// Bytes a second that the client receives.

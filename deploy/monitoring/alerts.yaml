@@ -307,6 +307,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: some pods do not reach each other over IPv6'
             description: 'another node, or a pod of this one, has another IPv6 range than this node. Give all nodes the same `WEFT_RANGE`, and recreate the pods that have addresses of another one. `weft status` on the node shows the text.'
+        - alert: WeftIpv6Mtu
+          expr: weft_conditions{condition="ipv6_mtu"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: some pods lose large packets'
+            description: 'IPv6 has raised the pods'' MTU to 1280, and older pods of this node have a smaller one. UDP datagrams that exceed it are lost. Recreate these pods. `weft status` on the node shows the text.'
         - alert: WeftCniInstall
           expr: weft_conditions{condition="cni_install"} > 0
           for: 5m

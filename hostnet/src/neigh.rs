@@ -85,7 +85,7 @@ impl Netlink {
         let operation = format_args!("delete neighbour {address} of interface {index}");
         let message = RouteNetlinkMessage::DelNeighbour(entry(index, address));
         match self.request(operation, message, 0, ignore) {
-            Err(e) if e.errno() == Some(Errno::ENOENT) => Ok(()),
+            Err(e) if matches!(e.errno(), Some(Errno::ENOENT | Errno::ENODEV)) => Ok(()),
             result => result,
         }
     }

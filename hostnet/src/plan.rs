@@ -260,6 +260,16 @@ pub fn bridge_plan(observed: &Observed, spec: &BridgeSpec) -> Result<Plan, PlanE
                 if let Some(mac) = spec.mac.filter(|mac| *mac != bridge.mac) {
                     steps.push(Step::SetMac { link: name(), mac });
                 }
+                // Before an MTU below 1280 takes IPv6 and its addresses away.
+                for address in has
+                    .iter()
+                    .filter(|a| !is_link_local(a) && !spec.addresses.contains(a))
+                {
+                    steps.push(Step::DelAddress {
+                        link: name(),
+                        address: *address,
+                    });
+                }
                 if bridge.mtu != spec.mtu.into() {
                     steps.push(Step::SetMtu {
                         link: name(),
@@ -274,15 +284,6 @@ pub fn bridge_plan(observed: &Observed, spec: &BridgeSpec) -> Result<Plan, PlanE
                 }
                 steps.extend(bridge.master.map(|_| Step::NoMaster { link: name() }));
                 steps.extend(options(bridge));
-                for address in has
-                    .iter()
-                    .filter(|a| !is_link_local(a) && !spec.addresses.contains(a))
-                {
-                    steps.push(Step::DelAddress {
-                        link: name(),
-                        address: *address,
-                    });
-                }
             }
         }
         (None, _) => {

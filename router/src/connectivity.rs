@@ -15,6 +15,7 @@
 //! the I/O.
 
 pub mod endpoint;
+mod fragments;
 pub mod message;
 pub mod packet;
 pub mod tester;

@@ -166,7 +166,10 @@ impl Sums {
                 return None;
             }
             let ends = [from, to].map(|end| end.shown(query.by));
-            Some(traffic.flow(ends, protocol(key.protocol), key.port, verdict, secs))
+            Some(Flow {
+                ipv6: key.server.is_ipv6(),
+                ..traffic.flow(ends, protocol(key.protocol), key.port, verdict, secs)
+            })
         });
         let is_recent = |one: &&DeniedConnection| !one.audited && one.last <= DENIED_SECS;
         let denied = denied.iter().filter(is_recent).filter_map(|denied| {
@@ -183,7 +186,10 @@ impl Sums {
             }
             let ends = ends.map(|end| end.shown(query.by));
             let protocol = protocol.to_lowercase();
-            Some(Traffic::default().flow(ends, protocol, port, verdict, secs))
+            Some(Flow {
+                ipv6: shown.server.address.is_ipv6(),
+                ..Traffic::default().flow(ends, protocol, port, verdict, secs)
+            })
         });
         let others = self.others.filter(|_| rows::selects_all(query));
         let others = others.map(|traffic| {
@@ -385,6 +391,7 @@ impl Traffic {
             to,
             protocol,
             port,
+            ipv6: false,
             sent: rate(self.sent),
             received: rate(self.received),
             opened: f64::from(self.opened) / secs,

@@ -409,7 +409,10 @@ impl Host {
             let is_basic = |step: &Step| {
                 matches!(
                     step,
-                    Step::AddBridge { .. } | Step::SetMac { .. } | Step::SetMtu { .. }
+                    Step::AddBridge { .. }
+                        | Step::SetMac { .. }
+                        | Step::DelAddress { .. }
+                        | Step::SetMtu { .. }
                 )
             };
             let (basics, others) = plan.steps.iter().cloned().partition(is_basic);

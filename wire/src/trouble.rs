@@ -101,6 +101,8 @@ troubles! {
         "`WEFT_RANGE` has both families, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel's command line, and reboot";
     Ipv6Range, "ipv6_range", "some pods do not reach each other over IPv6",
         "another node, or a pod of this one, has another IPv6 range than this node. Give all nodes the same `WEFT_RANGE`, and recreate the pods that have addresses of another one";
+    Ipv6Mtu, "ipv6_mtu", "some pods lose large packets",
+        "IPv6 has raised the pods' MTU to 1280, and older pods of this node have a smaller one. UDP datagrams that exceed it are lost. Recreate these pods";
     CniInstall, "cni_install", "the CNI plugin cannot be installed",
         "plugin or configuration cannot be written: full disk, or a read-only directory. In Kubernetes, restart the router's pod if somebody removed the plugin";
     DockerNetwork, "docker_network", "Docker's containers cannot use the network",

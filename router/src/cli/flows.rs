@@ -287,11 +287,14 @@ fn server(flow: &Flow) -> String {
 fn result(flow: &Flow) -> String {
     let [sent, received] = [flow.sent, flow.received].map(bits);
     let columns = format!("{sent:>9}  {received:>9}  {}", opened(flow.opened));
-    let failure = match &flow.verdict {
+    let mut failure = match &flow.verdict {
         FlowVerdict::Forwarded => return columns,
         FlowVerdict::Unanswered { for_secs } => format!("no answer for {for_secs} s"),
         FlowVerdict::Denied { reason, .. } => shown(&denied(reason)),
     };
+    if flow.ipv6 {
+        failure.push_str(", over IPv6");
+    }
     match flow.sent.max(flow.received) < FEW_BYTES {
         true => failure,
         false => format!("{columns}  {failure}"),
@@ -359,6 +362,7 @@ mod tests {
             received: 5_125_000,
             opened: 0.34,
             verdict,
+            ipv6: false,
         }
     }
 

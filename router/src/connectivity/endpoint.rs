@@ -8,6 +8,7 @@ use std::time::Duration;
 use control::{TestCheck, TestResult};
 use wire::{Mac, PeerName};
 
+use super::fragments::Fragments;
 use super::message::Target;
 use super::packet::{
     Frame, Packet, Segment, Station, TRANSPORT_HEADER, Transport, answer, ip_header, read, request,
@@ -70,6 +71,7 @@ pub struct Endpoint {
     answers: VecDeque<Vec<u8>>,
     /// Pings of the kernel path.
     pings: VecDeque<Ping>,
+    fragments: Fragments,
 }
 
 /// A check to make.
@@ -143,6 +145,7 @@ impl Endpoint {
             watch,
             answers: VecDeque::new(),
             pings: VecDeque::new(),
+            fragments: Fragments::new(),
         }
     }
 
@@ -230,7 +233,8 @@ impl Endpoint {
 
     /// Handles a frame from the bridge.
     pub fn receive(&mut self, frame: &[u8], now: Duration) {
-        match read(frame) {
+        let whole = self.fragments.join(frame);
+        match read(whole.as_deref().unwrap_or(frame)) {
             // Duplicate address detection of an IPv6 host.
             Some(Frame::Request { from, .. }) if from.ip == Ipv6Addr::UNSPECIFIED => {}
             Some(Frame::Request { from, target }) if target == self.me.ip => {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use control::Ranges;
 use hostnet::{Netlink, NetlinkError, sysctl};
 use wire::Trouble;
+use wire::ethernet::IPV6_MIN_MTU;
 
 use crate::api::parts::Parts;
 use crate::endpoints::find_pods;
@@ -48,7 +49,7 @@ fn ending(settings: &Settings) -> Result<Option<Ranges>, NetlinkError> {
     Ok(is_used.then_some(ranges))
 }
 
-/// Raises a condition if pods lack IPv6, or have addresses of another IPv6 range.
+/// Raises a condition if pods lack IPv6, have addresses of another IPv6 range, or too small an MTU.
 pub(super) async fn check(parts: &Parts) {
     if parts.settings.lacks_ipv6 {
         let message = "the kernel has no IPv6, so pods of this node get IPv4 addresses only: remove \
@@ -56,6 +57,10 @@ pub(super) async fn check(parts: &Parts) {
         return parts
             .conditions
             .raise(Trouble::Ipv6Missing, message.to_owned());
+    }
+    match too_narrow(parts).await {
+        Some(message) => parts.conditions.raise(Trouble::Ipv6Mtu, message),
+        None => parts.conditions.clear(Trouble::Ipv6Mtu),
     }
     let message = match of_pods(parts) {
         None => of_peers(parts).await,
@@ -67,14 +72,33 @@ pub(super) async fn check(parts: &Parts) {
     }
 }
 
+/// Pods from before the MTU was raised for IPv6. Their interface drops larger packets silently.
+async fn too_narrow(parts: &Parts) -> Option<String> {
+    if parts.settings.ranges.embedded().is_none() || parts.facts.mtu != IPV6_MIN_MTU {
+        return None;
+    }
+    let bridge = parts.settings.bridge.clone();
+    let pods = tokio::task::spawn_blocking(move || find_pods(&bridge));
+    let pods = pods.await.ok()?.ok()?.into_iter();
+    let mut narrow = pods.filter(|pod| pod.mtu < IPV6_MIN_MTU.into());
+    let first = narrow.next()?;
+    Some(format!(
+        "recreate this node's pods that have no IPv6 ({}), such as container {}: its MTU is {}, and \
+         others now send it packets of {IPV6_MIN_MTU} bytes",
+        narrow.count() + 1,
+        first.attachment.container_id,
+        first.mtu
+    ))
+}
+
 fn of_pods(parts: &Parts) -> Option<String> {
     let ranges = parts.settings.ranges;
     let allocated = parts.endpoints.allocated().into_iter();
     let mut lost = allocated.filter(|(_, address)| is_of_other_range(ranges, *address));
     let (pod, address) = lost.next()?;
     Some(format!(
-        "{} pods of this node have IPv6 addresses outside of --range {ranges}, such as {address} of \
-         {pod}: recreate them",
+        "pods of this node ({}) have IPv6 addresses outside of --range {ranges}, such as {address} of \
+         {pod}: set their range again, or recreate them",
         lost.count() + 1
     ))
 }

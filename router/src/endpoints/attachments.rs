@@ -165,6 +165,7 @@ impl Attachments {
             attachment,
             mac,
             addresses,
+            ..
         } in found
         {
             if self.mac(&attachment).is_some() {
@@ -418,6 +419,7 @@ mod tests {
             attachment: of(&format!("pod{number}")),
             mac: Mac([2, 0, 0, 0, 0, number]),
             addresses: vec![IpNet::new([10, 32, 0, number].into(), 12).unwrap()],
+            mtu: 1450,
         }
     }
 

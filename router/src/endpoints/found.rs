@@ -14,6 +14,8 @@ pub struct FoundPod {
     pub mac: Mac,
     /// The addresses inside the pod, without link-local ones.
     pub addresses: Vec<IpNet>,
+    /// The MTU inside the pod.
+    pub mtu: u32,
 }
 
 /// The pods on a bridge. Includes those that another program has taken off: they return to it.
@@ -37,9 +39,10 @@ pub fn find(bridge: &str) -> Result<Vec<FoundPod>, NetlinkError> {
             continue;
         }
         match read(&mut netlink, &link) {
-            Ok(Some((mac, addresses))) => pods.push(FoundPod {
+            Ok(Some((inner, addresses))) => pods.push(FoundPod {
                 attachment,
-                mac,
+                mac: inner.mac,
+                mtu: inner.mtu,
                 addresses,
             }),
             // The pod was just deleted.
@@ -52,9 +55,9 @@ pub fn find(bridge: &str) -> Result<Vec<FoundPod>, NetlinkError> {
     Ok(pods)
 }
 
-/// The MAC address and the addresses inside a pod.
-fn read(netlink: &mut Netlink, link: &Link) -> Result<Option<(Mac, Vec<IpNet>)>, NetlinkError> {
-    let Some(mac) = netlink.peer(link)?.map(|peer| peer.mac) else {
+/// The interface and the addresses inside a pod.
+fn read(netlink: &mut Netlink, link: &Link) -> Result<Option<(Link, Vec<IpNet>)>, NetlinkError> {
+    let Some(inner) = netlink.peer(link)? else {
         return Ok(None);
     };
     let mut addresses = netlink.peer_addresses(link)?;
@@ -62,5 +65,5 @@ fn read(netlink: &mut Netlink, link: &Link) -> Result<Option<(Mac, Vec<IpNet>)>,
         IpNet::V4(v4) => !v4.addr().is_link_local(),
         IpNet::V6(v6) => !v6.addr().is_unicast_link_local(),
     });
-    Ok(Some((mac, addresses)))
+    Ok(Some((inner, addresses)))
 }

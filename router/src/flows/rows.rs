@@ -142,6 +142,7 @@ fn add(row: &mut Flow, flow: &Flow) {
     row.sent = row.sent.saturating_add(flow.sent);
     row.received = row.received.saturating_add(flow.received);
     row.opened += flow.opened;
+    row.ipv6 &= flow.ipv6;
     if is_more_telling(&flow.verdict, &row.verdict) {
         row.verdict = flow.verdict.clone();
     }

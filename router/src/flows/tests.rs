@@ -106,6 +106,31 @@ fn shown(flows: &Flows) -> Vec<String> {
 }
 
 #[test]
+fn a_failure_of_ipv6_alone_says_so() {
+    let mut cluster = cluster();
+    let six = ["fd32::a20:2", "fd32::a20:102"];
+    for (pod, address) in cluster.pods.iter_mut().zip(six) {
+        Arc::make_mut(pod).addresses.push(ip(address));
+    }
+    for is_answered in [true, false] {
+        let mut table = Table::new("node-1");
+        let over_ipv6 = TrackedConnection {
+            is_answered,
+            ..connection(six[0], six[1], [0, 0])
+        };
+        for at in [SECOND, 9 * SECOND] {
+            let mut reading = table.read(&cluster, at);
+            reading.add(&connection(WEB, DB, [0, 0]));
+            reading.add(&over_ipv6);
+            reading.end();
+        }
+        let flows = table.sums().answer(&all(FlowsBy::Pod), &[], 9 * SECOND);
+        let marks: Vec<_> = flows.rows.iter().map(|row| row.ipv6).collect();
+        assert_eq!(marks, [false, true][..if is_answered { 1 } else { 2 }]);
+    }
+}
+
+#[test]
 fn rates_need_two_readings() {
     let mut table = Table::new("node-1");
     read(&mut table, SECOND, &[connection(WEB, DB, [1000, 5000])]);

@@ -57,8 +57,8 @@ impl Host {
                 Ok(_) => tracing::info!(setting, "packet forwarding enabled for pods"),
                 Err(error) => tracing::debug!(%error, "cannot enable packet forwarding"),
             }
-            for link in changed {
-                sysctl::write(&of_v6(&link, "forwarding"), BY_WEFT_WITH_RA)?;
+            for name in changed {
+                sysctl::write(&of_v6(&name, "forwarding"), BY_WEFT_WITH_RA)?;
             }
         }
         Ok(off(&mut self.netlink, &self.spec.name, range)?)
@@ -67,18 +67,10 @@ impl Host {
     /// When IPv6 forwarding is enabled, the kernel drops routes from router advertisements,
     /// including the default route, unless `accept_ra` is 2 (ip-sysctl.rst). Returns the interfaces
     /// where this has changed it.
-    fn keep_advertised_routes(&mut self) -> anyhow::Result<Vec<Link>> {
-        let links = self.netlink.links()?;
-        let bridge = links.iter().find(|link| link.name == self.spec.name);
-        let bridge = bridge.map(|link| link.index);
-        let mut changed = Vec::new();
-        for link in links {
-            let name = of_v6(&link, "accept_ra");
-            let pod = bridge.is_some() && link.master == bridge;
-            if !pod && is(&name, "1") {
-                sysctl::write(&name, "2")?;
-                changed.push(link);
-            }
+    fn keep_advertised_routes(&mut self) -> anyhow::Result<Vec<String>> {
+        let changed = advertised(&self.netlink.links()?);
+        for name in &changed {
+            sysctl::write(&of_v6(name, "accept_ra"), "2")?;
         }
         Ok(changed)
     }
@@ -126,9 +118,20 @@ pub fn forwarding_off(bridge: &str, range: IpNet) -> Option<String> {
 /// The `accept_ra` of the interfaces that would lose their advertised routes with IPv6 forwarding.
 pub fn advertised_settings() -> Vec<String> {
     let links = Netlink::open().and_then(|mut netlink| netlink.links());
-    let links = links.unwrap_or_default();
-    let settings = others(&links).map(|link| of_v6(link, "accept_ra"));
-    settings.filter(|setting| is(setting, "1")).collect()
+    let names = advertised(&links.unwrap_or_default()).into_iter();
+    names.map(|name| of_v6(&name, "accept_ra")).collect()
+}
+
+/// The interfaces that accept router advertisements only without forwarding.
+fn advertised(links: &[Link]) -> Vec<String> {
+    let outer = links.iter().filter(|link| !is_of_weft(link));
+    let names = with_future(outer).filter(|name| is(&of_v6(name, "accept_ra"), "1"));
+    names.map(str::to_owned).collect()
+}
+
+/// The names of these interfaces, and the one whose settings new interfaces inherit.
+fn with_future<'a>(links: impl Iterator<Item = &'a Link>) -> impl Iterator<Item = &'a str> {
+    links.map(|link| &link.name[..]).chain(["default"])
 }
 
 /// A setting in the format of `sysctl`, which exchanges dots and slashes.
@@ -231,10 +234,9 @@ fn disable(setting: &str) {
 }
 
 fn put_back_ipv6(links: &[Link]) {
-    let with_ra = links
-        .iter()
-        .filter(|link| is(&of_v6(link, "forwarding"), BY_WEFT_WITH_RA));
-    let with_ra: Vec<_> = with_ra.map(|link| of_v6(link, "accept_ra")).collect();
+    let names = with_future(links.iter());
+    let with_ra = names.filter(|name| is(&of_v6(name, "forwarding"), BY_WEFT_WITH_RA));
+    let with_ra: Vec<_> = with_ra.map(|name| of_v6(name, "accept_ra")).collect();
     disable(&all_v6());
     // Only now, because a machine that forwards would drop its advertised routes.
     for setting in with_ra.iter().filter(|setting| is(setting, "2")) {
@@ -266,12 +268,12 @@ fn of_v4(link: &Link) -> String {
     sysctl::interface(Family::V4, &link.name, "forwarding")
 }
 
-fn of_v6(link: &Link, setting: &str) -> String {
-    sysctl::interface(Family::V6, &link.name, setting)
+fn of_v6(interface: &str, setting: &str) -> String {
+    sysctl::interface(Family::V6, interface, setting)
 }
 
 fn all_v6() -> String {
-    sysctl::interface(Family::V6, "all", "forwarding")
+    of_v6("all", "forwarding")
 }
 
 fn is(setting: &str, value: &str) -> bool {

@@ -119,11 +119,11 @@ impl Network {
 
     /// Why one of these ranges cannot be used here, with a remedy; `None` if all can.
     pub fn refusal(&self, ranges: impl IntoIterator<Item = IpNet>) -> Option<String> {
-        let mut all = ranges
-            .into_iter()
-            .map(|range| (range, self.conflicts(range)));
+        let ranges: Vec<_> = ranges.into_iter().collect();
+        let mut all = ranges.iter().map(|range| (*range, self.conflicts(*range)));
         let (range, conflicts) = all.find(|(_, conflicts)| !conflicts.is_empty())?;
         let free = match (range, self.free()) {
+            (IpNet::V4(_), Some(free)) if ranges.len() > 1 => format!(", such as {free} for IPv4"),
             (IpNet::V4(_), Some(free)) => format!(", such as --range {free}"),
             _ => String::new(),
         };

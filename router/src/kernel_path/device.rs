@@ -109,6 +109,10 @@ impl Device {
         netlink.set_alias(index, &self.alias)?;
         netlink.set_mac(index, self.mac)?;
         netlink.set_no_link_local(index)?;
+        // Fails without IPv6, and where `/proc/sys` is read-only. The kernel's default is safe
+        // then.
+        let accept_ra = sysctl::interface(sysctl::Family::V6, &self.name, "accept_ra");
+        let _ = sysctl::write(&accept_ra, "0");
         netlink.set_mtu(index, self.mtu)?;
         Ok(index)
     }

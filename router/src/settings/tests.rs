@@ -281,6 +281,12 @@ fn all_errors_are_reported_with_their_source() {
 }
 
 #[test]
+fn dual_adds_ipv6_to_the_range_of_the_network() {
+    let settings = settings(&["--network", "shop", "--range", "dual"], "").unwrap();
+    assert_eq!(settings.ranges.to_string(), "10.56.0.0/16,fd32::/48");
+}
+
+#[test]
 fn unknown_key_suggests_a_similar_one_or_lists_all() {
     assert!(refusal(&[], "vxlan-prt = 1").contains("did you mean vxlan_port?"));
     assert!(refusal(&[], "peers = []").contains("did you mean peer?"));

@@ -277,8 +277,10 @@ impl Validator<'_> {
             text: texts.join(","),
             source: first.source,
         });
-        let ranges = self.parse(KEY, joined.as_ref(), parsed);
-        ranges.unwrap_or_else(|| self.default(KEY, &self.default_of(KEY), parsed))
+        let default = self.default_of(KEY);
+        let parse = |text: &str| Ranges::parse(text, &default);
+        let ranges = self.parse(KEY, joined.as_ref(), parse);
+        ranges.unwrap_or_else(|| self.default(KEY, &default, parse))
     }
 
     fn default_subnet(&mut self, ranges: Ranges) -> Option<IpNet> {

@@ -36,7 +36,7 @@ function withVerdict(f, traffic) {
   if (f.verdict === "forwarded") return traffic;
   const verdict = f.verdict === "denied" ? h("span", { title: f.reason }, mark("denied"), "denied")
     : h("span", { title: `for ${span(f.for_secs)}` }, mark("down"), "no answer");
-  return [f.sent + f.received > 0 && `${traffic}, `, verdict];
+  return [f.sent + f.received > 0 && `${traffic}, `, verdict, f.ipv6 && " over IPv6"];
 }
 
 // ends: the columns with names, [title, "from" or "to"].

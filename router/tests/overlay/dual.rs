@@ -22,6 +22,7 @@ use crate::families::{machine, seen_as};
 use crate::firewalls::shell;
 use crate::network_policy::{Policies, connect, echo};
 use crate::runtime::{Call, PodNs};
+use crate::weft_test;
 
 const DUAL: [&str; 2] = ["--range", "dual"];
 const DIRECT: Option<NextHop> = Some(NextHop::Direct);
@@ -167,8 +168,31 @@ fn underlay_with_an_mtu_of_1280() {
             settle(&world, [VXLAN; 2]);
         }
         assert_carries(&world, 1280);
+        let tested = weft_test::run(&world.nodes[0], &[]);
+        assert!(tested.status.success(), "{args:?}: {tested:?}");
         assert_eq!(world.nodes[0].status().unwrap().conditions, []);
     }
+}
+
+#[test]
+fn a_narrow_node_becomes_dual_and_returns() {
+    let mut world = cluster_over(Families::Ipv4, (1, 0), 1280, &[]);
+    let conditions = |world: &World| {
+        let conditions = world.nodes[0].status().unwrap().conditions.into_iter();
+        conditions.map(|one| one.name).collect::<Vec<_>>()
+    };
+    let old = NewPod::attach(&world, 0);
+    restart(&mut world, 0, &DUAL);
+    eventually("the pod is named", || conditions(&world) == ["ipv6_mtu"]);
+    old.call(&world, "DEL");
+    let dual = NewPod::attach(&world, 0);
+    eventually("all pods fit", || conditions(&world).is_empty());
+
+    restart(&mut world, 0, &[]);
+    let last = NewPod::attach(&world, 0);
+    dual.call(&world, "DEL");
+    restart(&mut world, 0, &[]);
+    assert!(NewPod::attach(&world, 0).reaches(last.addresses()));
 }
 
 #[test]

@@ -22,6 +22,7 @@ use wire::checksum::{self, PROTOCOL_ICMPV6};
 use wire::ethernet::{self, ETHERTYPE_IPV6};
 
 use crate::cluster::{Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, unique};
+use crate::firewalls::shell;
 use crate::outside::delete_pod;
 
 /// The router notices a new name of an interface within this time.
@@ -45,7 +46,9 @@ fn forwarding_is_restored_with_the_default_route() {
     let netns = NetNs::open(&NetNs::path(&world.nodes[0].layout.netns)).unwrap();
     let node = &netns;
     let accept_ra = sysctl::interface(sysctl::Family::V6, IFNAME, "accept_ra");
+    let future = sysctl::interface(sysctl::Family::V6, "default", "accept_ra");
     set(node, &accept_ra, "1");
+    set(node, &future, "1");
     set(node, V6, "0");
     let gateway = Stranger::join(&world, 100);
     packets(&gateway.netns, IFNAME)
@@ -60,10 +63,15 @@ fn forwarding_is_restored_with_the_default_route() {
     eventually("the default route is learned", has_default);
     eventually("the machine forwards", || is(node, V6, "2"));
     assert!(has_default() && is(node, &accept_ra, "2"));
+    // Also for interfaces that come later.
+    shell(node, "ip link add late type veth", "");
+    let late = sysctl::interface(sysctl::Family::V6, "late", "accept_ra");
+    assert!(is(node, &late, "2"));
 
     delete_pod(&world, 0);
     world.end_router(0, Signal::SIGTERM).unwrap();
     assert!(is(node, V6, "0") && is(node, &accept_ra, "1") && has_default());
+    assert!(is(node, &late, "1") && is(node, &future, "1"));
 }
 
 /// A router advertisement for a default route with a lifetime of half an hour (RFC 4861 §4.2).

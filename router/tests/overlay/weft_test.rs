@@ -29,7 +29,7 @@ fn command(node: &Node, line: &[&str]) -> Command {
     command
 }
 
-fn run(node: &Node, line: &[&str]) -> Output {
+pub(crate) fn run(node: &Node, line: &[&str]) -> Output {
     command(node, line).output().unwrap()
 }
 

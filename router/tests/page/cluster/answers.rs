@@ -34,6 +34,7 @@ impl Cluster {
                 received: 0,
                 opened: 0.0,
                 verdict: talk.verdict.clone(),
+                ipv6: false,
             });
             flow.sent += talk.sent;
             flow.received += talk.received;
