@@ -95,17 +95,7 @@ impl Mesh {
             return self.end(conn, &Refusal::new(RefusalCode::Replaced, &text), now);
         }
         self.note_observed_address(conn, &hello, now);
-        let mine = matches!(conn, ConnId::Dialled(_)) || self.core.neighbours.contains(id);
-        if !mine && !self.make_connection_room(now) {
-            self.core.counters.refused_full += 1;
-            let text = format!(
-                "node {} has reached its limit of {} control connections (--conn-limit)",
-                self.core.config.me.name, self.core.config.limits.connections
-            );
-            let refusal = Refusal {
-                instead: self.instead(),
-                ..Refusal::new(RefusalCode::Busy, &text)
-            };
+        if let Err(refusal) = self.admit(conn, id, now) {
             return self.end(conn, &refusal, now);
         }
         let i_choose = self.core.config.me.id < id;
@@ -120,6 +110,23 @@ impl Mesh {
         if !i_choose {
             self.core.send(conn, &Message::Ready);
         }
+    }
+
+    /// Applies the connection limit, unless this node has dialled or the peer is a neighbour.
+    fn admit(&mut self, conn: ConnId, id: PeerId, now: Duration) -> Result<(), Refusal> {
+        let mine = matches!(conn, ConnId::Dialled(_)) || self.core.neighbours.contains(id);
+        if mine || self.make_connection_room(now) {
+            return Ok(());
+        }
+        self.core.counters.refused_full += 1;
+        let text = format!(
+            "node {} has reached its limit of {} control connections (--conn-limit)",
+            self.core.config.me.name, self.core.config.limits.connections
+        );
+        Err(Refusal {
+            instead: self.instead(),
+            ..Refusal::new(RefusalCode::Busy, &text)
+        })
     }
 
     /// The other side accepts this node. With the smaller identity, this node decides.
@@ -145,6 +152,10 @@ impl Mesh {
             return;
         };
         let id = hello.id;
+        // Another handshake may have taken the last place since the Hello.
+        if let Err(refusal) = self.admit(conn, id, now) {
+            return self.end(conn, &refusal, now);
+        }
         if self.core.roster.get(id).is_none() && !self.make_room(now) {
             self.core.counters.refused_busy += 1;
             let refusal = Refusal::new(RefusalCode::Busy, "peer table full");

@@ -195,6 +195,32 @@ fn a_node_refused_at_the_limit_gets_other_addresses() {
     let _ = again;
 }
 
+#[test]
+fn overlapping_handshakes_do_not_exceed_the_limit() {
+    // The smaller identity decides, so each order has other messages.
+    for numbers in [[2, 3, 4], [7, 8, 9], [2, 8, 3], [8, 2, 9]] {
+        for limit in 1..=3 {
+            let mut config = Config::new(node(5, 1), 1);
+            config.limits.connections = limit;
+            let mut bench = Bench::with(config);
+            let conns = numbers.map(|number| {
+                let conn = bench.accept(number);
+                bench.greet(conn, &node(number, 1));
+                conn
+            });
+            for (number, conn) in numbers.into_iter().zip(conns) {
+                let last = match number < 5 {
+                    true => Message::Welcome,
+                    false => Message::Ready,
+                };
+                bench.say(conn, &last);
+            }
+            assert_eq!(bench.mesh.core.neighbours.len(), limit, "{numbers:?}");
+            assert_eq!(bench.mesh.counters().refused_full, 3 - limit as u64);
+        }
+    }
+}
+
 /// The limit applies to accepted connections. Needed peers are dialled regardless.
 #[test]
 fn a_node_at_its_connection_limit_still_dials() {
