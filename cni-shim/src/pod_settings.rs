@@ -30,7 +30,8 @@ pub(crate) fn prepare(ns: &NetNs, ifname: &str, needs_ipv6: bool) -> Result<(), 
         Err(error) => error.to_string(),
     };
     let msg = format!("cannot enable IPv6 on {ifname} in the pod");
-    Err(CniError::new(Code::Kernel, msg, reason))
+    let details = format!("{reason}; give the runtime a writable /proc/sys, or use IPv4 alone");
+    Err(CniError::new(Code::Kernel, msg, details))
 }
 
 /// Announces the pod's addresses on the overlay, because other hosts may still have the previous

@@ -10,8 +10,10 @@ use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv6Net};
 
-/// What `dual` stands for, unless the network has another IPv4 range.
-const DUAL: [&str; 2] = ["10.32.0.0/12", "fd32::/48"];
+/// The range of the default network.
+const DEFAULT: &str = "10.32.0.0/12";
+/// The IPv6 range that `dual` adds.
+const DUAL_IPV6: &str = "fd32::/48";
 /// Bits of a counterpart before the IPv4 address.
 const PREFIX_LEN: u8 = 96;
 
@@ -43,7 +45,7 @@ impl Ranges {
     /// # Errors
     /// The text has neither one range, nor one of each family.
     pub fn parse(text: &str, default: &str) -> Result<Self, ParseRangesError> {
-        let dual = format!("{default},{}", DUAL[1]);
+        let dual = format!("{default},{DUAL_IPV6}");
         let text = match text.trim().eq_ignore_ascii_case("dual") {
             true => &dual,
             false => text,
@@ -189,7 +191,7 @@ impl FromStr for Ranges {
     type Err = ParseRangesError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::parse(text, DUAL[0])
+        Self::parse(text, DEFAULT)
     }
 }
 

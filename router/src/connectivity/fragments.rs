@@ -5,8 +5,8 @@ use etherparse::defrag::IpDefragPool;
 use etherparse::{NetSlice, SlicedPacket};
 use wire::ethernet::HEADER_LEN;
 
-/// A packet is forgotten after so many fragments of others. That bounds the memory.
-const PATIENCE: u64 = 64;
+/// An incomplete packet is dropped after this many fragments of other packets.
+const MOST_WAITING: u64 = 64;
 
 /// The packets of which fragments are missing.
 #[derive(Debug)]
@@ -35,12 +35,36 @@ impl Fragments {
         }
         self.received += 1;
         let number = self.received;
-        self.waiting.retain(|last| number - last <= PATIENCE);
+        self.waiting.retain(|last| number - last <= MOST_WAITING);
         let whole = self.waiting.process_sliced_packet(&packet, number, ());
         let whole = whole.ok()??;
         let mut header = ip.header().to_header();
         header.next_header = whole.ip_number;
         header.set_payload_length(whole.payload.len()).ok()?;
         Some([&frame[..HEADER_LEN], &header.to_bytes(), &whole.payload].concat())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first or the second half of a UDP datagram with 16 bytes.
+    fn half(packet: u8, is_first: bool) -> Vec<u8> {
+        let ip = [0x86, 0xdd, 0x60, 0, 0, 0, 0, 16, 44, 64];
+        let fragment = [17, 0, 0, if is_first { 1 } else { 8 }, 0, 0, 0, packet];
+        [&[2; 12][..], &ip, &[0xfd; 32], &fragment, &[packet; 8]].concat()
+    }
+
+    #[test]
+    fn i6_only_the_newest_incomplete_packets_are_kept() {
+        let mut fragments = Fragments::new();
+        for packet in 0..100 {
+            assert_eq!(fragments.join(&half(packet, true)), None);
+        }
+        let whole = fragments.join(&half(50, false)).unwrap();
+        assert_eq!(whole[18..21], [0, 16, 17]);
+        assert_eq!(whole[54..], [50; 16]);
+        assert_eq!(fragments.join(&half(0, false)), None);
     }
 }

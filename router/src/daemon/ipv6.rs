@@ -58,12 +58,12 @@ pub(super) async fn check(parts: &Parts) {
             .conditions
             .raise(Trouble::Ipv6Missing, message.to_owned());
     }
-    match too_narrow(parts).await {
+    match pods_with_small_mtu(parts).await {
         Some(message) => parts.conditions.raise(Trouble::Ipv6Mtu, message),
         None => parts.conditions.clear(Trouble::Ipv6Mtu),
     }
-    let message = match of_pods(parts) {
-        None => of_peers(parts).await,
+    let message = match pods_of_other_range(parts) {
+        None => peer_of_other_range(parts).await,
         found => found,
     };
     match message {
@@ -73,7 +73,7 @@ pub(super) async fn check(parts: &Parts) {
 }
 
 /// Pods from before the MTU was raised for IPv6. Their interface drops larger packets silently.
-async fn too_narrow(parts: &Parts) -> Option<String> {
+async fn pods_with_small_mtu(parts: &Parts) -> Option<String> {
     if parts.settings.ranges.embedded().is_none() || parts.facts.mtu != IPV6_MIN_MTU {
         return None;
     }
@@ -83,27 +83,27 @@ async fn too_narrow(parts: &Parts) -> Option<String> {
     let mut narrow = pods.filter(|pod| pod.mtu < IPV6_MIN_MTU.into());
     let first = narrow.next()?;
     Some(format!(
-        "recreate this node's pods that have no IPv6 ({}), such as container {}: its MTU is {}, and \
-         others now send it packets of {IPV6_MIN_MTU} bytes",
-        narrow.count() + 1,
+        "container {} has an MTU of {}, and loses packets of {IPV6_MIN_MTU} bytes: recreate this \
+         node's pods without IPv6 ({} in all)",
         first.attachment.container_id,
-        first.mtu
+        first.mtu,
+        narrow.count() + 1
     ))
 }
 
-fn of_pods(parts: &Parts) -> Option<String> {
+fn pods_of_other_range(parts: &Parts) -> Option<String> {
     let ranges = parts.settings.ranges;
     let allocated = parts.endpoints.allocated().into_iter();
     let mut lost = allocated.filter(|(_, address)| is_of_other_range(ranges, *address));
     let (pod, address) = lost.next()?;
     Some(format!(
-        "pods of this node ({}) have IPv6 addresses outside of --range {ranges}, such as {address} of \
-         {pod}: set their range again, or recreate them",
+        "{pod} has the address {address}, outside of --range {ranges}: restore the range of such \
+         pods ({} on this node), or recreate them",
         lost.count() + 1
     ))
 }
 
-async fn of_peers(parts: &Parts) -> Option<String> {
+async fn peer_of_other_range(parts: &Parts) -> Option<String> {
     let ranges = parts.settings.ranges;
     ranges.of_new_pods().embedded()?;
     let peers = parts.node.peers().await;

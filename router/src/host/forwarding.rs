@@ -68,7 +68,7 @@ impl Host {
     /// including the default route, unless `accept_ra` is 2 (ip-sysctl.rst). Returns the interfaces
     /// where this has changed it.
     fn keep_advertised_routes(&mut self) -> anyhow::Result<Vec<String>> {
-        let changed = advertised(&self.netlink.links()?);
+        let changed = accepting_advertisements(&self.netlink.links()?);
         for name in &changed {
             sysctl::write(&of_v6(name, "accept_ra"), "2")?;
         }
@@ -118,19 +118,19 @@ pub fn forwarding_off(bridge: &str, range: IpNet) -> Option<String> {
 /// The `accept_ra` of the interfaces that would lose their advertised routes with IPv6 forwarding.
 pub fn advertised_settings() -> Vec<String> {
     let links = Netlink::open().and_then(|mut netlink| netlink.links());
-    let names = advertised(&links.unwrap_or_default()).into_iter();
+    let names = accepting_advertisements(&links.unwrap_or_default()).into_iter();
     names.map(|name| of_v6(&name, "accept_ra")).collect()
 }
 
 /// The interfaces that accept router advertisements only without forwarding.
-fn advertised(links: &[Link]) -> Vec<String> {
+fn accepting_advertisements(links: &[Link]) -> Vec<String> {
     let outer = links.iter().filter(|link| !is_of_weft(link));
-    let names = with_future(outer).filter(|name| is(&of_v6(name, "accept_ra"), "1"));
+    let names = names_and_default(outer).filter(|name| is(&of_v6(name, "accept_ra"), "1"));
     names.map(str::to_owned).collect()
 }
 
-/// The names of these interfaces, and the one whose settings new interfaces inherit.
-fn with_future<'a>(links: impl Iterator<Item = &'a Link>) -> impl Iterator<Item = &'a str> {
+/// The names of these interfaces, and `default`, whose settings new interfaces inherit.
+fn names_and_default<'a>(links: impl Iterator<Item = &'a Link>) -> impl Iterator<Item = &'a str> {
     links.map(|link| &link.name[..]).chain(["default"])
 }
 
@@ -234,7 +234,7 @@ fn disable(setting: &str) {
 }
 
 fn put_back_ipv6(links: &[Link]) {
-    let names = with_future(links.iter());
+    let names = names_and_default(links.iter());
     let with_ra = names.filter(|name| is(&of_v6(name, "forwarding"), BY_WEFT_WITH_RA));
     let with_ra: Vec<_> = with_ra.map(|name| of_v6(name, "accept_ra")).collect();
     disable(&all_v6());

@@ -23,14 +23,14 @@ pub(super) struct Device {
     mtu: u16,
 }
 
-/// The MAC address of a node's VXLAN devices. Others know it without asking.
+/// The MAC address of a node's VXLAN devices. Peers derive it from the ID.
 pub(super) fn vxlan_mac(id: PeerId) -> Mac {
     let [.., a, b, c, d, e, f] = id.0;
     Mac::local([a, b, c, d, e, f])
 }
 
-/// Deletes the device with this name, unless it is another program's.
-pub(super) fn lower(netlink: &mut Netlink, name: &str) -> anyhow::Result<()> {
+/// Deletes the device with this name if weft created it.
+pub(super) fn delete_device(netlink: &mut Netlink, name: &str) -> anyhow::Result<()> {
     // It has no alias yet if the router was killed while it made the device.
     let is_ours = |link: &Link| {
         let alias = link.alias.as_deref();
@@ -48,7 +48,7 @@ impl Device {
         Self {
             name: vxlan_device_of(&settings.bridge, underlay),
             underlay,
-            // With another one, the device is made anew.
+            // A device with a different alias is recreated.
             alias: format!(
                 "weft:{} VNI {} port {port} MTU {mtu}",
                 settings.name,
@@ -95,11 +95,11 @@ impl Device {
     }
 
     fn create(&self, netlink: &mut Netlink) -> anyhow::Result<u32> {
-        lower(netlink, &self.name)?;
+        delete_device(netlink, &self.name)?;
         let is_ipv6 = self.underlay == IpFamily::V6;
         let options = VxlanOptions {
             learning: false,
-            // As the router's own. The inner packets have checksums, but IPv6 demands another.
+            // The inner packets have checksums, but IPv6 requires an outer one too.
             udp_csum: is_ipv6,
             // Selects the family.
             local: is_ipv6.then_some(Ipv6Addr::UNSPECIFIED.into()),
@@ -109,8 +109,7 @@ impl Device {
         netlink.set_alias(index, &self.alias)?;
         netlink.set_mac(index, self.mac)?;
         netlink.set_no_link_local(index)?;
-        // Fails without IPv6, and where `/proc/sys` is read-only. The kernel's default is safe
-        // then.
+        // Fails without IPv6 or a writable `/proc/sys`. Then weft has not changed the default.
         let accept_ra = sysctl::interface(sysctl::Family::V6, &self.name, "accept_ra");
         let _ = sysctl::write(&accept_ra, "0");
         netlink.set_mtu(index, self.mtu)?;

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use wire::{Mac, NextHop, PeerId};
 
 use super::Table;
-use super::device::{Device, lower, vxlan_mac};
+use super::device::{Device, delete_device, vxlan_mac};
 use super::paths::{self, Gateway};
 use crate::rules::{IpFamily, PeerRoutes, vxlan_device_of};
 use crate::settings::Settings;
@@ -165,7 +165,7 @@ impl KernelRoutes {
             self.delete_one(route)?;
         }
         for (device, _) in self.devices.iter().zip(is_used).filter(|(_, used)| !used) {
-            lower(&mut self.netlink, &device.name)?;
+            delete_device(&mut self.netlink, &device.name)?;
         }
         Ok(refused)
     }
@@ -219,7 +219,7 @@ impl KernelRoutes {
             self.netlink.del_route(&route)?;
         }
         let mut devices = self.devices.iter();
-        devices.try_for_each(|device| lower(&mut self.netlink, &device.name))
+        devices.try_for_each(|device| delete_device(&mut self.netlink, &device.name))
     }
 
     fn set(&mut self, wanted: Route, has: &[Route]) -> anyhow::Result<()> {
@@ -360,7 +360,7 @@ pub fn withdraw(netlink: &mut Netlink, bridge: &str, range: &[IpNet]) -> anyhow:
         }
     }
     let mut underlays = IpFamily::ALL.into_iter();
-    underlays.try_for_each(|underlay| lower(netlink, &vxlan_device_of(bridge, underlay)))
+    underlays.try_for_each(|underlay| delete_device(netlink, &vxlan_device_of(bridge, underlay)))
 }
 
 /// The next hop on the VXLAN device. IPv6 refuses one for which another interface has a route.

@@ -421,14 +421,20 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
     };
     let stolen: [Ipv6Addr; 2] = [global, owner.mac.ipv6_link_local()];
     shell(&owner.netns, "ip link set eth0 down", "");
+    let dropped = || {
+        counter(
+            &world.nodes[0].status().unwrap(),
+            "drop_pod_spoofed_address",
+        )
+    };
     for address in stolen {
+        let before = dropped();
         shell(
             &thief.netns,
             &format!("ip address add {address}/128 dev eth0"),
             "",
         );
         assert!(!pings(&client.netns, address, 56), "{address}");
+        eventually("the guard has dropped the answer", || dropped() > before);
     }
-    let status = world.nodes[0].status().unwrap();
-    assert!(counter(&status, "drop_pod_spoofed_address") >= 2);
 }

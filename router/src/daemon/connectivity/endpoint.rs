@@ -66,7 +66,7 @@ struct Ports {
 struct Stack {
     main: Endpoint,
     twin: Endpoint,
-    /// Who waits for the permanent checks.
+    /// Receives the results of the permanent checks.
     watching: Option<oneshot::Sender<Vec<TestResult>>>,
     /// The results of a test, until those of all families are there.
     results: Option<Vec<TestResult>>,
@@ -85,7 +85,7 @@ impl Stack {
         }
     }
 
-    /// Passes on what the endpoint has to say.
+    /// Sends the endpoint's frames, pings and results.
     fn flush(&mut self, [tap, twin_tap]: [&mut EndpointTap; 2], pings: &mpsc::Sender<Ping>) {
         while let Some(frame) = self.main.poll_frame() {
             tap.send(&frame);

@@ -1,4 +1,4 @@
-//! By which next hops the kernel could send one family's packets to each peer.
+//! Finds the next hops by which the kernel can send one family's packets to each peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
