@@ -4,6 +4,7 @@
 pub mod capture;
 pub mod neighbours;
 pub mod ping;
+pub mod port;
 pub mod reach;
 pub mod throughput;
 

@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use hostnet::netns::NetNs;
 
+use super::port;
 use crate::policies::Port;
 
 /// How long an answer may take. A lost SYN is repeated after a second.
@@ -74,18 +75,12 @@ pub fn all(clients: &[&NetNs], services: &[Service<'_>]) -> anyhow::Result<Vec<V
 
 fn serve(service: &Service<'_>) -> anyhow::Result<Server> {
     let address = SocketAddr::new(service.address, service.port.number);
-    let bind = || -> io::Result<Server> {
-        if !service.port.udp {
-            return TcpListener::bind(address).map(Server::Tcp);
-        }
-        let socket = UdpSocket::bind(address)?;
-        socket.set_read_timeout(Some(POLL))?;
-        Ok(Server::Udp(socket))
-    };
-    service
-        .netns
-        .run(bind)?
-        .with_context(|| format!("cannot listen on {address}"))
+    if !service.port.udp {
+        return port::tcp(service.netns, address).map(Server::Tcp);
+    }
+    let socket = port::udp(service.netns, address)?;
+    socket.set_read_timeout(Some(POLL))?;
+    Ok(Server::Udp(socket))
 }
 
 fn echo(socket: &UdpSocket, is_over: &AtomicBool) {

@@ -1,6 +1,7 @@
 //! Tests the probes between two namespaces connected by a veth.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::thread;
 use std::time::Duration;
 
 use hostnet::link::VethRequest;
@@ -9,7 +10,7 @@ use hostnet::netns::NetNs;
 use ipnet::IpNet;
 
 use super::ping::{PAYLOAD, Pinger};
-use super::throughput;
+use super::{port, throughput};
 use crate::interrupt::Interrupt;
 
 const LEFT: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
@@ -109,4 +110,23 @@ fn tcp_measures_received_data() {
     let error =
         throughput::tcp(&pair.left, &pair.right, NOBODY.into(), time, &interrupt).unwrap_err();
     assert!(format!("{error:#}").contains("cannot listen"), "{error:#}");
+}
+
+#[test]
+fn ports_are_opened_once_their_last_holder_is_gone() {
+    fn hold(socket: impl Send + 'static) {
+        thread::spawn(move || {
+            thread::sleep(IMPATIENCE);
+            drop(socket);
+        });
+    }
+    let pair = Pair::new("port");
+    for _ in 0..2 {
+        hold(port::tcp(&pair.left, (LEFT, 80)).unwrap());
+    }
+    for _ in 0..2 {
+        hold(port::udp(&pair.left, (LEFT, 80)).unwrap());
+    }
+    let error = port::tcp(&pair.left, (NOBODY, 80)).unwrap_err();
+    assert_eq!(error.to_string(), "cannot listen on 10.98.0.3:80");
 }

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use hostnet::netns::NetNs;
+use lab::probe::port;
 use lab::world::World;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -69,8 +70,7 @@ fn end(capture: Child) -> Vec<(IpAddr, IpAddr)> {
 }
 
 fn udp(netns: &NetNs, address: Ipv4Addr, port: u16) -> UdpSocket {
-    let socket = netns.run(|| UdpSocket::bind((address, port)));
-    let socket = socket.unwrap().unwrap();
+    let socket = port::udp(netns, (address, port)).unwrap();
     let patience = Some(Duration::from_secs(10));
     socket.set_read_timeout(patience).unwrap();
     socket
@@ -268,10 +268,8 @@ fn ipv6_packets_are_captured_too() {
     let args = ["--count", "2", "--port", "53", "--host", &other.to_string()];
     let mut capture = capture(&world, &args);
     wait_for_header(&mut capture);
-    let [client, server] = [(0, pod), (1, other)].map(|(number, address)| {
-        let bind = || UdpSocket::bind((address, PORT));
-        world.pods[number].netns.run(bind).unwrap().unwrap()
-    });
+    let [client, server] = [(0, pod), (1, other)]
+        .map(|(number, address)| port::udp(&world.pods[number].netns, (address, PORT)).unwrap());
     client.send_to(MARK, (other, PORT)).unwrap();
     server.send_to(MARK, (pod, PORT)).unwrap();
     let output = capture.wait_with_output().unwrap();

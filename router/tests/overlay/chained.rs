@@ -1,9 +1,10 @@
 //! Plugins by others that are chained after `weft-cni`, which must provide what they need.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use lab::probe::port;
 use serde_json::json;
 
 use crate::cluster::{Stranger, cluster, pings};
@@ -40,11 +41,7 @@ fn portmap_and_bandwidth_work() {
         "{result}"
     );
 
-    let listener = pod
-        .netns
-        .run(|| TcpListener::bind("0.0.0.0:80"))
-        .unwrap()
-        .unwrap();
+    let listener = port::tcp(&pod.netns, (Ipv4Addr::UNSPECIFIED, 80)).unwrap();
     let server = std::thread::spawn(move || {
         let (mut stream, client) = listener.accept().unwrap();
         stream.write_all(b"from the pod").unwrap();

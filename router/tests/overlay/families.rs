@@ -1,11 +1,12 @@
 //! One set of scenarios for pods with IPv4, with IPv6, and with both.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 
 use control::{Client, FlowQuery, Ranges, SurveyRequest, TestRequest};
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use lab::layout::Families;
+use lab::probe::port;
 use lab::world::{Pod, World};
 use nix::sys::signal::Signal;
 
@@ -66,8 +67,7 @@ pub(crate) fn machine(world: &World, number: u16, family: IpAddr) -> IpAddr {
 /// Connects to port 80 of a server by way of `target`. Returns the client's address as the server
 /// sees it.
 pub(crate) fn seen_as(client: &NetNs, target: (IpAddr, u16), server: &NetNs) -> IpAddr {
-    let bind = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 80));
-    let listener = server.run(bind).unwrap().unwrap();
+    let listener = port::tcp(server, (Ipv6Addr::UNSPECIFIED, 80)).unwrap();
     let target = SocketAddr::from(target);
     let connect = || TcpStream::connect_timeout(&target, PATIENCE / 4);
     let connected = client.run(connect).unwrap();

@@ -1,12 +1,13 @@
 //! What nodes track of real traffic, and who reports it.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use control::{AttachmentRef, FlowQuery, FlowsBy, PodRef};
 use hostnet::netns::NetNs;
 use hostnet::nft::Nft;
+use lab::probe::port;
 use lab::world::World;
 use policy::{Cluster, Labels, Node, Pod};
 use router::flows::reader::FlowReader;
@@ -29,9 +30,8 @@ const HEADERS: u64 = 20 + 8;
 /// Sends one datagram each way. The server has this address and port; the client uses another one
 /// for a Service.
 fn exchange(client: &NetNs, server: &NetNs, address: (Ipv4Addr, u16), service: (Ipv4Addr, u16)) {
-    let bind = |netns: &NetNs, address| netns.run(move || UdpSocket::bind(address).unwrap());
-    let server = bind(server, SocketAddr::from(address)).unwrap();
-    let client = bind(client, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))).unwrap();
+    let server = port::udp(server, address).unwrap();
+    let client = port::udp(client, (Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     for socket in [&server, &client] {
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
     }

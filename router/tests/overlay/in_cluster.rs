@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use control::{AttachRequest, Client, Encapsulation, PeerState, Status};
 use hostnet::Netlink;
+use lab::probe::port;
 use lab::world::World;
 use serde_json::json;
 use tempfile::TempDir;
@@ -162,8 +163,7 @@ impl Kubernetes {
 /// A machine for an API server.
 fn place_of_server(world: &World) -> (Stranger, TcpListener) {
     let place = Stranger::join(world, 110);
-    let listen = || TcpListener::bind((place.address, 6443));
-    let listener = place.netns.run(listen).unwrap().unwrap();
+    let listener = port::tcp(&place.netns, (place.address, 6443)).unwrap();
     (place, listener)
 }
 
@@ -367,8 +367,7 @@ fn policies_of_the_cluster_apply() {
             .expect_json();
         let address = added["ips"][0]["address"].as_str().unwrap();
         let address: ipnet::Ipv4Net = address.parse().unwrap();
-        let listen = || TcpListener::bind((address.addr(), 80));
-        let listener = pod.netns.run(listen).unwrap().unwrap();
+        let listener = port::tcp(&pod.netns, (address.addr(), 80)).unwrap();
         // A full queue would look like a policy.
         std::thread::spawn(move || listener.incoming().for_each(drop));
         (pod, address.addr())

@@ -6,6 +6,7 @@ use std::time::Duration;
 use control::{KernelPathStatus, NextHop};
 use hostnet::netlink::Netlink;
 use lab::layout::IFNAME;
+use lab::probe::port;
 use lab::world::World;
 use nix::sys::signal::Signal;
 use wire::Mac;
@@ -250,11 +251,7 @@ fn only_nodes_may_send_from_pods_addresses() {
     let stranger = Stranger::join(&world, 100);
     let outside = packets(&stranger.netns, IFNAME);
     let underlay = mac(&world, 0);
-    let listener = one
-        .netns
-        .run(|| UdpSocket::bind((v4(one), 9)))
-        .unwrap()
-        .unwrap();
+    let listener = port::udp(&one.netns, (v4(one), 9)).unwrap();
     listener
         .set_read_timeout(Some(Duration::from_millis(500)))
         .unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hostnet::netlink::Netlink;
 use hostnet::packet::PacketSocket;
 use lab::layout::IFNAME;
+use lab::probe::port;
 use lab::world::Pod;
 use wire::Mac;
 use wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, header};
@@ -50,15 +51,11 @@ fn join(pod: &Pod) -> [UdpSocket; 2] {
     let mut netlink = Netlink::open_in(&pod.netns).unwrap();
     let eth0 = netlink.link(IFNAME).unwrap().unwrap().index;
     let address = v4(pod);
-    pod.netns
-        .run(|| {
-            let four = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 5000)).unwrap();
-            four.join_multicast_v4(&GROUP, &address).unwrap();
-            let six = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 5001)).unwrap();
-            six.join_multicast_v6(&GROUP6, eth0).unwrap();
-            [four, six]
-        })
-        .unwrap()
+    let four = port::udp(&pod.netns, (Ipv4Addr::UNSPECIFIED, 5000)).unwrap();
+    four.join_multicast_v4(&GROUP, &address).unwrap();
+    let six = port::udp(&pod.netns, (Ipv6Addr::UNSPECIFIED, 5001)).unwrap();
+    six.join_multicast_v6(&GROUP6, eth0).unwrap();
+    [four, six]
 }
 
 /// Sends from the first pod to a group, and checks at which other pods the packet arrives.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
 use hostnet::netns::NetNs;
+use lab::probe::port;
 use mesh::SplitMix64;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 
@@ -44,10 +45,7 @@ fn ask(socket: &UdpSocket, resolver: SocketAddr, name: &str) -> By {
 }
 
 fn bind(netns: &NetNs, port: u16) -> UdpSocket {
-    let socket = netns
-        .run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)))
-        .unwrap()
-        .unwrap();
+    let socket = port::udp(netns, (Ipv4Addr::UNSPECIFIED, port)).unwrap();
     socket
         .set_read_timeout(Some(Duration::from_secs(20)))
         .unwrap();

@@ -2,7 +2,7 @@
 //! the router or the API server is away.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use control::{Client, PolicyQuestion};
 use hostnet::netns::NetNs;
+use lab::probe::port;
 use lab::world::{Node, Pod, World};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -58,8 +59,7 @@ impl Policies {
 
 /// Answers each byte on all connections to a namespace.
 pub(crate) fn echo(netns: &NetNs) -> Arc<AtomicU32> {
-    let any = SocketAddr::from(([0_u8; 16], PORT));
-    let listener = netns.run(|| TcpListener::bind(any)).unwrap().unwrap();
+    let listener = port::tcp(netns, ([0_u8; 16], PORT)).unwrap();
     let accepted = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&accepted);
     thread::spawn(move || {

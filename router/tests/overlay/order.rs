@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hostnet::affinity;
 use hostnet::netlink::Netlink;
+use lab::probe::port;
 use lab::world::{Pod, World};
 
 use crate::cluster::{counter, eventually, switched};
@@ -143,8 +144,7 @@ fn receive(sockets: &[UdpSocket], stop: &AtomicBool) -> BTreeMap<usize, Seen> {
 
 /// A non-blocking socket for a flow.
 fn bind(pod: &Pod, address: IpAddr, flow: usize) -> UdpSocket {
-    let socket = pod.netns.run(|| UdpSocket::bind((address, port(flow))));
-    let socket = socket.unwrap().unwrap();
+    let socket = port::udp(&pod.netns, (address, port(flow))).unwrap();
     socket.set_nonblocking(true).unwrap();
     socket
 }

@@ -2,7 +2,7 @@
 //! implements them.
 
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use hostnet::packet::PacketSocket;
 use hostnet::route::Route;
 use hostnet::sysctl;
 use lab::layout::IFNAME;
+use lab::probe::port;
 use lab::world::World;
 use nix::sys::signal::Signal;
 use wire::Mac;
@@ -433,10 +434,7 @@ fn uninstalling_puts_everything_back_in_spite_of_pods() {
 
 /// Serves one connection on port 80 of a pod. Returns the client's address as the pod sees it.
 fn answered(pod: &NetNs, client: &NetNs, target: (Ipv4Addr, u16)) -> Ipv4Addr {
-    let listener = pod
-        .run(|| TcpListener::bind("0.0.0.0:80"))
-        .unwrap()
-        .unwrap();
+    let listener = port::tcp(pod, (Ipv4Addr::UNSPECIFIED, 80)).unwrap();
     let server = thread::spawn(move || {
         let (mut stream, client) = listener.accept().unwrap();
         stream.write_all(b"from the pod").unwrap();

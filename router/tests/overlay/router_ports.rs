@@ -1,11 +1,11 @@
 //! Pods must not reach the ports between routers. Without a password, anybody who reaches them
 //! could join the network.
 
-use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use hostnet::netns::NetNs;
+use lab::probe::port;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{cluster, counter, eventually, pings, v4};
@@ -23,12 +23,10 @@ fn connects(from: &NetNs, to: IpAddr, port: u16) -> bool {
 }
 
 fn udp(netns: &NetNs, port: u16) -> UdpSocket {
-    let bind = || -> io::Result<UdpSocket> {
-        let socket = UdpSocket::bind(("0.0.0.0", port))?;
-        socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-        Ok(socket)
-    };
-    netns.run(bind).unwrap().unwrap()
+    let socket = port::udp(netns, (Ipv4Addr::UNSPECIFIED, port)).unwrap();
+    let patience = Some(Duration::from_secs(10));
+    socket.set_read_timeout(patience).unwrap();
+    socket
 }
 
 #[test]
@@ -58,8 +56,7 @@ fn pods_only_reach_router_ports_of_other_pods() {
     assert!(dropped >= 4, "{dropped}");
 
     let (one, two) = (&world.pods[0], &world.pods[1]);
-    let listen = || TcpListener::bind(("0.0.0.0", MESH));
-    let _listener = two.netns.run(listen).unwrap().unwrap();
+    let _listener = port::tcp(&two.netns, (Ipv4Addr::UNSPECIFIED, MESH)).unwrap();
     assert!(connects(&one.netns, v4(two).into(), MESH));
     for port in [MESH, VXLAN] {
         let (from, to) = (udp(&one.netns, port), udp(&two.netns, port));

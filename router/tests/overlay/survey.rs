@@ -1,7 +1,7 @@
 //! One node asks all others what they see.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use control::{
     SurveyRequest, problems,
 };
 use hostnet::netns::NetNs;
+use lab::probe::port;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 use router::views::{self, Seen, TrafficQuery};
@@ -34,7 +35,7 @@ fn survey(node: &Node, flows: Option<FlowQuery>) -> Survey {
 
 /// Sends `len` bytes to an address, which may be that of a Service.
 fn send(from: &NetNs, to: &NetNs, listen: SocketAddr, target: SocketAddr, len: usize) {
-    let listener = to.run(|| TcpListener::bind(listen)).unwrap().unwrap();
+    let listener = port::tcp(to, listen).unwrap();
     let connect = || TcpStream::connect_timeout(&target, PATIENCE);
     let mut client = from.run(connect).unwrap().unwrap();
     let (mut server, _) = listener.accept().unwrap();
@@ -84,10 +85,9 @@ fn traffic_of_known_size_is_found() {
         let web = at(v4(two), 80);
         send(&three.netns, &two.netns, web, web, 1);
     }
-    let bind = |netns: &NetNs, address| netns.run(move || UdpSocket::bind(address)).unwrap();
     let syslog = at(v4(three), 514);
-    let _receiver = bind(&three.netns, syslog).unwrap();
-    let sender = bind(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+    let _receiver = port::udp(&three.netns, syslog).unwrap();
+    let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     for _ in 0..10_000 {
         sender.send_to(&[7; 100], syslog).unwrap();
     }
@@ -192,9 +192,8 @@ fn flow_without_an_answer_is_found() {
         panic!("two pods")
     };
     survey(&world.nodes[0], Some(query.clone()));
-    let bind = |netns: &NetNs, address| netns.run(move || UdpSocket::bind(address)).unwrap();
-    let _silent = bind(&two.netns, (v4(two), 53)).unwrap();
-    let client = bind(&one.netns, (Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+    let _silent = port::udp(&two.netns, (v4(two), 53)).unwrap();
+    let client = port::udp(&one.netns, (Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     client.send_to(b"?", (v4(two), 53)).unwrap();
     eventually("the flow without an answer is listed", || {
         let found = survey(&world.nodes[1], Some(query.clone())).flows;

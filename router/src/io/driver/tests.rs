@@ -337,10 +337,10 @@ async fn leaving_does_not_wait_for_a_stuck_peer() {
 
 #[tokio::test]
 async fn unreachable_targets_have_a_reason() {
-    let unused = std::net::TcpListener::bind(ANY_PORT)
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    // Does not listen, and keeps other tests from taking the port.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(ANY_PORT).unwrap();
+    let unused = closed.local_addr().unwrap();
     let a = Running::start(1, &[unused]);
     a.handle
         .connect_target("does-not-exist.invalid".parse().unwrap())
