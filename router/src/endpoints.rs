@@ -87,7 +87,8 @@ impl Endpoints {
     /// Allocates the addresses of an interface. Repeated requests get the same ones.
     ///
     /// # Errors
-    /// The request is invalid, or there is no address within [`ATTACH_DEADLINE`].
+    /// The request is invalid, there is no address within [`ATTACH_DEADLINE`], or the pod's record
+    /// cannot be saved.
     pub async fn attach(&self, request: AttachRequest) -> Result<Attachment, ApiError> {
         let end = Instant::now() + ATTACH_DEADLINE;
         let attachment = AttachmentRef::new(&request.container_id, &request.ifname);
@@ -128,6 +129,10 @@ impl Endpoints {
         };
         let entry = self.attachments.lock().get(&attachment).cloned();
         let pod = entry.as_ref().and_then(|entry| entry.pod_of(&attachment));
+        if pod.is_some() {
+            // After a restart, policies isolate a pod that has no record.
+            self.save_again().map_err(|error| self.unsaved(&error))?;
+        }
         if let Some(interface) = entry.and_then(|entry| entry.interface(&attachment)) {
             self.rules.add(attachment.clone(), interface).await;
         }
@@ -274,6 +279,18 @@ impl Endpoints {
     /// It cannot be written.
     pub fn save_again(&self) -> io::Result<()> {
         self.attachments.lock().retry()
+    }
+
+    fn unsaved(&self, error: &io::Error) -> ApiError {
+        let dir = self.settings.state_dir.display();
+        let (cause, remedy) = match error.kind() {
+            io::ErrorKind::StorageFull => ("no disk space left".to_owned(), "free some space"),
+            _ => (error.to_string(), "make it writable"),
+        };
+        ApiError::internal(
+            format!("cannot save the pod's record in {dir}: {cause}"),
+            format!("{remedy}; running containers are not affected"),
+        )
     }
 
     fn attachment(&self, addresses: Vec<IpNet>, gateways: &[IpNet]) -> Attachment {

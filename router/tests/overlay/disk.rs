@@ -11,6 +11,7 @@ use control::{AttachRequest, AttachmentRef, Client};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use serde_json::json;
+use wire::Mac;
 
 use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, pings, v4};
 use crate::cni::held;
@@ -73,6 +74,42 @@ fn full_disk_only_affects_new_pods() {
     eventually("all addresses are back", || {
         held(&world).len() == world.pods.len()
     });
+}
+
+/// The pods' addresses come from elsewhere, so only their records need the disk.
+#[test]
+fn pod_is_refused_until_its_record_is_saved() {
+    let mut world = cluster(1, 1, &[]);
+    let state = world.nodes[0].layout.state_dir.clone();
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    let disk = SmallDisk::under(&state);
+    world.start_router_again(0, &[]).unwrap();
+    let client = Client::new(&world.nodes[0].layout.socket, PATIENCE);
+    let is_back = || client.status().is_ok();
+    let attach = |number: u8| {
+        client.attach(&AttachRequest {
+            container_id: format!("c{number}"),
+            ifname: "eth0".to_owned(),
+            mac: Some(Mac::local([number; 6])),
+            addresses: vec![format!("172.30.0.{number}/24").parse().unwrap()],
+            ..AttachRequest::default()
+        })
+    };
+    eventually("the router is back", is_back);
+
+    disk.fill();
+    let full = attach(1).unwrap_err().to_string();
+    assert!(full.contains("no disk space left: free some"), "{full}");
+    // The record is in memory now, but still not on the disk.
+    attach(1).unwrap_err();
+    disk.free();
+    attach(1).unwrap();
+
+    world.end_router(0, Signal::SIGKILL).unwrap();
+    world.start_router_again(0, &[]).unwrap();
+    eventually("the router is back", is_back);
+    let pods = client.status().unwrap().pods;
+    assert!(pods.iter().any(|pod| pod.container_id == "c1"), "{pods:?}");
 }
 
 /// What is wrong with the disk when the router starts.
