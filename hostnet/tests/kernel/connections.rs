@@ -1,5 +1,5 @@
 use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 
 use hostnet::nft::{
@@ -127,7 +127,7 @@ fn connections_say_whether_they_are_answered_or_closed() {
     count_bytes(&world);
     let answered = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[1, 1]);
     assert!(tracked(&world, UDP, answered).is_answered);
-    let unanswered = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[1]);
+    let unanswered = exchange(&world, "127.0.0.1:54", "127.0.0.1:54", &[1]);
     assert!(!tracked(&world, UDP, unanswered).is_answered);
     let (port, open) = world.run(|| {
         let listener = TcpListener::bind("127.0.0.1:80").unwrap();
@@ -137,8 +137,11 @@ fn connections_say_whether_they_are_answered_or_closed() {
         client.write_all(&[0; 100_000]).unwrap();
         server.read_exact(&mut [0; 100_000]).unwrap();
         let open = tracked(&world, TCP, port);
-        drop(client);
+        // Dropping a socket does not close it while a starting program has a copy.
+        client.shutdown(Shutdown::Write).unwrap();
         assert_eq!(server.read(&mut [0]).unwrap(), 0);
+        server.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
         (port, open)
     });
     assert!(open.is_answered && !open.is_closed);
@@ -174,6 +177,6 @@ fn older_connections_have_no_bytes() {
     count_bytes(&world);
     let older = tracked(&world, UDP, port);
     assert_eq!((older.sent, older.received), (None, None));
-    let port = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[1, 1]);
+    let port = exchange(&world, "127.0.0.1:54", "127.0.0.1:54", &[1, 1]);
     assert!(tracked(&world, UDP, port).sent.is_some());
 }

@@ -24,7 +24,11 @@ impl User {
     fn new(number: u32) -> Self {
         let bin = tempfile::tempdir().unwrap();
         fs::set_permissions(bin.path(), Permissions::from_mode(0o755)).unwrap();
-        fs::copy(env!("CARGO_BIN_EXE_weft"), bin.path().join("weft")).unwrap();
+        // Not in this process: a file cannot be executed while a child of another test still has
+        // it open for writing.
+        let mut copy = Command::new("install");
+        let copy = copy.arg(env!("CARGO_BIN_EXE_weft")).arg(bin.path());
+        assert!(copy.status().unwrap().success());
         Self {
             // Tests in other checkouts have other IDs.
             id: 1_000_000 + 10 * std::process::id() + number,

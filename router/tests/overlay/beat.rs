@@ -1,5 +1,5 @@
-//! Sends a datagram from one pod to another and back every 10 ms. The longest time without an
-//! answer is the duration of an interruption.
+//! Sends a datagram from one pod to another and back every 10 ms. The longest time in which they
+//! were lost is the duration of an interruption.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -19,7 +19,7 @@ const LAST: Duration = Duration::from_millis(500);
 /// The running measurement, until [`Beat::end`].
 pub(crate) struct Beat {
     stop: Arc<AtomicBool>,
-    asking: JoinHandle<(Vec<Duration>, UdpSocket)>,
+    asking: JoinHandle<(Vec<Instant>, UdpSocket)>,
     hearing: JoinHandle<BTreeSet<u32>>,
     echoing: JoinHandle<()>,
 }
@@ -68,10 +68,10 @@ impl Beat {
         });
         let over = stopped();
         let asking = std::thread::spawn(move || {
-            let (began, mut sent) = (Instant::now(), Vec::new());
+            let mut sent = Vec::new();
             while !over() {
                 let number = u32::try_from(sent.len()).unwrap();
-                sent.push(began.elapsed());
+                sent.push(Instant::now());
                 let _ = asker.send(&number.to_be_bytes());
                 std::thread::sleep(PACE);
             }
@@ -85,20 +85,46 @@ impl Beat {
         }
     }
 
-    /// Ends the measurement. Returns the longest time between two answered datagrams.
+    /// Ends the measurement. Returns the longest interruption.
     pub(crate) fn end(self) -> Duration {
+        let ended = Instant::now();
         std::thread::sleep(LAST);
         self.stop.store(true, Relaxed);
         let (sent, _) = self.asking.join().unwrap();
         let heard = self.hearing.join().unwrap();
         self.echoing.join().unwrap();
-        let mut answered = heard.iter().map(|number| sent[*number as usize]);
-        let mut last = Duration::ZERO;
-        let mut longest = Duration::ZERO;
-        for at in answered.by_ref() {
-            longest = longest.max(at - last);
-            last = at;
-        }
-        longest
+        // The answers to the very last ones may still be on their way.
+        let counts = |(number, at): &(u32, Instant)| *at <= ended || Some(number) <= heard.last();
+        let sent = (0..).zip(sent).take_while(counts);
+        longest_loss(sent.map(|(number, at)| (at, heard.contains(&number))))
     }
+}
+
+/// The longest time from an answered datagram over lost ones to the next answered one, or to the
+/// last. A sender that pauses on a busy machine has lost nothing.
+fn longest_loss(datagrams: impl IntoIterator<Item = (Instant, bool)>) -> Duration {
+    let (mut since, mut is_losing, mut longest) = (None, false, Duration::ZERO);
+    for (at, is_answered) in datagrams {
+        if is_losing || !is_answered {
+            longest = longest.max(at - *since.get_or_insert(at));
+        }
+        is_losing = !is_answered;
+        if is_answered {
+            since = Some(at);
+        }
+    }
+    longest
+}
+
+#[test]
+fn only_lost_datagrams_are_an_interruption() {
+    let start = Instant::now();
+    let longest = |datagrams: &[(u32, bool)]| {
+        let datagrams = datagrams.iter();
+        longest_loss(datagrams.map(|(at, is_answered)| (start + PACE * *at, *is_answered)))
+    };
+    assert_eq!(longest(&[(0, true), (90, true)]), Duration::ZERO);
+    assert_eq!(longest(&[(0, true), (1, false), (2, true)]), PACE * 2);
+    assert_eq!(longest(&[(0, false), (1, false), (2, true)]), PACE * 2);
+    assert_eq!(longest(&[(0, true), (1, false), (2, false)]), PACE * 2);
 }

@@ -217,7 +217,7 @@ async fn i7_restarted_router_reconnects() {
     // Dropping all handles stops the driver without notifying the peers.
     drop(a);
     let start = Instant::now();
-    while !b.connected().await.is_empty() {
+    while !b.connected().await.is_empty() || TcpStream::connect(address).await.is_ok() {
         assert!(start.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(10)).await;
     }
