@@ -11,7 +11,7 @@
 //! - [`nft`] manages nftables tables.
 //! - [`tap`], [`udp`] and [`poll`] are for the data path. They do not allocate per call.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
-//! - [`environment`] removes secrets from the environment.
+//! - [`environment`] removes secrets from the environment, and [`memory`] returns freed pages.
 //! - [`affinity`] pins threads to CPUs, and [`schedule`] sets their scheduling policy.
 //! - [`signal`] sets signal actions, and [`process`] duplicates the process.
 //! - [`sysctl`] and [`caps`] read and set what netlink does not cover. [`conntrack`] says how full the
@@ -31,6 +31,7 @@ pub mod environment;
 pub mod ethtool;
 pub mod iptables;
 pub mod link;
+pub mod memory;
 pub mod neigh;
 pub mod netlink;
 pub mod netns;

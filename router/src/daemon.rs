@@ -106,6 +106,7 @@ pub fn run(
     stop: Stop,
     crash: Option<Crash>,
 ) -> Result<(), Failure> {
+    hostnet::memory::keep_heaps_small();
     check_machine(&settings)?;
     ipv6::fit_ranges(&mut settings).context("read the addresses of the bridge")?;
     let passwords = StartPasswords::find(&settings, password)?;

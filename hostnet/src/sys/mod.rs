@@ -7,6 +7,8 @@
 
 pub(crate) mod environment;
 pub(crate) mod ethtool;
+#[cfg(target_env = "gnu")]
+pub(crate) mod memory;
 pub(crate) mod message;
 pub(crate) mod namespace;
 pub(crate) mod process;

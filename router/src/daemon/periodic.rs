@@ -66,6 +66,7 @@ pub(super) async fn run(parts: Parts) -> &'static str {
             ipv6::check(&parts).await;
             upkeep::check_services(&parts);
             conntrack.check(&parts.conditions);
+            hostnet::memory::release_unused();
         }
         if turn.is_multiple_of(CLEANUP_TURNS) {
             parts.endpoints.release_pending().await;

@@ -254,7 +254,7 @@ fn check_guard(parts: &Parts) {
 /// Returns whether the policies are saved.
 async fn save(enforcement: &Enforcement, saved: &Shared<SavedPolicies>) -> bool {
     let enforcement = enforcement.clone();
-    let write = move |saved: &mut SavedPolicies| saved.update(enforcement.read(Policies::save));
+    let write = move |saved: &mut SavedPolicies| saved.update(&enforcement.read(Policies::save));
     match saved.blocking(write).await {
         Ok(Err(error)) => tracing::warn!(%error, "cannot save the policies"),
         Err(error) => tracing::error!(%error, "saving the policies failed"),

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use wire::{PeerId, PeerName};
 
@@ -12,12 +12,24 @@ use crate::cluster::Nodes;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct State {
+struct State<P> {
     manifests: Vec<Value>,
     nodes: Nodes,
     /// The pods on this node with their UIDs, as they are announced.
     own: Vec<(Option<String>, Announcement)>,
-    peers: Vec<(PeerId, PeerName, Vec<Announcement>)>,
+    /// A list of [`SavedPeer`].
+    peers: P,
+}
+
+type SavedPeer = (PeerId, PeerName, Vec<Announcement>);
+
+/// A list whose items are made while it is written, so that only one is in memory.
+struct Streamed<I>(I);
+
+impl<I: Iterator<Item = SavedPeer> + Clone> Serialize for Streamed<I> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.clone())
+    }
 }
 
 impl Policies {
@@ -51,7 +63,7 @@ impl Policies {
             manifests: self.manifests.values().cloned().collect(),
             nodes: self.nodes.clone(),
             own: own.collect(),
-            peers: peers.collect(),
+            peers: Streamed(peers),
         };
         // Strings and numbers can always be written as JSON.
         serde_json::to_vec(&state).unwrap_or_default()
@@ -59,7 +71,7 @@ impl Policies {
 
     /// Continues with a saved state. Returns false if it cannot be read.
     pub fn restore(&mut self, saved: &[u8]) -> bool {
-        let Ok(state) = serde_json::from_slice::<State>(saved) else {
+        let Ok(state) = serde_json::from_slice::<State<Vec<SavedPeer>>>(saved) else {
             return false;
         };
         for manifest in state.manifests {

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use control::AttachmentRef;
+use ring::digest::{Digest, SHA256, digest};
 
 use super::Enforcement;
 use crate::policies::OwnPod;
@@ -20,8 +21,8 @@ const FILE: &str = "policies.json";
 #[derive(Debug)]
 pub struct SavedPolicies {
     path: PathBuf,
-    /// What it contains.
-    content: Vec<u8>,
+    /// The SHA-256 of what it contains.
+    digest: Digest,
 }
 
 impl SavedPolicies {
@@ -60,17 +61,19 @@ impl SavedPolicies {
                 (Vec::new(), false)
             }
         };
-        (Self { path, content }, is_loaded)
+        let digest = digest(&SHA256, &content);
+        (Self { path, digest }, is_loaded)
     }
 
     /// Writes the file if something has changed.
     ///
     /// # Errors
     /// The disk fails.
-    pub fn update(&mut self, content: Vec<u8>) -> io::Result<()> {
-        if self.content != content {
-            durable::write(&self.path, &content)?;
-            self.content = content;
+    pub fn update(&mut self, content: &[u8]) -> io::Result<()> {
+        let digest = digest(&SHA256, content);
+        if self.digest.as_ref() != digest.as_ref() {
+            durable::write(&self.path, content)?;
+            self.digest = digest;
         }
         Ok(())
     }
