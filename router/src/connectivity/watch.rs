@@ -31,6 +31,8 @@ const LOST_TURNS: u32 = 2;
 /// Turns after which lost packets from pods to this node are as it should be: some firewalls stay
 /// closed for pods.
 const INTENDED: u32 = 8;
+/// Turns that a busy machine may need to renew the endpoint.
+const RENEWAL_TURNS: u32 = 10;
 /// A node that has not told its endpoint is asked again after this time.
 const ASK_AGAIN: Duration = Duration::from_secs(30);
 /// A loss is forgotten if the other node does not confirm its endpoint within this time.
@@ -141,6 +143,8 @@ pub struct Watch {
     outside: u32,
     leaving: u32,
     to_node: u32,
+    /// Turns in a row without an endpoint.
+    paused: u32,
 }
 
 #[derive(Debug)]
@@ -167,6 +171,7 @@ impl Watch {
     /// Begins a turn. `linked` are the other nodes whose links work. Returns those to ask for their
     /// endpoint.
     pub fn begin(&mut self, v4: bool, linked: &[Linked], now: Duration) -> Vec<PeerId> {
+        self.paused = 0;
         let current: BTreeMap<_, _> = linked.iter().map(|peer| (peer.id, peer)).collect();
         self.peers.retain(|id, _| current.contains_key(id));
         for (id, linked) in &current {
@@ -318,9 +323,15 @@ impl Watch {
         }
     }
 
-    /// Forgets what was lost, because this node has no endpoint.
-    pub fn pause(&mut self) {
-        *self = Self::default();
+    /// A turn in which this node has no endpoint. Returns whether what was lost is forgotten.
+    /// Losses make the node renew its endpoint, so they outlast the time that this may take.
+    pub fn pause(&mut self) -> bool {
+        self.paused += 1;
+        let forgets = !self.is_losing() || self.paused > RENEWAL_TURNS;
+        if forgets {
+            *self = Self::default();
+        }
+        forgets
     }
 
     /// Whether packets were lost in the last turn.

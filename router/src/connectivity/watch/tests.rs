@@ -279,3 +279,24 @@ fn ports_are_rarely_created_again_during_a_long_fault() {
     }
     assert_eq!(renewed, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
 }
+
+#[test]
+fn i8_faults_are_found_although_renewals_are_slow() {
+    let network = Network {
+        pods: false,
+        ..Network::of(2)
+    };
+    for slow in 0..=RENEWAL_TURNS {
+        let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+        for turn in 1..20 {
+            (_, now) = network.turn(&mut watch, now);
+            if watch.renews() {
+                assert!((0..slow).all(|_| !watch.pause()), "{slow}");
+            }
+            assert_eq!(watch.faults().pods, turn >= LOST_TURNS, "{slow}");
+        }
+        // Nothing is known of a node whose endpoint stays away.
+        assert!((0..=RENEWAL_TURNS).any(|_| watch.pause()));
+        assert_eq!(watch.faults(), Faults::default());
+    }
+}

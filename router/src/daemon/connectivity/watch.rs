@@ -55,9 +55,10 @@ pub(super) async fn keep_watch(
         });
         let Some(own) = current else {
             // Nothing is known without an endpoint.
-            watch.pause();
-            for trouble in CONDITIONS {
-                parts.conditions.clear_for(trouble, subject(parts, range));
+            if watch.pause() {
+                for trouble in CONDITIONS {
+                    parts.conditions.clear_for(trouble, subject(parts, range));
+                }
             }
             continue;
         };
