@@ -3,9 +3,10 @@
 use nix::libc;
 
 /// Blocks of this size get pages of their own, and a heap with that much free at its end shrinks.
+/// No other thread may be running.
 pub(crate) fn set_threshold(bytes: libc::c_int) {
     for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
-        // SAFETY: the call takes only numbers, and locks the allocator.
+        // SAFETY: the call takes only numbers, and no other thread runs yet.
         unsafe { libc::mallopt(parameter, bytes) };
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tokio::task::spawn_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::conntrack;
@@ -66,7 +67,7 @@ pub(super) async fn run(parts: Parts) -> &'static str {
             ipv6::check(&parts).await;
             upkeep::check_services(&parts);
             conntrack.check(&parts.conditions);
-            hostnet::memory::release_unused();
+            drop(spawn_blocking(hostnet::memory::release_unused).await);
         }
         if turn.is_multiple_of(CLEANUP_TURNS) {
             parts.endpoints.release_pending().await;
