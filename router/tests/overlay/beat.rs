@@ -1,5 +1,5 @@
-//! Sends a datagram from one pod to another and back every 10 ms. The longest time in which they
-//! were lost is the duration of an interruption.
+//! Sends a datagram from one pod to another and back every 10 ms. A run of lost datagrams is an
+//! interruption.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -13,6 +13,8 @@ use lab::world::Pod;
 
 /// Interval of datagrams.
 const PACE: Duration = Duration::from_millis(10);
+/// The most that counts of the time between two datagrams. The rest is a pause of the sender.
+const LONGEST_STEP: Duration = Duration::from_millis(30);
 /// Time limit for the last answer.
 const LAST: Duration = Duration::from_millis(500);
 
@@ -100,17 +102,17 @@ impl Beat {
     }
 }
 
-/// The longest time from an answered datagram over lost ones to the next answered one, or to the
-/// last. A sender that pauses on a busy machine has lost nothing.
+/// The longest run of lost datagrams, measured between the answered ones around it.
 fn longest_loss(datagrams: impl IntoIterator<Item = (Instant, bool)>) -> Duration {
-    let (mut since, mut is_losing, mut longest) = (None, false, Duration::ZERO);
-    for (at, is_answered) in datagrams {
-        if is_losing || !is_answered {
-            longest = longest.max(at - *since.get_or_insert(at));
+    let datagrams = Vec::from_iter(datagrams);
+    let (mut run, mut longest) = (Duration::ZERO, Duration::ZERO);
+    for (&(before, was_answered), &(at, is_answered)) in datagrams.iter().zip(&datagrams[1..]) {
+        if was_answered {
+            run = Duration::ZERO;
         }
-        is_losing = !is_answered;
-        if is_answered {
-            since = Some(at);
+        if !was_answered || !is_answered {
+            run += (at - before).min(LONGEST_STEP);
+            longest = longest.max(run);
         }
     }
     longest
@@ -127,4 +129,6 @@ fn only_lost_datagrams_are_an_interruption() {
     assert_eq!(longest(&[(0, true), (1, false), (2, true)]), PACE * 2);
     assert_eq!(longest(&[(0, false), (1, false), (2, true)]), PACE * 2);
     assert_eq!(longest(&[(0, true), (1, false), (2, false)]), PACE * 2);
+    let paused = [(0, true), (90, false), (91, true), (92, false), (93, true)];
+    assert_eq!(longest(&paused), LONGEST_STEP + PACE);
 }

@@ -1,6 +1,6 @@
 //! A byte stream arrives unchanged over underlays with different MTUs that lose packets.
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use hostnet::netns::NetNs;
@@ -55,9 +55,10 @@ fn carry(world: &World, len: usize) -> (Digest, Digest) {
         let receiving = scope.spawn(move || {
             let (mut digest, mut buffer) = (Context::new(&SHA256), vec![0; MB]);
             loop {
-                match receiver.read(&mut buffer).unwrap() {
-                    0 => return digest.finish(),
-                    len => digest.update(&buffer[..len]),
+                match receiver.read(&mut buffer) {
+                    Ok(0) => return digest.finish(),
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    read => digest.update(&buffer[..read.unwrap()]),
                 }
             }
         });

@@ -217,6 +217,7 @@ async fn i7_restarted_router_reconnects() {
     // Dropping all handles stops the driver without notifying the peers.
     drop(a);
     let start = Instant::now();
+    // The port may stay open for a moment longer than the connection.
     while !b.connected().await.is_empty() || TcpStream::connect(address).await.is_ok() {
         assert!(start.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(10)).await;

@@ -408,7 +408,8 @@ fn a_full_disk_refuses_and_recovers() {
             assert_eq!(status.used, i as u64);
             assert!(!status.ready && status.reason.unwrap().contains("no disk space left"));
 
-            fs::remove_file(&ballast).unwrap();
+            // Removing it would free nothing while a starting program has it open.
+            fs::write(&ballast, "").unwrap();
             let next = get(&ipam, 200_000).await.unwrap();
             assert!(!held.contains(&next));
             assert!(ipam.pool_status().await.unwrap().ready);
