@@ -402,7 +402,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: state full'
-            description: 'the state directory cannot be written, for example because the disk is full. The router goes on with the last state that it could write. The text says what to do. `weft status` on the node shows the text.'
+            description: 'the state directory cannot be written, for example because the disk is full. The router goes on with the last state that it could write, and refuses new pods. The text says what to do. `weft status` on the node shows the text.'
         - alert: WeftStateDamaged
           expr: weft_conditions{condition="state_damaged"} > 0
           for: 5m

@@ -23,7 +23,7 @@ use control::{
 };
 use ipam::AllocationKey;
 use ipnet::IpNet;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, MutexGuard, Notify};
 use wire::Mac;
 
 use crate::io::driver::NodeHandle;
@@ -55,6 +55,7 @@ pub struct Endpoints {
     gateway: Gateway,
     attachments: Shared<Attachments>,
     absences: Shared<Absences>,
+    refused_unsaved: Notify,
     started: Instant,
     shards: [Mutex<()>; SHARDS],
 }
@@ -79,6 +80,7 @@ impl Endpoints {
             gateway,
             attachments: Shared::new(attachments),
             absences: Shared::default(),
+            refused_unsaved: Notify::new(),
             started: Instant::now(),
             shards: std::array::from_fn(|_| Mutex::default()),
         }
@@ -130,8 +132,7 @@ impl Endpoints {
         let entry = self.attachments.lock().get(&attachment).cloned();
         let pod = entry.as_ref().and_then(|entry| entry.pod_of(&attachment));
         if pod.is_some() {
-            // After a restart, policies isolate a pod that has no record.
-            self.save_again().map_err(|error| self.unsaved(&error))?;
+            self.require_saved()?;
         }
         if let Some(interface) = entry.and_then(|entry| entry.interface(&attachment)) {
             self.rules.add(attachment.clone(), interface).await;
@@ -281,16 +282,31 @@ impl Endpoints {
         self.attachments.lock().retry()
     }
 
-    fn unsaved(&self, error: &io::Error) -> ApiError {
-        let dir = self.settings.state_dir.display();
+    /// Waits until a pod is refused because its record cannot be saved.
+    pub async fn refused_unsaved(&self) {
+        self.refused_unsaved.notified().await;
+    }
+
+    /// Fails unless the records are saved. After a restart, a pod without one has no names and no
+    /// published ports, and policies isolate it.
+    fn require_saved(&self) -> Result<(), ApiError> {
+        let Err(error) = self.save_again() else {
+            return Ok(());
+        };
         let (cause, remedy) = match error.kind() {
-            io::ErrorKind::StorageFull => ("no disk space left".to_owned(), "free some space"),
+            // A deleted directory is restored within seconds, with all records.
+            io::ErrorKind::NotFound => return Ok(()),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                ("no disk space left".to_owned(), "free some space")
+            }
             _ => (error.to_string(), "make it writable"),
         };
-        ApiError::internal(
+        self.refused_unsaved.notify_one();
+        let dir = self.settings.state_dir.display();
+        Err(ApiError::internal(
             format!("cannot save the pod's record in {dir}: {cause}"),
             format!("{remedy}; running containers are not affected"),
-        )
+        ))
     }
 
     fn attachment(&self, addresses: Vec<IpNet>, gateways: &[IpNet]) -> Attachment {

@@ -124,7 +124,7 @@ troubles! {
     IpamDisk, "ipam_disk", "addresses cannot be saved to disk",
         "an address cannot be recorded, so none is handed out or taken back; the text names the file. It goes on by itself when the disk is well";
     StateFull, "state_full", "",
-        "the state directory cannot be written, for example because the disk is full. The router goes on with the last state that it could write. The text says what to do";
+        "the state directory cannot be written, for example because the disk is full. The router goes on with the last state that it could write, and refuses new pods. The text says what to do";
     StateDamaged, "state_damaged", "",
         "a file of the state directory was damaged, so the router set it aside and started without it. The text names it. Check the disk, and delete the file";
     RouterCrashed, "router_crashed", "",

@@ -73,8 +73,8 @@ impl Api {
         error
     }
 
-    /// Whether pods can be attached. That depends on addresses alone, so a node with no reachable
-    /// peer still gets pods.
+    /// Whether pods can be attached. That does not depend on other nodes, so a node with no
+    /// reachable peer still gets pods.
     pub async fn can_attach(&self) -> bool {
         let ipam = reports::ipam(&self.parts.node).await;
         self.cannot_attach(ipam.as_ref()).is_empty()

@@ -54,7 +54,10 @@ pub(super) async fn watch(parts: Parts, identity: Identity) -> &'static str {
                 RETRY
             }
         };
-        sleep(pause).await;
+        tokio::select! {
+            () = sleep(pause) => {}
+            () = parts.endpoints.refused_unsaved() => {}
+        }
     }
 }
 
@@ -83,8 +86,8 @@ fn flat(result: Result<io::Result<()>, JoinError>) -> io::Result<()> {
 fn raise(parts: &Parts, why: &str) {
     let dir = parts.settings.state_dir.display();
     let message = format!(
-        "the state directory {dir} cannot be written: {why}. Running pods are not affected, but new ones may \
-        get no address. Free space there (df -h {dir}), or make it writable"
+        "the state directory {dir} cannot be written: {why}. Running pods are not affected, but new ones \
+        cannot start. Free space there (df -h {dir}), or make it writable"
     );
     parts.conditions.raise(Trouble::StateFull, message);
 }

@@ -41,7 +41,9 @@ fn full_disk_only_affects_new_pods() {
         let added = pod.call(&node.netns, "ADD", &config, None);
         if added.code().is_some() {
             added.expect_error(102, "no disk space left");
-            break pod;
+            if added.words().contains("cannot write the address store") {
+                break pod;
+            }
         }
         // The store was opened again, and found a free page.
         attached.push(pod);
@@ -102,6 +104,10 @@ fn pod_is_refused_until_its_record_is_saved() {
     assert!(full.contains("no disk space left: free some"), "{full}");
     // The record is in memory now, but still not on the disk.
     attach(1).unwrap_err();
+    eventually("the disk is reported", || {
+        let conditions = client.status().unwrap().conditions;
+        conditions.iter().any(|one| one.name == "state_full")
+    });
     disk.free();
     attach(1).unwrap();
 
@@ -110,6 +116,11 @@ fn pod_is_refused_until_its_record_is_saved() {
     eventually("the router is back", is_back);
     let pods = client.status().unwrap().pods;
     assert!(pods.iter().any(|pod| pod.container_id == "c1"), "{pods:?}");
+
+    // The router restores a deleted directory, so that is no reason to refuse.
+    drop(disk);
+    fs::remove_dir_all(&state).unwrap();
+    attach(2).unwrap();
 }
 
 /// What is wrong with the disk when the router starts.
@@ -297,6 +308,8 @@ impl SmallDisk {
     }
 
     fn free(&self) {
+        // A file that is only removed keeps its space while a starting program has it open.
+        fs::write(self.ballast(), "").unwrap();
         fs::remove_file(self.ballast()).unwrap();
     }
 }
