@@ -480,6 +480,8 @@ fn invalid_datagrams_change_nothing() {
     let sealed: Vec<&[u8]> = frames
         .iter()
         .filter(|frame| frame.len() > 42 && frame[30..34] == to.octets())
+        // UDP only: the random numbers of a TCP segment may look like sleeve.
+        .filter(|frame| frame[23] == 17)
         .map(|frame| &frame[42..])
         .filter(|datagram| {
             sleeve::parse(datagram)
