@@ -119,7 +119,8 @@ fn pod_is_refused_until_its_record_is_saved() {
 
     // The router restores a deleted directory, so that is no reason to refuse.
     drop(disk);
-    fs::remove_dir_all(&state).unwrap();
+    // In one step, because the router may be writing there.
+    fs::rename(&state, state.with_extension("deleted")).unwrap();
     attach(2).unwrap();
 }
 
