@@ -8,6 +8,7 @@ COPY . .
 # Static, so that the image needs no other files.
 RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked \
       --target $(uname -m)-unknown-linux-gnu -p weft -p cni-shim
+RUN install -D -m 644 LICENSE /out/doc/copyright && deploy/notices >/out/doc/third-party-notices
 WORKDIR /out
 RUN for name in weft weft-cni; do \
       built=/src/target/$(uname -m)-unknown-linux-gnu/release/$name && \
@@ -20,5 +21,6 @@ COPY --from=build /out/weft.debug /out/weft-cni.debug /
 
 FROM scratch
 COPY --from=build /out/weft /out/weft-cni /usr/local/bin/
+COPY --from=build /out/doc /usr/share/doc/weft
 ENV PATH=/usr/local/bin
 ENTRYPOINT ["/usr/local/bin/weft"]

@@ -42,7 +42,7 @@ spec:
           securityContext:
             capabilities:
               drop: [ALL]
-              # To remove the bridge and its packet rules.
+              # To remove the bridge and its nftables rules.
               add: [NET_ADMIN]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -27,11 +27,16 @@ rules:
   - apiGroups: [""]
     resources: [pods, namespaces]
     verbs: [list, watch]
+  # For the names of Services in problems and flows.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [list]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
+  # The last two are not enforced. A condition names them.
   - apiGroups: [policy.networking.k8s.io]
-    resources: [clusternetworkpolicies]
+    resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
   # For the condition NetworkUnavailable.
   - apiGroups: [""]
@@ -135,6 +140,8 @@ spec:
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 1
+      # surge.yaml changes that.
+      maxSurge: 0
   # A router with a changed password uses the old one for about two seconds, and its links last a
   # few seconds longer. The update must not continue before /readyz has been checked twice after
   # that.
@@ -149,7 +156,8 @@ spec:
     spec:
       serviceAccountName: weft
       hostNetwork: true
-      dnsPolicy: ClusterFirstWithHostNet
+      # The node's resolver: the cluster's DNS server is a pod, which waits for weft.
+      dnsPolicy: Default
       priorityClassName: system-node-critical
       # Without weft, a node's pods have no network, so weft tolerates everything.
       tolerations:

@@ -13,6 +13,7 @@ use fastpath::{
     FrameSink, GsoType, Ingress, MacTable, Port, TapOffloads, Train, TrainLimits, TrainSink,
     VnetHdr,
 };
+use wire::sleeve::Lane;
 use wire::{Encapsulation, Link, Mac, PeerId, Vni, checksum, ethernet, sleeve};
 
 const HERE: Mac = Mac([2, 0, 0, 0, 0, 7]);
@@ -130,7 +131,7 @@ impl ControlSink for Gone {
 fn egress(c: &mut Criterion) {
     let (macs, counters) = (MacTable::new(1000), Counters::default());
     macs.learn(THERE, Port::Link(0), 0);
-    let mut engine = Egress::new(1, TrainLimits::default());
+    let mut engine = Egress::new(1, Lane::BULK, TrainLimits::default());
     let mut group = c.benchmark_group("egress");
     for (name, payload, encapsulation) in [
         ("64 B", 10, Encapsulation::Vxlan),
@@ -164,7 +165,7 @@ fn train(payload: usize, encapsulation: Encapsulation) -> Kept {
     macs.learn(THERE, Port::Link(0), 0);
     let mut kept = Kept::default();
     let counters = Counters::default();
-    let mut engine = Egress::new(1, TrainLimits::default());
+    let mut engine = Egress::new(1, Lane::BULK, TrainLimits::default());
     let mut tap = Gone;
     let mut batch = engine.batch(context(&forwarding, &macs, &counters), &mut kept, &mut tap);
     batch.frame(&mut tap_read(payload));

@@ -12,7 +12,7 @@ use mesh::noise::{
     SessionTiming, Sessions,
 };
 use mesh::{Config, EncodedEntry, Entry, Hello, Mesh, Signer};
-use wire::sleeve::{Header, Kind, SEAL_LEN};
+use wire::sleeve::{Header, Kind, Lane, SEAL_LEN};
 use wire::{PeerId, Vni};
 
 /// Datagrams in a train.
@@ -47,7 +47,7 @@ fn seal(c: &mut Criterion) {
             group.bench_function("seal", |bench| {
                 let (key, _) = fresh();
                 bench.iter(|| {
-                    let mut claim = key.claim(claimed).expect("it is not used up");
+                    let mut claim = key.claim(Lane::NONE, claimed).expect("it is not used up");
                     for datagram in train.chunks_mut(len) {
                         key.seal(black_box(datagram), &mut claim);
                     }
@@ -58,7 +58,7 @@ fn seal(c: &mut Criterion) {
                 bench.iter_batched_ref(
                     || {
                         let mut train = one.repeat(count);
-                        let mut claim = seal.claim(claimed).expect("it is not used up");
+                        let mut claim = seal.claim(Lane::NONE, claimed).expect("it is not used up");
                         for datagram in train.chunks_mut(len) {
                             seal.seal(datagram, &mut claim);
                         }
@@ -96,7 +96,7 @@ fn sessions(n: u8) -> (Sessions, PeerId, [u8; 32]) {
         },
         start: 1,
         ciphers: vec![CipherChoice::Aes256Gcm],
-        aggregates: true,
+        features: true,
         allowed: None,
         seed: [n; 32],
         timing: SessionTiming {

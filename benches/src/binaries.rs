@@ -30,6 +30,7 @@ impl Binaries {
             weft: self.weft,
             cni: None,
             detached: false,
+            supervised: false,
             policies: None,
             encrypted: false,
             router_args: Vec::new(),

@@ -1,4 +1,4 @@
-//! Measures ADD and DEL of `weft-cni` with one family and with both, and of Debian's `bridge` with
+//! Measures ADD and DEL of `weft-cni` with IPv4 and with dual-stack, and of Debian's `bridge` with
 //! `host-local`. The plugins take turns, so that they run under the same conditions. Then measures
 //! many simultaneous calls, as when a node starts, and the cost of an idle router on a full node.
 
@@ -105,7 +105,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
     for contestant in &contestants {
         contestant.write(&mut record, args.parallel);
     }
-    bar.prepare("a router at rest");
+    bar.prepare("an idle router");
     at_rest(&node, &contestants[0], &mut record, interrupt)?;
     Ok(record)
 }

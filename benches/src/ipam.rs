@@ -10,7 +10,7 @@ use ::node::{AddressConfig, RangeStart};
 use anyhow::Context as _;
 use ipam::AllocationKey;
 use lab::interrupt::Interrupt;
-use router::io::driver::{NodeHandle, start_bare};
+use router::driver::{NodeHandle, start_bare};
 use tempfile::TempDir;
 
 use crate::latency::{Latency, Micros};

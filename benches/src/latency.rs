@@ -9,6 +9,7 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Latency {
     pub(crate) p50_ns: u64,
+    pub(crate) p90_ns: u64,
     pub(crate) p99_ns: u64,
     pub(crate) p999_ns: u64,
     pub(crate) min_ns: u64,
@@ -25,6 +26,7 @@ impl Latency {
         sorted.sort_unstable();
         Some(Self {
             p50_ns: percentile(&sorted, 500)?,
+            p90_ns: percentile(&sorted, 900)?,
             p99_ns: percentile(&sorted, 990)?,
             p999_ns: percentile(&sorted, 999)?,
             min_ns: *sorted.first()?,

@@ -48,7 +48,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run all of the following except policy, flows, names and tap, and write one record and one page
+    /// Run overhead, mtu, pair, cni and mesh, and write one record and one page
     All(all::Args),
     /// Measure the overhead of each encapsulation in bytes and CPU time
     Overhead(overhead::Args),
@@ -65,18 +65,18 @@ enum Verb {
     Report(report::Args),
     /// Show changes between two records that exceed the noise
     Compare(compare::Args),
-    /// Measure the address pool with its disk, for single and simultaneous requests
+    /// Measure address allocation with its disk writes, for single and concurrent requests
     Ipam(ipam::Args),
     /// Test that no address is used twice or lost while routers are killed, partitioned and
     /// removed; measures nothing
     Torture(torture::Args),
-    /// Measure network policies: packets between two pods, and changes of the kernel's tables
+    /// Measure network policies: packets between two pods, and nftables updates
     Policy(policy::Args),
-    /// Measure what a router spends while somebody looks at the flows of many connections
+    /// Measure a router's CPU time and memory while a client polls the flows of many connections
     Flows(flows::Args),
-    /// Measure the names of containers: memory, time until all nodes know one, and look-ups
+    /// Measure DNS for containers: memory, propagation time and query latency
     Names(names::Args),
-    /// Measure reads and writes of a TAP: single frames (tun-tap) and weft's super-frames
+    /// Measure reads and writes of a TAP: single frames (tun-tap) and weft's GSO frames
     Tap(tap::Args),
 }
 

@@ -122,7 +122,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
         let right = u16::try_from(automatic.pod_mtu()?).context("no MTU is that large")?;
         let mut testbeds = vec![(Choice::Automatic, automatic)];
         for (overlay, mtu) in [
-            (Overlay::WeftVxlan, None),
+            (Overlay::WeftDirect, None),
             (Overlay::WeftUserspace, None),
             (Overlay::WeftSealed, None),
             (Overlay::Kernel, Some(right)),
@@ -135,7 +135,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
             }
         }
         // The kernel's VXLAN device is not used with an MTU that is too large.
-        for overlay in [Overlay::Weft, Overlay::WeftUserspace] {
+        for overlay in [Overlay::WeftDirect, Overlay::WeftUserspace] {
             for choice in Choice::ALL {
                 if let Some(mtu) = choice.fixed(underlay, right) {
                     testbeds.push((choice, build(overlay, Some(mtu))?));

@@ -1,5 +1,5 @@
 //! Measures the names of containers in a cluster of real routers: their memory, the time until all
-//! nodes know a change, and look-ups beside a plain echo server.
+//! nodes know a change, and DNS queries beside a plain echo server.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::thread;
@@ -18,10 +18,10 @@ use crate::stats::{Short, Spread};
 
 /// Names of a container: its own, its ID, its service and an alias.
 const NAMES: u32 = 4;
-/// Interval between questions.
+/// Interval between queries.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Questions of each kind in a round.
-const QUESTIONS: usize = 1000;
+/// Queries of each kind in a round.
+const QUERIES: usize = 1000;
 /// A router has saved what it knows after this time.
 const SETTLED: Duration = Duration::from_secs(12);
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
         attach(last, &name)?;
         known.push(everywhere(&name, true, begun)?);
         let mut times = [Vec::new(), Vec::new()];
-        for _ in 0..QUESTIONS {
+        for _ in 0..QUERIES {
             for (times, name) in times.iter_mut().zip([&*name, "none"]) {
                 thread::sleep(PAUSE);
                 let begun = Instant::now();
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
         }
         for (all, mut times) in [&mut by_router, &mut by_echo].into_iter().zip(times) {
             times.sort_by(f64::total_cmp);
-            all.push(times[QUESTIONS * 99 / 100]);
+            all.push(times[QUERIES * 99 / 100]);
         }
         let begun = Instant::now();
         Client::new(&last.layout.socket, DEADLINE)
@@ -123,7 +123,7 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
         ("MB that a router needs for them", &memory),
         ("ms until all nodes know a name", &known),
         ("ms until it is gone on all", &gone),
-        ("us for a look-up, p99", &by_router),
+        ("us for a DNS query, p99", &by_router),
         ("us for an echo, p99", &by_echo),
     ] {
         println!("{what:34}{}", spread(runs)?);

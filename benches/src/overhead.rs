@@ -163,8 +163,8 @@ fn paths() -> Vec<(Encapsulation, Overlay, bool)> {
         (Encapsulation::None, Overlay::None, false),
         (vxlan, Overlay::Kernel, false),
         (vxlan, Overlay::KernelTracked, false),
-        (Encapsulation::None, Overlay::Weft, false),
-        (vxlan, Overlay::WeftVxlan, false),
+        (vxlan, Overlay::Weft, false),
+        (Encapsulation::None, Overlay::WeftDirect, false),
         (vxlan, Overlay::WeftUserspace, false),
         (
             Encapsulation::Vxlan(Family::V6),
@@ -215,7 +215,8 @@ fn count(testbed: &Testbed, size: usize) -> anyhow::Result<u64> {
         }
         let counter = capture.sent_bytes()? - before;
         let seen = capture.finish()?;
-        if arrived == COUNTED && seen.bytes() == counter {
+        // A frame of another sender can share a datagram too.
+        if arrived == COUNTED && seen.most_alike() >= COUNTED && seen.bytes() == counter {
             return Ok(counter - seen.bytes_besides(COUNTED));
         }
     }

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use control::NextHop;
 use lab::interrupt::Interrupt;
 
 use crate::bar::Bar;
@@ -44,6 +45,15 @@ pub(crate) struct Args {
     /// Also measure another build of `weft` (or weft-bench)
     #[arg(long, value_name = "PATH")]
     beside: Option<PathBuf>,
+    /// Wait until the other build uses this path of the kernel (direct or vxlan), and fail otherwise
+    #[arg(long, value_name = "NAME", requires = "beside", value_parser = next_hop)]
+    beside_path: Option<NextHop>,
+    /// Run the other build with encryption
+    #[arg(long, requires = "beside", conflicts_with = "beside_path")]
+    beside_encrypted: bool,
+    /// Run weft with the spoof guard and a network policy that selects the pods by a label
+    #[arg(long)]
+    policy: bool,
     #[command(flatten)]
     output: Output,
 }
@@ -59,6 +69,9 @@ impl Args {
             overlay: Vec::new(),
             load: Vec::new(),
             beside: None,
+            beside_path: None,
+            beside_encrypted: false,
+            policy: false,
             output: Output::default(),
         }
     }
@@ -96,6 +109,14 @@ impl Args {
     }
 }
 
+fn next_hop(text: &str) -> Result<NextHop, &'static str> {
+    match text {
+        "direct" => Ok(NextHop::Direct),
+        "vxlan" => Ok(NextHop::Vxlan),
+        _ => Err("use direct or vxlan"),
+    }
+}
+
 /// Runs the benchmark and prints the table.
 pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
     pods::remove_leftovers()?;
@@ -106,6 +127,10 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
 pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Record> {
     let binaries = Binaries::own()?;
     let mut record = Record::new();
+    if args.policy {
+        let note = "weft ran with the spoof guard and one network policy";
+        record.notes.push(note.to_owned());
+    }
     let (rounds, seconds) = if args.quick {
         (3, 0.2)
     } else {
@@ -132,7 +157,13 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
                 (Some(other), Overlay::Beside) => &Binaries::one(other),
                 _ => &binaries,
             };
-            match Testbed::build(Setup::new(overlay, underlay), binaries, interrupt) {
+            let setup = Setup {
+                policy: args.policy,
+                beside_path: args.beside_path,
+                beside_encrypted: args.beside_encrypted,
+                ..Setup::new(overlay, underlay)
+            };
+            match Testbed::build(setup, binaries, interrupt) {
                 Ok(testbed) => testbeds.push(testbed),
                 // A broken daemon of another project must not stop the run.
                 Err(error) if matches!(overlay, Overlay::Peer(_)) => {

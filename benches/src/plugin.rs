@@ -46,8 +46,17 @@ pub(crate) struct Plugin {
 impl Plugin {
     /// weft's plugin, for the router at `socket`.
     pub(crate) fn weft(program: &Path, socket: &Path) -> Self {
+        Self::labelling(program, socket, &[])
+    }
+
+    /// weft's plugin, for pods with these labels.
+    pub(crate) fn labelling(program: &Path, socket: &Path, labels: &[(&str, &str)]) -> Self {
+        let labels = labels
+            .iter()
+            .map(|(key, value)| json!({ "key": key, "value": value }));
         let config = json!({
             "cniVersion": CNI_VERSION, "name": "weft", "type": "weft-cni", "socket": socket,
+            "args": { "cni": { "labels": labels.collect::<Vec<_>>() } },
         });
         Self {
             title: "weft-cni",

@@ -15,9 +15,9 @@ use hostnet::{Netlink, VethRequest};
 use ipnet::{IpNet, Ipv4Net};
 use lab::interrupt::Interrupt;
 use policy::{Cluster, Labels, NetworkPolicy, Peer, Pod, PodSelector, Rule, Selector};
-use router::io::rules_keeper::RulesKeeper;
 use router::policies::keeper::PolicyKeeper;
 use router::policies::rules::{Enforced, PolicyRules};
+use router::rules::keeper::RulesKeeper;
 use router::rules::{PodInterface, RuleSettings, policy_table_of};
 use wire::Mac;
 
@@ -75,23 +75,23 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
         "{} pods, {LOCAL} of them here; medians of {} rounds\n",
         args.pods, args.rounds
     );
-    println!("ns per 64-byte packet, connection tracking alone    {without}");
-    println!("ns per 64-byte packet, remembered connection        {with}");
+    println!("ns per 64-byte packet, conntrack only               {without}");
+    println!("ns per 64-byte packet, allowed by a policy          {with}");
     println!(
         "ratio                                               {}\n",
         Short(with.median / without.median)
     );
     for (what, runs) in [
         (
-            "us until a pod elsewhere is gone, tables computed   ",
+            "us to remove a remote pod, with computing the rules ",
             &changes[0],
         ),
         (
-            "us until it is back, tables computed                ",
+            "us to add it again, with computing the rules        ",
             &changes[1],
         ),
         (
-            "us for its entry in the kernel                      ",
+            "us to add its nftables element                      ",
             &changes[2],
         ),
     ] {
@@ -166,7 +166,7 @@ impl Node {
             ))
         })??;
         // Its translation of addresses makes the kernel track connections.
-        rules.assert()?;
+        rules.assert(None)?;
         Ok(Self {
             netns,
             _pods: pods,

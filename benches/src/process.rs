@@ -22,6 +22,29 @@ pub(crate) fn busy(pid: u32) -> Option<Duration> {
         .map(|ticks| Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND))
 }
 
+/// CPU time of each worker thread in a process and its children, in a stable order.
+pub(crate) fn workers(pid: u32) -> Vec<Duration> {
+    let mut times = Vec::new();
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten();
+    for thread in threads.flatten() {
+        let read = |name| fs::read_to_string(thread.path().join(name)).unwrap_or_default();
+        if read("comm").starts_with("worker-") {
+            let nanos = read("schedstat").split(' ').next().map(str::parse);
+            times.extend(nanos.and_then(Result::ok).map(Duration::from_nanos));
+        }
+        let children = read("children");
+        times.extend(
+            children
+                .split_whitespace()
+                .flat_map(str::parse)
+                .flat_map(workers),
+        );
+    }
+    times
+}
+
 /// The sum of utime and stime in /proc/PID/stat.
 fn ticks(stat: &str) -> Option<u64> {
     // The name is in parentheses and may contain any character, so counting starts after the last

@@ -93,12 +93,15 @@ pub(crate) enum Metric {
     Throughput,
     /// CPU time of all cores per received payload.
     CpuPerGb,
+    /// The busiest worker's part of the CPU time of the receiving router's workers.
+    WorkerShare,
     /// Received packets.
     PacketRate,
     /// Lost packets.
     Loss,
     /// Median round trip.
     LatencyP50,
+    LatencyP90,
     LatencyP99,
     LatencyP999,
     /// Memory of the largest process.
@@ -158,9 +161,11 @@ impl Metric {
         match self {
             Self::Throughput => "throughput",
             Self::CpuPerGb => "CPU per payload",
+            Self::WorkerShare => "busiest receiving worker",
             Self::PacketRate => "packets received",
             Self::Loss => "packets lost",
             Self::LatencyP50 => "round trip, p50",
+            Self::LatencyP90 => "round trip, p90",
             Self::LatencyP99 => "round trip, p99",
             Self::LatencyP999 => "round trip, p99.9",
             Self::Resident => "memory of a daemon",
@@ -187,8 +192,8 @@ impl Metric {
             Self::Throughput => "Gb/s",
             Self::CpuPerGb => "s/GB",
             Self::PacketRate => "kpps",
-            Self::Loss | Self::GoodputShare => "%",
-            Self::LatencyP50 | Self::LatencyP99 | Self::LatencyP999 => "us",
+            Self::Loss | Self::GoodputShare | Self::WorkerShare => "%",
+            Self::LatencyP50 | Self::LatencyP90 | Self::LatencyP99 | Self::LatencyP999 => "us",
             Self::Resident => "MB",
             Self::Retransmissions | Self::Fragments | Self::TooBig => "per GB",
             Self::WireBytes => "B a frame",
@@ -304,7 +309,8 @@ impl Record {
     pub(crate) fn read(path: &Path) -> anyhow::Result<Self> {
         let text =
             fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-        Self::parse(&text).with_context(|| format!("{} is no record of weft-bench", path.display()))
+        Self::parse(&text)
+            .with_context(|| format!("{} is not a record of weft-bench", path.display()))
     }
 
     fn parse(text: &str) -> anyhow::Result<Self> {
@@ -314,7 +320,7 @@ impl Record {
         }
         let Versioned { format } = serde_json::from_str(text)?;
         if format != FORMAT {
-            bail!("it has format {format}, this weft-bench reads {FORMAT}: measure anew");
+            bail!("it has format {format}, this weft-bench reads {FORMAT}: measure again");
         }
         Ok(serde_json::from_str(text)?)
     }
@@ -353,7 +359,9 @@ impl Output {
                 println!("not run: {}: {}", not_run.subject, not_run.reason);
             }
             if record.debug_build {
-                println!("This is a debug build, its figures say little: use --release.");
+                println!(
+                    "This is a debug build, its results are not representative: use --release."
+                );
             }
         }
         Ok(())

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use crate::record::{Bench, Case, Record, Series};
 use crate::stats::{Short, Spread};
+use crate::testbed::Overlay;
 
 /// The results of one benchmark under the same conditions.
 #[derive(Debug, PartialEq)]
@@ -68,6 +69,8 @@ impl Table {
                 settings.push(&series.case.setting);
             }
         }
+        // Without the kernel's VXLAN, two builds are compared with each other.
+        let references = [bench.references(), &[Overlay::Beside.label()]].concat();
         settings
             .into_iter()
             .map(|setting| {
@@ -75,7 +78,7 @@ impl Table {
                     .of(bench)
                     .filter(|series| series.case.setting == setting)
                     .collect();
-                Self::new(setting, bench.references(), &of)
+                Self::new(setting, &references, &of)
             })
             .collect()
     }

@@ -1,5 +1,5 @@
 //! Measures the cost of a TAP: one frame per system call, which is all that the crate tun-tap
-//! supports, and the super-frames of `hostnet::tap`. Both transfer the same 60 KB in turn.
+//! supports, and the GSO frames of `hostnet::tap`. Both transfer the same 60 KB in turn.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use crate::pods::{self, Pods};
 
 /// Payload per datagram or segment. Fits any underlay of 1500.
 const SEGMENT: u16 = 1400;
-/// The number of segments that fit a super-frame of 64 KB.
+/// The number of segments that fit a GSO frame of 64 KB.
 const SEGMENTS: u16 = 44;
 /// Payload per round, in bytes.
 const PAYLOAD: usize = SEGMENT as usize * SEGMENTS as usize;

@@ -3,6 +3,7 @@
 
 mod kernel;
 mod peer;
+mod routed;
 pub(crate) mod weft;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
+use control::NextHop;
 use hostnet::ethtool::{self, Feature};
 use hostnet::link::VethRequest;
 use hostnet::netlink::Netlink;
@@ -28,7 +30,7 @@ use wire::vxlan;
 
 use crate::binaries::Binaries;
 use crate::pods;
-use crate::process::resident;
+use crate::process::{resident, workers};
 use crate::record::NotRun;
 use crate::traffic::Ends;
 
@@ -37,16 +39,22 @@ pub(crate) use peer::Peer;
 /// The network between the pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Overlay {
+    /// The limit: the nodes themselves send and receive, with connection tracking.
+    Nodes,
+    /// Each node routes between its pod's veth and the underlay, as with Calico.
+    Routed,
+    /// Each node routes between its pod's bridge and a VXLAN device, as with flannel.
+    RoutedVxlan,
     /// None: the underlay veth is a port of both bridges.
     None,
     /// The kernel's VXLAN device as a port of each bridge.
     Kernel,
     /// The same, with connection tracking of the pods' packets, as on every Kubernetes node.
     KernelTracked,
-    /// weft with its defaults: the kernel routes pods' packets directly to the other node.
+    /// weft with its defaults: the kernel's VXLAN device is a port of each bridge.
     Weft,
-    /// weft with the kernel's VXLAN device.
-    WeftVxlan,
+    /// weft with direct routes: the kernel sends pods' packets without encapsulation.
+    WeftDirect,
     /// weft with all frames carried by the router.
     WeftUserspace,
     /// weft with a password: all frames are encrypted.
@@ -62,11 +70,14 @@ pub(crate) enum Overlay {
 impl Overlay {
     /// All overlays, in the order of the table's columns.
     pub(crate) const ALL: &[Self] = &[
+        Self::Nodes,
+        Self::Routed,
+        Self::RoutedVxlan,
         Self::None,
         Self::Kernel,
         Self::KernelTracked,
         Self::Weft,
-        Self::WeftVxlan,
+        Self::WeftDirect,
         Self::WeftUserspace,
         Self::WeftSealed,
         Self::WeftPlain,
@@ -77,16 +88,20 @@ impl Overlay {
         Self::Peer(Peer::N2n),
         Self::Peer(Peer::BoringTun),
         Self::Peer(Peer::GotaTun),
+        Self::Peer(Peer::WireGuardGo),
     ];
 
     /// The name in tables.
     pub(crate) const fn label(self) -> &'static str {
         match self {
+            Self::Nodes => "nodes without pods",
+            Self::Routed => "routed veths (as Calico)",
+            Self::RoutedVxlan => "routed VXLAN (as flannel)",
             Self::None => "no overlay",
             Self::Kernel => "kernel VXLAN",
             Self::KernelTracked => "kernel VXLAN with connection tracking",
             Self::Weft => "weft",
-            Self::WeftVxlan => "weft, kernel VXLAN",
+            Self::WeftDirect => "weft, direct routes",
             Self::WeftUserspace => "weft, userspace",
             Self::WeftSealed => "weft, encrypted",
             Self::WeftPlain => "weft, offloads off",
@@ -99,7 +114,7 @@ impl Overlay {
     pub(crate) fn missing(self) -> Option<NotRun> {
         match self {
             Self::Peer(peer) => peer.missing(),
-            Self::KernelTracked => kernel::no_tracking(),
+            Self::KernelTracked | Self::RoutedVxlan => kernel::no_bridge_tracking(self),
             Self::WeftSealed => weft::no_encryption(),
             _ => None,
         }
@@ -113,19 +128,23 @@ impl ValueEnum for Overlay {
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
         let name = match self {
+            Self::Nodes => "nodes",
+            Self::Routed => "routed",
+            Self::RoutedVxlan => "routed-vxlan",
             Self::None => "none",
             Self::Kernel => "kernel",
             Self::KernelTracked => "kernel-tracked",
             Self::Weft => "weft",
-            Self::WeftVxlan => "weft-vxlan",
+            Self::WeftDirect => "weft-direct",
             Self::WeftUserspace => "weft-userspace",
             Self::WeftSealed => "weft-encrypted",
             Self::WeftPlain => "weft-plain",
             Self::Beside => "beside",
             Self::Peer(peer) => peer.name(),
         };
+        let value = PossibleValue::new(name).aliases((*self == Self::Weft).then_some("weft-vxlan"));
         // The other build has its own flag.
-        Some(PossibleValue::new(name).hide(*self == Self::Beside))
+        Some(value.hide(*self == Self::Beside))
     }
 }
 
@@ -134,7 +153,7 @@ impl ValueEnum for Overlay {
 pub(crate) enum Underlay {
     /// A veth with default offloads, which passes frames of 64 KB unsegmented
     Veth,
-    /// Like network cards: frames fit the MTU on the way, and the receiver joins them again
+    /// Like a NIC: the sender segments frames to the MTU, and the receiver merges them (GRO)
     #[value(alias = "nooff")]
     Card,
 }
@@ -160,6 +179,12 @@ pub(crate) struct Setup {
     /// MTU of the pods, in bytes; `None` to let weft choose, and to use the same value for other
     /// overlays.
     pub(crate) pod_mtu: Option<u16>,
+    /// Whether weft runs with the spoof guard and a network policy.
+    pub(crate) policy: bool,
+    /// The path that [`Overlay::Beside`] has to use; `None` for any.
+    pub(crate) beside_path: Option<NextHop>,
+    /// Whether it encrypts.
+    pub(crate) beside_encrypted: bool,
 }
 
 impl Setup {
@@ -171,6 +196,9 @@ impl Setup {
             v6: false,
             underlay_mtu: 1500,
             pod_mtu: None,
+            policy: false,
+            beside_path: None,
+            beside_encrypted: false,
         }
     }
 
@@ -260,9 +288,13 @@ impl Testbed {
         }
         testbed.connect()?;
         match setup.overlay {
+            Overlay::Nodes => testbed.nodes()?,
+            Overlay::Routed => testbed.routed()?,
+            Overlay::RoutedVxlan => testbed.routed_vxlan()?,
             Overlay::None | Overlay::Kernel | Overlay::KernelTracked => testbed.kernel()?,
+            Overlay::Beside if setup.beside_encrypted => testbed.sealed(binaries, interrupt)?,
             Overlay::Weft | Overlay::Beside => testbed.weft(&[], binaries, interrupt)?,
-            Overlay::WeftVxlan => testbed.weft(&["--datapath=vxlan"], binaries, interrupt)?,
+            Overlay::WeftDirect => testbed.weft(&["--datapath=direct"], binaries, interrupt)?,
             Overlay::WeftUserspace => {
                 testbed.weft(&["--datapath=userspace"], binaries, interrupt)?;
             }
@@ -278,11 +310,15 @@ impl Testbed {
         Ok(testbed)
     }
 
-    /// From the first pod to the second.
+    /// From the first pod to the second. Without pods, from node to node.
     pub(crate) fn ends(&self) -> Ends<'_> {
+        let [from, to] = self.pair().map(|side| match self.setup.overlay {
+            Overlay::Nodes => &side.node,
+            _ => &side.pod,
+        });
         Ends {
-            from: &self.sides[0].pod,
-            to: &self.sides[1].pod,
+            from,
+            to,
             address: self.sides[1].address,
         }
     }
@@ -297,6 +333,12 @@ impl Testbed {
     pub(crate) fn resident(&self) -> Option<u64> {
         let daemons = self.sides.iter().flat_map(|side| &side.daemons);
         daemons.filter_map(|daemon| resident(daemon.id())).max()
+    }
+
+    /// CPU time of each worker of the second node's router.
+    pub(crate) fn receiving_workers(&self) -> Vec<Duration> {
+        let daemons = self.sides[1].daemons.iter();
+        daemons.flat_map(|daemon| workers(daemon.id())).collect()
     }
 
     /// The reason if a daemon has ended, so that no measurement is possible.
@@ -338,8 +380,11 @@ impl Testbed {
             }
             netlink.set_up(eth0)?;
             if self.setup.underlay == Underlay::Card {
-                // Trains of UDP datagrams have another offload than TCP.
-                netlink.set_max_segments(eth0, 1)?;
+                // Trains of UDP datagrams have another offload than TCP. The limit would also keep
+                // the node's own TCP from making GSO frames.
+                if self.setup.overlay != Overlay::Nodes {
+                    netlink.set_max_segments(eth0, 1)?;
+                }
                 // A veth joins only what comes from an interface without TSO.
                 side.node
                     .run(|| ethtool::set("eth0", Feature::Tso, false))??;

@@ -53,7 +53,7 @@ fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
         "--rounds=2",
         "--seconds=0.1",
         "--underlay=nooff",
-        "--overlay=none,kernel,kernel-tracked,weft,weft-vxlan,weft-userspace",
+        "--overlay=nodes,routed,routed-vxlan,none,kernel,kernel-tracked,weft,weft-direct,weft-userspace",
         "--load=tcp1,udp1,round-trip,round-trip-loaded",
         "--out",
         &record,
@@ -62,6 +62,9 @@ fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
     let html = fs::read_to_string(&page).unwrap();
     for text in [
         "kernel VXLAN",
+        "nodes without pods",
+        "routed veths",
+        "routed VXLAN",
         "TCP, 1 stream",
         "UDP 64 B, 1 flow",
         "</html>",
@@ -72,5 +75,25 @@ fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
     let output = weft_bench(&["compare", &record, &record]);
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.contains("0 better, 0 worse"), "{text}");
+    assert_eq!(left_behind(), [""; 0]);
+}
+
+#[test]
+fn another_build_is_the_reference_for_a_run_with_a_policy() {
+    let output = weft_bench(&[
+        "pair",
+        "--rounds=1",
+        "--seconds=0.1",
+        "--underlay=veth",
+        "--overlay=weft",
+        "--load=tcp1",
+        "--policy",
+        "--beside",
+        env!("CARGO_BIN_EXE_weft-bench"),
+        "--beside-path=vxlan",
+    ]);
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.contains("ratio to weft, other build"), "{text}");
+    assert!(text.contains("one network policy"), "{text}");
     assert_eq!(left_behind(), [""; 0]);
 }

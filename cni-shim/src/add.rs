@@ -223,7 +223,9 @@ pub(crate) fn certainly_not_allocated(error: &ClientError) -> bool {
     match error {
         ClientError::Api(error) => !matches!(error.code, ErrorCode::Deadline | ErrorCode::Internal),
         ClientError::Connect { .. } => true,
-        ClientError::Deadline { .. } | ClientError::Protocol { .. } => false,
+        ClientError::Closed { .. }
+        | ClientError::Deadline { .. }
+        | ClientError::Protocol { .. } => false,
     }
 }
 

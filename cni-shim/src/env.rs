@@ -69,7 +69,7 @@ impl Env<'_> {
         }
     }
 
-    fn required(&self, name: &str) -> Result<String, CniError> {
+    pub(crate) fn required(&self, name: &str) -> Result<String, CniError> {
         self.optional(name)?.ok_or_else(|| {
             CniError::new(
                 Code::InvalidEnvironment,

@@ -117,7 +117,9 @@ impl From<ClientError> for CniError {
                     error.remedy,
                 )
             }
-            ClientError::Connect { .. } | ClientError::Deadline { .. } => Self::new(
+            ClientError::Connect { .. }
+            | ClientError::Closed { .. }
+            | ClientError::Deadline { .. } => Self::new(
                 Code::TryAgainLater,
                 "the router is not available",
                 error.to_string(),

@@ -10,6 +10,8 @@
 //! except for an IPAM plugin in the configuration (`ipam.type`). Other plugins can also use
 //! `weft-cni` as their IPAM plugin.
 //!
+//! Under the name `loopback`, the executable is the plugin of that name.
+//!
 //! | code | meaning |
 //! | --- | --- |
 //! | 1 to 7, 11, 50, 51 | defined by the specification |
@@ -26,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use control::{Client, DEFAULT_SOCKET};
+use control::{Client, DEFAULT_SOCKET, shortened};
 use serde_json::{Value, json};
 
 use crate::config::{Config, Document, Role};
@@ -44,6 +46,7 @@ mod env;
 mod error;
 mod gc;
 mod ipam;
+mod loopback;
 mod namespace;
 pub mod netavark;
 mod pod_settings;
@@ -58,11 +61,21 @@ mod veth;
 /// because runtimes use the first one.
 pub const CONFLIST: &str = "10-weft.conflist";
 
-/// Runs the plugin with the environment and the standard streams of the process.
+/// Name of the plugin that sets `lo` up.
+pub const LOOPBACK: &str = "loopback";
+
+/// Runs the plugin with the environment and the standard streams of the process. The program's name
+/// selects the plugin.
 pub fn process_main() -> ExitCode {
-    let arguments = std::env::args_os().skip(1).collect::<Vec<_>>();
-    let status = main_entry(
-        &arguments,
+    let mut arguments = std::env::args_os();
+    let program = arguments.next().unwrap_or_default();
+    let plugin = match Path::new(&program).ends_with(LOOPBACK) {
+        true => loopback::run,
+        false => Call::run,
+    };
+    let status = run(
+        plugin,
+        &arguments.collect::<Vec<_>>(),
         &|name| std::env::var_os(name),
         &mut io::stdin().lock(),
         &mut io::stdout().lock(),
@@ -88,6 +101,17 @@ pub fn main_entry(
     stdout: &mut dyn Write,
     stderr: &mut dyn Write,
 ) -> u8 {
+    run(Call::run, arguments, env, stdin, stdout, stderr)
+}
+
+fn run(
+    plugin: fn(&mut Call, &Env<'_>, &mut dyn Read) -> Result<Done, CniError>,
+    arguments: &[OsString],
+    env: &dyn Fn(&str) -> Option<OsString>,
+    stdin: &mut dyn Read,
+    stdout: &mut dyn Write,
+    stderr: &mut dyn Write,
+) -> u8 {
     if let Some(text) = for_people(arguments) {
         return u8::from(stdout.write_all(text.as_bytes()).is_err());
     }
@@ -96,7 +120,7 @@ pub fn main_entry(
         subject: String::new(),
         version: SpecVersion::LATEST,
     };
-    let outcome = call.run(&Env(env), stdin).and_then(|done| {
+    let outcome = plugin(&mut call, &Env(env), stdin).and_then(|done| {
         write_json(stdout, &done.output).map_err(|error| {
             // The runtime does not know of the attachment, so it must not remain.
             let undone = done.undo.map(add::Undo::run).unwrap_or_default();
@@ -121,7 +145,7 @@ pub fn main_entry(
         }
     };
     // Informational only, so errors are ignored.
-    let _ = writeln!(stderr, "{}", one_line(&line));
+    let _ = writeln!(stderr, "{}", one_line(&shortened(line)));
     status
 }
 
@@ -149,13 +173,18 @@ struct Call {
 }
 
 impl Call {
-    fn run(&mut self, env: &Env<'_>, stdin: &mut dyn Read) -> Result<Done, CniError> {
+    fn read_verb(&mut self, env: &Env<'_>) -> Result<Verb, CniError> {
         self.subject = "call without CNI_COMMAND".to_owned();
         let verb = Verb::read(env)?;
         self.subject = verb.as_str().to_owned();
+        Ok(verb)
+    }
+
+    fn run(&mut self, env: &Env<'_>, stdin: &mut dyn Read) -> Result<Done, CniError> {
+        let verb = self.read_verb(env)?;
         let input = read_input(stdin)?;
         if verb == Verb::Version {
-            return self.answer_version(&input);
+            return answer_version(&input, &SpecVersion::supported());
         }
         let document = Document::parse(&input)?;
         self.version = document.version;
@@ -231,40 +260,39 @@ impl Call {
             }
         }
     }
+}
 
-    fn answer_version(&mut self, input: &[u8]) -> Result<Done, CniError> {
-        // Runtimes may send no input with `VERSION`.
-        let asked = if input.trim_ascii().is_empty() {
-            b"{}"
-        } else {
-            input
-        };
-        let document: Value = serde_json::from_slice(asked).map_err(|error| {
-            CniError::new(
+fn answer_version(input: &[u8], supported: &[&str]) -> Result<Done, CniError> {
+    // Runtimes may send no input with `VERSION`.
+    let asked = if input.trim_ascii().is_empty() {
+        b"{}"
+    } else {
+        input
+    };
+    let document: Value = serde_json::from_slice(asked).map_err(|error| {
+        CniError::new(
+            Code::Decode,
+            "cannot decode standard input",
+            error.to_string(),
+        )
+    })?;
+    let version = match document.get("cniVersion") {
+        None => SpecVersion::LATEST.as_str(),
+        Some(Value::String(version)) => version,
+        Some(other) => {
+            let text = format!("cniVersion is {other}, not a string");
+            return Err(CniError::new(
                 Code::Decode,
                 "cannot decode standard input",
-                error.to_string(),
-            )
-        })?;
-        let version = match document.get("cniVersion") {
-            None => SpecVersion::LATEST.as_str(),
-            Some(Value::String(version)) => version,
-            Some(other) => {
-                let text = format!("cniVersion is {other}, not a string");
-                return Err(CniError::new(
-                    Code::Decode,
-                    "cannot decode standard input",
-                    text,
-                ));
-            }
-        };
-        let supported = SpecVersion::supported();
-        let output = json!({"cniVersion": version, "supportedVersions": supported});
-        Ok(Done {
-            output: Some(output),
-            ..done(supported.join(", "))
-        })
-    }
+                text,
+            ));
+        }
+    };
+    let output = json!({"cniVersion": version, "supportedVersions": supported});
+    Ok(Done {
+        output: Some(output),
+        ..done(supported.join(", "))
+    })
 }
 
 /// Time limit for allocating an address. The router usually has free addresses and answers in less
@@ -340,8 +368,8 @@ fn error_result(version: SpecVersion, error: &CniError) -> Value {
     json!({
         "cniVersion": version.as_str(),
         "code": error.code as u32,
-        "msg": error.msg,
-        "details": error.details,
+        "msg": shortened(error.msg.clone()),
+        "details": shortened(error.details.clone()),
     })
 }
 
@@ -359,7 +387,8 @@ fn for_people(arguments: &[OsString]) -> Option<String> {
         Some("--help" | "-h") => Some(format!(
             "{name}: the CNI plugin of weft, for container runtimes (CNI {versions}).\n\
              It needs CNI_COMMAND and other variables in the environment, and the network\n\
-             configuration on standard input; install it as /opt/cni/bin/weft-cni.\n"
+             configuration on standard input; install it as /opt/cni/bin/weft-cni.\n\
+             Under the name {LOOPBACK}, it sets lo up in a pod.\n"
         )),
         _ => None,
     }

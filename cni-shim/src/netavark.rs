@@ -66,7 +66,10 @@ pub fn process_main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let (output, status) = match run(&arguments, &mut io::stdin().lock()) {
         Ok(output) => (output, ExitCode::SUCCESS),
-        Err(error) => (Some(json!({ "error": error })), ExitCode::FAILURE),
+        Err(error) => (
+            Some(json!({ "error": control::shortened(error) })),
+            ExitCode::FAILURE,
+        ),
     };
     match write_json(&mut io::stdout().lock(), &output) {
         Ok(()) => status,

@@ -32,7 +32,7 @@ fn ask(config: &Config, router: &Client) -> Result<String, (CniError, bool)> {
             .ipam
             .reason
             .unwrap_or_else(|| "unknown reason".to_owned());
-        let msg = format!("no address of {} can be handed out now", status.ipam.range);
+        let msg = format!("no address of {} can be allocated now", status.ipam.range);
         let error = CniError::new(Code::Unavailable, msg, reason);
         return Err((error, is_recent(status.node.started_unix)));
     }

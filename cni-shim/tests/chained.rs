@@ -103,3 +103,81 @@ fn foreign(
     assert!(output.status.success(), "{name} {verb}: {text}");
     text
 }
+
+/// A call of `loopback` like containerd's.
+fn loopback<'a>(node: &'a Node, verb: &'a str, pod: &Namespace) -> common::Call<'a> {
+    let call = node
+        .pod_call(verb, "c1", pod)
+        .named("/opt/cni/bin/loopback");
+    let call = call.env("CNI_IFNAME", "lo").env("CNI_ARGS", "UNKNOWN=1");
+    let call = call.with("name", json!("cni-loopback"));
+    call.with("type", json!("loopback"))
+}
+
+/// The reference plugin answers all versions in the format of 1.0.0, so it is the oracle for that one.
+#[test]
+fn loopback_works_in_every_version() {
+    let (node, pod) = (Node::new(), Namespace::new());
+    let is_up = || pod.link("lo").is_some_and(|lo| lo.up);
+    let versions = loopback(&node, "VERSION", &pod).run().result();
+    let versions = versions["supportedVersions"].as_array().unwrap();
+    assert_eq!(versions.len(), 7);
+    for version in versions.iter().map(|version| version.as_str().unwrap()) {
+        let call = |verb| loopback(&node, verb, &pod).version(version).run();
+        let result = call("ADD").result();
+        assert!(is_up(), "{version}");
+        assert_eq!(result["cniVersion"], version);
+        assert!(result.to_string().contains("127.0.0.1/8"), "{result}");
+        assert_eq!(call("ADD").result(), result, "ADD is repeated");
+        match version {
+            "0.1.0" | "0.2.0" => assert_eq!(result["ip4"]["ip"], "127.0.0.1/8"),
+            _ => assert_eq!(result["ips"][0]["version"] == "4", version < "1.0.0"),
+        }
+        if version == "1.0.0" {
+            let mut reference = Command::new("/usr/lib/cni/loopback")
+                .envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "c1")])
+                .envs([("CNI_IFNAME", "lo"), ("CNI_PATH", "/usr/lib/cni")])
+                .env("CNI_NETNS", pod.path())
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("the package containernetworking-plugins is installed");
+            let config = json!({"cniVersion": version, "name": "lo", "type": "loopback"});
+            write!(reference.stdin.take().unwrap(), "{config}").unwrap();
+            assert_eq!(result, common::finish(reference).result());
+        }
+        for (verb, since) in [("CHECK", "0.4.0"), ("GC", "1.1.0"), ("STATUS", "1.1.0")] {
+            match version >= since {
+                true => call(verb).assert_silent_success(),
+                false => call(verb).assert_error(1, verb),
+            }
+        }
+        for _ in 0..2 {
+            call("DEL").assert_silent_success();
+            assert!(!is_up(), "{version}");
+        }
+    }
+    let call = |verb| loopback(&node, verb, &pod);
+    call("CHECK").run().assert_error(101, "lo is down");
+    call("ADD").version("9.0.0").run().assert_error(1, "9.0.0");
+    call("ADD").run_with(b"{").assert_error(6, "decode");
+    let earlier = json!({"cniVersion": "1.1.0", "ips": [{"address": "10.32.0.7/12"}]});
+    let chained = call("ADD").with("prevResult", earlier.clone());
+    assert_eq!(chained.run().result(), earlier);
+}
+
+#[test]
+fn loopback_needs_no_namespace_for_del_and_spares_the_host() {
+    let node = Node::new();
+    let call = |verb| loopback(&node, verb, &node.host);
+    call("ADD").run().result();
+    let file = node.dir.path().join("unmounted");
+    std::fs::write(&file, "").unwrap();
+    for path in ["".as_ref(), common::nowhere(), &file, &node.host.path()] {
+        let del = call("DEL").env("CNI_NETNS", path.to_str().unwrap());
+        del.run().assert_silent_success();
+    }
+    assert!(node.host.link("lo").unwrap().up);
+    let add = call("ADD").without("CNI_NETNS");
+    add.run().assert_error(4, "CNI_NETNS");
+}

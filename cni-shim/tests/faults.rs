@@ -60,7 +60,7 @@ fn address_is_released_after_a_lost_answer() {
     node.router.set_mode(Mode::HangUp);
     node.pod_call("ADD", "c1", &pod)
         .run()
-        .assert_error(102, "invalid answer");
+        .assert_error(11, "stopped or killed");
     assert_eq!(node.router.requests("/v1/detach").len(), 1);
     assert_eq!(node.router.held(), []);
     // It is unknown whether the router has read the release, so a pending one is stored too.

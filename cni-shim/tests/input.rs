@@ -193,3 +193,46 @@ proptest! {
         assert_answered(&answer(&env, br#"{"cniVersion": "1.1.0", "name": "pods"}"#));
     }
 }
+
+#[test]
+fn errors_do_not_repeat_long_values() {
+    let long = "ä/\n".repeat(50_000);
+    let good = json!({"cniVersion": "1.1.0", "name": "weft", "type": "weft-cni"});
+    let keys = [
+        "cniVersion",
+        "name",
+        "mtu",
+        "ipMasq",
+        "ipam",
+        "routes",
+        "prevResult",
+    ];
+    let inputs = keys.map(|key| {
+        let mut config = good.clone();
+        config[key] = json!(long);
+        ("", config)
+    });
+    let variables = [
+        "CNI_COMMAND",
+        "CNI_CONTAINERID",
+        "CNI_IFNAME",
+        "CNI_NETNS",
+        "CNI_ARGS",
+    ];
+    for (variable, config) in inputs
+        .into_iter()
+        .chain(variables.map(|name| (name, good.clone())))
+    {
+        let env = |name: &str| match name {
+            _ if name == variable => Some(long.clone().into()),
+            "CNI_COMMAND" => Some("ADD".into()),
+            "CNI_CONTAINERID" | "CNI_IFNAME" => Some("c1".into()),
+            "CNI_NETNS" => Some("/no/such/namespace".into()),
+            _ => None,
+        };
+        let (input, mut output, mut log) = (config.to_string(), Vec::new(), Vec::new());
+        let status = cni_shim::main_entry(&[], &env, &mut input.as_bytes(), &mut output, &mut log);
+        assert_eq!(status, 1);
+        assert!(output.len() + log.len() < 8000, "{variable} {input:.100}");
+    }
+}

@@ -17,6 +17,10 @@ use crate::{
     SurveyRequest, Targets, TestReport, TestRequest, path,
 };
 
+/// How long a [patient](Client::patient) client waits for the next router, and how often it looks.
+const HANDOVER: Duration = Duration::from_secs(5);
+const LOOK: Duration = Duration::from_millis(20);
+
 /// A client for the router's API socket.
 ///
 /// Keeps no connection between calls. The time limit of a call includes connecting, sending and
@@ -25,6 +29,7 @@ use crate::{
 pub struct Client {
     socket: PathBuf,
     deadline: Duration,
+    patience: Duration,
 }
 
 /// Why a call failed. All variants except [`ClientError::Api`] name the socket.
@@ -40,6 +45,16 @@ pub enum ClientError {
         socket: PathBuf,
         /// The kernel's error.
         reason: io::Error,
+    },
+    /// The router read the request, and closed the connection without a complete answer.
+    #[error(
+        "the router at {} closed the connection before it answered: it was probably stopped or \
+        killed, see its log",
+        socket.display()
+    )]
+    Closed {
+        /// The API socket.
+        socket: PathBuf,
     },
     /// The router did not answer in time.
     #[error(
@@ -80,7 +95,15 @@ impl Client {
         Self {
             socket: socket.into(),
             deadline,
+            patience: Duration::ZERO,
         }
+    }
+
+    /// Makes calls wait for the next router if the last one has left its socket, as at a reload.
+    #[must_use]
+    pub fn patient(self) -> Self {
+        let patience = HANDOVER;
+        Self { patience, ..self }
     }
 
     /// The path of the socket.
@@ -98,8 +121,8 @@ impl Client {
         let target = format!(
             "{}?container_id={}&ifname={}",
             path::ATTACHMENT,
-            http::query_value(&attachment.container_id),
-            http::query_value(&attachment.ifname),
+            http::percent_encoded(&attachment.container_id),
+            http::percent_encoded(&attachment.ifname),
         );
         self.call(Method::Get, &target)
     }
@@ -164,6 +187,12 @@ impl Client {
         self.call(Method::Get, path::CLUSTER)
     }
 
+    /// The pods of the cluster that a name stands for.
+    pub fn named(&self, name: &str) -> Result<crate::Named, ClientError> {
+        let name = crate::percent_encoded(name);
+        self.call(Method::Get, &format!("{}?name={name}", path::PODS))
+    }
+
     /// The names of all containers.
     pub fn names(&self) -> Result<Vec<crate::NameStatus>, ClientError> {
         self.call(Method::Get, path::NAMES)
@@ -179,10 +208,31 @@ impl Client {
         method: Method<'_>,
         target: &str,
     ) -> Result<T, ClientError> {
+        let end = Instant::now() + self.patience;
+        let mut answer = self.call_once(method, target);
+        let is_left = matches!(&answer, Err(ClientError::Connect { reason, .. })
+            if reason.kind() == io::ErrorKind::ConnectionRefused || is_unread(reason));
+        while is_left && matches!(answer, Err(ClientError::Connect { .. })) && Instant::now() < end
+        {
+            std::thread::sleep(LOOK);
+            answer = self.call_once(method, target);
+        }
+        answer
+    }
+
+    fn call_once<T: DeserializeOwned>(
+        &self,
+        method: Method<'_>,
+        target: &str,
+    ) -> Result<T, ClientError> {
         let mut stream = self.connect()?;
         let answer = http::exchange(&mut stream, method, target).map_err(|error| match error {
             HttpError::Io(source) if is_timeout(&source) => self.too_late(),
             HttpError::Io(source) if is_unread(&source) => self.unreachable(source),
+            HttpError::Io(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
+                let socket = self.socket.clone();
+                ClientError::Closed { socket }
+            }
             error => self.protocol(error.to_string()),
         })?;
         if (200..300).contains(&answer.status) {

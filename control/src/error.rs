@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::shortened;
+
 /// The kind of an error, for programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
@@ -50,11 +52,6 @@ impl ErrorCode {
             Self::NoSpace => 507,
         }
     }
-
-    /// Whether the same request may succeed later without any action by the user.
-    pub const fn is_transient(self) -> bool {
-        matches!(self, Self::Deadline | Self::NotReady)
-    }
 }
 
 impl fmt::Display for ErrorCode {
@@ -100,8 +97,8 @@ impl ApiError {
     pub fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             code,
-            message: message.into(),
-            remedy: remedy.into(),
+            message: shortened(message.into()),
+            remedy: shortened(remedy.into()),
         }
     }
 

@@ -1,16 +1,16 @@
 //! Derives a node's health from its status.
 
-use std::borrow::Borrow;
-
 use serde::{Deserialize, Serialize};
 use wire::Trouble;
 
-use crate::{Condition, PeerState, PeerStatus, Status, TargetSource};
+use crate::{Condition, NotReady, PeerState, PeerStatus, Status, TargetSource, first_few};
 
 /// A router that started less than this many seconds ago may still be connecting to its peers.
 const STARTING: u64 = 15;
 /// A peer is unreachable after this many seconds without an answer.
 pub(crate) const CONNECTING: u64 = 10;
+/// Most nodes that a text names.
+pub(crate) const NAMED: usize = 3;
 
 /// How well a node serves its pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -68,21 +68,19 @@ impl Status {
         let conditions = self.causes().into_iter().map(|one| {
             let mut fault = condition(&one, now);
             // The reason says more than the condition: what the node cannot do because of it.
-            let mut stopped = self.not_ready.iter();
-            let stopped = stopped.find(|why| why.contains(&one.message) && **why != one.message);
-            if let Some(why) = stopped.filter(|_| fault.health < Health::Bad) {
-                let Fault {
-                    health, summary, ..
-                } = unready(why, starting);
-                (fault.health, fault.summary) = (health, summary);
+            let stopped = self.unready().find(|(cause, _)| {
+                matches!(cause, NotReady::NoAddress { condition: Some(name) } if *name == one.name)
+            });
+            if let Some((cause, why)) = stopped.filter(|_| fault.health < Health::Bad) {
+                let stopped = unready(&cause, why, starting);
+                (fault.health, fault.summary) = (stopped.health, stopped.summary);
             }
             fault
         });
         let not_ready = self
-            .not_ready
-            .iter()
-            .filter(|why| !self.is_explained(why))
-            .map(|why| unready(why, starting));
+            .unready()
+            .filter(|(cause, _)| !self.is_explained(cause))
+            .map(|(cause, why)| unready(&cause, why, starting));
         let peers = self
             .peers
             .iter()
@@ -118,7 +116,7 @@ impl Status {
                 Some((nodes, cause)) => {
                     nodes.push(node);
                     cause.since = cause.since.min(found.since);
-                    cause.message = format!("{}: {}", list(nodes), cause.reason);
+                    cause.message = format!("{}: {}", first_few(&*nodes, NAMED), cause.reason);
                 }
                 None => causes.push((vec![node], found.clone())),
             }
@@ -136,10 +134,14 @@ impl Status {
     }
 
     /// Whether a condition already says why the node is not ready.
-    fn is_explained(&self, why: &str) -> bool {
-        let mut conditions = self.conditions.iter();
-        conditions.any(|one| why.contains(&one.message))
-            || (self.is_refused_by_all() && why.starts_with("no link to another node"))
+    fn is_explained(&self, cause: &NotReady) -> bool {
+        let is_raised = |name: &String| self.conditions.iter().any(|one| one.name == *name);
+        match cause {
+            NotReady::Condition { condition } => is_raised(condition),
+            NotReady::NoAddress { condition } => condition.as_ref().is_some_and(is_raised),
+            NotReady::NoLink => self.is_refused_by_all(),
+            NotReady::Other => false,
+        }
     }
 
     /// Whether a condition already says why there is no link to a peer or target.
@@ -175,14 +177,6 @@ impl PeerStatus {
     }
 }
 
-/// Up to three names.
-pub(crate) fn list(names: &[impl Borrow<str>]) -> String {
-    match names {
-        [.., _, _, _, _] => format!("{} and {} more", names[..3].join(", "), names.len() - 3),
-        _ => names.join(", "),
-    }
-}
-
 fn condition(condition: &Condition, now: u64) -> Fault {
     let harm = condition.harm_to_pods();
     Fault {
@@ -194,15 +188,14 @@ fn condition(condition: &Condition, now: u64) -> Fault {
     }
 }
 
-fn unready(why: &str, starting: bool) -> Fault {
-    let summary = why.split_once(": ").map_or(why, |(what, _)| what);
+fn unready(cause: &NotReady, why: &str, starting: bool) -> Fault {
     Fault {
         health: if starting {
             Health::Starting
         } else {
             Health::Bad
         },
-        summary: summary.to_owned(),
+        summary: cause.summary().unwrap_or(why).to_owned(),
         subject: None,
         for_secs: None,
         detail: why.to_owned(),
@@ -232,7 +225,7 @@ fn unreachable(peer: &PeerStatus, starting: bool, unanswered: bool) -> Option<Fa
         .trim_start_matches(&address);
     let detail = match (unanswered, by_kernel) {
         (true, _) => format!(
-            "{reason}. If the node is gone for good: weft forget {}",
+            "{reason}. If the node is permanently gone: weft forget {}",
             peer.name
         ),
         (false, true) => format!("{reason}. The kernel carries what pods send"),
@@ -303,8 +296,19 @@ mod tests {
             "conditions": conditions.collect::<Vec<_>>(),
             "not_ready": not_ready,
         });
-        let status: Status = serde_json::from_value(status).unwrap();
-        status.faults(2000)
+        let mut status: Status = serde_json::from_value(status).unwrap();
+        let faults = status.faults(2000);
+
+        // With causes, the wording decides nothing.
+        status.not_ready_causes = status.unready().map(|(cause, _)| cause).collect();
+        status.not_ready.fill("reworded".to_owned());
+        let verdict = |fault: &Fault| (fault.health, fault.subject.clone());
+        let reworded = status.faults(2000);
+        assert!(
+            faults.iter().map(verdict).eq(reworded.iter().map(verdict)),
+            "{reworded:?}"
+        );
+        faults
     }
 
     /// Pods reach each other while a router restarts.
@@ -338,11 +342,11 @@ mod tests {
     #[test]
     fn a_condition_that_stops_pods_is_bad() {
         let text = "nodes were started with different --range";
-        let because = format!("no address can be handed out: {text}");
+        let because = format!("no address can be allocated: {text}");
         for (not_ready, expected) in [
             (&[][..], (Health::Attention, "ipam range")),
             (&[text], (Health::Attention, "ipam range")),
-            (&[&because], (Health::Bad, "no address can be handed out")),
+            (&[&because], (Health::Bad, "no address can be allocated")),
         ] {
             let faults = health(&[(Trouble::IpamRange, "", text)], &[], not_ready);
             let found: Vec<_> = faults
@@ -351,6 +355,15 @@ mod tests {
                 .collect();
             assert_eq!(found, [expected]);
         }
+    }
+
+    #[test]
+    fn cause_of_a_later_version_is_understood() {
+        let cause = serde_json::json!({"kind": "later", "more": 1});
+        assert_eq!(
+            serde_json::from_value::<NotReady>(cause).unwrap(),
+            NotReady::Other
+        );
     }
 
     #[test]
@@ -389,7 +402,7 @@ mod tests {
         let refused = "all other nodes refuse this one";
         let all = [(Trouble::PasswordRefused, "", refused), two[0], two[1]];
         let not_ready = [
-            "no address can be handed out: all other nodes refuse this one",
+            "no address can be allocated: all other nodes refuse this one",
             "no link to another node works: 192.0.2.1: the password differs",
             "the data path is not running",
         ];

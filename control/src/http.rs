@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{self, BufRead, BufReader, Read, Write};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use crate::MAX_BODY;
 
 /// A request's method, with its JSON body if it has one.
@@ -54,21 +56,14 @@ pub(crate) fn exchange(
     }
 }
 
-/// Percent-encodes a value for a query (RFC 3986 §2.1).
-pub(crate) fn query_value(value: &str) -> Cow<'_, str> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b'~');
-    if value.bytes().all(plain) {
-        return Cow::Borrowed(value);
-    }
-    let mut quoted = String::with_capacity(value.len() * 3);
-    for byte in value.bytes() {
-        if plain(byte) {
-            quoted.push(char::from(byte));
-        } else {
-            write!(quoted, "%{byte:02X}").expect("writing to a String cannot fail");
-        }
-    }
-    Cow::Owned(quoted)
+/// Percent-encodes a part of a URL (RFC 3986 §2.1).
+pub fn percent_encoded(value: &str) -> Cow<'_, str> {
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    utf8_percent_encode(value, RESERVED).into()
 }
 
 /// Longest accepted head. That of the router has about 100 bytes.
@@ -327,14 +322,14 @@ mod tests {
 
         #[test]
         fn query_values_contain_no_delimiters(value in ".{0,20}") {
-            let quoted = query_value(&value);
+            let quoted = percent_encoded(&value);
             prop_assert!(quoted.bytes().all(|b| b.is_ascii_graphic() && !b"&#?=+ ".contains(&b)));
         }
     }
 
     #[test]
     fn query_values_are_quoted() {
-        assert_eq!(query_value("eth0"), "eth0");
-        assert_eq!(query_value("a b&c/é"), "a%20b%26c%2F%C3%A9");
+        assert_eq!(percent_encoded("eth0"), "eth0");
+        assert_eq!(percent_encoded("a b&c/é"), "a%20b%26c%2F%C3%A9");
     }
 }

@@ -20,18 +20,21 @@
 //! | `POST /v1/policies/try` | [`PolicyTrial`] | [`PolicyTrialResult`] |
 //! | `POST /v1/survey` | [`SurveyRequest`] | [`Survey`] |
 //! | `GET /v1/cluster` | | [`ClusterView`] |
+//! | `GET /v1/pods?name=..` | | [`Named`] |
 //! | `GET /v1/names` | | a list of [`NameStatus`] |
 //! | `POST /v1/test` | [`TestRequest`] | [`TestReport`]; `conflict` while another test runs |
 //!
 //! An error is an [`ApiError`] in the body, with the HTTP status of its code. Both sides ignore
 //! unknown keys, and new keys have defaults. So plugin and router may differ by a version during an
-//! update.
+//! update. Texts are for people: a cause that a program needs is a field beside its text.
 
 mod attach;
 mod client;
 mod error;
+mod failures;
 mod health;
 mod http;
+mod legacy;
 mod network;
 pub mod pending;
 mod policy;
@@ -42,6 +45,7 @@ mod status;
 mod survey;
 mod targets;
 mod test;
+mod text;
 
 pub use attach::{
     AttachRequest, Attachment, AttachmentRef, Collected, DetachRequest, Detached, GcRequest,
@@ -49,30 +53,34 @@ pub use attach::{
 };
 pub use client::{Client, ClientError};
 pub use error::{ApiError, ErrorCode};
+pub use failures::{FailedEnd, FailedFlow, Failure, Span, share_fairly};
 pub use health::{Fault, Health};
+pub use http::percent_encoded;
 pub use network::{Network, ParseNetworkError};
 pub use policy::{
-    DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL, PolicyAnswer, PolicyChange,
-    PolicyDecision, PolicyEnd, PolicyQuestion, PolicyTrial, PolicyTrialResult,
+    AllowingRule, DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL,
+    PolicyAnswer, PolicyChange, PolicyDecision, PolicyEnd, PolicyQuestion, PolicyTrial,
+    PolicyTrialResult,
 };
-pub use problems::{FEW_DROPS, Problem, ProblemKind, problems, uncapitalised};
+pub use problems::{FEW_DROPS, Problem, ProblemKind, past_problems, problems, uncapitalised};
 pub use ranges::{ParseRangesError, Ranges};
 pub use remove::{RemoveRequest, Removed};
 pub use status::{
     AllocationStatus, BRIDGE_HOLDER, BlockedRange, Condition, DOCKER_HOLDER, ForeignAddress,
-    IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NameStatus, NodeStatus, OverlayStatus,
-    OwnedRange, PathStatus, PeerKind, PeerState, PeerStatus, PodStatus, SessionStatus, Status,
-    is_of_router,
+    IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NameStatus, NodeStatus, NotReady,
+    OverlayStatus, OwnedRange, PathCause, PathStatus, PeerKind, PeerState, PeerStatus, PodStatus,
+    SessionStatus, Status, SteadyLoss, is_of_router,
 };
 pub use survey::{
-    ClusterView, DropRate, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, History,
-    LinkReport, MissingNode, NodeReport, PodTraffic, PodView, PolicyView, Survey, SurveyRequest,
-    TrackedConnections,
+    ClusterView, DropRate, DropText, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows,
+    FlowsBy, History, LinkReport, MissingNode, Named, NodeReport, PastFault, PodTraffic, PodView,
+    PolicyView, Survey, SurveyRequest, TrackedConnections,
 };
 pub use targets::{
     ConnectRequest, ForgetRequest, Left, TargetSource, TargetState, TargetStatus, Targets,
 };
 pub use test::{TestCheck, TestReport, TestRequest, TestResult, TestedNode};
+pub use text::{first_few, shortened};
 pub use wire::{Encapsulation, NextHop};
 
 /// The router's API socket, unless `--socket` is set.
@@ -112,6 +120,8 @@ pub mod path {
     pub const SURVEY: &str = "/v1/survey";
     /// `GET`, [`ClusterView`](crate::ClusterView).
     pub const CLUSTER: &str = "/v1/cluster";
+    /// `GET`, with `name` in the query.
+    pub const PODS: &str = "/v1/pods";
     /// `GET`, a list of [`NameStatus`](crate::NameStatus).
     pub const NAMES: &str = "/v1/names";
     /// `POST`, [`TestRequest`](crate::TestRequest).

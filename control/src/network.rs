@@ -99,6 +99,14 @@ impl Network {
         }
     }
 
+    /// What to append to a command so that it selects this network.
+    pub fn flag(&self) -> String {
+        match self.is_default() {
+            true => String::new(),
+            false => format!(" --network {self}"),
+        }
+    }
+
     /// The router's API socket.
     pub fn socket(&self) -> PathBuf {
         format!("/run/{}/weft.sock", self.unit()).into()

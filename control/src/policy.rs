@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::{EndKind, Span, legacy};
+
 /// Without Kubernetes, labels with this prefix name ports of a pod: `weft/port.http: 80`, or
 /// `udp/53`.
 pub const PORT_LABEL: &str = "weft/port.";
@@ -11,7 +13,7 @@ pub const PORT_LABEL: &str = "weft/port.";
 /// Asks whether policies allow a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyQuestion {
-    /// Who opens it: a pod as `namespace/name`, a node's name, or an address.
+    /// Who opens it: a pod, workload, label, Service, node or address.
     pub from: String,
     /// Who receives it.
     pub to: String,
@@ -35,12 +37,38 @@ pub struct PolicyAnswer {
     /// Rules that would allow it, if it is not allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remedies: Vec<String>,
+    /// The same in parts. Read it with [`Self::rules`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<AllowingRule>,
     /// Why policies are not enforced now, if they are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_enforced: Option<String>,
     /// The answer for the other family, if both ends have two and the verdict differs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_family: Option<Box<Self>>,
+}
+
+impl PolicyAnswer {
+    /// Rules that would allow the connection.
+    pub fn rules(&self) -> Vec<AllowingRule> {
+        match self.rules.is_empty() {
+            true => self
+                .remedies
+                .iter()
+                .map(|text| legacy::rule(text))
+                .collect(),
+            false => self.rules.clone(),
+        }
+    }
+}
+
+/// A rule that would allow a connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllowingRule {
+    /// Where to add it, such as `ingress of NetworkPolicy shop/db`.
+    pub place: String,
+    /// The rule as YAML, and what else to do.
+    pub rule: String,
 }
 
 /// A connection between pods, nodes or others.
@@ -60,14 +88,28 @@ pub struct PolicyEnd {
     /// The pod or node; `None` for others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// The node's name, if it is one. Read it with [`Self::node`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Its address.
     pub address: IpAddr,
 }
 
 impl PolicyEnd {
-    /// The node's name, if this end is a node. Its `name` then begins with `node `.
+    /// The name as flows have it, and what has this name.
+    pub fn name_and_kind(&self) -> (String, EndKind) {
+        match (self.node(), &self.name) {
+            (Some(node), _) => (node.to_owned(), EndKind::Node),
+            (None, Some(pod)) => (pod.clone(), EndKind::Pod),
+            (None, None) => (self.address.to_string(), EndKind::Outside),
+        }
+    }
+
+    /// The node's name, if this end is a node.
     pub fn node(&self) -> Option<&str> {
-        self.name.as_deref()?.strip_prefix("node ")
+        self.node
+            .as_deref()
+            .or_else(|| legacy::node(self.name.as_deref()?))
     }
 }
 
@@ -78,6 +120,9 @@ pub struct PolicyDecision {
     pub allowed: bool,
     /// The deciding policy.
     pub reason: String,
+    /// Whether no policy selects the pod on this side.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_policy: bool,
 }
 
 /// The connections that policies have denied on this node.
@@ -87,20 +132,63 @@ pub struct DeniedConnections {
     pub connections: Vec<DeniedConnection>,
 }
 
-/// A denied connection.
+/// A denied connection, with the names and the reason of that time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeniedConnection {
     /// The connection.
     pub connection: JudgedConnection,
     /// When it was last denied, in seconds since 1970.
     pub last: u64,
+    /// Seconds from the first denial to the last.
+    #[serde(default)]
+    pub for_secs: u64,
+    /// Whether the present policies allow it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_allowed_now: bool,
     /// How often it was seen. Only some packets are, if there are many.
     pub count: u64,
-    /// The deciding policy.
+    /// The deciding policy and rule.
     pub reason: String,
+    /// The kind and name of the policies that denied it, if they are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<String>,
     /// Whether it was allowed, because the deciding policy is only audited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub audited: bool,
+}
+
+impl DeniedConnection {
+    /// A denial goes on for this many seconds after its last packet. The client's node tracks the
+    /// attempt for 120 s, and would take it for one without an answer.
+    pub const LASTS: u64 = 125;
+
+    /// When it was denied, if [`Self::last`] is an age.
+    pub fn span(&self) -> Span {
+        Span {
+            began_secs: self.last.saturating_add(self.for_secs),
+            last_secs: self.last,
+            ended_secs: (self.is_allowed_now || self.last > Self::LASTS).then_some(self.last),
+        }
+    }
+}
+
+impl JudgedConnection {
+    /// The protocol in lower case, and the port or 0.
+    pub fn protocol_and_port(&self) -> (String, u16) {
+        let (protocol, port) = self.port.split_once(' ').unwrap_or((&self.port, "0"));
+        (protocol.to_lowercase(), port.parse().unwrap_or(0))
+    }
+}
+
+/// The packets that a policy has denied for the pods of one namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DenialCount {
+    /// The namespace of the pods that the policy selects.
+    pub namespace: String,
+    /// As [`DeniedConnection::policy`].
+    pub policy: String,
+    /// As [`DeniedConnection::count`].
+    pub packets: u64,
 }
 
 /// Asks what would change if these manifests were applied.

@@ -1,6 +1,8 @@
 //! The problems of a cluster: each cause once, however many nodes notice it.
 
+mod connections;
 mod loss;
+mod past;
 #[cfg(test)]
 mod tests;
 
@@ -10,15 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use wire::Trouble;
 
-use crate::health::list;
-use crate::{DropRate, Health, LinkReport, NodeReport, PeerState, Survey};
+use crate::health::NAMED;
+use crate::{DropRate, Health, LinkReport, NodeReport, PeerState, Survey, first_few};
+pub use past::past_problems;
 
 /// Fewer lost packets a second are no problem. Every node drops some now and then.
 pub const FEW_DROPS: f64 = 20.0;
-/// A denied connection is a problem for this many seconds.
-const DENIED: u64 = 60;
-/// Most problems about denied connections.
-const MOST_DENIED: usize = 5;
+/// A pod that sends fewer bytes a second fills no link.
+const FILLING: u64 = 500_000;
 /// Reasons for drops that follow from a link that is down.
 const WITHOUT_LINK: [&str; 4] = ["no_peer", "no_route", "seal_no_key", "underlay_error"];
 /// Reasons for drops at the queues that the node's own pods fill.
@@ -27,7 +28,7 @@ const FILLED_BY_PODS: [&str; 2] = ["tap_queue_full", "underlay_busy"];
 /// A problem: one cause with its remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// How bad it is for pods.
+    /// How bad it is for pods. It is good for denials, which may be intended.
     pub health: Health,
     /// What kind of trouble it is.
     pub kind: ProblemKind,
@@ -44,6 +45,9 @@ pub struct Problem {
     /// Its duration in seconds, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_secs: Option<u64>,
+    /// Seconds since its end; `None` while it lasts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_secs: Option<u64>,
 }
 
 /// The kind of a problem.
@@ -52,6 +56,8 @@ pub struct Problem {
 pub enum ProblemKind {
     /// Something does not work.
     Down,
+    /// Connections of pods fail.
+    Failing,
     /// Something works badly.
     Degraded,
     /// A policy denies connections.
@@ -63,13 +69,14 @@ pub enum ProblemKind {
 /// The problems that follow from what the nodes report, worst first.
 pub fn problems(survey: &Survey) -> Vec<Problem> {
     let nodes = Nodes::new(survey);
-    let mut problems = [nodes.down(), nodes.degraded()].concat();
+    let mut problems = [nodes.down(), nodes.degraded(), nodes.busy()].concat();
     let of_links = problems.iter().filter_map(|problem| problem.node.as_ref());
     let explained: BTreeSet<_> = of_links.cloned().collect();
     problems.extend(nodes.silent(&explained));
+    problems.extend(nodes.narrow());
     problems.extend(nodes.faults());
     problems.extend(drops(&survey.reports));
-    problems.extend(denied(&survey.reports));
+    problems.extend(connections::present(survey));
     problems.extend(nodes.relayed());
     // The sort is stable.
     problems.sort_by_key(|problem| (Reverse(problem.health), problem.kind));
@@ -77,6 +84,20 @@ pub fn problems(survey: &Survey) -> Vec<Problem> {
 }
 
 impl Problem {
+    /// A problem of a node that needs attention, and whose duration is not known.
+    fn of_node(node: &str, text: String, detail: String) -> Self {
+        Self {
+            health: Health::Attention,
+            kind: ProblemKind::Degraded,
+            node: Some(node.to_owned()),
+            pod: None,
+            text,
+            detail,
+            for_secs: None,
+            ended_secs: None,
+        }
+    }
+
     /// What is wrong with whom.
     pub fn summary(&self) -> String {
         let mut subject = self.node.iter().chain(&self.pod);
@@ -185,15 +206,19 @@ impl<'a> Nodes<'a> {
                 text,
                 detail: match (kernel, all) {
                     (true, _) => format!("{reason}. The kernel carries what pods send"),
+                    (false, true) if *node == *self.survey.via => format!(
+                        "{reason}. This is the node that was asked: check its network and its firewall"
+                    ),
                     (false, true) => format!(
                         "{reason}. Check that the node and its router run, and that no firewall \
-                         blocks them. If it is gone for good: weft rmpeer {node}"
+                         blocks them. If it is permanently gone: weft rmpeer {node}"
                     ),
                     (false, false) => {
                         format!("{reason}. Check the firewalls and routes between these nodes")
                     }
                 },
                 for_secs: longest(&links),
+                ended_secs: None,
             }
         };
         groups.into_iter().map(problem).collect()
@@ -203,16 +228,105 @@ impl<'a> Nodes<'a> {
     fn silent(&self, explained: &BTreeSet<String>) -> Vec<Problem> {
         let missing = self.survey.missing.iter();
         let missing = missing.filter(|node| !explained.contains(&node.name));
-        let problem = |node: &crate::MissingNode| Problem {
-            health: Health::Attention,
-            kind: ProblemKind::Degraded,
-            node: Some(node.name.clone()),
-            pod: None,
-            text: "does not report".to_owned(),
-            detail: node.reason.clone(),
-            for_secs: None,
+        let missing: Vec<_> = missing.collect();
+        if let ([own], [_, _, ..]) = (&self.survey.reports[..], &self.survey.missing[..]) {
+            if explained.contains(&own.node) || missing.is_empty() {
+                return Vec::new();
+            }
+            let text = format!("gets no report from any of {} nodes", self.others());
+            let detail = format!(
+                "the cause is probably on {}: check its load and its network, and ask another node",
+                own.node
+            );
+            return vec![Problem::of_node(&own.node, text, detail)];
+        }
+        let problem = |node: &crate::MissingNode| {
+            Problem::of_node(
+                &node.name,
+                "does not report".to_owned(),
+                node.reason.clone(),
+            )
         };
-        missing.map(problem).collect()
+        missing.into_iter().map(problem).collect()
+    }
+
+    /// Routers that wait for a processor.
+    fn busy(&self) -> Vec<Problem> {
+        let reports = self.survey.reports.iter();
+        let late = reports.filter_map(|report| Some((report.late_ms?, &report.node)));
+        let Some((late_ms, node)) = late.clone().max() else {
+            return Vec::new();
+        };
+        let text = match late.count() {
+            1 => "has a busy router".to_owned(),
+            count => format!("and {} more nodes have busy routers", count - 1),
+        };
+        let detail = format!(
+            "it runs up to {late_ms} ms late, which delays no packet that the kernel carries. Check \
+             the load of the node, and the router's CPU limit"
+        );
+        vec![Problem::of_node(node, text, detail)]
+    }
+
+    /// Links that carry less than the pods' MTU.
+    fn narrow(&self) -> Vec<Problem> {
+        let mut pairs = Pairs::new();
+        let mut for_secs = None;
+        for report in &self.survey.reports {
+            let Some(fault) = report.faults.iter().find(|fault| is_about_mtu(fault)) else {
+                continue;
+            };
+            for_secs = for_secs.max(fault.for_secs);
+            let links = report.links.iter();
+            for link in links.filter(|link| link.state.is_open() && link.mtu < report.mtu) {
+                let (node, peer) = (&report.node[..], &link.peer[..]);
+                pairs.insert((node.min(peer), node.max(peer)), link);
+            }
+        }
+        let problem = |(node, links): Group<'_>| {
+            let mtu = links.iter().map(|(_, link)| link.mtu).min().unwrap_or(0);
+            let text = format!("has an MTU of only {mtu} on {}", self.on(&links));
+            let detail = format!(
+                "pods are told by ICMP, so TCP works. Raise the MTU of the switch ports and routers \
+                 on the way, or set WEFT_MTU={mtu} on all nodes"
+            );
+            Problem {
+                for_secs,
+                ..Problem::of_node(node, text, detail)
+            }
+        };
+        self.by_node(pairs).into_iter().map(problem).collect()
+    }
+
+    /// Names some links of a node.
+    fn on(&self, links: &[(&str, &LinkReport)]) -> String {
+        match links.len() {
+            1 => format!("the link to {}", names(links)),
+            count => format!("{count} of {} links", self.others()),
+        }
+    }
+
+    /// Names the pod that sends most of what these links of a node carry, with the remedy.
+    fn filling(&self, (node, links): &Group<'_>) -> Option<String> {
+        let is_bad = |from: &str, to: &str| {
+            let mut others = links.iter();
+            others.any(|(other, _)| [(*node, *other), (*other, *node)].contains(&(from, to)))
+        };
+        let busiest = self.survey.reports.iter().filter_map(|report| {
+            let bad = report.links.iter();
+            let bad = bad.filter(|link| is_bad(&report.node, &link.peer));
+            let sent: u64 = bad.map(|link| link.sent).sum();
+            let all: u64 = report.links.iter().map(|link| link.sent).sum();
+            let pod = report.senders.first()?;
+            let is_most = 2 * pod.sends >= all && 4 * sent >= pod.sends;
+            (is_most && pod.sends >= FILLING).then_some((&pod.pod[..], pod.sends))
+        });
+        let (pod, sends) = busiest.max_by_key(|(_, sends)| *sends)?;
+        Some(format!(
+            "{pod} sends {} Mb/s there, most of the traffic. If the network carries no more, limit \
+             or move that pod",
+            sends / 125_000
+        ))
     }
 
     /// Faults that are not about links. Several nodes may have the same.
@@ -221,7 +335,9 @@ impl<'a> Nodes<'a> {
         for report in &self.survey.reports {
             for fault in &report.faults {
                 let subject = fault.subject.as_deref();
-                if subject.is_some_and(|subject| self.names.contains(subject)) {
+                if subject.is_some_and(|subject| self.names.contains(subject))
+                    || is_about_mtu(fault) && report.links.iter().any(|link| link.mtu < report.mtu)
+                {
                     continue;
                 }
                 let problem = || Problem {
@@ -235,6 +351,7 @@ impl<'a> Nodes<'a> {
                     text: fault.summary.clone(),
                     detail: fault.detail.clone(),
                     for_secs: fault.for_secs,
+                    ended_secs: None,
                 };
                 let key = (subject, &fault.summary, &fault.detail);
                 let (nodes, known) = faults
@@ -258,50 +375,58 @@ impl<'a> Nodes<'a> {
         faults.collect()
     }
 
-    /// Links that lose packets or carry only small ones.
+    /// Links that lose packets, carry only small ones, or are full.
     fn degraded(&self) -> Vec<Problem> {
         let is_degraded = |link: &LinkReport| link.state == PeerState::Degraded;
         let mut pairs = self.pairs(is_degraded);
         for (pair, link) in self.survey.lossy_links() {
             pairs.entry(pair).or_insert(link);
         }
+        let slow = self.by_node(self.pairs(|link| link.queued_us.is_some()));
+        let full = slow.into_iter().filter_map(|group| {
+            let (detail, (node, links)) = (self.filling(&group)?, group);
+            for (other, _) in &links {
+                pairs.remove(&(node.min(other), node.max(other)));
+            }
+            let queued = links.iter().filter_map(|(_, link)| link.queued_us).max()?;
+            let text = format!("has a queue of {} ms on {}", queued / 1000, self.on(&links));
+            Some(Problem::of_node(node, text, detail))
+        });
+        let full: Vec<_> = full.collect();
         let groups = self.by_node(pairs);
-        let problem = |(node, links): Group<'_>| {
-            let losses = links.iter().filter_map(|(_, link)| link.loss_percent);
+        let problem = |group: Group<'_>| {
+            let (node, links) = &group;
+            let losses = links.iter().filter_map(|(_, link)| link.loss());
             let losses: BTreeSet<_> = losses.filter(|loss| *loss > 0).collect();
-            let on = match links.len() {
-                1 => format!("the link to {}", names(&links)),
-                count => format!("{count} of {} links", self.others()),
-            };
+            let on = self.on(links);
             let text = match (losses.first(), losses.last()) {
                 (Some(least), Some(most)) if least < most => {
-                    format!("loses {least} to {most} % of packets on {on}")
+                    format!("loses {least} to {most} % of round trips on {on}")
                 }
-                (Some(loss), _) => format!("loses {loss} % of packets on {on}"),
-                _ => format!("has trouble on {on}"),
+                (Some(loss), _) => format!("loses {loss} % of round trips on {on}"),
+                _ => format!("passes only small packets on {on}"),
             };
-            // The reason and the age of a link that is up say nothing about its loss.
-            let degraded = links.iter().copied().filter(|(_, link)| is_degraded(link));
-            let degraded: Vec<_> = degraded.collect();
-            let reason = degraded.iter().find_map(|(_, link)| link.reason.as_deref());
-            let detail = match (links.len(), reason) {
-                (2.., _) if !losses.is_empty() => {
-                    "the bad links share this node: look at its cable, port or bond".to_owned()
+            let detail = match links.len() {
+                _ if losses.is_empty() => {
+                    "check the MTU of the switch ports and routers on the way".to_owned()
                 }
-                (_, Some(reason)) => reason.to_owned(),
-                _ => "look at the network between these nodes".to_owned(),
+                2.. => "the bad links share this node: check its cable, port or bond".to_owned(),
+                _ => "check the network between these nodes".to_owned(),
             };
+            // Without a queue, nothing says that the pod is the cause.
+            let filling = self.filling(&group).filter(|_| !losses.is_empty());
+            let detail = detail + &filling.map_or_else(String::new, |pod| format!(". {pod}"));
+            // The age of a link that is up says nothing about its loss.
+            let ages = links.iter().filter_map(|(_, link)| {
+                let steady = link.steady_loss.map(|loss| loss.for_secs);
+                steady.max(is_degraded(link).then_some(link.since_secs))
+            });
             Problem {
-                health: Health::Attention,
-                kind: ProblemKind::Degraded,
-                node: Some(node.to_owned()),
-                pod: None,
-                text,
-                detail,
-                for_secs: longest(&degraded),
+                for_secs: ages.max(),
+                ..Problem::of_node(node, text, detail)
             }
         };
-        groups.into_iter().map(problem).collect()
+        groups.into_iter().map(problem).chain(full).collect()
     }
 
     /// Nodes that others reach only through a third one.
@@ -332,10 +457,15 @@ impl<'a> Nodes<'a> {
                 text: format!("is reached through {through} by {by}"),
                 detail: reason.unwrap_or("there is no direct path").to_owned(),
                 for_secs: longest(&links),
+                ended_secs: None,
             }
         };
         groups.into_iter().map(problem).collect()
     }
+}
+
+fn is_about_mtu(fault: &crate::Fault) -> bool {
+    fault.subject.as_deref() == Some(Trouble::PathMtu.name())
 }
 
 /// Lost packets that no other problem explains: one problem for each reason, the most first.
@@ -369,16 +499,8 @@ fn drops(reports: &[NodeReport]) -> Vec<Problem> {
             ),
             None => format!("look up {reason} in docs/troubleshooting.md"),
         };
-        let problem = Problem {
-            health: Health::Attention,
-            kind: ProblemKind::Degraded,
-            node: Some(worst.node.clone()),
-            pod: None,
-            text: format!("{verb} {rate:.0} packets a second: {title}"),
-            detail,
-            for_secs: None,
-        };
-        Some((rate, problem))
+        let text = format!("{verb} {rate:.0} packets a second: {title}");
+        Some((rate, Problem::of_node(&worst.node, text, detail)))
     });
     let mut problems: Vec<_> = problems.collect();
     problems.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -394,77 +516,12 @@ fn explains(report: &NodeReport, reason: &str) -> bool {
     }
 }
 
-/// What policies have denied lately: the connections that fail for one reason are one problem.
-fn denied(reports: &[NodeReport]) -> Vec<Problem> {
-    let denied = reports.iter().flat_map(|report| &report.denied);
-    let latest = denied.filter(|one| one.last <= DENIED && !one.audited);
-    let mut causes: BTreeMap<_, BTreeMap<_, BTreeMap<_, u64>>> = BTreeMap::new();
-    for one in latest {
-        let connection = &one.connection;
-        let clients = causes.entry((&one.reason, &connection.port)).or_default();
-        let servers = clients.entry(&connection.client).or_default();
-        let last = servers.entry(&connection.server).or_insert(one.last);
-        *last = one.last.min(*last);
-    }
-    let name = |end: &crate::PolicyEnd| {
-        let name = end.name.clone();
-        name.unwrap_or_else(|| end.address.to_string())
-    };
-    let more = |count: usize| match count {
-        0 | 1 => String::new(),
-        count => format!(" and {} more", count - 1),
-    };
-    let mut causes: Vec<_> = causes.into_iter().collect();
-    causes.sort_by_key(|(_, clients)| Reverse(clients.len()));
-    let problems = causes.into_iter().filter_map(|((reason, port), clients)| {
-        let (client, of_client) = clients.first_key_value()?;
-        let server = of_client.keys().next()?;
-        let last = clients.values().flat_map(BTreeMap::values).min()?;
-        let detail = format!(
-            "{reason}, last denied {last} s ago. To see how to allow it: weft policy why {} {} {}",
-            argument(client),
-            argument(server),
-            port.to_lowercase()
-                .replace(' ', "/")
-                .trim_start_matches("tcp/"),
-        );
-        let server = name(server);
-        let servers: BTreeSet<_> = clients.values().flat_map(BTreeMap::keys).collect();
-        let verb = if clients.len() > 1 { "are" } else { "is" };
-        let (others, servers) = (more(clients.len()), more(servers.len()));
-        let text = format!("{others} {verb} denied {port} of {server}{servers}");
-        let (node, pod, text) = match (client.node(), &client.name) {
-            (Some(node), _) => (Some(node.to_owned()), None, text),
-            (None, Some(pod)) => (None, Some(pod.clone()), text),
-            (None, None) => (None, None, format!("{}{text}", client.address)),
-        };
-        Some(Problem {
-            health: Health::Attention,
-            kind: ProblemKind::Denied,
-            node,
-            pod,
-            text: text.trim_start().to_owned(),
-            detail,
-            for_secs: None,
-        })
-    });
-    problems.take(MOST_DENIED).collect()
-}
-
-/// Names an end in a command. A name that a shell would change gives way to the address.
-fn argument(end: &crate::PolicyEnd) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-    let name = end.node().or(end.name.as_deref());
-    let name = name.filter(|name| name.chars().all(is_plain));
-    name.map_or_else(|| end.address.to_string(), str::to_owned)
-}
-
 fn longest(links: &[(&str, &LinkReport)]) -> Option<u64> {
     links.iter().map(|(_, link)| link.since_secs).max()
 }
 
 fn names(links: &[(&str, &LinkReport)]) -> String {
-    list(&links.iter().map(|(name, _)| *name).collect::<Vec<_>>())
+    first_few(links.iter().map(|(name, _)| name), NAMED)
 }
 
 /// A title in the middle of a sentence. Abbreviations keep their capitals.

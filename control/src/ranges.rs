@@ -58,7 +58,7 @@ impl Ranges {
             [IpNet::V6(ipv6), ring @ IpNet::V4(_)] => (ring, ipv6, Role::First),
             _ => {
                 return Err(ParseRangesError(format!(
-                    "write one range, or one of each family as in {dual}"
+                    "write one range, or for dual-stack an IPv4 and an IPv6 range, as in {dual}"
                 )));
             }
         };
@@ -199,8 +199,8 @@ impl FromStr for Ranges {
 /// range must not exceed the largest private block (RFC 1918 §3).
 fn range(text: &str) -> Result<IpNet, String> {
     let range: IpNet = text.parse().map_err(|_| {
-        "not a CIDR: write a network and prefix length as in 10.32.0.0/12, one of each family with \
-         a comma between them, or dual"
+        "not a CIDR: write a network and prefix length as in 10.32.0.0/12, or for dual-stack an IPv4 \
+         and an IPv6 range with a comma between them, or dual"
     })?;
     let (min, max) = match range {
         IpNet::V4(_) => (8, 29),
@@ -213,10 +213,7 @@ fn range(text: &str) -> Result<IpNet, String> {
         ));
     }
     if range.trunc() != range {
-        return Err(format!(
-            "has bits set behind the prefix: write {}",
-            range.trunc()
-        ));
+        return Err(format!("has host bits set: write {}", range.trunc()));
     }
     let address = range.addr();
     let is_special = match address {
@@ -349,9 +346,12 @@ mod tests {
     #[test]
     fn errors_name_the_remedy() {
         for (text, remedy) in [
-            ("", "one of each family"),
-            ("10.32.0.0/12,10.48.0.0/12", "one of each family"),
-            ("10.32.0.0/12,fd32::/48,fd33::/48", "one of each family"),
+            ("", "an IPv4 and an IPv6 range"),
+            ("10.32.0.0/12,10.48.0.0/12", "an IPv4 and an IPv6 range"),
+            (
+                "10.32.0.0/12,fd32::/48,fd33::/48",
+                "an IPv4 and an IPv6 range",
+            ),
             ("10.32.0.0/12,fd32::/108", "/96 or shorter"),
             ("10.32.0.0/12,fd32::1/48", "write fd32::/48"),
             ("10.32.0.0/12,::ffff:0:0/96", "ordinary unicast"),

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::{Encapsulation, Mac, NextHop, PeerId, PeerName};
 
-use crate::{TargetStatus, TrackedConnections};
+use crate::{DenialCount, TargetStatus, TrackedConnections, legacy};
 
 /// Container ID for the bridge's own address. Real container IDs have no colon.
 pub const BRIDGE_HOLDER: &str = "weft:bridge";
@@ -54,12 +54,62 @@ pub struct Status {
     /// Counters of frames, bytes and drops.
     #[serde(default)]
     pub counters: BTreeMap<String, u64>,
+    /// What network policies have denied.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub denials: Vec<DenialCount>,
     /// Conditions that need an operator's attention.
     #[serde(default)]
     pub conditions: Vec<Condition>,
     /// Why `/readyz` answers 503; empty if the node is ready.
     #[serde(default)]
     pub not_ready: Vec<String>,
+    /// The cause of each text in `not_ready`. Read it with [`Self::unready`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_ready_causes: Vec<NotReady>,
+}
+
+impl Status {
+    /// Why the node is not ready: each cause with its text.
+    pub fn unready(&self) -> impl Iterator<Item = (NotReady, &str)> {
+        self.not_ready.iter().enumerate().map(|(index, text)| {
+            let cause = self.not_ready_causes.get(index).cloned();
+            let old = || legacy::not_ready(text, &self.conditions);
+            (cause.unwrap_or_else(old), text.as_str())
+        })
+    }
+}
+
+/// Why a node is not ready.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum NotReady {
+    /// A condition keeps pods from starting.
+    Condition {
+        /// Its name.
+        condition: String,
+    },
+    /// No address can be allocated.
+    NoAddress {
+        /// The name of the condition that says why, if there is one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        condition: Option<String>,
+    },
+    /// Other nodes answer, but no link to them works.
+    NoLink,
+    /// Anything else, also a cause that this version does not know.
+    #[serde(other)]
+    Other,
+}
+
+impl NotReady {
+    /// What the node cannot do, if the cause alone says that.
+    pub const fn summary(&self) -> Option<&'static str> {
+        match self {
+            Self::NoAddress { .. } => Some("no address can be allocated"),
+            Self::NoLink => Some("no link to another node works"),
+            Self::Condition { .. } | Self::Other => None,
+        }
+    }
 }
 
 /// The node itself.
@@ -98,6 +148,9 @@ pub struct NodeStatus {
     /// Number of network policies that this node enforces; `None` if network policies are off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policies: Option<u64>,
+    /// The longest recent delay of the router in milliseconds, if it is late again and again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late_ms: Option<u64>,
     /// Path of the API socket.
     pub socket: String,
     /// Directory for state that survives a restart.
@@ -116,7 +169,7 @@ pub struct OverlayStatus {
     pub bridge_addresses: Vec<IpNet>,
     /// Name of the TAP port.
     pub tap: String,
-    /// Number of TAP queues, and thus of workers.
+    /// Number of workers and their TAP queues, without the express worker.
     pub queues: usize,
     /// The pods' MTU, in bytes.
     pub mtu: u16,
@@ -189,12 +242,18 @@ pub struct PeerStatus {
     pub plain: Option<IpNet>,
     /// Largest inner IP packet that fits the link, in bytes.
     pub mtu: u16,
-    /// Smoothed round-trip time, in microseconds.
+    /// Shortest of the last round trips, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
     /// Lost probes, in percent of the last ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss_percent: Option<u8>,
+    /// Loss that lasts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steady_loss: Option<SteadyLoss>,
+    /// How much longer round trips take than they once did, in microseconds, if that is much.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued_us: Option<u64>,
     /// The way of pods' IP packets. `None` for a VTEP, or if nothing is known yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<KernelPathStatus>,
@@ -214,7 +273,16 @@ pub struct PeerStatus {
     pub rx_bytes: u64,
 }
 
-/// Whether the kernel forwards pods' IP packets for a peer without the router.
+/// Loss of a link that chance and a single interruption do not explain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SteadyLoss {
+    /// Lost probes since it began, in percent. A probe is a round trip.
+    pub percent: u8,
+    /// Its duration in seconds.
+    pub for_secs: u64,
+}
+
+/// Whether the kernel forwards pods' traffic for a peer without the router.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelPathStatus {
     /// Where it sends them. `None`: to the router, which uses one of the peer's paths.
@@ -223,9 +291,12 @@ pub struct KernelPathStatus {
     /// Why not to a better next hop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// That reason, for programs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<PathCause>,
     /// Seconds since the last change.
     pub since_secs: u64,
-    /// Smoothed round-trip time between the nodes' endpoints, in microseconds.
+    /// Shortest of the last round trips, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
 }
@@ -314,17 +385,39 @@ pub struct PathStatus {
     /// Why it is not up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// That reason, for programs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<PathCause>,
     /// Seconds in this state.
     pub since_secs: u64,
     /// Largest inner IP packet that fits, in bytes; `None` if not measured yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Smoothed round-trip time, in microseconds.
+    /// Shortest of the last round trips, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
     /// Lost probes, in percent of the last ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss_percent: Option<u8>,
+}
+
+impl PathStatus {
+    /// Whether its probes leave and get no answer.
+    pub fn is_unanswered(&self) -> bool {
+        let old = || self.reason.as_deref().map(legacy::path_cause);
+        self.cause.or_else(old) == Some(PathCause::NoReply)
+    }
+}
+
+/// Why a path is not up or not used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PathCause {
+    /// Probes leave and get no answer, as behind a firewall.
+    NoReply,
+    /// Anything else, also a cause that this version does not know.
+    #[serde(other)]
+    Other,
 }
 
 /// One entry of the MAC table.
@@ -351,6 +444,9 @@ pub struct IpamStatus {
     /// Why not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// The name of the condition that is this reason, if it is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<String>,
     /// The node's first block, such as 10.45.3.0/24. Only this node uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block: Option<String>,

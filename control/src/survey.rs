@@ -4,13 +4,17 @@
 //! Reports contain ages instead of times, because clocks differ. Rates are those of the last
 //! seconds.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use wire::{Encapsulation, NextHop, PeerName};
 
 use crate::health::CONNECTING;
-use crate::{ApiError, DeniedConnection, Fault, PathStatus, PeerState};
+use crate::{
+    ApiError, DeniedConnection, FailedFlow, Failure, Fault, PathStatus, PeerState, Span,
+    SteadyLoss, legacy,
+};
 
 /// Asks all nodes for a report.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -28,6 +32,9 @@ pub struct SurveyRequest {
     /// Report nothing but the flows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_flows: bool,
+    /// Also report the faults and failures that have ended within this many seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_secs: Option<u64>,
 }
 
 impl SurveyRequest {
@@ -35,6 +42,8 @@ impl SurveyRequest {
     const MOST_NAMES: usize = 16;
     /// Longest name in bytes: a namespace, a slash and a pod.
     const LONGEST_NAME: usize = 63 + 1 + 253;
+    /// Seconds for which nodes remember faults and failures.
+    pub const HISTORY: u64 = 3600;
 
     /// Checks the limits of a request.
     ///
@@ -43,16 +52,20 @@ impl SurveyRequest {
     pub fn check(&self) -> Result<(), ApiError> {
         let queries = self.flows.iter();
         let nodes = queries.clone().flat_map(|query| &query.nodes);
-        let ends = queries.flat_map(|query| query.about.iter().chain(&query.from).chain(&query.to));
+        let ends = queries.flat_map(FlowQuery::names);
         let nodes = nodes.chain(&self.paths_between).map(PeerName::as_str);
         let names: Vec<_> = ends
             .chain(&self.pods)
             .map(String::as_str)
             .chain(nodes)
             .collect();
+        let aliases = self.flows.iter().flat_map(|query| query.aliases.values());
+        if aliases.flatten().count() > Self::MOST_NAMES * FlowQuery::MOST_ALIASES {
+            return Err(ApiError::bad_request("too many aliases", "leave them out"));
+        }
         if names.len() > Self::MOST_NAMES {
             return Err(ApiError::bad_request(
-                format!("{} names are too many for one question", names.len()),
+                format!("{} names are too many for one request", names.len()),
                 format!("the limit is {}", Self::MOST_NAMES),
             ));
         }
@@ -66,7 +79,7 @@ impl SurveyRequest {
     }
 }
 
-/// Selects flows. An end is named by its pod, workload, namespace, node or address.
+/// Selects flows. An end is named by its pod, workload, label, Service, namespace, node or address.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FlowQuery {
     /// Each of these names either end, or is a part of its name.
@@ -84,9 +97,15 @@ pub struct FlowQuery {
     /// Each of these nodes has one of the ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<PeerName>,
-    /// Only flows that are denied or get no answer.
+    /// Only flows that fail.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed: bool,
+    /// Also the failures that have ended within this many seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_secs: Option<u64>,
+    /// The addresses of those names that are Services. The asked node adds them for the others.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub aliases: BTreeMap<String, BTreeSet<IpAddr>>,
     /// What is added up.
     #[serde(default)]
     pub by: FlowsBy,
@@ -98,6 +117,13 @@ pub struct FlowQuery {
 impl FlowQuery {
     /// Most flows in an answer, unless the query says otherwise.
     pub const MOST: usize = 50;
+    /// Most addresses of a name.
+    pub const MOST_ALIASES: usize = 256;
+
+    /// The names of ends.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.about.iter().chain(&self.from).chain(&self.to)
+    }
 }
 
 /// What a row stands for.
@@ -175,6 +201,31 @@ pub struct NodeReport {
     /// age in seconds here.
     #[serde(default)]
     pub denied: Vec<DeniedConnection>,
+    /// The flows that fail. `None` if the node does not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failures: Option<Vec<FailedFlow>>,
+    /// Whether denied connections or failing flows are left out, because there are too many.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cut: bool,
+    /// The faults that have ended, latest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub past_faults: Vec<PastFault>,
+    /// As [`NodeStatus::late_ms`](crate::NodeStatus::late_ms).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late_ms: Option<u64>,
+    /// The pods' MTU, in bytes.
+    #[serde(default)]
+    pub mtu: u16,
+}
+
+/// A fault that has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastFault {
+    /// The fault as it was last seen.
+    pub fault: Fault,
+    /// When it lasted.
+    #[serde(flatten)]
+    pub span: Span,
 }
 
 /// How a node reaches another one.
@@ -200,12 +251,18 @@ pub struct LinkReport {
     pub next_hop: Option<NextHop>,
     /// The encapsulation of frames that the router forwards.
     pub encapsulation: Encapsulation,
-    /// Smoothed round-trip time, in microseconds.
+    /// Shortest of the last round trips, in microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
     /// Lost probes, in percent of the last ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss_percent: Option<u8>,
+    /// Loss that lasts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub steady_loss: Option<SteadyLoss>,
+    /// How much longer round trips take than they once did, in microseconds, if that is much.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued_us: Option<u64>,
     /// Largest inner IP packet that fits, in bytes.
     #[serde(default)]
     pub mtu: u16,
@@ -221,6 +278,12 @@ pub struct LinkReport {
 }
 
 impl LinkReport {
+    /// Lost probes in percent, over the longest time that is known.
+    pub fn loss(&self) -> Option<u8> {
+        let steady = self.steady_loss.map(|loss| loss.percent);
+        steady.or(self.loss_percent)
+    }
+
     /// Whether the other node is out of reach. A new link may take a moment.
     pub fn is_down(&self) -> bool {
         match self.state {
@@ -254,6 +317,17 @@ impl DropRate {
     pub fn is_loss(reason: &str) -> bool {
         !Self::is_denial(reason) && !["link_local", "same_port"].contains(&reason)
     }
+}
+
+/// Why packets are dropped, in words.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DropText {
+    /// The counter, as in the metrics.
+    pub reason: &'static str,
+    /// A few words for people.
+    pub title: &'static str,
+    /// The meaning, and the remedy if there is one.
+    pub meaning: &'static str,
 }
 
 /// The traffic of a pod's interface.
@@ -303,7 +377,7 @@ pub struct Flows {
     /// Number of flows that match the query, including those that are left out. If nodes have left
     /// out some, there may be more.
     pub total: u64,
-    /// How many of them are denied or get no answer.
+    /// How many of them fail.
     pub failed: u64,
     /// Seconds over which the rates were measured; `None` if the node has just begun to measure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -336,6 +410,32 @@ pub struct Flow {
     /// What happens to the connections.
     #[serde(flatten)]
     pub verdict: FlowVerdict,
+    /// When they have failed.
+    #[serde(flatten)]
+    pub span: Option<Span>,
+}
+
+impl Flow {
+    /// A flow from the first end to the second that works, and has no traffic.
+    pub fn idle([from, to]: [FlowEnd; 2], protocol: &str, port: u16) -> Self {
+        Self {
+            from,
+            to,
+            protocol: protocol.to_owned(),
+            port,
+            ipv6: false,
+            sent: 0,
+            received: 0,
+            opened: 0.0,
+            verdict: FlowVerdict::Forwarded,
+            span: None,
+        }
+    }
+
+    /// Seconds since the end of its failure; `None` for a flow of now.
+    pub fn ended_secs(&self) -> Option<u64> {
+        self.span?.ended_secs
+    }
 }
 
 /// What happens to the connections of a flow.
@@ -344,24 +444,41 @@ pub struct Flow {
 pub enum FlowVerdict {
     /// The server answers.
     Forwarded,
-    /// The server has not answered for some seconds.
+    /// The server does not answer as it should.
     Unanswered {
-        /// Seconds since the client's first packet.
+        /// Seconds for which that has lasted.
         for_secs: u64,
+        /// What happens instead. It is no verdict of its own, because earlier releases would
+        /// refuse the report.
+        #[serde(default)]
+        failure: Failure,
     },
     /// A policy denies them.
     Denied {
-        /// The deciding policy.
+        /// The deciding policy and rule.
         reason: String,
+        /// As [`DeniedConnection::policy`]. Read it with [`FlowVerdict::policy`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        policy: Option<String>,
         /// Seconds since the last denied packet.
         ago_secs: u64,
     },
 }
 
+impl FlowVerdict {
+    /// The kind and name of the policies that deny the connections.
+    pub fn policy(&self) -> Option<&str> {
+        let Self::Denied { reason, policy, .. } = self else {
+            return None;
+        };
+        policy.as_deref().or_else(|| legacy::denying_policy(reason))
+    }
+}
+
 /// The client or the server of a flow.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FlowEnd {
-    /// The pod, workload or namespace. Otherwise the node's name or the address.
+    /// The pod, workload or namespace. Otherwise the node, the Service or the address.
     pub name: String,
     /// What has this name.
     pub kind: EndKind,
@@ -391,6 +508,16 @@ pub struct ClusterView {
     pub pods: Vec<PodView>,
     /// The network policies, by name.
     pub policies: Vec<PolicyView>,
+}
+
+/// Answer to `GET /v1/pods`: what a name stands for.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Named {
+    /// The pod, or those of the workload, the label or the Service, by name.
+    pub pods: Vec<PodView>,
+    /// The Service, if it is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
 }
 
 /// A pod.

@@ -1,11 +1,13 @@
 //! The workers that run the packet engine of `fastpath`. Each worker is an OS thread with its own
-//! TAP queue, UDP sockets, buffers and counters.
+//! TAP queue, UDP sockets, buffers and counters. If there are several, the first is the express
+//! worker, which has the flows with little traffic.
 //!
 //! A worker sleeps in `poll` until the TAP, the underlay or its waker is ready. It then drains both
 //! directions in turn, with a limited number of reads each, so that neither starves the other. When
 //! both are empty, it sleeps again. There is no async code.
 
 mod conversations;
+mod inheritance;
 mod keys;
 mod links;
 mod moderation;
@@ -13,11 +15,13 @@ mod probes;
 mod schedule;
 mod sinks;
 mod spin;
+mod steering;
 mod worker;
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::thread::JoinHandle;
@@ -31,14 +35,18 @@ use fastpath::{
 };
 use hostnet::netlink::Netlink;
 use hostnet::poll::Waker;
+use hostnet::schedule::Schedule;
 use hostnet::tap::{Offloads, Tap, TapCapabilities, TapOptions, TapQueue};
 use hostnet::udp::{UdpOptions, UdpSocket};
 use mesh::noise::HandshakeFilter;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
+use wire::kernel_probe::KernelProbe;
 use wire::membership::Groups;
-use wire::{Link, LinkKey, PeerId, Vni};
+use wire::sleeve::Lane;
+use wire::{Link, LinkKey, Mac, PeerId, Vni};
 
 use conversations::Conversations;
+pub use inheritance::Opened;
 use keys::Sealers;
 pub use keys::{QUEUE as SEAL_QUEUE, SealEvent, SealHandle};
 use links::Links;
@@ -53,7 +61,7 @@ use worker::Worker;
 pub struct DatapathConfig {
     /// The TAP's name.
     pub tap: String,
-    /// Number of TAP queues, which is also the number of workers.
+    /// Number of workers, each with a TAP queue. Several get the express worker in addition.
     pub queues: usize,
     /// Address and UDP port that receive VXLAN. VXLAN is sent from the same address, with ports
     /// chosen by the kernel.
@@ -93,8 +101,9 @@ const SOCKETS: usize = 4;
 /// Receive buffer in bytes: 50 ms at 10 Gbit/s, longer than a worker loses its CPU on a busy node.
 /// The kernel doubles the value.
 const RECEIVE_BUFFER: usize = 64 << 20;
-/// Send buffer in bytes: 64 full trains.
-const SEND_BUFFER: usize = 4 << 20;
+/// Send buffer in bytes. Datagrams count until they leave the card, so it has to be larger than a
+/// card's queue: otherwise one slow card would stop the traffic to all peers.
+const SEND_BUFFER: usize = 64 << 20;
 
 /// The running data path.
 #[derive(Debug)]
@@ -107,7 +116,15 @@ pub struct Datapath {
     queues: Arc<[TapQueue]>,
     prober: Prober,
     capabilities: Vec<String>,
+    /// The kernel's flags for the TAP's offloads.
+    tap_flags: u32,
+    /// Each worker's sockets for VXLAN and sleeve.
+    receiving: Vec<[Arc<UdpSocket>; 2]>,
+    links_changed: Arc<Notify>,
     workers: Vec<Running>,
+    /// The workers until they run, each with its CPU.
+    idle: Vec<(Worker, Option<usize>)>,
+    schedule: Option<Schedule>,
 }
 
 /// State shared by the workers and the control plane.
@@ -148,7 +165,7 @@ impl Shared {
 /// A worker's thread and its shared state.
 #[derive(Debug)]
 struct Running {
-    thread: JoinHandle<()>,
+    thread: Option<JoinHandle<()>>,
     waker: Arc<Waker>,
     counters: Arc<Counters>,
     /// Time of the last loop iteration, in seconds.
@@ -156,30 +173,25 @@ struct Running {
 }
 
 impl Datapath {
-    /// Opens the TAP and the sockets in the network namespace of the calling thread, and starts the
-    /// workers. The TAP is down and not in a bridge yet. Received probes, key events, and IGMP and
-    /// MLD messages go into the queues.
+    /// Opens the TAP and the sockets in the network namespace of the calling thread, unless the last
+    /// router has. A new TAP is down and not in a bridge yet. Received probes, key events, and IGMP
+    /// and MLD messages go into the queues, once [`run`](Self::run) has started the workers.
     ///
     /// # Errors
     /// If the TAP cannot be created or a port is in use. The text has the remedy.
-    pub fn start(
+    pub fn open(
         config: &DatapathConfig,
+        opened: Option<Opened>,
         probes: &mpsc::Sender<ProbeArrival>,
+        kernel_probes: &mpsc::Sender<(IpAddr, KernelProbe)>,
         seals: &mpsc::Sender<SealEvent>,
         group_messages: &mpsc::Sender<Vec<u8>>,
     ) -> anyhow::Result<Self> {
-        hostnet::udp::assert_port_free(config.listen)?;
-        hostnet::udp::assert_port_free(config.sleeve)?;
-        let mut tap = Tap::open(&TapOptions {
-            name: &config.tap,
-            queues: config.queues,
-            vnet_hdr: true,
-            offloads: if config.offloads {
-                Offloads::ALL
-            } else {
-                Offloads::NONE
-            },
-        })?;
+        let (mut tap, sockets) = match opened {
+            Some(opened) => opened.adopt(&config.tap)?,
+            None => (open_tap(config)?, Vec::new()),
+        };
+        let mut inherited = sockets.into_iter();
         let tap_capabilities = tap.capabilities();
         let has_keys = config.sealed || config.seals_on_demand;
         let sealers = has_keys.then(Arc::<Sealers>::default);
@@ -209,10 +221,17 @@ impl Datapath {
         capabilities.extend((!spin.is_zero()).then(|| "spin".to_owned()));
         capabilities.extend(schedule.map(|schedule| format!("nice={}", schedule.nice)));
         let (mut workers, mut prober) = (Vec::new(), None);
+        let (mut idle, mut receiving, mut lane_ports) = (Vec::new(), Vec::new(), Vec::new());
         let filter = Arc::new(HandshakeFilter::new(&config.public));
         let queues: Arc<[TapQueue]> = tap.take_queues().into();
         for own in 0..queues.len() {
-            let sockets = open_sockets(config)?;
+            let mut sockets = open_sockets(config, inherited.next())?;
+            // Workers that share a lane share its port.
+            if let Some(first @ 1..) = own.checked_sub(Lane::BULK_LANES.into()) {
+                sockets.spread[0] = Arc::clone(&lane_ports[first]);
+            }
+            lane_ports.push(Arc::clone(&sockets.spread[0]));
+            receiving.push([&sockets.vxlan, &sockets.sleeve].map(Arc::clone));
             if own == 0 {
                 let (tx, rx) = (sockets.spread[0].capabilities(), &sockets.vxlan);
                 shared
@@ -239,6 +258,7 @@ impl Datapath {
                     own,
                     sockets,
                     probes: probes.clone(),
+                    kernel_probes: kernel_probes.clone(),
                     seals: seals.clone(),
                     sealers: sealers.clone(),
                     filter: Arc::clone(&filter),
@@ -253,6 +273,43 @@ impl Datapath {
             );
             // If there are more workers than CPUs, some share one.
             let cpu = processors.get(own % processors.len().max(1)).copied();
+            idle.push((worker, cpu));
+            workers.push(Running {
+                thread: None,
+                waker,
+                counters,
+                tick,
+            });
+        }
+        let prober = prober.context("the TAP has no queue")?;
+        if let Ok(bulk @ 1..) = u32::try_from(queues.len() - 1)
+            && let Err(error) = prober.sleeve.steer(&mut steering::program(bulk))
+        {
+            tracing::warn!(%error, "steering failed, one worker decrypts each source port");
+        }
+        Ok(Self {
+            tap: tap.name().to_owned(),
+            shared,
+            links,
+            queues,
+            prober,
+            capabilities,
+            tap_flags: tap.flags(),
+            receiving,
+            links_changed: Arc::default(),
+            workers,
+            idle,
+            schedule,
+        })
+    }
+
+    /// Starts the workers.
+    ///
+    /// # Errors
+    /// The kernel refuses a thread.
+    pub fn run(&mut self) -> anyhow::Result<()> {
+        let schedule = self.schedule;
+        for (own, (worker, cpu)) in self.idle.drain(..).enumerate() {
             let thread = std::thread::Builder::new()
                 .name(format!("worker-{own}"))
                 .spawn(move || {
@@ -267,25 +324,10 @@ impl Datapath {
                         tracing::warn!(?schedule, %error, "setting a worker's schedule failed");
                     }
                     worker.run();
-                })
-                .context("start a worker thread")?;
-            workers.push(Running {
-                thread,
-                waker,
-                counters,
-                tick,
-            });
+                });
+            self.workers[own].thread = Some(thread.context("start a worker thread")?);
         }
-        let prober = prober.context("the TAP has no queue")?;
-        Ok(Self {
-            tap: tap.name().to_owned(),
-            shared,
-            links,
-            queues,
-            prober,
-            capabilities,
-            workers,
-        })
+        Ok(())
     }
 
     /// Sets the source address of "packet too big" reports.
@@ -324,9 +366,34 @@ impl Datapath {
 
     /// Replaces the links. MACs behind removed links are forgotten.
     pub fn set_links(&self, links: &[Link]) {
-        self.links.replace(links, &self.shared.macs, |forwarding| {
-            self.shared.forwarding.store(Arc::new(forwarding));
-        });
+        let macs = &self.shared.macs;
+        self.links
+            .replace(links, macs, |new| self.publish_links(new));
+    }
+
+    fn publish_links(&self, forwarding: Forwarding) {
+        self.shared.forwarding.store(Arc::new(forwarding));
+        self.links_changed.notify_one();
+    }
+
+    /// Replaces the links to peers' VXLAN devices. Frames for such a peer take this link, also
+    /// while the peer has no other one.
+    pub fn set_kernel_links(&self, links: Vec<Link>) {
+        let macs = &self.shared.macs;
+        self.links
+            .replace_kernel(links, macs, |new| self.publish_links(new));
+    }
+
+    /// Records where the kernel has seen MACs whose frames do not pass the workers. `None`: behind
+    /// an unknown peer.
+    pub fn learn(&self, seen: impl IntoIterator<Item = (Mac, Option<PeerId>)>) {
+        let (forwarding, now) = (self.shared.forwarding.load(), self.shared.now());
+        for (mac, peer) in seen {
+            match peer.and_then(|peer| forwarding.peer(peer)) {
+                Some(slot) => _ = self.shared.macs.learn(mac, Port::Link(slot), now),
+                None => self.shared.macs.remove(mac),
+            }
+        }
     }
 
     /// The interface for the session layer. `None` without encryption.
@@ -365,16 +432,12 @@ impl Datapath {
     /// The learned MACs, each with its link. None: it is on this node.
     pub fn macs(&self) -> Vec<(MacEntry, Option<LinkKey>)> {
         let entries = self.shared.macs.entries(self.shared.now()).into_iter();
+        let keys = self.links.keys();
         let link = |entry: &MacEntry| match entry.port {
             Port::Local => None,
-            Port::Link(slot) => self.links.key(slot),
+            Port::Link(slot) => keys.get(&slot).copied(),
         };
         entries.map(|entry| (entry, link(&entry))).collect()
-    }
-
-    /// Number of learned MACs.
-    pub fn mac_count(&self) -> usize {
-        self.shared.macs.len()
     }
 
     /// All counters, summed over the workers. The names of drop counters start with `drop_`.
@@ -426,9 +489,9 @@ impl Datapath {
             .collect()
     }
 
-    /// Number of workers, which is also the number of TAP queues.
+    /// Number of workers, without the express worker.
     pub fn queues(&self) -> usize {
-        self.workers.len()
+        self.workers.len() - usize::from(self.shared.conversations.is_needed())
     }
 
     /// Time since the last loop iteration of the slowest worker. Normally at most a second.
@@ -442,7 +505,7 @@ impl Datapath {
         let dead = self
             .workers
             .iter()
-            .any(|worker| worker.thread.is_finished());
+            .any(|worker| worker.thread.as_ref().is_some_and(JoinHandle::is_finished));
         if dead {
             return Duration::MAX;
         }
@@ -457,15 +520,30 @@ impl Drop for Datapath {
         for worker in &self.workers {
             worker.waker.wake();
         }
-        for worker in self.workers.drain(..) {
-            if worker.thread.join().is_err() {
+        for thread in self.workers.drain(..).filter_map(|worker| worker.thread) {
+            if thread.join().is_err() {
                 tracing::error!("worker panicked");
             }
         }
     }
 }
 
-fn open_sockets(config: &DatapathConfig) -> anyhow::Result<Sockets> {
+fn open_tap(config: &DatapathConfig) -> anyhow::Result<Tap> {
+    hostnet::udp::assert_port_free(config.listen)?;
+    hostnet::udp::assert_port_free(config.sleeve)?;
+    Ok(Tap::open(&TapOptions {
+        name: &config.tap,
+        queues: config.queues + usize::from(config.queues > 1),
+        vnet_hdr: true,
+        offloads: if config.offloads {
+            Offloads::ALL
+        } else {
+            Offloads::NONE
+        },
+    })?)
+}
+
+fn open_sockets(config: &DatapathConfig, bound: Option<[OwnedFd; 2]>) -> anyhow::Result<Sockets> {
     let receives = |bind| UdpOptions {
         bind,
         reuse_port: true,
@@ -487,13 +565,20 @@ fn open_sockets(config: &DatapathConfig) -> anyhow::Result<Sockets> {
         ..receives(config.listen)
     };
     let spread = (0..SOCKETS).map(|_| Ok(Arc::new(UdpSocket::bind(&sends)?)));
+    let mut bound = bound.into_iter().flatten();
+    let mut open = |options| match bound.next() {
+        Some(socket) => UdpSocket::adopt(socket, &options).map(Arc::new),
+        None => UdpSocket::bind(&options).map(Arc::new),
+    };
     Ok(Sockets {
-        vxlan: UdpSocket::bind(&receives(config.listen))?,
+        vxlan: open(receives(config.listen))?,
         spread: spread.collect::<anyhow::Result<_>>()?,
-        sleeve: Arc::new(UdpSocket::bind(&UdpOptions {
+        sleeve: open(UdpOptions {
             send_buffer: SEND_BUFFER,
             ..receives(config.sleeve)
-        })?),
+        })?,
+        // No lane, because an inherited socket has the last router's TTL.
+        ttl_of: u8::MAX.into(),
     })
 }
 

@@ -8,7 +8,7 @@ use fastpath::{
     PendingQueries, Resolver, Slot,
 };
 use wire::membership::Groups;
-use wire::{Link, LinkKey, Mac, PeerId, Vni};
+use wire::{Encapsulation, Link, LinkKey, Mac, PeerId, Protection, Vni};
 
 use super::keys::Sealers;
 
@@ -37,6 +37,13 @@ struct State {
     own_groups: Groups,
     /// The groups of other nodes. Nodes without an entry receive all groups.
     groups: BTreeMap<PeerId, Vec<Mac>>,
+    /// The links that the mesh has chosen, and those to peers' VXLAN devices.
+    chosen: Vec<Link>,
+    kernel: BTreeMap<LinkKey, Link>,
+    /// The links of the last router. One stands in until the mesh has chosen another, and ends with
+    /// that.
+    inherited: BTreeMap<LinkKey, Link>,
+    /// All together. A peer that has several has the first of mesh's, inherited and kernel's here.
     links: BTreeMap<LinkKey, Known>,
     /// The counters of links that are gone. They count on if the link returns.
     gone: BTreeMap<LinkKey, Arc<LinkCounters>>,
@@ -46,6 +53,25 @@ struct State {
 }
 
 impl State {
+    /// A link as the workers use it.
+    fn in_use(&self, link: &Link) -> Link {
+        let mut link = match self.kernel.get(&link.key()) {
+            Some(kernel) => redirected(link, kernel),
+            None => link.clone(),
+        };
+        if let Some(last) = self.inherited.get(&link.key()) {
+            // A new link is up before sleeve has answered, and others need that for relaying.
+            if link.relay.is_none() {
+                link.sleeve = link.sleeve.or(last.sleeve);
+            }
+            // The peer may send from an address that has not answered this router yet.
+            link.sources.extend(&last.sources);
+            link.sources.sort_unstable();
+            link.sources.dedup();
+        }
+        link
+    }
+
     fn group_table(&self) -> GroupTable {
         let own = match &self.own_groups {
             Groups::All => &[][..],
@@ -85,12 +111,51 @@ impl Links {
         publish: impl FnOnce(Forwarding),
     ) {
         let mut state = self.lock();
-        let state = &mut *state;
+        let before = std::mem::replace(&mut state.chosen, links.to_vec());
+        if !state.inherited.is_empty() {
+            let chosen: BTreeSet<_> = links.iter().map(Link::key).collect();
+            for key in before.iter().map(Link::key) {
+                if !chosen.contains(&key) {
+                    state.inherited.remove(&key);
+                }
+            }
+        }
+        self.assign_slots(&mut state, macs, publish);
+    }
+
+    /// Changes the links of the last router.
+    pub(super) fn inherit(
+        &self,
+        change: impl FnOnce(&mut BTreeMap<LinkKey, Link>),
+        macs: &MacTable,
+        publish: impl FnOnce(Forwarding),
+    ) {
+        let mut state = self.lock();
+        change(&mut state.inherited);
+        self.assign_slots(&mut state, macs, publish);
+    }
+
+    /// Replaces the links to peers' VXLAN devices.
+    pub(super) fn replace_kernel(
+        &self,
+        links: Vec<Link>,
+        macs: &MacTable,
+        publish: impl FnOnce(Forwarding),
+    ) {
+        let mut state = self.lock();
+        state.kernel = links.into_iter().map(|link| (link.key(), link)).collect();
+        self.assign_slots(&mut state, macs, publish);
+    }
+
+    fn assign_slots(&self, state: &mut State, macs: &MacTable, publish: impl FnOnce(Forwarding)) {
         let known = &mut state.links;
         let mut gone = Vec::new();
-        let wanted: BTreeSet<_> = links.iter().map(Link::key).collect();
+        let mut keys = BTreeSet::new();
+        let others = state.inherited.values().chain(state.kernel.values());
+        let links = state.chosen.iter().chain(others);
+        let links: Vec<_> = links.filter(|link| keys.insert(link.key())).collect();
         known.retain(|key, known| {
-            let stays = wanted.contains(key);
+            let stays = keys.contains(key);
             if !stays {
                 gone.push((*key, known.slot));
                 if state.gone.len() > usize::from(MAX_SLOT) {
@@ -180,7 +245,7 @@ impl Links {
             let sealers = self.sealers.as_ref();
             let sealer = sealers.and_then(|sealers| Some(sealers.get(known.link.peer?)));
             let counters = Arc::clone(&known.counters);
-            let entry = LinkEntry::new(known.link.clone(), sealer, counters);
+            let entry = LinkEntry::new(state.in_use(&known.link), sealer, counters);
             (known.slot, entry)
         });
         let resolver = Resolver::new(Arc::clone(&state.owners), Arc::clone(&state.pending));
@@ -189,12 +254,16 @@ impl Links {
             .with_groups(Arc::new(state.group_table()))
     }
 
-    pub(super) fn key(&self, slot: Slot) -> Option<LinkKey> {
-        self.lock()
-            .links
-            .iter()
-            .find(|(_, known)| known.slot == slot)
-            .map(|(key, _)| *key)
+    pub(super) fn in_use(&self) -> Vec<Link> {
+        let state = self.lock();
+        let links = state.links.values();
+        links.map(|known| state.in_use(&known.link)).collect()
+    }
+
+    pub(super) fn keys(&self) -> BTreeMap<Slot, LinkKey> {
+        let state = self.lock();
+        let links = state.links.iter();
+        links.map(|(key, known)| (known.slot, *key)).collect()
     }
 
     pub(super) fn totals(&self) -> Vec<(Link, LinkTotals)> {
@@ -215,6 +284,21 @@ impl Links {
     fn lock(&self) -> MutexGuard<'_, State> {
         // Every change leaves the state consistent, even if a thread panicked.
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A peer's link whose frames go to its VXLAN device. It receives and relays as before.
+fn redirected(link: &Link, kernel: &Link) -> Link {
+    let is_sleeve = link.encapsulation == Encapsulation::Sleeve;
+    let direct = link.relay.is_none().then(|| link.endpoint.ip());
+    Link {
+        protection: match link.protection {
+            Protection::Clear => Protection::Clear,
+            Protection::Sealed | Protection::Trusted(_) => kernel.protection,
+        },
+        sleeve: link.sleeve.or(is_sleeve.then_some(link.endpoint)),
+        sources: link.sources.iter().copied().chain(direct).collect(),
+        ..kernel.clone()
     }
 }
 
@@ -251,10 +335,40 @@ mod tests {
         assert_eq!(macs.lookup(Mac([4; 6])), None);
         // A freed slot is not reused at once.
         assert_eq!(
-            (links.key(1 - two), links.key(2)),
+            (links.keys().remove(&(1 - two)), links.keys().remove(&2)),
             (None, Some(link(3).key()))
         );
         assert_eq!(published[1].flood().len(), 2);
+    }
+
+    #[test]
+    fn inherited_link_stands_in_until_the_mesh_has_had_its_own() {
+        let (links, macs) = (
+            Links::new(Vni::DEFAULT, PeerId([0xee; 8]), None, false),
+            MacTable::new(16),
+        );
+        let sleeve = Some(SocketAddr::from(([192, 0, 2, 1], 6783)));
+        let with_old = |link| Link {
+            sleeve,
+            sources: vec![[192, 0, 2, 9].into()],
+            ..link
+        };
+        let old = [with_old(link(1)), link(2)].map(|link| (link.key(), link));
+        links.inherit(|all| all.extend(old), &macs, |_| ());
+        let (slots, new) = (
+            links.keys(),
+            Link {
+                mtu: 1400,
+                ..link(1)
+            },
+        );
+        links.replace(std::slice::from_ref(&new), &macs, |_| ());
+        assert_eq!(links.in_use(), [with_old(new), link(2)]);
+        assert_eq!(links.keys(), slots);
+        links.replace(&[], &macs, |_| ());
+        assert_eq!(links.in_use(), [link(2)]);
+        links.inherit(BTreeMap::clear, &macs, |_| ());
+        assert_eq!(links.in_use(), []);
     }
 
     #[test]
@@ -295,7 +409,11 @@ mod tests {
         };
         let mut forwarding = links.initial();
         links.replace(&[sealed], &macs, |snapshot| forwarding = snapshot);
-        let mut egress = fastpath::Egress::new(1, fastpath::TrainLimits::default());
+        let mut egress = fastpath::Egress::new(
+            1,
+            wire::sleeve::Lane::BULK,
+            fastpath::TrainLimits::default(),
+        );
         let counters = fastpath::Counters::default();
         let context = fastpath::BatchContext {
             forwarding: &forwarding,
@@ -342,5 +460,43 @@ mod tests {
         assert_eq!(slots(&tables()), (None, vec![0, 1]));
         links.set_groups([(None, Groups::new([group]))], |_| ());
         assert_eq!(slots(&tables()), (Some(vec![]), vec![0, 1]));
+    }
+
+    /// Frames take the kernel link whatever the mesh says, and keep their slot meanwhile.
+    #[test]
+    fn a_kernel_link_outlasts_the_link_of_the_mesh() {
+        let links = Links::new(Vni::DEFAULT, PeerId([9; 8]), None, true);
+        let (macs, id) = (MacTable::new(16), PeerId([1; 8]));
+        let at = |port| SocketAddr::from(([192, 0, 2, 1], port));
+        let kernel = Link {
+            protection: Protection::Trusted(at(0).ip()),
+            ..Link::vxlan(Some(id), at(6786), 1450)
+        };
+        let sealed = Link {
+            encapsulation: Encapsulation::Sleeve,
+            protection: Protection::Sealed,
+            ..Link::vxlan(Some(id), at(6783), 1414)
+        };
+        let published = |endpoint: Option<SocketAddr>, relay: Option<SocketAddr>| {
+            move |forwarding: Forwarding| {
+                let link = forwarding.peer(id).and_then(|slot| forwarding.link(slot));
+                assert_eq!(link.map(|entry| entry.link.endpoint), endpoint);
+                assert_eq!(forwarding.relay(id).map(|(_, to)| to), relay);
+                assert_eq!(
+                    forwarding.allows_vxlan(id, at(0).ip()),
+                    endpoint == Some(at(6786))
+                );
+            }
+        };
+        links.replace_kernel(vec![kernel], &macs, published(Some(at(6786)), None));
+        let mac = Mac([2, 0, 0, 0, 0, 1]);
+        macs.learn(mac, Port::Link(0), 0);
+        let mesh = [sealed];
+        links.replace(&mesh, &macs, published(Some(at(6786)), Some(at(6783))));
+        links.replace(&[], &macs, published(Some(at(6786)), None));
+        links.replace(&mesh, &macs, drop);
+        links.replace_kernel(Vec::new(), &macs, published(Some(at(6783)), Some(at(6783))));
+        assert_eq!(macs.lookup(mac), Some(Port::Link(0)));
+        links.replace(&[], &macs, published(None, None));
     }
 }

@@ -2,7 +2,7 @@
 //! are sent from the same sockets as frames.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use fastpath::{Arrival, ControlSink, Counters, DropReason, KeyEvent, Sealer};
@@ -10,6 +10,7 @@ use hostnet::udp::UdpSocket;
 use mesh::noise::{HandshakeFilter, Screened};
 use nix::errno::Errno;
 use tokio::sync::{Notify, mpsc};
+use wire::kernel_probe::KernelProbe;
 use wire::{Encapsulation, PeerId, Vni, sleeve, vxlan};
 
 use super::Shared;
@@ -36,6 +37,7 @@ pub struct ProbeArrival {
 #[derive(Debug)]
 pub(super) struct ProbeQueue<'a> {
     pub(super) queue: &'a mpsc::Sender<ProbeArrival>,
+    pub(super) kernel: &'a mpsc::Sender<(IpAddr, KernelProbe)>,
     pub(super) seals: &'a mpsc::Sender<SealEvent>,
     pub(super) sealers: Option<&'a Sealers>,
     pub(super) filter: &'a HandshakeFilter,
@@ -51,6 +53,12 @@ impl ControlSink for ProbeQueue<'_> {
             frame: probe.frame.to_vec(),
         };
         if self.queue.try_send(arrival).is_err() {
+            self.counters.drop(DropReason::ProbeQueueFull, 1);
+        }
+    }
+
+    fn kernel_probe(&mut self, source: IpAddr, probe: KernelProbe) {
+        if self.kernel.try_send((source, probe)).is_err() {
             self.counters.drop(DropReason::ProbeQueueFull, 1);
         }
     }
@@ -195,6 +203,7 @@ mod tests {
         let counters = Counters::default();
         let mut probes = ProbeQueue {
             queue: &queue,
+            kernel: &mpsc::channel(1).0,
             seals: &seals,
             sealers: None,
             filter: &HandshakeFilter::new(&[1; 32]),
@@ -229,6 +238,7 @@ mod tests {
         let counters = Counters::default();
         let mut control = ProbeQueue {
             queue: &queue,
+            kernel: &mpsc::channel(1).0,
             seals: &seals,
             sealers: None,
             filter: &HandshakeFilter::new(&[1; 32]),

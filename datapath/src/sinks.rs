@@ -3,40 +3,53 @@
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use arrayvec::ArrayVec;
-use fastpath::{Counters, DropReason, Forwarding, FrameSink, MAX_PARTS, Train, TrainSink, VnetHdr};
+use fastpath::{
+    Counters, DropReason, Forwarding, FrameSink, MAX_PARTS, SourcePort, Train, TrainSink, VnetHdr,
+};
 use hostnet::poll::{PollFd, PollFlags};
 use hostnet::tap::TapQueue;
 use hostnet::udp::UdpSocket;
 use nix::errno::Errno;
 use tokio::sync::mpsc;
+use wire::sleeve::Lane;
 use wire::{Encapsulation, PeerId, flow};
 
+use super::Shared;
+use super::conversations::{Conversations, Window};
 use super::keys::SealEvent;
-
-use super::conversations::Conversations;
 
 /// A worker's sockets.
 #[derive(Debug)]
 pub(super) struct Sockets {
     /// Receives VXLAN.
-    pub(super) vxlan: UdpSocket,
-    /// Send VXLAN, each from its own port. At least one.
+    pub(super) vxlan: Arc<UdpSocket>,
+    /// Send VXLAN, each from its own port. The first also sends the worker's lane.
     pub(super) spread: Vec<Arc<UdpSocket>>,
     /// Sends and receives sleeve.
     pub(super) sleeve: Arc<UdpSocket>,
+    /// The lane for which its TTL is set.
+    pub(super) ttl_of: AtomicU8,
 }
 
+/// The TTL of a lane is this plus its number.
+const TTL: u8 = 64;
+
 impl Sockets {
-    /// The socket for a train.
-    fn of(&self, train: &Train<'_>) -> &UdpSocket {
-        match train.encapsulation {
-            Encapsulation::Vxlan => &self.spread[train.socket % self.spread.len()],
-            Encapsulation::Sleeve => &self.sleeve,
+    /// The sleeve socket, with the TTL of a lane. Otherwise the peer's GRO would merge datagrams of
+    /// several lanes, and one worker would get them all.
+    fn sleeve_for(&self, lane: Lane) -> &UdpSocket {
+        if self.ttl_of.load(Relaxed) != lane.0 {
+            self.ttl_of.store(lane.0, Relaxed);
+            let ttl = (lane != Lane::NONE).then_some(TTL + lane.0);
+            if let Err(error) = self.sleeve.set_hop_limit(ttl) {
+                tracing::debug!(%error, "setting the TTL failed");
+            }
         }
+        &self.sleeve
     }
 }
 
@@ -51,6 +64,7 @@ pub(super) struct Underlay<'a> {
     use_segmentation: &'a AtomicBool,
     /// Remaining time that this batch may wait for space in the send buffers.
     patience: Duration,
+    now: u32,
 }
 
 /// Maximum wait per batch for space in the send buffers. Without a wait, short bursts would be lost
@@ -63,15 +77,33 @@ impl<'a> Underlay<'a> {
         forwarding: &'a Forwarding,
         counters: &'a Counters,
         seals: &'a mpsc::Sender<SealEvent>,
-        use_segmentation: &'a AtomicBool,
+        shared: &'a Shared,
     ) -> Self {
         Self {
             sockets,
             forwarding,
             counters,
             seals,
-            use_segmentation,
+            use_segmentation: &shared.use_segmentation,
             patience: PATIENCE,
+            now: shared.now(),
+        }
+    }
+
+    /// The socket for a train.
+    fn socket(&self, train: &Train<'_>) -> &'a UdpSocket {
+        let (sockets, spread) = (self.sockets, &self.sockets.spread);
+        if train.encapsulation == Encapsulation::Vxlan {
+            return &spread[train.socket % spread.len()];
+        }
+        let SourcePort { own, check } = SourcePort::of(train, self.forwarding, self.now);
+        if let Some(check) = check {
+            // An error is a check that fails.
+            let _ = spread[0].send_train_retrying(train.endpoint, &check, 0);
+        }
+        match own {
+            true => &spread[0],
+            false => sockets.sleeve_for(Lane::of(train.bytes)),
         }
     }
 }
@@ -149,7 +181,7 @@ impl Underlay<'_> {
         bytes: &[u8],
         segment_len: usize,
     ) -> io::Result<()> {
-        let socket = self.sockets.of(train);
+        let socket = self.socket(train);
         let segment_len = u16::try_from(segment_len).unwrap_or(0);
         match socket.send_train_retrying(train.endpoint, bytes, segment_len) {
             Err(error) if error.kind() == ErrorKind::WouldBlock && !self.patience.is_zero() => {
@@ -191,22 +223,39 @@ fn reason(error: &io::Error) -> DropReason {
 pub(super) struct TapWriter<'a> {
     queues: &'a [TapQueue],
     conversations: &'a Conversations,
+    window: Window,
     counters: &'a Counters,
     /// Whether the TAP rejected a coalesced frame as invalid.
     pub(super) rejected_coalesced: bool,
 }
 
 impl<'a> TapWriter<'a> {
-    pub(super) fn new(
-        queues: &'a [TapQueue],
-        conversations: &'a Conversations,
-        counters: &'a Counters,
-    ) -> Self {
+    pub(super) fn new(queues: &'a [TapQueue], shared: &'a Shared, counters: &'a Counters) -> Self {
         Self {
             queues,
-            conversations,
+            conversations: &shared.conversations,
+            window: Window::at(shared.started.elapsed()),
             counters,
             rejected_coalesced: false,
+        }
+    }
+
+    /// Counts a frame that was read from the queue `own`, and moves its flow if necessary.
+    pub(super) fn was_read(&self, frame: &[u8], own: usize) {
+        /// Enough for the headers that the kernel's flow hash reads.
+        const HEADERS: usize = 128;
+        const MACS: usize = 12;
+        if !self.conversations.is_needed() {
+            return;
+        }
+        let hash = flow::symmetric(frame);
+        if let Some(queue) = self.conversations.read(hash, frame.len(), own, self.window)
+            && let Some(rest) = frame.get(MACS..frame.len().min(HEADERS))
+        {
+            // The TAP learns the flow from this frame. The bridge drops it for its MAC addresses.
+            let header = VnetHdr::PLAIN.bytes();
+            let parts = [&header[..], &[0; MACS], rest];
+            let _ = self.queues[queue].write_vectored(&parts.map(IoSlice::new));
         }
     }
 
@@ -224,7 +273,10 @@ impl FrameSink for TapWriter<'_> {
         let queue = match (self.queues, parts) {
             ([one], _) | ([one, ..], [] | [_]) => one,
             // The second part has all headers that the hash reads.
-            (queues, [_, frame, ..]) => &queues[self.conversations.queue(flow::symmetric(frame))],
+            (queues, [_, frame, ..]) => {
+                let (hash, len) = (flow::symmetric(frame), parts.iter().map(|part| part.len()));
+                &queues[self.conversations.write(hash, len.sum(), self.window)]
+            }
             ([], _) => return,
         };
         let coalesced = parts

@@ -21,7 +21,7 @@ pub(super) fn granted(window: Duration) -> Duration {
     if !window.is_zero() && is_limited() {
         tracing::info!(
             ?window,
-            "busy polling disabled: the router's control group has a CPU quota (cpu.max). \
+            "busy polling disabled: the router's cgroup has a CPU quota (cpu.max). \
              Remove the quota, or set --spin to off"
         );
         return Duration::ZERO;

@@ -1,9 +1,10 @@
 //! The main loop of a worker.
 
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use fastpath::{
@@ -15,9 +16,12 @@ use hostnet::tap::{TapCapabilities, TapQueue};
 use hostnet::udp::RecvBatch;
 use mesh::noise::HandshakeFilter;
 use tokio::sync::mpsc;
-use wire::{Encapsulation, flow};
+use wire::Encapsulation;
+use wire::kernel_probe::KernelProbe;
+use wire::sleeve::Lane;
 
 use super::Shared;
+use super::conversations::{EXPRESS, Saturation};
 use super::keys::{SealEvent, Sealers};
 use super::moderation::Moderation;
 use super::probes::{ProbeArrival, ProbeQueue};
@@ -55,6 +59,8 @@ pub(super) struct Parts {
     pub(super) sockets: Sockets,
     /// Queue for received probes.
     pub(super) probes: mpsc::Sender<ProbeArrival>,
+    /// Queue for received frames about the kernel's VXLAN devices.
+    pub(super) kernel_probes: mpsc::Sender<(IpAddr, KernelProbe)>,
     /// Queue for key events.
     pub(super) seals: mpsc::Sender<SealEvent>,
     /// The keys of all peers, if there is encryption.
@@ -67,20 +73,22 @@ pub(super) struct Parts {
 }
 
 impl Parts {
+    /// The lane in which the worker seals. A single worker also has the streams.
+    fn lane(&self) -> Lane {
+        match self.own {
+            EXPRESS if self.queues.len() > 1 => Lane::EXPRESS,
+            own => Lane::bulk(own.saturating_sub(1)),
+        }
+    }
+
     /// The sink for trains of one batch.
     fn underlay<'a>(
         &'a self,
         forwarding: &'a Forwarding,
         counters: &'a Counters,
-        use_segmentation: &'a AtomicBool,
+        shared: &'a Shared,
     ) -> Underlay<'a> {
-        Underlay::new(
-            &self.sockets,
-            forwarding,
-            counters,
-            &self.seals,
-            use_segmentation,
-        )
+        Underlay::new(&self.sockets, forwarding, counters, &self.seals, shared)
     }
 }
 
@@ -145,8 +153,11 @@ impl Worker {
             tcp: tap.csum && tap.tso4 && tap.tso6,
             udp: tap.uso,
         };
+        // The last router has counted those of its time.
+        let sockets = [&parts.sockets.vxlan, &parts.sockets.sleeve];
+        let dropped = sockets.map(|socket| socket.dropped().unwrap_or_default());
         Self {
-            egress: Egress::new(parts.sockets.spread.len(), limits),
+            egress: Egress::new(parts.sockets.spread.len(), parts.lane(), limits),
             ingress: Ingress::new(takes),
             parts,
             shared,
@@ -156,13 +167,19 @@ impl Worker {
             batches: [RecvBatch::new(SMALL_RUNS), RecvBatch::new(FULL_RUNS)],
             full: false,
             moderation: Moderation::new(Instant::now()),
-            dropped: [0; 2],
+            dropped,
             predictor: SpinPredictor::default(),
         }
     }
 
     /// Runs until it is stopped or the TAP is deleted.
     pub(super) fn run(mut self) {
+        if let Err(TapGone) = self.forward() {
+            tracing::error!("TAP deleted, worker stopped");
+        }
+    }
+
+    fn forward(&mut self) -> Result<(), TapGone> {
         if let Err(error) = hostnet::poll::disable_timer_slack() {
             tracing::debug!(%error, "setting the timer slack failed");
         }
@@ -171,7 +188,13 @@ impl Worker {
             vxlan: true,
             sleeve: true,
         };
+        let mut saturation = (self.parts.lane() == Lane::EXPRESS).then(Saturation::default);
+        let mut waited = Duration::ZERO;
         while !self.shared.stop.load(Relaxed) {
+            if let Some(saturation) = &mut saturation {
+                let (waited, now) = (std::mem::take(&mut waited), self.shared.started.elapsed());
+                saturation.turn(waited, now, &self.shared.conversations);
+            }
             let now = self.shared.now();
             if self.tick.swap(now, Relaxed) != now {
                 self.count_dropped();
@@ -180,11 +203,13 @@ impl Worker {
             if self.shared.resume.load(Relaxed) && self.shared.resume.swap(false, Relaxed) {
                 self.resume();
             }
-            // A direction that reached its limit continues in the next turn, without a `poll`.
             ready.tap = ready.tap && self.drain_tap();
             ready.vxlan = ready.vxlan && self.drain_underlay(Encapsulation::Vxlan);
             ready.sleeve = ready.sleeve && self.drain_underlay(Encapsulation::Sleeve);
             if ready.any() {
+                // One direction has reached its limit. Without a `poll`, a flood there would starve
+                // the others.
+                ready = self.wait(Duration::ZERO)?;
                 continue;
             }
             let began = Instant::now();
@@ -194,31 +219,24 @@ impl Worker {
             };
             if let Spun::Found(now) = spun {
                 self.predictor.waited(Wait::Spun);
-                ready = now;
+                (ready, waited) = (now, began.elapsed());
                 continue;
             }
-            match self.sleep() {
-                Ok(now) => {
-                    ready = now;
-                    let time = began.elapsed();
-                    self.predictor.waited(match spun {
-                        Spun::NotFound => Wait::NotFound(time),
-                        Spun::Not | Spun::Found(_) => Wait::Slept(time),
-                    });
-                }
-                Err(TapGone) => {
-                    tracing::error!("TAP deleted, worker stopped");
-                    return;
-                }
-            }
+            ready = self.sleep()?;
+            waited = began.elapsed();
+            self.predictor.waited(match spun {
+                Spun::NotFound => Wait::NotFound(waited),
+                Spun::Not | Spun::Found(_) => Wait::Slept(waited),
+            });
         }
+        Ok(())
     }
 
     /// Counts the datagrams that the kernel dropped since the last call because a receive buffer
     /// was full.
     fn count_dropped(&mut self) {
         let Sockets { vxlan, sleeve, .. } = &self.parts.sockets;
-        for (socket, before) in [vxlan, &**sleeve].into_iter().zip(&mut self.dropped) {
+        for (socket, before) in [vxlan, sleeve].into_iter().zip(&mut self.dropped) {
             if let Ok(dropped) = socket.dropped() {
                 let since = dropped.wrapping_sub(*before);
                 *before = dropped;
@@ -303,8 +321,8 @@ impl Worker {
             ..
         } = self;
         let forwarding = shared.forwarding.load();
-        let mut underlay = parts.underlay(&forwarding, counters, &shared.use_segmentation);
-        let mut tap = TapWriter::new(&parts.queues, &shared.conversations, counters);
+        let mut underlay = parts.underlay(&forwarding, counters, shared);
+        let mut tap = TapWriter::new(&parts.queues, shared, counters);
         let context = shared.batch(&forwarding, counters);
         let mut batch = egress.batch(context, &mut underlay, &mut tap);
         batch.resume();
@@ -323,10 +341,11 @@ impl Worker {
             ..
         } = self;
         let forwarding = shared.forwarding.load();
-        let mut underlay = parts.underlay(&forwarding, counters, &shared.use_segmentation);
-        let mut tap = TapWriter::new(&parts.queues, &shared.conversations, counters);
+        let mut underlay = parts.underlay(&forwarding, counters, shared);
+        let mut tap = TapWriter::new(&parts.queues, shared, counters);
         let context = shared.batch(&forwarding, counters);
         let mut batch = egress.batch(context, &mut underlay, &mut tap);
+        let flows = TapWriter::new(&parts.queues, shared, counters);
         let (mut reads, mut datagrams) = (0, 0);
         let (mut patient, mut counted) = (true, 0);
         let more = loop {
@@ -336,12 +355,7 @@ impl Worker {
             match parts.queues[parts.own].read(buffer) {
                 Ok(len) => {
                     let read = &mut buffer[..len];
-                    if shared.conversations.is_needed()
-                        && let Some(frame) = read.get(VnetHdr::LEN..)
-                    {
-                        let conversation = flow::symmetric(frame);
-                        shared.conversations.remember_queue(conversation, parts.own);
-                    }
+                    flows.was_read(read.get(VnetHdr::LEN..).unwrap_or_default(), parts.own);
                     datagrams += batch.frame(read);
                     reads += 1;
                 }
@@ -386,10 +400,11 @@ impl Worker {
             ..
         } = self;
         let forwarding = shared.forwarding.load();
-        let mut underlay = parts.underlay(&forwarding, counters, &shared.use_segmentation);
-        let mut tap = TapWriter::new(&parts.queues, &shared.conversations, counters);
+        let mut underlay = parts.underlay(&forwarding, counters, shared);
+        let mut tap = TapWriter::new(&parts.queues, shared, counters);
         let mut control = ProbeQueue {
             queue: &parts.probes,
+            kernel: &parts.kernel_probes,
             seals: &parts.seals,
             sealers: parts.sealers.as_deref(),
             filter: &parts.filter,
@@ -397,7 +412,7 @@ impl Worker {
         };
         let socket = match encapsulation {
             Encapsulation::Vxlan => &parts.sockets.vxlan,
-            Encapsulation::Sleeve => &*parts.sockets.sleeve,
+            Encapsulation::Sleeve => &parts.sockets.sleeve,
         };
         let mut more = true;
         for _ in 0..UDP_BUDGET {

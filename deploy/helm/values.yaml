@@ -1,22 +1,46 @@
-# What is empty here is as in weft.yaml, a link to the manifest for kubectl.
+# An empty value leaves weft.yaml, the manifest for kubectl, as it is. In a map, null removes an
+# entry of the manifest. Quote text that looks like a number or a boolean: YAML reads 1.10 as 1.1,
+# 007 as 7 and no as false.
 
 image:
   repository: ""
   tag: ""
+  # Such as sha256:0123... It outranks the tag.
+  digest: ""
   pullPolicy: ""
 imagePullSecrets: []
 
-# The cluster's password. If it is empty, the first router generates one. docs/security.md has the
-# steps to change it.
+# The cluster's password. A second line is accepted from other nodes too. With neither this nor
+# existingSecret, the first router generates one. See "Password" in docs/install.md.
 password: ""
+# A Secret of yours in kube-system that holds the password, and its key if that is not "password".
+existingSecret: ""
+existingSecretKey: ""
 
 # Variables of docs/settings.md, such as WEFT_RANGE: 10.80.0.0/12. Choose the range before the
 # first installation.
 settings: {}
 
-# Pods of a node without weft have no network, so weft tolerates everything.
+# Where the nodes' container runtime looks for CNI plugins (/opt/cni/bin) and for their
+# configuration (/etc/cni/net.d).
+cni:
+  binDir: ""
+  confDir: ""
+
+# Pods of a node without weft have no network, so by default weft runs on every Linux node and
+# tolerates every taint. With tolerations of your own, it tolerates those and the taints that
+# Kubernetes gives to new nodes and to the control plane.
 tolerations: []
+nodeSelector: {}
+
+# Of the router. Merged with its requests of 100m CPU and 64Mi memory.
 resources: {}
+
+# Of the DaemonSet. The default is a rolling update, one node at a time. With
+# rollingUpdate.maxSurge, encrypted traffic goes on meanwhile (docs/install.md).
+updateStrategy: {}
+annotations: {}
+podAnnotations: {}
 
 # Adds what docs/monitoring.md describes, for the Prometheus operator.
 monitoring:

@@ -22,7 +22,7 @@ spec:
             severity: critical
           annotations:
             summary: 'No node reaches the router of {{ $labels.peer }}'
-            description: '`weft status` on any other node gives the reason. If the node is gone for good, delete its Node, or run `weft rmpeer {{ $labels.peer }}` and `weft forget` for its address.'
+            description: '`weft status` on any other node gives the reason. If the node is permanently gone, delete its Node, or run `weft rmpeer {{ $labels.peer }}` and `weft forget` for its address.'
         - alert: WeftLinkDown
           # Only links that were down all the time: an update restarts one router after the other.
           expr: |
@@ -43,6 +43,15 @@ spec:
           annotations:
             summary: '{{ $labels.instance }} has degraded links ({{ $value }})'
             description: 'They lose packets or only carry small ones. `weft status links` on the node shows each path with its loss and MTU.'
+        - alert: WeftLinkLoss
+          # Each value covers 32 probes, so a few percent only show in the average.
+          expr: count by (instance) (avg_over_time(weft_link_loss_ratio[10m]) > 0.02) > 0
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }} has links that lose packets steadily ({{ $value }})'
+            description: '`weft status --all` names the node that they share, and a pod that fills them.'
         - alert: WeftNotReady
           expr: weft_ready == 0
           for: 5m
@@ -70,7 +79,7 @@ spec:
             severity: warning
           annotations:
             summary: 'Less than 10 % of the pods'' addresses are free'
-            description: '`weft status ipam` shows which node owns them. Addresses of nodes that are gone for good become free when their Node is deleted, or by `weft rmpeer`.'
+            description: '`weft status ipam` shows which node owns them. Addresses of nodes that are permanently gone become free when their Node is deleted, or by `weft rmpeer`.'
         - alert: WeftMetricsMissing
           expr: absent(weft_build_info)
           for: 10m
@@ -90,7 +99,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: kubernetes api'
-            description: 'the API server cannot be used for more than 30 s. What runs goes on; nodes that join or leave are not seen. `weft status` on the node shows the text.'
+            description: 'the API server cannot be used for more than 30 s. Running pods are not affected; nodes that join or leave are not noticed. `weft status` on the node shows the text.'
         - alert: WeftPacketRules
           expr: weft_conditions{condition="packet_rules"} > 0
           for: 5m
@@ -98,7 +107,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach the outside'
-            description: 'nftables refuses: nothing is masqueraded, no pod is held to its address. `weft status` on the node shows the text.'
+            description: 'the kernel refuses weft''s nftables rules: masquerading and source address filtering are off. `weft status` on the node shows the text.'
         - alert: WeftForwardingBlocked
           expr: weft_conditions{condition="forwarding_blocked"} > 0
           for: 5m
@@ -171,6 +180,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: pods of another node cannot be reached'
             description: 'packets from this node, or from its test endpoint, do not reach the endpoint of another node, although the link is up. The text says what to do. `weft status` on the node shows the text.'
+        - alert: WeftPathMtu
+          expr: weft_conditions{condition="path_mtu"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: path mtu'
+            description: 'the network to another node carries less than the pods'' MTU. Pods are told by ICMP, so TCP works, but more slowly. Raise the MTU of that network, or lower `WEFT_MTU` on all nodes. `weft status` on the node shows the text.'
         - alert: WeftPodUnknown
           expr: weft_conditions{condition="pod_unknown"} > 0
           for: 5m
@@ -178,7 +195,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: a pod is isolated'
-            description: 'the record of a running pod is lost, so policies isolate it. Pods of Kubernetes recover by themselves when the API server has named them. Start other containers anew. `weft status` on the node shows the text.'
+            description: 'the record of a running pod is lost, so policies isolate it. Pods of Kubernetes recover by themselves when the API server has named them. Recreate other containers. `weft status` on the node shows the text.'
         - alert: WeftBridgeNetfilter
           expr: weft_conditions{condition="bridge_netfilter"} > 0
           for: 5m
@@ -194,7 +211,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: conntrack nearly full'
-            description: 'more than 90 % of the kernel''s table of tracked connections is in use. When it is full, new connections fail. Look for a pod that opens very many, or run the command in the text. In Kubernetes, kube-proxy sets the limit when it starts: set `conntrack.maxPerCore` in its configuration, too. `weft status` on the node shows the text.'
+            description: 'more than 90 % of the conntrack table is in use. When it is full, new connections fail. Look for a pod that opens very many, or run the command in the text. In Kubernetes, kube-proxy sets the limit when it starts: set `conntrack.maxPerCore` in its configuration, too. `weft status` on the node shows the text.'
         - alert: WeftConntrackFull
           expr: weft_conditions{condition="conntrack_full"} > 0
           for: 5m
@@ -202,7 +219,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: some new connections fail'
-            description: 'the kernel''s table of tracked connections is full, so some new connections of pods and of the node fail. Do as for `conntrack_nearly_full`. `weft status` on the node shows the text.'
+            description: 'the conntrack table is full, so some new connections of pods and of the node fail. Do as for `conntrack_nearly_full`. `weft status` on the node shows the text.'
         - alert: WeftPoliciesNotEnforced
           expr: weft_conditions{condition="policies_not_enforced"} > 0
           for: 5m
@@ -218,7 +235,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: network policies cannot be read'
-            description: 'the router may not read network policies, namespaces or pods: apply `deploy/weft.yaml` again, which has the rights. `weft status` on the node shows the text.'
+            description: 'the router may not read network policies, namespaces or pods: apply `deploy/weft.yaml` again, which grants the RBAC permissions. `weft status` on the node shows the text.'
         - alert: WeftPoliciesWaiting
           expr: weft_conditions{condition="policies_waiting"} > 0
           for: 5m
@@ -226,7 +243,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: network policies are not enforced yet'
-            description: 'a new node does not enforce policies yet, because a node that runs an older release has not named its pods. Update all nodes. `weft status` on the node shows the text.'
+            description: 'a new node does not enforce policies yet, because a node that runs an older release has not announced its pods. Update all nodes. `weft status` on the node shows the text.'
         - alert: WeftPoliciesWithoutLabels
           expr: weft_conditions{condition="policies_without_labels"} > 0
           for: 5m
@@ -234,7 +251,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: new pods are isolated'
-            description: 'the API server has not told the labels of new pods, so policies isolate them. It ends when the API server answers. `weft status` on the node shows the text.'
+            description: 'the API server has not delivered the labels of new pods, so policies isolate them. It ends when the API server answers. `weft status` on the node shows the text.'
         - alert: WeftPoliciesUnguarded
           expr: weft_conditions{condition="policies_unguarded"} > 0
           for: 5m
@@ -243,6 +260,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: policies unguarded'
             description: 'pods can evade policies with forged addresses: set `WEFT_SPOOF_GUARD=on`. `weft status` on the node shows the text.'
+        - alert: WeftPoliciesIgnored
+          expr: weft_conditions{condition="policies_ignored"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: some network policies are not enforced'
+            description: 'the cluster has AdminNetworkPolicy or BaselineAdminNetworkPolicy objects, which weft does not enforce. The text names them. Rewrite each as a ClusterNetworkPolicy, and delete the original. `weft status` on the node shows the text.'
         - alert: WeftPolicyProblem
           expr: weft_conditions{condition="policy_problem"} > 0
           for: 5m
@@ -266,7 +291,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: some network policies cannot be read'
-            description: 'a file in `--policies` is invalid, cannot be read, or does not apply because of its name. The text says what applies. `weft status` on the node shows the text.'
+            description: 'a file in `--policies` is invalid, cannot be read, or does not apply because of its name, or its disk hangs. The text says what applies. `weft status` on the node shows the text.'
         - alert: WeftPodsNotAnnounced
           expr: weft_conditions{condition="pods_not_announced"} > 0
           for: 5m
@@ -274,7 +299,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: pods not announced'
-            description: 'a pod has more than 16 KB of labels, or the node more than 4,096 pods or 4 MB of labels. Policies of other nodes treat these pods as strangers. `weft status` on the node shows the text.'
+            description: 'a pod has more than 16 KB of labels, or the node more than 4,096 pods or 4 MB of labels. Policies of other nodes do not know the labels of these pods. `weft status` on the node shows the text.'
         - alert: WeftForwardingUnclear
           expr: weft_conditions{condition="forwarding_unclear"} > 0
           for: 5m
@@ -298,7 +323,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods get no IPv6 addresses'
-            description: '`WEFT_RANGE` has both families, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel''s command line, and reboot. `weft status` on the node shows the text.'
+            description: '`WEFT_RANGE` is dual-stack, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel''s command line, and reboot. `weft status` on the node shows the text.'
         - alert: WeftIpv6Range
           expr: weft_conditions{condition="ipv6_range"} > 0
           for: 5m
@@ -322,7 +347,15 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: the CNI plugin cannot be installed'
-            description: 'plugin or configuration cannot be written: full disk, or a read-only directory. In Kubernetes, restart the router''s pod if somebody removed the plugin. `weft status` on the node shows the text.'
+            description: 'plugin or configuration cannot be written: a disk that is full or hangs, or a read-only directory. In Kubernetes, restart the router''s pod if the plugin was removed. `weft status` on the node shows the text.'
+        - alert: WeftCniChain
+          expr: weft_conditions{condition="cni_chain"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: new pods cannot start'
+            description: '`10-weft.conflist` lists a chained plugin that is missing from the CNI plugin directory, or that supports none of the offered CNI versions. Install or update the plugin, or remove its entry. If the runtime finds it in another directory, add a symbolic link. `weft status` on the node shows the text.'
         - alert: WeftDockerNetwork
           expr: weft_conditions{condition="docker_network"} > 0
           for: 5m
@@ -330,7 +363,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: Docker''s containers cannot use the network'
-            description: 'the router cannot make or correct its network in Docker. The text has Docker''s reason. `--docker off` leaves Docker alone. `weft status` on the node shows the text.'
+            description: 'the router cannot create or correct its network in Docker. The text has Docker''s reason. `--docker off` leaves Docker alone. `weft status` on the node shows the text.'
         - alert: WeftDockerApi
           expr: weft_conditions{condition="docker_api"} > 0
           for: 5m
@@ -346,7 +379,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: docker outdated'
-            description: 'the network in Docker has another MTU than weft, or was not made by weft. The text says what to do. `weft status` on the node shows the text.'
+            description: 'the network in Docker has another MTU than weft, or was not created by weft. The text says what to do. `weft status` on the node shows the text.'
         - alert: WeftDockerFull
           expr: weft_conditions{condition="docker_full"} > 0
           for: 5m
@@ -354,7 +387,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: docker full'
-            description: 'all addresses that Docker has on this host are in use, so no further container starts in the network. Start it on another host. `weft status` on the node shows the text.'
+            description: 'all addresses that Docker has on this host are in use, so no more containers start in the network. Start it on another host. `weft status` on the node shows the text.'
         - alert: WeftDockerAddress
           expr: weft_conditions{condition="docker_address"} > 0
           for: 5m
@@ -370,7 +403,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: containers do not find each other by name'
-            description: 'the router cannot answer questions for names: its port is taken, or the kernel refuses the rules. The text says which. `weft status` on the node shows the text.'
+            description: 'the router cannot answer DNS queries: its port is taken, or the kernel refuses the rules. The text says which. `weft status` on the node shows the text.'
         - alert: WeftMtuTooLarge
           expr: weft_conditions{condition="mtu_too_large"} > 0
           for: 5m
@@ -386,7 +419,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: settings invalid'
-            description: 'a router of Kubernetes got invalid settings and goes on with those of its last start. Its pod is not Ready, so a rolling update stops here. Correct the setting that the text names, and restart the router. `weft status` on the node shows the text.'
+            description: 'the router continues with the settings of its last start: it got invalid ones in Kubernetes, or a reload has failed. It is not ready, so a rolling update stops here. Correct what the text names, and restart or reload the router. `weft status` on the node shows the text.'
         - alert: WeftIpamDisk
           expr: weft_conditions{condition="ipam_disk"} > 0
           for: 5m
@@ -394,7 +427,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: addresses cannot be saved to disk'
-            description: 'an address cannot be recorded, so none is handed out or taken back; the text names the file. It goes on by itself when the disk is well. `weft status` on the node shows the text.'
+            description: 'an address cannot be recorded, so none is allocated or released; the text names the file. Allocation resumes when the disk works again. `weft status` on the node shows the text.'
         - alert: WeftStateFull
           expr: weft_conditions{condition="state_full"} > 0
           for: 5m
@@ -402,7 +435,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: state full'
-            description: 'the state directory cannot be written, for example because the disk is full. The router goes on with the last state that it could write, and refuses new pods. The text says what to do. `weft status` on the node shows the text.'
+            description: 'the state directory cannot be written, for example because the disk is full. The router continues with the last state that it could write, and refuses new pods. The text says what to do. `weft status` on the node shows the text.'
         - alert: WeftStateDamaged
           expr: weft_conditions{condition="state_damaged"} > 0
           for: 5m
@@ -474,7 +507,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: ipam unconfirmed'
-            description: 'addresses of a removed node wait until the named nodes confirm that they are free. Remove named nodes that are gone for good, too. `weft status` on the node shows the text.'
+            description: 'addresses of a removed node wait until the named nodes confirm that they are free. Remove named nodes that are permanently gone, too. `weft status` on the node shows the text.'
         - alert: WeftIpamRange
           expr: weft_conditions{condition="ipam_range"} > 0
           for: 5m
@@ -538,7 +571,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: password missing'
-            description: 'the node is no longer given its password and uses the key that it kept, or a new node waits for the password. The text names the cause (docs/security.md#the-password). `weft status` on the node shows the text.'
+            description: 'the node lacks its password and uses the stored key, the disk with the password hangs, or a new node waits for the password. The text names the cause (docs/security.md#the-password). `weft status` on the node shows the text.'
         - alert: WeftPasswordSecret
           expr: weft_conditions{condition="password_secret"} > 0
           for: 5m
@@ -562,7 +595,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: password transition'
-            description: '`--password-transition` is on: frames are in the clear, and nodes without the password are spoken to. Switch it off once all have it. `weft status` on the node shows the text.'
+            description: '`--password-transition` is on: frames are not encrypted, and nodes without the password are accepted. Switch it off once all have it. `weft status` on the node shows the text.'
         - alert: WeftNameInUse
           expr: weft_conditions{condition="name_in_use"} > 0
           for: 5m
@@ -586,4 +619,4 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: two nodes have the same identity'
-            description: 'two nodes have the same identity, because one machine is a copy of the other: the message names both. On the copy, end all containers, stop weft, delete its state directory and start weft. Until then, at most one of them gives out new addresses. It ends a minute after one of them has stopped. `weft status` on the node shows the text.'
+            description: 'two nodes have the same identity, because one machine is a copy of the other: the message names both. On the copy, end all containers, stop weft, delete its state directory and start weft. Until then, at most one of them allocates new addresses. It ends a minute after one of them has stopped. `weft status` on the node shows the text.'

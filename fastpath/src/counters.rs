@@ -109,7 +109,7 @@ drop_reasons! {
     SealReplayed = "seal_replayed" "Encrypted datagram repeated",
     /// A sealed datagram older than the replay window.
     SealTooOld = "seal_too_old" "Encrypted datagram too late",
-    /// A TCP super-frame from a kernel VXLAN peer with a wrong checksum.
+    /// A GSO frame from a kernel VXLAN peer with a wrong checksum.
     PeerTooBig = "peer_too_big" "Damaged TCP from a VXLAN endpoint",
     /// The TAP rejected the frame: it is down, or the kernel had no memory.
     TapRefused = "tap_refused" "Refused by the node's kernel",
@@ -135,7 +135,7 @@ impl Default for Drops {
 #[derive(Debug, Default)]
 pub struct Counters {
     drops: Drops,
-    /// Frames read from the TAP. A super-frame counts as one.
+    /// Frames read from the TAP. A GSO frame counts as one.
     pub(crate) tap_rx_frames: AtomicU64,
     /// Frames written to the TAP. A coalesced frame counts as one.
     pub(crate) tap_tx_frames: AtomicU64,

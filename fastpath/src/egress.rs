@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use wire::sleeve::Lane;
 use wire::{Encapsulation, Mac, Protection, checksum, flow, membership};
 
 use crate::batch::{BatchContext, FrameSink};
@@ -11,7 +12,7 @@ use crate::fragments::Fragments;
 use crate::group_messages::GroupMessages;
 use crate::mac_table::{MacCache, Port};
 use crate::recipients::Recipients;
-use crate::seal::{MAX_COUNTER, Seal, SealKey};
+use crate::seal::{Seal, SealKey};
 use crate::segment::{Sums, SuperFrame};
 use crate::too_big::report;
 use crate::train::{Outbox, TrainLimits, TrainSink};
@@ -23,6 +24,7 @@ pub struct Egress {
     outbox: Outbox,
     cache: MacCache,
     sockets: usize,
+    lane: Lane,
     /// Time of the last batch.
     now: u32,
     /// Number of "packet too big" reports that may still be sent in this second.
@@ -40,12 +42,14 @@ pub struct Egress {
 const REPORTS: u32 = 100;
 
 impl Egress {
-    /// Creates an engine that spreads flows over `sockets` sending sockets (at least one).
-    pub fn new(sockets: usize, limits: TrainLimits) -> Self {
+    /// Creates an engine that spreads flows over `sockets` sending sockets (at least one), and
+    /// seals in this lane.
+    pub fn new(sockets: usize, lane: Lane, limits: TrainLimits) -> Self {
         Self {
             outbox: Outbox::new(limits),
             cache: MacCache::new(),
             sockets: sockets.max(1),
+            lane,
             now: 0,
             reports: REPORTS,
             scratch: Vec::new(),
@@ -259,7 +263,7 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
     /// Sends the queued frames of a link if it has a key.
     fn release(&mut self, slot: Slot, entry: &LinkEntry) {
         let sealer = entry.sealer.as_ref();
-        let Some(sealer) = sealer.filter(|sealer| sealer.is_usable()) else {
+        let Some(sealer) = sealer.filter(|sealer| sealer.is_usable(self.engine.lane)) else {
             return;
         };
         let BatchContext { counters, now, .. } = self.context;
@@ -293,6 +297,8 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
         };
         let protection = entry.link.protection;
         let is_clear = protection == Protection::Clear;
+        let lane = self.engine.lane;
+        let lent;
         let sealing = match &entry.sealer {
             // VXLAN is never encrypted, and neither is sleeve without a sealer.
             _ if entry.link.encapsulation == Encapsulation::Vxlan => {
@@ -303,24 +309,27 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
             }
             None if is_clear => None,
             None => return Err(DropReason::PlainRefused),
-            Some(sealer) => match sealer.sealing() {
-                None if !is_clear => return Err(DropReason::SealNoKey),
-                key => key,
-            },
+            Some(sealer) => {
+                lent = sealer.lend_sealing();
+                match lent.as_ref() {
+                    None if !is_clear => return Err(DropReason::SealNoKey),
+                    key => key,
+                }
+            }
         };
-        if let Some(key) = sealing.as_ref().filter(|key| key.aggregates())
+        if let Some(key) = sealing.filter(|key| key.aggregates())
             && self.engine.outbox.shares(entry, outgoing.len())
         {
             return self.share(outgoing, slot, entry, key);
         }
-        let sealing = sealing.as_deref();
+        let sealing = sealing.map(Arc::as_ref);
         let longest = entry.longest_frame();
         match outgoing {
             Outgoing::Whole(frame) if frame.len() > longest => {
                 self.fragment(frame, key, entry, sealing)
             }
             Outgoing::Whole(frame) => {
-                let mut seal = seal(sealing, 1)?;
+                let mut seal = seal(sealing, lane, 1)?;
                 let (outbox, len) = (&mut self.engine.outbox, frame.len());
                 outbox.put(key, entry, seal.as_mut(), len, self.underlay, |room| {
                     room.copy_from_slice(frame);
@@ -339,7 +348,7 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
                 Ok(datagrams)
             }
             Outgoing::Segmented(whole) => {
-                let mut seal = seal(sealing, whole.count())?;
+                let mut seal = seal(sealing, lane, whole.count())?;
                 // The AEAD tag protects the frame, so a complete checksum would be redundant.
                 let sums = match seal {
                     None => Sums::Complete,
@@ -365,24 +374,38 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
         entry: &LinkEntry,
         key: &Arc<SealKey>,
     ) -> Result<usize, DropReason> {
-        let outbox = &mut self.engine.outbox;
+        let (outbox, lane) = (&mut self.engine.outbox, self.engine.lane);
         match outgoing {
             Outgoing::Whole(frame) => {
-                outbox.share(slot, entry, key, frame.len(), self.underlay, |room| {
-                    room.copy_from_slice(frame);
-                })?;
+                outbox.share(
+                    slot,
+                    entry,
+                    (key, lane),
+                    frame.len(),
+                    self.underlay,
+                    |room| {
+                        room.copy_from_slice(frame);
+                    },
+                )?;
                 Ok(1)
             }
             Outgoing::Segmented(whole) => {
                 // Checked before the first segment is sent: a frame waits for the next key as a
                 // whole.
-                if key.sealed() + whole.count() as u64 > MAX_COUNTER {
+                if key.left(lane) < whole.count() as u64 {
                     return Err(DropReason::SealNoKey);
                 }
                 for i in 0..whole.count() {
-                    outbox.share(slot, entry, key, whole.len(i), self.underlay, |room| {
-                        whole.write(i, room, Sums::Partial);
-                    })?;
+                    outbox.share(
+                        slot,
+                        entry,
+                        (key, lane),
+                        whole.len(i),
+                        self.underlay,
+                        |room| {
+                            whole.write(i, room, Sums::Partial);
+                        },
+                    )?;
                 }
                 Ok(whole.count())
             }
@@ -401,7 +424,7 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
         let identification = flow::hash(frame).wrapping_add(self.engine.fragmented);
         let fragments = Fragments::new(frame, entry.longest_frame(), identification);
         let fragments = fragments.ok_or(DropReason::TooBig)?;
-        let mut seal = seal(sealing, fragments.count())?;
+        let mut seal = seal(sealing, self.engine.lane, fragments.count())?;
         for i in 0..fragments.count() {
             let (outbox, len) = (&mut self.engine.outbox, fragments.len(i));
             outbox.put(key, entry, seal.as_mut(), len, self.underlay, |room| {
@@ -413,11 +436,17 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
 }
 
 /// Reserves counters for `count` datagrams, if they are to be sealed.
-fn seal(sealing: Option<&SealKey>, count: usize) -> Result<Option<Seal<'_>>, DropReason> {
+fn seal(
+    sealing: Option<&SealKey>,
+    lane: Lane,
+    count: usize,
+) -> Result<Option<Seal<'_>>, DropReason> {
     match sealing {
         None => Ok(None),
         // An exhausted key counts as missing.
-        Some(key) => Seal::new(key, count).map(Some).ok_or(DropReason::SealNoKey),
+        Some(key) => Seal::new(key, lane, count)
+            .map(Some)
+            .ok_or(DropReason::SealNoKey),
     }
 }
 

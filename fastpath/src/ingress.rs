@@ -1,9 +1,10 @@
 //! The path from the underlay to the TAP.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use wire::ethernet::{HEADER_LEN, VLAN_TAG_LEN};
+use wire::kernel_probe::{self, KernelProbe};
 use wire::probe::Probe;
 use wire::vxlan::{self, VxlanError};
 use wire::{Encapsulation, PeerId, aggregate, probe, sleeve};
@@ -15,7 +16,7 @@ use crate::forwarding::{Forwarding, Slot};
 use crate::mac_table::{MacCache, MacTable, Port};
 use crate::seal::Sealer;
 use crate::train::{Train, TrainSink};
-use crate::{oversized, relay};
+use crate::{oversized, relay, source_ports};
 
 /// The result of one receive call: a datagram, or with `UDP_GRO` a run of equal ones.
 #[derive(Debug)]
@@ -34,6 +35,9 @@ pub struct Datagram<'a> {
 pub trait ControlSink {
     /// Takes a probe, or drops and counts it.
     fn probe(&mut self, probe: Arrival<'_>);
+    /// Takes a frame about the kernel's VXLAN device of the peer with this address, or drops and
+    /// counts it.
+    fn kernel_probe(&mut self, _source: IpAddr, _probe: KernelProbe) {}
     /// Takes a handshake message, or drops and counts it. The message and its sender are not
     /// authenticated. The default implementation ignores it.
     fn handshake(&mut self, _from: PeerId, _origin: SocketAddr, _message: &[u8]) {}
@@ -189,7 +193,9 @@ enum Content<'a> {
     Frame(Slot, &'a [u8]),
     /// A frame for the router.
     Probe(&'a [u8]),
-    /// Empty: it only proves that the sender has the key.
+    /// A peer's message about a source port.
+    Port(PeerId, [u8; 2]),
+    /// Nothing to deliver, as in an empty datagram that proves that the sender has the key.
     Nothing,
 }
 
@@ -221,6 +227,12 @@ impl<'a> Batch<'_, 'a> {
         }
         for datagram in bytes.chunks(segment_len) {
             let opened = vxlan_frame(datagram, self.forwarding).and_then(|frame| {
+                if let Some(probe) = kernel_probe::parse(frame, self.forwarding.me()) {
+                    if slot.is_some() {
+                        out.control.kernel_probe(source.ip().to_canonical(), probe);
+                    }
+                    return Ok(Content::Nothing);
+                }
                 if let Some(probe) = router_frame(frame)? {
                     return Ok(Content::Probe(probe));
                 }
@@ -353,6 +365,9 @@ impl<'a> Batch<'_, 'a> {
         if frame.is_empty() {
             return Ok(Content::Nothing);
         }
+        if let Some(message) = source_ports::parse(frame) {
+            return Ok(Content::Port(header.source, message));
+        }
         if let Some(frame) = router_frame(frame)? {
             // A peer may only send probes in its own name.
             let forged = |probe: Probe| probe.source != header.source;
@@ -447,6 +462,10 @@ impl<'a> Batch<'_, 'a> {
             Ok(Content::Probe(frame)) => {
                 add(&self.counters.probes, 1);
                 out.control.probe(arrival(frame));
+                return;
+            }
+            Ok(Content::Port(peer, message)) => {
+                source_ports::received(message, peer, self.forwarding, self.now, out.underlay);
                 return;
             }
             Ok(Content::Nothing) => return,

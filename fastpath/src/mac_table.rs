@@ -115,6 +115,14 @@ impl MacTable {
         self.forget(|learned| learned.port == Port::Link(slot));
     }
 
+    /// Removes one address.
+    pub fn remove(&self, mac: Mac) {
+        if self.map.remove(&mac).is_some() {
+            self.len.fetch_sub(1, Relaxed);
+            self.generation.fetch_add(1, Release);
+        }
+    }
+
     fn forget(&self, stale: impl Fn(&Learned) -> bool) {
         let mut gone = 0;
         self.map.retain(|_, learned| {

@@ -6,36 +6,44 @@
 //!
 //! A [`SealKey`] or [`OpenKey`] protects one direction between two peers for one session. All
 //! workers share it. The nonce consists of four zero bytes and the counter, which is unique under
-//! each key. The header is authenticated with a hop limit of zero, because relays change it. There
-//! is no padding, so the length of the frame is visible.
+//! each key: its first byte is the [`Lane`], and each lane counts by itself. The header is
+//! authenticated with a hop limit of zero, because relays change it. There is no padding, so the
+//! length of the frame is visible.
 //!
 //! A [`Sealer`] has the keys for one peer: at most one to seal and three to open. While a session
 //! is replaced, datagrams of the old session can still arrive, and the peer may not use the new one
 //! yet.
 
+mod state;
 mod waiting;
 mod window;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::{ArcSwap, ArcSwapOption, Guard};
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use wire::PeerId;
-use wire::sleeve::{self, COUNTER_LEN, HEADER_LEN, SEAL_LEN, TAG_LEN};
+use wire::sleeve::{self, COUNTER_LEN, HEADER_LEN, Lane, SEAL_LEN, TAG_LEN};
 
 use crate::counters::DropReason;
+use crate::source_ports::SourcePorts;
+pub use state::KeyState;
 use waiting::Waiting;
 use window::Window;
 
 /// Offset of the ciphertext in a sealed datagram.
 pub(crate) const SEALED_FRAME_AT: usize = HEADER_LEN + COUNTER_LEN;
 
-/// Maximum number of datagrams per key. A session is replaced after two minutes, long before it
-/// reaches this limit. The limit keeps block numbers of the replay window within 32 bits, and the
-/// probability of a forgery with AES-GCM below 2^-40 (NIST SP 800-38D appendix C).
+/// Maximum number of datagrams per key and lane. A session is replaced after two minutes, long
+/// before it reaches this limit. The limit keeps block numbers of the replay window within 32 bits,
+/// and the probability of a forgery with AES-GCM below 2^-40 (NIST SP 800-38D appendix C).
 pub const MAX_COUNTER: u64 = 1 << 36;
+/// Position of the lane in a counter.
+const LANE_SHIFT: u32 = u64::BITS - u8::BITS;
+/// Words from one lane's counter to the next: a cache line.
+const STRIDE: usize = 8;
 
 /// An AEAD (RFC 5116). Two peers negotiate one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -75,7 +83,9 @@ pub struct SealKey {
     cipher: Cipher,
     epoch: u16,
     aggregates: bool,
-    next: AtomicU64,
+    lanes: bool,
+    /// The next counter of each lane.
+    state: KeyState,
 }
 
 /// Reserved counters, each to be used for one datagram.
@@ -86,20 +96,39 @@ pub struct Claim {
 }
 
 impl SealKey {
+    /// Words of the counters.
+    pub const WORDS: usize = (Lane::LAST.0 as usize + 1) * STRIDE;
+
     /// Creates a key. `epoch` is the peer's number for it.
     pub fn new(cipher: Cipher, bytes: &[u8; 32], epoch: u16) -> Self {
+        Self::with_state(cipher, bytes, epoch, KeyState::new(Self::WORDS))
+    }
+
+    /// Creates a key that counts in these words. They must be the only counters that the key has
+    /// ever had.
+    ///
+    /// # Panics
+    /// If there are fewer than [`Self::WORDS`].
+    pub fn with_state(cipher: Cipher, bytes: &[u8; 32], epoch: u16, state: KeyState) -> Self {
+        assert!(state.len() >= Self::WORDS, "the words hold all counters");
         Self {
             key: cipher.key(bytes),
             cipher,
             epoch,
             aggregates: false,
-            next: AtomicU64::new(0),
+            lanes: false,
+            state,
         }
     }
 
     /// Sets whether the peer accepts several frames in one datagram. The default is no.
     pub fn aggregating(self, aggregates: bool) -> Self {
         Self { aggregates, ..self }
+    }
+
+    /// Sets whether the peer accepts lanes. By default, all datagrams have [`Lane::NONE`].
+    pub fn with_lanes(self, lanes: bool) -> Self {
+        Self { lanes, ..self }
     }
 
     /// Whether the peer accepts several frames in one datagram.
@@ -117,9 +146,22 @@ impl SealKey {
         self.cipher
     }
 
-    /// Number of datagrams sealed so far, which is also the next counter.
+    /// Number of datagrams sealed so far.
     pub fn sealed(&self) -> u64 {
-        self.next.load(Relaxed)
+        let counters = self.state[..Self::WORDS].iter().step_by(STRIDE);
+        counters.map(|counter| counter.load(Relaxed)).sum()
+    }
+
+    /// Number of datagrams that can still be sealed in a lane.
+    pub(crate) fn left(&self, lane: Lane) -> u64 {
+        MAX_COUNTER.saturating_sub(self.counter(lane).1.load(Relaxed))
+    }
+
+    /// The lane that the peer gets instead of this one, and its counter.
+    fn counter(&self, lane: Lane) -> (Lane, &AtomicU64) {
+        assert!(lane <= Lane::LAST, "only these lanes have a counter");
+        let lane = if self.lanes { lane } else { Lane::NONE };
+        (lane, &self.state[usize::from(lane.0) * STRIDE])
     }
 
     /// Derives the header of a sealed datagram from that of a plain one.
@@ -130,15 +172,21 @@ impl SealKey {
         header
     }
 
-    /// Reserves counters for `count` datagrams. Returns `None` if the key is exhausted.
+    /// Reserves counters for `count` datagrams. Returns `None` if the lane is exhausted.
     ///
-    /// Workers share the counter, so a super-frame reserves all its counters at once. The 64-bit
-    /// counter cannot overflow in practice.
-    pub fn claim(&self, count: u32) -> Option<Claim> {
-        let count = u64::from(count);
-        let next = self.next.fetch_add(count, Relaxed);
+    /// Any thread may use any lane. The 64-bit counter cannot overflow in practice.
+    ///
+    /// # Panics
+    /// If the lane is beyond [`Lane::LAST`].
+    pub fn claim(&self, lane: Lane, count: u32) -> Option<Claim> {
+        let ((lane, counter), count) = (self.counter(lane), u64::from(count));
+        let next = counter.fetch_add(count, Relaxed);
         let end = next.saturating_add(count);
-        (end <= MAX_COUNTER).then_some(Claim { next, end })
+        let first = u64::from(lane.0) << LANE_SHIFT;
+        (end <= MAX_COUNTER).then(|| Claim {
+            next: first + next,
+            end: first + end,
+        })
     }
 
     /// Seals a datagram in place. It must have its header, space for the counter, the frame, and
@@ -183,8 +231,8 @@ pub(crate) struct Seal<'a> {
 
 impl<'a> Seal<'a> {
     /// Reserves counters for `count` datagrams. Returns `None` if the key is exhausted.
-    pub(crate) fn new(key: &'a SealKey, count: usize) -> Option<Self> {
-        let claim = key.claim(u32::try_from(count).ok()?)?;
+    pub(crate) fn new(key: &'a SealKey, lane: Lane, count: usize) -> Option<Self> {
+        let claim = key.claim(lane, u32::try_from(count).ok()?)?;
         Some(Self { key, claim })
     }
 
@@ -204,17 +252,31 @@ pub struct OpenKey {
     key: LessSafeKey,
     epoch: u16,
     window: Window,
-    opened: AtomicU64,
+    /// Whether it has opened a datagram: ever, and since [`Self::take_used`].
+    opened: AtomicBool,
+    used: AtomicBool,
 }
 
 impl OpenKey {
+    /// Words of the replay window.
+    pub const WORDS: usize = window::WORDS;
+
     /// Creates a key. `epoch` is this node's number for it.
     pub fn new(cipher: Cipher, bytes: &[u8; 32], epoch: u16) -> Self {
+        Self::with_state(cipher, bytes, epoch, KeyState::new(Self::WORDS))
+    }
+
+    /// Creates a key with this replay window.
+    ///
+    /// # Panics
+    /// If there are fewer than [`Self::WORDS`].
+    pub fn with_state(cipher: Cipher, bytes: &[u8; 32], epoch: u16, state: KeyState) -> Self {
         Self {
             key: cipher.key(bytes),
             epoch,
-            window: Window::new(),
-            opened: AtomicU64::new(0),
+            window: Window::new(state),
+            opened: AtomicBool::new(false),
+            used: AtomicBool::new(false),
         }
     }
 
@@ -223,9 +285,9 @@ impl OpenKey {
         self.epoch
     }
 
-    /// Number of datagrams opened so far.
-    pub fn opened(&self) -> u64 {
-        self.opened.load(Relaxed)
+    /// Whether it has opened a datagram since the last call.
+    pub fn take_used(&self) -> bool {
+        self.used.swap(false, Relaxed)
     }
 
     /// Opens a datagram in place and returns its frame. The first one shows that the peer uses the
@@ -250,7 +312,9 @@ impl OpenKey {
             .map_err(|_| DropReason::SealBadTag)?;
         // Another worker may have opened a copy in the meantime.
         self.window.take(counter)?;
-        let first = self.opened.fetch_add(1, Relaxed) == 0;
+        // Write only on a change, because workers share the cache line.
+        let set = |flag: &AtomicBool| !flag.load(Relaxed) && !flag.swap(true, Relaxed);
+        let first = set(&self.used) && set(&self.opened);
         Ok(Opened { frame, first })
     }
 }
@@ -283,6 +347,7 @@ pub struct Sealer {
     waiting: Waiting,
     /// One more than the second in which the control plane was last told about a missing key.
     asked: AtomicU32,
+    pub(crate) ports: SourcePorts,
 }
 
 impl Default for Sealer {
@@ -292,6 +357,7 @@ impl Default for Sealer {
             opening: ArcSwap::from_pointee([const { None }; OPEN_KEYS]),
             waiting: Waiting::default(),
             asked: AtomicU32::new(0),
+            ports: SourcePorts::default(),
         }
     }
 }
@@ -309,15 +375,20 @@ impl Sealer {
         self.sealing.store(sealing);
     }
 
-    /// Whether there is a key to seal with that is not exhausted.
-    pub(crate) fn is_usable(&self) -> bool {
+    /// Whether there is a key to seal with whose lane is not exhausted.
+    pub(crate) fn is_usable(&self, lane: Lane) -> bool {
         let key = self.sealing.load();
-        key.as_ref().is_some_and(|key| key.sealed() < MAX_COUNTER)
+        key.as_ref().is_some_and(|key| key.left(lane) > 0)
     }
 
     /// The key to seal with, if there is a session.
     pub fn sealing(&self) -> Option<Arc<SealKey>> {
         self.sealing.load_full()
+    }
+
+    /// The same for one frame. It leaves the reference count alone, which all workers would write.
+    pub(crate) fn lend_sealing(&self) -> Guard<Option<Arc<SealKey>>> {
+        self.sealing.load()
     }
 
     /// Whether there are no keys.
@@ -336,8 +407,18 @@ impl Sealer {
     /// Creates a sealed datagram with this frame for the peer `to`. Returns `None` without a
     /// session.
     pub fn datagram(&self, me: PeerId, to: PeerId, frame: &[u8]) -> Option<Vec<u8>> {
+        self.datagram_in(Lane::CONTROL, me, to, frame)
+    }
+
+    pub(crate) fn datagram_in(
+        &self,
+        lane: Lane,
+        me: PeerId,
+        to: PeerId,
+        frame: &[u8],
+    ) -> Option<Vec<u8>> {
         let key = self.sealing()?;
-        let mut seal = Seal::new(&key, 1)?;
+        let mut seal = Seal::new(&key, lane, 1)?;
         let header = seal.header(&sleeve::Header::plain(me, to).bytes());
         let parts = [&header[..], &[0; COUNTER_LEN], frame, &[0; TAG_LEN]];
         let mut datagram = parts.concat();

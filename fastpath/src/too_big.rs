@@ -9,7 +9,7 @@ use wire::{Mac, checksum};
 use crate::dissect::{Version, network, put_ipv4_checksum, put16};
 use crate::fragments::{DONT_FRAGMENT, OFFSET};
 
-/// The bridge, which is the source of "packet too big" reports.
+/// The bridge, in whose name "packet too big" reports are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnAddress {
     /// The bridge's MAC.
@@ -48,9 +48,6 @@ pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<V
     let mtu = u16::try_from(longest.checked_sub(network.at)?).ok()?;
     // The sender's VLAN tags, if any, and the ethertype.
     let mut reply = [&to.0[..], &own.reporter().0[..], &frame[12..network.at]].concat();
-    // If this node sent the packet, the report names the packet's destination as source: the kernel
-    // drops packets from its own address.
-    let from_node = to == own.mac;
     match network.version {
         Version::V4 => {
             let ip = packet.first_chunk::<20>()?;
@@ -67,7 +64,8 @@ pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<V
             {
                 return None;
             }
-            let reporter = if from_node { destination } else { own.v4? };
+            // If this node sent the packet, its kernel would drop a report from its own address.
+            let reporter = if to == own.mac { destination } else { own.v4? };
             let mut icmp = vec![3, 4, 0, 0, 0, 0];
             icmp.extend(mtu.to_be_bytes());
             icmp.extend(&packet[..packet.len().min(QUOTE_V4)]);
@@ -86,15 +84,13 @@ pub(crate) fn report(frame: &[u8], longest: usize, own: &OwnAddress) -> Option<V
             let address = |at: usize| ip[at..].first_chunk::<16>().copied().map(Ipv6Addr::from);
             let (source, destination) = (address(8)?, address(24)?);
             let error = ip[6] == 58 && packet.get(40).is_none_or(|kind| kind & 0x80 == 0);
-            if error || source.is_unspecified() || source.is_multicast() {
+            let is_group = source.is_multicast() || destination.is_multicast();
+            if error || source.is_unspecified() || is_group {
                 return None;
             }
-            let reporter = if from_node {
-                destination
-            } else {
-                // Pods with a network policy take nothing from link-local addresses.
-                own.v6.unwrap_or_else(|| own.mac.ipv6_link_local())
-            };
+            // firewalld's reverse path filter drops packets from the node's own addresses, and pods
+            // with a network policy take nothing from link-local ones.
+            let reporter = destination;
             let mut icmp = vec![2, 0, 0, 0, 0, 0];
             // Hosts ignore less, and packets of this size are fragmented.
             icmp.extend(mtu.max(IPV6_MIN_MTU).to_be_bytes());

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use wire::aggregate::LENGTH_LEN;
+use wire::sleeve::Lane;
 use wire::{Encapsulation, Link, PeerId, sleeve, vxlan};
 
 use crate::aggregate::{self, Aggregate, Finished};
@@ -42,8 +43,8 @@ pub struct Train<'a> {
     pub endpoint: SocketAddr,
     /// The encapsulation.
     pub encapsulation: Encapsulation,
-    /// Index of the sending socket for VXLAN: the flow's hash modulo the number of sockets. Sleeve
-    /// uses only the socket that it receives on, which keeps the NAT mapping stable.
+    /// Index of the sending socket for VXLAN: the flow's hash modulo the number of sockets. For
+    /// sleeve, [`SourcePort`](crate::SourcePort) decides.
     pub socket: usize,
     /// Length of each datagram except the last, which may be shorter.
     pub segment_len: usize,
@@ -170,7 +171,7 @@ impl Outbox {
         &mut self,
         slot: Slot,
         entry: &LinkEntry,
-        key: &Arc<SealKey>,
+        (key, lane): (&Arc<SealKey>, Lane),
         frame_len: usize,
         sink: &mut impl TrainSink,
         fill: impl FnOnce(&mut [u8]),
@@ -193,7 +194,7 @@ impl Outbox {
                 most = full.min(train.segment_len);
             }
         }
-        let claim = key.claim(1).ok_or(DropReason::SealNoKey)?;
+        let claim = key.claim(lane, 1).ok_or(DropReason::SealNoKey)?;
         let train = self.train((slot, 0), entry, aggregate::full(0), most, sink);
         let mut aggregate = Aggregate::new(key, claim, entry.sleeve, train.len, most);
         aggregate.put(&mut train.buffer, frame_len, fill);

@@ -320,7 +320,7 @@ fn initiation() -> Vec<u8> {
         secrets: secrets(private, bob),
         start: 1,
         ciphers: Vec::new(),
-        aggregates: true,
+        features: true,
         allowed: None,
         seed: [9; 32],
         timing: SessionTiming::default(),

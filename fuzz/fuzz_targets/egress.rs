@@ -20,7 +20,7 @@ fuzz_target!(|bytes: &[u8]| {
     let sealed = how & 1 != 0;
     let forwarding = forwarding(sealed, if how & 2 == 0 { 1450 } else { 600 });
     let tables = Tables::new();
-    let mut egress = Egress::new(4, TrainLimits::default());
+    let mut egress = Egress::new(4, wire::sleeve::Lane::BULK, TrainLimits::default());
     let (mut underlay, mut tap) = (Underlay { sealed }, Tap);
     let mut batch = egress.batch(tables.context(&forwarding), &mut underlay, &mut tap);
     while let Some((&len, behind)) = rest.split_first_chunk() {

@@ -15,7 +15,7 @@ use fastpath::{
 };
 use libfuzzer_sys::fuzz_target;
 use wire::Encapsulation;
-use wire::sleeve::{Header, Kind, SEAL_LEN};
+use wire::sleeve::{Header, Kind, Lane, SEAL_LEN};
 
 use common::{ME, Tables, Tap, Underlay, endpoint, forwarding, peer};
 
@@ -74,7 +74,7 @@ fn seal(kind: Kind, text: &[u8]) -> Vec<u8> {
     let room = [0; SEAL_LEN];
     let mut datagram = [&header.bytes()[..], &room[..8], text, &room[8..]].concat();
     let key = SealKey::new(Cipher::ChaCha20Poly1305, &[7; 32], 1);
-    let mut claim = key.claim(1).expect("the key is new");
+    let mut claim = key.claim(Lane::NONE, 1).expect("the key is new");
     key.seal(&mut datagram, &mut claim);
     datagram
 }

@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
+};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use nix::libc;
@@ -87,6 +89,10 @@ fn message(index: u32, address: IpNet) -> AddressMessage {
     match address {
         IpNet::V4(v4) => {
             message.header.family = AddressFamily::Inet;
+            // Otherwise packets that leave by other interfaces could get it as their source.
+            if v4.addr().is_link_local() && v4.prefix_len() == 32 {
+                message.header.scope = AddressScope::Link;
+            }
             // A network with two addresses has no broadcast address (RFC 3021).
             if v4.prefix_len() < 31 {
                 message
@@ -131,6 +137,13 @@ fn read(answer: &Answer<'_>, index: u32) -> Result<Option<IpNet>, &'static str> 
             .map(Some)
             .map_err(|_| "prefix length"),
         None => Ok(None),
+    }
+}
+
+pub(crate) const fn family(address: IpAddr) -> AddressFamily {
+    match address {
+        IpAddr::V4(_) => AddressFamily::Inet,
+        IpAddr::V6(_) => AddressFamily::Inet6,
     }
 }
 

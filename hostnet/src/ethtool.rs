@@ -1,5 +1,4 @@
-//! Enables and disables offloads of an interface, like `ethtool -K`. Benches and tests disable them
-//! so that frames cross a veth as on a physical link.
+//! Enables and disables offloads of an interface, like `ethtool -K`.
 
 use std::io;
 use std::os::fd::AsFd as _;

@@ -12,8 +12,10 @@
 //! - [`tap`], [`udp`] and [`poll`] are for the data path. They do not allocate per call.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
 //! - [`environment`] removes secrets from the environment, and [`memory`] returns freed pages.
+//! - [`nss`] keeps name lookups from loading plugins.
 //! - [`affinity`] pins threads to CPUs, and [`schedule`] sets their scheduling policy.
-//! - [`signal`] sets signal actions, and [`process`] duplicates the process.
+//! - [`signal`] sets signal actions, and [`process`] duplicates the process. [`sharing`] passes
+//!   memory and descriptors to the next one.
 //! - [`sysctl`] and [`caps`] read and set what netlink does not cover. [`conntrack`] says how full the
 //!   table of tracked connections is.
 //!
@@ -29,13 +31,16 @@ pub mod caps;
 pub mod conntrack;
 pub mod environment;
 pub mod ethtool;
+pub mod fdb;
 pub mod iptables;
 pub mod link;
+mod link_events;
 pub mod memory;
 pub mod neigh;
 pub mod netlink;
 pub mod netns;
 pub mod nft;
+pub mod nss;
 pub mod packet;
 pub mod plan;
 pub mod poll;
@@ -43,15 +48,18 @@ pub mod process;
 pub mod route;
 pub mod rule;
 pub mod schedule;
+pub mod sharing;
 pub mod signal;
 mod sockaddr;
 mod sys;
 pub mod sysctl;
 pub mod tap;
+pub mod tcp_queues;
 pub mod udp;
 
 pub use conntrack::Conntrack;
 pub use link::{BridgeOptions, Link, LinkKind, LinkStats, VethPair, VethRequest, VxlanOptions};
+pub use link_events::LinkEvents;
 pub use neigh::{Neighbour, NeighbourState};
 pub use netlink::{Netlink, NetlinkError};
 pub use netns::{NetNs, NetNsError};

@@ -17,7 +17,7 @@ use options::Info;
 mod change;
 mod options;
 
-pub use options::LinkOption;
+pub use options::{LinkOption, PortFlag};
 
 /// The state of a network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +55,10 @@ pub struct Link {
     pub link_local: bool,
     /// Whether its bridge sends frames back to it.
     pub hairpin: bool,
+    /// Whether its bridge keeps frames of other isolated ports away from it.
+    pub isolated: bool,
+    /// Whether it is a VXLAN device that learns where MAC addresses are.
+    pub learns: bool,
     /// Options of a bridge or of a bridge port that have another value than the overlay needs.
     pub changed: Vec<LinkOption>,
     /// Traffic counters.
@@ -94,12 +98,8 @@ pub struct LinkStats {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Ipv4Setting {
-    /// Forward packets that arrive on the interface.
-    Forwarding = 1,
     /// Answer ARP requests for addresses that are routed to another interface.
     ProxyArp = 3,
-    /// Whether packets need a route back to the interface: 0, 1 (to this one) or 2 (to any).
-    RpFilter = 8,
 }
 
 /// Options of a new bridge. Spanning tree, forwarding delay and multicast snooping are always
@@ -189,6 +189,12 @@ pub struct VxlanOptions {
     pub udp_csum: bool,
     /// MTU of the device in bytes. 0: the kernel's default.
     pub mtu: u16,
+    /// Whether outer IPv4 packets must not be fragmented.
+    pub dont_fragment: bool,
+    /// Seconds after which an unused entry is forgotten.
+    pub ageing: u32,
+    /// Most entries in the FDB. 0: no limit.
+    pub max_entries: u32,
 }
 
 impl VxlanOptions {
@@ -204,6 +210,9 @@ impl VxlanOptions {
             learning: true,
             udp_csum: true,
             mtu: 0,
+            dont_fragment: false,
+            ageing: 300,
+            max_entries: 0,
         }
     }
 }
@@ -300,6 +309,8 @@ fn read(answer: &Answer<'_>) -> Result<Link, &'static str> {
         tx_queue_len: 0,
         link_local: false,
         hairpin: false,
+        isolated: false,
+        learns: false,
         changed: Vec::new(),
         stats: LinkStats::default(),
     };
@@ -324,6 +335,7 @@ fn read(answer: &Answer<'_>) -> Result<Link, &'static str> {
             libc::IFLA_AF_SPEC => link.link_local = makes_link_local(value),
             libc::IFLA_LINKINFO => {
                 let info = Info::read(value);
+                (link.isolated, link.learns) = (info.isolated, info.learns);
                 (link.kind, link.hairpin, link.changed) = (info.kind, info.hairpin, info.changed);
             }
             _ => {}

@@ -1,17 +1,17 @@
-//! Neighbour tables (ARP and NDP), and the FDB of VXLAN devices.
+//! Neighbour tables (ARP and NDP).
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{
-    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState as WireState,
+    NeighbourAttribute, NeighbourMessage, NeighbourState as WireState,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use nix::libc;
 use wire::Mac;
 
-use crate::addr::ip;
+use crate::addr::{family, ip};
 use crate::link::ignore;
 use crate::netlink::{Answer, Netlink, NetlinkError};
 use crate::sockaddr::field;
@@ -89,58 +89,11 @@ impl Netlink {
             result => result,
         }
     }
-
-    /// Sets the destination for a MAC in the FDB of a VXLAN device. With [`Mac::ZERO`], adds a
-    /// default destination for frames without an entry.
-    pub fn add_vxlan_destination(
-        &mut self,
-        index: u32,
-        mac: Mac,
-        remote: IpAddr,
-    ) -> Result<(), NetlinkError> {
-        let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Bridge;
-        message.header.ifindex = index;
-        message.header.state = WireState::Permanent;
-        message.header.flags = NeighbourFlags::Own;
-        message
-            .attributes
-            .push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
-        message
-            .attributes
-            .push(NeighbourAttribute::Destination(remote.into()));
-        let operation = format_args!("send {mac} to {remote} on interface {index}");
-        let message = RouteNetlinkMessage::NewNeighbour(message);
-        let or = match mac {
-            Mac::ZERO => NLM_F_APPEND,
-            _ => NLM_F_REPLACE,
-        };
-        self.request(operation, message, NLM_F_CREATE | or, ignore)
-    }
-
-    /// Deletes a MAC from the FDB of a VXLAN device. Succeeds if it has no entry.
-    pub fn del_vxlan_destination(&mut self, index: u32, mac: Mac) -> Result<(), NetlinkError> {
-        let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Bridge;
-        message.header.ifindex = index;
-        message.header.flags = NeighbourFlags::Own;
-        let address = NeighbourAttribute::LinkLayerAddress(mac.0.to_vec());
-        message.attributes.push(address);
-        let operation = format_args!("forget where {mac} is on interface {index}");
-        let message = RouteNetlinkMessage::DelNeighbour(message);
-        match self.request(operation, message, 0, ignore) {
-            Err(e) if matches!(e.errno(), Some(Errno::ENOENT | Errno::ENODEV)) => Ok(()),
-            result => result,
-        }
-    }
 }
 
 fn entry(index: u32, address: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = match address {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
+    message.header.family = family(address);
     message.header.ifindex = index;
     message
         .attributes

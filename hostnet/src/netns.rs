@@ -15,7 +15,7 @@ use nix::errno::Errno;
 use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::statfs::fstatfs;
+use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 
 use crate::netlink::{Netlink, NetlinkError};
 use crate::sys;
@@ -116,8 +116,7 @@ impl NetNs {
         let on_nsfs = fstatfs(&file)
             .map_err(|e| failed("fstatfs")(e.into()))?
             .filesystem_type()
-            .0
-            == libc::NSFS_MAGIC;
+            == NSFS_MAGIC;
         if !on_nsfs
             || sys::namespace::kind(file.as_fd()).map_err(failed("ioctl NS_GET_NSTYPE"))?
                 != libc::CLONE_NEWNET

@@ -6,6 +6,9 @@
 //!
 //! Tables are changed in place where possible. Replacing a table removes its hooks for a moment,
 //! in which packets pass, even within one transaction.
+//!
+//! Operators save their firewall with `nft list ruleset`, and one line that `nft` cannot read back
+//! makes the whole file useless. [`Expr`] says what that needs.
 
 mod change;
 mod connections;
@@ -14,6 +17,8 @@ mod forward;
 mod hash;
 mod log;
 mod message;
+mod modules;
+mod notes;
 mod plan;
 mod rule;
 mod socket;
@@ -21,14 +26,16 @@ mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use ipnet::IpNet;
 
-pub use connections::{TrackedConnection, Unanswered};
+pub use connections::{Phase, TrackedConnection, Unanswered};
 pub use dropping::{DroppingChain, Sees};
 pub use forward::{ClosedChain, Passage};
 pub use hash::hash;
 pub use log::{LoggedPacket, PacketLog};
+pub use modules::Missing;
 pub use plan::plan;
 pub use rule::{Base, Expr, Field, Meta, Operator, Register, Rule, Tracked, Verdict, padded};
 pub use socket::{Counted, Nft, NftError};
@@ -87,6 +94,8 @@ pub struct Set {
     pub ranges: bool,
     /// Whether each element counts the packets that match it. Linux before 5.7 counts nothing.
     pub counts: bool,
+    /// How long a key stays that a rule has added ([`Expr::Remember`]). `None`: rules add none.
+    pub timeout: Option<Duration>,
     /// The elements.
     pub elements: BTreeSet<Element>,
 }
@@ -178,6 +187,8 @@ pub struct ObservedSet {
     pub value_len: u32,
     /// Whether elements are ranges.
     pub ranges: bool,
+    /// The user data, which tells `nft` how to list the elements.
+    pub notes: Vec<u8>,
     /// The elements.
     pub elements: BTreeSet<Element>,
 }
@@ -313,6 +324,14 @@ impl Table {
     }
 }
 
+impl Observed {
+    /// Whether `nft` made the table, usually from a saved listing. Such a copy may be of any age.
+    pub fn is_copy(&self) -> bool {
+        let mut digests = self.rules.values().flatten();
+        !self.rules.is_empty() && digests.all(|digest| notes::is_of_nft(*digest))
+    }
+}
+
 impl Chain {
     fn digests(&self) -> Vec<u64> {
         self.rules.iter().map(Rule::digest).collect()
@@ -334,6 +353,7 @@ impl Set {
             key_len: len(&self.key),
             value_len: len(&self.value),
             ranges: self.ranges,
+            notes: notes::of_set(self),
             elements: BTreeSet::new(),
         }
     }

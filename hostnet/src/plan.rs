@@ -13,8 +13,8 @@ use std::fmt;
 use ipnet::IpNet;
 use wire::Mac;
 
-use crate::link::{BridgeOptions, Link, LinkKind, LinkOption};
-use crate::netlink::{Netlink, NetlinkError, check_name};
+use crate::link::{BridgeOptions, Link, LinkKind, LinkOption, PortFlag};
+use crate::netlink::{Netlink, NetlinkError};
 use crate::route::AnyRoute;
 
 /// The wanted state of the node's bridge.
@@ -45,6 +45,8 @@ pub struct TapSpec {
     pub mtu: u16,
     /// Length of the transmit queue in packets.
     pub tx_queue_len: u32,
+    /// Whether it must exchange no frames with other isolated ports.
+    pub isolated: bool,
 }
 
 /// The wanted state of the host's end of a pod's veth pair.
@@ -547,7 +549,8 @@ fn tap_steps(
             packets: wanted.tx_queue_len,
         });
     }
-    if bridge.is_none() || tap.master != bridge {
+    let joins = bridge.is_none() || tap.master != bridge;
+    if joins {
         steps.push(Step::SetMaster {
             link: link(),
             bridge: spec.name.clone(),
@@ -558,6 +561,12 @@ fn tap_steps(
             link: link(),
             on: false,
         }));
+    }
+    if wanted.isolated && (joins || !tap.isolated) {
+        steps.push(Step::SetOption {
+            link: link(),
+            option: PortFlag::Isolated.option(true),
+        });
     }
     if !tap.up {
         steps.push(Step::SetUp { link: link() });
@@ -661,11 +670,6 @@ fn apply_step(netlink: &mut Netlink, step: &Step) -> Result<(), ApplyError> {
         },
     }
     .map_err(kernel)
-}
-
-/// Whether this is a valid interface name.
-pub fn is_valid_name(name: &str) -> bool {
-    check_name(name).is_ok()
 }
 
 fn is_link_local(address: &IpNet) -> bool {

@@ -12,7 +12,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use nix::libc;
 
-use crate::addr::ip;
+use crate::addr::{family, ip};
 use crate::link::ignore;
 use crate::netlink::{Answer, Netlink, NetlinkError, attributes, int};
 use crate::sockaddr::field;
@@ -177,7 +177,12 @@ impl Netlink {
 
     /// The unicast routes in the main table for IPv4 and IPv6, optionally limited to one interface.
     pub fn routes(&mut self, oif: Option<u32>) -> Result<Vec<Route>, NetlinkError> {
-        let routes = self.routes_of_all_tables()?.into_iter();
+        let mut message = RouteMessage::default();
+        // Since Linux 4.20, the kernel selects them. The local table has a route for each veth.
+        message.header.table = RouteHeader::RT_TABLE_MAIN;
+        let message = RouteNetlinkMessage::GetRoute(message);
+        let routes = self.dump(format_args!("list routes"), &message, read)?;
+        let routes = routes.into_iter();
         let wanted = routes.filter(|route| oif.is_none() || route.oif == oif);
         Ok(wanted.filter(|route| route.table == Route::MAIN).collect())
     }
@@ -271,7 +276,9 @@ impl Netlink {
     /// The routes of the main and the local table that drop packets for a part of a network:
     /// `blackhole`, `unreachable`, `prohibit` and `throw`.
     pub fn dropping_routes(&mut self, network: IpNet) -> Result<Vec<Route>, NetlinkError> {
-        let message = RouteNetlinkMessage::GetRoute(RouteMessage::default());
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(network.addr());
+        let message = RouteNetlinkMessage::GetRoute(message);
         self.dump(format_args!("list dropping routes"), &message, |answer| {
             let found = read_any(answer)?.filter(|(any, _)| {
                 DROPPING.contains(&any.kind)
@@ -390,10 +397,7 @@ impl Netlink {
 fn message(route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header = RouteHeader {
-        address_family: match route.dst {
-            IpNet::V4(_) => AddressFamily::Inet,
-            IpNet::V6(_) => AddressFamily::Inet6,
-        },
+        address_family: family(route.dst.addr()),
         destination_prefix_length: route.dst.prefix_len(),
         // Larger numbers are in the attribute only.
         table: u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC),

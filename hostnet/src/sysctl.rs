@@ -1,8 +1,15 @@
 //! Kernel settings in `/proc/sys/net`, for the calling thread's namespace.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::OnceLock;
+
+use nix::fcntl::{OFlag, openat};
+use nix::sys::stat::Mode;
+
+/// The directories of [`stay_in_namespace`].
+static OPEN: OnceLock<Vec<(&str, File)>> = OnceLock::new();
 
 /// The reason why a setting could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -35,10 +42,19 @@ pub fn interface(family: Family, interface: &str, setting: &str) -> String {
     format!("net/{family}/conf/{interface}/{setting}")
 }
 
+/// Makes all threads read the settings of the calling thread's namespace from now on, and faster:
+/// the kernel finds a directory of `/proc/sys/net` by searching those of all namespaces.
+pub fn stay_in_namespace() {
+    let open = |dir| Some((dir, File::open(path(dir)).ok()?));
+    let dirs = ["net/ipv4/", "net/ipv6/", "net/netfilter/"].into_iter();
+    OPEN.get_or_init(|| dirs.filter_map(open).collect());
+}
+
 /// Reads a setting. `name` is a path relative to `/proc/sys`, such as `net/ipv4/ip_forward`. It
 /// uses slashes, because interface names can have dots.
 pub fn read(name: &str) -> Result<String, SysctlError> {
-    let value = fs::read_to_string(path(name)).map_err(|source| failed("read", name, source))?;
+    let value = open(name).and_then(io::read_to_string);
+    let value = value.map_err(|source| failed("read", name, source))?;
     Ok(value.trim_end().to_owned())
 }
 
@@ -61,7 +77,15 @@ pub fn write(name: &str, value: &str) -> Result<bool, SysctlError> {
 
 /// Whether the namespace supports IPv6.
 pub fn has_ipv6() -> bool {
-    Path::new("/proc/sys/net/ipv6").exists()
+    open("net/ipv6/.").is_ok()
+}
+
+fn open(name: &str) -> io::Result<File> {
+    let mut dirs = OPEN.get().into_iter().flatten();
+    match dirs.find_map(|(prefix, dir)| Some((dir, name.strip_prefix(prefix)?))) {
+        Some((dir, rest)) => Ok(openat(dir, rest, OFlag::O_CLOEXEC, Mode::empty())?.into()),
+        None => File::open(path(name)),
+    }
 }
 
 fn path(name: &str) -> impl AsRef<Path> {

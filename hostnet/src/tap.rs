@@ -5,7 +5,7 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 use nix::libc;
@@ -75,6 +75,17 @@ impl Offloads {
         .into_iter()
         .filter(|(wanted, _)| self.csum && *wanted)
         .fold(0, |flags, (_, flag)| flags | flag)
+    }
+
+    fn of(flags: libc::c_uint) -> Self {
+        let has = |flag| flags & flag != 0;
+        Self {
+            csum: has(libc::TUN_F_CSUM),
+            tso4: has(libc::TUN_F_TSO4),
+            tso6: has(libc::TUN_F_TSO6),
+            tso_ecn: has(libc::TUN_F_TSO_ECN),
+            uso: has(libc::TUN_F_USO4),
+        }
     }
 
     /// The next smaller set, if the kernel rejects this one.
@@ -171,6 +182,7 @@ pub enum TapError {
 pub struct Tap {
     name: String,
     capabilities: TapCapabilities,
+    offloads: Offloads,
     queues: Vec<TapQueue>,
 }
 
@@ -206,6 +218,22 @@ impl Tap {
         } else {
             Offloads::NONE
         };
+        Ok(Self::of(name, queues, options.vnet_hdr, offloads))
+    }
+
+    /// A TAP with headers that another process has opened, with its [`flags`](Self::flags). Asking
+    /// the kernel for them would wait for any change of an interface.
+    pub fn adopt(name: &str, queues: Vec<OwnedFd>, flags: u32) -> Self {
+        let queues = queues.into_iter().map(|fd| TapQueue { fd }).collect();
+        Self::of(name.to_owned(), queues, true, Offloads::of(flags))
+    }
+
+    /// The offloads as the kernel's flags.
+    pub fn flags(&self) -> u32 {
+        self.offloads.flags()
+    }
+
+    fn of(name: String, queues: Vec<TapQueue>, vnet_hdr: bool, offloads: Offloads) -> Self {
         let Offloads {
             csum,
             tso4,
@@ -214,7 +242,7 @@ impl Tap {
             uso,
         } = offloads;
         let capabilities = TapCapabilities {
-            vnet_hdr: options.vnet_hdr,
+            vnet_hdr,
             csum,
             tso4,
             tso6,
@@ -222,11 +250,12 @@ impl Tap {
             uso,
             queues: queues.len(),
         };
-        Ok(Self {
+        Self {
             name,
             capabilities,
+            offloads,
             queues,
-        })
+        }
     }
 
     /// The interface name assigned by the kernel.
@@ -272,6 +301,12 @@ impl TapQueue {
     /// Sets the offloads of the whole device.
     pub fn set_offloads(&self, offloads: Offloads) -> io::Result<()> {
         tun::set_offload(self.fd.as_fd(), offloads.flags())
+    }
+}
+
+impl AsRawFd for TapQueue {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.as_raw_fd()
     }
 }
 
@@ -359,6 +394,7 @@ mod tests {
         }
         let flags: Vec<_> = sets.iter().map(|set| set.flags()).collect();
         assert_eq!(flags, [0x6f, 0x0f, 0x07, 0x01, 0]);
+        assert!(flags.into_iter().map(Offloads::of).eq(sets));
     }
 
     #[test]

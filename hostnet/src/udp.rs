@@ -7,7 +7,7 @@
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::libc;
@@ -174,6 +174,21 @@ impl UdpSocket {
     /// Opens and binds a socket in the calling thread's namespace.
     pub fn bind(options: &UdpOptions) -> Result<Self, BindError> {
         let (socket, address) = open(options)?;
+        Self::configure(socket, address, options)
+    }
+
+    /// A socket that another process has bound with these options.
+    pub fn adopt(socket: OwnedFd, options: &UdpOptions) -> Result<Self, BindError> {
+        let socket = Socket::from(socket);
+        let address = socket.local_addr().ok().and_then(|local| local.as_socket());
+        Self::configure(socket, address.unwrap_or(options.bind), options)
+    }
+
+    fn configure(
+        socket: Socket,
+        address: SocketAddr,
+        options: &UdpOptions,
+    ) -> Result<Self, BindError> {
         let failed = |call| {
             move |source| BindError::Io {
                 address,
@@ -296,6 +311,30 @@ impl UdpSocket {
     /// slots, or `WouldBlock` if there are none.
     pub fn recv_batch(&self, batch: &mut RecvBatch) -> io::Result<usize> {
         batch.fill(|slots| message::recv_many(self.socket.as_fd(), slots))
+    }
+
+    /// Lets a classic BPF program choose among the sockets that share this port. It reads the UDP
+    /// payload, and returns an index in the order of binding. For an invalid index, the kernel uses
+    /// its hash. This needs no capability.
+    pub fn steer(&self, program: &mut [libc::sock_filter]) -> io::Result<()> {
+        let program = libc::sock_fprog {
+            len: u16::try_from(program.len()).map_err(io::Error::other)?,
+            filter: program.as_mut_ptr(),
+        };
+        Ok(setsockopt(
+            &self.socket,
+            sockopt::AttachReusePortCbpf,
+            &program,
+        )?)
+    }
+
+    /// Sets the TTL and the IPv6 hop limit. `None`: the system's default.
+    pub fn set_hop_limit(&self, limit: Option<u8>) -> io::Result<()> {
+        let (socket, limit) = (self.socket.as_fd(), limit.map_or(-1, libc::c_int::from));
+        if self.v6 {
+            set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS, limit)?;
+        }
+        set_option(socket, libc::IPPROTO_IP, libc::IP_TTL, limit)
     }
 
     /// The kernel features of this socket.

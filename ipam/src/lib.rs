@@ -7,7 +7,7 @@
 //!
 //! This crate does no I/O and reads no clock. Callers pass `now`, a monotonic time since an
 //! arbitrary start, and persist the returned [`Change`]s. Addresses are 128-bit numbers, so IPv4
-//! and IPv6 share the code. `docs/ipam.md` explains the algorithm and its invariants.
+//! and IPv6 share the code. `docs/internals/ipam.md` explains the algorithm and its invariants.
 
 mod agent;
 mod allocator;

@@ -4,6 +4,7 @@
 //! its `lab.json` that are still the same processes, and routers in its namespaces with its sockets
 //! as arguments. Interfaces disappear with their namespaces.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 
@@ -18,7 +19,8 @@ use super::state::LabState;
 pub struct Leftovers {
     lab: String,
     namespaces: Vec<String>,
-    routers: Vec<ProcessId>,
+    /// The processes of each node's router, which may have a supervisor.
+    routers: BTreeMap<String, Vec<ProcessId>>,
     files: bool,
 }
 
@@ -34,14 +36,8 @@ impl Leftovers {
     /// Finds the remains of the lab with this name.
     pub fn find(lab: &str) -> Self {
         let namespaces = lab_netns(lab);
-        let mut routers: Vec<_> = LabState::load(lab)
-            .map(|state| {
-                state
-                    .routers
-                    .into_iter()
-                    .map(|(_, process)| process)
-                    .collect()
-            })
+        let mut found = LabState::load(lab)
+            .map(|state| state.routers)
             .unwrap_or_default();
         // The names of the namespaces show how many nodes there were.
         let names = Layout {
@@ -55,14 +51,17 @@ impl Leftovers {
             .nodes()
             .filter(|node| namespaces.contains(&node.netns))
         {
-            routers.extend(process::in_netns_with_argument(
-                &NetNs::path(&node.netns),
-                node.socket.as_os_str(),
-            ));
+            let netns = NetNs::path(&node.netns);
+            let processes = process::in_netns_with_argument(&netns, node.socket.as_os_str());
+            found.extend(processes.into_iter().map(|one| (node.name.clone(), one)));
         }
-        routers.retain(ProcessId::is_alive);
-        routers.sort_by_key(|process| process.pid);
-        routers.dedup();
+        let mut routers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (node, process) in found.into_iter().filter(|(_, process)| process.is_alive()) {
+            let known = routers.entry(node).or_default();
+            if !known.contains(&process) {
+                known.push(process);
+            }
+        }
         let files = lab_files(lab).next().is_some();
         Self {
             lab: lab.to_owned(),
@@ -89,7 +88,8 @@ impl Leftovers {
     /// Removes everything. Continues after errors.
     pub fn remove(self) -> Result<(), CleanupError> {
         let mut problems = Vec::new();
-        if let Err(error) = ProcessId::end_all(&self.routers) {
+        let processes: Vec<_> = self.routers.into_values().flatten().collect();
+        if let Err(error) = ProcessId::end_all(&processes) {
             problems.push(error.to_string());
         }
         for name in &self.namespaces {
@@ -205,12 +205,14 @@ mod tests {
             child
         };
         let mut router = spawn(node.socket.as_os_str());
+        let mut supervised = spawn(node.socket.as_os_str());
         let mut visitor = spawn("somebody's shell".as_ref());
 
         let leftovers = Leftovers::find(&lab);
         assert_eq!(leftovers.summary(), "1 namespace and 1 router");
         leftovers.remove().unwrap();
         assert!(!router.wait().unwrap().success());
+        assert!(!supervised.wait().unwrap().success());
         assert!(
             visitor.try_wait().unwrap().is_none(),
             "an unrelated process was killed"

@@ -91,9 +91,9 @@ struct BuildArgs {
     #[arg(long, value_name = "PATH")]
     cni: Option<PathBuf>,
     /// How pods' packets reach other nodes, as in `weft run`
-    #[arg(long, value_name = "PATH", default_value = "auto", value_parser = ["auto", "vxlan", "userspace"])]
+    #[arg(long, value_name = "PATH", default_value = "auto", value_parser = ["auto", "vxlan", "direct", "userspace"])]
     datapath: String,
-    /// Give pods and nodes addresses of both families, IPv4 and IPv6
+    /// Run dual-stack: give pods and nodes IPv4 and IPv6 addresses
     #[arg(long)]
     dual: bool,
     /// Give the routers a password, so that they encrypt what pods send to other nodes
@@ -461,8 +461,8 @@ impl BuildArgs {
         let world = World::build(&self.options(detached)?, interrupt, progress)?;
         let hop = match self.datapath.as_str() {
             _ if self.encrypt => return Ok(world),
-            "auto" => NextHop::Direct,
-            "vxlan" => NextHop::Vxlan,
+            "auto" | "vxlan" => NextHop::Vxlan,
+            "direct" => NextHop::Direct,
             _ => return Ok(world),
         };
         world.settle(hop, interrupt, progress)
@@ -489,6 +489,7 @@ impl BuildArgs {
             weft: weft(),
             cni: self.cni.clone(),
             detached,
+            supervised: false,
             policies,
             encrypted: self.encrypt,
             router_args: [

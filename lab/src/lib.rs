@@ -28,3 +28,4 @@ mod ui;
 pub mod world;
 
 pub use command::{Args, run};
+pub use rootless::replace_run;

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use control::{Client, PORT_LABEL, PolicyQuestion};
+use policy::MAX_TEXT;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -76,6 +78,9 @@ pub struct Reached {
     pub reason: String,
     /// Whether the router says that it is allowed.
     pub allowed: bool,
+    /// Whether the router says that no policy decides.
+    #[serde(skip)]
+    pub no_policy: bool,
 }
 
 impl Matrix {
@@ -90,9 +95,18 @@ impl PolicyFile {
     /// Reads manifests as `kubectl apply` takes them.
     ///
     /// # Errors
-    /// The file cannot be read, is not YAML, or has too many pods.
+    /// The file cannot be read, is too large, is not YAML, or has too many pods.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let mut text = Vec::new();
+        fs::File::open(path)
+            .and_then(|file| file.take(MAX_TEXT as u64 + 1).read_to_end(&mut text))
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        if text.len() > MAX_TEXT {
+            bail!(
+                "{} has more than {MAX_TEXT} bytes: use a smaller file",
+                path.display()
+            );
+        }
         let documents = policy::documents(&policy::text(&text))
             .with_context(|| format!("{} is not valid YAML", path.display()))?;
         let (pods, manifests): (Vec<_>, Vec<_>) = documents
@@ -268,6 +282,7 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
                 reached,
                 reason: deciding.map_or_else(String::new, |decision| decision.reason.clone()),
                 allowed: answer.allowed,
+                no_policy: deciding.is_some_and(|decision| decision.no_policy),
             });
         }
     }
@@ -361,10 +376,9 @@ pub(super) fn render(matrix: &Matrix) -> String {
     for problem in &matrix.problems {
         text += &format!("\nPROBLEM: {problem}\n");
     }
-    let no_policy = policy::Reason::NoPolicy.to_string();
     if matrix.connections.is_empty() {
         text += "\nNo pod in the file has a containerPort, so there is nothing to connect to.\n";
-    } else if matrix.connections.iter().all(|one| one.reason == no_policy) {
+    } else if matrix.connections.iter().all(|one| one.no_policy) {
         text += "\nNo policy applies to these pods. Without Pods in the file, their namespace is lab.\n";
     } else if matrix.ok {
         text += "\nOK: the kernel did what the policies say.\n";

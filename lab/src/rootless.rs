@@ -115,8 +115,11 @@ fn create(user: Uid) -> io::Result<()> {
 }
 
 /// Mounts an empty /run. Shows the directories of the old one in it, because programs and the
-/// user's files may be there.
-fn replace_run() -> io::Result<()> {
+/// user's files may be there. The caller has a mount namespace of its own.
+///
+/// # Errors
+/// /run cannot be read or replaced.
+pub fn replace_run() -> io::Result<()> {
     let run = Path::new("/run");
     let old = File::open(run)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;

@@ -78,6 +78,9 @@ pub struct WorldOptions {
     pub cni: Option<PathBuf>,
     /// Whether the world outlives its owner.
     pub detached: bool,
+    /// Whether the routers have supervisors. Those of a detached world always have. Only routers
+    /// without one end when their owner is killed.
+    pub supervised: bool,
     /// Network policies, and the pods that they are about.
     pub policies: Option<PolicyFile>,
     /// Whether the routers have a password, and so encrypt pods' frames.
@@ -150,6 +153,17 @@ impl World {
         interrupt: &Interrupt,
         progress: &mut Progress,
     ) -> anyhow::Result<Self> {
+        Self::build_on(options, |_| Ok(()), interrupt, progress)
+    }
+
+    /// Like [`World::build`]. `prepare` configures the nodes and the underlay before any router
+    /// starts.
+    pub fn build_on(
+        options: &WorldOptions,
+        prepare: impl FnOnce(&Self) -> anyhow::Result<()>,
+        interrupt: &Interrupt,
+        progress: &mut Progress,
+    ) -> anyhow::Result<Self> {
         preflight::check_size(&options.layout)?;
         let mut world = Self {
             nodes: Vec::new(),
@@ -166,7 +180,7 @@ impl World {
             options: Some(options.clone()),
             owned: true,
         };
-        match world.construct(options, interrupt, progress) {
+        match world.construct(options, prepare, interrupt, progress) {
             Ok(()) => Ok(world),
             Err(error) => {
                 let logs = if interrupt.check().is_err() {
@@ -314,6 +328,7 @@ impl World {
     fn construct(
         &mut self,
         options: &WorldOptions,
+        prepare: impl FnOnce(&Self) -> anyhow::Result<()>,
         interrupt: &Interrupt,
         progress: &mut Progress,
     ) -> anyhow::Result<()> {
@@ -340,6 +355,7 @@ impl World {
             counted(usize::from(layout.nodes), "node")
         ));
         self.make_nodes(layout, interrupt)?;
+        prepare(self)?;
 
         progress.step("starting a router on each");
         for index in 0..self.nodes.len() {
@@ -430,7 +446,9 @@ impl World {
             netns,
             router,
         } = &mut self.nodes[index];
+        // Appends, because a successor of the router may write there too.
         let log = File::create(&node.log)
+            .and_then(|_| File::options().append(true).open(&node.log))
             .with_context(|| format!("cannot create {}", node.log.display()))?;
         let output = log
             .try_clone()
@@ -438,9 +456,10 @@ impl World {
 
         let mut command = Command::new(&options.weft);
         command.arg0("weft");
-        command
-            .arg("run")
-            .args(["--config", "/dev/null", "--name", &node.name]);
+        command.args(["run", "--name", &node.name]);
+        if !options.router_args.iter().any(|arg| arg == "--config") {
+            command.args(["--config", "/dev/null"]);
+        }
         command
             .arg("--socket")
             .arg(&node.socket)
@@ -456,7 +475,7 @@ impl World {
             let address = options.layout.underlay_addresses(first.number)[0].addr();
             command.arg("--peer").arg(address.to_string());
         }
-        if !options.detached {
+        if !options.detached && !options.supervised {
             command.arg("--exit-with-stdin");
         }
         if options.policies.is_some() {
@@ -631,6 +650,16 @@ impl Node {
         Client::new(&self.layout.socket, STATUS_DEADLINE).status()
     }
 
+    /// The process ID of a supervised router. [`Self::router_pid`] is that of its supervisor.
+    pub fn supervised_pid(&self) -> Option<u32> {
+        let parent = self.router_pid()?;
+        let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
+        let is_router = |pid: &&str| {
+            fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1)
+        };
+        children.split_whitespace().rfind(is_router)?.parse().ok()
+    }
+
     /// The process ID of the router, if this world has started it.
     pub fn router_pid(&self) -> Option<u32> {
         self.router.as_ref().map(Child::id)
@@ -675,7 +704,7 @@ impl Node {
                 .ipam
                 .reason
                 .unwrap_or_else(|| "unknown reason".to_owned());
-            return Some(format!("cannot hand out addresses: {reason}"));
+            return Some(format!("cannot allocate addresses: {reason}"));
         }
         None
     }

@@ -48,6 +48,8 @@ pub struct AddressConfig {
     pub range: IpNet,
     /// When this node starts the range.
     pub start: RangeStart,
+    /// The nodes in `--ipam-init`.
+    pub seeds: Vec<PeerName>,
     /// How long a released address is not reused.
     pub hold_down: Duration,
     /// Addresses of existing interfaces, in case the state on disk has lost them.
@@ -70,6 +72,7 @@ impl AddressConfig {
             me,
             range,
             start: RangeStart::Never,
+            seeds: Vec::new(),
             hold_down: Duration::from_secs(60),
             live: Vec::new(),
             blocks: Vec::new(),
@@ -187,6 +190,12 @@ impl Addresses {
     /// The agent. Its state may be ahead of the disk.
     pub fn agent(&self) -> &Agent {
         &self.agent
+    }
+
+    /// Whether a node was removed, and has not returned since.
+    pub(crate) fn is_removed(&self, name: &PeerName) -> bool {
+        let member = self.agent.ring().roster().get(name);
+        member.gone > 0 && !member.is_alive()
     }
 
     /// Adds the prefix length of the whole range, so that all pods are on-link, whatever subnet was

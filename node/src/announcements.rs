@@ -4,6 +4,10 @@
 //! records added after change N, and the numbers of older records that still exist. So it may be
 //! lost or repeated: a node that missed something asks the owner for what follows the last number
 //! that it has.
+//!
+//! Pods outlive their router. So records stay valid until their owner replaces them, leaves the
+//! network or is removed. A router is silent until it knows its records, and the caller gets only
+//! complete sets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,6 +27,12 @@ const FIRST: Duration = Duration::from_millis(500);
 const AGAIN: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Shortest interval between two answers to a peer.
 const ANSWER: Duration = Duration::from_millis(200);
+/// How long the records of a peer stay valid while it is away. The mesh lists it for as long.
+const FORGET: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Most peers, more than the mesh has. A new one replaces the one that has been away longest.
+const MAX_PEERS: usize = 8192;
+/// Most stopped peers in one [`Output::Inquire`].
+const INQUIRED: usize = 64;
 /// Most records of a node, and their size in bytes. Kubernetes recommends at most 110 pods per
 /// node.
 const MAX_RECORDS: usize = 4096;
@@ -55,12 +65,16 @@ pub(crate) enum Output {
         to: Option<PeerId>,
         payload: Vec<u8>,
     },
-    /// The records of a peer have changed.
+    /// The current records of a peer; none if they have ended.
     Announced {
         id: PeerId,
         name: PeerName,
         records: Vec<Record>,
     },
+    /// A peer is away until its next [`Output::Announced`].
+    Away(PeerId),
+    /// Ask the mesh whether these peers have left.
+    Inquire(Vec<PeerId>),
 }
 
 /// The records of all nodes.
@@ -69,9 +83,15 @@ pub(crate) struct Announcements {
     /// Distinguishes this run of the router from earlier ones, which counted from 1 too.
     run: u64,
     own: BTreeMap<u64, Record>,
-    /// The number of the last change.
+    /// The number of the last change. Zero until this node's records are known.
     last: u64,
+    /// The number before that change.
+    previous: u64,
+    /// The changes after this number go out again on the next connection.
+    resend: Option<u64>,
     peers: BTreeMap<PeerId, Peer>,
+    /// Peers that were dropped because of [`MAX_PEERS`].
+    evicted: u64,
     timers: Timers<Timer>,
     random: SplitMix64,
     outputs: VecDeque<Output>,
@@ -82,18 +102,33 @@ enum Timer {
     Repeat,
     /// Ask a peer for what follows the last change that this node knows.
     Ask(PeerId),
+    /// Drop a peer that is away. Each peer that is not reachable has this timer.
+    Forget(PeerId),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Reachable,
+    /// Gossip does not reach it. The mesh reports its removal.
+    Unreachable,
+    /// Its router has stopped, or was not met since the start. The mesh may not know it.
+    Stopped,
 }
 
 #[derive(Debug)]
 struct Peer {
     name: PeerName,
-    is_reachable: bool,
+    presence: Presence,
     run: u64,
     /// The last change that this node knows.
     last: u64,
     records: BTreeMap<u64, Record>,
     /// Whether these are all records.
     is_complete: bool,
+    /// Whether the caller has records of the peer, perhaps older ones.
+    is_held: bool,
+    /// Whether the caller has `records`, and the peer was not away since.
+    is_current: bool,
     /// The pause after the next question.
     pause: Duration,
     /// When this node last answered it.
@@ -132,7 +167,7 @@ struct Numbered {
 }
 
 impl Announcements {
-    /// Starts without records.
+    /// Starts silent, until [`Self::set_own`].
     pub(crate) fn new(seed: u64, now: Duration) -> Self {
         let mut random = SplitMix64::new(seed ^ 0x616e_6e6f);
         let mut timers = Timers::default();
@@ -140,9 +175,11 @@ impl Announcements {
         Self {
             run: random.next_u64(),
             own: BTreeMap::new(),
-            // So that a node without records announces that, too.
-            last: 1,
+            last: 0,
+            previous: 0,
+            resend: None,
             peers: BTreeMap::new(),
+            evicted: 0,
             timers,
             random,
             outputs: VecDeque::new(),
@@ -155,7 +192,8 @@ impl Announcements {
         let before = self.last;
         let had = self.own.len();
         self.own.retain(|_, record| records.remove(&record[..]));
-        if self.own.len() < had {
+        // A node without records announces that, too.
+        if self.own.len() < had || before == 0 {
             self.last += 1;
         }
         let room = MAX_RECORDS - self.own.len().min(MAX_RECORDS);
@@ -164,32 +202,73 @@ impl Announcements {
             self.own.insert(self.last, record.into());
         }
         if self.last > before {
+            self.previous = before;
             self.send(None, before);
         }
+    }
+
+    /// This node's addresses have changed. Connections from an old one lose the latest change.
+    pub(crate) fn moved(&mut self) {
+        self.resend.get_or_insert(self.previous);
+    }
+
+    /// There is a new connection with a peer. It may replace one that has lost messages.
+    pub(crate) fn connected(&mut self, id: PeerId, now: Duration) {
+        if let Some(since) = self.resend.take().filter(|since| *since < self.last) {
+            self.send(None, since);
+            // Earlier releases keep what has ended since then, unless a message begins after it.
+            self.send(None, self.last);
+        }
+        if self.peers.get(&id).is_some_and(|peer| peer.is_current) {
+            self.timers.bring_forward(Timer::Ask(id), now);
+        }
+    }
+
+    /// The caller has records of this peer from its last run.
+    pub(crate) fn recall(&mut self, id: PeerId, name: PeerName, now: Duration) {
+        self.peer(id, name, now).is_held = true;
     }
 
     /// Gossip reaches a peer from now on.
     pub(crate) fn reachable(&mut self, id: PeerId, name: PeerName, now: Duration) {
         let wait = FIRST + SHARE * u32::try_from(self.peers.len()).unwrap_or(u32::MAX) / 20;
         let at = now + FIRST / 2 + self.random.up_to(wait);
-        let peer = self.peers.entry(id).or_insert_with(|| Peer::new(name));
-        peer.is_reachable = true;
+        let peer = self.peer(id, name, now);
+        (peer.presence, peer.pause) = (Presence::Reachable, AGAIN[0]);
+        self.timers.cancel(&Timer::Forget(id));
         self.timers.bring_forward(Timer::Ask(id), at);
     }
 
     /// Gossip does not reach a peer any more. Its records stay, because its pods may be reachable.
-    pub(crate) fn unreachable(&mut self, id: PeerId) {
+    pub(crate) fn unreachable(&mut self, id: PeerId, now: Duration) {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return;
+        };
+        if peer.presence == Presence::Reachable {
+            (peer.presence, peer.is_current) = (Presence::Unreachable, false);
+            self.outputs
+                .extend(peer.is_held.then_some(Output::Away(id)));
+        }
+        self.timers.cancel(&Timer::Ask(id));
+        self.timers.bring_forward(Timer::Forget(id), now + FORGET);
+    }
+
+    /// A peer's router has stopped. Its records stay, too.
+    pub(crate) fn stopped(&mut self, id: PeerId, now: Duration) {
+        self.unreachable(id, now);
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.is_reachable = false;
-            self.timers.cancel(&Timer::Ask(id));
+            peer.presence = Presence::Stopped;
+            let name = peer.name.clone();
+            self.end_replaced(&name);
         }
     }
 
-    /// The peer has left or is forgotten.
-    pub(crate) fn gone(&mut self, id: PeerId) {
+    /// Ends the records of a peer that has left or is forgotten.
+    pub(crate) fn end(&mut self, id: PeerId) {
         self.timers.cancel(&Timer::Ask(id));
+        self.timers.cancel(&Timer::Forget(id));
         if let Some(peer) = self.peers.remove(&id)
-            && !peer.records.is_empty()
+            && peer.is_held
         {
             self.outputs.push_back(Output::Announced {
                 id,
@@ -199,69 +278,160 @@ impl Announcements {
         }
     }
 
+    /// Ends the records of removed nodes. One that is reachable has returned.
+    pub(crate) fn end_removed(&mut self, is_removed: impl Fn(&PeerName) -> bool) {
+        self.end_if(|peer| peer.presence != Presence::Reachable && is_removed(&peer.name));
+    }
+
+    /// Ends the records of all peers, because this node has left.
+    pub(crate) fn end_all(&mut self) {
+        self.end_if(|_| true);
+    }
+
+    /// A machine that has lost its key returns with another identity and the same name.
+    fn end_replaced(&mut self, name: &PeerName) {
+        let mut peers = self.peers.values();
+        if peers.any(|peer| peer.is_current && peer.name == *name) {
+            self.end_if(|peer| peer.presence == Presence::Stopped && peer.name == *name);
+        }
+    }
+
+    fn end_if(&mut self, has_ended: impl Fn(&Peer) -> bool) {
+        for id in self.select(has_ended) {
+            self.end(id);
+        }
+    }
+
+    fn select(&self, is_wanted: impl Fn(&Peer) -> bool) -> Vec<PeerId> {
+        let wanted = self.peers.iter().filter(|(_, peer)| is_wanted(peer));
+        wanted.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns a peer, with this name from now on. Adds it if it is new.
+    fn peer(&mut self, id: PeerId, name: PeerName, now: Duration) -> &mut Peer {
+        if !self.peers.contains_key(&id) {
+            self.make_room();
+            self.timers.set(Timer::Forget(id), now + FORGET);
+        }
+        let peer = self.peers.entry(id);
+        let peer = peer.or_insert_with(|| Peer::new(name.clone()));
+        peer.name = name;
+        peer
+    }
+
+    fn make_room(&mut self) {
+        if self.peers.len() < MAX_PEERS {
+            return;
+        }
+        let away = |id: &PeerId| Some((self.timers.get(&Timer::Forget(*id))?, *id));
+        if let Some((_, id)) = self.peers.keys().filter_map(away).min() {
+            self.evicted += 1;
+            self.end(id);
+        }
+    }
+
     /// Handles a message of a peer.
     pub(crate) fn gossip(&mut self, from: PeerId, name: PeerName, payload: &[u8], now: Duration) {
         let Ok(message) = Message::decode(payload) else {
             return;
         };
-        let peer = self.peers.entry(from).or_insert_with(|| Peer::new(name));
+        let peer = self.peer(from, name, now);
         if message.upto == 0 {
-            if peer
-                .answered
-                .is_none_or(|answered| answered + ANSWER <= now)
-            {
-                peer.answered = Some(now);
-                let knows = message.run == self.run && message.since <= self.last;
-                self.send(Some(from), if knows { message.since } else { 0 });
-            }
-            return;
+            return self.answer(from, &message, now);
         }
+        let was_current = peer.is_current;
         match peer.update(message) {
-            Update::Missed => {
-                let at = now + self.random.up_to(FIRST);
-                return self.timers.bring_forward(Timer::Ask(from), at);
-            }
+            Update::Missed => return self.ask_soon(from, now),
             Update::Old => return,
-            Update::Done { changed } => {
-                if changed {
-                    self.outputs.push_back(Output::Announced {
-                        id: from,
-                        name: peer.name.clone(),
-                        records: peer.records.values().cloned().collect(),
-                    });
-                }
-            }
+            Update::Done { changed } => peer.is_current &= !changed,
         }
         peer.pause = AGAIN[0];
-        if peer.is_complete {
-            self.timers.cancel(&Timer::Ask(from));
-        } else {
+        if !peer.is_complete {
             // The next part is on its way.
-            self.timers.set(Timer::Ask(from), now + AGAIN[0]);
+            return self.timers.set(Timer::Ask(from), now + AGAIN[0]);
         }
+        if !peer.is_current {
+            let is_reachable = peer.presence == Presence::Reachable;
+            (peer.is_current, peer.is_held) = (is_reachable, !peer.records.is_empty());
+            let name = peer.name.clone();
+            let announced = Output::Announced {
+                id: from,
+                name: name.clone(),
+                records: peer.records.values().cloned().collect(),
+            };
+            self.outputs.push_back(announced);
+            // A message may arrive before its sender counts as reachable.
+            if !is_reachable {
+                self.outputs.push_back(Output::Away(from));
+            } else if !was_current {
+                self.end_replaced(&name);
+            }
+        }
+        self.timers.cancel(&Timer::Ask(from));
     }
 
-    /// The reachable peers whose records are not known yet.
+    fn answer(&mut self, to: PeerId, question: &Message, now: Duration) {
+        let Some(peer) = self.peers.get_mut(&to) else {
+            return;
+        };
+        let is_early = peer.answered.is_some_and(|at| now < at + ANSWER);
+        if is_early || self.last == 0 {
+            return;
+        }
+        peer.answered = Some(now);
+        let knows = question.run == self.run && question.since <= self.last;
+        // A router that restarts quickly stays reachable, and its first message may reach nobody.
+        if !knows && peer.is_current {
+            self.ask_soon(to, now);
+        }
+        self.send(Some(to), if knows { question.since } else { 0 });
+    }
+
+    fn ask_soon(&mut self, id: PeerId, now: Duration) {
+        let at = now + self.random.up_to(FIRST);
+        self.timers.bring_forward(Timer::Ask(id), at);
+    }
+
+    /// The reachable peers whose current records are not known yet.
     pub(crate) fn unknown(&self) -> impl Iterator<Item = &PeerName> {
         let peers = self.peers.values();
-        let unknown = peers.filter(|peer| peer.is_reachable && !peer.is_complete);
+        let unknown = peers.filter(|peer| peer.presence == Presence::Reachable && !peer.is_current);
         unknown.map(|peer| &peer.name)
+    }
+
+    /// The number of peers whose records were dropped because the table was full.
+    pub(crate) const fn evicted(&self) -> u64 {
+        self.evicted
     }
 
     pub(crate) fn timeout(&mut self, now: Duration) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
                 Timer::Repeat => {
-                    if !self.peers.is_empty() {
+                    if !self.peers.is_empty() && self.last > 0 {
                         self.send(None, self.last);
                     }
+                    self.inquire();
                     let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
                     let next = now + self.random.around(REPEAT + SHARE * count);
                     self.timers.set(Timer::Repeat, next);
                 }
                 Timer::Ask(id) => self.ask(id, now),
+                Timer::Forget(id) => self.end(id),
             }
         }
+    }
+
+    /// A peer may have left while this router was stopped or cut off.
+    fn inquire(&mut self) {
+        let mut ids = self.select(|peer| peer.presence == Presence::Stopped);
+        if ids.is_empty() {
+            return;
+        }
+        let first = self.random.below(ids.len() as u64);
+        ids.rotate_left(usize::try_from(first).unwrap_or(0));
+        ids.truncate(INQUIRED);
+        self.outputs.push_back(Output::Inquire(ids));
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Duration> {
@@ -342,11 +512,13 @@ impl Peer {
     const fn new(name: PeerName) -> Self {
         Self {
             name,
-            is_reachable: false,
+            presence: Presence::Stopped,
             run: 0,
             last: 0,
             records: BTreeMap::new(),
             is_complete: false,
+            is_held: false,
+            is_current: false,
             pause: AGAIN[0],
             answered: None,
         }
@@ -360,16 +532,20 @@ impl Peer {
         if !restarted && message.upto < self.last {
             return Update::Old;
         }
-        let kept: BTreeSet<u64> = message.kept.into_iter().collect();
+        // This node may know changes after `since` already, and their records may have ended.
+        let new = message.new.iter().map(|new| new.number);
+        let kept: BTreeSet<u64> = message.kept.into_iter().chain(new).collect();
         let had = self.records.len();
         if restarted {
             self.records.clear();
         }
-        self.records
-            .retain(|number, _| *number > message.since || kept.contains(number));
+        self.records.retain(|number, _| kept.contains(number));
         let mut changed = self.records.len() < had;
         let mut bytes: usize = self.records.values().map(|record| record.len()).sum();
         for Numbered { number, record } in message.new {
+            if self.records.contains_key(&number) {
+                continue;
+            }
             bytes += record.len();
             if bytes > MAX_BYTES || self.records.len() >= MAX_RECORDS {
                 break;
@@ -383,180 +559,4 @@ impl Peer {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const S: fn(u64) -> Duration = Duration::from_secs;
-
-    fn id(number: u8) -> PeerId {
-        PeerId([number; 8])
-    }
-
-    fn name(number: u8) -> PeerName {
-        format!("node{number}").parse().unwrap()
-    }
-
-    fn records(texts: &[&str]) -> BTreeSet<Vec<u8>> {
-        texts.iter().map(|text| text.as_bytes().to_vec()).collect()
-    }
-
-    /// Two nodes, and what each knows of the other.
-    struct Pair {
-        nodes: [Announcements; 2],
-        known: [BTreeSet<Vec<u8>>; 2],
-        now: Duration,
-    }
-
-    impl Pair {
-        fn new() -> Self {
-            let mut pair = Self {
-                nodes: [1, 2].map(|seed| Announcements::new(seed, S(0))),
-                known: Default::default(),
-                now: S(0),
-            };
-            pair.meet();
-            pair
-        }
-
-        fn meet(&mut self) {
-            self.nodes[0].reachable(id(1), name(1), self.now);
-            self.nodes[1].reachable(id(0), name(0), self.now);
-        }
-
-        /// Runs until a time. `is_lost` decides about each message.
-        fn run(&mut self, until: Duration, mut is_lost: impl FnMut() -> bool) {
-            loop {
-                let mut quiet = true;
-                for from in [0u8, 1] {
-                    let at = usize::from(from);
-                    while let Some(output) = self.nodes[at].poll_output() {
-                        quiet = false;
-                        match output {
-                            Output::Gossip { payload, .. } => {
-                                assert!(payload.len() <= MAX_GOSSIP);
-                                if !is_lost() {
-                                    self.nodes[1 - at].gossip(
-                                        id(from),
-                                        name(from),
-                                        &payload,
-                                        self.now,
-                                    );
-                                }
-                            }
-                            Output::Announced { records, .. } => {
-                                self.known[at] =
-                                    records.iter().map(|record| record.to_vec()).collect();
-                            }
-                        }
-                    }
-                }
-                if quiet {
-                    let next = self
-                        .nodes
-                        .iter()
-                        .filter_map(Announcements::poll_timeout)
-                        .min();
-                    match next.filter(|next| *next <= until) {
-                        Some(next) => self.now = next,
-                        None => break,
-                    }
-                    self.nodes
-                        .iter_mut()
-                        .for_each(|node| node.timeout(self.now));
-                }
-            }
-            self.now = until;
-        }
-    }
-
-    #[test]
-    fn changes_reach_the_peer_at_once() {
-        let mut pair = Pair::new();
-        pair.run(S(2), || false);
-        assert!(
-            pair.nodes
-                .iter()
-                .all(|node| node.unknown().next().is_none())
-        );
-        for texts in [&["a", "b"][..], &["b", "c"], &["b"], &[]] {
-            pair.nodes[0].set_own(records(texts));
-            let now = pair.now;
-            pair.run(now, || false);
-            assert_eq!(pair.known[1], records(texts));
-        }
-    }
-
-    #[test]
-    fn peer_that_knows_nothing_asks() {
-        let mut pair = Pair::new();
-        pair.nodes[0].set_own(records(&["a"]));
-        while pair.nodes[0].poll_output().is_some() {}
-        assert_eq!(pair.nodes[1].unknown().count(), 1);
-        pair.run(S(2), || false);
-        assert_eq!(pair.known[1], records(&["a"]));
-        // A restarted node numbers its records anew.
-        pair.nodes[0] = Announcements::new(9, pair.now);
-        pair.nodes[0].set_own(records(&["b"]));
-        pair.run(S(4), || false);
-        assert_eq!(pair.known[1], records(&["b"]));
-        pair.nodes[1].gone(id(0));
-        pair.run(S(4), || false);
-        assert_eq!(pair.known[1], records(&[]));
-    }
-
-    #[test]
-    fn lost_messages_are_repaired() {
-        for seed in 0..50 {
-            let mut random = SplitMix64::new(seed);
-            let mut pair = Pair::new();
-            let mut all = BTreeSet::new();
-            for number in 0..40 {
-                all.insert(format!("{number}").into_bytes());
-                if number % 3 == 0 {
-                    all.pop_first();
-                }
-                pair.nodes[0].set_own(all.clone());
-                let until = pair.now + S(1);
-                pair.run(until, || random.below(2) == 0);
-            }
-            let until = pair.now + S(120);
-            pair.run(until, || false);
-            assert_eq!(pair.known[1], all, "seed {seed}");
-        }
-    }
-
-    #[test]
-    fn many_records_need_several_messages() {
-        let mut pair = Pair::new();
-        let large = |number: usize| format!("{number:0>4000}").into_bytes();
-        let all: BTreeSet<_> = (0..200).map(large).collect();
-        pair.nodes[0].set_own(all.clone());
-        pair.run(S(1), || false);
-        assert_eq!(pair.known[1], all);
-    }
-
-    /// What a peer announces is limited (I6).
-    #[test]
-    fn i6_records_of_a_peer_are_limited() {
-        let mut node = Announcements::new(1, S(0));
-        let new = (1..10_000).map(|number| Numbered {
-            number,
-            record: vec![0; 1000],
-        });
-        let message = Message {
-            run: 7,
-            since: 0,
-            upto: 10_000,
-            last: 10_000,
-            kept: Vec::new(),
-            new: new.collect(),
-        };
-        node.gossip(id(1), name(1), &message.encode_to_vec(), S(0));
-        let Some(Output::Announced { records, .. }) = node.poll_output() else {
-            panic!("nothing was announced")
-        };
-        assert_eq!(records.len(), MAX_RECORDS);
-        node.gossip(id(1), name(1), b"no message", S(0));
-        assert_eq!(node.poll_output(), None);
-    }
-}
+mod tests;

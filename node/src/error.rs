@@ -14,6 +14,14 @@ pub enum RequestError {
     /// The allocator has no suitable address.
     #[error(transparent)]
     Allocate(#[from] AllocateError),
+    /// There is no range, and only other nodes may start one.
+    #[error("no address range yet: --ipam-init seed={seeds} does not name this node, {me}")]
+    NotSeed {
+        /// This node's name.
+        me: PeerName,
+        /// The names in the setting.
+        seeds: String,
+    },
     /// The range in the settings is invalid.
     #[error(transparent)]
     Range(#[from] UniverseError),
@@ -81,6 +89,9 @@ impl RequestError {
     pub fn remedy(&self) -> String {
         match self {
             Self::Allocate(error) => error.remedy(),
+            Self::NotSeed { .. } => "start a node that it names and connect to it (weft connect \
+                HOST), or correct --ipam-init"
+                .to_owned(),
             Self::OtherRange { stored, .. } => format!(
                 "restart the router with --range {stored}, or move all containers off this node"
             ),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipam::{AllocationKey, NodeBlock};
 use mesh::links::{
-    LinkChange, LinkConfig, LinkInput, LinkOutput, LinkView, Links, PeerUpdate, ProbeToSend,
+    Gone, LinkChange, LinkConfig, LinkInput, LinkOutput, LinkView, Links, PeerUpdate, ProbeToSend,
 };
 use mesh::noise::{SessionConfig, SessionKeys};
 use mesh::{Entry, Mesh};
@@ -94,8 +94,11 @@ pub enum Input {
     },
     /// IGMP and MLD messages of pods, as Ethernet frames.
     GroupMessages(Vec<Vec<u8>>),
-    /// The records that this node announces to all others.
+    /// All records that this node announces. Until the first, peers keep those of the last run.
     Announce(BTreeSet<Vec<u8>>),
+    /// The peers whose records the caller has kept from its last run. They count as
+    /// [away](Output::Away), and [`Output::Announced`] replaces or ends their records.
+    Recall(Vec<(PeerId, PeerName)>),
     /// A request to the address pool. [`Output::Answer`] answers it.
     Request(Ticket, Request),
     /// A request to join or leave the network. [`Output::Answer`] answers it.
@@ -118,8 +121,8 @@ pub enum Input {
 #[derive(Debug)]
 pub enum Output {
     /// An action or a report of the mesh. The node keeps [`Peer`](mesh::Output::Peer),
-    /// [`Blocks`](mesh::Output::Blocks), [`Connected`](mesh::Output::Connected) and the gossip on
-    /// its own channels.
+    /// [`Blocks`](mesh::Output::Blocks), [`Left`](mesh::Output::Left),
+    /// [`Connected`](mesh::Output::Connected) and the gossip on its own channels.
     Mesh(mesh::Output),
     /// Send a probe in the encapsulation that frames use.
     Probe(ProbeToSend),
@@ -158,15 +161,17 @@ pub enum Output {
     Owners(Vec<OwnedRange>),
     /// This node has these blocks of addresses. Record them where they survive a lost disk.
     Blocks(Vec<NodeBlock>),
-    /// The records that a peer announces have changed.
+    /// The records that a peer announces have changed, or the peer is back.
     Announced {
         /// Identity.
         id: PeerId,
         /// Name.
         name: PeerName,
-        /// All its records; none if the peer has left.
+        /// All its records; none if the peer has left or was removed.
         records: Vec<Record>,
     },
+    /// A peer's router has stopped or is unreachable. Its records stay valid.
+    Away(PeerId),
     /// Read the state of the address pool.
     Load,
     /// Write a batch of changes to the state of the address pool, and sync.
@@ -232,9 +237,11 @@ impl Node {
     /// Handles an input. Then poll the outputs.
     pub fn handle(&mut self, input: Input, now: Duration) {
         match input {
+            Input::Mesh(mesh::Input::Leave) => self.leave(now),
             Input::Mesh(input) => self.mesh.handle(input, now),
             Input::Link(input) => self.handle_link_input(input, now),
             Input::OwnAddresses(own) => {
+                self.with_announcements(Announcements::moved);
                 self.links.set_own(own);
                 self.links_changed = true;
             }
@@ -257,16 +264,9 @@ impl Node {
                 let dialled = dialled.map(|view| view.target).collect();
                 self.joining.stored(result, &dialled);
             }
-            Input::Timeout => {
-                if self.mesh.poll_timeout().is_some_and(|due| due <= now) {
-                    self.mesh.handle(mesh::Input::Timeout, now);
-                }
-            }
-            Input::Announce(records) => {
-                if let Some(announcements) = &mut self.announcements {
-                    announcements.set_own(records);
-                }
-            }
+            Input::Timeout => {}
+            Input::Announce(records) => self.with_announcements(|all| all.set_own(records)),
+            Input::Recall(peers) => self.recall(peers, now),
             Input::Request(ticket, request) => self.request(ticket, request, now),
             Input::Cancelled(ticket) => {
                 self.joining.cancel(ticket);
@@ -278,6 +278,10 @@ impl Node {
                 self.with_addresses(|pool| pool.set_clock(Clock::new(unix_ms, now)));
             }
         }
+        // After every input, because a flood of inputs leaves the caller no time for a timeout.
+        if self.mesh.poll_timeout().is_some_and(|due| due <= now) {
+            self.mesh.handle(mesh::Input::Timeout, now);
+        }
         if let Some(links) = &mut self.peer_links
             && links.poll_timeout().is_some_and(|due| due <= now)
         {
@@ -286,10 +290,22 @@ impl Node {
         if let Some(sessions) = &mut self.sessions {
             sessions.timeout(now);
         }
-        if let Some(announcements) = &mut self.announcements {
-            announcements.timeout(now);
-        }
+        self.with_announcements(|all| all.timeout(now));
         self.exchange(now);
+    }
+
+    fn recall(&mut self, peers: Vec<(PeerId, PeerName)>, now: Duration) {
+        for (id, name) in peers {
+            self.with_announcements(|all| all.recall(id, name, now));
+        }
+        if self.mesh.has_left() {
+            self.with_announcements(Announcements::end_all);
+        }
+    }
+
+    fn leave(&mut self, now: Duration) {
+        self.mesh.handle(mesh::Input::Leave, now);
+        self.with_announcements(Announcements::end_all);
     }
 
     fn handle_link_input(&mut self, input: LinkInput, now: Duration) {
@@ -351,7 +367,7 @@ impl Node {
             let place = other.all_addresses().next();
             let place = place.map_or_else(String::new, |at| format!(" at {}", at.ip()));
             format!(
-                "the node{place} has the name {name} too, and gives out the same addresses: give \
+                "the node{place} has the name {name} too, and allocates the same addresses: give \
                  this node another --name"
             )
         })
@@ -361,6 +377,19 @@ impl Node {
     fn with_addresses(&mut self, call: impl FnOnce(&mut Addresses)) {
         if let Some(addresses) = &mut self.addresses {
             call(addresses);
+        }
+    }
+
+    fn end_removed(&mut self) {
+        if let (Some(all), Some(pool)) = (&mut self.announcements, &self.addresses) {
+            all.end_removed(|name| pool.is_removed(name));
+        }
+    }
+
+    /// Calls the announcements, if this node takes part in them.
+    fn with_announcements(&mut self, call: impl FnOnce(&mut Announcements)) {
+        if let Some(announcements) = &mut self.announcements {
+            call(announcements);
         }
     }
 
@@ -425,6 +454,12 @@ impl Node {
             .flat_map(Announcements::unknown)
             .cloned()
             .collect()
+    }
+
+    /// The number of peers whose announcements were dropped because too many peers were away.
+    pub fn announcements_evicted(&self) -> u64 {
+        let announcements = self.announcements.as_ref();
+        announcements.map_or(0, Announcements::evicted)
     }
 
     /// The encryption sessions.
@@ -500,7 +535,7 @@ impl Node {
                 Some(addresses) => addresses.request(LEAVING, Request::HandOver),
                 None => self.joining.handed_over(Ok(Answer::Done)),
             },
-            joining::Action::Leave => self.mesh.handle(mesh::Input::Leave, now),
+            joining::Action::Leave => self.leave(now),
             joining::Action::Answer(ticket, answer) => {
                 self.outputs.push_back(Output::Answer(ticket, answer));
             }
@@ -531,7 +566,11 @@ impl Node {
             addresses::Output::Started(result) => Output::Started(result),
             addresses::Output::Answer(LEAVING, answer) => return self.joining.handed_over(answer),
             addresses::Output::Answer(ticket, answer) => Output::Answer(ticket, answer),
-            addresses::Output::Owners(owners) => Output::Owners(owners),
+            addresses::Output::Owners(owners) => {
+                // This output follows each change of the ring.
+                self.end_removed();
+                Output::Owners(owners)
+            }
         };
         self.outputs.push_back(output);
     }
@@ -544,6 +583,10 @@ impl Node {
             announcements::Output::Announced { id, name, records } => {
                 self.outputs
                     .push_back(Output::Announced { id, name, records });
+            }
+            announcements::Output::Away(id) => self.outputs.push_back(Output::Away(id)),
+            announcements::Output::Inquire(ids) => {
+                self.mesh.handle(mesh::Input::Inquire(ids), now);
             }
         }
     }
@@ -598,7 +641,9 @@ impl Node {
                 }
                 return;
             }
-            mesh::Output::Connected { name, .. } => {
+            mesh::Output::Left(id) => return self.with_announcements(|all| all.end(id)),
+            mesh::Output::Connected { id, name } => {
+                self.with_announcements(|all| all.connected(id, now));
                 return self.with_addresses(|addresses| addresses.neighbour(name));
             }
             mesh::Output::Gossip {
@@ -619,15 +664,13 @@ impl Node {
             }
             mesh::Output::Reachable { id, ref name } => {
                 self.with_addresses(|addresses| addresses.reachable(name.clone(), id));
-                if let Some(announcements) = &mut self.announcements {
-                    announcements.reachable(id, name.clone(), now);
-                }
+                self.with_announcements(|all| all.reachable(id, name.clone(), now));
             }
             mesh::Output::Unreachable { id, ref name } => {
                 self.with_addresses(|addresses| addresses.unreachable(name.clone()));
-                if let Some(announcements) = &mut self.announcements {
-                    announcements.unreachable(id);
-                }
+                self.with_announcements(|all| all.unreachable(id, now));
+                // The operator may have known it first.
+                self.end_removed();
             }
             mesh::Output::Dial { .. }
             | mesh::Output::Send { .. }
@@ -641,10 +684,12 @@ impl Node {
 
     /// Hands what the mesh knows of a peer to the parts that reach it.
     fn take_peer_update(&mut self, update: PeerUpdate, now: Duration) {
-        if let (Some(announcements), PeerUpdate::Gone { id, .. }) =
-            (&mut self.announcements, &update)
-        {
-            announcements.gone(*id);
+        if let PeerUpdate::Gone { id, why } = &update {
+            self.with_announcements(|all| match why {
+                // If the node has left for good, `mesh::Output::Left` came before.
+                Gone::Left => all.stopped(*id, now),
+                Gone::Removed(_) => all.end(*id),
+            });
         }
         if let Some(sessions) = &mut self.sessions {
             match &update {

@@ -62,7 +62,8 @@ impl Targets {
         self.settings.contains(target)
     }
 
-    pub(crate) const fn changes(&self) -> &TargetChanges {
+    /// The operator's changes.
+    pub const fn changes(&self) -> &TargetChanges {
         &self.changes
     }
 

@@ -27,6 +27,9 @@ use crate::rules::Direction;
 /// What to do about policies for hosts.
 const HOSTS: &str = "weft filters only traffic of pods; use a firewall on the hosts";
 
+/// Most policies and rules. Placing them compares each with all others.
+const MAX_RULES: usize = 10_000;
+
 /// The result of [`translate`].
 #[derive(Clone, Debug)]
 pub struct Translation {
@@ -81,6 +84,17 @@ pub fn translate(documents: Vec<Value>) -> Translation {
         .into_iter()
         .filter_map(|object| Policy::read(object, &sets, &mut notes))
         .collect();
+    let steps = |policy: &Policy, direction| policy.steps(direction).map_or(0, <[_]>::len);
+    let count: usize = policies
+        .iter()
+        .map(|policy| 1 + steps(policy, Direction::Ingress) + steps(policy, Direction::Egress))
+        .sum();
+    if count > MAX_RULES {
+        let remedy = format!("the limit is {MAX_RULES}; translate fewer namespaces at once");
+        let error = ManifestError::new("policies and rules", &count, remedy);
+        notes = vec![Note::new("the file", error, true)];
+        policies.clear();
+    }
     policies.sort_by(|one, two| {
         let names = || (&one.name, &one.title).cmp(&(&two.name, &two.title));
         one.order.total_cmp(&two.order).then_with(names)

@@ -67,45 +67,44 @@ pub enum Reason<'a> {
     },
 }
 
+impl Reason<'_> {
+    /// The kind and name of the deciding policies, if there are any.
+    pub fn policies(&self) -> Option<String> {
+        let policies = match self {
+            Self::NoPolicy | Self::OwnNode | Self::Itself => return None,
+            Self::ClusterPolicy { policy, .. } => {
+                let (name, tier) = (&policy.name, policy.tier);
+                return Some(format!("ClusterNetworkPolicy {name} ({tier:?} tier)"));
+            }
+            Self::NetworkPolicy { policy, .. } => std::slice::from_ref(policy),
+            Self::Isolated(policies) => policies,
+        };
+        let names: Vec<_> = policies
+            .iter()
+            .map(|policy| format!("{}/{}", policy.namespace, policy.name))
+            .collect();
+        Some(format!("NetworkPolicy {}", names.join(", ")))
+    }
+}
+
 impl fmt::Display for Reason<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let policies = self.policies().unwrap_or_default();
         match self {
             Self::NoPolicy => f.write_str("no policy applies"),
             Self::OwnNode => {
                 f.write_str("NetworkPolicies do not apply between a pod and its own node")
             }
             Self::Itself => f.write_str("NetworkPolicies do not apply between a pod and itself"),
-            Self::NetworkPolicy { policy, rule } => {
-                let number = rule + 1;
-                let NetworkPolicy {
-                    namespace, name, ..
-                } = policy;
-                write!(
-                    f,
-                    "rule {number} of NetworkPolicy {namespace}/{name} allows it"
-                )
-            }
-            Self::Isolated(policies) => {
-                let names: Vec<_> = policies
-                    .iter()
-                    .map(|policy| format!("{}/{}", policy.namespace, policy.name))
-                    .collect();
-                write!(f, "no rule of NetworkPolicy {} allows it", names.join(", "))
-            }
-            Self::ClusterPolicy {
-                policy,
+            Self::Isolated(_) => write!(f, "no rule of {policies} allows it"),
+            Self::NetworkPolicy { rule, .. }
+            | Self::ClusterPolicy {
                 rule,
-                action,
-            } => {
-                let (number, name, tier) = (rule + 1, &policy.name, policy.tier);
-                let verb = match action {
-                    Action::Accept => "allows",
-                    Action::Deny | Action::Pass => "forbids",
-                };
-                write!(
-                    f,
-                    "rule {number} of ClusterNetworkPolicy {name} ({tier:?} tier) {verb} it"
-                )
+                action: Action::Accept,
+                ..
+            } => write!(f, "rule {} of {policies} allows it", rule + 1),
+            Self::ClusterPolicy { rule, .. } => {
+                write!(f, "rule {} of {policies} forbids it", rule + 1)
             }
         }
     }

@@ -31,7 +31,9 @@ pub use id::{ClassId, PortSetId, ProfileId};
 pub use judge::{Connection, Decision, Judgement, Reason};
 pub use labels::{Labels, Operator, Requirement, Selector};
 pub use manifest::names::{is_label, meant as nearest_namespace};
-pub use manifest::{ManifestError, SyntaxError, documents, is_unrelated, name, namespace, text};
+pub use manifest::{
+    MAX_TEXT, ManifestError, SyntaxError, documents, is_unrelated, name, namespace, text,
+};
 pub use ports::{NamedPort, Port, PortSet, Protocol};
 pub use rules::{
     Action, Block, ClusterPolicy, ClusterRule, Direction, Namespaces, NetworkPolicy, Peer,

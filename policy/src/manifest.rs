@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 pub(crate) use documents::objects;
-pub use documents::{SyntaxError, documents, text};
+pub use documents::{MAX_TEXT, SyntaxError, documents, text};
 use field::{Field, Problems, is_misspelt, plain};
 
 use crate::labels::{Labels, Operator, Requirement, Selector};

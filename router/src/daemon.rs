@@ -3,38 +3,16 @@
 //! All checks run before anything is changed, and a failed start undoes its changes. Pods on the
 //! bridge, addresses and the identity outlive the router, and the next run adopts them (I7).
 
-mod addresses;
-mod connectivity;
-mod conntrack;
-mod dns;
-mod docker;
-mod forwarding;
-mod groups;
-mod ipv6;
-mod kernel_path;
-mod kubernetes;
-mod mesh_config;
-mod names;
-mod password;
-mod periodic;
-mod plugin;
-mod policies;
-mod range;
 mod resources;
-mod secret;
 mod servers;
-mod sessions;
 mod shutdown;
 mod signals;
-mod snapshots;
 mod start;
-mod state_disk;
 mod supervisor;
-mod survey;
-mod traffic;
-mod underlay;
-mod upkeep;
+mod tasks;
 
+use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -42,48 +20,43 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use hostnet::Netlink;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::sleep;
-use wire::Trouble;
+use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
-use crate::api::Api;
-use crate::endpoints::{identify_pods, keep_gateway};
+use crate::driver::forwarder::{Forwarder, INHERITED};
+use crate::handover::{self, Kit, Supervisor};
 use crate::host::Host;
 use crate::host::preflight;
-use crate::policies::enforcement::follow_denied;
+pub use crate::kubernetes::report_failed_start;
+use crate::password::follow::StartPasswords;
+use crate::reconcile::{Ended, Tasks};
 use crate::settings::{self, Settings};
 use crate::shared::Shared;
-use crate::state::durable;
-use crate::state::identity::Identity;
 use crate::state::lock::{Lock, LockError};
-use crate::status::conditions::Conditions;
-pub use kubernetes::report_failed_start;
-use password::StartPasswords;
+use crate::state::{self, StateDir, durable};
+use crate::status::Reporter;
+use crate::status::metrics::Observed as _;
 use resources::{Listeners, Resources, api_socket, remove_socket};
-use shutdown::shut_down;
-use signals::Signals;
+use shutdown::{hand_over, shut_down, stop_at_last, wind_down};
 pub use signals::Stop;
-use start::{Started, start};
-pub use supervisor::{CRASHED, Crash, LastError, RESTARTS, Role, supervise};
+use signals::{Signalled, Signals};
+use start::{OtherOwner, Router, Started, Succession, start};
+pub use supervisor::{CRASHED, LastError, Origin, RESTARTS, Role, Supervised, supervise};
 
 /// Threads of the control plane. The data path has its own.
 const CONTROL_THREADS: usize = 2;
-/// Time limit for each answer from another machine during the start.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the last router to end, if its supervisor was just killed.
 const LAST_GONE: Duration = Duration::from_secs(1);
-/// A disk that takes longer hangs.
-const DISK_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a crash is shown.
-const CRASH_SHOWN: Duration = Duration::from_secs(600);
+/// The same if it is known to end.
+const HANDED_OVER: Duration = Duration::from_secs(10);
 
 /// Why the router ended.
 #[derive(Debug)]
 pub enum Failure {
     /// A setting or the machine prevents the start.
     Start(anyhow::Error),
-    /// The router has to start again: the cluster has got or lost its password, or the TAP is gone.
+    /// The router has to start again: it was told so, the cluster has got or lost its password, or
+    /// the TAP is gone.
     Restart,
     /// A part of the running router failed.
     Crash(anyhow::Error),
@@ -95,20 +68,76 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// Runs the router until it is told to stop. `password` comes from the environment. `crash` is that
-/// of the router before this one.
+/// Runs the router until it is told to stop. `password` comes from the environment.
 ///
 /// # Errors
 /// A setting is invalid, the start failed, or a part of the router failed for good.
 pub fn run(
+    settings: Settings,
+    password: Option<Zeroizing<String>>,
+    stop: Stop,
+    supervised: Option<Supervised>,
+) -> Result<(), Failure> {
+    hostnet::memory::keep_heaps_small();
+    hostnet::sysctl::stay_in_namespace();
+    let (supervisor, kit) = supervised.map(|of| (of.supervisor, of.kit)).unzip();
+    let mut succession = Succession {
+        terms: handover::terms(&settings, password.as_deref().map(String::as_str)),
+        forwarder: Forwarder::default(),
+        supervisor: supervisor.clone(),
+        resumed: None,
+    };
+    let (forwarder, mut patience) = (succession.forwarder.clone(), LAST_GONE);
+    if let Some((kit, supervisor)) = kit.filter(|kit| !kit.is_empty()).zip(supervisor.as_ref()) {
+        patience = HANDED_OVER;
+        match forwarder.resume(&settings, &succession.terms, kit) {
+            Ok(running) => {
+                tracing::info!("forwarding with the links of the last router");
+                if let Some(kit) = running.kit.clone().filter(|_| running.owner.has_password) {
+                    std::thread::spawn(move || end_at_restore(&kit));
+                }
+                succession.resumed = Some(running);
+            }
+            Err(reason) => {
+                let reason = format!("{reason:#}");
+                tracing::warn!(reason, "no handover from the last router");
+                supervisor.release();
+            }
+        }
+    }
+    let crash = supervisor.as_ref().map(Supervisor::await_last);
+    let crash = crash.filter(|message| !message.is_empty());
+    let result = check_machine(&settings, succession.resumed.is_some(), patience)
+        .map_err(Failure::Start)
+        .and_then(|()| run_checked(settings, password, stop, (succession, crash)));
+    // Last of all, because frames wait from here on.
+    stop_at_last(forwarder);
+    if let (Err(Failure::Start(_)), Some(supervisor)) = (&result, supervisor) {
+        supervisor.fail();
+    }
+    result
+}
+
+/// Workers seal with inherited keys before the task that checks for snapshots runs. The next router
+/// refuses these keys.
+fn end_at_restore(kit: &Kit) {
+    if let Some(sign) = kit.await_restore(INHERITED) {
+        tracing::warn!(
+            sign,
+            "this machine may have been restored from a snapshot: starting again"
+        );
+        std::process::exit(RESTARTS.into());
+    }
+}
+
+fn run_checked(
     mut settings: Settings,
     password: Option<Zeroizing<String>>,
     stop: Stop,
-    crash: Option<Crash>,
+    last: (Succession, Option<String>),
 ) -> Result<(), Failure> {
-    hostnet::memory::keep_heaps_small();
-    check_machine(&settings)?;
-    ipv6::fit_ranges(&mut settings).context("read the addresses of the bridge")?;
+    crate::endpoints::ipv6::fit_ranges(&mut settings)
+        .context("read the addresses of the bridge")?;
     let passwords = StartPasswords::find(&settings, password)?;
     settings.check_password(passwords.are_expected())?;
     // The cluster's password alone does not encrypt pods' frames.
@@ -121,28 +150,32 @@ pub fn run(
         .enable_all()
         .build()
         .context("start the control plane's threads")?;
-    let result = runtime.block_on(serve(Arc::new(settings), passwords, stop, crash));
+    let result = runtime.block_on(serve(Arc::new(settings), passwords, stop, last));
     // A pending name lookup cannot be interrupted.
     runtime.shutdown_background();
     result
 }
 
 /// Checks the machine. If the last router still uses it, waits a moment.
-fn check_machine(settings: &Settings) -> anyhow::Result<()> {
+fn check_machine(settings: &Settings, has_udp: bool, patience: Duration) -> anyhow::Result<()> {
     let (_checked, unchecked) = mpsc::channel::<()>();
     let dir = settings.state_dir.clone();
     std::thread::spawn(move || {
         // The identity is there, so the router can only wait.
-        if unchecked.recv_timeout(DISK_PATIENCE) == Err(RecvTimeoutError::Timeout) {
+        if unchecked.recv_timeout(state::PATIENCE) == Err(RecvTimeoutError::Timeout) {
             tracing::error!(dir = %dir.display(), "the disk of the state directory hangs: waiting for it");
         }
     });
-    let end = Instant::now() + LAST_GONE;
+    let mut end = Instant::now() + patience;
     loop {
         let lock = Lock::of_state(&settings.state_dir);
         let is_free = !matches!(lock, Err(LockError::Held { .. }));
         drop(lock);
-        let checked = preflight::check(settings);
+        if is_free {
+            // Its ports close at about the same time as its lock.
+            end = end.min(Instant::now() + LAST_GONE);
+        }
+        let checked = preflight::check(settings, has_udp);
         if (is_free && checked.is_ok()) || Instant::now() > end {
             return Ok(checked?);
         }
@@ -154,177 +187,149 @@ async fn serve(
     settings: Arc<Settings>,
     passwords: StartPasswords,
     stop: Stop,
-    crash: Option<Crash>,
+    (succession, crash): (Succession, Option<String>),
 ) -> Result<(), Failure> {
     let mut signals = Signals::install(&stop)?;
-    let resources = Resources::acquire(&settings)?;
+    let state = StateDir::new(&settings.state_dir);
+    let resources = Resources::acquire(&settings, &state)?;
+    // A new identity should be on disk before peers see it. A condition reports a failure.
+    let _ = state.flush(durable::START_PATIENCE).await;
     let identity = &resources.identity;
     let host = Shared::new(Host::open(&settings, identity.id)?);
+    let supervisor = succession.supervisor.clone();
     let started = tokio::select! {
-        started = start(&settings, identity, passwords, &host) => started.map(Some),
-        reason = signals.next() => {
-            tracing::info!(reason, "stopping during startup");
-            Ok(None)
+        started = start(&settings, &state, identity, passwords, &host, succession) => {
+            started.map_err(|error| match error.downcast() {
+                Ok(reason @ OtherOwner) => {
+                    tracing::warn!(%reason, "no handover from the last router");
+                    supervisor.inspect(Supervisor::release);
+                    Err(Failure::Restart)
+                }
+                Err(error) => Err(Failure::Start(error)),
+            })
         }
+        signalled = signals.next() => Err(match signalled {
+            Signalled::Stop(reason) => {
+                tracing::info!(reason, "stopping during startup");
+                Ok(())
+            }
+            Signalled::HandOver => Err(Failure::Restart),
+        }),
     };
     let result = match started {
-        Ok(Some(started)) => {
-            run_parts(
-                started,
-                resources.listeners,
-                identity.clone(),
-                &mut signals,
-                crash,
-            )
-            .await
+        Ok((router, started)) => {
+            run_tasks(&router, started, resources.listeners, &mut signals, crash).await
         }
-        stopped => {
+        Err(stopped) => {
             if let Err(error) = host.lock().undo() {
                 tracing::warn!(error = format!("{error:#}"), "cannot remove the bridge");
             }
-            stopped.map(drop).map_err(Failure::Start)
+            stopped
         }
     };
+    if result.is_ok() {
+        let remove = |dir: &Path| fs::remove_file(handover::socket_path(dir));
+        // Nobody listens on it any more.
+        let _ = durable::unless_hanging(&settings.state_dir, remove);
+    }
     remove_socket(&settings.socket);
+    if let Err(error) = state.flush(state::PATIENCE).await {
+        tracing::warn!(%error, "cannot write to the state directory");
+    }
     result
 }
 
 /// Runs the tasks and servers until a signal arrives or one of them fails, and stops all parts.
-async fn run_parts(
+async fn run_tasks(
+    router: &Router,
     started: Started,
     listeners: Listeners,
-    identity: Identity,
     signals: &mut Signals,
-    crash: Option<Crash>,
+    crash: Option<String>,
 ) -> Result<(), Failure> {
-    let parts = started.parts;
-    let kernel_path = kernel_path::adopt(&parts, started.kernel_paths).await?;
-    let share = crate::rules::DockerShare::of(started.docker.addresses);
-    parts.rules.set_docker(share).await;
-    parts.rules.restore().await;
-    forwarding::keep(&parts).await;
-
-    let (mut tasks, mut servers) = (JoinSet::new(), JoinSet::new());
-    tasks.spawn(periodic::run(parts.clone()));
-    tasks.spawn(keep_gateway(Arc::clone(&parts.endpoints)));
-    tasks.spawn(names::follow_vteps(
-        Arc::clone(&parts.settings),
-        parts.node.clone(),
-    ));
-    tasks.spawn(addresses::follow_blocks(parts.clone()));
-    tasks.spawn(groups::pass_on(parts.node.clone(), started.group_messages));
-    tasks.spawn(underlay::follow(parts.clone(), started.underlay));
-    tasks.spawn(policies::follow(parts.clone()));
-    tasks.spawn(follow_denied(parts.enforcement.clone()));
-    tasks.spawn(show_crash(parts.conditions.clone(), crash));
-    tasks.spawn(state_disk::watch(parts.clone(), identity));
-    // From here on frames are forwarded, even while the address store is still opening.
-    if let Err(error) = started.opening.finish().await {
-        let disk = durable::probe(&parts.settings.state_dir);
-        if !disk.is_err_and(|error| durable::is_of_disk(&error)) {
-            shut_down(&parts, servers, tasks).await;
+    let settings = &router.settings;
+    let mut tasks = Tasks::new(router.conditions.clone(), router.loops.clone());
+    let mut servers = JoinSet::new();
+    let api = match tasks::start(&mut tasks, router, started, crash).await {
+        Ok(api) => api,
+        Err(error) => {
+            wind_down(router, servers, tasks).await;
+            shut_down(router).await;
             return Err(Failure::Start(error));
         }
-        // The node tries to open it again until it can.
-        tracing::error!(
-            error = format!("{error:#}"),
-            "no addresses for new pods until the disk is well"
-        );
-    }
-    state_disk::report_damaged(&parts);
-    // Before the API answers: the next request may ask for one of these addresses.
-    parts.endpoints.release_pending().await;
-    addresses::release_ended(&parts).await;
-
-    let api = Arc::new(Api::new(parts.clone()));
-    let cluster = started.cluster;
-    tasks.spawn(identify_pods(
-        Arc::clone(&parts.endpoints),
-        cluster.clone(),
-        parts.conditions.clone(),
-    ));
-    tasks.spawn(password::follow(
-        parts.clone(),
-        started.passwords,
-        started.keys,
-        cluster.clone(),
-    ));
-    tasks.spawn(connectivity::take_part(
-        Arc::clone(&api),
-        started.test_events,
-        kernel_path,
-    ));
-    tasks.spawn(survey::take_part(Arc::clone(&api), started.survey_events));
-    tasks.spawn(snapshots::follow(parts.clone()));
-    if !parts.settings.kubernetes {
-        let (askers, follower) = docker::follow(parts.clone(), started.docker);
-        tasks.spawn(follower);
-        tasks.spawn(dns::follow(parts.clone(), askers));
-        tasks.spawn(plugin::keep_podman(Arc::clone(&parts.settings)));
-    }
-    if let Some(dirs) = parts.settings.cni_dirs.clone() {
-        tasks.spawn(plugin::keep(Arc::clone(&api), dirs));
-    }
-    if let Some(cluster) = cluster {
-        tasks.spawn(kubernetes::follow(Arc::clone(&api), cluster));
+    };
+    servers::serve_metrics(
+        &mut tasks,
+        &api.reporter,
+        listeners.metrics,
+        listeners.health,
+    );
+    if let Some(supervisor) = router.supervisor.clone() {
+        tasks.spawn(report_readiness(Arc::clone(&api.reporter), supervisor));
     }
     let (closing, closed) = watch::channel(false);
-    let socket = api_socket(parts.settings.socket.clone(), listeners.api);
-    let served = Arc::clone(&api);
-    servers.spawn(async move { servers::serve_api(served, socket.await, closed).await });
-    servers::serve_metrics(&mut tasks, &api, listeners.metrics, listeners.health);
-    range::check(&parts).await;
-    ipv6::check(&parts).await;
-    upkeep::check_services(&parts);
-    if let Err(error) = settings::keep(&parts.settings) {
-        tracing::warn!(%error, "cannot keep a copy of the settings");
+    let socket = api_socket(settings.socket.clone(), listeners.api);
+    servers.spawn(async move { servers::serve_api(Arc::new(api), socket.await, closed).await });
+    settings::keep(settings, &router.state);
+    if let Some(supervisor) = &router.supervisor {
+        supervisor.listen(&settings.state_dir);
     }
     tracing::info!(
-        name = %parts.settings.name, id = %parts.facts.id, bridge = parts.settings.bridge,
+        name = %settings.name, id = %router.facts.id, bridge = settings.bridge,
         version = env!("CARGO_PKG_VERSION"),
         "router started"
     );
 
-    let failed = tokio::select! {
-        reason = signals.next() => {
-            tracing::info!(reason, "stopping");
-            None
+    let (result, hands_over) = tokio::select! {
+        signalled = signals.next() => match signalled {
+            Signalled::Stop(reason) => {
+                tracing::info!(reason, "stopping");
+                (Ok(()), false)
+            }
+            Signalled::HandOver => {
+                tracing::info!("handing over to the next router");
+                (Err(Failure::Restart), true)
+            }
+        },
+        ended = tasks.ended() => unexpected(ended, &settings.tap),
+        Some(ended) = servers.join_next() => {
+            let ended = ended.map_or_else(|error| Ended::Failed(error.to_string()), Ended::Part);
+            unexpected(ended, &settings.tap)
         }
-        Some(ended) = tasks.join_next() => Some(unexpected(ended, &parts.settings.tap)),
-        Some(ended) = servers.join_next() => Some(unexpected(ended, &parts.settings.tap)),
     };
     let _ = closing.send(true);
-    shut_down(&parts, servers, tasks).await;
-    failed.map_or(Ok(()), Err)
+    wind_down(router, servers, tasks).await;
+    match router.notes.as_ref().filter(|_| hands_over) {
+        Some(notes) => hand_over(router, notes).await,
+        None => shut_down(router).await,
+    }
+    result
 }
 
-/// Shows for a while that the router before this one crashed.
-async fn show_crash(conditions: Conditions, crash: Option<Crash>) -> &'static str {
-    if let Some(Crash { count, cause }) = crash {
-        let message = format!(
-            "the router has crashed ({count} times since it was started) and started again by itself: \
-            {cause}. Please report it, with the router's log"
-        );
-        conditions.raise(Trouble::RouterCrashed, message);
-        sleep(CRASH_SHOWN).await;
-        conditions.clear(Trouble::RouterCrashed);
-    }
+/// Tells the supervisor if the router becomes ready during its trial. Never returns.
+async fn report_readiness(reporter: Arc<Reporter>, supervisor: Supervisor) -> Ended {
+    let report = async {
+        while !reporter.readiness().await.is_healthy() {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+        supervisor.ready();
+    };
+    let _ = tokio::time::timeout(supervisor::TRIAL, report).await;
     std::future::pending().await
 }
 
-/// Why a background task ended.
-fn unexpected(ended: Result<&'static str, JoinError>, tap: &str) -> Failure {
+/// What the end of a background task means, and whether the next router can use this data path.
+fn unexpected(ended: Ended, tap: &str) -> (Result<(), Failure>, bool) {
     let tap_is_gone = || {
         let found = Netlink::open().and_then(|mut netlink| netlink.link(tap));
         found.is_ok_and(|found| found.is_none())
     };
     match ended {
-        Ok(periodic::DATA_PATH) if tap_is_gone() => {
+        Ended::DataPath if tap_is_gone() => {
             tracing::error!(tap, "another program has deleted the TAP: starting again");
-            Failure::Restart
+            (Err(Failure::Restart), false)
         }
-        Ok(secret::RESTART) => Failure::Restart,
-        Ok(name) => Failure::Crash(anyhow::anyhow!("{name} ended unexpectedly")),
-        Err(error) => Failure::Crash(anyhow::anyhow!("a task failed: {error}")),
+        Ended::Password => (Err(Failure::Restart), false),
+        ended => (Err(Failure::Crash(ended.into())), true),
     }
 }

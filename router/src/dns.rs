@@ -3,12 +3,16 @@
 //! The packet rules (`rules::names`) send here only what weft has an answer for. So no question is
 //! passed on, and no other look-up depends on the router.
 
+pub(crate) mod follow;
+pub mod keeper;
+pub mod rules;
+pub mod server;
+
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use control::NameStatus;
 use policy::Pod;
@@ -17,61 +21,13 @@ use simple_dns::{
     CLASS, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, SimpleDnsError, TYPE,
 };
 
-/// Longest name in bytes (RFC 1035 §2.3.4).
-pub const LONGEST: u8 = 63;
-/// Most names of a container.
-const MOST_NAMES: usize = 16;
-/// Clients trust whoever has these names.
-const RESERVED: [&str; 3] = ["localhost", "wpad", "isatap"];
+use crate::inventory::{LONGEST_NAME, NodeNames, Snapshot};
+
 /// Most addresses in an answer. With IPv6 and the longest name, it still has less than 512 bytes, so
 /// no client has to ask again by TCP.
 const MOST_ADDRESSES: usize = 13;
 /// Lifetime of an answer in seconds.
 const TTL: u32 = 1;
-
-/// The first names that are valid, each once, in lower case.
-pub fn valid_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    let mut valid = Vec::new();
-    for name in names {
-        let name = name.as_ref().to_ascii_lowercase();
-        let is_label = (1..=LONGEST.into()).contains(&name.len()) && name.bytes().all(is_letter);
-        let is_new = !RESERVED.contains(&&*name) && !valid.contains(&name);
-        if is_label && is_new && valid.len() < MOST_NAMES {
-            valid.push(name);
-        }
-    }
-    valid
-}
-
-/// The names of one node's containers. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub struct NodeNames(Arc<[(Box<str>, Arc<Pod>)]>);
-
-impl NodeNames {
-    /// Takes the valid names of these containers.
-    pub fn new<'a>(pods: impl IntoIterator<Item = (&'a Arc<Pod>, &'a [String])>) -> Self {
-        let named = pods.into_iter().flat_map(|(pod, names)| {
-            let names = valid_names(names).into_iter();
-            names.map(|name| (name.into_boxed_str(), Arc::clone(pod)))
-        });
-        let mut named: Vec<_> = named.collect();
-        named.sort_by(|a, b| a.0.cmp(&b.0));
-        Self(named.into())
-    }
-
-    /// Each name with its container.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Arc<Pod>)> {
-        self.0.iter().map(|(name, pod)| (&**name, pod))
-    }
-
-    fn find<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Pod> {
-        let first = self.0.partition_point(|(other, _)| &**other < name);
-        let found = self.0[first..].iter();
-        let found = found.take_while(move |(other, _)| &**other == name);
-        found.map(|(_, pod)| &**pod)
-    }
-}
 
 /// The names of all containers.
 #[derive(Debug, Clone, Default)]
@@ -82,7 +38,7 @@ pub struct Directory {
     pub own: NodeNames,
     /// Those of other nodes.
     pub others: Vec<NodeNames>,
-    /// The nodes that this one does not reach.
+    /// The nodes whose routers are away.
     pub away: BTreeSet<String>,
 }
 
@@ -96,6 +52,18 @@ pub struct Answer {
 }
 
 impl Directory {
+    /// The names in an inventory.
+    pub fn new(domain: String, inventory: &Snapshot) -> Self {
+        let peers = || inventory.peers().map(|(_, peer)| peer);
+        let away = peers().filter(|peer| peer.is_away);
+        Self {
+            domain,
+            own: inventory.own_names(),
+            others: peers().map(|peer| peer.names.clone()).collect(),
+            away: away.map(|peer| peer.name.to_string()).collect(),
+        }
+    }
+
     fn nodes(&self) -> impl Iterator<Item = &NodeNames> {
         [&self.own].into_iter().chain(&self.others)
     }
@@ -227,7 +195,7 @@ fn type_offset(datagram: &[u8]) -> Option<usize> {
     loop {
         match *datagram.get(at)? {
             0 => return Some(at + 1),
-            len @ ..=LONGEST => at += 1 + usize::from(len),
+            len @ ..=LONGEST_NAME => at += 1 + usize::from(len),
             _ => return None,
         }
     }

@@ -3,7 +3,10 @@
 //! Docker's own bridge driver puts containers on weft's bridge, so Docker never waits for weft. It
 //! gets the upper half of one of this node's blocks, which no other node uses.
 
+pub mod api;
 mod containers;
+pub(crate) mod follow;
+pub mod state;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +17,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-pub use containers::{Container, Details, Endpoint, Listed};
+pub use containers::{Details, Endpoint, Listed};
 
 /// The label of a network that a router has made.
 const LABEL: &str = "weft.router";

@@ -2,13 +2,19 @@
 //! addresses and packet rules.
 
 mod absent;
+pub(crate) mod addresses;
 mod attachments;
-mod cleanup;
+pub(crate) mod cleanup;
 mod docker;
 mod found;
 mod gateway;
+pub(crate) mod ipv6;
+pub(crate) mod range;
+#[cfg(test)]
+mod reconciler_tests;
 mod requested;
 mod unknown;
+pub(crate) mod upkeep;
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -23,24 +29,29 @@ use control::{
 };
 use ipam::AllocationKey;
 use ipnet::IpNet;
-use tokio::sync::{Mutex, MutexGuard, Notify};
+use tokio::sync::{Mutex, MutexGuard};
 use wire::Mac;
 
-use crate::io::driver::NodeHandle;
-use crate::packet_rules::PacketRules;
-use crate::policies::OwnPod;
+use crate::driver::NodeHandle;
+use crate::inventory::{Inventory, OwnPod};
 use crate::policies::enforcement::Enforcement;
+use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::state::{StateDir, StateFile};
 use absent::Absences;
 pub use attachments::Attachments;
+pub use docker::Container;
 pub use found::find as find_pods;
-pub use gateway::{Gateway, keep_gateway};
+pub use gateway::Gateway;
+pub(crate) use gateway::GatewayUpkeep;
 pub use unknown::identify as identify_pods;
 
 /// Time limit for a request to attach a pod. Shorter than the API's own deadline, so that the
 /// caller gets the reason.
 pub const ATTACH_DEADLINE: Duration = Duration::from_secs(8);
+/// Time limit for saving that a pod is gone. After a restart, a leftover record expires by itself.
+const RELEASE_SAVED: Duration = Duration::from_millis(500);
 /// Number of locks that serialise changes of the same attachment.
 const SHARDS: usize = 64;
 
@@ -51,11 +62,12 @@ pub struct Endpoints {
     mtu: u16,
     node: NodeHandle,
     rules: PacketRules,
+    inventory: Inventory,
     enforcement: Enforcement,
     gateway: Gateway,
     attachments: Shared<Attachments>,
     absences: Shared<Absences>,
-    refused_unsaved: Notify,
+    state: StateDir,
     started: Instant,
     shards: [Mutex<()>; SHARDS],
 }
@@ -76,11 +88,12 @@ impl Endpoints {
             mtu,
             node,
             rules,
+            inventory: enforcement.inventory().clone(),
             enforcement,
             gateway,
+            state: attachments.state(),
             attachments: Shared::new(attachments),
             absences: Shared::default(),
-            refused_unsaved: Notify::new(),
             started: Instant::now(),
             shards: std::array::from_fn(|_| Mutex::default()),
         }
@@ -121,6 +134,7 @@ impl Endpoints {
             };
             let (subnet, address) = requested::in_ring(&request, ranges)?;
             let address = self.node.allocate(key, subnet, address, left(end)).await?;
+            self.forget_former(&attachment, address.addr()).await;
             ranges.counterparts(address).collect()
         };
         self.attachments.lock().insert(&request, &addresses);
@@ -131,14 +145,17 @@ impl Endpoints {
         };
         let entry = self.attachments.lock().get(&attachment).cloned();
         let pod = entry.as_ref().and_then(|entry| entry.pod_of(&attachment));
-        if pod.is_some() {
-            self.require_saved()?;
-        }
         if let Some(interface) = entry.and_then(|entry| entry.interface(&attachment)) {
             self.rules.add(attachment.clone(), interface).await;
         }
+        // Garbage collection finds an address only by its record's network.
+        if pod.is_some() || request.network.is_some() {
+            self.require_saved(left(end)).await?;
+        }
         if let Some(pod) = pod {
-            self.enforcement.attach(attachment, pod, left(end)).await?;
+            let name = pod.pod.clone();
+            self.inventory.update(|all| all.add_pod(attachment, pod));
+            self.enforcement.isolate(&name, left(end)).await?;
         }
         Ok(self.attachment(addresses, &gateways))
     }
@@ -250,16 +267,12 @@ impl Endpoints {
         .collect()
     }
 
-    /// The addresses that pods on the bridge have got from weft, each with the pod's name.
-    pub fn allocated(&self) -> Vec<(String, IpAddr)> {
+    /// The path of the network namespace of the pod with this address, if its runtime has told it.
+    pub fn netns(&self, address: IpAddr) -> Option<String> {
         let attachments = self.attachments.lock();
-        let own = attachments.iter().filter(|(_, entry)| !entry.foreign);
-        let pods = own.filter_map(|(attachment, entry)| entry.pod_of(attachment));
-        let addresses = pods.flat_map(|OwnPod { pod, interface, .. }| {
-            let addresses = interface.addresses.into_iter();
-            addresses.map(move |address| (pod.to_string(), address))
-        });
-        addresses.collect()
+        let mut entries = attachments.iter().map(|(_, entry)| entry);
+        let entry = entries.find(|entry| entry.addresses.iter().any(|own| own.addr() == address));
+        entry?.netns.clone()
     }
 
     /// Number of interfaces with addresses from another IPAM plugin.
@@ -269,28 +282,10 @@ impl Endpoints {
         foreign.count()
     }
 
-    /// Writes the file with the attachments.
-    pub fn save(&self) {
-        self.attachments.lock().save();
-    }
-
-    /// Writes the file with the attachments if that failed before.
-    ///
-    /// # Errors
-    /// It cannot be written.
-    pub fn save_again(&self) -> io::Result<()> {
-        self.attachments.lock().retry()
-    }
-
-    /// Waits until a pod is refused because its record cannot be saved.
-    pub async fn refused_unsaved(&self) {
-        self.refused_unsaved.notified().await;
-    }
-
     /// Fails unless the records are saved. After a restart, a pod without one has no names and no
     /// published ports, and policies isolate it.
-    fn require_saved(&self) -> Result<(), ApiError> {
-        let Err(error) = self.save_again() else {
+    async fn require_saved(&self, limit: Duration) -> Result<(), ApiError> {
+        let Err(error) = self.state.saved(StateFile::Attachments, limit).await else {
             return Ok(());
         };
         let (cause, remedy) = match error.kind() {
@@ -299,9 +294,9 @@ impl Endpoints {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 ("no disk space left".to_owned(), "free some space")
             }
+            io::ErrorKind::TimedOut => (error.to_string(), "check the disk"),
             _ => (error.to_string(), "make it writable"),
         };
-        self.refused_unsaved.notify_one();
         let dir = self.settings.state_dir.display();
         Err(ApiError::internal(
             format!("cannot save the pod's record in {dir}: {cause}"),
@@ -330,10 +325,33 @@ impl Endpoints {
         self.shards[index].lock().await
     }
 
+    /// Forgets other records with an address that the pool has given to this attachment. A record
+    /// outlives its pod if the router stops before the disk takes the change. Policies would take
+    /// the new pod for that one.
+    async fn forget_former(&self, new: &AttachmentRef, address: IpAddr) {
+        let former: Vec<_> = {
+            let mut attachments = self.attachments.lock();
+            let has_it = |(of, entry): &(&AttachmentRef, &attachments::Entry)| {
+                let mut addresses = entry.addresses.iter();
+                *of != new && !entry.foreign && addresses.any(|net| net.addr() == address)
+            };
+            let former = attachments.iter().filter(has_it);
+            let former: Vec<_> = former.map(|(of, _)| of.clone()).collect();
+            attachments.remove(&former);
+            former
+        };
+        for attachment in former {
+            self.inventory.update(|all| all.remove_pod(&attachment));
+            self.rules.remove(attachment).await;
+        }
+    }
+
     /// Releases the addresses of an attachment. The caller has locked its shard.
     async fn release(&self, attachment: &AttachmentRef) -> Result<Vec<IpNet>, ApiError> {
         // Policies must not take the address's next pod for this one.
-        self.enforcement.detach(attachment).await;
+        self.inventory.update(|all| all.remove_pod(attachment));
+        // The condition says why it failed.
+        let _ = self.enforcement.enforce().await;
         let mut released = self.node.release(key(attachment)?).await?;
         {
             let mut attachments = self.attachments.lock();
@@ -346,6 +364,11 @@ impl Endpoints {
             attachments.remove([attachment]);
         }
         self.rules.remove(attachment.clone()).await;
+        // The condition says why it failed.
+        let _ = self
+            .state
+            .saved(StateFile::Attachments, RELEASE_SAVED)
+            .await;
         if let Err(error) = self.forget_pending(attachment) {
             tracing::warn!(container = attachment.container_id, %error, "cannot forget a pending release");
         }

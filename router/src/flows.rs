@@ -1,28 +1,34 @@
 //! Who talks to whom: adds up the tracked connections of pods.
 //!
 //! Up to two nodes track a connection, and one of them reports it (`names.rs`). So the flows of all
-//! nodes can be added ([`merge`]).
+//! nodes can be added ([`merge`]). Failures are recorded all the time (`failures.rs`), and bytes are
+//! counted only while somebody asks.
 
+mod failures;
 mod names;
 pub mod reader;
 mod rows;
 #[cfg(test)]
 mod tests;
-mod workload;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher as _, RandomState};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use control::{DeniedConnection, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows};
-use hostnet::nft::{Counted, TrackedConnection};
+use control::{
+    DeniedConnection, EndKind, FailedFlow, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, Span,
+};
+use hostnet::nft::{Counted, Phase, TrackedConnection};
+use hostnet::tcp_queues::TcpQueues;
 use policy::Cluster;
 
 use crate::rules::TCP;
-use names::Names;
-pub use rows::merge;
-pub use workload::workload;
+use crate::rules::refusals::Refusal;
+use failures::{Episode, Failures, Findings};
+use names::{End, Names};
+pub use rows::{merge, without_port};
 
 /// Most flows. The smallest are added up as [`OTHERS`].
 const MOST_FLOWS: usize = 16_384;
@@ -31,10 +37,6 @@ const SPARE_FLOWS: usize = 8_192;
 /// Most connections whose bytes are remembered, in 7 MB. As many new ones fit into 262,144 buckets,
 /// which take 9 MB during a reading.
 const MOST_ENTRIES: usize = 229_376;
-/// How long a denied connection is reported, in seconds.
-const DENIED_SECS: u64 = 60;
-/// How long a server may take to answer.
-const PATIENCE: Tenths = 30;
 /// The ends of the flow that stands for the smallest ones.
 const OTHERS: &str = "others";
 
@@ -42,6 +44,9 @@ const OTHERS: &str = "others";
 #[derive(Debug)]
 pub struct Table {
     sums: Sums,
+    failures: Failures,
+    /// Whether bytes are counted.
+    counts: bool,
     /// The connections, sorted by a hash of their number, addresses and ports. The kernel's number
     /// alone is not unique: of 160,000 connections, some have the same. A hash table would double
     /// its size while connections come and go.
@@ -49,7 +54,7 @@ pub struct Table {
     hasher: RandomState,
     /// Whether `entries` has all connections of the last reading, so that any other one is new.
     is_complete: bool,
-    /// Number of readings.
+    /// Number of readings since the counting began.
     readings: u32,
     /// Time of the last reading.
     read: Duration,
@@ -58,8 +63,11 @@ pub struct Table {
 /// Their flows.
 #[derive(Debug, Clone)]
 pub struct Sums {
-    names: Names,
-    flows: HashMap<Key, Traffic>,
+    names: Arc<Names>,
+    /// With the address to which the clients send.
+    flows: HashMap<(Key, IpAddr), Traffic>,
+    /// The flows that fail, and then those that have failed.
+    episodes: Vec<Arc<Episode>>,
     others: Option<Traffic>,
     /// Time between the last two readings.
     measured: Option<Duration>,
@@ -74,12 +82,8 @@ pub struct Sums {
 struct Entry {
     sent: u64,
     received: u64,
-    opened: Tenths,
     reading: u32,
 }
-
-/// Tenths of a second. Small, because there are many entries.
-type Tenths = u32;
 
 /// The connections from one address to another one on the same port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -90,17 +94,23 @@ struct Key {
     protocol: u8,
 }
 
+impl Key {
+    const fn of(connection: &TrackedConnection) -> Self {
+        Self {
+            client: connection.client,
+            server: connection.server,
+            port: connection.port,
+            protocol: connection.protocol,
+        }
+    }
+}
+
 /// What has happened since the reading before the last one.
 #[derive(Debug, Clone, Copy, Default)]
 struct Traffic {
     sent: u64,
     received: u64,
     opened: u32,
-    /// When the newest connection with an answer was opened; 0 if that was before the first
-    /// reading.
-    answered: Tenths,
-    /// When the oldest and the newest connection were opened that get no answer.
-    waiting: Option<(Tenths, Tenths)>,
 }
 
 impl Table {
@@ -108,13 +118,16 @@ impl Table {
     pub fn new(node: &str) -> Self {
         Self {
             sums: Sums {
-                names: Names::new(node),
+                names: Arc::new(Names::new(node)),
                 flows: HashMap::new(),
+                episodes: Vec::new(),
                 others: None,
                 measured: None,
                 uncounted: 0,
                 without_counters: 0,
             },
+            failures: Failures::default(),
+            counts: true,
             entries: Vec::new(),
             hasher: RandomState::new(),
             is_complete: false,
@@ -123,27 +136,46 @@ impl Table {
         }
     }
 
-    /// Begins a reading. If it fails half-way, the table has to be replaced.
-    pub fn read(&mut self, cluster: &Cluster, now: Duration) -> Reading<'_> {
+    /// Starts or stops counting bytes. Stopping frees the memory.
+    pub fn count(&mut self, counts: bool) {
+        if std::mem::replace(&mut self.counts, counts) != counts {
+            (self.entries, self.sums.flows) = Default::default();
+            (self.readings, self.is_complete) = (0, false);
+        }
+    }
+
+    /// Notes a logged packet. It shows after the next reading.
+    pub fn log(&mut self, refusal: Refusal, now: Duration) {
+        self.failures.log(refusal, now);
+    }
+
+    /// This node's pods whose queues the next reading wants. `search`: also those without a known
+    /// failure.
+    pub fn suspects(&mut self, search: bool) -> BTreeSet<IpAddr> {
+        self.failures.suspects(&self.sums.names, search)
+    }
+
+    /// Begins a reading. If it fails half-way, the counting has to start again.
+    pub fn read(
+        &mut self,
+        cluster: &Cluster,
+        queues: BTreeMap<IpAddr, TcpQueues>,
+        now: Duration,
+    ) -> Reading<'_> {
         let sums = &mut self.sums;
-        sums.names.update(cluster, now);
+        sums.names = Arc::new(sums.names.next(cluster, now));
         sums.flows.clear();
         (sums.others, sums.uncounted, sums.without_counters) = (None, 0, 0);
-        self.readings += 1;
+        self.readings += u32::from(self.counts);
         let passed = now.saturating_sub(self.read);
         sums.measured = (self.readings > 1 && !passed.is_zero()).then_some(passed);
         self.read = now;
         Reading {
             table: self,
-            now: tenths(now),
+            found: Findings::new(queues, now),
             new: HashMap::new(),
             is_complete: true,
         }
-    }
-
-    /// Whether there was a reading. Rates are known after the second one.
-    pub const fn has_read(&self) -> bool {
-        self.readings > 0
     }
 
     /// The result of the last reading.
@@ -159,38 +191,56 @@ impl Sums {
         let secs = self
             .measured
             .map_or(f64::INFINITY, |time| time.as_secs_f64());
-        let flows = self.flows.iter().filter_map(|(key, traffic)| {
-            let verdict = traffic.verdict(now);
+        let row = |ends: [&End; 2],
+                   key: (&str, u16, IpAddr),
+                   failed: Option<(FlowVerdict, Span)>| {
+            let ((protocol, port, asked), (verdict, span)) = (key, failed.unzip());
+            let is_asked = span.is_none_or(|span| span.is_within(query.since_secs));
+            let is_selected = is_asked && rows::selects(query, ends, asked, port, span.is_some());
+            is_selected.then(|| Flow {
+                ipv6: ends[1].address.is_ipv6(),
+                verdict: verdict.unwrap_or(FlowVerdict::Forwarded),
+                span,
+                ..Flow::idle(ends.map(|end| end.shown(query.by)), protocol, port)
+            })
+        };
+        let failed = |episode: &Episode| {
+            let (span, failure) = (episode.span(now), episode.sign.failure);
+            let for_secs = span.secs();
+            (FlowVerdict::Unanswered { for_secs, failure }, span)
+        };
+        let present = self
+            .episodes
+            .iter()
+            .map(|episode| (episode.key, failed(episode)));
+        let present: HashMap<_, _> = present
+            .filter(|(_, (_, span))| span.is_within(None))
+            .collect();
+        let flows = self.flows.iter().filter_map(|((key, asked), traffic)| {
             let [from, to] = [key.client, key.server].map(|address| self.names.end(address));
-            if !rows::selects(query, [from, to], key.port, &verdict) {
-                return None;
-            }
-            let ends = [from, to].map(|end| end.shown(query.by));
-            Some(Flow {
-                ipv6: key.server.is_ipv6(),
-                ..traffic.flow(ends, protocol(key.protocol), key.port, verdict, secs)
-            })
+            let to_port = (&*protocol(key.protocol), key.port, *asked);
+            let flow = row([&from, &to], to_port, present.get(key).cloned())?;
+            Some(traffic.of(flow, secs))
         });
-        let is_recent = |one: &&DeniedConnection| !one.audited && one.last <= DENIED_SECS;
-        let denied = denied.iter().filter(is_recent).filter_map(|denied| {
-            let verdict = FlowVerdict::Denied {
-                reason: denied.reason.clone(),
-                ago_secs: denied.last,
-            };
-            let shown = &denied.connection;
-            let ends = [&shown.client, &shown.server].map(|end| self.names.end(end.address));
-            let (protocol, port) = shown.port.split_once(' ').unwrap_or((&shown.port, "0"));
-            let port = port.parse().unwrap_or(0);
-            if !rows::selects(query, ends, port, &verdict) {
-                return None;
-            }
-            let ends = ends.map(|end| end.shown(query.by));
-            let protocol = protocol.to_lowercase();
-            Some(Flow {
-                ipv6: shown.server.address.is_ipv6(),
-                ..Traffic::default().flow(ends, protocol, port, verdict, secs)
-            })
+        let episodes = self.episodes.iter().filter_map(|one| {
+            let to_port = (&*protocol(one.key.protocol), one.key.port, one.sign.asked);
+            row(one.ends.each_ref(), to_port, Some(failed(one)))
         });
+        let denied = denied
+            .iter()
+            .filter(|one| !one.audited)
+            .filter_map(|denied| {
+                let verdict = FlowVerdict::Denied {
+                    reason: denied.reason.clone(),
+                    policy: denied.policy.clone(),
+                    ago_secs: denied.last,
+                };
+                let shown = &denied.connection;
+                let ends = [&shown.client, &shown.server].map(|end| self.names.end_then(end));
+                let (protocol, port) = shown.protocol_and_port();
+                let to_port = (&*protocol, port, shown.server.address);
+                row(ends.each_ref(), to_port, Some((verdict, denied.span())))
+            });
         let others = self.others.filter(|_| rows::selects_all(query));
         let others = others.map(|traffic| {
             let ends = [(); 2].map(|()| FlowEnd {
@@ -198,12 +248,28 @@ impl Sums {
                 kind: EndKind::Outside,
                 node: None,
             });
-            traffic.flow(ends, String::new(), 0, FlowVerdict::Forwarded, secs)
+            traffic.of(Flow::idle(ends, "", 0), secs)
         });
-        let mut answer = rows::answer(flows.chain(denied).chain(others).collect(), query);
+        let all = flows.chain(episodes).chain(denied).chain(others);
+        let mut answer = rows::answer(all.collect(), query);
         answer.measured_secs = self.measured.map(|time| time.as_secs_f64());
         answer.problem = self.problem();
         answer
+    }
+
+    /// The flows that fail, and those that have failed within this many seconds.
+    pub fn failures(&self, since_secs: Option<u64>, now: Duration) -> Vec<FailedFlow> {
+        let asked = self.episodes.iter();
+        let asked = asked.filter(|episode| episode.span(now).is_within(since_secs));
+        let flows = asked.map(|episode| FailedFlow {
+            from: episode.ends[0].failed(),
+            to: episode.ends[1].failed(),
+            protocol: protocol(episode.key.protocol),
+            port: episode.key.port,
+            failure: episode.sign.failure,
+            span: episode.span(now),
+        });
+        flows.collect()
     }
 
     /// Why bytes are missing.
@@ -255,7 +321,7 @@ impl Sums {
 #[derive(Debug)]
 pub struct Reading<'a> {
     table: &'a mut Table,
-    now: Tenths,
+    found: Findings,
     /// The connections that the table does not have yet.
     new: HashMap<u64, Entry>,
     /// Whether all connections so far are remembered.
@@ -266,20 +332,22 @@ impl Reading<'_> {
     /// Adds a connection. It may come twice.
     pub fn add(&mut self, connection: &TrackedConnection) {
         let table = &mut *self.table;
-        if !table.sums.names.reports(connection) {
+        let names = &table.sums.names;
+        let last = table
+            .read
+            .saturating_sub(Duration::from_secs(connection.idle.into()));
+        if names.is_of_earlier_pod([connection.client, connection.server], last) {
             return;
         }
-        let TrackedConnection {
-            client,
-            server,
-            port,
-            protocol,
-            ..
-        } = *connection;
-        let ends = (client, connection.client_port, server, port);
-        let number = table.hasher.hash_one((connection.id, ends, protocol));
+        table.failures.add(&mut self.found, names, connection);
+        if !table.counts || !names.reports(connection) {
+            return;
+        }
+        let key = Key::of(connection);
+        let number = (connection.id, key, connection.client_port);
+        let number = table.hasher.hash_one(number);
         table.sums.without_counters +=
-            usize::from(connection.sent.is_none() && !connection.is_closed);
+            usize::from(connection.sent.is_none() && connection.phase != Phase::Closed);
         let bytes = |counted: Option<Counted>| counted.map_or(0, |all| all.bytes);
         let (sent, received) = (bytes(connection.sent), bytes(connection.received));
         // The kernel gives the number again to a connection with the same addresses and ports.
@@ -294,15 +362,9 @@ impl Reading<'_> {
         let is_first = table.readings == 1;
         let is_new = before.is_none() && (table.is_complete || known.is_some());
         table.sums.uncounted += usize::from(before.is_none() && !is_new && !is_first);
-        let opened = match before {
-            Some(before) => before.opened,
-            None if is_first && connection.is_answered => 0,
-            None => opened(connection, self.now),
-        };
         let entry = Entry {
             sent,
             received,
-            opened,
             reading: table.readings,
         };
         if let Ok(at) = place {
@@ -317,29 +379,18 @@ impl Reading<'_> {
             None if is_new => (0, 0),
             None => (sent, received),
         };
-        let key = Key {
-            client,
-            server,
-            port,
-            protocol,
-        };
-        let flow = table.sums.flows.entry(key).or_default();
+        let flow = table.sums.flows.entry((key, connection.asked)).or_default();
         flow.sent += sent - counted.0;
         flow.received += received - counted.1;
         flow.opened += u32::from(is_new);
-        let is_to_many = server.is_multicast() || server == IpAddr::V4(Ipv4Addr::BROADCAST);
-        if connection.is_answered || is_to_many {
-            flow.answered = flow.answered.max(opened);
-        } else if self.now - opened >= PATIENCE {
-            let (oldest, newest) = flow.waiting.unwrap_or((opened, opened));
-            flow.waiting = Some((oldest.min(opened), newest.max(opened)));
-        }
         table.sums.shrink(MOST_FLOWS + SPARE_FLOWS);
     }
 
     /// Ends the reading.
     pub fn end(self) {
         let table = self.table;
+        table.failures.end(self.found, &table.sums.names);
+        table.sums.episodes = table.failures.episodes();
         let reading = table.readings;
         table.entries.retain(|(_, entry)| entry.reading == reading);
         let room = MOST_ENTRIES - table.entries.len();
@@ -352,33 +403,13 @@ impl Reading<'_> {
 }
 
 impl Traffic {
-    /// Which flows stay if there are too many: those that fail, and then the busiest.
-    fn weight(&self) -> u64 {
-        match self.waiting {
-            Some((_, newest)) if newest > self.answered => u64::MAX,
-            _ => self.sent + self.received,
-        }
+    /// The busiest flows stay if there are too many.
+    const fn weight(&self) -> u64 {
+        self.sent + self.received
     }
 
-    /// A flow works if a newer connection has got an answer. So a single lost datagram is no
-    /// failure.
-    fn verdict(&self, now: Duration) -> FlowVerdict {
-        match self.waiting {
-            Some((oldest, newest)) if newest > self.answered => FlowVerdict::Unanswered {
-                for_secs: u64::from(tenths(now).saturating_sub(oldest.max(self.answered)) / 10),
-            },
-            _ => FlowVerdict::Forwarded,
-        }
-    }
-
-    fn flow(
-        &self,
-        [from, to]: [FlowEnd; 2],
-        protocol: String,
-        port: u16,
-        verdict: FlowVerdict,
-        secs: f64,
-    ) -> Flow {
+    /// The flow with this traffic in that time.
+    fn of(&self, flow: Flow, secs: f64) -> Flow {
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_precision_loss,
@@ -387,43 +418,19 @@ impl Traffic {
         )]
         let rate = |bytes: u64| (bytes as f64 / secs).round() as u64;
         Flow {
-            from,
-            to,
-            protocol,
-            port,
-            ipv6: false,
             sent: rate(self.sent),
             received: rate(self.received),
             opened: f64::from(self.opened) / secs,
-            verdict,
+            ..flow
         }
     }
-}
-
-/// So that there is a time before the first reading.
-const EARLIER: Tenths = 1200;
-
-fn tenths(time: Duration) -> Tenths {
-    let tenths = u32::try_from(time.as_millis() / 100).unwrap_or(Tenths::MAX);
-    tenths.saturating_add(EARLIER)
-}
-
-/// When a new entry was opened. A client without an answer repeats its first packet after a second
-/// or later (RFC 6298 §2), up to six times on Linux. Newer kernels do not count these packets, but
-/// leave the entry's timer running.
-fn opened(connection: &TrackedConnection, now: Tenths) -> Tenths {
-    let packets = connection.sent.map_or(1, |sent| sent.packets);
-    let repeated = match connection.protocol {
-        TCP if !connection.is_answered => packets.clamp(1, 7) - 1,
-        _ => 0,
-    };
-    let secs = u32::try_from(repeated).unwrap_or(0).max(connection.waited);
-    now - secs.saturating_mul(10).min(EARLIER - 1)
 }
 
 /// The name of a transport protocol.
 fn protocol(number: u8) -> String {
     match number {
+        // A client that looks for a MAC address has sent no packet yet.
+        0 => String::new(),
         1 | 58 => "icmp".to_owned(),
         TCP => "tcp".to_owned(),
         17 => "udp".to_owned(),

@@ -3,9 +3,11 @@
 //! All changes go through plans (`hostnet::plan`). A plan is the list of steps from the current to
 //! the wanted state, and may be empty. So a restarted router adopts existing interfaces (I7).
 
+pub(crate) mod conntrack;
+pub mod devices;
 mod docker;
-pub mod firewall;
-mod forwarding;
+pub(crate) mod forwarding;
+mod monitor;
 mod network;
 pub mod overlap;
 mod ports;
@@ -16,6 +18,7 @@ mod underlay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use control::{AttachmentRef, BRIDGE_HOLDER};
@@ -27,16 +30,20 @@ use ipam::{AllocationKey, Family, NodeBlock, Range};
 use ipnet::IpNet;
 use wire::{Mac, PeerId};
 
+use crate::rules::LOOPBACK_INDEX;
 use crate::settings::Settings;
-pub use forwarding::{advertised_settings, dotted, forwarding_off, outer_interfaces, put_back};
+pub use forwarding::{advertised_settings, dotted, forwarding_off, put_back};
+pub use monitor::Monitor;
 pub use network::network;
 pub use ports::Ports;
-pub use routes::forget_exceptions;
+pub use routes::{PROTOCOL, forget_exceptions};
 pub use underlay::{Interface, Route, Underlay, find};
 
 /// Packets queued in the TAP for a worker, as in an ordinary network card. The kernel's default of
 /// 500 only holds the acknowledgements for two super-frames.
 const TAP_QUEUE: u32 = 1000;
+/// The same during a handover: 0.1 s of small packets from a few busy pods.
+const HANDOVER_QUEUE: u32 = 32_768;
 /// Addresses outside, for looking up the default route. They are reserved for documentation, so no
 /// machine has them (RFC 5737 §3, RFC 3849 §2).
 const OUTSIDE: [IpAddr; 2] = [
@@ -47,9 +54,6 @@ const OUTSIDE: [IpAddr; 2] = [
 /// Most comparisons of the wanted state with the machine's. A step can have side effects: a bridge
 /// that is set down, for example, loses its IPv6 addresses.
 const MOST_ROUNDS: usize = 4;
-
-/// Index of every namespace's loopback interface (`LOOPBACK_IFINDEX`, include/net/flow.h).
-pub const LOOPBACK: u32 = 1;
 
 /// Kinds of tunnel interfaces, besides VXLAN and TUN.
 const TUNNELS: [&str; 8] = [
@@ -67,10 +71,11 @@ const TUNNELS: [&str; 8] = [
 #[derive(Debug)]
 pub struct Host {
     netlink: Netlink,
+    links: monitor::Links,
     spec: BridgeSpec,
     tap: String,
-    /// Whether the kernel may have routes to pods of other nodes.
-    has_routes: bool,
+    /// Whether the bridge may have the kernel's VXLAN devices as ports.
+    has_devices: bool,
     /// The bridge's alternative names that contain this node's blocks, once they are known.
     block_names: Vec<String>,
     /// Whether the bridge was created by this run.
@@ -81,6 +86,8 @@ pub struct Host {
     is_shared: bool,
     /// Hairpin mode of the pods' ports, by interface index, as it was when they were first seen.
     hairpin: BTreeMap<u32, bool>,
+    /// The list in which all pods' ports were last found in order.
+    checked: Option<Arc<[Link]>>,
 }
 
 impl Host {
@@ -103,14 +110,16 @@ impl Host {
         };
         Ok(Self {
             netlink,
+            links: monitor::Links::open().context("follow the interfaces")?,
             spec,
             tap: settings.tap.clone(),
-            has_routes: !settings.next_hops.is_empty(),
+            has_devices: settings.datapath.is_some(),
             block_names: Vec::new(),
             created: false,
             range: settings.ranges.ring(),
             is_shared: false,
             hairpin: BTreeMap::new(),
+            checked: None,
         })
     }
 
@@ -131,7 +140,7 @@ impl Host {
     /// The kernel does not answer.
     pub fn own_addresses(&mut self) -> anyhow::Result<Vec<IpAddr>> {
         let mut addresses = Vec::new();
-        for link in self.netlink.links()? {
+        for link in self.links()?.iter() {
             addresses.extend(self.netlink.addresses(link.index)?.iter().map(IpNet::addr));
         }
         Ok(addresses)
@@ -143,15 +152,15 @@ impl Host {
     /// # Errors
     /// The kernel does not answer.
     pub fn tap_in_use(&mut self) -> anyhow::Result<Option<String>> {
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let bridge = links.iter().find(|link| link.name == self.spec.name);
         let bridge = bridge.map(|link| link.index);
         let mark = self.spec.mark();
-        let tap = links.into_iter().find(|link| {
+        let tap = links.iter().find(|link| {
             let marked = link.alias.as_ref() == Some(&mark) && link.kind == Some(LinkKind::Tun);
             link.name == self.tap || (marked && bridge.is_some() && link.master == bridge)
         });
-        Ok(tap.map(|link| link.name))
+        Ok(tap.map(|link| link.name.clone()))
     }
 
     /// Creates the bridge, or updates an existing one.
@@ -184,36 +193,61 @@ impl Host {
         })
     }
 
-    /// Adds the open TAP to the bridge. Its MTU fits the largest packets of existing pods, even if
-    /// the overlay's MTU has become smaller. Then the router can answer them with an ICMP error;
-    /// the bridge would drop them silently.
+    /// The MTU of the ports that lead to other nodes. It fits the largest packets of existing pods,
+    /// even if the overlay's MTU has become smaller. Then the router can answer them with an ICMP
+    /// error; the bridge would drop them silently.
     ///
     /// # Errors
-    /// Another interface has the TAP's name, or the kernel refuses.
-    pub fn join_tap(&mut self) -> anyhow::Result<()> {
-        let links = self.netlink.links()?;
+    /// The kernel does not answer.
+    pub fn port_mtu(&mut self) -> anyhow::Result<u16> {
+        let links = self.links()?;
         let bridge = links.iter().find(|link| link.name == self.spec.name);
         let bridge = bridge.map(|link| link.index);
         let pods = links
             .iter()
             .filter(|link| link.kind == Some(LinkKind::Veth) && link.master == bridge);
         let largest = pods.filter_map(|pod| u16::try_from(pod.mtu).ok()).max();
+        Ok(largest.unwrap_or(0).max(self.spec.mtu))
+    }
+
+    /// Adds the open TAP to the bridge.
+    ///
+    /// # Errors
+    /// Another interface has the TAP's name, or the kernel refuses.
+    pub fn join_tap(&mut self) -> anyhow::Result<()> {
         self.spec.tap = Some(TapSpec {
             name: self.tap.clone(),
-            mtu: largest.unwrap_or(0).max(self.spec.mtu),
+            mtu: self.port_mtu()?,
             tx_queue_len: TAP_QUEUE,
+            // Frames of peers never go to other peers (I3).
+            isolated: self.has_devices,
         });
         self.apply().map(drop)
     }
 
-    /// Names of all veths on this machine.
+    /// Lets more frames wait in the TAP, until the next router has started.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn lengthen_queue(&mut self) -> anyhow::Result<()> {
+        let tap = self.netlink.link(&self.tap)?.context("the TAP is gone")?;
+        Ok(self.netlink.set_txqlen(tap.index, HANDOVER_QUEUE)?)
+    }
+
+    /// Names of all veths on this machine. A pod's that was renamed also has its first name.
     ///
     /// # Errors
     /// The kernel does not answer.
     pub fn veths(&mut self) -> anyhow::Result<BTreeSet<String>> {
-        let links = self.netlink.links()?.into_iter();
-        let veths = links.filter(|link| link.kind == Some(LinkKind::Veth));
-        Ok(veths.map(|link| link.name).collect())
+        let links = self.links()?;
+        let veths = links
+            .iter()
+            .filter(|link| link.kind == Some(LinkKind::Veth));
+        let names = veths.flat_map(|link| {
+            let pod = link.alias.as_deref().and_then(AttachmentRef::of_alias);
+            [Some(link.name.clone()), pod.map(|pod| pod.host_veth())]
+        });
+        Ok(names.flatten().collect())
     }
 
     /// Addresses of the bridge and its pods, from the kernel.
@@ -230,7 +264,7 @@ impl Host {
             addresses.retain(|address| is_reachable(address.addr()));
             live.extend(addresses.into_iter().map(|address| (key.clone(), address)));
         }
-        for link in self.netlink.links()? {
+        for link in self.links()?.iter() {
             let pod = link.alias.as_deref().and_then(AttachmentRef::of_alias);
             let Some(pod) = pod.filter(|_| link.master == Some(bridge.index)) else {
                 continue;
@@ -238,7 +272,7 @@ impl Host {
             let Ok(key) = AllocationKey::new(&pod.container_id, &pod.ifname) else {
                 continue;
             };
-            let addresses = self.netlink.peer_addresses(&link)?;
+            let addresses = self.netlink.peer_addresses(link)?;
             live.extend(addresses.into_iter().map(|address| (key.clone(), address)));
         }
         Ok(live)
@@ -339,11 +373,11 @@ impl Host {
         let Some(bridge) = self.netlink.link(&self.spec.name)? else {
             return Ok(true);
         };
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let on_it = links
             .iter()
             .filter(|link| link.master == Some(bridge.index));
-        let pods = on_it.filter(|link| link.name != self.tap).count();
+        let pods = on_it.filter(|link| self.is_pod(link)).count();
         if pods > 0 || self.is_shared {
             tracing::info!(
                 bridge = self.spec.name,
@@ -354,6 +388,7 @@ impl Host {
             return Ok(false);
         }
         forget_exceptions(&mut self.netlink, bridge.index)?;
+        devices::delete(&mut self.netlink, &self.spec.name)?;
         let observed = plan::observe(&mut self.netlink, &self.spec)?;
         let teardown = plan::teardown_plan(&observed, &self.spec);
         let gone = !teardown.is_empty();
@@ -375,6 +410,11 @@ impl Host {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether a port of the bridge leads to a pod, and not to other nodes.
+    fn is_pod(&self, port: &Link) -> bool {
+        port.name != self.tap && !devices::is_device(port, &self.spec.name)
     }
 
     fn apply(&mut self) -> anyhow::Result<Vec<String>> {
@@ -423,7 +463,7 @@ impl Host {
             let changed = settings.filter_map(|(name, value)| set(&name, value));
             let before = done.len();
             done.extend(changed);
-            done.extend(self.answer_for_peers()?);
+            done.extend(self.end_proxy_arp()?);
             if !self.apply_steps(others)? {
                 continue;
             }
@@ -446,32 +486,26 @@ impl Host {
         }
     }
 
-    /// Lets the kernel answer the pods' ARP requests for addresses with a route to another node. So
-    /// pods find new neighbours while no router runs. The kernel waits up to 0.8 s (`proxy_delay`),
-    /// so that usually the owner of the address answers first. Returns the change.
-    fn answer_for_peers(&mut self) -> anyhow::Result<Option<String>> {
-        const SETTING: &str = "proxy_arp";
-        let name = sysctl::interface(sysctl::Family::V4, &self.spec.name, SETTING);
-        let wanted = u32::from(self.has_routes);
-        let has = sysctl::read(&name)
-            .ok()
-            .and_then(|value| value.parse().ok());
-        let bridge = self.netlink.link(&self.spec.name)?;
-        let Some(bridge) = bridge.filter(|_| has.is_some_and(|has: u32| has != wanted)) else {
+    /// With proxy ARP, which earlier releases turn on, the node would attract packets for other
+    /// subnets of the overlay and route them to its gateway in the clear (I4). Returns the change.
+    fn end_proxy_arp(&mut self) -> anyhow::Result<Option<String>> {
+        let name = sysctl::interface(sysctl::Family::V4, &self.spec.name, "proxy_arp");
+        if !sysctl::read(&name).is_ok_and(|value| value != "0") {
+            return Ok(None);
+        }
+        let Some(bridge) = self.netlink.link(&self.spec.name)? else {
             return Ok(None);
         };
+        // `/proc/sys` may be read-only.
         self.netlink
-            .set_ipv4(bridge.index, Ipv4Setting::ProxyArp, wanted)?;
-        Ok(Some(format!(
-            "set {SETTING} of {} to {wanted}",
-            bridge.name
-        )))
+            .set_ipv4(bridge.index, Ipv4Setting::ProxyArp, 0)?;
+        Ok(Some(format!("set {name} to 0")))
     }
 
     /// Gives the bridge or the TAP its name back. Returns the change.
     fn undo_rename(&mut self) -> anyhow::Result<Option<String>> {
         let (mark, prefix) = (self.spec.mark(), self.block_prefix());
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let lacks = |name: &str| links.iter().all(|link| link.name != name);
         let renamed = links.iter().find_map(|link| {
             let name = match &link.kind {
@@ -521,13 +555,13 @@ impl Host {
     /// Interfaces that may belong to the underlay: all that are up, except loopback and the
     /// overlay's own.
     fn interfaces(&mut self) -> anyhow::Result<Vec<Interface>> {
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let bridge = links
             .iter()
             .find(|link| link.name == self.spec.name)
             .map(|link| link.index);
         let mut interfaces = Vec::new();
-        for link in &links {
+        for link in links.iter() {
             let overlay = Some(link.index) == bridge
                 || (bridge.is_some() && link.master == bridge)
                 || link.name == self.tap;
@@ -562,7 +596,7 @@ impl Host {
             // There is no route, or no IPv6. A list of peers may also contain this node's own
             // address.
             if let Ok(Some(route)) = self.netlink.route_to(to)
-                && route.oif != LOOPBACK
+                && route.oif != LOOPBACK_INDEX
             {
                 routes.push(Route {
                     to,
@@ -627,4 +661,4 @@ fn set(name: &str, value: &str) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

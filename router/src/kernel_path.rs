@@ -1,53 +1,198 @@
-//! The kernel path: packets between pods of two nodes that the kernel forwards without the router.
+//! The kernel path: frames between pods of two nodes that the kernel forwards without the router.
 //!
-//! Each node has a block of addresses. If this node has a route to a peer's block, and the packet
-//! rules select the block, the kernel routes what pods send there. Everything else stays with the
-//! router, and so does each packet whose route is missing.
+//! The kernel's VXLAN device is a second port of the bridge, and learns MAC addresses like any
+//! switch. The router sends every frame for a proven peer to that peer's device. So all frames of
+//! the peer enter the bridge by one port, and known unicast never reaches a router.
 //!
 //! ```text
-//! pod ── bridge ─┬─ TAP ── router ── UDP ────▶ peer   broadcast, encrypted and relayed links
-//!                └─ routes ─┬─ via the peer ─▶ peer   same subnet
-//!                           └─ VXLAN device ─▶ peer   any other
+//! pod ── bridge ─┬─ VXLAN device ── known unicast ───────────▶ the peer's device
+//!                ├─ TAP ── router ─┬─ floods, first frames ──▶ the peer's device
+//!                │                 └─ all other links ───────▶ the peer's router
+//!                └─ routes ── with --datapath direct ────────▶ the peer, in one subnet
 //! ```
 //!
-//! Each family of the pods has paths of its own.
-//!
-//! Pure: [`Paths`] decides which routes there are. `daemon::kernel_path` does the I/O, with the
-//! node's endpoint (`connectivity`) for the probes and [`routes`] for the kernel.
+//! Pure: [`Switch`] decides which peers use the device, and [`fdb`] which entries it has. [`Paths`]
+//! decides which direct routes there are, for each family of the pods. [`device`] and [`routes`]
+//! change the kernel.
 
-mod device;
-pub mod offer;
+pub mod device;
+pub(crate) mod direct;
+pub mod fdb;
 pub mod paths;
 mod peer;
 pub mod routes;
+pub mod switch;
+pub(crate) mod vxlan;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use hostnet::nft::Counted;
-use wire::PeerId;
+use wire::{NextHop, PeerId, PeerName};
 
-pub use offer::Offer;
-pub use paths::{Paths, Table, View};
+pub use paths::{Paths, Table};
+pub use switch::Switch;
 
-/// A ping that arrived at this node's endpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ping {
-    /// The sender's address.
-    pub from: IpAddr,
-    /// Whether it answers a ping of this node, whose data it repeats.
-    pub is_answer: bool,
-    /// The data.
-    pub offer: Offer,
+use crate::conditions::Conditions;
+use crate::connectivity::task::CutOff;
+use crate::driver::NodeHandle;
+use crate::inventory::Inventory;
+use crate::rules::IpFamily;
+use crate::rules::packet_rules::PacketRules;
+use crate::settings::Settings;
+
+/// Time for an answer on a path that has not worked yet.
+const PATIENCE: Duration = Duration::from_millis(500);
+/// Unanswered rounds in a row that end a path, and that end the trial of a new one.
+const LOST: u32 = 3;
+const LOST_IN_TRIAL: u32 = 6;
+/// Interval of rounds while the two ends agree, and with traffic.
+const SETTLING: Duration = Duration::from_millis(250);
+const BUSY: Duration = Duration::from_secs(1);
+/// Rounds for two ends to agree. A peer that needs longer is probed like any other.
+const AGREEING: u32 = 40;
+/// A path counts as busy for this time after the last traffic.
+const BUSY_FOR: Duration = Duration::from_secs(3);
+/// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
+/// moment when a router is busy or starts.
+const DOUBT: Duration = Duration::from_secs(10);
+/// Paths of the last run end if the mesh does not know their peer after this time.
+const UNCLAIMED: Duration = Duration::from_secs(600);
+/// First and longest pause before a path is tried again on which pods' packets were lost.
+const RETRY: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// Losses count against a kernel path that is this old. Before, they may be those of the last path.
+const CHECKED: Duration = Duration::from_secs(5);
+/// Peers that are handled at once, and the pause before the next ones.
+const BATCH: usize = 20;
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The reason against a path that has failed the permanent checks.
+const CHECK_FAILED: &str = "pods' packets were lost on it";
+/// The reason against a path to a peer whose link is encrypted.
+pub const ENCRYPTED: &str = "frames are encrypted";
+/// The reason against all paths if the kernel refuses the packet rules.
+pub const NO_RULES: &str = "the nftables rules are not in place";
+/// The reason against a path to a peer without a link.
+const NO_LINK: &str = "the link is down";
+
+/// Time for an answer on a path that works.
+fn patience(rtt: Option<Duration>) -> Duration {
+    let (shortest, longest) = (Duration::from_millis(300), Duration::from_secs(1));
+    rtt.map_or(PATIENCE, |rtt| (rtt * 3).clamp(shortest, longest))
 }
+
+/// Interval of rounds without traffic, if there are this many paths. Together they send at most one
+/// round in 50 ms.
+fn idle_interval(paths: usize) -> Duration {
+    let each = Duration::from_millis(50) * u32::try_from(paths).unwrap_or(u32::MAX);
+    each.max(Duration::from_secs(10))
+}
+
+/// The pause after this many failures.
+fn backoff(first: Duration, failures: u32) -> Duration {
+    (first * (1 << failures.saturating_sub(1).min(10))).min(RETRY_MAX)
+}
+
+/// What the tasks of both paths need.
+#[derive(Debug, Clone)]
+pub(crate) struct Handles {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) conditions: Conditions,
+    pub(crate) node: NodeHandle,
+    pub(crate) rules: PacketRules,
+    pub(crate) inventory: Inventory,
+}
+
+/// A path to a peer, for status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct View {
+    /// The peer's name.
+    pub name: PeerName,
+    /// The next hop that pods' packets take. `None`: the router.
+    pub hop: Option<NextHop>,
+    /// Why not a better one.
+    pub reason: Option<String>,
+    /// Whether the reason is that probes to the VXLAN device's port get no answer.
+    pub unanswered: bool,
+    /// Time since the last change of the next hop.
+    pub since: Duration,
+    /// Round-trip time of the probes.
+    pub rtt: Option<Duration>,
+}
+
+/// What the kernel has sent to each peer, and received from it.
+pub type Carried = BTreeMap<PeerId, [Counted; 2]>;
 
 /// The state of all paths, for status, metrics and links.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
-    /// The path to each peer.
-    pub views: BTreeMap<PeerId, View>,
-    /// The paths of IPv6, if pods have both families. `views` are those of IPv4 then.
-    pub ipv6_views: BTreeMap<PeerId, View>,
-    /// What the kernel has sent to the pods of each peer, and received from them.
-    pub carried: BTreeMap<PeerId, [Counted; 2]>,
+    /// The paths by the VXLAN device.
+    pub switched: BTreeMap<PeerId, View>,
+    /// The direct routes, by [`IpFamily`].
+    pub routed: [BTreeMap<PeerId, View>; 2],
+    /// The traffic, by [`NextHop`].
+    pub carried: [Carried; 2],
+    /// The counters of the devices' tables.
+    pub counters: fdb::Counters,
+}
+
+impl Report {
+    /// The path that a family's packets take to a peer.
+    pub fn view(&self, id: PeerId, family: IpFamily) -> Option<View> {
+        let (routed, switched) = (&self.routed[family as usize], &self.switched);
+        match (routed.get(&id), switched.get(&id)) {
+            (Some(routed), Some(switched)) if routed.hop.is_none() => {
+                let mut reasons: Vec<_> = routed.reason.iter().chain(&switched.reason).collect();
+                reasons.dedup();
+                let reasons: Vec<_> = reasons.into_iter().map(String::as_str).collect();
+                Some(View {
+                    reason: Some(reasons.join("; ")),
+                    since: routed.since.min(switched.since),
+                    ..switched.clone()
+                })
+            }
+            (routed, switched) => routed.or(switched).cloned(),
+        }
+    }
+
+    /// The peers whose packets were lost on this kind of path.
+    fn failed(&self, lost: &CutOff, hop: NextHop) -> Vec<PeerId> {
+        let is_it = |path: View| path.hop == Some(hop) && path.since >= CHECKED;
+        let peers = lost.peers.iter().copied();
+        peers
+            .filter(|id| self.view(*id, lost.family).is_some_and(is_it))
+            .collect()
+    }
+
+    /// What all paths have sent to a peer, and received from it.
+    pub fn carried(&self, id: PeerId) -> [Counted; 2] {
+        let mut totals = [Counted::default(); 2];
+        for counted in self.carried.iter().filter_map(|carried| carried.get(&id)) {
+            add_frames(&mut totals, counted, 0);
+        }
+        totals
+    }
+}
+
+/// Adds counters whose packets are `extra` bytes longer than the frames that they stand for.
+pub fn add_frames(totals: &mut [Counted; 2], counted: &[Counted; 2], extra: i64) {
+    for (total, counted) in totals.iter_mut().zip(counted) {
+        let extra = extra.saturating_mul(counted.packets.try_into().unwrap_or(i64::MAX));
+        total.packets += counted.packets;
+        total.bytes += counted.bytes.saturating_sub_signed(extra);
+    }
+}
+
+/// Logs the paths whose next hop has changed.
+pub fn log_changes(hop: NextHop, before: &BTreeMap<PeerId, View>, now: &BTreeMap<PeerId, View>) {
+    for (id, now) in now {
+        let (peer, path) = (&now.name, hop.as_str());
+        match (before.get(id).and_then(|old| old.hop), now.hop) {
+            (None, Some(_)) => tracing::info!(%peer, path, "kernel path up"),
+            (Some(_), None) => tracing::info!(%peer, path, reason = now.reason, "kernel path down"),
+            (None, None) | (Some(_), Some(_)) => {}
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! The node's packet rules, as nftables tables (`hostnet::nft`). Pods can only send from their own
 //! addresses, and packets that leave the cluster get the node's address.
 //!
-//! Pure: settings and attachments are the input, tables the output. `io::rules_keeper` installs and
+//! Pure: settings and attachments are the input, tables the output. [`keeper`] installs and
 //! restores them.
 
 pub mod capture;
@@ -9,10 +9,18 @@ mod containers;
 mod docker;
 mod drops;
 mod family;
+pub mod firewall;
 mod forwarding;
 mod guard;
-mod names;
+pub mod installed_tables;
+pub mod keeper;
+pub mod packet_rules;
 pub mod peer_routes;
+pub mod probes;
+pub mod refusals;
+pub mod route_counters;
+pub mod switch;
+pub mod table_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,10 +42,8 @@ pub use drops::{
 };
 pub use family::IpFamily;
 pub(crate) use family::Side;
-pub use names::{HostAskers, NameRules, name_hashes, names_table_of};
-pub use peer_routes::{
-    NETWORKS, OWN, PeerRoutes, RECEIVED, SELECTED, SENT, VTEPS, kernel_vxlan_port, vxlan_device_of,
-};
+pub use peer_routes::{NETWORKS, OWN, PeerRoutes, ROUTED, SELECTED};
+pub use switch::{SwitchedPeers, vxlan_device_of};
 
 /// The settings that the rules depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,13 +92,51 @@ pub struct ForPods {
 pub fn table_of(bridge: &str) -> String {
     match bridge {
         "weft" => "weft".to_owned(),
-        other => format!("weft_{other}"),
+        other => {
+            // `nft` lists the name without quotes, and reads only these characters back.
+            let escaped = other.bytes().map(|byte| match byte {
+                b'-' | b'_' | b'.' => char::from(byte).to_string(),
+                _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
+                _ => format!("/{byte:02x}"),
+            });
+            format!("weft_{}", escaped.collect::<String>())
+        }
     }
+}
+
+/// The bridge and the kind of a table, if it has the name of one of the default network or of a
+/// `--network`. The kind is empty for [`table_of`].
+pub fn network_of_table(table: &str) -> Option<(&str, &str)> {
+    const KINDS: [&str; 7] = [
+        "",
+        "policy",
+        "containers",
+        "names",
+        "refusals",
+        "trace",
+        "trace6",
+    ];
+    // No network's name has an underscore.
+    let named = table.strip_prefix("weft_");
+    let named = named.filter(|rest| rest.starts_with("weft-"));
+    let rest = named.unwrap_or(table);
+    let (bridge, kind) = rest.split_once('_').unwrap_or((rest, ""));
+    ((named.is_some() || bridge == "weft") && KINDS.contains(&kind)).then_some((bridge, kind))
 }
 
 /// The name of the tables of the network policies, for the router with this bridge.
 pub fn policy_table_of(bridge: &str) -> String {
     table_of(bridge) + "_policy"
+}
+
+/// The name of the table, for the router with this bridge.
+pub fn names_table_of(bridge: &str) -> String {
+    table_of(bridge) + "_names"
+}
+
+/// The name of the tables of [`refusals`], for the router with this bridge.
+pub fn refusals_table_of(bridge: &str) -> String {
+    table_of(bridge) + "_refusals"
 }
 
 /// A pod's interface.
@@ -157,6 +201,9 @@ impl RuleSettings {
 
 /// The register after an interface's name.
 pub(crate) const SECOND: Register = Register(4);
+/// Index of every namespace's loopback interface (`LOOPBACK_IFINDEX`, include/net/flow.h).
+pub const LOOPBACK_INDEX: u32 = 1;
+
 /// Prefix of the names of pods' veths ([`AttachmentRef::host_veth`]).
 pub const VETH_PREFIX: &str = "vw";
 /// The address type for this machine's own addresses (linux/rtnetlink.h).
@@ -182,6 +229,7 @@ pub(crate) fn set(name: &str, key: &[Field], elements: BTreeSet<Element>) -> Set
         value: Vec::new(),
         ranges: false,
         counts: false,
+        timeout: None,
         elements,
     }
 }
@@ -244,7 +292,7 @@ fn within(offset: u32, network: IpNet, compare: fn(&[u8]) -> Expr) -> Vec<Expr> 
 }
 
 /// Compares these bits of the packet's connection with zero, by [`is`] or [`is_not`].
-fn flags(key: Tracked, bits: u32, compare: fn(&[u8]) -> Expr) -> [Expr; 3] {
+pub(crate) fn flags(key: Tracked, bits: u32, compare: fn(&[u8]) -> Expr) -> [Expr; 3] {
     let to = Register::FIRST;
     [
         Expr::Tracked { key, to },
@@ -253,11 +301,11 @@ fn flags(key: Tracked, bits: u32, compare: fn(&[u8]) -> Expr) -> [Expr; 3] {
     ]
 }
 
-fn jump(chain: &str) -> Expr {
+pub(crate) fn jump(chain: &str) -> Expr {
     Expr::Verdict(Verdict::Jump(chain.to_owned()))
 }
 
-fn chain(name: &str, hook: Option<Hook>, rules: Vec<Rule>) -> Chain {
+pub(crate) fn chain(name: &str, hook: Option<Hook>, rules: Vec<Rule>) -> Chain {
     let name = name.to_owned();
     Chain { name, hook, rules }
 }
@@ -283,6 +331,13 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     }
+}
+
+/// The address with these [`octets`].
+fn address_of(octets: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
+        .ok()
 }
 
 #[cfg(test)]
@@ -329,7 +384,11 @@ mod tests {
         let pod = pod();
         let [guard, _] = tables(&settings(), [&pod].into_iter(), true);
         let allowed = |address: &IpAddr| {
-            let key = Element::from([padded(&pod.veth), octets(*address)].concat());
+            let mac = match address {
+                IpAddr::V4(_) => [&pod.mac.0[..], &[0; 2]].concat(),
+                IpAddr::V6(_) => Vec::new(),
+            };
+            let key = Element::from([padded(&pod.veth), mac, octets(*address)].concat());
             guard.sets.iter().any(|set| set.elements.contains(&key))
         };
         let own = [&pod.addresses[..], &[pod.mac.ipv6_link_local().into()]].concat();
@@ -340,8 +399,7 @@ mod tests {
     /// Packets from the node itself to pods are still masqueraded.
     #[test]
     fn without_masquerade_pods_keep_their_addresses() {
-        let to_pods = ["weft", "weft-vx", "weft_v6"]
-            .map(|name| [Expr::Meta(Meta::OutName), is(&padded(name))]);
+        let to_pods = [Expr::Meta(Meta::OutName), is(&padded("weft"))];
         for masquerade in [true, false] {
             let settings = RuleSettings {
                 masquerade,
@@ -351,7 +409,7 @@ mod tests {
             let rules = table.chains.iter().flat_map(|chain| &chain.rules);
             let (inside, outside): (Vec<_>, Vec<_>) = rules
                 .filter(|Rule(rule)| rule.contains(&Expr::Masquerade))
-                .partition(|Rule(rule)| to_pods.iter().any(|to_pods| rule.starts_with(to_pods)));
+                .partition(|Rule(rule)| rule.starts_with(&to_pods));
             assert!(!inside.is_empty());
             assert_eq!(!outside.is_empty(), masquerade);
         }
@@ -366,6 +424,18 @@ mod tests {
             let mut rules = chains.flat_map(|chain| &chain.rules);
             let looks_up = rules.any(|Rule(rule)| rule.contains(&Expr::SourceInterface));
             assert_eq!(looks_up, knows_way_back);
+        }
+    }
+
+    #[test]
+    fn only_tables_of_weft_have_a_network() {
+        for bridge in ["weft", "weft-shop"] {
+            assert_eq!(network_of_table(&table_of(bridge)), Some((bridge, "")));
+            let policy = policy_table_of(bridge);
+            assert_eq!(network_of_table(&policy), Some((bridge, "policy")));
+        }
+        for table in ["filter", "weft_mine", "weft-shop", "my_policy", "wefts"] {
+            assert_eq!(network_of_table(table), None, "{table}");
         }
     }
 

@@ -19,18 +19,19 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use control::Network;
+use control::{Network, shortened};
 pub use endpoint::{Endpoint, ParseEndpointError};
 pub use given::{Given, Source};
 pub use options::Options;
-pub use resolved::{DockerChoice, NodeAddressChoice, Settings};
+pub use resolved::{CniDirs, DockerChoice, NodeAddressChoice, Settings, kernel_vxlan_port};
+use strsim::levenshtein as distance;
 
-use crate::state::{durable, named_file};
+use crate::state::{StateDir, StateFile, named_file};
 
-/// Name of the file in the state directory with the settings of the last start.
-const LAST: &str = "settings.toml";
 /// Largest configuration file in bytes.
 const MAX_FILE: usize = 1 << 20;
+/// Most invalid settings that an error names.
+const SHOWN: usize = 30;
 
 /// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,11 +91,11 @@ impl fmt::Display for Faults<'_> {
             value,
             source,
             message,
-        } in self.problems
+        } in self.problems.iter().take(SHOWN)
         {
-            write!(f, "\n  {key}")?;
+            write!(f, "\n  {}", shortened(key.clone()))?;
             if let Some(value) = value {
-                write!(f, " = {value:?}")?;
+                write!(f, " = {}", shortened(format!("{value:?}")))?;
             }
             match (source, self.file) {
                 (Source::Flag, _) => write!(
@@ -106,9 +107,12 @@ impl fmt::Display for Faults<'_> {
                 (Source::File, Some(file)) => write!(f, " ({})", file.display())?,
                 (Source::File | Source::Default, _) => {}
             }
-            write!(f, ": {message}")?;
+            write!(f, ": {}", shortened(message.clone()))?;
         }
-        Ok(())
+        match self.problems.len().saturating_sub(SHOWN) {
+            0 => Ok(()),
+            more => write!(f, "\n  and {more} more"),
+        }
     }
 }
 
@@ -184,21 +188,16 @@ pub fn kubernetes_node<'a>(flags: &'a Options, host_name: &'a str) -> Option<&'a
 fn last(given: &Options, host_name: &str) -> Option<Settings> {
     kubernetes_node(given, host_name)?;
     let default = || table::find("state_dir").map(|setting| setting.default);
-    let path = Path::new(given.text("state_dir").or_else(default)?).join(LAST);
+    let path = StateFile::Settings.path(Path::new(given.text("state_dir").or_else(default)?));
     let text = named_file::read(&path, MAX_FILE).ok()?;
     let (last, _) = read_file(&path, &text).ok()?;
     validate::validate(&given.only("name").or(last), host_name, Vec::new()).ok()
 }
 
 /// Keeps the settings with which the router has started, for [`load_or_last`].
-///
-/// # Errors
-/// The state directory cannot be written to.
-pub fn keep(settings: &Settings) -> io::Result<()> {
-    let path = settings.state_dir.join(LAST);
-    match settings.kubernetes && settings.refused.is_none() {
-        true => durable::write(&path, settings.to_toml().as_bytes()),
-        false => Ok(()),
+pub fn keep(settings: &Settings, state: &StateDir) {
+    if settings.kubernetes && settings.refused.is_none() {
+        state.store(StateFile::Settings, settings.to_toml().into());
     }
 }
 
@@ -206,10 +205,15 @@ pub fn keep(settings: &Settings) -> io::Result<()> {
 fn read_file(path: &Path, text: &str) -> Result<(Options, Vec<Problem>), SettingsError> {
     let syntax = |error: toml::de::Error| SettingsError::Syntax {
         path: path.to_owned(),
-        message: error.to_string().trim_end().to_owned(),
+        message: shortened(error.to_string().trim_end().to_owned()),
     };
     let file: options::File = toml::from_str(text).map_err(syntax)?;
-    let unknown = file.unknown.iter().map(|key| unknown(key)).collect();
+    let unknown = file
+        .unknown
+        .iter()
+        .take(SHOWN)
+        .map(|key| unknown(&shortened(key.clone())))
+        .collect();
     Ok((file.options, unknown))
 }
 
@@ -246,20 +250,4 @@ pub fn misspelt(variables: impl Iterator<Item = String>) -> Vec<String> {
         })
     };
     variables.filter_map(meant).collect()
-}
-
-/// Levenshtein distance: the number of letters to insert, delete or replace.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(x != *y);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }

@@ -1,5 +1,8 @@
 //! State that tasks share with blocking calls.
 
+pub mod clock;
+pub mod random;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::{JoinError, spawn_blocking};

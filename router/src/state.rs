@@ -1,13 +1,19 @@
-//! What a node keeps on disk: its identity, the cluster's password, and files that survive a crash.
-//! With the random numbers and the time that these need.
+//! The state directory: its small files, its lock and the node's identity.
 
-pub mod clock;
 pub mod copied;
-pub mod docker;
+mod dir;
 pub mod durable;
-pub mod files;
+mod file;
 pub mod identity;
 pub mod lock;
 pub mod named_file;
-pub mod password;
-pub mod random;
+#[cfg(test)]
+pub(crate) mod small_disk;
+
+use std::time::Duration;
+
+pub use dir::StateDir;
+pub use file::StateFile;
+
+/// A disk that takes longer for one write hangs. A new pod waits longer, so it gets this reason.
+pub const PATIENCE: Duration = Duration::from_secs(6);

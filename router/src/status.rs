@@ -1,17 +1,20 @@
-//! Assembles the node's status from the reports of its parts. Pure.
+//! Assembles the node's status from the reports of its parts. `reporter` collects them.
 
-pub mod conditions;
-pub mod doctor;
-pub mod events;
+mod health;
+pub mod metrics;
+mod reporter;
+
+pub(crate) use reporter::Facts;
+pub use reporter::Reporter;
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use crate::kernel_path;
 use control::{
-    Condition, IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NodeStatus, OverlayStatus,
-    PathStatus, PeerKind, PeerState, PeerStatus, PodStatus, SessionStatus, Status, TargetSource,
-    TargetStatus, TrackedConnections,
+    Condition, IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NodeStatus, NotReady,
+    OverlayStatus, PathCause, PathStatus, PeerKind, PeerState, PeerStatus, PodStatus, Ranges,
+    SessionStatus, Status, TargetSource, TargetStatus, TrackedConnections,
 };
 use fastpath::{LinkTotals, MacEntry};
 use mesh::links::{LinkState, LinkView, PathView};
@@ -22,7 +25,7 @@ use wire::{Encapsulation, Link, LinkKey, PeerId, Protection};
 
 /// The inputs of a status.
 #[derive(Debug)]
-pub struct Parts<'a> {
+pub struct Reports<'a> {
     /// The node itself.
     pub node: NodeStatus,
     /// The overlay on this node.
@@ -43,6 +46,8 @@ pub struct Parts<'a> {
     pub gone_links: &'a BTreeMap<LinkKey, LinkTotals>,
     /// What the kernel forwards itself.
     pub kernel_paths: &'a kernel_path::Report,
+    /// The pods' ranges. Each has a kernel path of its own.
+    pub ranges: Ranges,
     /// The encrypted sessions.
     pub sessions: Vec<SessionStatus>,
     /// The MAC table. An address without a link is on this node.
@@ -53,10 +58,12 @@ pub struct Parts<'a> {
     pub tracked: Option<TrackedConnections>,
     /// The pods' interfaces.
     pub pods: Vec<PodStatus>,
-    /// Counters of the data path and other parts.
+    /// Counters of the data path and other reports.
     pub counters: BTreeMap<String, u64>,
+    /// What policies have denied.
+    pub denials: Vec<control::DenialCount>,
     /// Why the node is not ready.
-    pub not_ready: Vec<String>,
+    pub not_ready: Vec<(NotReady, String)>,
     /// Conditions for the operator.
     pub conditions: Vec<Condition>,
     /// The caller's monotonic time.
@@ -64,46 +71,46 @@ pub struct Parts<'a> {
 }
 
 /// Assembles a status.
-pub fn assemble(parts: Parts<'_>) -> Status {
-    let links: HashMap<_, _> = parts
+pub fn assemble(reports: Reports<'_>) -> Status {
+    let links: HashMap<_, _> = reports
         .links
         .iter()
         .map(|(link, totals)| (link.key(), (link, *totals)))
         .collect();
     let relay = |id: PeerId| {
-        let name = parts.link_table.peer_name(id);
+        let name = reports.link_table.peer_name(id);
         name.map_or_else(|| id.to_string(), ToString::to_string)
     };
-    let link_views: HashMap<_, _> = parts
+    let link_views: HashMap<_, _> = reports
         .link_views
         .iter()
         .map(|view| (view.id, view))
         .collect();
-    let mut peers: Vec<_> = parts
+    let mut peers: Vec<_> = reports
         .peers
         .iter()
         .map(|view| {
             let link_view = link_views.get(&view.id).copied();
             let mut status = peer(view, &links, link_view, relay);
-            if let Some(gone) = parts.gone_links.get(&LinkKey::Peer(view.id)) {
+            if let Some(gone) = reports.gone_links.get(&LinkKey::Peer(view.id)) {
                 (status.tx_frames, status.tx_bytes) = (gone.tx_frames, gone.tx_bytes);
                 (status.rx_frames, status.rx_bytes) = (gone.rx_frames, gone.rx_bytes);
             }
-            add_kernel_path(&mut status, view.id, parts.kernel_paths);
+            add_kernel_path(&mut status, view.id, reports.kernel_paths, reports.ranges);
             status
         })
-        .filter(|peer| !is_removed(peer, &parts.ipam.peers))
+        .filter(|peer| !is_removed(peer, &reports.ipam.peers))
         .collect();
-    peers.extend(parts.targets.iter().filter_map(unknown_target));
-    let vteps = parts.link_table.vteps();
+    peers.extend(reports.targets.iter().filter_map(unknown_target));
+    let vteps = reports.link_table.vteps();
     peers.extend(
         vteps
             .iter()
-            .map(|(vtep, used)| vtep_peer(vtep, used, &links, parts.now)),
+            .map(|(vtep, used)| vtep_peer(vtep, used, &links, reports.now)),
     );
     peers.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
 
-    let mut names: HashMap<LinkKey, String> = parts
+    let mut names: HashMap<LinkKey, String> = reports
         .peers
         .iter()
         .map(|view| (LinkKey::Peer(view.id), view.name.to_string()))
@@ -113,31 +120,34 @@ pub fn assemble(parts: Parts<'_>) -> Status {
             names.insert(link.key(), vtep.name.clone());
         }
     }
-    let mut macs: Vec<_> = parts
+    let mut macs: Vec<_> = reports
         .macs
         .iter()
         .map(|(entry, link)| mac(entry, *link, &names))
         .collect();
     macs.sort_by(|a, b| (&a.port, a.mac).cmp(&(&b.port, b.mac)));
 
+    let (not_ready_causes, not_ready) = reports.not_ready.into_iter().unzip();
     Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        node: parts.node,
-        overlay: parts.overlay,
-        targets: parts
+        node: reports.node,
+        overlay: reports.overlay,
+        targets: reports
             .targets
             .iter()
-            .map(|view| target(view, parts.named, parts.peers))
+            .map(|view| target(view, reports.named, reports.peers))
             .collect(),
         peers,
-        sessions: parts.sessions,
+        sessions: reports.sessions,
         macs,
-        ipam: parts.ipam,
-        tracked: parts.tracked,
-        pods: parts.pods,
-        counters: parts.counters,
-        conditions: parts.conditions,
-        not_ready: parts.not_ready,
+        ipam: reports.ipam,
+        tracked: reports.tracked,
+        pods: reports.pods,
+        counters: reports.counters,
+        denials: reports.denials,
+        conditions: reports.conditions,
+        not_ready,
+        not_ready_causes,
     }
 }
 
@@ -212,7 +222,12 @@ fn peer(
             .or(view.mtu)
             .unwrap_or_default(),
         rtt_us: quality.rtt.or(view.rtt).map(micros),
+        queued_us: quality.queued.map(micros),
         loss_percent: quality.loss,
+        steady_loss: quality.steady_loss.map(|loss| control::SteadyLoss {
+            percent: loss.percent,
+            for_secs: loss.lasts.as_secs(),
+        }),
         kernel: None,
         kernel_ipv6: None,
         ways: link_views
@@ -228,16 +243,22 @@ fn peer(
 }
 
 /// The traffic of a link is that of the router and of the kernel (I8).
-fn add_kernel_path(peer: &mut PeerStatus, id: PeerId, report: &kernel_path::Report) {
-    let [sent, received] = report.carried.get(&id).copied().unwrap_or_default();
+fn add_kernel_path(
+    peer: &mut PeerStatus,
+    id: PeerId,
+    report: &kernel_path::Report,
+    ranges: Ranges,
+) {
+    let [sent, received] = report.carried(id);
     peer.tx_frames += sent.packets;
     peer.tx_bytes += sent.bytes;
     peer.rx_frames += received.packets;
     peer.rx_bytes += received.bytes;
-    [peer.kernel, peer.kernel_ipv6] = [&report.views, &report.ipv6_views].map(|views| {
-        views.get(&id).map(|view| KernelPathStatus {
+    [peer.kernel, peer.kernel_ipv6] = [Some(ranges.ring()), ranges.embedded()].map(|range| {
+        report.view(id, range?.into()).map(|view| KernelPathStatus {
             next_hop: view.hop,
-            reason: view.reason.clone(),
+            cause: view.reason.as_ref().map(|_| cause(view.unanswered)),
+            reason: view.reason,
             since_secs: view.since.as_secs(),
             rtt_us: view.rtt.map(micros),
         })
@@ -253,10 +274,18 @@ fn path(view: &PathView, relay: impl Fn(PeerId) -> String) -> PathStatus {
         address: view.endpoint,
         state: state(view.state),
         reason: view.reason.clone(),
+        cause: view.reason.as_ref().map(|_| cause(view.unanswered)),
         since_secs: view.since.as_secs(),
         mtu: view.quality.mtu,
         rtt_us: view.quality.rtt.map(micros),
         loss_percent: view.quality.loss,
+    }
+}
+
+const fn cause(is_unanswered: bool) -> PathCause {
+    match is_unanswered {
+        true => PathCause::NoReply,
+        false => PathCause::Other,
     }
 }
 
@@ -299,6 +328,8 @@ fn unknown_target(view: &TargetView) -> Option<PeerStatus> {
         mtu: 0,
         rtt_us: None,
         loss_percent: None,
+        steady_loss: None,
+        queued_us: None,
         kernel: None,
         kernel_ipv6: None,
         ways: Vec::new(),
@@ -369,6 +400,8 @@ fn vtep_peer(vtep: &Vtep, used: &VtepUse, links: &LinkMap<'_>, now: Duration) ->
         mtu: link.map(|(link, _)| link.mtu).unwrap_or_default(),
         rtt_us: None,
         loss_percent: None,
+        steady_loss: None,
+        queued_us: None,
         kernel: None,
         kernel_ipv6: None,
         ways: Vec::new(),
@@ -410,6 +443,7 @@ pub(crate) mod sample {
             id: PeerId([1; 8]),
             fingerprint: "01".repeat(32),
             started_unix: 1_000_000,
+            late_ms: None,
             underlay: vec!["192.0.2.1:6784".parse().unwrap()],
             control: Some("[::]:6783".parse().unwrap()),
             left: false,
@@ -449,6 +483,7 @@ pub(crate) mod sample {
             reason: reason.map(str::to_owned),
             since: Duration::from_secs(75),
             mtu: Some(1450),
+            kernel_port: 0,
             rtt: (state == mesh::PeerState::Up).then_some(Duration::from_micros(312)),
             version: Some("0.1.0".to_owned()),
         };
@@ -492,6 +527,7 @@ pub(crate) mod sample {
             range: "10.32.0.0/12".parse().unwrap(),
             ready: true,
             reason: None,
+            condition: None,
             block: None,
             docker: None,
             blocks: Vec::new(),
@@ -525,7 +561,8 @@ pub(crate) mod sample {
         ];
         let quality = |mtu| Quality {
             rtt: Some(Duration::from_micros(312)),
-            rtt_min: None,
+            steady_loss: None,
+            queued: None,
             loss: Some(0),
             mtu: Some(mtu),
         };
@@ -537,6 +574,7 @@ pub(crate) mod sample {
             endpoint: Some(([192, 0, 2, n], port).into()),
             state: good.map_or(LinkState::Down, |_| LinkState::Up),
             reason: good.is_none().then(|| format!("no reply on UDP {port}")),
+            unanswered: good.is_none(),
             since: Duration::from_secs(75),
             quality: good.map_or_else(Quality::default, quality),
         };
@@ -569,7 +607,7 @@ pub(crate) mod sample {
         }];
         let named = targets.iter().map(|view| view.target.clone());
         let named = Targets::new(named.collect(), node::TargetChanges::default());
-        let status = assemble(Parts {
+        let status = assemble(Reports {
             node,
             overlay,
             peers: &peers,
@@ -579,7 +617,9 @@ pub(crate) mod sample {
             link_table: &link_table,
             links: &links,
             gone_links: &BTreeMap::new(),
+            denials: Vec::new(),
             kernel_paths: &kernel_path::Report::default(),
+            ranges: "10.32.0.0/12".parse().unwrap(),
             sessions: Vec::new(),
             macs: &macs,
             not_ready: Vec::new(),
@@ -695,6 +735,7 @@ mod tests {
             reason: None,
             since: Duration::ZERO,
             mtu: None,
+            kernel_port: 0,
             rtt: None,
             version: None,
         };

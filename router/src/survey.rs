@@ -6,23 +6,25 @@
 //!       ◀──────────────── Report
 //! ```
 //!
-//! Nothing is repeated: the asking node names those whose report is missing. `daemon::survey` does
+//! Nothing is repeated: the asking node names those whose report is missing. `task` does
 //! the I/O.
 
 mod gathering;
+mod history;
 mod meter;
 mod report;
+mod services;
+pub(crate) mod task;
 
 use control::{NodeReport, SurveyRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use gathering::Gathering;
+pub use history::FaultHistory;
 pub use meter::{Meter, Sample};
 pub use report::{Inputs, PodCounters, report};
 
-/// The mesh channel for these messages.
-pub const CHANNEL: u8 = 4;
 /// Most flows in a report, so that it fits into a message. No other list is longer.
 pub const MOST_FLOWS: usize = 2000;
 /// Largest number in a report, so that the sums of all nodes cannot overflow. In bytes a second,
@@ -38,7 +40,7 @@ pub enum Message {
         /// The survey.
         run: u64,
         /// What to report.
-        request: SurveyRequest,
+        request: Box<SurveyRequest>,
     },
     /// What the sender sees.
     Report {
@@ -112,6 +114,8 @@ mod tests {
             pods: &[],
             flows: control::Flows::default(),
             denied: Vec::new(),
+            failures: None,
+            past_faults: Vec::new(),
             now: 1_000_100,
         });
         report.history.lost.push(0.5);
@@ -141,6 +145,7 @@ mod tests {
                 }),
                 ..SurveyRequest::default()
             };
+            let request = Box::new(request);
             let decoded = Message::decode(&Message::Ask { run: 1, request }.encode());
             assert_eq!(decoded.is_some(), is_taken, "{names} of {len}");
         }

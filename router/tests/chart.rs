@@ -1,26 +1,60 @@
-//! Compares the Helm chart in `deploy/helm` with the manifest. Without `helm`, the tests are listed
-//! as ignored.
+//! Renders the Helm chart in `deploy/helm` with many values. Without `helm`, the tests are listed as
+//! ignored. `kubernetes/helm.rs` tests what depends on a running cluster.
 
-#![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::unwrap_in_result,
+    reason = "any unexpected result fails the test"
+)]
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
+use ipnet::IpNet;
+use k8s_openapi::api::apps::v1::DaemonSet;
 use libtest_mimic::{Arguments, Completion, Trial};
+use proptest::prelude::*;
+use proptest::test_runner::{Config, TestRunner};
+use router::settings::Options;
 use serde_json::{Value, json};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm");
+const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+/// Kubernetes objects by kind and name.
+type Objects = BTreeMap<String, Value>;
 
 fn main() -> ExitCode {
     let trials = vec![
-        trial("chart_equals_the_manifest", chart_equals_the_manifest),
-        trial("values_change_the_manifest", values_change_the_manifest),
-        trial("chart_adds_monitoring", chart_adds_monitoring),
+        trial(chart_equals_the_manifest),
+        trial(values_change_the_manifest),
+        trial(empty_values_change_nothing),
+        trial(unknown_keys_are_refused),
+        trial(any_text_arrives_as_written),
+        trial(bare_words_arrive_as_written_or_are_refused),
+        trial(each_setting_reaches_the_router),
+        trial(null_removes_an_entry),
+        trial(limits_keep_valid_requests),
+        trial(new_nodes_are_tolerated),
+        trial(password_is_a_file_and_restarts_the_routers),
+        trial(pod_follows_the_settings),
+        trial(harmful_values_are_refused_with_a_remedy),
+        trial(values_of_the_first_chart_work),
+        trial(chart_works_as_a_subchart),
+        trial(chart_adds_monitoring),
+        trial(surge_equals_the_patch),
+        trial(notes_say_what_to_run),
+        trial(platforms_have_their_documented_ranges),
     ];
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-fn trial(name: &str, run: fn()) -> Trial {
+/// A test that is named after the function.
+fn trial<F: Fn() + Send + 'static>(run: F) -> Trial {
+    let name = std::any::type_name::<F>().rsplit("::").next().unwrap();
     Trial::ignorable_test(name, move || {
         if Command::new("helm").arg("version").output().is_err() {
             return Ok(Completion::ignored_with("helm is not installed"));
@@ -31,59 +65,439 @@ fn trial(name: &str, run: fn()) -> Trial {
 }
 
 fn chart_equals_the_manifest() {
-    let manifest = std::fs::read_to_string(format!("{DEPLOY}/weft.yaml")).unwrap();
-    assert_eq!(chart(&[]), objects(&manifest));
-    let metadata = std::fs::read_to_string(format!("{DEPLOY}/helm/Chart.yaml")).unwrap();
-    let metadata: Value = serde_saphyr::from_str(&metadata).unwrap();
+    let manifest = fs::read_to_string(format!("{DEPLOY}/weft.yaml")).unwrap();
+    assert_eq!(chart(&json!({})), objects(&manifest));
+    let metadata = yaml(&format!("{CHART}/Chart.yaml"));
     for version in ["version", "appVersion"] {
         assert_eq!(metadata[version], env!("CARGO_PKG_VERSION"));
     }
 }
 
 fn values_change_the_manifest() {
-    let mut expected = chart(&[]);
-    let settings = &mut expected.get_mut("ConfigMap weft-settings").unwrap()["data"];
-    settings["WEFT_CONN_LIMIT"] = json!("1000000");
-    let router = &mut expected.get_mut("DaemonSet weft").unwrap()["spec"]["template"];
-    let pod = &mut router["spec"];
-    pod["tolerations"] = json!([{ "key": "a", "operator": "Exists" }]);
+    let mut expected = chart(&json!({}));
+    let daemonset = expected.get_mut("DaemonSet weft").unwrap();
+    daemonset["metadata"]["annotations"] = json!({ "a": "b" });
+    daemonset["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"] = json!("10%");
+    let template = &mut daemonset["spec"]["template"];
+    template["metadata"]["annotations"]["c"] = json!("d");
+    let spec = &mut template["spec"];
+    spec["nodeSelector"]["weft"] = json!("yes");
+    spec["imagePullSecrets"] = json!([{ "name": "one" }, { "name": "two" }]);
     for containers in ["initContainers", "containers"] {
-        pod[containers][0]["image"] = json!("example:5000/weft:2");
+        spec[containers][0]["image"] = json!(format!("example:5000/weft:2@{DIGEST}"));
+        spec[containers][0]["imagePullPolicy"] = json!("Always");
     }
-    pod["containers"][0]["resources"] = json!({ "requests": { "cpu": "1" } });
-
-    let mut found = chart(&[
-        "settings.WEFT_CONN_LIMIT=1000000",
-        "password=two\nlines",
-        "image.repository=example:5000/weft",
-        "image.tag=2",
-        "tolerations[0].key=a",
-        "tolerations[0].operator=Exists",
-        "resources.requests.cpu=1",
-    ]);
-    let password = found.remove("Secret weft").unwrap();
-    assert_eq!(password["stringData"]["password"], "two\nlines");
-    let template = &mut found.get_mut("DaemonSet weft").unwrap()["spec"]["template"];
-    let annotations = template["metadata"]["annotations"].as_object_mut().unwrap();
-    assert!(annotations.remove("checksum/settings").is_some());
-    let cpu = &mut template["spec"]["containers"][0]["resources"]["requests"]["cpu"];
-    *cpu = json!(cpu.to_string());
+    for volume in spec["volumes"].as_array_mut().unwrap() {
+        if let Some(name) = volume["name"].as_str().unwrap().strip_prefix("cni-") {
+            volume["hostPath"]["path"] = json!(format!("/{name}"));
+        }
+    }
+    let found = chart(&json!({
+        "annotations": { "a": "b" },
+        "podAnnotations": { "c": "d" },
+        "updateStrategy": { "rollingUpdate": { "maxUnavailable": "10%", "maxSurge": 0 } },
+        "nodeSelector": { "weft": "yes" },
+        "imagePullSecrets": [{ "name": "one" }, "two"],
+        "image": {
+            "repository": "example:5000/weft", "tag": 2, "digest": DIGEST, "pullPolicy": "Always",
+        },
+        "cni": { "binDir": "/bin", "confDir": "/conf" },
+    }));
     assert_eq!(found, expected);
+
+    let manual = chart(&json!({ "updateStrategy": { "type": "OnDelete" } }));
+    let strategy = &manual["DaemonSet weft"]["spec"]["updateStrategy"];
+    assert_eq!(*strategy, json!({ "type": "OnDelete" }));
+    for (word, expected) in [("true", true), ("false", false), ("no", false)] {
+        let found = set(&["--set-string", &format!("privileged={word}")]).unwrap();
+        let privileged = &container(&found)["securityContext"]["privileged"];
+        assert_eq!(*privileged == true, expected, "{word}");
+    }
+}
+
+fn surge_equals_the_patch() {
+    // The only list is that of the containers, and has one item.
+    fn merge(into: &mut Value, patch: &Value) {
+        match patch {
+            Value::Object(fields) => fields
+                .iter()
+                .for_each(|(key, one)| merge(&mut into[key], one)),
+            Value::Array(items) if items[0].is_object() => merge(&mut into[0], &items[0]),
+            _ => *into = patch.clone(),
+        }
+    }
+    let mut expected = chart(&json!({}));
+    let patch = yaml(&format!("{DEPLOY}/surge.yaml"));
+    merge(expected.get_mut("DaemonSet weft").unwrap(), &patch);
+    for rolling in [
+        json!({ "maxSurge": 1 }),
+        json!({ "maxSurge": "1", "maxUnavailable": 0 }),
+    ] {
+        assert_eq!(
+            chart(&json!({ "updateStrategy": { "rollingUpdate": rolling } })),
+            expected
+        );
+    }
+}
+
+/// Each value of `values.yaml`, with its path for `--set`.
+fn defaults() -> Vec<(String, Value)> {
+    let mut found = Vec::new();
+    for (key, value) in yaml(&format!("{CHART}/values.yaml")).as_object().unwrap() {
+        found.push((key.clone(), value.clone()));
+        let inner = value.as_object().into_iter().flatten();
+        found.extend(inner.map(|(inner, value)| (format!("{key}.{inner}"), value.clone())));
+    }
+    found
+}
+
+fn empty_values_change_nothing() {
+    let expected = chart(&json!({}));
+    for (path, default) in defaults() {
+        let found = set(&["--set", &format!("{path}=null")]);
+        assert_eq!(found.unwrap(), expected, "{path}");
+        if !default.is_object() {
+            let found = set(&["--set", &format!("{path}=")]);
+            assert_eq!(found.unwrap(), expected, "{path}");
+        }
+    }
+}
+
+fn unknown_keys_are_refused() {
+    let inner = [
+        "imagePullSecrets[0].name",
+        "tolerations[0].key",
+        "resources.limits",
+        "resources.limits.cpu",
+        "updateStrategy.type",
+        "updateStrategy.rollingUpdate.maxUnavailable",
+        "settings.WEFT_MTU",
+    ];
+    let paths = defaults().into_iter().map(|(path, _)| path);
+    for path in paths.chain(inner.map(str::to_owned)) {
+        let error = set(&["--set", &format!("{path}X=1")]).unwrap_err();
+        let key = path.rsplit('.').next().unwrap();
+        assert!(error.contains(&format!("{key}X")), "{error}");
+    }
+    for key in ["mtu", "MTU", "weft_mtu", "weftMtu", "WEFT-MTU"] {
+        let error = set(&["--set", &format!("settings.{key}=1400")]).unwrap_err();
+        assert!(error.contains("write settings.WEFT_MTU"), "{error}");
+    }
+}
+
+/// The values that take text, as YAML around `$`.
+const TEXTS: [&str; 9] = [
+    "password: $",
+    "settings: {WEFT_TAP: $}",
+    "annotations: {a: $}",
+    "podAnnotations: {a: $}",
+    "nodeSelector: {a: $}",
+    "tolerations: [{key: a, value: $}]",
+    "imagePullSecrets: [{name: $}]",
+    "monitoring: {enabled: true, labels: {a: $}}",
+    "image: {tag: $}",
+];
+
+/// The results of [`TEXTS`], in its order.
+fn texts(found: &Objects) -> [Value; 9] {
+    let of = |name: &str| found.get(name).unwrap_or(&Value::Null);
+    let daemonset = of("DaemonSet weft");
+    let image = container(found)["image"].as_str().unwrap();
+    [
+        &of("Secret weft")["stringData"]["password"],
+        &of("ConfigMap weft-settings")["data"]["WEFT_TAP"],
+        &daemonset["metadata"]["annotations"]["a"],
+        &daemonset["spec"]["template"]["metadata"]["annotations"]["a"],
+        &pod(found)["nodeSelector"]["a"],
+        &pod(found)["tolerations"][0]["value"],
+        &pod(found)["imagePullSecrets"][0]["name"],
+        &of("ServiceMonitor weft")["metadata"]["labels"]["a"],
+        &json!(image.strip_prefix("weft:")),
+    ]
+    .map(Value::clone)
+}
+
+fn any_text_arrives_as_written() {
+    // What YAML, templates and Helm's splitting of documents treat specially.
+    let word = r#"(off|y|null|~|007|1e3|1\.10|---|\{\{ \. \}\}|: | #|[-!&*|>%@'"\\,\[{é\t ]|a)"#;
+    let text = format!("{word}{{0,3}}(off|0x1|---|'){word}{{0,2}}(\r?\n{word}{{1,3}})?\n?");
+    for_all(
+        16,
+        &proptest::string::string_regex(&text).unwrap(),
+        |text| {
+            let values = TEXTS[..8].join("\n").replace('$', &json!(text).to_string());
+            let found = texts(&file(&values).unwrap());
+            assert_eq!(found[..8], vec![json!(text); 8]);
+        },
+    );
+}
+
+fn bare_words_arrive_as_written_or_are_refused() {
+    for_all(4, &"[1-9][0-9]{6,14}", |digits| {
+        let values = TEXTS.join("\n").replace('$', &digits);
+        assert_eq!(texts(&file(&values).unwrap())[..], vec![json!(digits); 9]);
+        let flags = format!("password={digits},image.tag={digits}");
+        let [password, .., tag] = texts(&set(&["--set", &flags]).unwrap());
+        assert_eq!([password, tag], [json!(digits), json!(digits)]);
+    });
+    for (place, values) in TEXTS.iter().enumerate() {
+        for word in ["0", "1.10", "12345678901234567890", "off", "on"] {
+            match file(&values.replace('$', word)) {
+                Ok(found) => assert_eq!(texts(&found)[place], word, "{values}"),
+                Err(error) => assert!(error.contains("put it in quotes"), "{error}"),
+            }
+        }
+    }
+}
+
+fn each_setting_reaches_the_router() {
+    let all = Options::keys().map(|key| {
+        let value = match key {
+            // The manifest's pod decides these.
+            "name" | "kubernetes" | "cni_bin_dir" | "cni_conf_dir" => "",
+            _ => "/run/weft/a:1",
+        };
+        (format!("WEFT_{}", key.to_uppercase()), value)
+    });
+    let mut all: BTreeMap<_, _> = all.collect();
+    let found = chart(&json!({ "settings": all }));
+    all.retain(|_, value| !value.is_empty());
+    assert_eq!(found["ConfigMap weft-settings"]["data"], json!(all));
+
+    for word in ["off", "Off", "no", "false"] {
+        let keys = ["SPIN", "WORKER_NICE", "METRICS_ADDRESS", "LOG_LEVEL"];
+        let values = keys.map(|key| format!("WEFT_{key}: {word}")).join(", ");
+        let settings = check(&file(&format!("settings: {{{values}}}")).unwrap());
+        assert!(settings.contains("spin = \"off\""), "{settings}");
+    }
+    let values =
+        "settings: {WEFT_POLICY_MARKS: 0xff000000, WEFT_WORKER_NICE: -5, WEFT_VNI: 1000000,
+        WEFT_ENCRYPTION: yes, WEFT_RANGE: [10.80.0.0/12, 'fd32::/48'], https_proxy: a}";
+    let found = file(values).unwrap();
+    let settings = check(&found);
+    for part in ["1000000", "-5", "10.80.0.0/12", "fd32::/48"] {
+        assert!(settings.contains(part), "{part}: {settings}");
+    }
+    let checksum = |found: &Objects| {
+        found["DaemonSet weft"]["spec"]["template"]["metadata"]["annotations"].clone()
+    };
+    let other = file(&values.replace("-5", "-6")).unwrap();
+    assert_ne!(checksum(&found), checksum(&other));
+}
+
+fn null_removes_an_entry() {
+    let mut expected = chart(&json!({}))["ConfigMap weft-settings"].clone();
+    let data = expected["data"].as_object_mut().unwrap();
+    data.remove("WEFT_PASSWORD_SECRET").unwrap();
+    for found in [
+        file("settings: {WEFT_PASSWORD_SECRET: null, WEFT_MTU: ~, WEFT_TYPO: }"),
+        set(&["--set", "settings.WEFT_PASSWORD_SECRET=null"]),
+        set(&[
+            "--set",
+            "settings.WEFT_PASSWORD_SECRET=,settings.WEFT_TYPO=",
+        ]),
+    ] {
+        assert_eq!(found.unwrap()["ConfigMap weft-settings"], expected);
+    }
+    let found = chart(&json!({
+        "nodeSelector": { "kubernetes.io/os": null },
+        "resources": { "requests": { "cpu": null }, "limits": null },
+    }));
+    assert_eq!(pod(&found)["nodeSelector"], json!({}));
+    let expected = json!({ "requests": { "memory": "64Mi" } });
+    assert_eq!(container(&found)["resources"], expected);
+}
+
+fn limits_keep_valid_requests() {
+    let units = prop::sample::select(vec![("Mi", 1 << 20), ("M", 1_000_000), ("Gi", 1 << 30)]);
+    for_all(12, &(1..200_u32, 1..128_u64, units), |limits| {
+        let (millis, count, (unit, bytes)) = limits;
+        let cpu = [json!(format!("{millis}m")), json!(f64::from(millis) / 1e3)];
+        let cpu = &cpu[usize::from(millis % 2 == 0)];
+        let memory = json!(format!("{count}{unit}"));
+        let limits = json!({ "cpu": cpu, "memory": memory });
+        let mut requests = json!({ "cpu": "100m", "memory": "64Mi" });
+        if millis < 100 {
+            requests["cpu"] = cpu.clone();
+        }
+        if count * bytes < 64 << 20 {
+            requests["memory"] = memory;
+        }
+        let found = chart(&json!({ "resources": { "limits": limits } }));
+        let expected = json!({ "limits": limits, "requests": requests });
+        assert_eq!(container(&found)["resources"], expected);
+    });
+}
+
+fn new_nodes_are_tolerated() {
+    let not_ready = "node.kubernetes.io/not-ready";
+    for own in [
+        json!({ "key": "dedicated", "operator": "Exists" }),
+        json!({ "operator": "Exists", "effect": "NoExecute" }),
+        json!({ "key": not_ready, "effect": "NoExecute", "tolerationSeconds": 1_000_000 }),
+    ] {
+        let found = chart(&json!({ "tolerations": [own] }));
+        let tolerations = pod(&found)["tolerations"].as_array().unwrap();
+        assert_eq!(tolerations[0], own);
+        for taint in [
+            not_ready,
+            "node.kubernetes.io/network-unavailable",
+            "node.cloudprovider.kubernetes.io/uninitialized",
+            "node-role.kubernetes.io/control-plane",
+        ] {
+            assert!(tolerations.contains(&json!({ "key": taint, "operator": "Exists" })));
+        }
+    }
+}
+
+fn password_is_a_file_and_restarts_the_routers() {
+    let [first, again, second] = [
+        json!({ "password": "first" }),
+        json!({ "settings": { "WEFT_PASSWORD": "first" } }),
+        json!({ "password": "second" }),
+    ]
+    .map(|values| chart(&values));
+    let checksum = |found: &Objects| {
+        let template = &found["DaemonSet weft"]["spec"]["template"];
+        template["metadata"]["annotations"]["checksum/password"].clone()
+    };
+    assert_eq!(checksum(&first), checksum(&again));
+    assert_ne!(checksum(&first), checksum(&second));
+    for (name, object) in &again {
+        assert_eq!(object.to_string().contains("first"), name == "Secret weft");
+    }
+
+    let existing = chart(&json!({ "existingSecret": "own", "existingSecretKey": "key" }));
+    assert!(!existing.contains_key("Secret weft"));
+    for (found, name, key) in [(first, "weft", "password"), (existing, "own", "key")] {
+        let secret = &named(&pod(&found)["volumes"], "password")["secret"];
+        let item = &secret["items"][0];
+        assert_eq!([&secret["secretName"], &item["key"]], [name, key]);
+        let router = container(&found);
+        let mount = named(&router["volumeMounts"], "password");
+        // kubelet does not refresh a file that is mounted with subPath.
+        assert!(mount["subPath"].is_null());
+        let path = [&mount["mountPath"], &item["path"]].map(|part| part.as_str().unwrap());
+        let variable = named(&router["env"], "WEFT_PASSWORD_FILE");
+        assert_eq!(variable["value"], path.join("/"));
+        assert!(named(&router["env"], "WEFT_PASSWORD").is_null());
+    }
+}
+
+fn pod_follows_the_settings() {
+    for (address, host) in [("[::1]:7000", "::1"), ("0.0.0.0:7000", "127.0.0.1")] {
+        let found = chart(&json!({
+            "settings": {
+                "WEFT_HEALTH_ADDRESS": address,
+                "WEFT_METRICS_ADDRESS": "[::]:7001",
+                "WEFT_PASSWORD_SECRET": "other",
+            },
+            "monitoring": { "enabled": true },
+        }));
+        for probe in ["livenessProbe", "readinessProbe"] {
+            let get = &container(&found)[probe]["httpGet"];
+            assert_eq!((&get["host"], &get["port"]), (&json!(host), &json!(7000)));
+        }
+        let service = &found["Service weft-metrics"];
+        assert_eq!(service["spec"]["ports"][0]["port"], 7001);
+        assert!(found["Role weft"].to_string().contains("\"other\""));
+    }
+}
+
+fn harmful_values_are_refused_with_a_remedy() {
+    let long = format!("password: {}", "a".repeat(1025));
+    for (values, remedy) in [
+        (r#"password: "a\nb\nc""#, "at most one other"),
+        ("password: ' '", "write the password"),
+        (&long, "at most 1024 bytes"),
+        ("{password: a, existingSecret: b}", "remove one"),
+        ("existingSecretKey: a", "set both"),
+        ("image: {repository: 'a/weft:1'}", "image.tag"),
+        (&format!("image: {{tag: '{DIGEST}'}}"), "image.digest"),
+        ("image: {digest: abc}", "sha256:"),
+        ("cni: {binDir: relative}", "binDir"),
+        ("privileged: maybe", "true or false"),
+        ("settings: {WEFT_CNI_BIN_DIR: /a}", "cni.binDir"),
+        ("settings: {WEFT_CNI_CONF_DIR: /a}", "cni.confDir"),
+        ("settings: {WEFT_NAME: a}", "remove it"),
+        ("settings: {WEFT_KUBERNETES: off}", "remove it"),
+        ("settings: {WEFT_STATE_DIR: /a}", "/var/lib/weft"),
+        ("settings: {WEFT_SOCKET: /a}", "/run/weft"),
+        ("settings: {WEFT_HEALTH_ADDRESS: off}", "127.0.0.1:6785"),
+        ("settings: {WEFT_MTU: {a: b}}", "WEFT_MTU"),
+        (
+            "{settings: {WEFT_METRICS_ADDRESS: off}, monitoring: {enabled: true}}",
+            "remove one",
+        ),
+        (
+            "resources: {requests: {cpu: 2}, limits: {cpu: 1500m}}",
+            "raise the limit",
+        ),
+        ("resources: {limits: {memory: 1GB}}", "memory"),
+        (
+            "updateStrategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 1}}",
+            "set one of them to 0",
+        ),
+        (
+            "updateStrategy: {rollingUpdate: {maxUnavailable: 0}}",
+            "maxUnavailable",
+        ),
+    ] {
+        let error = file(values).unwrap_err();
+        assert!(error.contains(remedy), "{values}: {error}");
+    }
+}
+
+/// `helm upgrade --reuse-values` replaces `values.yaml` with the values of the installed chart.
+fn values_of_the_first_chart_work() {
+    let values = json!({
+        "image": { "repository": "", "tag": format!("1@{DIGEST}"), "pullPolicy": "" },
+        "imagePullSecrets": [],
+        "password": 123_456,
+        "settings": { "WEFT_MTU": 1400, "WEFT_CNI_BIN_DIR": "/opt/cni/bin", "RUST_BACKTRACE": 1 },
+        "tolerations": {},
+        "resources": {},
+        "monitoring": { "enabled": false, "labels": {} },
+        "privileged": false,
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let copy = dir.path().join("weft");
+    copy_chart(&copy);
+    fs::write(copy.join("values.yaml"), values.to_string()).unwrap();
+    let found = objects(&helm(&["template", "weft", copy.to_str().unwrap()]).unwrap());
+    assert_eq!(found, chart(&values));
+    assert_eq!(container(&found)["image"], format!("weft:1@{DIGEST}"));
+}
+
+fn chart_works_as_a_subchart() {
+    let dir = tempfile::tempdir().unwrap();
+    let parent = dir.path();
+    fs::create_dir(parent.join("charts")).unwrap();
+    copy_chart(&parent.join("charts/weft"));
+    let metadata = json!({
+        "apiVersion": "v2", "name": "parent", "version": "1.0.0",
+        "dependencies": [{ "name": "weft", "version": "*", "condition": "weft.enabled" }],
+    });
+    fs::write(parent.join("Chart.yaml"), metadata.to_string()).unwrap();
+    let values = "{global: {a: b}, weft: {enabled: true, settings: {WEFT_MTU: 1400}}}";
+    fs::write(parent.join("values.yaml"), values).unwrap();
+    let found = helm(&["template", "parent", parent.to_str().unwrap()]).unwrap();
+    let expected = chart(&json!({ "settings": { "WEFT_MTU": 1400 } }));
+    assert_eq!(objects(&found), expected);
 }
 
 fn chart_adds_monitoring() {
-    let read = |file| std::fs::read_to_string(format!("{DEPLOY}/monitoring/{file}")).unwrap();
-    let mut expected = chart(&[]);
+    let read = |file| fs::read_to_string(format!("{DEPLOY}/monitoring/{file}")).unwrap();
+    let mut expected = chart(&json!({}));
     for file in ["scrape.yaml", "alerts.yaml"] {
         for (name, mut object) in objects(&read(file)) {
             object["metadata"]["labels"]["release"] = json!("prometheus");
             expected.insert(name, object);
         }
     }
-    let mut found = chart(&[
-        "monitoring.enabled=true",
-        "monitoring.labels.release=prometheus",
-    ]);
+    let mut found = chart(&json!({
+        "monitoring": { "enabled": true, "labels": { "release": "prometheus" } },
+    }));
     let dashboard = found.remove("ConfigMap weft-dashboard").unwrap();
     assert_eq!(dashboard["metadata"]["labels"]["grafana_dashboard"], "1");
     let dashboard = dashboard["data"]["weft-dashboard.json"].as_str().unwrap();
@@ -91,23 +505,134 @@ fn chart_adds_monitoring() {
     assert_eq!(found, expected);
 }
 
-/// What helm installs with these values.
-fn chart(values: &[&str]) -> BTreeMap<String, Value> {
-    let mut helm = Command::new("helm");
-    helm.args(["template", "weft"])
-        .arg(format!("{DEPLOY}/helm"));
-    for value in values {
-        // A number as in a file of values.
-        let is_number = value.starts_with("settings.");
-        helm.args([if is_number { "--set-json" } else { "--set" }, value]);
+fn notes_say_what_to_run() {
+    // `helm template` omits the notes, and `helm install --dry-run` of Helm 3 calls a cluster.
+    let dir = tempfile::tempdir().unwrap();
+    let copy = dir.path().join("weft");
+    copy_chart(&copy);
+    let template = r#"{kind: Notes, metadata: {name: weft},
+        text: {{ include "weft/templates/NOTES.txt" . | toJson }} }"#;
+    fs::write(copy.join("templates/notes.yaml"), template).unwrap();
+    let notes = |values: &str| {
+        let printed = helm(&["template", "weft", copy.to_str().unwrap(), "--set", values]);
+        let found = objects(&printed.unwrap());
+        found["Notes weft"]["text"].as_str().unwrap().to_owned()
+    };
+    let usual = notes("password=hidden");
+    assert!(usual.contains("rollout status") && usual.contains("weft test"));
+    assert!(!usual.contains("hidden") && !usual.contains("WARNING"));
+    assert!(notes("settings.WEFT_PASSWORD_SECRET=").contains("no password"));
+    // `kubectl rollout status` refuses that strategy.
+    assert!(!notes("updateStrategy.type=OnDelete").contains("rollout status"));
+}
+
+fn platforms_have_their_documented_ranges() {
+    let page = fs::read_to_string(format!("{DEPLOY}/../docs/platforms.md")).unwrap();
+    let mut files = 0;
+    for row in page.lines().filter(|line| line.starts_with("| [")) {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        let [pods, services] = [cells[2], cells[3]].map(|net| net.parse::<IpNet>().unwrap());
+        assert!(!pods.contains(&services) && !services.contains(&pods));
+        let found = match cells[4].trim_matches('`') {
+            "none" => chart(&json!({})),
+            name => {
+                files += 1;
+                assert!(page.contains(&format!("-f deploy/helm/platforms/{name}")));
+                set(&["-f", &format!("{CHART}/platforms/{name}")]).unwrap()
+            }
+        };
+        assert!(check(&found).contains(&format!("\"{pods}\"")), "{row}");
     }
-    let output = helm.output().unwrap();
+    let all = fs::read_dir(format!("{CHART}/platforms")).unwrap();
+    assert_eq!(all.count(), files);
+}
+
+/// Runs a test with generated examples.
+fn for_all<S: Strategy>(cases: u32, examples: &S, test: impl Fn(S::Value)) {
+    let mut runner = TestRunner::new(Config {
+        cases,
+        max_shrink_iters: 20,
+        failure_persistence: None,
+        ..Config::default()
+    });
+    let result = runner.run(examples, |example| {
+        test(example);
+        Ok(())
+    });
+    result.unwrap();
+}
+
+/// What the router makes of the chart's settings. It must accept them.
+fn check(found: &Objects) -> String {
+    let data = found["ConfigMap weft-settings"]["data"].as_object();
+    let variables = data.into_iter().flatten();
+    let output = Command::new(env!("CARGO_BIN_EXE_weft"))
+        .args(["run", "--check", "--kubernetes"])
+        .env_clear()
+        .envs(variables.map(|(name, value)| (name, value.as_str().unwrap())))
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{output:?}");
-    objects(&String::from_utf8(output.stdout).unwrap())
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// What helm installs with these values.
+fn chart(values: &Value) -> Objects {
+    file(&values.to_string()).unwrap()
+}
+
+/// What helm installs with this file of values, or its error.
+fn file(text: &str) -> Result<Objects, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, text).unwrap();
+    set(&["-f", file.path().to_str().unwrap()])
+}
+
+/// What helm installs with these flags, or its error. Checks the types of the `DaemonSet`.
+fn set(flags: &[&str]) -> Result<Objects, String> {
+    let found = objects(&helm(&[&["template", "weft", CHART], flags].concat())?);
+    let mut daemonset = found["DaemonSet weft"].clone();
+    // The API server accepts numbers as quantities, but k8s-openapi does not.
+    daemonset["spec"]["template"]["spec"]["containers"][0]["resources"].take();
+    let unknown = |path: serde_ignored::Path<'_>| panic!("unknown field {path}");
+    let _: DaemonSet = serde_ignored::deserialize(&daemonset, unknown).unwrap();
+    Ok(found)
+}
+
+fn helm(arguments: &[&str]) -> Result<String, String> {
+    let output = Command::new("helm").args(arguments).output().unwrap();
+    match output.status.success() {
+        true => Ok(String::from_utf8(output.stdout).unwrap()),
+        false => Err(String::from_utf8(output.stderr).unwrap()),
+    }
+}
+
+fn copy_chart(to: &Path) {
+    let copied = Command::new("cp").args(["-rL", CHART]).arg(to).status();
+    assert!(copied.unwrap().success());
+}
+
+fn yaml(path: &str) -> Value {
+    serde_saphyr::from_str(&fs::read_to_string(path).unwrap()).unwrap()
+}
+
+fn pod(found: &Objects) -> &Value {
+    &found["DaemonSet weft"]["spec"]["template"]["spec"]
+}
+
+fn container(found: &Objects) -> &Value {
+    &pod(found)["containers"][0]
+}
+
+/// The item of a list with this name, or null.
+fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
+    let mut items = list.as_array().unwrap().iter();
+    let found = items.find(|item| item["name"] == name);
+    found.unwrap_or(&Value::Null)
 }
 
 /// The objects by kind and name.
-fn objects(text: &str) -> BTreeMap<String, Value> {
+fn objects(text: &str) -> Objects {
     let objects: Vec<Value> = serde_saphyr::from_multiple(text).unwrap();
     let name = |object: &Value| {
         let [kind, name] = [&object["kind"], &object["metadata"]["name"]].map(Value::as_str);

@@ -180,14 +180,16 @@ fn plugin_is_installed_and_removed_by_command() {
         assert!(output.status.success(), "{}", stderr(&output));
         assert!(stdout(&output).starts_with(said), "{output:?}");
     }
-    // The installed file works as the plugin.
-    let plugin = Command::new(dir.path().join("weft-cni"))
-        .env_clear()
-        .env("CNI_COMMAND", "VERSION")
-        .stdin(std::process::Stdio::null())
-        .output()
-        .unwrap();
-    assert!(stdout(&plugin).contains("supportedVersions"), "{plugin:?}");
+    // The installed files work as plugins. Only `loopback` supports the first versions.
+    for (name, oldest) in [("weft-cni", r#"["0.3.1""#), ("loopback", r#"["0.1.0""#)] {
+        let plugin = Command::new(dir.path().join(name))
+            .env_clear()
+            .env("CNI_COMMAND", "VERSION")
+            .stdin(std::process::Stdio::null())
+            .output()
+            .unwrap();
+        assert!(stdout(&plugin).contains(oldest), "{plugin:?}");
+    }
     assert!(dir.path().join("10-weft.conflist").is_file());
     // It also removes what it finds in the network namespace.
     let mut uninstall = Command::new("unshare");
@@ -199,8 +201,8 @@ fn plugin_is_installed_and_removed_by_command() {
     assert!(stderr(&missing).contains("/nowhere: create this directory"));
 }
 
-/// The router compares the installed plugin every 30 s, for months. The plugin here is this test
-/// with some 100 MB. All other tests of this file do their work in separate processes.
+/// The router compares the installed plugin every few seconds, for months. The plugin here is this test
+/// with some 100 MB.
 #[test]
 fn comparing_the_plugin_needs_no_memory() {
     let memory = |line: &str| -> usize {
@@ -332,4 +334,39 @@ fn doctor_reports_faults() {
         router.is_some_and(|line| line.starts_with("BAD ")),
         "{text}"
     );
+}
+
+#[test]
+fn endless_policy_file_is_refused() {
+    for verb in ["try", "import"] {
+        for file in ["/dev/zero", "-"] {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+            command.args(["policy", verb, file]);
+            let endless = std::fs::File::open("/dev/zero").unwrap();
+            let output = command.stdin(endless).output().unwrap();
+            assert_eq!(output.status.code(), Some(1));
+            let error = stderr(&output);
+            assert!(error.contains("more than 16777216 bytes"), "{error}");
+        }
+    }
+}
+
+#[test]
+fn errors_do_not_repeat_long_values() {
+    let long = "x".repeat(100_000);
+    let policy = file(&format!("kind: {long}"));
+    let twice = file(&format!("? {long}\n: 1\n? {long}\n: 1\n"));
+    for line in [
+        &[&long[..]][..],
+        &["rmpeer", &long],
+        &["status", "--socket", &long],
+        &["run", "--check", "--config", &long],
+        &["run", "--check", "--mtu", &long],
+        &["policy", "try", &long],
+        &["policy", "import", policy.path().to_str().unwrap()],
+        &["policy", "import", twice.path().to_str().unwrap()],
+    ] {
+        let error = stderr(&weft(line, &[]));
+        assert!(error.contains("xxx") && error.len() < 2000, "{error:.200}");
+    }
 }

@@ -94,7 +94,7 @@ fn misspelt_field_is_found() {
     read::<DaemonSet>(&object);
 }
 
-/// Each verb is used in `io::kube`.
+/// Each verb is used in `router::kube`.
 #[test]
 fn rbac_only_allows_what_is_used() {
     let rules = |rules: Option<Vec<PolicyRule>>| -> BTreeSet<String> {
@@ -117,12 +117,13 @@ fn rbac_only_allows_what_is_used() {
                 "patch nodes/status",
                 "create events",
                 "patch events",
+                "list services",
                 "list pods,namespaces",
                 "watch pods,namespaces",
                 "list networkpolicies",
                 "watch networkpolicies",
-                "list clusternetworkpolicies",
-                "watch clusternetworkpolicies",
+                "list clusternetworkpolicies,adminnetworkpolicies,baselineadminnetworkpolicies",
+                "watch clusternetworkpolicies,adminnetworkpolicies,baselineadminnetworkpolicies",
             ]
             .map(str::to_owned)
         )
@@ -140,7 +141,7 @@ fn rbac_only_allows_what_is_used() {
             .map(str::to_owned)
         )
     );
-    assert_eq!(router::io::kube::RECORD, "weft");
+    assert_eq!(router::kube::RECORD, "weft");
 }
 
 /// Otherwise `kubectl exec` and `kubectl logs` print which container they selected.
@@ -176,6 +177,13 @@ fn pod_has_least_privilege_and_highest_priority() {
         let programs = mounts.iter().find(|mount| mount.name == "cni-bin");
         assert_eq!(programs.unwrap().read_only, Some(true));
     }
+}
+
+/// The API server may be given by name, and the cluster's DNS server waits for weft.
+#[test]
+fn router_uses_the_resolver_of_the_node() {
+    let policy = pod(&one("DaemonSet")).dns_policy;
+    assert_eq!(policy.as_deref(), Some("Default"));
 }
 
 /// A node with a wrong new password still seems ready for its first seconds.
@@ -255,9 +263,10 @@ fn settings_in_the_packages_are_valid() {
     assert!(settings.contains("cni_conf_dir = \"/etc/cni/net.d\""));
 }
 
-/// The image only contains two stripped binaries.
+/// The image only contains two stripped binaries and their licences. `.ci/release` tests the image
+/// for two architectures.
 #[test]
-fn image_is_reproducible_and_has_two_files() {
+fn image_is_reproducible_and_has_binaries_and_licences() {
     let dir = tempfile::tempdir().unwrap();
     let source = dir.path().join("main.rs");
     std::fs::write(&source, "fn main() {}").unwrap();
@@ -300,7 +309,7 @@ fn image_is_reproducible_and_has_two_files() {
     let layer = manifest["Layers"][0].as_str().unwrap();
     assert_eq!(
         config["rootfs"]["diff_ids"][0],
-        format!("sha256:{}", layer.strip_suffix(".tar").unwrap())
+        format!("sha256:{}", layer.strip_prefix("blobs/sha256/").unwrap())
     );
     tar(&["-xf", "one.tar", &format!("./{layer}")]);
     let listing = String::from_utf8(tar(&["-tf", layer])).unwrap();
@@ -308,9 +317,24 @@ fn image_is_reproducible_and_has_two_files() {
         .lines()
         .filter(|line| !line.ends_with('/'))
         .collect();
-    assert_eq!(files, ["usr/local/bin/weft", "usr/local/bin/weft-cni"]);
-    // Debuggers find the separate symbols by the name of the file.
+    let expected = [
+        "usr/local/bin/weft",
+        "usr/local/bin/weft-cni",
+        "usr/share/doc/weft/copyright",
+        "usr/share/doc/weft/third-party-notices",
+    ];
+    assert_eq!(files, expected);
     tar(&["-xf", layer]);
+    let text = |file: &str| std::fs::read_to_string(dir.path().join(file)).unwrap();
+    assert!(text(expected[2]).contains("END OF TERMS AND CONDITIONS"));
+    let notices = text(expected[3]);
+    for linked in ["\n======== ring ", "\nkube ", "Rust standard", "glibc"] {
+        assert!(notices.contains(linked), "{linked}");
+    }
+    for not_linked in ["\nproptest ", "\nserde_derive ", "\nhostnet "] {
+        assert!(!notices.contains(not_linked), "{not_linked}");
+    }
+    // Debuggers find the separate symbols by the name of the file.
     tar(&["-xf", "one-debug.tar"]);
     for name in ["weft", "weft-cni"] {
         let sections = |file: &str| {

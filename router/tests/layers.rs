@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
@@ -24,6 +24,16 @@ const IO_CRATES: &[&str] = &[
     "axum",
     "rand",
     "tracing-subscriber",
+];
+
+/// What pure parts of `router` may not name.
+const IMPURE: &[&str] = &[
+    "tokio::",
+    "datapath::",
+    "Netlink",
+    "Nft::",
+    "std::fs",
+    "Instant::now",
 ];
 
 /// A row of a table.
@@ -57,39 +67,49 @@ fn table(title: &str) -> Vec<Row> {
     .collect()
 }
 
+/// The router's modules, from the lowest to the highest.
+fn layers() -> Vec<&'static str> {
+    let rows = table("module");
+    rows.iter().flat_map(|row| row.names(0)).collect()
+}
+
+fn src() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+}
+
 #[test]
 fn all_modules_are_in_the_table() {
     let declared = include_str!("../src/lib.rs").lines();
-    let declared = declared.filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';'));
-    let rows = table("module");
-    let listed = rows.iter().flat_map(|row| row.names(0));
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let (parts, modules): (BTreeSet<_>, BTreeSet<_>) = listed.partition(|name| name.contains('/'));
-    for part in parts {
-        let file = src.join(format!("{part}.rs"));
-        assert!(
-            file.exists(),
-            "ARCHITECTURE.md has {part}, which does not exist"
-        );
-    }
+    let declared = declared.filter_map(|line| line.split_once("mod ")?.1.strip_suffix(';'));
     assert_eq!(
-        modules,
+        BTreeSet::from_iter(layers()),
         declared.collect(),
         "left: the table of modules in ARCHITECTURE.md, right: router/src/lib.rs"
     );
 }
 
+/// So there is no cycle.
 #[test]
-fn pure_modules_import_only_pure_modules() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let purity = purity();
-    let pure = purity
-        .iter()
-        .filter_map(|(name, pure)| pure.then_some(name));
-    let complaints: Vec<_> = pure
-        .flat_map(|module| imports_of(&src, module, &purity))
-        .collect();
+fn modules_import_only_those_before_them() {
+    let layers = layers();
+    let complaints = (1..)
+        .zip(&layers)
+        .flat_map(|(known, module)| imports_beyond(&src(), module, &layers[..known]));
+    let complaints: Vec<_> = complaints.collect();
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+}
+
+#[test]
+fn pure_parts_have_no_runtime() {
+    for row in table("module") {
+        let module = row.names(0).next().expect("a row has a module");
+        for part in row.names(2) {
+            for (file, text) in sources(&src(), &format!("{module}/{part}")) {
+                let found = IMPURE.iter().find(|name| text.contains(*name));
+                assert_eq!(found, None, "{} is not pure", file.display());
+            }
+        }
+    }
 }
 
 /// Inside `mesh`, links and handshakes know nothing of membership.
@@ -97,122 +117,87 @@ fn pure_modules_import_only_pure_modules() {
 fn links_and_noise_do_not_import_membership() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../mesh/src");
     for module in ["links", "noise", "stream"] {
-        let allowed = [module, "rng", "stream", "timers"].map(|name| (name, true));
-        let complaints = imports_of(&src, module, &BTreeMap::from(allowed));
+        let complaints = imports_beyond(&src, module, &[module, "rng", "stream", "timers"]);
         assert!(complaints.is_empty(), "{}", complaints.join("\n"));
     }
 }
 
-/// The lines of a module that import what is not pure, each with its file. Leaves out parts with a
-/// purity of their own.
-fn imports_of(src: &Path, module: &str, purity: &BTreeMap<&str, bool>) -> Vec<String> {
-    let mut complaints = Vec::new();
+/// The Rust files of a module, with their text.
+fn sources(src: &Path, module: &str) -> Vec<(PathBuf, String)> {
+    let mut files = Vec::new();
     let mut paths = vec![src.join(module).with_extension("rs"), src.join(module)];
-    let mut files = 0;
     while let Some(path) = paths.pop() {
-        let part = path.with_extension("");
-        let part = part.strip_prefix(src).expect("it is in the sources");
-        if part != Path::new(module) && purity.contains_key(&*part.to_string_lossy()) {
-            continue;
-        }
         if let Ok(folder) = fs::read_dir(&path) {
             paths.extend(folder.map(|entry| entry.expect("a directory entry").path()));
         } else if let Ok(text) = fs::read_to_string(&path) {
-            files += 1;
-            let lines = forbidden_imports(&text, module, purity);
-            complaints.extend(lines.map(|line| format!("{}: {line}", path.display())));
+            files.push((path, text));
         }
     }
-    assert!(files > 0, "{module} does not exist");
+    assert!(!files.is_empty(), "{module} does not exist");
+    files
+}
+
+/// The modules that a module imports besides the allowed ones, each with the file.
+fn imports_beyond(src: &Path, module: &str, allowed: &[&str]) -> Vec<String> {
+    let mut complaints = Vec::new();
+    for (file, text) in sources(src, module) {
+        let path = file.strip_prefix(src).expect("it is in the sources");
+        let depth = path.components().count() - usize::from(path.ends_with("mod.rs"));
+        for other in imported(&text, depth) {
+            if !allowed.contains(&other.as_str()) {
+                complaints.push(format!("{} imports {other}", path.display()));
+            }
+        }
+    }
     complaints
 }
 
-/// Whether each module, or part of a module such as `host/firewall`, is pure.
-fn purity() -> BTreeMap<&'static str, bool> {
-    let rows = table("module").into_iter();
-    rows.flat_map(|row| {
-        let names: Vec<_> = row.names(0).collect();
-        names.into_iter().map(move |name| (name, row.is_pure()))
-    })
-    .collect()
+/// The top-level modules in the paths of a file that is `depth` levels below its crate's root.
+fn imported(text: &str, mut depth: usize) -> BTreeSet<String> {
+    let mut code = String::new();
+    for line in text.lines().filter(|line| !line.trim().starts_with("//")) {
+        // The modules within a file, which have its tests, come last.
+        let is_module = line.split(' ').any(|word| word == "mod") && line.ends_with('{');
+        depth += usize::from(is_module);
+        code += &line.replace(&"super::".repeat(depth), "crate::");
+    }
+    let name = |path: &str| {
+        let mut words = path
+            .trim()
+            .split(|c: char| !c.is_alphanumeric() && c != '_');
+        words.next().map(str::to_owned)
+    };
+    let mut modules = BTreeSet::new();
+    for path in code.split("crate::").skip(1) {
+        modules.extend(name(path));
+        let mut level = 0;
+        for (at, letter) in path.char_indices() {
+            level += i32::from(letter == '{') - i32::from(letter == '}');
+            match (level, letter) {
+                (0, _) => break,
+                (1, '{' | ',') => modules.extend(name(&path[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    // Macros and types at the root are no modules.
+    modules.retain(|name| name.starts_with(char::is_lowercase));
+    modules
 }
 
 #[test]
-fn a_forbidden_import_is_found() {
+fn every_form_of_import_is_found() {
     let text = "use std::io;\n\
-                use crate::io::ipam_service::CHANNEL;\n\
-                use crate::rules::{PodInterface, VETH_PREFIX};\n\
-                // As crate::io does.\n\
-                use crate::{rules, http::api};\n\
-                use crate::host::firewall::Blocked;\n\
-                use crate::host::{Host, firewall};\n\
-                use crate::rules::{keeper, PodInterface};\n\
-                use super::keeper::Keeper;\n\
-                use fastpath::{\n    Counters, Port,\n};\n\
-                pub(crate) use datapath::Datapath;\n\
-                const NAME: &str = crate::install::NAME;\n";
-    let purity = [
-        ("host", false),
-        ("host/firewall", true),
-        ("rules", true),
-        ("rules/keeper", false),
-    ];
-    assert_eq!(
-        forbidden_imports(text, "rules", &BTreeMap::from(purity)).collect::<Vec<_>>(),
-        [
-            "use crate::io::ipam_service::CHANNEL;",
-            "use crate::{rules, http::api};",
-            "use crate::host::{Host, firewall};",
-            "use crate::rules::{keeper, PodInterface};",
-            "use super::keeper::Keeper;",
-            "pub(crate) use datapath::Datapath;",
-            "const NAME: &str = crate::install::NAME;",
-        ]
-    );
-}
-
-/// The lines of `module` that use a crate that does I/O, or a module of `router` that is not pure.
-fn forbidden_imports<'a>(
-    text: &'a str,
-    module: &str,
-    purity: &BTreeMap<&str, bool>,
-) -> impl Iterator<Item = &'a str> {
-    let top = module.split('/').next().expect("a name").to_owned();
-    // `super::*` is how a module's tests import it.
-    let code = text.lines().filter(|line| !line.trim().starts_with("//"));
-    let code = code.filter(|line| !line.contains("use super::*"));
-    code.filter(move |line| {
-        let siblings = line.replace("super::", &format!("crate::{top}::"));
-        ["datapath::", "tokio::"]
-            .iter()
-            .any(|name| line.contains(name))
-            || modules(&siblings).any(|path| {
-                let top = path.split('/').next().expect("a name");
-                let pure = purity.get(path.as_str()).or_else(|| purity.get(top));
-                pure != Some(&true)
-            })
-    })
-}
-
-/// The modules after each `crate::` of a line, with their parts: `a/b` for `crate::a::b`. Each end
-/// may be a list in braces.
-fn modules(line: &str) -> impl Iterator<Item = String> {
-    let end = |c: char| !c.is_alphanumeric() && c != '_';
-    let first = move |path: &str| path.split(end).next().unwrap_or_default().to_owned();
-    line.split("crate::").skip(1).flat_map(move |path| {
-        if let Some(list) = path.strip_prefix('{') {
-            return list.split(", ").map(first).collect::<Vec<_>>();
-        }
-        let module = first(path);
-        let rest = path[module.len()..].strip_prefix("::").unwrap_or_default();
-        match rest.strip_prefix('{') {
-            Some(list) => list
-                .split(", ")
-                .map(|item| format!("{module}/{}", first(item)))
-                .collect(),
-            None => vec![format!("{module}/{}", first(rest))],
-        }
-    })
+                use crate::a::{B, x};\n\
+                // As crate::x does.\n\
+                use crate::{\n    b::{x, y},\n    c, d::x,\n};\n\
+                use super::x;\n\
+                use super::super::e::X;\n\
+                const NAME: &str = crate::f::NAME;\n\
+                mod tests {\n\
+                use super::super::x;\n\
+                use super::super::super::g;\n";
+    assert_eq!(Vec::from_iter(imported(text, 2)).concat(), "abcdefg");
 }
 
 #[test]

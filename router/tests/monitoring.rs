@@ -125,6 +125,7 @@ fn scrape() -> [String; 2] {
         weft: PathBuf::from(env!("CARGO_BIN_EXE_weft")),
         cni: None,
         detached: false,
+        supervised: false,
         policies: None,
         encrypted: true,
         router_args: vec![
@@ -393,7 +394,7 @@ fn metrics_are_documented() {
     });
     let page = with_rows(
         &read(PAGE),
-        "| metric | labels | |\n| --- | --- | --- |\n",
+        "| metric | labels | meaning |\n| --- | --- | --- |\n",
         rows,
     );
     let rows = old.iter().map(|(name, metric)| {

@@ -285,6 +285,7 @@ impl Cluster {
         self.trace
             .note(self.now, || format!("{number} starts, run {run}"));
         self.act(number);
+        self.recall(number);
         if starts && !std::mem::replace(&mut self.range_started, true) {
             self.request(number, Request::StartRange(id));
         }
@@ -515,11 +516,6 @@ impl Cluster {
         self.node_input(number, Input::Mesh(input));
     }
 
-    /// Announces a record instead of the last one.
-    pub fn announce(&mut self, number: usize, record: Vec<u8>) {
-        self.node_input(number, Input::Announce([record].into()));
-    }
-
     pub(crate) fn node_input(&mut self, number: usize, input: Input) {
         let node = &mut self.nodes[number];
         if node.stopped {
@@ -676,9 +672,8 @@ impl Cluster {
                     node.changes.push((now, change));
                 }
             }
-            Output::Announced { id, records, .. } => {
-                self.nodes[number].announced.insert(id, records);
-            }
+            Output::Announced { id, name, records } => self.announced(number, id, name, records),
+            Output::Away(id) => self.away(number, id),
         }
     }
 
@@ -721,6 +716,7 @@ impl Cluster {
             // Multicast is not simulated, and the node keeps the others.
             mesh::Output::Groups { .. }
             | mesh::Output::Peer(_)
+            | mesh::Output::Left(_)
             | mesh::Output::Blocks { .. }
             | mesh::Output::Connected { .. } => {}
         }

@@ -68,7 +68,7 @@ pub(crate) fn session_config(id: PeerId, number: u64, password: u8, start: u64) 
         },
         start,
         ciphers: Vec::new(),
-        aggregates: true,
+        features: true,
         allowed: None,
         seed: bytes(start),
         timing: SessionTiming::default(),

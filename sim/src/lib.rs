@@ -12,6 +12,7 @@
 //! printed. A scenario that exceeds its [`Budget`] has failed.
 
 mod agenda;
+mod announcements;
 pub mod check;
 mod cluster;
 mod control;
@@ -27,6 +28,7 @@ mod trace;
 mod traffic;
 mod underlay;
 
+pub use announcements::Announced;
 pub use cluster::{Budget, Cluster};
 pub use frames::{Frame, Frames};
 pub use machine::{Machine, hello};

@@ -8,9 +8,10 @@ use ipam::Agent;
 use mesh::links::LinkChange;
 use mesh::noise::Fingerprint;
 use mesh::{ConditionChange, ConnId, Hello, Mesh, Target};
-use node::{Answer, Input, Node, Record, RequestError, Ticket};
+use node::{Answer, Input, Node, RequestError, Ticket};
 use wire::{Link, PeerId, PeerName, Vni};
 
+use crate::announcements::Announced;
 use crate::data::Datagram;
 use crate::disk::Disk;
 use crate::keys::{Keys, signer};
@@ -38,8 +39,8 @@ pub struct Machine {
     pub changes: Vec<(Duration, LinkChange)>,
     /// Changes of conditions.
     pub conditions: Vec<ConditionChange>,
-    /// Records that peers announce.
-    pub announced: BTreeMap<PeerId, Vec<Record>>,
+    /// What peers announce. It survives a restart, like the router's saved policies.
+    pub announced: BTreeMap<PeerId, Announced>,
     /// Received gossip: sender, channel and payload.
     pub gossip: Vec<(PeerName, u8, Vec<u8>)>,
     /// Answers of the address pool to [`Cluster::request`](crate::Cluster::request).

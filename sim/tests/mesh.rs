@@ -690,7 +690,8 @@ fn announced_records_reach_100_nodes_within_a_second() {
         let is_known = |cluster: &Cluster| {
             let mut others = cluster.nodes().iter().filter(|node| node.hello.id != owner);
             others.all(|node| {
-                let records = node.announced.get(&owner).into_iter().flatten();
+                let records = node.announced.get(&owner).into_iter();
+                let records = records.flat_map(|announced| &announced.records);
                 records.eq([&vec![round; 300][..]].map(node::Record::from).iter())
             })
         };

@@ -99,7 +99,8 @@ pub fn symmetric(frame: &[u8]) -> u32 {
                 ports,
             )
         }
-        _ => (pair(words(&frame[..6]), words(&frame[6..12])), 0, 0),
+        // The kernel's hash ignores MAC addresses, so the TAP has one queue for each ethertype.
+        _ => (u64::from(ethertype), 0, 0),
     };
     let ports = pair(u64::from(ports >> 16), u64::from(ports & 0xffff));
     finish(mix(addresses ^ u64::from(protocol), K2) ^ mix(ports, K3))

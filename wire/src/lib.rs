@@ -8,6 +8,7 @@ pub mod arp;
 pub mod checksum;
 pub mod ethernet;
 pub mod flow;
+pub mod kernel_probe;
 pub mod link;
 pub mod mac;
 pub mod membership;

@@ -55,21 +55,17 @@ impl fmt::Display for Encapsulation {
     }
 }
 
-/// Where the kernel sends packets for the pods of another node, without the router. The best comes
-/// first.
+/// Where the kernel sends packets for the pods of another node, without the router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NextHop {
-    /// The node itself, without encapsulation.
+    /// A route to the node itself, without encapsulation.
     Direct,
-    /// The kernel's VXLAN device.
+    /// The kernel's VXLAN device, a port of the bridge.
     Vxlan,
 }
 
 impl NextHop {
-    /// All, the best first.
-    pub const ALL: [Self; 2] = [Self::Direct, Self::Vxlan];
-
     /// The name in status and metrics.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -80,7 +76,7 @@ impl NextHop {
 }
 
 /// Whether frames on a link are encrypted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Protection {
     /// They need not be.
     Clear,
@@ -102,7 +98,7 @@ impl Protection {
 }
 
 /// A link to another node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The peer. None for a VTEP, which supports only VXLAN.
     pub peer: Option<PeerId>,
@@ -138,6 +134,22 @@ impl Link {
         }
     }
 
+    /// The link after its clear-text agreement has ended. `None` if only VXLAN reaches the peer.
+    pub fn without_agreement(&self) -> Option<Self> {
+        let mut link = self.clone();
+        if !matches!(self.protection, Protection::Trusted(_)) {
+            return Some(link);
+        }
+        link.protection = Protection::Sealed;
+        if self.encapsulation == Encapsulation::Vxlan {
+            (link.endpoint, link.encapsulation) = (self.sleeve?, Encapsulation::Sleeve);
+            let overhead = |of: &Self| of.encapsulation.overhead(of.endpoint.ip(), true);
+            let packet = self.mtu.saturating_add(overhead(self));
+            link.mtu = packet.saturating_sub(overhead(&link));
+        }
+        Some(link)
+    }
+
     /// Identifies the link while its other fields change.
     pub fn key(&self) -> LinkKey {
         self.peer
@@ -146,7 +158,7 @@ impl Link {
 }
 
 /// The remote end of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LinkKey {
     /// Another router.
     Peer(PeerId),
@@ -178,5 +190,31 @@ mod tests {
         assert_eq!(allowed(Protection::Clear), [true; 3]);
         assert_eq!(allowed(Protection::Sealed), [false; 3]);
         assert_eq!(allowed(Protection::Trusted(here)), [true, true, false]);
+    }
+
+    #[test]
+    fn link_without_its_agreement_is_encrypted() {
+        let at = |port| SocketAddr::from(([192, 0, 2, 1], port));
+        let clear = Link::vxlan(Some(PeerId([1; 8])), at(6784), 1450);
+        assert_eq!(clear.without_agreement().as_ref(), Some(&clear));
+        let mut agreed = Link {
+            protection: Protection::Trusted(at(0).ip()),
+            ..clear
+        };
+        assert_eq!(agreed.without_agreement(), None);
+        agreed.sleeve = Some(at(6783));
+        let sealed = Link {
+            endpoint: at(6783),
+            encapsulation: Encapsulation::Sleeve,
+            protection: Protection::Sealed,
+            mtu: 1414,
+            ..agreed.clone()
+        };
+        assert_eq!(agreed.without_agreement().as_ref(), Some(&sealed));
+        let only_accepts = Link {
+            protection: agreed.protection,
+            ..sealed.clone()
+        };
+        assert_eq!(only_accepts.without_agreement(), Some(sealed));
     }
 }

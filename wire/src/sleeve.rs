@@ -59,6 +59,47 @@ impl Kind {
     pub const AGGREGATE: Self = Self(4);
 }
 
+/// A sequence of sealed datagrams with its own counter and replay window. One thread seals it and
+/// one opens it, so a slow thread holds up only its own lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Lane(pub u8);
+
+impl Lane {
+    /// All datagrams for a peer that knows no lanes.
+    pub const NONE: Self = Self(0);
+    /// Datagrams of the router itself.
+    pub const CONTROL: Self = Self(1);
+    /// Flows with little traffic.
+    pub const EXPRESS: Self = Self(2);
+    /// The first lane for the other flows.
+    pub const BULK: Self = Self(3);
+    /// Number of such lanes.
+    pub const BULK_LANES: u8 = 8;
+    /// The highest lane.
+    pub const LAST: Self = Self(Self::BULK.0 + Self::BULK_LANES - 1);
+    /// Offset of the lane in a sealed datagram: the first byte of the counter.
+    pub const AT: usize = HEADER_LEN;
+
+    /// The bulk lane with this index. Higher indices share the lanes.
+    #[expect(clippy::cast_possible_truncation, reason = "less than a byte's value")]
+    pub const fn bulk(index: usize) -> Self {
+        Self(Self::BULK.0 + (index % Self::BULK_LANES as usize) as u8)
+    }
+
+    /// The lane of a datagram of any kind.
+    pub fn of(datagram: &[u8]) -> Self {
+        match (
+            datagram.first().map(|kind| Kind(*kind)),
+            datagram.get(Self::AT),
+        ) {
+            (Some(Kind::SEALED | Kind::AGGREGATE), Some(&lane)) if lane <= Self::LAST.0 => {
+                Self(lane)
+            }
+            _ => Self::NONE,
+        }
+    }
+}
+
 /// The fields of the header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {

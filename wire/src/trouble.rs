@@ -46,9 +46,9 @@ impl Trouble {
 // Each row: variant, name, harm to pods or "", meaning.
 troubles! {
     KubernetesApi, "kubernetes_api", "",
-        "the API server cannot be used for more than 30 s. What runs goes on; nodes that join or leave are not seen";
+        "the API server cannot be used for more than 30 s. Running pods are not affected; nodes that join or leave are not noticed";
     PacketRules, "packet_rules", "pods cannot reach the outside",
-        "nftables refuses: nothing is masqueraded, no pod is held to its address";
+        "the kernel refuses weft's nftables rules: masquerading and source address filtering are off";
     ForwardingBlocked, "forwarding_blocked", "the host's firewall blocks pods",
         "a firewall of the host drops what pods send: run the command in the text";
     InputBlocked, "input_blocked", "",
@@ -67,64 +67,70 @@ troubles! {
         "packets from the test endpoint on this node's bridge do not reach other machines. The text says where they get lost, and what to do";
     NodeCutOff, "node_cut_off", "pods of another node cannot be reached",
         "packets from this node, or from its test endpoint, do not reach the endpoint of another node, although the link is up. The text says what to do";
+    PathMtu, "path_mtu", "",
+        "the network to another node carries less than the pods' MTU. Pods are told by ICMP, so TCP works, but more slowly. Raise the MTU of that network, or lower `WEFT_MTU` on all nodes";
     PodUnknown, "pod_unknown", "a pod is isolated",
-        "the record of a running pod is lost, so policies isolate it. Pods of Kubernetes recover by themselves when the API server has named them. Start other containers anew";
+        "the record of a running pod is lost, so policies isolate it. Pods of Kubernetes recover by themselves when the API server has named them. Recreate other containers";
     BridgeNetfilter, "bridge_netfilter", "pods cannot use Services",
         "the kernel module `br_netfilter` is not loaded: pods do not reach other pods through Services, and network policies have no effect. Run the command in the text";
     ConntrackNearlyFull, "conntrack_nearly_full", "",
-        "more than 90 % of the kernel's table of tracked connections is in use. When it is full, new connections fail. Look for a pod that opens very many, or run the command in the text. In Kubernetes, kube-proxy sets the limit when it starts: set `conntrack.maxPerCore` in its configuration, too";
+        "more than 90 % of the conntrack table is in use. When it is full, new connections fail. Look for a pod that opens very many, or run the command in the text. In Kubernetes, kube-proxy sets the limit when it starts: set `conntrack.maxPerCore` in its configuration, too";
     ConntrackFull, "conntrack_full", "some new connections fail",
-        "the kernel's table of tracked connections is full, so some new connections of pods and of the node fail. Do as for `conntrack_nearly_full`";
+        "the conntrack table is full, so some new connections of pods and of the node fail. Do as for `conntrack_nearly_full`";
     PoliciesNotEnforced, "policies_not_enforced", "network policies are not enforced",
         "the kernel refuses the rules of network policies. The last ones that it took apply, and pods cannot start. The text has the kernel's reason";
     PoliciesUnreadable, "policies_unreadable", "network policies cannot be read",
-        "the router may not read network policies, namespaces or pods: apply `deploy/weft.yaml` again, which has the rights";
+        "the router may not read network policies, namespaces or pods: apply `deploy/weft.yaml` again, which grants the RBAC permissions";
     PoliciesWaiting, "policies_waiting", "network policies are not enforced yet",
-        "a new node does not enforce policies yet, because a node that runs an older release has not named its pods. Update all nodes";
+        "a new node does not enforce policies yet, because a node that runs an older release has not announced its pods. Update all nodes";
     PoliciesWithoutLabels, "policies_without_labels", "new pods are isolated",
-        "the API server has not told the labels of new pods, so policies isolate them. It ends when the API server answers";
+        "the API server has not delivered the labels of new pods, so policies isolate them. It ends when the API server answers";
     PoliciesUnguarded, "policies_unguarded", "",
         "pods can evade policies with forged addresses: set `WEFT_SPOOF_GUARD=on`";
+    PoliciesIgnored, "policies_ignored", "some network policies are not enforced",
+        "the cluster has AdminNetworkPolicy or BaselineAdminNetworkPolicy objects, which weft does not enforce. The text names them. Rewrite each as a ClusterNetworkPolicy, and delete the original";
     PolicyProblem, "policy_problem", "",
         "a network policy does not apply as it is written. The text names the policy, the field and what applies instead";
     PolicyTooLarge, "policy_too_large", "a network policy is too large to be enforced",
         "the rules of a network policy cannot be computed in time. The text names the policy";
     PolicyFiles, "policy_files", "some network policies cannot be read",
-        "a file in `--policies` is invalid, cannot be read, or does not apply because of its name. The text says what applies";
+        "a file in `--policies` is invalid, cannot be read, or does not apply because of its name, or its disk hangs. The text says what applies";
     PodsNotAnnounced, "pods_not_announced", "",
-        "a pod has more than 16 KB of labels, or the node more than 4,096 pods or 4 MB of labels. Policies of other nodes treat these pods as strangers";
+        "a pod has more than 16 KB of labels, or the node more than 4,096 pods or 4 MB of labels. Policies of other nodes do not know the labels of these pods";
     ForwardingUnclear, "forwarding_unclear", "",
         "a firewall of the host may drop what pods send: weft cannot read all of its rules. If pods do not reach each other, run the command in the text";
     RangeInUse, "range_in_use", "pods cannot reach another network of this machine",
         "another network of the machine, another node, or the Service range has addresses of the overlay's range. They cannot be reached. The text offers a free range";
     Ipv6Missing, "ipv6_missing", "pods get no IPv6 addresses",
-        "`WEFT_RANGE` has both families, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel's command line, and reboot";
+        "`WEFT_RANGE` is dual-stack, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel's command line, and reboot";
     Ipv6Range, "ipv6_range", "some pods do not reach each other over IPv6",
         "another node, or a pod of this one, has another IPv6 range than this node. Give all nodes the same `WEFT_RANGE`, and recreate the pods that have addresses of another one";
     Ipv6Mtu, "ipv6_mtu", "some pods lose large packets",
         "IPv6 has raised the pods' MTU to 1280, and older pods of this node have a smaller one. UDP datagrams that exceed it are lost. Recreate these pods";
     CniInstall, "cni_install", "the CNI plugin cannot be installed",
-        "plugin or configuration cannot be written: full disk, or a read-only directory. In Kubernetes, restart the router's pod if somebody removed the plugin";
+        "plugin or configuration cannot be written: a disk that is full or hangs, or a read-only directory. In Kubernetes, restart the router's pod if the plugin was removed";
+    CniChain, "cni_chain", "new pods cannot start",
+        "`10-weft.conflist` lists a chained plugin that is missing from the CNI plugin directory, or that supports none of the offered CNI versions. Install or update the plugin, or remove its entry. If the runtime finds it in another directory, add a symbolic link";
     DockerNetwork, "docker_network", "Docker's containers cannot use the network",
-        "the router cannot make or correct its network in Docker. The text has Docker's reason. `--docker off` leaves Docker alone";
+        "the router cannot create or correct its network in Docker. The text has Docker's reason. `--docker off` leaves Docker alone";
     DockerApi, "docker_api", "",
         "Docker runs and does not answer. Its containers keep their network, but new ones have no names on other hosts, and no policies";
     DockerOutdated, "docker_outdated", "",
-        "the network in Docker has another MTU than weft, or was not made by weft. The text says what to do";
+        "the network in Docker has another MTU than weft, or was not created by weft. The text says what to do";
     DockerFull, "docker_full", "",
-        "all addresses that Docker has on this host are in use, so no further container starts in the network. Start it on another host";
+        "all addresses that Docker has on this host are in use, so no more containers start in the network. Start it on another host";
     DockerAddress, "docker_address", "a container is cut off",
         "a container of Docker has lost its interface, or has an address from `--ip` that other hosts may use. The text has the remedy";
     Names, "names", "containers do not find each other by name",
-        "the router cannot answer questions for names: its port is taken, or the kernel refuses the rules. The text says which";
+        "the router cannot answer DNS queries: its port is taken, or the kernel refuses the rules. The text says which";
     MtuTooLarge, "mtu_too_large", "",
         "the pods' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface's MTU fell while the router ran. Pods are told by ICMP or their packets fragmented. With `WEFT_MTU` set, the node is not ready";
     SettingsInvalid, "settings_invalid", "",
-        "a router of Kubernetes got invalid settings and goes on with those of its last start. Its pod is not Ready, so a rolling update stops here. Correct the setting that the text names, and restart the router";
+        "the router continues with the settings of its last start: it got invalid ones in Kubernetes, or a reload has failed. It is not ready, so a rolling update stops here. Correct what the text names, and restart or reload the router";
     IpamDisk, "ipam_disk", "addresses cannot be saved to disk",
-        "an address cannot be recorded, so none is handed out or taken back; the text names the file. It goes on by itself when the disk is well";
+        "an address cannot be recorded, so none is allocated or released; the text names the file. Allocation resumes when the disk works again";
     StateFull, "state_full", "",
-        "the state directory cannot be written, for example because the disk is full. The router goes on with the last state that it could write, and refuses new pods. The text says what to do";
+        "the state directory cannot be written, for example because the disk is full. The router continues with the last state that it could write, and refuses new pods. The text says what to do";
     StateDamaged, "state_damaged", "",
         "a file of the state directory was damaged, so the router set it aside and started without it. The text names it. Check the disk, and delete the file";
     RouterCrashed, "router_crashed", "",
@@ -142,7 +148,7 @@ troubles! {
     IpamDouble, "ipam_double", "two pods have the same address",
         "two containers have one address: delete one of each. The text names those of this node";
     IpamUnconfirmed, "ipam_unconfirmed", "",
-        "addresses of a removed node wait until the named nodes confirm that they are free. Remove named nodes that are gone for good, too";
+        "addresses of a removed node wait until the named nodes confirm that they are free. Remove named nodes that are permanently gone, too";
     IpamRange, "ipam_range", "",
         "nodes were started with different `--range`. The text names the nodes to restart, and the range";
     IpamRefused, "ipam_refused", "",
@@ -158,17 +164,17 @@ troubles! {
     NotEncrypted, "not_encrypted", "pods' frames are not encrypted",
         "`--encryption` is on, and the cluster has no password ([install.md](install.md#the-first-password-of-a-running-cluster))";
     PasswordMissing, "password_missing", "",
-        "the node is no longer given its password and uses the key that it kept, or a new node waits for the password. The text names the cause ([security.md](security.md#the-password))";
+        "the node lacks its password and uses the stored key, the disk with the password hangs, or a new node waits for the password. The text names the cause ([security.md](security.md#the-password))";
     PasswordSecret, "password_secret", "",
         "new nodes cannot read the password: the Secret `weft-password` is gone or damaged, or RBAC is that of an older manifest. Apply `deploy/weft.yaml` again";
     PasswordRefused, "password_refused", "other nodes refuse this node's password",
         "a node refuses this one for its password, and no node accepts it: give it the one that the others have, and restart it. Its addresses need no help, so leave `weft rmpeer` alone";
     PasswordTransition, "password_transition", "",
-        "`--password-transition` is on: frames are in the clear, and nodes without the password are spoken to. Switch it off once all have it";
+        "`--password-transition` is on: frames are not encrypted, and nodes without the password are accepted. Switch it off once all have it";
     NameInUse, "name_in_use", "another node has this node's name",
         "another node has this node's name, so this one gets no addresses: give it another `--name`. The text says where the other one is";
     DuplicateName, "duplicate_name", "two nodes have the same name",
         "two nodes have the same name: the message names both";
     DuplicateIdentity, "duplicate_identity", "two nodes have the same identity",
-        "two nodes have the same identity, because one machine is a copy of the other: the message names both. On the copy, end all containers, stop weft, delete its state directory and start weft. Until then, at most one of them gives out new addresses. It ends a minute after one of them has stopped";
+        "two nodes have the same identity, because one machine is a copy of the other: the message names both. On the copy, end all containers, stop weft, delete its state directory and start weft. Until then, at most one of them allocates new addresses. It ends a minute after one of them has stopped";
 }

@@ -98,6 +98,11 @@ impl Lengths {
             .sum()
     }
 
+    /// Number of packets with the most frequent length.
+    pub(super) fn most_alike(&self) -> u64 {
+        self.0.values().copied().max().unwrap_or(0)
+    }
+
     /// Total length without the `run` packets of the benchmark. These have the same length, and are
     /// more frequent than any other.
     pub(super) fn bytes_besides(&self, run: u64) -> u64 {

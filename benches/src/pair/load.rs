@@ -20,6 +20,8 @@ pub(crate) enum Load {
     Tcp1,
     /// Four TCP streams
     Tcp4,
+    /// Eight TCP streams
+    Tcp8,
     /// Sixteen TCP streams
     Tcp16,
     /// 64-byte UDP packets of one flow
@@ -51,6 +53,7 @@ impl Load {
     pub(crate) const ALL: &[Self] = &[
         Self::Tcp1,
         Self::Tcp4,
+        Self::Tcp8,
         Self::Tcp16,
         Self::Udp1,
         Self::Udp64,
@@ -79,6 +82,7 @@ impl Load {
         match self {
             Self::Tcp1 => "TCP, 1 stream",
             Self::Tcp4 => "TCP, 4 streams",
+            Self::Tcp8 => "TCP, 8 streams",
             Self::Tcp16 => "TCP, 16 streams",
             Self::Udp1 => "UDP 64 B, 1 flow",
             Self::Udp64 => "UDP 64 B, 64 flows",
@@ -95,6 +99,7 @@ impl Load {
         let (flows, payload) = match self {
             Self::Tcp1 => return Kind::Tcp { streams: 1 },
             Self::Tcp4 => return Kind::Tcp { streams: 4 },
+            Self::Tcp8 => return Kind::Tcp { streams: 8 },
             Self::Tcp16 => return Kind::Tcp { streams: 16 },
             Self::RoundTrip => return Kind::RoundTrips { loaded: false },
             Self::RoundTripLoaded => return Kind::RoundTrips { loaded: true },
@@ -140,7 +145,7 @@ pub(crate) fn tcp(
     duration: Duration,
 ) -> anyhow::Result<Vec<(Metric, f64)>> {
     let events_before = Events::of(testbed.namespaces())?;
-    let busy_before = CpuTime::now()?;
+    let (busy_before, workers_before) = (CpuTime::now()?, testbed.receiving_workers());
     let arrived = traffic::tcp(testbed.ends(), streams, duration)?;
     let busy = CpuTime::now()?.since(busy_before).as_secs_f64();
     let events = Events::of(testbed.namespaces())?.since(events_before);
@@ -151,6 +156,16 @@ pub(crate) fn tcp(
         let again = events.retransmissions as f64;
         figures.push((Metric::CpuPerGb, busy / gigabytes));
         figures.push((Metric::Retransmissions, again / gigabytes));
+    }
+    let workers = testbed.receiving_workers().into_iter().zip(workers_before);
+    let workers: Vec<_> = workers.map(|(now, before)| now - before).collect();
+    if let Some(most) = workers
+        .iter()
+        .max()
+        .filter(|most| streams > 1 && **most > duration / 10)
+    {
+        let share = most.div_duration_f64(workers.iter().sum());
+        figures.push((Metric::WorkerShare, share * 100.0));
     }
     Ok(figures)
 }
@@ -183,6 +198,7 @@ fn latency(times: Vec<Duration>) -> Vec<(Metric, f64)> {
         let micros = |nanos: u64| nanos as f64 / 1e3;
         vec![
             (Metric::LatencyP50, micros(latency.p50_ns)),
+            (Metric::LatencyP90, micros(latency.p90_ns)),
             (Metric::LatencyP99, micros(latency.p99_ns)),
             (Metric::LatencyP999, micros(latency.p999_ns)),
         ]
@@ -215,7 +231,12 @@ mod tests {
     #[test]
     fn percentiles_are_in_microseconds() {
         let figures = latency(vec![Duration::from_micros(7); 3]);
-        let wanted = [Metric::LatencyP50, Metric::LatencyP99, Metric::LatencyP999];
+        let wanted = [
+            Metric::LatencyP50,
+            Metric::LatencyP90,
+            Metric::LatencyP99,
+            Metric::LatencyP999,
+        ];
         assert_eq!(figures, wanted.map(|metric| (metric, 7.0)));
         assert!(latency(Vec::new()).is_empty());
     }

@@ -22,19 +22,19 @@ details { margin: 1em 0; } .warn { background: #fec; padding: 6px 10px; }
 const BENCHES: [(Bench, &str); 5] = [
     (
         Bench::Pair,
-        "Two nodes and a pod on each, joined by each peer in turn; every round measures every case \
-         once, so that what the machine does meanwhile falls on all alike. Pods, daemons and traffic \
-         share the cores: throughput is economy of CPU, not a node's limit.",
+        "Two nodes with one pod each. Every round measures each network once, so background load \
+         affects all alike. Pods, daemons and traffic share the cores: throughput shows CPU \
+         efficiency, not a node's limit.",
     ),
     (
         Bench::Overhead,
-        "Bytes on the wire by the formats of the headers, beside the underlay's counters; and CPU for \
-         UDP packets of each size without loss.",
+        "Bytes on the wire, computed from the headers and checked against the underlay's counters. \
+         CPU time is for UDP packets of each size, without loss.",
     ),
     (
         Bench::Mtu,
         "The pods' MTU: chosen automatically, too small, and the underlay's own, over an underlay that \
-         cuts at its MTU.",
+         enforces its MTU.",
     ),
     (
         Bench::Cni,
@@ -42,7 +42,7 @@ const BENCHES: [(Bench, &str); 5] = [
     ),
     (
         Bench::Mesh,
-        "Real routers on one machine, from their start until each has a link to each.",
+        "Real routers on one machine, from their start until they form a full mesh.",
     ),
 ];
 
@@ -62,7 +62,7 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                 h1 { "weft-bench" }
                 p { (record.taken()) " · " (record.machine.summary()) }
                 @if record.debug_build {
-                    p.warn { "Taken with a debug build: the figures say little." }
+                    p.warn { "Taken with a debug build: the results are not representative." }
                 }
                 p {
                     "Medians of all runs with their [least .. most]. Only ratios within a run carry \
@@ -83,7 +83,7 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                     }
                 }
                 @if !record.notes.is_empty() {
-                    h2 { "In words" }
+                    h2 { "Notes" }
                     ul { @for note in &record.notes { li { (note) } } }
                 }
                 (checks(record))
@@ -156,7 +156,7 @@ fn method(record: &Record) -> Markup {
             @if !machine.governor.is_empty() { li { "governor: " (machine.governor) } }
             li {
                 "bridge-nf-call-iptables: "
-                (if machine.bridge_netfilter { "on, which taxes every overlay" } else { "off" })
+                (if machine.bridge_netfilter { "on, which slows every overlay" } else { "off" })
             }
             @for mitigation in &machine.mitigations { li { (mitigation) } }
         }

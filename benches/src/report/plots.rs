@@ -28,7 +28,7 @@ pub(crate) fn all(record: &Record) -> anyhow::Result<Vec<Plot>> {
     Ok(plots)
 }
 
-const SPREAD: &str = "Bars are medians, whiskers reach from the least to the most of all runs.";
+const SPREAD: &str = "Bars are medians, whiskers show the minimum and maximum.";
 
 fn overhead(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
     if record.of(Bench::Overhead).next().is_none() {
@@ -55,8 +55,8 @@ fn overhead(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
     plots.push(Plot {
         bench: Bench::Overhead,
         name: "overhead-headers".to_owned(),
-        caption: "What each encapsulation puts around a pod's frame. The pods' MTU is the underlay's \
-                  less all of it but one Ethernet header, which is 14 bytes either way.",
+        caption: "The headers that each encapsulation adds to a pod's frame. They reduce the pods' \
+                  MTU by the same number of bytes.",
         svg: stacked("Bytes added to a frame", "bytes", &parts, &groups)?,
     });
     sweep(
@@ -68,7 +68,7 @@ fn overhead(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
             name: "overhead-goodput",
             x: "frame, bytes from its Ethernet header on",
             curve: |series| series.case.subject.clone(),
-            caption: "How much of the time that a line is busy moves payload of a UDP packet, with \
+            caption: "The share of the link's capacity that carries UDP payload, with \
                       preamble, FCS, gap and padding counted. It follows from the headers, which the \
                       underlay's counters confirm to the byte.",
         },
@@ -82,9 +82,9 @@ fn overhead(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
             name: "overhead-cpu",
             x: "frame, bytes from its Ethernet header on",
             curve: |series| series.case.subject.clone(),
-            caption: "Busy time of all cores for a GB of UDP payload, without loss: a frame costs \
-                      about the same whatever its size, so that small ones are dear. Both pods' \
-                      traffic is in it. Whiskers reach from the least to the most of all runs.",
+            caption: "CPU time of all cores for a GB of UDP payload, without loss: a frame costs \
+                      about the same whatever its size, so small frames are expensive. Both pods' \
+                      traffic is included. Whiskers show the minimum and maximum.",
         },
     )
 }
@@ -95,14 +95,14 @@ fn mtu(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
         (
             Metric::Throughput,
             "mtu-throughput",
-            "One TCP stream over an underlay that really cuts at its MTU, with the pods' MTU chosen \
+            "One TCP stream over an underlay that enforces its MTU, with the pods' MTU chosen \
              automatically, too small, and as large as the underlay's, which is too big by the \
-             encapsulation. Whiskers reach from the least to the most of all runs.",
+             encapsulation. Whiskers show the minimum and maximum.",
         ),
         (
             Metric::CpuPerGb,
             "mtu-cpu",
-            "Busy time of all cores for a GB of the same streams: frames cost, not bytes, so that an \
+            "CPU time of all cores for a GB of the same streams: frames cost, not bytes, so that an \
              underlay with jumbo frames is the cheapest way to more throughput.",
         ),
     ] {

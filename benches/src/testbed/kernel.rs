@@ -15,7 +15,7 @@ use super::{Overlay, Side, Testbed, link};
 use crate::record::NotRun;
 
 /// The standard port. The kernel's default is 8472, which is older than the standard.
-const VXLAN_PORT: u16 = 4789;
+pub(super) const VXLAN_PORT: u16 = 4789;
 /// Whether packets on bridges pass the rules for IP. Each namespace has its own.
 const CALL_IPTABLES: &str = "net/bridge/bridge-nf-call-iptables";
 
@@ -39,7 +39,7 @@ impl Testbed {
             };
             side.bridge(port, mtu)?;
             if self.setup.overlay == Overlay::KernelTracked {
-                side.track()?;
+                side.track_bridged()?;
             }
         }
         Ok(())
@@ -47,9 +47,9 @@ impl Testbed {
 }
 
 /// Why bridged packets cannot be tracked; `None` if they can.
-pub(super) fn no_tracking() -> Option<NotRun> {
+pub(super) fn no_bridge_tracking(overlay: Overlay) -> Option<NotRun> {
     sysctl::read(CALL_IPTABLES).is_err().then(|| NotRun {
-        subject: Overlay::KernelTracked.label().to_owned(),
+        subject: overlay.label().to_owned(),
         reason: "the kernel has no br_netfilter: run modprobe br_netfilter".to_owned(),
     })
 }
@@ -73,10 +73,14 @@ impl Side {
         Ok(inside.set_up(eth0)?)
     }
 
-    /// Makes connection tracking see the packets on the bridge. It starts with the first rule that
-    /// asks for a connection's state.
-    fn track(&self) -> anyhow::Result<()> {
+    /// Makes connection tracking see the packets on bridges too.
+    pub(super) fn track_bridged(&self) -> anyhow::Result<()> {
         self.node.run(|| sysctl::write(CALL_IPTABLES, "1"))??;
+        self.track()
+    }
+
+    /// Starts connection tracking, with a rule that asks for a connection's state.
+    pub(super) fn track(&self) -> anyhow::Result<()> {
         let state = Expr::Tracked {
             key: Tracked::State,
             to: Register::FIRST,

@@ -39,6 +39,8 @@ pub(crate) enum Peer {
     BoringTun,
     /// GotaTun: Mullvad's fork of BoringTun.
     GotaTun,
+    /// WireGuard's own implementation in userspace. It uses offloads since 2023.
+    WireGuardGo,
 }
 
 /// The pods' MTU for daemons that do not know the underlay's. Their manuals recommend it.
@@ -53,6 +55,7 @@ impl Peer {
             Self::N2n => "n2n",
             Self::BoringTun => "boringtun",
             Self::GotaTun => "gotatun",
+            Self::WireGuardGo => "wireguard-go",
         }
     }
 
@@ -64,6 +67,7 @@ impl Peer {
             Self::N2n => "n2n, encrypted",
             Self::BoringTun => "boringtun (L3)",
             Self::GotaTun => "gotatun (L3)",
+            Self::WireGuardGo => "wireguard-go (L3)",
         }
     }
 
@@ -79,6 +83,7 @@ impl Peer {
             Self::N2n => (&["edge", "supernode"], "apt-get install n2n"),
             Self::BoringTun => (&["boringtun-cli"], "cargo install boringtun-cli"),
             Self::GotaTun => (&["gotatun"], "cargo install gotatun-cli"),
+            Self::WireGuardGo => (&["wireguard-go"], "apt-get install wireguard-go"),
         }
     }
 
@@ -111,7 +116,9 @@ impl Testbed {
             Peer::VpnCloud => self.vpncloud(interrupt)?,
             Peer::Tinc => self.tinc(interrupt)?,
             Peer::N2n => self.n2n(interrupt)?,
-            Peer::BoringTun | Peer::GotaTun => self.wireguard(peer, interrupt)?,
+            Peer::BoringTun | Peer::GotaTun | Peer::WireGuardGo => {
+                self.wireguard(peer, interrupt)?
+            }
         }
         self.wait_until_it_carries(interrupt)
     }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use control::{Client, NextHop, PeerState, Status};
+use control::{Client, NextHop, PeerState, PolicyQuestion, Status};
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
@@ -23,6 +23,19 @@ use crate::record::NotRun;
 const ANSWER: Duration = Duration::from_secs(2);
 /// The setting that enables encryption.
 const PASSWORD_KEY: &str = "password_file";
+/// The label of both pods.
+const LABEL: (&str, &str) = ("app", "web");
+/// Only pods with that label reach each other.
+const POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: web, namespace: default}
+spec:
+  podSelector: {matchLabels: {app: web}}
+  ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]
+";
+/// An address that the policy denies (RFC 5737).
+const STRANGER: &str = "192.0.2.1";
 
 /// Starts a router in a namespace, with its socket, state and log in its own directory. It stops at
 /// the end of its standard input.
@@ -133,6 +146,11 @@ impl Testbed {
         binaries: &Binaries,
         interrupt: &Interrupt,
     ) -> anyhow::Result<()> {
+        let policies = self.directory.path().join("policies");
+        if self.setup.policy {
+            fs::create_dir(&policies)?;
+            fs::write(policies.join("web.yaml"), POLICY)?;
+        }
         for index in 0..self.sides.len() {
             let directory = self.router_directory(index);
             let number = self.sides[index].number;
@@ -143,6 +161,10 @@ impl Testbed {
             ];
             if let Some(mtu) = self.setup.pod_mtu {
                 arguments.push(format!("--mtu={mtu}"));
+            }
+            if self.setup.policy {
+                arguments.push(format!("--policies={}", policies.display()));
+                arguments.push("--spoof-guard=on".to_owned());
             }
             arguments.extend(further.iter().map(ToString::to_string));
             let side = &mut self.sides[index];
@@ -157,6 +179,37 @@ impl Testbed {
             })?;
             self.sides[index].attach(binaries, &socket(&directory))?;
         }
+        if self.setup.policy {
+            self.wait_for_policy(interrupt)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until each router lets the other pod reach its own, and denies a stranger.
+    fn wait_for_policy(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
+        let end = Instant::now() + READY;
+        for (index, side) in self.sides.iter().enumerate() {
+            let client = Client::new(socket(&self.router_directory(index)), ANSWER);
+            let other = self.sides[1 - index].address.to_string();
+            for (from, allowed) in [(other, true), (STRANGER.to_owned(), false)] {
+                let question = PolicyQuestion {
+                    from,
+                    to: side.address.to_string(),
+                    port: "80".to_owned(),
+                };
+                loop {
+                    let answer = client.why(&question)?;
+                    if answer.allowed == allowed && answer.not_enforced.is_none() {
+                        break;
+                    }
+                    ensure!(
+                        Instant::now() < end,
+                        "the policy is not enforced: {answer:?}"
+                    );
+                    interrupt.sleep(POLL)?;
+                }
+            }
+        }
         Ok(())
     }
 
@@ -166,9 +219,10 @@ impl Testbed {
     /// They take another one.
     pub(crate) fn settle(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
         let wanted = match self.setup.overlay {
-            Overlay::Weft => Some(NextHop::Direct),
-            Overlay::WeftVxlan => Some(NextHop::Vxlan),
+            Overlay::Weft => Some(NextHop::Vxlan),
+            Overlay::WeftDirect => Some(NextHop::Direct),
             Overlay::WeftUserspace | Overlay::WeftSealed | Overlay::WeftPlain => None,
+            Overlay::Beside if self.setup.beside_path.is_some() => self.setup.beside_path,
             _ => return Ok(()),
         };
         let end = Instant::now() + SETTLED;
@@ -215,7 +269,7 @@ impl Testbed {
 impl Side {
     /// Attaches the pod with the plugin, and stores its address.
     fn attach(&mut self, binaries: &Binaries, socket: &Path) -> anyhow::Result<()> {
-        let plugin = Plugin::weft(&binaries.weft_cni, socket);
+        let plugin = Plugin::labelling(&binaries.weft_cni, socket, &[LABEL]);
         let pod = format!("{}p", self.name);
         self.node.run(|| plugin.call(Verb::Add, &pod))??;
         let eth0 = link(&self.pod, "eth0")?.index;

@@ -12,6 +12,7 @@ pub(crate) mod router;
 
 use std::fs::File;
 use std::io::{Read, Write};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -116,6 +117,7 @@ impl Node {
         let config = self.config("1.1.0");
         Call {
             node: self,
+            program: "weft-cni",
             env: vec![("CNI_COMMAND".into(), verb.into())],
             config,
         }
@@ -166,11 +168,18 @@ impl Node {
 #[derive(Clone)]
 pub(crate) struct Call<'a> {
     node: &'a Node,
+    program: &'static str,
     env: Vec<(String, String)>,
     config: Value,
 }
 
 impl Call<'_> {
+    /// Calls the executable by another name.
+    pub(crate) fn named(mut self, program: &'static str) -> Self {
+        self.program = program;
+        self
+    }
+
     pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.env.retain(|(known, _)| known != name);
         self.env.push((name.into(), value.into()));
@@ -209,9 +218,10 @@ impl Call<'_> {
     }
 
     fn spawn(&self, stdin: &[u8], stdout: Stdio) -> Child {
-        let env = self.env.clone();
+        let (env, program) = (self.env.clone(), self.program);
         let spawned = self.node.host.ns.run(move || {
             Command::new(env!("CARGO_BIN_EXE_weft-cni"))
+                .arg0(program)
                 .env_clear()
                 .envs(env)
                 .stdin(Stdio::piped())

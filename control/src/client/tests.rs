@@ -55,6 +55,20 @@ fn attach_sends_the_request_and_reads_the_attachment() {
 }
 
 #[test]
+fn patient_client_reaches_the_next_router() {
+    let (dir, next, server) = serve_once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]");
+    let socket = dir.path().join("left.sock");
+    drop(UnixListener::bind(&socket).unwrap());
+    let client = Client::new(&socket, Duration::from_secs(5));
+    assert!(matches!(client.names(), Err(ClientError::Connect { .. })));
+    let asking = thread::spawn(move || client.patient().names());
+    thread::sleep(5 * LOOK);
+    std::fs::rename(next.socket(), socket).unwrap();
+    assert!(asking.join().unwrap().unwrap().is_empty());
+    server.join().unwrap();
+}
+
+#[test]
 fn error_keeps_code_and_remedy() {
     let body = r#"{"code":"not_found","message":"no attachment c1/eth0","remedy":"ADD it"}"#;
     let (_dir, client, server) = serve_once(format!(
@@ -165,10 +179,23 @@ fn deadline_includes_slow_answers() {
 }
 
 #[test]
+fn router_that_dies_before_its_answer_ends_is_not_another_version() {
+    let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 20\r\n\r\n{}";
+    for length in 0..=answer.len() {
+        let (_dir, client, server) = serve_once(&answer[..length]);
+        let error = client.status().unwrap_err();
+        assert!(
+            matches!(error, ClientError::Closed { .. }),
+            "{length}: {error}"
+        );
+        server.join().unwrap();
+    }
+}
+
+#[test]
 fn another_server_is_a_protocol_error() {
     for answer in [
         &b"SSH-2.0-OpenSSH_9.2\r\n\r\n"[..],
-        b"",
         b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]",
         b"HTTP/1.1 502 Bad Gateway\r\ncontent-length: 4\r\n\r\nnope",
     ] {

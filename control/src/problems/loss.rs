@@ -1,7 +1,8 @@
 //! Tells steady loss from a few lost probes.
 //!
 //! A link is degraded only from 20 % loss, because its own probes are too few to prove less. Both
-//! directions and all links of a node together have enough.
+//! directions and all links of a node together have enough. A link with traffic soon has enough by
+//! itself ([`LinkReport::steady_loss`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +51,7 @@ impl Survey {
         let mut links: BTreeMap<_, (Lost, &LinkReport)> = BTreeMap::new();
         for report in &self.reports {
             let open = report.links.iter().filter(|link| link.state.is_open());
-            for link in open.filter(|link| link.loss_percent > Some(0)) {
+            for link in open.filter(|link| link.loss() > Some(0)) {
                 let (node, peer) = (&report.node[..], &link.peer[..]);
                 let entry = links.entry((node.min(peer), node.max(peer)));
                 let (lost, worse) = entry.or_insert((Lost::default(), link));
@@ -58,7 +59,8 @@ impl Survey {
                     true => lost.own = lost_probes(link),
                     false => lost.peers = lost_probes(link),
                 }
-                if link.loss_percent > worse.loss_percent {
+                let weight = |link: &LinkReport| (link.steady_loss.is_some(), link.loss());
+                if weight(link) > weight(worse) {
                     *worse = link;
                 }
             }
@@ -85,8 +87,11 @@ impl Survey {
             };
             lossy.insert(node);
         }
-        let links = links.into_iter().filter(|((one, other), (lost, _))| {
-            lost.is_steady(1) || lossy.contains(one) || lossy.contains(other)
+        let links = links.into_iter().filter(|((one, other), (lost, worse))| {
+            worse.steady_loss.is_some()
+                || lost.is_steady(1)
+                || lossy.contains(one)
+                || lossy.contains(other)
         });
         links.map(|(pair, (_, link))| (pair, link)).collect()
     }

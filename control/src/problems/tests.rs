@@ -3,7 +3,7 @@ use proptest::test_runner::{Config, RngSeed};
 use wire::Encapsulation;
 
 use super::*;
-use crate::{Fault, MissingNode};
+use crate::{EndKind, FailedEnd, FailedFlow, Failure, Fault, MissingNode, Span};
 
 /// What is wrong with a node or a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +37,8 @@ fn link(peer: usize) -> LinkReport {
         encapsulation: Encapsulation::Vxlan,
         rtt_us: Some(300),
         loss_percent: Some(0),
+        steady_loss: None,
+        queued_us: None,
         mtu: 1450,
         sent: 0,
         received: 0,
@@ -159,8 +161,8 @@ fn problem_names_its_cause_and_extent() {
     let texts = texts(&found);
     let expected = [
         "node-03 does not answer any of 8 nodes: no answer to probes. Check that the node and its \
-         router run, and that no firewall blocks them. If it is gone for good: weft rmpeer node-03",
-        "node-05 loses 9 % of packets on 7 of 8 links: the bad links share this node: look at its \
+         router run, and that no firewall blocks them. If it is permanently gone: weft rmpeer node-03",
+        "node-05 loses 9 % of round trips on 7 of 8 links: the bad links share this node: check its \
          cable, port or bond",
     ];
     assert_eq!(texts, expected);
@@ -213,6 +215,7 @@ fn full_connection_table_is_one_problem() {
 fn connections_denied_for_one_reason_are_one_problem() {
     let end = |name: &str, number: u8| crate::PolicyEnd {
         name: Some(name.to_owned()),
+        node: None,
         address: [10, 32, 0, number].into(),
     };
     let denied = |client: u8, server: u8, reason: &str| crate::DeniedConnection {
@@ -222,8 +225,11 @@ fn connections_denied_for_one_reason_are_one_problem() {
             port: "TCP 5432".to_owned(),
         },
         last: 5,
+        for_secs: 0,
+        is_allowed_now: false,
         count: 1,
         reason: reason.to_owned(),
+        policy: None,
         audited: false,
     };
     let mut survey = cluster(9, &BTreeMap::new());
@@ -245,15 +251,159 @@ fn connections_denied_for_one_reason_are_one_problem() {
         .push(denied(4, 1, "a rule of X denies it"));
     let texts = texts(&problems(&survey));
     let expected = [
-        "shop/api-1 and 2 more are denied TCP 5432 of payments/db-1 and 1 more: no rule of \
-         NetworkPolicy payments/db allows it, last denied 5 s ago. To see how to allow it: weft \
+        "shop/api-1 and 2 more are blocked from payments/db-1 and 1 more on port 5432: no rule of \
+         NetworkPolicy payments/db allows it, last denied 5 s ago. If that is not intended: weft \
          policy why shop/api-1 payments/db-1 5432",
-        "shop/api-4 is denied TCP 5432 of payments/db-1: a rule of X denies it, last denied 5 s \
-         ago. To see how to allow it: weft policy why shop/api-4 payments/db-1 5432",
+        "shop/api-4 is blocked from payments/db-1 on port 5432: a rule of X denies it, last denied \
+         5 s ago. If that is not intended: weft policy why shop/api-4 payments/db-1 5432",
     ];
     assert_eq!(texts, expected);
-    assert_eq!(argument(&end("shop/$(reboot)", 7)), "10.32.0.7");
-    assert_eq!(argument(&end("node a-01", 7)), "a-01");
+    assert!(
+        problems(&survey)
+            .iter()
+            .all(|one| one.health == Health::Good)
+    );
+    survey.reports[1]
+        .denied
+        .last_mut()
+        .unwrap()
+        .connection
+        .client = end("shop/$(reboot)", 7);
+    assert!(
+        problems(&survey)[1]
+            .detail
+            .contains("why 10.32.0.7 payments")
+    );
+}
+
+/// A flow from a pod on node 0 to one on node 1 that has failed for 20 s.
+fn failed(client: u8, server: u8, port: u16, failure: Failure) -> FailedFlow {
+    let end = |app: &str, node, number: u8| FailedEnd {
+        name: format!("shop/{app}-{number}"),
+        kind: EndKind::Pod,
+        address: [10, 32, node, number].into(),
+        workload: None,
+        node: Some(name(node.into())),
+        service: None,
+    };
+    FailedFlow {
+        from: end("api", 0, client),
+        to: end("db", 1, server),
+        protocol: "tcp".to_owned(),
+        port,
+        failure,
+        span: Span {
+            began_secs: 20,
+            ..Span::default()
+        },
+    }
+}
+
+#[test]
+fn cause_of_a_failed_flow_follows_from_what_both_nodes_have_seen() {
+    use Failure::{QueueFull, ServerStalled, Unanswered};
+    let unanswered = |failure| Some(vec![failed(1, 1, 80, failure)]);
+    for (of_client, of_server, expected) in [
+        (
+            Unanswered,
+            unanswered(Unanswered),
+            "the packets reach shop/db-1. Check",
+        ),
+        (
+            Unanswered,
+            unanswered(QueueFull),
+            "listen queue is full. Its",
+        ),
+        (
+            Unanswered,
+            Some(Vec::new()),
+            "get lost between node-00 and that pod",
+        ),
+        (Unanswered, None, "is not known"),
+        (
+            ServerStalled,
+            unanswered(ServerStalled),
+            "reach node-01, and are not",
+        ),
+        (ServerStalled, Some(Vec::new()), "get lost between"),
+    ] {
+        let mut survey = cluster(3, &BTreeMap::new());
+        survey.reports[0].failures = unanswered(of_client);
+        survey.reports[1].failures = of_server;
+        let found = texts(&problems(&survey));
+        assert!(
+            matches!(&found[..], [one] if one.contains(expected)),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn single_attempts_are_no_problem() {
+    let once = |server, failure| {
+        let mut flow = failed(1, server, 80, failure);
+        flow.span.last_secs = flow.span.began_secs;
+        flow
+    };
+    for failure in [Failure::Unanswered, Failure::Filtered, Failure::Refused] {
+        let mut survey = cluster(3, &BTreeMap::new());
+        survey.reports[0].failures = Some((0..12).map(|to| once(to, failure)).collect());
+        assert_eq!(problems(&survey), []);
+    }
+}
+
+#[test]
+fn dead_node_explains_its_flows() {
+    let mut survey = cluster(3, &BTreeMap::from([(1, Trouble::Dead)]));
+    survey.reports[0].failures = Some(vec![failed(1, 1, 80, Failure::Unanswered)]);
+    assert_eq!(problems(&survey).len(), 1);
+}
+
+#[test]
+fn asking_node_is_suspected_if_no_other_reports() {
+    let mut survey = cluster(4, &BTreeMap::new());
+    let silent = survey.reports.drain(1..).map(|report| MissingNode {
+        name: report.node,
+        reason: "no report in time".to_owned(),
+    });
+    survey.missing.extend(silent);
+    let found: Vec<_> = problems(&survey).iter().map(Problem::summary).collect();
+    assert_eq!(found, ["node-00 gets no report from any of 3 nodes"]);
+}
+
+proptest! {
+    #![proptest_config(Config {
+        cases: 100,
+        rng_seed: RngSeed::Fixed(42),
+        failure_persistence: None,
+        ..Config::default()
+    })]
+
+    /// Each server is one problem, a scanner is one, and a short failure is none. That also holds
+    /// afterwards.
+    #[test]
+    fn failed_flows_are_one_problem_for_each_cause(
+        flows in prop::collection::vec((1..5_u8, 1..6_u8), 0..30),
+        scanned in 10..300_u16,
+        ended_secs in prop::option::of(0..3000_u64),
+    ) {
+        let servers: BTreeSet<_> = flows.iter().map(|(_, server)| server).collect();
+        let refused = |client, server, port| failed(client, server, port, Failure::Refused);
+        let short = |flow| FailedFlow { span: Span::default(), ..flow };
+        let mut all: Vec<_> = flows.iter().map(|(from, to)| refused(*from, *to, 80)).collect();
+        all.extend((1..=scanned).map(|port| short(refused(9, 9, port))));
+        all.push(short(refused(8, 8, 80)));
+        for FailedFlow { span, .. } in &mut all {
+            let ago = ended_secs.unwrap_or(0);
+            *span = Span { began_secs: span.began_secs + ago, last_secs: ago, ended_secs };
+        }
+        let mut survey = cluster(3, &BTreeMap::new());
+        survey.reports[0].failures = Some(all);
+        let mut found = [problems(&survey), past_problems(&survey, 3600)];
+        found.rotate_left(ended_secs.is_some().into());
+        prop_assert_eq!((found[0].len(), found[1].len()), (servers.len() + 1, 0), "{:#?}", found);
+        prop_assert!(found[0][0].detail.contains("port scan"));
+    }
 }
 
 /// Of two nodes, the silent one has the problem.
@@ -298,7 +448,7 @@ fn steady_loss_on_links_that_are_up_is_a_problem() {
     });
     assert_eq!(
         summary(small),
-        "node-02 loses 3 to 6 % of packets on 2 of 2 links"
+        "node-02 loses 3 to 6 % of round trips on 2 of 2 links"
     );
     let large = measured(100, |node, peer| match (node.min(peer), node.max(peer)) {
         (other @ 0..69, 99) => [6, 9, 12][other % 3],
@@ -306,12 +456,12 @@ fn steady_loss_on_links_that_are_up_is_a_problem() {
     });
     assert_eq!(
         summary(large),
-        "node-99 loses 6 to 12 % of packets on 69 of 99 links"
+        "node-99 loses 6 to 12 % of round trips on 69 of 99 links"
     );
     let one_link = measured(100, |node, peer| if node + peer == 1 { 9 } else { 0 });
     assert_eq!(
         summary(one_link),
-        "node-00 loses 9 % of packets on the link to node-01"
+        "node-00 loses 9 % of round trips on the link to node-01"
     );
 }
 

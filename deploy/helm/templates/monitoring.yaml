@@ -1,9 +1,19 @@
 {{- /* The objects of deploy/monitoring. */ -}}
-{{- if .Values.monitoring.enabled }}
+{{- $monitoring := .Values.monitoring | default dict }}
+{{- if include "weft.switch" (list "monitoring.enabled" $monitoring.enabled) }}
+{{- $labels := dict }}
+{{- include "weft.setTexts" (list "monitoring.labels" $monitoring.labels $labels) }}
+{{- $address := (include "weft.settings" . | fromJson).WEFT_METRICS_ADDRESS | default "" | trim }}
+{{- if and $address (not (regexMatch ":[0-9]+$" $address)) }}
+  {{- fail (printf "monitoring.enabled needs metrics, but settings.WEFT_METRICS_ADDRESS is %q: remove one of them" $address) }}
+{{- end }}
 {{- range list "scrape.yaml" "alerts.yaml" }}
 {{- range splitList "\n---\n" ($.Files.Get (print "monitoring/" .)) }}
 {{- $object := fromYaml . }}
-{{- $_ := set $object.metadata "labels" (merge $object.metadata.labels $.Values.monitoring.labels) }}
+{{- $_ := set $object.metadata "labels" (merge $object.metadata.labels $labels) }}
+{{- if and $address (eq $object.kind "Service") }}
+  {{- $_ := set (first $object.spec.ports) "port" (splitList ":" $address | last | atoi) }}
+{{- end }}
 ---
 {{ toYaml $object }}
 {{- end }}

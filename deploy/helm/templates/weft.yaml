@@ -1,43 +1,37 @@
 {{- /* The objects of weft.yaml, a link to the manifest for kubectl, changed by the values. */ -}}
-{{- $values := .Values }}
+{{- $settings := include "weft.settings" . | fromJson }}
 {{- range splitList "\n---\n" (.Files.Get "weft.yaml") }}
 {{- $object := fromYaml . }}
 {{- if eq $object.kind "ConfigMap" }}
-  {{- range $name, $value := $values.settings }}
-    {{- if kindIs "float64" $value }}
-      {{- /* toString would write 1e+06. */}}
-      {{- $_ := set $object.data $name (toJson $value) }}
-    {{- else if or (kindIs "slice" $value) (kindIs "map" $value) }}
-      {{- fail (printf "settings.%s must be one value: write lists as \"a,b\"" $name) }}
-    {{- else }}
-      {{- $_ := set $object.data $name (toString $value) }}
+  {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" "kube-system" "weft-settings") }}
+  {{- if and $live (ne $live $object.data.WEFT_RANGE) (not ($.Values.settings | default dict).WEFT_RANGE) }}
+    {{- fail (printf "the cluster has the range %s, and these values have none: add --reuse-values, or set settings.WEFT_RANGE" $live) }}
+  {{- end }}
+  {{- $_ := set $object "data" $settings }}
+{{- else if eq $object.kind "Role" }}
+  {{- range $object.rules }}
+    {{- if and (has "secrets" .resources) $settings.WEFT_PASSWORD_SECRET }}
+      {{- $_ := set . "resourceNames" (append .resourceNames $settings.WEFT_PASSWORD_SECRET | uniq) }}
     {{- end }}
   {{- end }}
 {{- else if eq $object.kind "DaemonSet" }}
   {{- $template := $object.spec.template }}
-  {{- $pod := $template.spec }}
-  {{- with $values.settings }}
-    {{- /* Restarts the routers when a setting changes. */}}
-    {{- $_ := set $template.metadata.annotations "checksum/settings" (toJson . | sha256sum) }}
+  {{- $annotations := dict }}
+  {{- include "weft.setTexts" (list "annotations" $.Values.annotations $annotations) }}
+  {{- with $annotations }}{{ $_ := set $object.metadata "annotations" . }}{{ end }}
+  {{- include "weft.setTexts" (list "podAnnotations" $.Values.podAnnotations $template.metadata.annotations) }}
+  {{- range list "Image" "Nodes" "Resources" "Settings" "Password" "UpdateStrategy" }}
+    {{- include (print "weft.set" .) (list $ $object) }}
   {{- end }}
-  {{- with $values.tolerations }}{{ $_ := set $pod "tolerations" . }}{{ end }}
-  {{- with $values.imagePullSecrets }}{{ $_ := set $pod "imagePullSecrets" . }}{{ end }}
-  {{- range concat $pod.initContainers $pod.containers }}
-    {{- $image := splitList ":" .image }}
-    {{- $name := $values.image.repository | default (first $image) }}
-    {{- $_ := set . "image" (printf "%s:%v" $name ($values.image.tag | default (last $image))) }}
-    {{- $_ := set . "imagePullPolicy" ($values.image.pullPolicy | default .imagePullPolicy) }}
-  {{- end }}
-  {{- $router := first $pod.containers }}
-  {{- with $values.resources }}{{ $_ := set $router "resources" . }}{{ end }}
-  {{- if $values.privileged }}
-    {{- $_ := set $router "securityContext" (dict "privileged" true "readOnlyRootFilesystem" true) }}
+  {{- if include "weft.switch" (list "privileged" $.Values.privileged) }}
+    {{- $security := dict "privileged" true "readOnlyRootFilesystem" true }}
+    {{- $_ := set (first $template.spec.containers) "securityContext" $security }}
   {{- end }}
 {{- end }}
 ---
 {{ toYaml $object }}
 {{- end }}
-{{- with .Values.password }}
+{{- with include "weft.password" . }}
 ---
 apiVersion: v1
 kind: Secret
@@ -47,5 +41,5 @@ metadata:
   labels:
     app.kubernetes.io/name: weft
 stringData:
-  password: {{ toString . | quote }}
+  password: {{ quote . }}
 {{- end }}

@@ -32,7 +32,7 @@ fn sealed(key: &SealKey, frame: &[u8]) -> Vec<u8> {
     datagram.extend([0; COUNTER_LEN]);
     datagram.extend(frame);
     datagram.extend([0; TAG_LEN]);
-    key.seal(&mut datagram, &mut key.claim(1).unwrap());
+    key.seal(&mut datagram, &mut key.claim(Lane::NONE, 1).unwrap());
     datagram
 }
 
@@ -51,7 +51,7 @@ fn datagrams_are_as_documented() {
         (Cipher::ChaCha20Poly1305, CHACHA_VECTOR),
     ] {
         let (seal, open) = pair(cipher);
-        seal.claim(0x0102).unwrap();
+        seal.claim(Lane::NONE, 0x0102).unwrap();
         let mut datagram = sealed(&seal, &frame);
         let mut expected = vec![2, 16, 2, 3];
         expected.extend([1; 8]);
@@ -67,13 +67,13 @@ fn datagrams_are_as_documented() {
 #[test]
 fn an_aggregate_is_as_documented() {
     let (seal, open) = pair(Cipher::Aes256Gcm);
-    seal.claim(0x0102).unwrap();
+    seal.claim(Lane::NONE, 0x0102).unwrap();
     let seal = Arc::new(seal);
     let frames: [Vec<u8>; 2] = [(0..14).collect(), (16..31).collect()];
     let plain = Header::plain(PeerId([1; 8]), PeerId([2; 8])).bytes();
     let mut buffer = vec![0xff; 100];
     let most = SEALED_FRAME_AT + 36 + TAG_LEN;
-    let claim = seal.claim(1).unwrap();
+    let claim = seal.claim(Lane::NONE, 1).unwrap();
     let mut aggregate = Aggregate::new(&seal, claim, plain, 0, most);
     for frame in &frames {
         assert!(aggregate.takes(&seal, frame.len()));
@@ -141,7 +141,7 @@ fn a_relay_may_lower_the_hop_limit_and_change_nothing_else() {
         if at == 1 {
             assert_eq!(result, Ok(b"frame".to_vec()));
         } else if (HEADER_LEN..HEADER_LEN + 4).contains(&at) {
-            // The counter's high bytes: the counter exceeds the maximum.
+            // The counter's high bytes: the lane or the counter exceeds the maximum.
             assert_eq!(result, Err(DropReason::SealTooOld), "{at}");
         } else {
             assert_eq!(result, Err(DropReason::SealBadTag), "{at}");
@@ -160,7 +160,7 @@ fn a_forged_datagram_changes_no_state() {
     let mut flipped = good.clone();
     *flipped.last_mut().unwrap() ^= 1;
     assert_eq!(open.open(&mut flipped), Err(DropReason::SealBadTag));
-    assert_eq!(open.opened(), 0);
+    assert!(!open.take_used());
     assert_eq!(open.open(&mut good.clone()).unwrap().frame, b"frame");
     assert_eq!(open.open(&mut good.clone()), Err(DropReason::SealReplayed));
     for len in 0..good.len() {
@@ -186,7 +186,7 @@ fn the_epoch_selects_the_key() {
     assert_eq!(sealer.open(1, &mut first).unwrap().frame, b"old");
     let new = sealer.sealing().unwrap();
     assert_eq!((new.epoch(), new.sealed()), (2, 0));
-    new.claim(1).unwrap();
+    new.claim(Lane::NONE, 1).unwrap();
     let second = sealed(&new, b"new");
     let as_if = |epoch| {
         sealer
@@ -202,13 +202,35 @@ fn the_epoch_selects_the_key() {
 fn an_exhausted_key_seals_nothing() {
     let (seal, _) = pair(Cipher::Aes256Gcm);
     let mut last = 0;
-    while let Some(claim) = seal.claim(1 << 31) {
+    while let Some(claim) = seal.claim(Lane::NONE, 1 << 31) {
         last = claim.end;
     }
     assert_eq!(last, MAX_COUNTER);
-    assert!(seal.claim(1).is_none());
-    assert!(seal.claim(u32::MAX).is_none());
-    assert!(seal.claim(1).is_none(), "a counter must never be reused");
+    assert!(seal.claim(Lane::NONE, 1).is_none());
+    assert!(seal.claim(Lane::NONE, u32::MAX).is_none());
+    assert!(
+        seal.claim(Lane::NONE, 1).is_none(),
+        "a counter must never be reused"
+    );
+}
+
+#[test]
+fn only_peers_that_accept_lanes_get_them() {
+    for lanes in [false, true] {
+        let (seal, open) = pair(Cipher::Aes256Gcm);
+        let seal = seal.with_lanes(lanes);
+        for (before, lane) in (0..).zip(1..=Lane::LAST.0) {
+            let mut datagram = [&header().bytes()[..], &[0; SEAL_LEN]].concat();
+            seal.seal(&mut datagram, &mut seal.claim(Lane(lane), 1).unwrap());
+            let [first, last] = if lanes { [lane, 0] } else { [0, before] };
+            let counter = &datagram[HEADER_LEN..SEALED_FRAME_AT];
+            assert_eq!(counter, [first, 0, 0, 0, 0, 0, 0, last]);
+            assert_eq!(Lane::of(&datagram), Lane(first));
+            assert_eq!(open.open(&mut datagram).unwrap().first, before == 0);
+            assert!(open.take_used() && !open.take_used());
+        }
+        assert_eq!(seal.sealed(), u64::from(Lane::LAST.0));
+    }
 }
 
 #[test]

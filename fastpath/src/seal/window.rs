@@ -4,17 +4,26 @@
 //! are cleared. With several writers, a bitmap could be cleared after another writer has set a bit
 //! in it. Here, each word also has the number of its block of counters, so that a single
 //! compare-and-swap updates both. No shared highest counter is needed.
+//!
+//! Each lane has its own part of the words. A sender without lanes uses several parts as one. Even
+//! if a sender mixes both, no counter is accepted twice, because a word's block number only grows.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
-use super::MAX_COUNTER;
+use wire::sleeve::Lane;
+
+use super::{KeyState, LANE_SHIFT, MAX_COUNTER};
 use crate::counters::DropReason;
 
 /// Number of counters per word. The other half of the word has the block number.
 const BLOCK: u64 = u32::BITS as u64;
-/// Number of words: 16,384 counters in 4 KiB. This covers the reordering by workers, which handle
-/// batches of several trains with 64 datagrams each, and by the underlay.
-const WORDS: usize = 512;
+/// Words of a lane: 2,048 counters. This covers the reordering by the underlay.
+const OF_LANE: usize = 64;
+/// Words for a sender without lanes: 16,384 counters. This also covers the reordering by its
+/// workers, which handle batches of several trains with 64 datagrams each.
+const WITHOUT_LANES: usize = 512;
+/// Number of words.
+pub(super) const WORDS: usize = OF_LANE * Lane::LAST.0 as usize;
 
 const _: () = assert!(
     MAX_COUNTER / BLOCK <= u32::MAX as u64,
@@ -25,7 +34,7 @@ const _: () = assert!(
 pub(super) struct Window {
     /// The upper half of a word is a block number, the lower half has a bit for each counter seen
     /// in that block.
-    ring: Box<[AtomicU64]>,
+    ring: KeyState,
 }
 
 /// The position of a counter.
@@ -36,10 +45,9 @@ struct Place {
 }
 
 impl Window {
-    pub(super) fn new() -> Self {
-        Self {
-            ring: (0..WORDS).map(|_| AtomicU64::new(0)).collect(),
-        }
+    pub(super) fn new(ring: KeyState) -> Self {
+        assert!(ring.len() >= WORDS, "the words hold a window");
+        Self { ring }
     }
 
     /// Checks whether a counter can still be accepted.
@@ -64,12 +72,16 @@ impl Window {
     }
 
     fn place(counter: u64) -> Result<Place, DropReason> {
-        if counter >= MAX_COUNTER {
+        let (lane, counter) = (counter.to_be_bytes()[0], counter % (1 << LANE_SHIFT));
+        if counter >= MAX_COUNTER || lane > Lane::LAST.0 {
             return Err(DropReason::SealTooOld);
         }
         let block = counter / BLOCK;
         Ok(Place {
-            word: (block % WORDS as u64) as usize,
+            word: match usize::from(lane).checked_sub(1) {
+                Some(part) => part * OF_LANE + (block % OF_LANE as u64) as usize,
+                None => (block % WITHOUT_LANES as u64) as usize,
+            },
             block,
             bit: 1 << (counter % BLOCK),
         })
@@ -99,11 +111,11 @@ mod tests {
 
     use super::*;
 
-    const SPAN: u64 = WORDS as u64 * BLOCK;
+    const SPAN: u64 = WITHOUT_LANES as u64 * BLOCK;
 
     #[test]
     fn every_counter_is_taken_once() {
-        let window = Window::new();
+        let window = Window::new(KeyState::new(WORDS));
         for counter in 0..3 * SPAN {
             assert_eq!(window.check(counter), Ok(()));
             assert_eq!(window.take(counter), Ok(()));
@@ -115,7 +127,7 @@ mod tests {
 
     #[test]
     fn datagrams_within_the_window_are_accepted_late() {
-        let window = Window::new();
+        let window = Window::new(KeyState::new(WORDS));
         window.take(SPAN).unwrap();
         // Only the oldest block is lost, because the newest shares its word.
         for counter in BLOCK..SPAN {
@@ -126,7 +138,7 @@ mod tests {
 
     #[test]
     fn counters_beyond_the_last_are_refused() {
-        let window = Window::new();
+        let window = Window::new(KeyState::new(WORDS));
         assert_eq!(window.take(MAX_COUNTER - 1), Ok(()));
         for counter in [MAX_COUNTER, u64::MAX] {
             assert_eq!(window.take(counter), Err(DropReason::SealTooOld));
@@ -136,7 +148,7 @@ mod tests {
 
     #[test]
     fn i3_only_one_thread_accepts_a_counter() {
-        let window = Window::new();
+        let window = Window::new(KeyState::new(WORDS));
         let taken: Vec<u64> = std::thread::scope(|scope| {
             let racers: Vec<_> = (0..4)
                 .map(|_| {
@@ -150,18 +162,43 @@ mod tests {
         assert_eq!(distinct.len(), taken.len(), "a counter was taken twice");
     }
 
+    #[test]
+    fn no_lane_overruns_another() {
+        let lanes = || (1..=Lane::LAST.0).map(|lane| u64::from(lane) << LANE_SHIFT);
+        for late in lanes() {
+            let window = Window::new(KeyState::new(WORDS));
+            for lane in lanes().filter(|lane| *lane != late).chain([late]) {
+                for counter in (lane..lane + 2 * SPAN).step_by(7) {
+                    assert_eq!(window.take(counter), Ok(()), "{counter:x}");
+                }
+            }
+        }
+    }
+
     proptest! {
+        #[test]
+        fn i4_no_counter_of_any_lane_is_taken_twice(
+            counters in prop::collection::vec((0..=Lane::LAST.0 + 1, 0..3_u64, 0..40_u64), 1..400),
+        ) {
+            let window = Window::new(KeyState::new(WORDS));
+            let mut taken = BTreeSet::new();
+            for (lane, turn, offset) in counters {
+                let counter = u64::from(lane) << LANE_SHIFT | (turn * SPAN / 2 + offset);
+                prop_assert!(window.take(counter).is_err() || taken.insert(counter));
+            }
+        }
+
         /// Compares with a set: a counter is accepted if it is new and no newer block shares its
         /// word.
         #[test]
         fn matches_a_set(counters in prop::collection::vec(0..4 * SPAN, 1..400)) {
-            let window = Window::new();
+            let window = Window::new(KeyState::new(WORDS));
             let mut seen: BTreeSet<u64> = BTreeSet::new();
             for counter in counters {
                 let block = counter / BLOCK;
                 let newer = seen.iter().any(|other| {
                     let other = other / BLOCK;
-                    other > block && (other - block).is_multiple_of(WORDS as u64)
+                    other > block && (other - block).is_multiple_of(WITHOUT_LANES as u64)
                 });
                 let expected = if newer {
                     Err(DropReason::SealTooOld)

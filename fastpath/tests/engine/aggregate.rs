@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use fastpath::{Cipher, DropReason, OpenKey, SealKey, Sealer, VnetHdr};
 use proptest::prelude::*;
-use wire::sleeve::{Header, Kind};
+use wire::sleeve::{Header, Kind, Lane};
 use wire::{aggregate, sleeve};
 
 use crate::frames::{Node, POD_A, POD_B, Sent, Tap, Tcp, Underlay, peer, read};
@@ -153,7 +153,7 @@ fn frames_before_and_after_a_rotation_do_not_share() {
 fn an_exhausted_key_seals_no_aggregate() {
     let (mut a, _, seals, _) = aggregating_pair();
     let key = SealKey::new(Cipher::Aes256Gcm, &[1; 32], 7).aggregating(true);
-    while key.claim(u32::MAX).is_some() {}
+    while key.claim(Lane::NONE, u32::MAX).is_some() {}
     seals.set(Some(Arc::new(key)), [const { None }; 3]);
     let frames: Vec<_> = (0..100).map(|n| frame(n, 106)).collect();
     assert_eq!(a.read_tap(reads(&frames)), []);
@@ -170,7 +170,7 @@ fn aggregate_of(seals: &Sealer, text: &[u8]) -> Vec<u8> {
         ..Header::plain(peer(1), peer(2))
     };
     let mut datagram = [&header.bytes()[..], &[0; 8], text, &[0; 16]].concat();
-    key.seal(&mut datagram, &mut key.claim(1).unwrap());
+    key.seal(&mut datagram, &mut key.claim(Lane::NONE, 1).unwrap());
     datagram
 }
 

@@ -12,6 +12,7 @@ use pnet_packet::ipv4::MutableIpv4Packet;
 use pnet_packet::ipv6::MutableIpv6Packet;
 use pnet_packet::tcp::MutableTcpPacket;
 use pnet_packet::udp::MutableUdpPacket;
+use wire::sleeve::Lane;
 use wire::{Encapsulation, Link, Mac, PeerId, Vni, checksum};
 
 pub(crate) const POD_A: Mac = Mac([0x02, 0, 0, 0, 0, 0x0a]);
@@ -143,7 +144,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn new(forwarding: Forwarding) -> Self {
         Self {
-            egress: Egress::new(4, TrainLimits::default()),
+            egress: Egress::new(4, Lane::BULK, TrainLimits::default()),
             ingress: Ingress::new(TapOffloads {
                 csum: true,
                 tcp: true,

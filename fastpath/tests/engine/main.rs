@@ -15,5 +15,6 @@ mod offload;
 mod resolving;
 mod sealed;
 mod sleeve;
+mod source_ports;
 mod switching;
 mod too_big;

@@ -62,10 +62,9 @@ fn a_sender_over_ipv6_is_told_the_mtu() {
     assert_eq!(node.read_tap([read(tcp.header(1_400), &tcp.partial())]), []);
     let (_, answer) = VnetHdr::parse(&node.answers.0[0]).unwrap();
     let ip = Ipv6Packet::new(&answer[14..]).unwrap();
-    assert_eq!(
-        ip.get_source(),
-        "fe80::ff:fe00:1".parse::<std::net::Ipv6Addr>().unwrap()
-    );
+    let sent = tcp.partial();
+    let sent = Ipv6Packet::new(&sent[14..]).unwrap();
+    assert_eq!(ip.get_source(), sent.get_destination());
     let icmp = Icmpv6Packet::new(ip.payload()).unwrap();
     assert_eq!(icmp.get_icmpv6_type(), Icmpv6Types::PacketTooBig);
     let sum = pnet_packet::icmpv6::checksum(&icmp, &ip.get_source(), &ip.get_destination());

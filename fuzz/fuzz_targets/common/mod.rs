@@ -30,7 +30,8 @@ pub fn forwarding(sealed: bool, mtu: u16) -> Forwarding {
     let sealer = |takes| {
         let sealer = Sealer::new();
         let key = || OpenKey::new(Cipher::ChaCha20Poly1305, &[7; 32], 1);
-        let seals = SealKey::new(Cipher::ChaCha20Poly1305, &[7; 32], 1).aggregating(takes);
+        let seals = SealKey::new(Cipher::ChaCha20Poly1305, &[7; 32], 1);
+        let seals = seals.aggregating(takes).with_lanes(takes);
         sealer.set(Some(Arc::new(seals)), [Some(Arc::new(key())), None, None]);
         sealed.then(|| Arc::new(sealer))
     };

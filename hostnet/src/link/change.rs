@@ -8,14 +8,14 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoBridgePort, InfoData, InfoKind,
     InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
-    LinkMessage, Prop,
+    LinkMessage, Prop, VxlanDf,
 };
 use nix::errno::Errno;
 use wire::Mac;
 
 use super::{
-    BridgeOptions, Ipv4Setting, Link, LinkOption, VethPair, VethRequest, VxlanOptions, ignore, of,
-    options, read,
+    BridgeOptions, Ipv4Setting, Link, LinkOption, PortFlag, VethPair, VethRequest, VxlanOptions,
+    ignore, of, options, read,
 };
 use crate::netlink::{Netlink, NetlinkError, check_name};
 use crate::netns::NetNs;
@@ -103,7 +103,10 @@ impl Netlink {
             InfoVxlan::UDPCsum(options.udp_csum),
             InfoVxlan::UDPZeroCsumTX(!options.udp_csum),
             InfoVxlan::UDPZeroCsumRX(!options.udp_csum),
+            InfoVxlan::Ageing(options.ageing),
+            InfoVxlan::Limit(options.max_entries),
         ];
+        info.extend(options.dont_fragment.then_some(InfoVxlan::Df(VxlanDf::Set)));
         info.extend(options.local.map(|ip| match ip {
             IpAddr::V4(ip) => InfoVxlan::Local(ip),
             IpAddr::V6(ip) => InfoVxlan::Local6(ip),
@@ -255,6 +258,31 @@ impl Netlink {
         let message = RouteNetlinkMessage::NewLink(with(index, hairpin(on)));
         self.request(
             format_args!("set hairpin mode of interface {index}"),
+            message,
+            0,
+            ignore,
+        )
+    }
+
+    /// Sets a flag of a bridge's port.
+    pub fn set_port_flag(
+        &mut self,
+        index: u32,
+        flag: PortFlag,
+        on: bool,
+    ) -> Result<(), NetlinkError> {
+        self.reset_option(index, flag.option(on))
+    }
+
+    /// Deletes the entries that the bridge has learned on a port.
+    pub fn flush_port(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let flush = LinkAttribute::LinkInfo(vec![
+            LinkInfo::PortKind(InfoPortKind::Bridge),
+            LinkInfo::PortData(InfoPortData::BridgePort(vec![InfoBridgePort::Flush])),
+        ]);
+        let message = RouteNetlinkMessage::NewLink(with(index, flush));
+        self.request(
+            format_args!("flush the FDB of port {index}"),
             message,
             0,
             ignore,

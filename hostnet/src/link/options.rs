@@ -54,15 +54,38 @@ const fn port(name: &'static str, kind: u16, value: u8) -> LinkOption {
     }
 }
 
+/// A flag of a bridge's port that not all of weft's ports share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortFlag {
+    /// The port gets unicast frames whose destination the bridge does not know.
+    Flood,
+    /// The port gets no frames of other isolated ports.
+    Isolated,
+}
+
+impl PortFlag {
+    /// The option that sets or clears it.
+    pub const fn option(self, on: bool) -> LinkOption {
+        match self {
+            Self::Flood => port("flood", 9, on as u8),
+            Self::Isolated => port("isolated", PORT_ISOLATED, on as u8),
+        }
+    }
+}
+
+/// Most addresses that a bridge learns, since Linux 6.7. It floods frames for further ones.
+const MAX_LEARNED: u32 = 1 << 17;
+
 /// Frames are forwarded to all ports at once, and pass the firewall rules for IP. With spanning
 /// tree on, the kernel refuses a delay of 0. So that option is the first.
-const BRIDGE: [LinkOption; 6] = [
+const BRIDGE: [LinkOption; 7] = [
     bridge("stp_state", 5, Value::Int(0)),
     bridge("forward_delay", 1, Value::Int(0)),
     bridge("vlan_filtering", VLAN_FILTERING, Value::Byte(0)),
     bridge("mcast_snooping", 23, Value::Byte(0)),
     bridge("nf_call_iptables", 36, Value::Byte(1)),
     bridge("nf_call_ip6tables", 37, Value::Byte(1)),
+    bridge("fdb_max_learned", 49, Value::Int(MAX_LEARNED)),
 ];
 
 /// The kernel's defaults for a port that forwards. `isolated` is missing: nothing sets it by
@@ -72,7 +95,7 @@ const PORT: [LinkOption; 9] = [
     port("guard", 5, 0),
     port("root_block", 6, 0),
     port("learning", 8, 1),
-    port("flood", 9, 1),
+    PortFlag::Flood.option(true),
     port("mcast_flood", 27, 1),
     port("bcast_flood", 30, 1),
     port("neigh_suppress", 32, 0),
@@ -88,6 +111,7 @@ const PORT_STATE: u16 = 1;
 const FORWARDING: u8 = 3;
 /// `IFLA_BRPORT_MODE`: hairpin mode.
 const PORT_MODE: u16 = 4;
+const PORT_ISOLATED: u16 = 33;
 
 /// The options of a new bridge. Kernels without support for VLANs refuse that one, which is off.
 pub(super) fn of_new_bridge() -> Vec<InfoBridge> {
@@ -102,6 +126,8 @@ pub(super) fn of_new_bridge() -> Vec<InfoBridge> {
 pub(super) struct Info {
     pub(super) kind: Option<LinkKind>,
     pub(super) hairpin: bool,
+    pub(super) isolated: bool,
+    pub(super) learns: bool,
     pub(super) changed: Vec<LinkOption>,
 }
 
@@ -125,10 +151,13 @@ impl Info {
         if info.kind == Some(LinkKind::Bridge) {
             info.changed.extend(changed(&BRIDGE, of_bridge));
         }
+        // `IFLA_VXLAN_LEARNING`.
+        info.learns = info.kind == Some(LinkKind::Vxlan)
+            && attributes(of_bridge).any(|found| found == (7, &[1]));
         if is_port {
             info.changed.extend(changed(&PORT, of_port));
-            info.hairpin =
-                attributes(of_port).any(|(kind, value)| kind == PORT_MODE && value == [1]);
+            let is_on = |flag| attributes(of_port).any(|found| found == (flag, &[1]));
+            (info.hairpin, info.isolated) = (is_on(PORT_MODE), is_on(PORT_ISOLATED));
         }
         info
     }

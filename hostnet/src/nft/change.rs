@@ -3,6 +3,7 @@
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 
 use super::message::{Attributes, Kind, Messages};
+use super::notes;
 use super::rule::{COUNTER, DATA_VALUE, LIST_ELEM};
 use super::{
     Chain, ChainKind, ChainRef, Element, Elements, Family, Field, HookPoint, Rule, Set, Step,
@@ -14,6 +15,8 @@ const ELEMENTS: usize = 500;
 /// `NFT_SET_INTERVAL` and `NFT_SET_MAP`.
 pub(super) const RANGES: u32 = 4;
 pub(super) const MAP: u32 = 8;
+/// `NFT_SET_TIMEOUT | NFT_SET_EVAL`.
+pub(super) const DYNAMIC: u32 = 0x30;
 /// `NFT_TABLE_F_OWNER`.
 const OWNED: u32 = 2;
 /// `NFT_SET_ELEM_INTERVAL_END`.
@@ -141,7 +144,7 @@ fn encode_set(table: &TableRef, set: &Set, messages: &mut Messages) {
     messages.add(Kind::NewSet, NLM_F_CREATE, number(table.family), |a| {
         a.text(1, &table.name);
         a.text(2, &set.name);
-        a.be32(3, ranges | map);
+        a.be32(3, ranges | map | set.timeout.map_or(0, |_| DYNAMIC));
         a.be32(4, shown_as(&set.key));
         a.be32(5, shape.key_len);
         if !set.value.is_empty() {
@@ -149,6 +152,12 @@ fn encode_set(table: &TableRef, set: &Set, messages: &mut Messages) {
             a.be32(7, shape.value_len);
         }
         a.be32(10, id);
+        if !shape.notes.is_empty() {
+            a.bytes(13, &shape.notes);
+        }
+        if let Some(timeout) = set.timeout {
+            a.be64(11, timeout.as_millis().try_into().unwrap_or(u64::MAX));
+        }
         if set.counts {
             a.nest(17, |counter| {
                 counter.text(1, "counter");
@@ -201,7 +210,7 @@ fn encode_rules(chain: &ChainRef, rules: &[Rule], messages: &mut Messages) {
             a.text(1, &chain.table);
             a.text(2, &chain.chain);
             a.nest(4, |list| rule.encode(list));
-            a.bytes(7, &rule.digest().to_be_bytes());
+            a.bytes(7, &notes::of_rule(rule));
         });
     }
 }

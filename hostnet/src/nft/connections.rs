@@ -35,15 +35,32 @@ pub struct TrackedConnection {
     pub protocol: u8,
     /// Whether the server has answered.
     pub is_answered: bool,
-    /// Whether both sides have closed a TCP connection.
-    pub is_closed: bool,
-    /// Seconds for which a TCP or UDP connection without an answer has waited at least.
-    pub waited: u32,
+    /// How far a TCP connection has come. Other protocols are always open.
+    pub phase: Phase,
+    /// Whether the client, and the server, have sent TCP data that is not acknowledged yet.
+    pub unacknowledged: [bool; 2],
+    /// Seconds since its last packet, at least. Newer kernels ignore a repeated SYN.
+    pub idle: u32,
     /// What the client has sent. `None` if the connection is older than the counting, which a rule
     /// with [`Tracked::Bytes`](super::Tracked::Bytes) switches on.
     pub sent: Option<Counted>,
     /// What the client has received.
     pub received: Option<Counted>,
+}
+
+/// The state of a TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// The handshake is incomplete.
+    Opening,
+    /// Both sides can send.
+    Open,
+    /// The client has closed it, and the server has only acknowledged that.
+    Abandoned,
+    /// One side has closed it.
+    Closing,
+    /// Both sides have closed it, or one has reset it.
+    Closed,
 }
 
 /// A connection whose client address was not translated, and that has got no answer yet.
@@ -71,22 +88,8 @@ impl Nft {
         &mut self,
         mut each: impl FnMut(&TrackedConnection),
     ) -> Result<(), NftError> {
-        let [tcp, udp] = ["tcp_timeout_syn_sent", "udp_timeout"].map(|name| {
-            let value = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}"));
-            value.ok().and_then(|secs| secs.parse().ok()).unwrap_or(0)
-        });
-        self.entries(|entry| {
-            if let Some(mut connection) = entry.connection() {
-                let timeout: u32 = match connection.protocol {
-                    TCP if tcp_state(entry.state) == Some(SYN_SENT) => tcp,
-                    UDP if !connection.is_answered => udp,
-                    _ => 0,
-                };
-                // The kernel rounds down.
-                connection.waited = timeout.saturating_sub(entry.left.saturating_add(1));
-                each(&connection);
-            }
-        })
+        let timeouts = Timeouts::read();
+        self.entries(|entry| entry.connection(&timeouts).iter().for_each(&mut each))
     }
 
     /// Connections that wait for an answer, have kept their client's address, and for whose client
@@ -187,6 +190,8 @@ impl Nft {
 
 /// `AF_UNSPEC`: the connections of both families.
 const ALL: u8 = 0;
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 const SCTP: u8 = 132;
@@ -198,9 +203,20 @@ const STATUS: u16 = 3;
 const SEEN_REPLY: u32 = 1 << 1;
 /// `CTA_PROTOINFO`.
 const STATE: u16 = 4;
-/// `TCP_CONNTRACK_SYN_SENT`, and from `TCP_CONNTRACK_LAST_ACK` to `TCP_CONNTRACK_CLOSE`.
-const SYN_SENT: u8 = 1;
-const CLOSED: [u8; 3] = [6, 7, 8];
+/// The sysctls for the states from `TCP_CONNTRACK_SYN_SENT` to `TCP_CONNTRACK_CLOSE`.
+const STATES: [(&str, Phase); 8] = [
+    ("syn_sent", Phase::Opening),
+    ("syn_recv", Phase::Opening),
+    ("established", Phase::Open),
+    ("fin_wait", Phase::Closing),
+    ("close_wait", Phase::Abandoned),
+    ("last_ack", Phase::Closed),
+    ("time_wait", Phase::Closed),
+    ("close", Phase::Closed),
+];
+/// `IP_CT_TCP_FLAG_CLOSE_INIT` and `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`.
+const CLOSED_FIRST: u8 = 0x04;
+const UNACKNOWLEDGED: u8 = 0x10;
 /// `CTA_TIMEOUT`.
 const LEFT: u16 = 7;
 /// `CTA_MARK`, `CTA_ID`, `CTA_ZONE` and `CTA_MARK_MASK`.
@@ -219,6 +235,47 @@ fn family_of(address: IpAddr) -> u8 {
         IpAddr::V4(_) => Family::Ip,
         IpAddr::V6(_) => Family::Ip6,
     })
+}
+
+/// Seconds for which an entry stays after a packet.
+struct Timeouts {
+    /// By [`STATES`].
+    tcp: [u32; STATES.len()],
+    /// The limit for TCP while data is not acknowledged.
+    unacknowledged: u32,
+    udp: u32,
+    udp_stream: u32,
+    icmp: u32,
+}
+
+impl Timeouts {
+    fn read() -> Self {
+        let read = |name: &str| {
+            let value = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}"));
+            value.ok().and_then(|secs| secs.parse().ok()).unwrap_or(0)
+        };
+        Self {
+            tcp: STATES.map(|(state, _)| read(&format!("tcp_timeout_{state}"))),
+            unacknowledged: read("tcp_timeout_unacknowledged"),
+            udp: read("udp_timeout"),
+            udp_stream: read("udp_timeout_stream"),
+            icmp: read("icmp_timeout"),
+        }
+    }
+
+    /// The kernel does not tell which of two timeouts applies. The shorter one errs towards "just
+    /// now".
+    fn idle(&self, protocol: u8, state: Option<usize>, left: u32) -> u32 {
+        let possible = match (protocol, state) {
+            (TCP, Some(state)) => [self.tcp[state], self.unacknowledged],
+            (UDP, _) => [self.udp, self.udp_stream],
+            (ICMP | ICMPV6, _) => [self.icmp; 2],
+            _ => [0; 2],
+        };
+        let timeout = possible.into_iter().filter(|secs| *secs >= left).min();
+        // The kernel rounds down.
+        timeout.unwrap_or(0).saturating_sub(left.saturating_add(1))
+    }
 }
 
 /// A tracked connection as the kernel has encoded it. Missing attributes are empty.
@@ -263,7 +320,8 @@ impl<'a> Entry<'a> {
         self.status & SEEN_REPLY != 0
     }
 
-    fn connection(&self) -> Option<TrackedConnection> {
+    fn connection(&self, timeouts: &Timeouts) -> Option<TrackedConnection> {
+        let (state, flags) = tcp_state(self.state);
         let (original, reply) = (Tuple::read(self.original)?, Tuple::read(self.reply)?);
         Some(TrackedConnection {
             id: field(self.id, 0).map_or(0, u32::from_be_bytes),
@@ -274,8 +332,12 @@ impl<'a> Entry<'a> {
             port: reply.port,
             protocol: reply.protocol,
             is_answered: self.is_answered(),
-            is_closed: tcp_state(self.state).is_some_and(|state| CLOSED.contains(&state)),
-            waited: 0,
+            phase: match state.map_or(Phase::Open, |state| STATES[state].1) {
+                Phase::Abandoned if flags[0] & CLOSED_FIRST == 0 => Phase::Closing,
+                phase => phase,
+            },
+            unacknowledged: flags.map(|flags| flags & UNACKNOWLEDGED != 0),
+            idle: timeouts.idle(reply.protocol, state, self.left),
             sent: self.sent.map(counted),
             received: self.received.map(counted),
         })
@@ -321,11 +383,20 @@ impl Tuple {
     }
 }
 
-/// `CTA_PROTOINFO_TCP_STATE` in `CTA_PROTOINFO_TCP`.
-fn tcp_state(info: &[u8]) -> Option<u8> {
-    let (_, tcp) = attributes(info).find(|(kind, _)| *kind == 1)?;
-    let (_, state) = attributes(tcp).find(|(kind, _)| *kind == 1)?;
-    state.first().copied()
+/// The index in [`STATES`], and the flags of the client and the server (`CTA_PROTOINFO_TCP`).
+fn tcp_state(info: &[u8]) -> (Option<usize>, [u8; 2]) {
+    let (mut state, mut flags) = (None, [0; 2]);
+    let tcp = attributes(info).filter(|(kind, _)| *kind == 1);
+    for (kind, value) in tcp.flat_map(|(_, tcp)| attributes(tcp)) {
+        let first = value.first().copied().unwrap_or(0);
+        match kind {
+            1 => state = usize::from(first).checked_sub(1),
+            4 => flags[0] = first,
+            5 => flags[1] = first,
+            _ => {}
+        }
+    }
+    (state.filter(|state| *state < STATES.len()), flags)
 }
 
 /// `CTA_COUNTERS_PACKETS` and `CTA_COUNTERS_BYTES`.

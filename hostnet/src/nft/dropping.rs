@@ -1,10 +1,11 @@
 //! Finds base chains of other programs that drop all packets from pods.
 //!
-//! A chain is ignored if one of its rules may accept a pod's packet.
+//! A chain is ignored if one of its rules may accept a pod's packet. That of ufw always accepts some,
+//! such as pings, so it counts until a rule names the pods.
 
 use ipnet::IpNet;
 
-use super::forward::{MAX_DEPTH, Part, Read};
+use super::forward::{BaseChain, MAX_DEPTH, Part, Passage, Read};
 use super::rule::padded;
 use super::socket::{Nft, NftError};
 use super::{ChainRef, Family, HookPoint};
@@ -22,6 +23,8 @@ pub struct DroppingChain {
     pub name: ChainRef,
     /// The packets that it affects.
     pub sees: Sees,
+    /// Whether ufw manages it, and writes it anew at each boot.
+    pub is_of_ufw: bool,
 }
 
 /// The packets from pods that a chain affects.
@@ -50,6 +53,31 @@ impl Nft {
         ports: &str,
         range: IpNet,
     ) -> Result<Vec<DroppingChain>, NftError> {
+        let families = [
+            Family::of(range),
+            Family::Inet,
+            Family::Bridge,
+            Family::Netdev,
+        ];
+        self.dropping_in(&families, [bridge, tap, ports], range)
+    }
+
+    /// Finds the chains that drop all frames of one port of the bridge.
+    ///
+    /// # Errors
+    /// If the kernel's rules cannot be read.
+    pub fn chains_dropping_port(&mut self, port: &str) -> Result<Vec<DroppingChain>, NftError> {
+        // These families have no rules for IP's hooks.
+        let families = [Family::Bridge, Family::Netdev];
+        self.dropping_in(&families, [port; 3], IpNet::default())
+    }
+
+    fn dropping_in(
+        &mut self,
+        families: &[Family],
+        [bridge, tap, ports]: [&str; 3],
+        range: IpNet,
+    ) -> Result<Vec<DroppingChain>, NftError> {
         let ours = |name: &[u8]| {
             let port = name.starts_with(ports.as_bytes()) || ports.as_bytes().starts_with(name);
             port || [bridge, tap]
@@ -57,12 +85,7 @@ impl Nft {
                 .any(|own| padded(own).starts_with(name))
         };
         let mut dropping = Vec::new();
-        for family in [
-            Family::of(range),
-            Family::Inet,
-            Family::Bridge,
-            Family::Netdev,
-        ] {
+        for &family in families {
             for base in self.base_chains(family)? {
                 let sees = match (family, base.at) {
                     // In this family, the number of `PreRouting` is the ingress hook.
@@ -79,16 +102,55 @@ impl Nft {
                     (_, HookPoint::Input) => Sees::ToMachine,
                     _ => continue,
                 };
-                let Some(reached) = self.reached_rules(&base)? else {
-                    continue;
+                let by_ufw = self.ufw_drops(&base, bridge, range)?;
+                let drops = match by_ufw {
+                    Some(drops) => drops,
+                    None => match self.reached_rules(&base)? {
+                        Some(reached) => !self.may_accept(&base.name, &reached.rules, &ours, 0)?,
+                        None => false,
+                    },
                 };
-                if !self.may_accept(&base.name, &reached.rules, &ours, 0)? {
-                    let name = base.name;
-                    dropping.push(DroppingChain { name, sees });
-                }
+                dropping.extend(drops.then_some(DroppingChain {
+                    name: base.name,
+                    sees,
+                    is_of_ufw: by_ufw.is_some(),
+                }));
             }
         }
         Ok(dropping)
+    }
+
+    /// Whether ufw drops packets from pods to this machine. `None` if it does not manage the chain.
+    fn ufw_drops(
+        &mut self,
+        base: &BaseChain,
+        bridge: &str,
+        range: IpNet,
+    ) -> Result<Option<bool>, NftError> {
+        let name = &base.name;
+        let ufw = match (name.family, &name.table[..], &name.chain[..]) {
+            (Family::Ip, "filter", "INPUT") => "ufw",
+            (Family::Ip6, "filter", "INPUT") => "ufw6",
+            _ => return Ok(None),
+        };
+        let [before, user] = ["before", "user"].map(|part| ChainRef {
+            chain: format!("{ufw}-{part}-input"),
+            ..name.clone()
+        });
+        // The chain stays when ufw is disabled, but empty.
+        let before = self.rules(&before, true)?;
+        if before.is_empty() {
+            return Ok(None);
+        }
+        let others = [self.rules(name, true)?, self.rules(&user, true)?];
+        for rule in others.iter().flatten().chain(&before) {
+            if rule.parts.last() == Some(&Part::Accept)
+                && self.passage_by(rule, name, bridge, range)? == Passage::Open
+            {
+                return Ok(Some(false));
+            }
+        }
+        Ok(Some(base.drops))
     }
 
     /// Whether one of the rules may accept the first packet of a connection from a pod.

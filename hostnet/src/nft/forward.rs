@@ -313,7 +313,7 @@ impl Nft {
 
     /// Whether an accepting rule applies to pods' packets. It does if it matches their interface or
     /// a network that contains the range, whatever its other conditions are.
-    fn passage_by(
+    pub(super) fn passage_by(
         &mut self,
         rule: &Read,
         of: &ChainRef,

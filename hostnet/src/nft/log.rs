@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
+use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::message::{Kind, Messages};
@@ -102,7 +103,24 @@ impl PacketLog {
     /// # Errors
     /// Some were lost, because there are too many (ENOBUFS), or the kernel fails.
     pub fn recv(&mut self) -> io::Result<Vec<LoggedPacket>> {
-        let len = self.socket.recv(&mut &mut self.buffer[..], 0)?;
+        self.receive(0)
+    }
+
+    /// The packets that wait, up to about this number. Those that the kernel has lost are skipped.
+    pub fn waiting(&mut self, most: usize) -> Vec<LoggedPacket> {
+        let mut packets = Vec::new();
+        while packets.len() < most {
+            match self.receive(libc::MSG_DONTWAIT) {
+                Ok(more) => packets.extend(more),
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
+                Err(_) => break,
+            }
+        }
+        packets
+    }
+
+    fn receive(&mut self, flags: i32) -> io::Result<Vec<LoggedPacket>> {
+        let len = self.socket.recv(&mut &mut self.buffer[..], flags)?;
         let mut packets = Vec::new();
         let _ = self.each(len, |answer| {
             if answer.kind == Kind::LoggedPacket as u16 {
@@ -138,5 +156,11 @@ impl PacketLog {
 impl AsFd for PacketLog {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
+    }
+}
+
+impl AsRawFd for PacketLog {
+    fn as_raw_fd(&self) -> RawFd {
+        self.socket.as_raw_fd()
     }
 }

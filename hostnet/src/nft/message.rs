@@ -71,15 +71,17 @@ impl Messages {
         self.header(BATCH_BEGIN, 0, 0, SUBSYSTEM, |_| ());
     }
 
-    /// Ends the batch and requests an acknowledgement of its last message. Returns that message's
-    /// sequence number.
-    pub(super) fn end_batch(&mut self, ack: u16) -> u32 {
-        let acknowledged = self.sequence();
+    /// Requests an acknowledgement of the last message. Returns its sequence number.
+    pub(super) fn acknowledge(&mut self, ack: u16) -> u32 {
         let at = self.last + FLAGS_AT;
         let flags = u16::from_ne_bytes([self.bytes[at], self.bytes[at + 1]]) | ack;
         self.bytes[at..at + 2].copy_from_slice(&flags.to_ne_bytes());
+        self.sequence()
+    }
+
+    /// Without this message, the kernel checks the batch and then undoes it, as for `nft --check`.
+    pub(super) fn end_batch(&mut self) {
         self.header(BATCH_END, 0, 0, SUBSYSTEM, |_| ());
-        acknowledged
     }
 
     /// Adds a message for an address family.
@@ -195,7 +197,8 @@ mod tests {
         let mut messages = Messages::starting_at(9);
         messages.begin_batch();
         messages.add(Kind::NewTable, 0x400, 7, |a| a.text(1, "t"));
-        assert_eq!(messages.end_batch(4), 10);
+        assert_eq!(messages.acknowledge(4), 10);
+        messages.end_batch();
         let kinds: Vec<_> = [0, 20, 48]
             .map(|at: usize| u16::from_ne_bytes([messages.bytes[at + 4], messages.bytes[at + 5]]))
             .to_vec();

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Chain, Elements, Hook, Observed, ObservedSet, Step, Table};
+use super::{Chain, Elements, Hook, Observed, ObservedSet, Set, Step, Table};
 
-/// Computes the steps to the wanted state. The table is replaced only if a hook or the type of a
-/// set differs. A table without chains is not wanted at all.
+/// Computes the steps to the wanted state. The table is replaced only if a hook differs, or if it
+/// [is a copy](Observed::is_copy). A table without chains is not wanted at all.
 pub fn plan(observed: Option<&Observed>, wanted: &Table) -> Vec<Step> {
     if wanted.chains.is_empty() {
         let surplus = observed.filter(|observed| !observed.chains.is_empty());
@@ -16,9 +16,33 @@ pub fn plan(observed: Option<&Observed>, wanted: &Table) -> Vec<Step> {
     let Some(observed) = observed else {
         return replaced();
     };
-    if !has_same_frame(observed, wanted) {
+    if observed.is_copy() || !has_same_hooks(observed, wanted) {
         return replaced();
     }
+    let retyped = wanted.sets.iter().filter(|set| {
+        let has = observed.sets.get(&set.name);
+        has.is_some_and(|has| !has_type(has, set))
+    });
+    let retyped: Vec<_> = retyped.map(|set| &set.name).collect();
+    if retyped.is_empty() {
+        return in_place(observed, wanted);
+    }
+    // A set can be deleted only after all rules that use it.
+    let mut rest = observed.clone();
+    let used = std::mem::take(&mut rest.rules).into_keys();
+    let mut steps: Vec<_> = used
+        .map(|name| Step::SetRules(wanted.chain(&name), Vec::new()))
+        .collect();
+    for name in retyped {
+        rest.sets.remove(name);
+        steps.push(Step::DelSet(wanted.reference(), name.clone()));
+    }
+    steps.extend(in_place(&rest, wanted));
+    steps
+}
+
+/// The steps for a table whose hooks and types of sets are as wanted.
+fn in_place(observed: &Observed, wanted: &Table) -> Vec<Step> {
     let changed: Vec<&Chain> = wanted
         .chains
         .iter()
@@ -81,8 +105,7 @@ pub fn plan(observed: Option<&Observed>, wanted: &Table) -> Vec<Step> {
     steps
 }
 
-/// Whether hooks and the types of sets are as wanted.
-fn has_same_frame(observed: &Observed, wanted: &Table) -> bool {
+fn has_same_hooks(observed: &Observed, wanted: &Table) -> bool {
     let hook = |hook: Hook| (hook.at, hook.priority);
     let hooked = observed
         .chains
@@ -92,21 +115,20 @@ fn has_same_frame(observed: &Observed, wanted: &Table) -> bool {
         .chains
         .iter()
         .filter_map(|chain| Some((&chain.name, hook(chain.hook?))));
-    let has_type = |has: &ObservedSet, shape: &ObservedSet| {
-        (has.key_len, has.value_len, has.ranges) == (shape.key_len, shape.value_len, shape.ranges)
-    };
     hooked.collect::<BTreeSet<_>>() == wanted_hooks.collect()
-        && wanted.sets.iter().all(|set| {
-            let has = observed.sets.get(&set.name);
-            has.is_none_or(|has| has_type(has, &set.shape()))
-        })
+}
+
+fn has_type(has: &ObservedSet, wanted: &Set) -> bool {
+    let shape = wanted.shape();
+    (has.key_len, has.value_len, has.ranges) == (shape.key_len, shape.value_len, shape.ranges)
+        && has.notes == shape.notes
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::nft::{
-        ChainKind, ChainRef, Element, Expr, Family, Field, HookPoint, Rule, Set, TableRef, Verdict,
+        ChainKind, ChainRef, Element, Expr, Family, Field, HookPoint, Rule, TableRef, Verdict,
     };
 
     fn table() -> Table {
@@ -120,6 +142,7 @@ mod tests {
                 value: Vec::new(),
                 ranges: false,
                 counts: false,
+                timeout: None,
                 elements: [vec![10, 0, 0, 1], vec![10, 0, 0, 2]]
                     .map(Element::from)
                     .into(),
@@ -218,7 +241,28 @@ mod tests {
     }
 
     #[test]
-    fn table_with_other_hooks_or_types_of_sets_is_replaced() {
+    fn set_of_another_type_is_made_again_under_the_same_hooks() {
+        let wanted = table();
+        let mut other_length = wanted.as_observed();
+        other_length.sets.get_mut("s").unwrap().value_len = 8;
+        let mut other_notes = wanted.as_observed();
+        other_notes.sets.get_mut("s").unwrap().notes.push(0);
+        for there in [other_length, other_notes] {
+            assert_eq!(
+                plan(Some(&there), &wanted),
+                [
+                    Step::SetRules(reference("in"), Vec::new()),
+                    Step::DelSet(wanted.reference(), "s".into()),
+                    Step::AddCounters(wanted.reference(), vec!["c".into()]),
+                    Step::AddSet(wanted.reference(), wanted.sets[0].clone()),
+                    Step::SetRules(reference("in"), wanted.chains[0].rules.clone()),
+                ]
+            );
+        }
+    }
+
+    #[test]
+    fn copy_or_table_with_other_hooks_is_replaced() {
         let wanted = table();
         let whole = [Step::Replace(wanted.clone())];
         assert_eq!(plan(None, &wanted), whole);
@@ -229,9 +273,9 @@ mod tests {
         let mut more = wanted.as_observed();
         more.chains
             .insert("out".into(), Some((HookPoint::Output, 0)));
-        let mut other_type = wanted.as_observed();
-        other_type.sets.get_mut("s").unwrap().value_len = 8;
-        for there in [moved, more, other_type] {
+        let mut copy = wanted.as_observed();
+        copy.rules.insert("in".into(), vec![0]);
+        for there in [moved, more, copy] {
             assert_eq!(plan(Some(&there), &wanted), whole);
         }
     }

@@ -5,14 +5,18 @@
 
 use nix::libc;
 
-use super::hash;
 use super::message::{Attributes, attributes};
+use super::{hash, notes};
 
 /// A rule: a list of expressions, evaluated until one does not match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule(pub Vec<Expr>);
 
 /// An expression of a rule.
+///
+/// `nft` loads a listed [`Lookup`](Self::Lookup) only if it knows the type of each field of the key.
+/// For an address, the same rule has to check the packet's family first. For a MAC address in an
+/// `inet` table, it has to check [`Meta::InType`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expr {
     /// Loads packet metadata into the first register.
@@ -47,6 +51,8 @@ pub enum Expr {
     Hash(u32),
     /// Loads the ID of a control group (version 2) of the packet's socket into the first register,
     /// eight bytes in host byte order. Level 1 is below the root. Fails before Linux 5.13.
+    ///
+    /// Compare its [`Hash`](Self::Hash): `nft` lists an ID as a path, which is missing at boot.
     ControlGroup(u32),
     /// Writes the start of the first register into the frame's Ethernet header.
     WriteLink {
@@ -55,9 +61,8 @@ pub enum Expr {
         /// Length in bytes, at most 16.
         len: u32,
     },
-    /// Stores the first byte of the first register as the type of the packet (`PACKET_*` in
-    /// linux/if_packet.h).
-    SetPacketType,
+    /// Stores the first register as the packet's [`Meta::Mark`] or [`Meta::PacketType`].
+    SetMeta(Meta),
     /// Loads a constant of at most 16 bytes.
     Constant {
         /// The constant.
@@ -65,10 +70,11 @@ pub enum Expr {
         /// Where to store it.
         to: Register,
     },
-    /// Applies a bit mask to the first register.
+    /// Applies a bit mask to the first register. `nft` lists one for an interface's name as a text,
+    /// which ends at the first zero. `nft` 1.1.3 garbles some with gaps between their bits.
     Mask(Vec<u8>),
-    /// Inverts these bits of the first register.
-    Flip(Vec<u8>),
+    /// Applies the first bit mask to the first register, and then inverts the bits of the second.
+    MaskAndFlip(Vec<u8>, Vec<u8>),
     /// Continues if the comparison with the first register is true.
     Compare(Operator, Vec<u8>),
     /// Continues if the loaded key is in a set, or is not.
@@ -80,7 +86,10 @@ pub enum Expr {
         /// Continue if the key is not in the set.
         absent: bool,
     },
-    /// Continues if the loaded key is in a map, and loads its value.
+    /// Adds the key in the first register to a set with a timeout, or starts its time again.
+    Remember(String),
+    /// Continues if the loaded key is in a map, and loads its value. `nft` has no syntax for that,
+    /// and lists the rule without this condition. Only another `Find` may use the value.
     Find {
         /// The map.
         map: String,
@@ -135,6 +144,8 @@ pub enum Expr {
     TranslateSource,
     /// Ends the rule with a verdict.
     Verdict(Verdict),
+    /// A text of at most 127 bytes that `nft` lists with the rule. It does nothing.
+    Comment(&'static str),
 }
 
 /// Packet metadata (`enum nft_meta_keys`).
@@ -143,14 +154,20 @@ pub enum Expr {
 pub enum Meta {
     /// The ethertype, two bytes in network byte order.
     Protocol = 1,
+    /// The packet's mark, four bytes in host byte order.
+    Mark = 3,
     /// Name of the incoming interface, 16 bytes.
     InName = 6,
     /// Name of the outgoing interface, 16 bytes.
     OutName = 7,
+    /// Type of the incoming interface (`ARPHRD_*`), two bytes in host byte order.
+    InType = 8,
     /// Address family: 2 for IPv4, 10 for IPv6. One byte.
     NfProto = 15,
     /// Transport protocol, one byte.
     L4Proto = 16,
+    /// The type of the packet, one byte (`PACKET_*` in linux/if_packet.h).
+    PacketType = 19,
 }
 
 /// The header that an offset refers to (`enum nft_payload_bases`).
@@ -279,6 +296,10 @@ pub enum Field {
     Ipv6,
     /// A number of four bytes.
     Number,
+    /// The result of [`Expr::Hash`]. Only as the whole key.
+    Hash,
+    /// A [`Meta::PacketType`]. Only as the whole key.
+    PacketType,
 }
 
 impl Field {
@@ -287,17 +308,20 @@ impl Field {
         match self {
             Self::Interface | Self::Ipv6 => 16,
             Self::Ether => 8,
-            Self::Ipv4 | Self::Number => 4,
+            Self::Ipv4 | Self::Number | Self::Hash => 4,
+            Self::PacketType => 1,
         }
     }
 
     /// The type number that `nft` uses for display (`enum datatypes`).
     pub(super) const fn shown_as(self) -> u32 {
         match self {
+            Self::Hash => 4,
             Self::Ipv4 => 7,
             Self::Ipv6 => 8,
             Self::Ether => 9,
             Self::Number => 19,
+            Self::PacketType => 31,
             Self::Interface => 41,
         }
     }
@@ -334,20 +358,23 @@ pub(super) const LIST_ELEM: u16 = 1;
 pub(super) const DATA_VALUE: u16 = 1;
 
 impl Rule {
-    /// A hash of the rule (64-bit FNV-1a). It is stored with the rule in the kernel, so that rules
+    /// A hash of the rule (FNV-1a, 48 bits). It is stored with the rule in the kernel, so that rules
     /// can be compared without parsing them.
     pub fn digest(&self) -> u64 {
         let bytes = attributes(|attributes| self.encode(attributes));
-        bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        notes::digest(bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        })
+        }))
     }
 
     /// Encodes the rule as a list of expressions (`NFTA_RULE_EXPRESSIONS`).
     pub(super) fn encode(&self, list: &mut Attributes<'_>) {
         for expr in &self.0 {
+            let Some(name) = expr.name() else {
+                continue;
+            };
             list.nest(LIST_ELEM, |element| {
-                element.text(1, expr.name());
+                element.text(1, name);
                 element.nest(2, |data| expr.encode(data));
             });
         }
@@ -355,20 +382,22 @@ impl Rule {
 }
 
 impl Expr {
-    const fn name(&self) -> &'static str {
-        match self {
-            Self::Meta(_) | Self::Trace | Self::SetPacketType => "meta",
+    /// The kernel's name for it. A comment is user data.
+    pub(super) const fn name(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Meta(_) | Self::Trace | Self::SetMeta(_) => "meta",
             Self::Payload { .. } | Self::WriteLink { .. } => "payload",
             Self::Tracked { .. } | Self::SetMark | Self::SetZone => "ct",
             Self::Hash(_) => "hash",
             Self::ControlGroup(_) => "socket",
             Self::Redirect => "redir",
             Self::Translate { .. } | Self::TranslateSource => "nat",
-            Self::Mask(_) | Self::Flip(_) => "bitwise",
+            Self::Mask(_) | Self::MaskAndFlip(..) => "bitwise",
             Self::Compare(..) => "cmp",
             Self::Lookup { .. } | Self::Find { .. } => "lookup",
             Self::SourceType | Self::DestinationType | Self::SourceInterface => "fib",
             Self::NextHop(_) => "rt",
+            Self::Remember(_) => "dynset",
             Self::Count(_) => "objref",
             Self::CountHere => "counter",
             Self::Limit(_) => "limit",
@@ -376,7 +405,8 @@ impl Expr {
             Self::NoTrack => "notrack",
             Self::Masquerade => "masq",
             Self::Constant { .. } | Self::Verdict(_) => "immediate",
-        }
+            Self::Comment(_) => return None,
+        })
     }
 
     fn encode(&self, data: &mut Attributes<'_>) {
@@ -450,9 +480,8 @@ impl Expr {
                 data.be32(4, *len);
                 data.be32(5, FIRST);
             }
-            Self::SetPacketType => {
-                // `NFT_META_PKTTYPE`.
-                data.be32(2, 19);
+            Self::SetMeta(key) => {
+                data.be32(2, *key as u32);
                 data.be32(3, FIRST);
             }
             Self::Constant { value, to } => {
@@ -460,7 +489,7 @@ impl Expr {
                 data.nest(2, |constant| constant.bytes(DATA_VALUE, value));
             }
             Self::Mask(mask) => encode_bitwise(data, mask, &vec![0; mask.len()]),
-            Self::Flip(bits) => encode_bitwise(data, &vec![0xff; bits.len()], bits),
+            Self::MaskAndFlip(mask, bits) => encode_bitwise(data, mask, bits),
             Self::Compare(operator, value) => {
                 data.be32(1, FIRST);
                 data.be32(2, *operator as u32);
@@ -470,6 +499,12 @@ impl Expr {
                 data.text(1, set);
                 data.be32(2, key.number());
                 data.be32(5, u32::from(*absent));
+            }
+            Self::Remember(set) => {
+                data.text(1, set);
+                // `NFT_DYNSET_OP_UPDATE`.
+                data.be32(3, 1);
+                data.be32(4, FIRST);
             }
             Self::Find { map, key, to } => {
                 data.text(1, map);
@@ -513,7 +548,10 @@ impl Expr {
             }
             Self::Log { group, len, prefix } => {
                 data.bytes(1, &group.to_be_bytes());
-                data.text(2, prefix);
+                // `nft` 1.1 lists an empty text, and refuses it.
+                if !prefix.is_empty() {
+                    data.text(2, prefix);
+                }
                 data.be32(3, *len);
             }
             Self::Trace => {
@@ -521,7 +559,7 @@ impl Expr {
                 data.be32(2, 12);
                 data.be32(3, FIRST);
             }
-            Self::NoTrack => {}
+            Self::NoTrack | Self::Comment(_) => {}
             Self::Masquerade => data.be32(1, FULLY_RANDOM),
             Self::Verdict(verdict) => {
                 let (code, chain): (i32, _) = match verdict {

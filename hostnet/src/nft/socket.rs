@@ -11,10 +11,10 @@ use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 
-use super::change::{MAP, RANGE_END, RANGES, encode, number};
+use super::change::{DYNAMIC, MAP, RANGE_END, RANGES, encode, number};
 use super::message::{Attributes, HEADERS, Kind, Messages};
 use super::rule::{COUNTER, DATA_VALUE};
-use super::{Element, Family, HookPoint, Observed, ObservedSet, Step};
+use super::{Element, Family, HookPoint, Missing, Observed, ObservedSet, Step};
 use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, retry, text};
 use crate::netns::{NetNs, NetNsError};
 use crate::sockaddr::field;
@@ -47,8 +47,11 @@ pub enum NftError {
         /// The error number.
         errno: Errno,
     },
+    /// The kernel lacks a module.
+    #[error("{0}")]
+    Missing(Missing),
     /// The kernel does not list connections.
-    #[error("the kernel does not list connections: run `modprobe nf_conntrack_netlink`")]
+    #[error("the kernel does not list conntrack entries: run `modprobe nf_conntrack_netlink`")]
     ConnectionsNotListed,
     /// Sending or receiving failed.
     #[error("{operation}: netlink socket failed")]
@@ -117,7 +120,10 @@ impl Nft {
             let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
             Ok(socket)
         };
-        let socket = open().map_err(|source| NftError::Open { source })?;
+        let socket = open().map_err(|source: io::Error| match source.raw_os_error() {
+            Some(libc::EPROTONOSUPPORT) => NftError::Missing(Missing::nftables()),
+            _ => NftError::Open { source },
+        })?;
         Ok(Self {
             socket,
             sequence: 1,
@@ -139,17 +145,41 @@ impl Nft {
     /// If the kernel rejects a step, for example because it lacks a module or an element does not
     /// exist.
     pub fn apply(&mut self, steps: &[Step]) -> Result<(), NftError> {
-        const OPERATION: &str = "change nftables";
+        self.execute(true, steps)
+    }
+
+    /// Like [`apply`](Self::apply), but the kernel undoes the steps before they have an effect. A
+    /// rule with [`Tracked::Bytes`](super::Tracked::Bytes) still has its side effect.
+    ///
+    /// # Errors
+    /// If the kernel rejects a step.
+    pub fn check(&mut self, steps: &[Step]) -> Result<(), NftError> {
+        self.execute(false, steps)
+    }
+
+    fn execute(&mut self, commits: bool, steps: &[Step]) -> Result<(), NftError> {
         if steps.is_empty() {
             return Ok(());
         }
+        let add = |messages: &mut Messages| steps.iter().for_each(|step| encode(step, messages));
+        let executed = self.transaction(commits, add);
+        executed.map_err(|error| self.explain(error, steps))
+    }
+
+    pub(super) fn transaction(
+        &mut self,
+        commits: bool,
+        add: impl FnOnce(&mut Messages),
+    ) -> Result<(), NftError> {
+        const OPERATION: &str = "change nftables";
         let mut messages = Messages::starting_at(self.sequence);
         messages.begin_batch();
-        for step in steps {
-            encode(step, &mut messages);
-        }
+        add(&mut messages);
         let first = self.sequence;
-        let last = messages.end_batch(NLM_F_ACK);
+        let last = messages.acknowledge(NLM_F_ACK);
+        if commits {
+            messages.end_batch();
+        }
         self.sequence = messages.sequence().wrapping_add(1);
         self.send(OPERATION, &messages.bytes)?;
         let ours = first..=last;
@@ -169,16 +199,19 @@ impl Nft {
         })
     }
 
-    /// The names of all tables of a family.
+    /// The names of all tables of a family, with their handles. A table that is deleted and created
+    /// again gets another handle.
     ///
     /// # Errors
     /// If the tables cannot be read.
-    pub fn tables(&mut self, family: Family) -> Result<Vec<String>, NftError> {
-        let name = |answer: &Answer<'_>| {
-            let (_, name) = answer.attributes(NFGENMSG).find(|(kind, _)| *kind == 1)?;
-            Some(text(name))
+    pub fn tables(&mut self, family: Family) -> Result<BTreeMap<String, u64>, NftError> {
+        let table = |answer: &Answer<'_>| {
+            let all: BTreeMap<u16, &[u8]> = answer.attributes(NFGENMSG).collect();
+            let handle = u64::from_be_bytes(field(all.get(&4)?, 0)?);
+            Some((text(all.get(&1)?), handle))
         };
-        self.dump("list tables", Kind::GetTable, family, |_| (), name)
+        let tables = self.dump("list tables", Kind::GetTable, family, |_| (), table)?;
+        Ok(tables.into_iter().collect())
     }
 
     /// Reads the state of a table. Returns `None` if it does not exist.
@@ -226,9 +259,10 @@ impl Nft {
                 key_len: number(5),
                 value_len: if flags & MAP == 0 { 0 } else { number(7) },
                 ranges: flags & RANGES != 0,
+                notes: all.get(&13).copied().unwrap_or_default().to_vec(),
                 elements: BTreeSet::new(),
             };
-            Some((text(all.get(&2)?), set))
+            Some((text(all.get(&2)?), set, flags & DYNAMIC == DYNAMIC))
         })?;
         let mut observed = Observed {
             chains: chains.into_iter().collect(),
@@ -237,8 +271,10 @@ impl Nft {
         for (chain, digest) in rules {
             observed.rules.entry(chain).or_default().push(digest);
         }
-        for (name, mut set) in sets {
+        for (name, mut set, is_dynamic) in sets {
             set.elements = match (self.edges(family, table, &name)?, set.ranges) {
+                // Packets decide what it holds.
+                _ if is_dynamic => BTreeSet::new(),
                 (edges, true) => ranges(edges),
                 (edges, false) => edges.into_iter().map(|edge| edge.element).collect(),
             };
@@ -362,7 +398,7 @@ impl Nft {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) if error.is_missing() => return Ok(Vec::new()),
-                Err(error) => return Err(error),
+                Err(error) => return Err(self.explain(error, &[])),
             }
         }
         Ok(found)
@@ -409,6 +445,11 @@ impl Nft {
     /// # Errors
     /// The kernel does not answer.
     pub fn generation(&mut self) -> Result<u32, NftError> {
+        let generation = self.read_generation();
+        generation.map_err(|error| self.explain(error, &[]))
+    }
+
+    pub(super) fn read_generation(&mut self) -> Result<u32, NftError> {
         const OPERATION: &str = "read the generation of nftables";
         let mut generation = None;
         self.request(
@@ -451,6 +492,12 @@ impl Nft {
             }
             Ok(answer.sequence == last)
         })
+    }
+
+    /// Makes room in the socket after a failed transaction.
+    pub(super) fn discard_replies(&mut self) {
+        let mut read = || (self.socket).recv(&mut &mut self.answer[..], libc::MSG_DONTWAIT);
+        while retry(&mut read).is_ok() {}
     }
 
     fn send(&mut self, operation: &'static str, bytes: &[u8]) -> Result<(), NftError> {
@@ -558,10 +605,6 @@ impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Errno::EPERM => f.write_str(": this needs CAP_NET_ADMIN in the namespace"),
-            Errno::EOPNOTSUPP | Errno::EPROTONOSUPPORT => f.write_str(
-                ": the kernel lacks nf_tables, or the module that a rule needs \
-                 (nf_tables, nft_masq, nft_ct, nft_fib_inet)",
-            ),
             _ => Ok(()),
         }
     }

@@ -41,7 +41,8 @@ pub(crate) fn set(fd: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io
     let result = unsafe {
         libc::ioctl(
             fd.as_raw_fd(),
-            libc::SIOCETHTOOL,
+            // musl takes an int.
+            libc::SIOCETHTOOL as _,
             std::ptr::from_mut(&mut request),
         )
     };

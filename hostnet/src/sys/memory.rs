@@ -2,10 +2,13 @@
 
 use nix::libc;
 
-/// Blocks of this size get pages of their own, and a heap with that much free at its end shrinks.
-/// No other thread may be running.
-pub(crate) fn set_threshold(bytes: libc::c_int) {
-    for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+/// Blocks of `mmap` bytes get pages of their own, and a heap with `trim` bytes free at its end
+/// shrinks. No other thread may be running.
+pub(crate) fn set_thresholds(mmap: libc::c_int, trim: libc::c_int) {
+    for (parameter, bytes) in [
+        (libc::M_MMAP_THRESHOLD, mmap),
+        (libc::M_TRIM_THRESHOLD, trim),
+    ] {
         // SAFETY: the call takes only numbers, and no other thread runs yet.
         unsafe { libc::mallopt(parameter, bytes) };
     }

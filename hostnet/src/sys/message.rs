@@ -3,6 +3,9 @@
 //! The arrays for the kernel are built on the stack for each call, from borrowed slices. So no
 //! stored structure has pointers, and all are `Send`. Calls use `MSG_DONTWAIT`, except [`recv`],
 //! which follows the socket's mode.
+//!
+//! glibc and musl differ in the types of flags and of control lengths, which are cast with `as _`.
+//! All values are small.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -60,9 +63,10 @@ pub(crate) fn send_many(fd: BorrowedFd<'_>, messages: &[Outgoing<'_>]) -> io::Re
         header.msg_hdr = outgoing_header(message, iovec);
         count += 1;
     }
+    let flags = SEND_FLAGS as _;
     // SAFETY: the first `count` headers point into slices that `messages` borrows and into
     // `iovecs`, with their own lengths; the kernel writes nothing but the headers' `msg_len`.
-    let result = unsafe { libc::sendmmsg(fd.as_raw_fd(), headers.as_mut_ptr(), count, SEND_FLAGS) };
+    let result = unsafe { libc::sendmmsg(fd.as_raw_fd(), headers.as_mut_ptr(), count, flags) };
     super::check(result).map(to_usize)
 }
 
@@ -88,7 +92,7 @@ pub(crate) fn recv_many(fd: BorrowedFd<'_>, slots: &mut [Slot]) -> io::Result<us
         header.msg_hdr = incoming_header(&mut slot.address, &mut slot.control, iovec);
         count += 1;
     }
-    let flags = libc::MSG_DONTWAIT;
+    let flags = libc::MSG_DONTWAIT as _;
     let pointer = headers.as_mut_ptr();
     let no_timeout = std::ptr::null_mut();
     // SAFETY: the first `count` headers point into slots, which are borrowed exclusively, and into
@@ -153,7 +157,7 @@ fn outgoing_header(message: &Outgoing<'_>, iovec: &mut libc::iovec) -> libc::msg
     let control = message.control.bytes();
     if !control.is_empty() {
         header.msg_control = control.as_ptr().cast_mut().cast();
-        header.msg_controllen = control.len();
+        header.msg_controllen = control.len() as _;
     }
     header
 }
@@ -170,7 +174,7 @@ fn incoming_header(
     header.msg_iov = iovec;
     header.msg_iovlen = 1;
     let room = control.room();
-    header.msg_controllen = room.len();
+    header.msg_controllen = room.len() as _;
     header.msg_control = room.as_mut_ptr().cast();
     header
 }
@@ -178,7 +182,7 @@ fn incoming_header(
 /// Copies the kernel's output from a header to the slot.
 fn accept(slot: &mut Slot, header: &libc::msghdr) {
     slot.address.set_len(header.msg_namelen);
-    slot.control.set_len(header.msg_controllen);
+    slot.control.set_len(header.msg_controllen as _);
     slot.flags = header.msg_flags;
     // With MSG_TRUNC, the reported length can exceed the buffer.
     slot.len = slot.len.min(slot.buffer.len());

@@ -11,8 +11,11 @@ pub(crate) mod ethtool;
 pub(crate) mod memory;
 pub(crate) mod message;
 pub(crate) mod namespace;
+#[cfg(target_env = "gnu")]
+pub(crate) mod nss;
 pub(crate) mod process;
 pub(crate) mod schedule;
+pub(crate) mod sharing;
 pub(crate) mod signal;
 pub(crate) mod socket;
 pub(crate) mod tun;

@@ -3,7 +3,8 @@ use std::net::{IpAddr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 
 use hostnet::nft::{
-    Chain, Counted, Expr, Family, Nft, Register, Rule, Step, Table, Tracked, TrackedConnection,
+    Chain, Counted, Expr, Family, Nft, Phase, Register, Rule, Step, Table, Tracked,
+    TrackedConnection,
 };
 
 use crate::world::{World, ip};
@@ -98,8 +99,9 @@ fn connections_have_their_bytes_in_both_families() {
             port: 53,
             protocol: UDP,
             is_answered: true,
-            is_closed: false,
-            waited: 0,
+            phase: Phase::Open,
+            unacknowledged: [false; 2],
+            idle: connection.idle,
             sent: counted(100 + header),
             received: counted(1000 + header),
         };
@@ -115,7 +117,7 @@ fn a_connection_without_an_answer_says_how_long_it_waits() {
         "table inet track { chain out { type filter hook output priority 0; ct state new; }; }",
     );
     let port = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[100]);
-    let waited = || world.run(|| tracked(&world, UDP, port).waited);
+    let waited = || world.run(|| tracked(&world, UDP, port).idle);
     let before = waited();
     std::thread::sleep(std::time::Duration::from_secs(3));
     assert!((before + 2..30).contains(&waited()), "{before}");
@@ -137,17 +139,16 @@ fn connections_say_whether_they_are_answered_or_closed() {
         client.write_all(&[0; 100_000]).unwrap();
         server.read_exact(&mut [0; 100_000]).unwrap();
         let open = tracked(&world, TCP, port);
-        // Dropping a socket does not close it while a starting program has a copy.
         client.shutdown(Shutdown::Write).unwrap();
         assert_eq!(server.read(&mut [0]).unwrap(), 0);
         server.shutdown(Shutdown::Write).unwrap();
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
         (port, open)
     });
-    assert!(open.is_answered && !open.is_closed);
+    assert!(open.is_answered && open.phase == Phase::Open);
     assert!(open.sent.unwrap().bytes > 100_000, "{open:?}");
     let closed = tracked(&world, TCP, port);
-    assert!(closed.is_closed && closed.id == open.id, "{closed:?}");
+    assert_eq!((closed.phase, closed.id), (Phase::Closed, open.id));
 }
 
 #[test]

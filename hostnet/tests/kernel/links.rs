@@ -1,6 +1,7 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use hostnet::fdb::{FdbChange, FdbEntry, FdbMonitor};
 use hostnet::{BridgeOptions, LinkKind, NetNs, NetlinkError, VxlanOptions};
 use nix::errno::Errno;
 use wire::{Mac, Vni};
@@ -252,21 +253,39 @@ fn kernel_vxlan_devices_talk_to_each_other() {
 }
 
 #[test]
-fn a_vxlan_device_uses_fdb_entries() {
+fn changes_of_an_fdb_are_listed_and_announced() {
     let world = World::new();
     let mut netlink = world.netlink();
-    let index = netlink
-        .add_vxlan("vx0", &VxlanOptions::new(Vni::DEFAULT, 6784))
-        .unwrap();
-    netlink
-        .add_vxlan_destination(index, Mac::ZERO, ip("10.9.0.2"))
-        .unwrap();
-    netlink
-        .add_vxlan_destination(index, Mac::ZERO, ip("10.9.0.3"))
-        .unwrap();
-    netlink
-        .add_vxlan_destination(index, MAC_A, ip("10.9.0.3"))
-        .unwrap();
+    let bridge = netlink.add_bridge("br0", &BridgeOptions::default());
+    let index = netlink.add_vxlan("vx0", &VxlanOptions::new(Vni::DEFAULT, 6786));
+    let (bridge, index) = (bridge.unwrap(), index.unwrap());
+    netlink.set_master(index, Some(bridge)).unwrap();
+    netlink.set_up(bridge).unwrap();
+    netlink.set_up(index).unwrap();
+    let fixed = |mac, remote, port| FdbEntry {
+        port,
+        is_static: true,
+        ..FdbEntry::learned(index, mac, Some(ip(remote)))
+    };
+    let entries = [
+        fixed(Mac::ZERO, "10.9.0.2", None),
+        fixed(Mac::ZERO, "10.9.0.3", None),
+        fixed(Mac([2, 0, 0, 0, 9, 9]), "10.9.0.3", Some(6784)),
+        FdbEntry::learned(index, MAC_A, Some(ip("10.9.0.3"))),
+        FdbEntry::learned(index, MAC_A, None),
+    ];
+    let mut monitor = world.run(|| FdbMonitor::open().unwrap());
+    for (change, is_listed) in [
+        (FdbChange::Add as fn(_) -> _, true),
+        (FdbChange::Delete, false),
+    ] {
+        for entry in entries {
+            netlink.change_fdb(&change(entry)).unwrap();
+            assert_eq!(netlink.fdb(index).unwrap().contains(&entry), is_listed);
+            assert_eq!(monitor.receive().unwrap(), Some(vec![change(entry)]));
+        }
+    }
+    netlink.change_fdb(&FdbChange::Delete(entries[3])).unwrap();
 }
 
 #[test]

@@ -24,6 +24,7 @@ fn block(addresses: &[[u8; 4]]) -> Table {
             value: Vec::new(),
             ranges: false,
             counts: true,
+            timeout: None,
             elements: addresses.iter().map(|a| a.to_vec().into()).collect(),
         }],
         chains: vec![Chain {

@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use hostnet::plan::{self, BridgeSpec, Plan, PlanError, Step, TapSpec};
 use hostnet::{BridgeOptions, Netlink, Offloads, Tap, TapOptions};
 use ipnet::IpNet;
@@ -20,6 +18,7 @@ fn spec() -> BridgeSpec {
             name: "weft-tap".to_owned(),
             mtu: 1450,
             tx_queue_len: 2000,
+            isolated: false,
         }),
         adopt: false,
     }
@@ -186,10 +185,6 @@ fn a_bridge_of_another_node_is_rejected_while_its_router_runs() {
     assert!(torn_down(&mut netlink, &without_tap).is_empty());
     // The machine may have got another name.
     drop(tap);
-    // A process that another test just starts may hold the TAP for a moment.
-    while netlink.link("weft-tap").unwrap().is_some() {
-        std::thread::sleep(Duration::from_millis(10));
-    }
     let plan = planned(&mut netlink, &without_tap).unwrap();
     plan::apply(&mut netlink, &plan).unwrap();
     assert!(!torn_down(&mut netlink, &without_tap).is_empty());
@@ -248,6 +243,7 @@ fn the_plan_after_applying_is_empty() {
             tap: queue.map(|tx_queue_len| TapSpec {
                 tx_queue_len,
                 mtu,
+                isolated: tx_queue_len % 2 == 0,
                 name: "weft-tap".to_owned(),
             }),
             adopt,

@@ -147,14 +147,10 @@ fn a_route_is_replaced_and_names_its_owner() {
 #[test]
 fn ipv4_settings_need_no_sysctl() {
     let (a, _b, made) = pair(&[], &[]);
-    for (setting, name) in [
-        (Ipv4Setting::ProxyArp, "proxy_arp"),
-        (Ipv4Setting::RpFilter, "rp_filter"),
-    ] {
-        a.netlink().set_ipv4(made.host, setting, 1).unwrap();
-        let name = sysctl::interface(sysctl::Family::V4, "a0", name);
-        assert_eq!(a.run(move || sysctl::read(&name).unwrap()), "1");
-    }
+    let setting = Ipv4Setting::ProxyArp;
+    a.netlink().set_ipv4(made.host, setting, 1).unwrap();
+    let name = sysctl::interface(sysctl::Family::V4, "a0", "proxy_arp");
+    assert_eq!(a.run(move || sysctl::read(&name).unwrap()), "1");
 }
 
 #[test]

@@ -119,7 +119,8 @@ impl Agent {
         }
     }
 
-    fn notices(&self) -> Vec<Notice> {
+    /// What operators have to know.
+    pub fn notices(&self) -> Vec<Notice> {
         let mut notices = Vec::new();
         let address = |at: u128| self.allocator.universe().address(at);
         let lost: Vec<String> = self

@@ -224,19 +224,19 @@ impl AllocateError {
                 "use another address, or try again later".to_owned()
             }
             Self::NotAdmitted { .. } => {
-                "connect this node to one that hands out addresses, or start all of them; remove nodes \
-                that are gone for good with weft rmpeer"
+                "connect this node to one that allocates addresses, or start all of them; remove nodes \
+                that are permanently gone with weft rmpeer"
                     .to_owned()
             }
             Self::Unconfirmed { .. } => {
-                "connect this node to them; remove nodes that are gone for good with weft rmpeer".to_owned()
+                "connect this node to them; remove nodes that are permanently gone with weft rmpeer".to_owned()
             }
             Self::BlockFull { waiting, .. } => {
                 let names: Vec<&str> = waiting.iter().take(SHOWN).map(PeerName::as_str).collect();
                 format!("more are available once {} answers", names.join(" or "))
             }
             Self::HeldByAbsent { node, .. } => {
-                format!("if it is gone for good: weft rmpeer {node}")
+                format!("if it is permanently gone: weft rmpeer {node}")
             }
             Self::HeldByRemoved { nodes, .. } => {
                 let names: Vec<&str> = nodes.iter().map(PeerName::as_str).collect();

@@ -138,7 +138,7 @@ impl Model {
 }
 
 proptest! {
-    /// A1 to A3 of docs/ipam.md, with hold-down, restarts, and ranges that change owners.
+    /// A1 to A3 of docs/internals/ipam.md, with hold-down, restarts, and ranges that change owners.
     #[test]
     fn allocator_matches_the_model(steps in prop::collection::vec(any_step(), 0..120)) {
         let subnets = [net("10.0.0.0/27"), net("10.0.0.0/28"), net("10.0.0.16/29")];

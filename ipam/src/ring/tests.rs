@@ -110,7 +110,7 @@ fn claims(ring: &Ring) -> Vec<Option<Claim>> {
     addresses(ring).map(|at| ring.claim(at).cloned()).collect()
 }
 
-/// Checks R1 and R2 of docs/ipam.md: the ring covers the universe exactly once, without redundant
+/// Checks R1 and R2 of docs/internals/ipam.md: the ring covers the universe exactly once, without redundant
 /// tokens.
 fn assert_well_formed(ring: &Ring) {
     let ranges: Vec<_> = ring.ranges().collect();

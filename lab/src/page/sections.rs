@@ -113,7 +113,8 @@ fn frame_path(report: &Report, from: &PodReport, to: &PodReport) -> String {
         let node = report.nodes.iter().find(|node| node.name == pod.node)?;
         let router = node.router.as_ref()?;
         let (port, forwarder) = match link.next_hop {
-            Some(_) => ("route", "kernel"),
+            Some(NextHop::Direct) => ("route", "kernel"),
+            Some(NextHop::Vxlan) => ("VXLAN device", "kernel"),
             None => (router.tap.as_str(), "router"),
         };
         let lines: [String; LINES] = [
@@ -144,9 +145,7 @@ fn frame_path(report: &Report, from: &PodReport, to: &PodReport) -> String {
         text.push('\n');
     }
     if link.next_hop.is_some() {
-        text.push_str(
-            "\n   The routers carry the rest in VXLAN: broadcast, multicast, other protocols.\n",
-        );
+        text.push_str("\n   The routers carry broadcast and multicast, in VXLAN.\n");
     }
     text
 }
@@ -337,7 +336,7 @@ pub(super) fn neighbours(report: &Report) -> String {
         .count();
     format!(
         "   To {} all pods are neighbours on one Ethernet. Its kernel asked by\n   \
-         ARP who has their addresses. The pod answers, or the node if it has a route:\n\n{}{}\n   \
+         ARP who has their addresses. The pods answer themselves:\n\n{}{}\n   \
          In all pods, {own} of {} entries have the MAC address of the pod itself.\n",
         first.pod,
         table.render(INDENT),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::decode::{Layer, decode};
 use anyhow::Context;
+use etherparse::icmpv4::TYPE_ECHO_REQUEST;
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use hostnet::packet::PacketSocket;
@@ -51,7 +52,7 @@ pub fn echo_request(
                 break;
             };
             let layers = layers(packet.bytes);
-            if packet.outgoing && is_echo_request(&layers, target) {
+            if packet.outgoing && is_echo_request(packet.bytes, &layers, target) {
                 return Ok(Some(Captured {
                     frame: packet.bytes.to_vec(),
                     layers,
@@ -71,7 +72,7 @@ fn layers(frame: &[u8]) -> Vec<Layer> {
 }
 
 /// Whether the frame contains an echo request to `target`. A sealed one is recognised by its length.
-fn is_echo_request(layers: &[Layer], target: Ipv4Addr) -> bool {
+fn is_echo_request(frame: &[u8], layers: &[Layer], target: Ipv4Addr) -> bool {
     if layers.iter().any(|layer| layer.name == "sleeve") {
         let request = ethernet::HEADER_LEN + IPV4_HEADER + ICMP_HEADER + PAYLOAD;
         return layers
@@ -87,6 +88,6 @@ fn is_echo_request(layers: &[Layer], target: Ipv4Addr) -> bool {
     let kind = inner
         .iter()
         .find(|layer| layer.name == "ICMP")
-        .and_then(|icmp| icmp.field("type"));
-    to == Some(&target.to_string()) && kind.is_some_and(|kind| kind.contains("echo request"))
+        .and_then(|icmp| frame.get(icmp.offset));
+    to == Some(&target.to_string()) && kind == Some(&TYPE_ECHO_REQUEST)
 }

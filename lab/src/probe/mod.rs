@@ -7,6 +7,9 @@ pub mod ping;
 pub mod port;
 pub mod reach;
 pub mod throughput;
+mod wait;
+
+pub use wait::{PATIENCE, eventually};
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,6 @@
 //! Tests the probes between two namespaces connected by a veth.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::thread;
 use std::time::Duration;
 
 use hostnet::link::VethRequest;
@@ -113,20 +112,8 @@ fn tcp_measures_received_data() {
 }
 
 #[test]
-fn ports_are_opened_once_their_last_holder_is_gone() {
-    fn hold(socket: impl Send + 'static) {
-        thread::spawn(move || {
-            thread::sleep(IMPATIENCE);
-            drop(socket);
-        });
-    }
+fn an_error_names_the_port() {
     let pair = Pair::new("port");
-    for _ in 0..2 {
-        hold(port::tcp(&pair.left, (LEFT, 80)).unwrap());
-    }
-    for _ in 0..2 {
-        hold(port::udp(&pair.left, (LEFT, 80)).unwrap());
-    }
     let error = port::tcp(&pair.left, (NOBODY, 80)).unwrap_err();
     assert_eq!(error.to_string(), "cannot listen on 10.98.0.3:80");
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::path::Path;
 
 use anyhow::Context as _;
 use hostnet::nft::{
@@ -67,6 +68,25 @@ impl World {
         self.start_router(node, &options)
     }
 
+    /// Restarts a router that [`World::end_router`] has stopped, from this executable. `args` replace
+    /// [`WorldOptions::router_args`](super::WorldOptions::router_args).
+    ///
+    /// # Errors
+    /// This process did not build the world, or the router cannot be executed.
+    pub fn start_router_as(
+        &mut self,
+        node: usize,
+        weft: &Path,
+        args: Vec<OsString>,
+    ) -> anyhow::Result<()> {
+        let mut options = self
+            .options
+            .clone()
+            .context("this process did not build the world")?;
+        (options.weft, options.router_args) = (weft.to_owned(), args);
+        self.start_router(node, &options)
+    }
+
     /// Partitions the underlay: these nodes reach each other, but no others. On each node, nftables
     /// silently drops packets from the other side. Replaces an earlier partition.
     ///
@@ -110,6 +130,7 @@ fn parted(addresses: BTreeSet<Vec<u8>>) -> Table {
             value: Vec::new(),
             ranges: false,
             counts: false,
+            timeout: None,
             elements: addresses.into_iter().map(Element::from).collect(),
         }],
         chains: vec![Chain {

@@ -26,6 +26,8 @@ struct Candidate {
     reported: bool,
     /// Whether the entry listed it before, so that another node may have it now.
     withdrawn: bool,
+    /// Whether the peer has probed this node from it.
+    heard: bool,
     answered: Option<Duration>,
     /// Consecutive answers.
     streak: u32,
@@ -40,6 +42,7 @@ impl Candidate {
             address,
             reported,
             withdrawn: false,
+            heard: false,
             answered: None,
             streak: 0,
             failures: 0,
@@ -91,11 +94,8 @@ impl Candidates {
     /// Adds the source address of a datagram. Returns whether it is new, and whether it evicted
     /// another.
     pub(super) fn learn(&mut self, address: SocketAddr, capacity: usize) -> (bool, bool) {
-        if self
-            .list
-            .iter()
-            .any(|candidate| candidate.address == address)
-        {
+        if let Some(known) = self.list.iter_mut().find(|known| known.address == address) {
+            known.heard = true;
             return (false, false);
         }
         let full = self.list.len() >= capacity;
@@ -163,11 +163,13 @@ impl Candidates {
         }
     }
 
-    /// Addresses at which the peer has answered, without those that it has lost.
+    /// Addresses at which the peer has answered, without those that it has lost. One in its entry
+    /// counts from the peer's first probe, because frames may follow the answer at once.
     pub(super) fn proven(&self) -> impl Iterator<Item = IpAddr> {
         let lost = |known: &Candidate| known.withdrawn && Some(known.address) != self.current;
         let proven = self.list.iter();
-        let proven = proven.filter(move |known| known.answered.is_some() && !lost(known));
+        let seen = |known: &Candidate| known.answered.is_some() || (known.reported && known.heard);
+        let proven = proven.filter(move |known| seen(known) && !lost(known));
         proven.map(|candidate| candidate.address.ip())
     }
 
@@ -223,10 +225,11 @@ impl Candidates {
         self.current = None;
     }
 
-    /// The other address that answered last, if that was after `since`.
+    /// The other address that answered last, if that was after `since` and it has not failed since.
     pub(super) fn alternative(&self, since: Duration) -> Option<SocketAddr> {
         let others = self.list.iter().filter(|candidate| {
             Some(candidate.address) != self.current
+                && candidate.streak > 0
                 && candidate.answered.is_some_and(|at| at >= since)
         });
         others
@@ -293,6 +296,16 @@ mod tests {
         assert_eq!(proven(&candidates), [address(2).ip()]);
         candidates.tell([address(2)], 8);
         assert_eq!(candidates.list.len(), 1);
+    }
+
+    #[test]
+    fn a_probe_proves_only_an_address_of_the_entry() {
+        let mut candidates = Candidates::default();
+        candidates.tell((1..=2).map(address), 8);
+        for from in [2, 3, 3] {
+            candidates.learn(address(from), 8);
+        }
+        assert_eq!(Vec::from_iter(candidates.proven()), [address(2).ip()]);
     }
 
     #[test]

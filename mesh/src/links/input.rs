@@ -1,6 +1,7 @@
 //! Inputs of the links.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use wire::{Encapsulation, PeerId};
 
@@ -33,6 +34,8 @@ pub enum LinkInput {
     UnderlayMtu(u16),
     /// Current addresses of this node.
     Addresses(Vec<IpAddr>),
+    /// Somebody looks: measure the loss of links with traffic more closely for this time.
+    Examine(Duration),
     /// The time of `poll_timeout` has come.
     Timeout,
 }

@@ -80,6 +80,9 @@ pub struct Links {
     at: BTreeMap<IpAddr, BTreeSet<PeerId>>,
     budget: Budget,
     answers: Bucket,
+    /// The limit for the further probes of [`LinkInput::Examine`], and their end.
+    examining: Bucket,
+    examined_until: Duration,
     observed: Observed,
     /// This node's sleeve address as peers observe it, in the last output.
     translated: Option<SocketAddr>,
@@ -102,6 +105,8 @@ impl Links {
             at: BTreeMap::new(),
             budget: Budget::new(timing.idle_rate, timing.busy_rate, timing.urgent_rate),
             answers: Bucket::new(config.limits.answers, config.limits.answers),
+            examining: Bucket::new(timing.busy_rate, timing.busy_rate),
+            examined_until: Duration::ZERO,
             observed: Observed::default(),
             translated: None,
             reach: Reach::default(),
@@ -122,6 +127,7 @@ impl Links {
             LinkInput::TooBig { id, encapsulation } => self.too_big(id, encapsulation, now),
             LinkInput::UnderlayMtu(mtu) => self.underlay_mtu(mtu, now),
             LinkInput::Addresses(addresses) => self.addresses(addresses, now),
+            LinkInput::Examine(span) => self.examined_until = now + span,
             LinkInput::Timeout => {}
         }
         self.run_timers(now);
@@ -184,6 +190,7 @@ impl Links {
                 }
                 (true, Agreement::Refused) => (None, Some(format!("not used: {UNTRUSTED}"))),
             };
+            let unanswered = sealed.is_none() && path.is_unanswered();
             let (state, reason) = match sealed {
                 Some(reason) => (LinkState::Down, Some(reason)),
                 None => (path.state(), path.reason().map(str::to_owned)),
@@ -196,6 +203,7 @@ impl Links {
                 endpoint,
                 state,
                 reason,
+                unanswered,
                 since: now.saturating_sub(path.since()),
                 quality: path.quality(),
             })

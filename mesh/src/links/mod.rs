@@ -28,6 +28,7 @@ pub use counters::LinkCounters;
 pub use facts::{Activity, Gone, PeerFacts, PeerUpdate};
 pub use input::{Arrived, LinkInput, SendError};
 pub use machine::Links;
+pub use meter::{RoundTrips, SteadyLoss};
 pub use output::{LinkOutput, ProbeToSend};
 pub use route::{MAX_REACH, Reach};
 pub use view::{LinkState, LinkView, PathView, Quality};

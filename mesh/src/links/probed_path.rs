@@ -34,6 +34,8 @@ pub(super) enum Purpose {
     Size(u16),
     /// Whether the peer has this address.
     Address,
+    /// How much the path loses, while somebody looks. A lost one changes no state.
+    Loss,
 }
 
 /// A request that was sent.
@@ -57,6 +59,8 @@ pub(super) struct ProbedPath {
     since: Duration,
     /// Why the path is not up.
     reason: Option<String>,
+    /// Whether `reason` is that probes leave and get no answer.
+    unanswered: bool,
     outstanding: Vec<Sent>,
     /// Consecutive lost probes.
     misses: u32,
@@ -83,6 +87,8 @@ pub(super) struct ProbedPath {
     pub(super) learned: Option<Duration>,
     /// When an address preferred to the one in use was last probed.
     pub(super) better_asked: Duration,
+    /// When the last probe for [`Purpose::Loss`] was due.
+    pub(super) examined: Duration,
 }
 
 /// Consecutive answers that a path or address needs after this many failures.
@@ -111,6 +117,7 @@ impl ProbedPath {
             state: LinkState::Connecting,
             since: now,
             reason: None,
+            unanswered: false,
             outstanding: Vec::new(),
             misses: 0,
             silent_from: now,
@@ -126,6 +133,7 @@ impl ProbedPath {
             hurried: false,
             learned: None,
             better_asked: now,
+            examined: now,
         }
     }
 
@@ -139,6 +147,11 @@ impl ProbedPath {
 
     pub(super) fn reason(&self) -> Option<&str> {
         self.reason.as_deref()
+    }
+
+    /// Whether the path is down because its probes leave and get no answer.
+    pub(super) const fn is_unanswered(&self) -> bool {
+        self.unanswered
     }
 
     pub(super) const fn misses(&self) -> u32 {
@@ -187,9 +200,10 @@ impl ProbedPath {
 
     pub(super) fn quality(&self) -> Quality {
         Quality {
-            rtt: self.meter.smoothed(),
-            rtt_min: self.meter.min(),
+            rtt: self.meter.round_trips.shortest(),
+            queued: self.meter.round_trips.queued(),
             loss: self.meter.loss(),
+            steady_loss: self.meter.steady_loss(),
             mtu: self.pmtu.mtu(),
         }
     }
@@ -205,9 +219,12 @@ impl ProbedPath {
 
     /// How long to wait for an answer.
     pub(super) fn patience(&self, timing: &LinkTiming) -> Duration {
-        self.meter.smoothed().map_or(timing.answer, |rtt| {
-            (rtt * 3).clamp(timing.answer_min, timing.answer)
-        })
+        self.meter
+            .round_trips
+            .smoothed()
+            .map_or(timing.answer, |rtt| {
+                (rtt * 3).clamp(timing.answer_min, timing.answer)
+            })
     }
 
     /// Records a probe that is being sent.
@@ -215,7 +232,7 @@ impl ProbedPath {
         if self.outstanding.len() >= OUTSTANDING {
             self.outstanding.remove(0);
         }
-        if !matches!(sent.purpose, Purpose::Size(_)) {
+        if !matches!(sent.purpose, Purpose::Size(_) | Purpose::Loss) {
             self.last_sent = Some(sent.at);
             self.hurried = false;
         }
@@ -266,11 +283,12 @@ impl ProbedPath {
 
     /// Handles an answer from the address in use.
     pub(super) fn answered(&mut self, sent: &Sent, now: Duration) -> Change {
-        let rtt = now.saturating_sub(sent.at);
-        if sent.purpose == Purpose::Alive && !sent.expired {
-            self.meter.answered(rtt);
-        } else {
-            self.meter.round_trip(rtt);
+        self.meter.round_trips.add(now.saturating_sub(sent.at));
+        let is_regular = sent.purpose == Purpose::Alive;
+        match sent.purpose {
+            Purpose::Size(_) | Purpose::Address => {}
+            _ if sent.expired => self.meter.answered_late(is_regular),
+            _ => self.meter.answered(is_regular, now),
         }
         self.misses = 0;
         self.error = None;
@@ -281,6 +299,9 @@ impl ProbedPath {
         }
         if self.is_alive() {
             return Change::None;
+        }
+        if self.state == LinkState::Down {
+            self.meter.forget_loss();
         }
         self.enter(LinkState::Up, None, now);
         self.alive_since = now;
@@ -299,9 +320,7 @@ impl ProbedPath {
     ) -> Change {
         // Later probes were answered, so this is ordinary loss.
         let late = self.last_answer.is_some_and(|at| at >= sent.at);
-        if sent.purpose == Purpose::Alive {
-            self.meter.lost();
-        }
+        self.meter.overdue(true);
         if late {
             return Change::None;
         }
@@ -313,6 +332,7 @@ impl ProbedPath {
         let silent = now.saturating_sub(self.silent_from);
         if self.state == LinkState::Down {
             // The kernel stopped reporting its error.
+            self.unanswered = self.error.is_none();
             self.reason = Some(self.error.take().unwrap_or_else(|| lost.to_owned()));
             return Change::None;
         }
@@ -320,6 +340,7 @@ impl ProbedPath {
             return Change::None;
         }
         self.fail(lost, timing, now);
+        self.unanswered = self.error.is_none();
         Change::WentDown
     }
 
@@ -357,8 +378,9 @@ impl ProbedPath {
     }
 
     /// Forgets failures, because the peer restarted.
-    pub(super) const fn forget_failures(&mut self) {
+    pub(super) fn forget_failures(&mut self) {
         self.failures = 0;
+        self.meter.forget_loss();
     }
 
     /// Leaves a failing address for another one.
@@ -405,5 +427,6 @@ impl ProbedPath {
             self.since = now;
         }
         self.reason = reason;
+        self.unanswered = false;
     }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::{Encapsulation, PeerId, PeerName};
 
+use super::meter::SteadyLoss;
+
 /// State of a link or of one path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkState {
@@ -70,6 +72,8 @@ pub struct PathView {
     pub state: LinkState,
     /// The cause if the state is not `Up`.
     pub reason: Option<String>,
+    /// Whether the cause is that probes leave and get no answer.
+    pub unanswered: bool,
     /// Time since the last change of the state.
     pub since: Duration,
     /// Measurements.
@@ -79,12 +83,14 @@ pub struct PathView {
 /// Measurements of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Quality {
-    /// Smoothed round-trip time (RFC 6298 §2), including the routers' processing time.
+    /// Shortest of the last round trips.
     pub rtt: Option<Duration>,
-    /// Shortest round trip.
-    pub rtt_min: Option<Duration>,
+    /// How much longer they take than they once did, if that is much.
+    pub queued: Option<Duration>,
     /// Loss of recent probes, in percent.
     pub loss: Option<u8>,
+    /// Loss that lasts.
+    pub steady_loss: Option<SteadyLoss>,
     /// Largest inner IP packet that fits, in bytes.
     pub mtu: Option<u16>,
 }

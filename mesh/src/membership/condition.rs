@@ -23,6 +23,8 @@ pub struct Condition {
     pub subject: String,
     /// Description and remedy.
     pub message: String,
+    /// Why the node at the address `subject` refuses this one or is refused; otherwise empty.
+    pub reason: String,
     /// Time since the condition was first observed.
     pub since: Duration,
 }
@@ -38,6 +40,7 @@ pub(crate) struct Conditions {
 #[derive(Debug)]
 struct Open {
     message: String,
+    reason: String,
     raised: Duration,
     seen: Duration,
 }
@@ -48,6 +51,7 @@ impl Open {
             kind: key.0,
             subject: key.1.clone(),
             message: self.message.clone(),
+            reason: self.reason.clone(),
             since: now.saturating_sub(self.raised),
         }
     }
@@ -68,7 +72,7 @@ impl Conditions {
         &mut self,
         kind: Trouble,
         subject: String,
-        message: String,
+        (message, reason): (String, String),
         now: Duration,
     ) -> (Option<Condition>, Option<Condition>) {
         let key = (kind, subject);
@@ -77,7 +81,7 @@ impl Conditions {
             if open.message == message {
                 return (None, None);
             }
-            open.message = message;
+            (open.message, open.reason) = (message, reason);
             return (Some(open.condition(&key, now)), None);
         }
         let evicted = if self.open.len() >= self.capacity {
@@ -87,6 +91,7 @@ impl Conditions {
         };
         let open = Open {
             message,
+            reason,
             raised: now,
             seen: now,
         };
@@ -154,8 +159,12 @@ mod tests {
     const S: fn(u64) -> Duration = Duration::from_secs;
 
     fn raise(conditions: &mut Conditions, subject: &str, now: u64) -> (bool, Option<String>) {
-        let (raised, evicted) =
-            conditions.raise(Trouble::DuplicateName, subject.into(), "m".into(), S(now));
+        let (raised, evicted) = conditions.raise(
+            Trouble::DuplicateName,
+            subject.into(),
+            Default::default(),
+            S(now),
+        );
         (raised.is_some(), evicted.map(|c| c.subject))
     }
 
@@ -175,7 +184,7 @@ mod tests {
         let mut conditions = Conditions::new(9, S(600));
         raise(&mut conditions, "a", 0);
         let text = || "one".to_owned();
-        conditions.raise(Trouble::DuplicateIdentity, text(), text(), S(5));
+        conditions.raise(Trouble::DuplicateIdentity, text(), (text(), text()), S(5));
         assert_eq!(conditions.next(), Some(S(65)));
         let over = conditions.take_over(S(65)).unwrap();
         assert_eq!(over.kind, Trouble::DuplicateIdentity);

@@ -44,6 +44,8 @@ pub struct Config {
     pub discovery: bool,
     /// Whether to start outside the network, as after [`Input::Leave`](crate::Input::Leave).
     pub away: bool,
+    /// UDP port of the VXLAN device on this node's bridge; 0 for none.
+    pub kernel_port: u16,
     /// Seed for jitter.
     pub seed: u64,
     /// Entries shared by several meshes in one process.
@@ -66,6 +68,7 @@ impl Config {
             known: Vec::new(),
             discovery: true,
             away: false,
+            kernel_port: 0,
             seed,
             entry_cache: None,
             limits: Limits::default(),

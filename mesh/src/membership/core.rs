@@ -1,6 +1,7 @@
 //! What all parts of the mesh share: the settings, the roster, the connections, timers and outputs.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use wire::{PeerId, PeerName, Trouble};
@@ -172,7 +173,24 @@ impl Core {
     }
 
     pub(crate) fn raise(&mut self, kind: Trouble, subject: String, message: String, now: Duration) {
-        let (raised, evicted) = self.conditions.raise(kind, subject, message, now);
+        self.record(kind, subject, (message, String::new()), now);
+    }
+
+    /// Raises a condition about the node `who`, which refuses this one or is refused.
+    pub(crate) fn raise_refusal(
+        &mut self,
+        kind: Trouble,
+        address: IpAddr,
+        who: &str,
+        reason: &str,
+        now: Duration,
+    ) {
+        let texts = (format!("{who}: {reason}"), reason.to_owned());
+        self.record(kind, address.to_string(), texts, now);
+    }
+
+    fn record(&mut self, kind: Trouble, subject: String, texts: (String, String), now: Duration) {
+        let (raised, evicted) = self.conditions.raise(kind, subject, texts, now);
         let evicted = evicted.map(ConditionChange::Over);
         let changes = evicted
             .into_iter()

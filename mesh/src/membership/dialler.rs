@@ -564,6 +564,22 @@ impl Dialler {
         if self.table.forget_myself() {
             self.dial_again(core, now);
         }
+        // A node that starts has lost no peer, and many may start together.
+        let is_cut_off = core.neighbours.is_empty() && core.timers.get(&Timer::Revive).is_some();
+        if !is_cut_off {
+            return;
+        }
+        // Peers do not know the new addresses, so they cannot dial. No other node reacts to this
+        // event, so there is no random delay.
+        let targets = self.table.targets();
+        let targets = targets.map(|(target, _)| Candidate::Target(target.clone()));
+        let peers = self.table.peers().into_iter().map(Candidate::Peer);
+        let dials = targets.chain(peers).map(Timer::Dial);
+        for timer in dials.chain([Timer::Revive]) {
+            if core.timers.get(&timer).is_some() {
+                core.timers.bring_forward(timer, now);
+            }
+        }
     }
 
     /// A peer became reachable or unreachable: the next dial to an unreachable one comes soon.

@@ -46,8 +46,11 @@ pub struct Entry {
     pub version: u64,
     /// The run ID of the node when it wrote the entry.
     pub run: u64,
-    /// The node has left the network. The other fields do not count then.
+    /// The router has stopped, or the node has left the network. Only `permanent` counts then.
     pub left: bool,
+    /// The node has left the network, and does not return with the next start of its router. Older
+    /// releases never set it.
+    pub permanent: bool,
     /// Name.
     pub name: PeerName,
     /// Static public key.
@@ -62,6 +65,8 @@ pub struct Entry {
     pub vxlan_port: u16,
     /// UDP port for sleeve; 0 for none.
     pub sleeve_port: u16,
+    /// UDP port of the VXLAN device on its bridge; 0 for none.
+    pub kernel_port: u16,
     /// Observed address of its sleeve datagrams, if a NAT translates it.
     pub sleeve_seen: Option<SocketAddr>,
     /// Largest IP packet that it accepts from the overlay, in bytes.
@@ -284,11 +289,13 @@ fn body(entry: &Entry) -> proto::Entry {
     };
     proto::Entry {
         left: entry.left,
+        permanent: entry.permanent,
         name: entry.name.as_str().to_owned(),
         public_key: entry.public_key.to_vec(),
         addresses: entry.addresses.iter().map(Address::new).collect(),
         vxlan_port: entry.vxlan_port.into(),
         sleeve_port: entry.sleeve_port.into(),
+        kernel_port: entry.kernel_port.into(),
         sleeve_seen: entry.sleeve_seen.as_ref().map(Address::new),
         mtu: entry.mtu.into(),
         software: entry.software.clone(),
@@ -323,12 +330,14 @@ fn parse(stamp: Stamp, body: &proto::Entry) -> Result<Entry, EntryError> {
         version: stamp.version,
         run: stamp.run,
         left: body.left,
+        permanent: body.left && body.permanent,
         name: body.name.parse().map_err(HelloError::Name)?,
         public_key: array("public_key", &body.public_key)?,
         addresses: addresses(&body.addresses),
         interfaces: addresses(&body.interfaces),
         vxlan_port: port("vxlan_port", body.vxlan_port)?,
         sleeve_port: port("sleeve_port", body.sleeve_port)?,
+        kernel_port: port("kernel_port", body.kernel_port)?,
         sleeve_seen: body.sleeve_seen.as_ref().and_then(Address::read),
         mtu: port("mtu", body.mtu)?,
         software: printable(&body.software, MAX_VERSION_TEXT),

@@ -211,13 +211,19 @@ impl Exchange {
 
     /// Compares digests with a random neighbour.
     pub(crate) fn compare_digests(core: &mut Core, now: Duration) {
-        let chosen = core.rng.below(core.neighbours.len() as u64);
-        let chosen = usize::try_from(chosen).unwrap_or(0);
-        let chosen = core.neighbours.iter().nth(chosen);
-        if let Some((_, conn)) = chosen {
+        if let Some(conn) = random_neighbour(core) {
             core.send_digest(conn);
         }
         Self::schedule_digest(core, now);
+    }
+
+    /// Requests entries from a random neighbour.
+    pub(crate) fn inquire(core: &mut Core, ids: &[PeerId]) {
+        if let Some(conn) = random_neighbour(core) {
+            for part in ids.chunks(MAX_IDS) {
+                core.send(conn, &Message::Ask(part.to_vec()));
+            }
+        }
     }
 
     /// Compares the roster's digest with a neighbour's.
@@ -418,6 +424,12 @@ impl Exchange {
     pub(crate) fn has_news(&self) -> bool {
         !self.news.is_empty()
     }
+}
+
+fn random_neighbour(core: &mut Core) -> Option<ConnId> {
+    let chosen = core.rng.below(core.neighbours.len() as u64);
+    let chosen = usize::try_from(chosen).unwrap_or(0);
+    core.neighbours.iter().nth(chosen).map(|(_, conn)| conn)
 }
 
 #[cfg(test)]

@@ -128,6 +128,11 @@ pub enum Input {
     /// Leaves the network: announces it to all peers, closes all connections, accepts none and
     /// forgets the targets. [`Input::Connect`] rejoins.
     Leave,
+    /// The router stops: like [`Input::Leave`], but peers get no [`Output::Left`].
+    Stop,
+    /// Asks a neighbour for the entries of these nodes. Digests omit nodes that have left, so this
+    /// finds the [`Output::Left`] that this node has missed.
+    Inquire(Vec<PeerId>),
     /// The time of [`Mesh::poll_timeout`] has come.
     Timeout,
 }
@@ -194,6 +199,8 @@ pub enum Output {
         /// The name that [`Output::Reachable`] reported.
         name: PeerName,
     },
+    /// A node has left the network by [`Input::Leave`]. This node may never have met it.
+    Left(PeerId),
     /// A control connection with this peer was established.
     Connected {
         /// Identity.
@@ -268,7 +275,7 @@ impl Mesh {
             mesh.core.timers.set(Timer::Recall, at);
         }
         if mesh.core.config.away {
-            mesh.leave(now);
+            mesh.leave(true, now);
         }
         mesh
     }
@@ -339,7 +346,9 @@ impl Mesh {
             } => self
                 .transport
                 .send(&mut self.core, to, channel, payload, now),
-            Input::Leave => self.leave(now),
+            Input::Leave => self.leave(true, now),
+            Input::Stop => self.leave(false, now),
+            Input::Inquire(ids) => Exchange::inquire(&mut self.core, &ids),
             Input::Timeout => {}
         }
         self.handle_reachability(now);

@@ -47,12 +47,14 @@ impl OwnEntry {
             version: config.first_version,
             run: me.run,
             left: false,
+            permanent: false,
             name: me.name.clone(),
             public_key: me.public_key,
             addresses: Vec::new(),
             interfaces: Vec::new(),
             vxlan_port: me.vxlan_port,
             sleeve_port: me.sleeve_port,
+            kernel_port: config.kernel_port,
             sleeve_seen: None,
             mtu: me.mtu,
             software: me.version.clone(),
@@ -97,6 +99,7 @@ impl OwnEntry {
     ) -> Option<Entry> {
         let mut entry = self.draft.clone();
         (entry.version, entry.left) = (published.version, published.left);
+        entry.permanent = published.permanent;
         if entry == *published {
             return None;
         }

@@ -45,6 +45,8 @@ pub struct PeerView {
     pub since: Duration,
     /// Largest IP packet that it accepts from the overlay, in bytes.
     pub mtu: Option<u16>,
+    /// UDP port of the VXLAN device on its bridge; 0 for none.
+    pub kernel_port: u16,
     /// Round-trip time of the last ping on the control connection.
     pub rtt: Option<Duration>,
     /// The peer's software version.

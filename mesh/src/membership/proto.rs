@@ -74,6 +74,10 @@ pub(crate) struct Entry {
     pub(crate) blocks: Option<Vec<u8>>,
     #[prost(message, repeated, tag = "17")]
     pub(crate) interfaces: Vec<Address>,
+    #[prost(uint32, tag = "18")]
+    pub(crate) kernel_port: u32,
+    #[prost(bool, tag = "19")]
+    pub(crate) permanent: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

@@ -39,7 +39,7 @@ pub(crate) fn raise(
         None => ip.to_string(),
     };
     drop(known);
-    core.raise(kind, ip.to_string(), format!("{who}: {reason}"), now);
+    core.raise_refusal(kind, ip, &who, reason, now);
 }
 
 /// The other side accepted this node: ends the conditions about its address.

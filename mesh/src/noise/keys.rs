@@ -43,6 +43,10 @@ impl CipherChoice {
 /// Bit beside the ciphers in an offer and its answer: the sender accepts several frames in one
 /// datagram. Older releases ignore it.
 pub(crate) const AGGREGATES: u8 = 4;
+/// Likewise: the sender accepts lanes.
+pub(crate) const LANES: u8 = 8;
+/// All bits that are not ciphers.
+pub(crate) const FEATURES: u8 = AGGREGATES | LANES;
 
 /// A key for one direction.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
@@ -55,6 +59,9 @@ pub struct DirectionKey {
     /// Whether the receiver accepts several frames in one datagram.
     #[zeroize(skip)]
     pub aggregates: bool,
+    /// Whether the receiver accepts [lanes](wire::sleeve::Lane).
+    #[zeroize(skip)]
+    pub lanes: bool,
     /// The key.
     pub key: [u8; 32],
 }

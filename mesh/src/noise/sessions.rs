@@ -18,7 +18,7 @@ use snow::HandshakeState;
 use wire::PeerId;
 
 use super::cookie::{Addressee, Cookie, Gate};
-use super::keys::{AGGREGATES, CipherChoice, SessionKeys};
+use super::keys::{CipherChoice, FEATURES, SessionKeys};
 use super::random::Entropy;
 use super::secret::{Fingerprint, Psk, identity};
 use super::slots::Slots;
@@ -83,8 +83,8 @@ impl Sessions {
         let offered = ciphers
             .chain([CipherChoice::ChaCha20Poly1305])
             .fold(0, |set, cipher| set | cipher.bit());
-        let offered = if config.aggregates {
-            offered | AGGREGATES
+        let offered = if config.features {
+            offered | FEATURES
         } else {
             offered
         };

@@ -193,6 +193,9 @@ impl Addresses {
                 Err(RequestError::Allocate(error)) if may_change(&error) && now < waiting.until => {
                     self.waiting.push(waiting);
                 }
+                Err(RequestError::Allocate(error)) => {
+                    answers.push((waiting.ticket, Err(self.explained(error))));
+                }
                 allocated => answers.push((waiting.ticket, allocated.map(Answer::Address))),
             }
         }
@@ -219,6 +222,21 @@ impl Addresses {
     pub(super) const fn no_range(&self) -> AllocateError {
         let range = self.universe;
         AllocateError::Undecided { range }
+    }
+
+    /// Names `--ipam-init` if it keeps this node from starting a range.
+    pub(super) fn explained(&self, error: AllocateError) -> RequestError {
+        let (me, seeds) = (&self.config.me, &self.config.seeds);
+        match error {
+            AllocateError::Undecided { .. } if !seeds.is_empty() && !seeds.contains(me) => {
+                let seeds: Vec<_> = seeds.iter().map(PeerName::as_str).collect();
+                RequestError::NotSeed {
+                    me: me.clone(),
+                    seeds: seeds.join(","),
+                }
+            }
+            error => error.into(),
+        }
     }
 
     /// Starts a range if there is none to join.

@@ -390,3 +390,32 @@ fn idle_node_writes_nothing() {
     machine.confirm(Ok(()));
     assert_eq!(machine.writing, None);
 }
+
+#[test]
+fn node_that_is_no_seed_names_the_setting() {
+    let config = AddressConfig {
+        start: RangeStart::Never,
+        seeds: vec!["a.example.com".parse().unwrap(), "b".parse().unwrap()],
+        ..config()
+    };
+    let disk = Stored {
+        node: config.me.clone(),
+        ring: Ring::undecided(Universe::new(config.range).unwrap()),
+        agent: Vec::new(),
+        allocations: Vec::new(),
+        released: Vec::new(),
+    };
+    let mut machine = Machine::with(config, disk);
+    machine.settle();
+    machine.allocate(1);
+    machine.now += S(60);
+    machine.poll();
+    machine.settle();
+    let refusal = machine.addresses.view().refusal.unwrap();
+    assert!(
+        refusal.contains("--ipam-init seed=a.example.com,b does not name this node, a:"),
+        "{refusal}"
+    );
+    let answer = machine.answers[&Ticket(1)].as_ref();
+    assert_eq!(answer.unwrap_err().with_remedy(), refusal);
+}

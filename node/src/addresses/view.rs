@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ipam::{AgentView, Allocation, NodeBlock, Notice, Range, RangeId, Universe, Usage};
+use ipam::{
+    AgentView, AllocateError, Allocation, NodeBlock, Notice, Range, RangeId, Universe, Usage,
+};
 use wire::{PeerName, Trouble};
 
 use super::Addresses;
@@ -14,6 +16,8 @@ pub struct AddressView {
     pub universe: Universe,
     /// Why no address can be allocated, with the remedy.
     pub refusal: Option<String>,
+    /// The notice that says the same, if there is one.
+    pub refusal_notice: Option<Trouble>,
     /// This node's blocks, oldest first.
     pub blocks: Vec<NodeBlock>,
     /// The ranges that this node owns.
@@ -53,7 +57,7 @@ pub struct GossipCounters {
 impl Addresses {
     /// What operators have to know.
     pub fn notices(&self) -> Vec<Notice> {
-        let mut notices = self.agent.view().notices;
+        let mut notices = self.agent.notices();
         let unable = [
             (Trouble::IpamForeign, &self.foreign),
             (Trouble::IpamDisk, &self.failure),
@@ -73,27 +77,42 @@ impl Addresses {
         }
     }
 
-    pub(super) fn view(&self) -> AddressView {
+    /// The pool as it is now. It may be ahead of the disk.
+    pub fn view(&self) -> AddressView {
+        let mut allocations = self.agent.allocations();
+        for held in &mut allocations {
+            held.address = self.on_link(held.address);
+        }
+        AddressView {
+            allocations,
+            ..self.summary()
+        }
+    }
+
+    /// Like [`view`](Self::view), without the allocations.
+    pub fn summary(&self) -> AddressView {
         let agent = &self.agent;
         let unable = self.foreign.clone().or_else(|| self.failure.clone());
         let available = match self.proposed {
             Some(_) => Err(self.no_range()),
             None => agent.available(),
         };
-        let refusal = unable.or_else(|| available.err().map(Into::into));
-        let allocations = agent.allocations().into_iter();
+        let refusal_notice = match available {
+            _ if self.foreign.is_some() => Some(Trouble::IpamForeign),
+            _ if self.failure.is_some() => Some(Trouble::IpamDisk),
+            Err(AllocateError::OtherRange { .. }) => Some(Trouble::IpamRange),
+            Err(AllocateError::Unconfirmed { .. }) => Some(Trouble::IpamUnconfirmed),
+            _ => None,
+        };
+        let refusal = unable.or_else(|| available.err().map(|error| self.explained(error)));
         AddressView {
             universe: agent.ring().universe(),
             refusal: refusal.map(|error| error.with_remedy()),
+            refusal_notice,
             blocks: agent.blocks().to_vec(),
             owned: agent.plan().owned_by(agent.me()).iter().collect(),
             usage: agent.allocator().usage(),
-            allocations: allocations
-                .map(|Allocation { key, address }| Allocation {
-                    key,
-                    address: self.on_link(address),
-                })
-                .collect(),
+            allocations: Vec::new(),
             agent: agent.view(),
             waiting: self.waiting.len(),
             range: agent.range(),

@@ -14,6 +14,9 @@ use crate::manifest::ManifestError;
 use crate::ports::{Port, PortSet, Protocol};
 use crate::rules::{Block, Direction};
 
+/// Most `notNets` of a rule. Each is compared with all networks that the others leave.
+const MAX_EXCEPTIONS: usize = 1000;
+
 /// Matches connections by the other side's address and by the server's port.
 #[derive(Default)]
 pub(super) struct Rule {
@@ -276,6 +279,10 @@ fn pods(expression: &Expression) -> Vec<Peer> {
 fn blocks(fields: &mut Fields) -> Result<Vec<Peer>, ManifestError> {
     let written = fields.get("notNets");
     let except = networks(fields, "notNets")?;
+    if except.len() > MAX_EXCEPTIONS {
+        let remedy = format!("has more than {MAX_EXCEPTIONS} networks; deny them in a rule before");
+        return Err(ManifestError::new("notNets", &written, remedy));
+    }
     let mut networks = networks(fields, "nets")?;
     if networks.is_empty() && except.is_empty() {
         return Ok(Vec::new());

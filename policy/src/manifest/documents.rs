@@ -1,9 +1,13 @@
 //! Files with manifests, as people save them.
 
 use serde_json::Value;
-use serde_saphyr::Error;
+use serde_saphyr::budget::BudgetBreach;
+use serde_saphyr::{Error, budget, options};
 
-/// Text that is not YAML.
+/// Most bytes of text in a file, also with its aliases expanded.
+pub const MAX_TEXT: usize = 16 << 20;
+
+/// Text that is not YAML, or exceeds a limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}")]
 pub struct SyntaxError {
@@ -33,29 +37,94 @@ pub fn text(bytes: &[u8]) -> String {
 /// manifests.
 ///
 /// # Errors
-/// The text is neither.
+/// The text is neither, or exceeds a limit.
 pub fn documents(text: &str) -> Result<Vec<Value>, SyntaxError> {
-    let options = serde_saphyr::options! {
-        // "n" is a text.
-        strict_booleans: true,
-        budget: serde_saphyr::budget! {
-            max_documents: 1 << 20,
-            max_nodes: 1 << 22,
-            max_events: 1 << 23,
-        },
+    let documents = match yaml(text, false) {
+        Err(error)
+            if matches!(
+                cause(&error),
+                Error::Budget {
+                    breach: BudgetBreach::MergeKeys { .. },
+                    ..
+                }
+            ) =>
+        {
+            yaml(text, true).map_err(|error| (error, true))
+        }
+        documents => documents.map_err(|error| (error, false)),
     };
-    let documents = serde_saphyr::from_multiple_with_options(text, options).or_else(|error| {
-        let is_twice = matches!(error.without_snippet(), Error::DuplicateMappingKey { .. });
+    let documents = documents.or_else(|(error, has_merges)| {
+        let is_twice = matches!(error, Error::DuplicateMappingKey { .. });
         // YAML has no tabs before values, and no documents without a line between them.
         let json: Result<Vec<Value>, _> = serde_json::Deserializer::from_str(text)
             .into_iter()
             .collect();
         match json {
             Ok(documents) if !is_twice => Ok(documents),
-            _ => Err(syntax_error(text, error.without_snippet())),
+            _ => Err(syntax_error(text, &error, has_merges)),
         }
     });
     documents.map(objects)
+}
+
+/// Parses YAML within limits that bound time and memory. [`limits`] states them.
+fn yaml(text: &str, has_merges: bool) -> Result<Vec<Value>, Error> {
+    // The parser copies a value once for each merge key (`<<`) around it.
+    let (max_merge_keys, max_nodes, max_depth) = match has_merges {
+        true => (10_000, 50_000, 32),
+        false => (0, 2_000_000, 64),
+    };
+    let options = options! {
+        // "n" is a text.
+        strict_booleans: true,
+        with_snippet: false,
+        budget: budget! {
+            max_merge_keys: max_merge_keys,
+            max_nodes: max_nodes,
+            max_depth: max_depth,
+            max_events: usize::MAX,
+            max_total_scalar_bytes: MAX_TEXT,
+            // Each document costs as much as the anchors before it.
+            max_documents: 50_000,
+            max_anchors: 10_000,
+            enforce_alias_anchor_ratio: false,
+        },
+    };
+    serde_saphyr::from_multiple_with_options(text, options)
+}
+
+/// The limit that the error is about, if any.
+const fn limits(error: &Error, has_merges: bool) -> Option<&'static str> {
+    let breach = match error {
+        Error::Budget { breach, .. } => breach,
+        Error::AliasReplayLimitExceeded { .. } => return Some(ALIASES),
+        _ => return None,
+    };
+    Some(match breach {
+        BudgetBreach::Nodes { .. }
+        | BudgetBreach::Depth { .. }
+        | BudgetBreach::MergeKeys { .. }
+            if has_merges =>
+        {
+            "50,000 values, 32 levels and 10,000 merge keys in a file with merge keys (<<)"
+        }
+        BudgetBreach::Nodes { .. } => "2 million values",
+        BudgetBreach::Depth { .. } => "64 levels",
+        BudgetBreach::ScalarBytes { .. } => "16 MB of text",
+        BudgetBreach::Documents { .. } => "50,000 documents",
+        _ => ALIASES,
+    })
+}
+
+/// The parser's defaults, except for the number of anchors.
+const ALIASES: &str = "10,000 anchors, 50,000 aliases and 1 million values in them";
+
+/// The error without the aliases that lead to it.
+fn cause(mut error: &Error) -> &Error {
+    while let Error::AliasError { error: inner, .. } = error {
+        error = inner;
+    }
+    error
 }
 
 /// The objects among these documents, and those in lists.
@@ -89,8 +158,14 @@ pub(crate) fn objects(documents: Vec<Value>) -> Vec<Value> {
     objects
 }
 
-fn syntax_error(text: &str, error: &Error) -> SyntaxError {
+fn syntax_error(text: &str, error: &Error, has_merges: bool) -> SyntaxError {
     let line = error.location().map_or(1, |location| location.line());
+    if let Some(limits) = limits(cause(error), has_merges) {
+        let problem = format!(
+            "exceeds the limit of {limits}, with aliases expanded: split or simplify the file"
+        );
+        return SyntaxError { line, problem };
+    }
     let lines = text.lines();
     // The location of some errors is the line after.
     let near = (1..)

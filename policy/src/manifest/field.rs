@@ -222,9 +222,9 @@ impl<'a> Field<'a> {
         let text = self.value.as_str();
         if text.is_none() {
             self.refuse(match self.value {
-                Value::Array(_) | Value::Object(_) | Value::Null => "must be a text",
+                Value::Array(_) | Value::Object(_) | Value::Null => "must be a string",
                 Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-                    "must be a text: write it in quotes"
+                    "must be a string: write it in quotes"
                 }
             });
         }

@@ -1,5 +1,7 @@
 //! The names and labels that the API server accepts (k8s.io/apimachinery, `pkg/util/validation`).
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use super::Field;
 
 /// The most letters of a namespace, a label's value, and its name without the prefix.
@@ -7,15 +9,20 @@ const LABEL: usize = 63;
 /// The most letters of other names, and of the prefix of a label's name.
 const SUBDOMAIN: usize = 253;
 
-/// The name of an object. If it is invalid, still the one that is written.
+/// The name of an object. If it is invalid, still the one that is written. Each verdict repeats it,
+/// so the end of a very long one becomes a hash.
 pub(super) fn object(field: &Field<'_>) -> Option<String> {
-    let name = field.word()?;
+    let mut name = field.word()?;
     if field.value().is_string() && !is_subdomain(&name) {
         field.refuse(format!(
             "a name has up to {SUBDOMAIN} lower-case letters, digits, and dots and hyphens between \
              them{}",
             example(&name)
         ));
+    }
+    if name.len() > 4 * SUBDOMAIN {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&name);
+        name.replace_range(name.floor_char_boundary(LABEL).., &format!("…{hash:x}"));
     }
     Some(name)
 }

@@ -106,7 +106,7 @@ fn peer(namespace: &str, field: &Field<'_>) -> Peer {
         if field.problems() == before {
             field.refuse(
                 "must have a podSelector, a namespaceSelector or an ipBlock; namespaceSelector: {} \
-                 selects all pods, and a rule without this list matches everybody",
+                 selects all pods, and a rule without this list matches all peers",
             );
         }
         return Peer::Unknown;

@@ -524,3 +524,30 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn too_many_rules_or_exceptions_are_refused() {
+    let networks: Vec<_> = (0..1001_u32)
+        .map(|number| std::net::Ipv4Addr::from(number * 2))
+        .collect();
+    for (rules, limit) in [
+        (
+            vec![json!({"action": "Allow"}); 10_000],
+            "the limit is 10000",
+        ),
+        (
+            vec![json!({"action": "Allow", "destination": {"notNets": networks}})],
+            "more than 1000",
+        ),
+    ] {
+        let mut policy = parse(&api("types: [Egress]"));
+        policy[0]["spec"]["egress"] = rules.into();
+        let translation = translate(policy);
+        assert!(!translation.manifests.contains("to:"));
+        assert!(
+            matches!(&translation.notes[..], [note] if note.remedy.contains(limit)),
+            "{:?}",
+            translation.notes
+        );
+    }
+}

@@ -201,6 +201,53 @@ fn files_that_are_no_yaml_are_explained() {
     }
 }
 
+/// `count` anchors. Each has `value`, in which `$` is an alias of the one before.
+fn anchors(first: &str, value: &str, count: usize) -> String {
+    let line = |number: usize| {
+        let value = value.replace('$', &format!("*a{}", number - 1));
+        format!("a{number}: &a{number} {value}\n")
+    };
+    format!("a0: &a0 {first}\n") + &(1..count).map(line).collect::<String>()
+}
+
+#[test]
+fn files_beyond_a_limit_are_refused_briefly() {
+    let keys = |count| {
+        let keys: Vec<_> = (0..count).map(|number| format!("k{number}: 1")).collect();
+        format!("{{{}}}", keys.join(", "))
+    };
+    let merged = |depth: usize, count| "{<<: ".repeat(depth) + &keys(count) + &"}".repeat(depth);
+    for (text, limit) in [
+        (anchors("[x]", "[$]", 1000), "64 levels"),
+        (
+            anchors("[x]", "[$, $, $, $, $, $, $, $, $]", 10),
+            "1 million values",
+        ),
+        (anchors(&"x".repeat(200_000), "[$, $]", 10), "16 MB"),
+        (anchors("{x: 1}", "{<<: $}", 1000), "merge keys"),
+        (anchors("{x: 1}", "{<<: [$, $]}", 30), "merge keys"),
+        (anchors(&keys(5000), "{<<: $}", 60), "merge keys"),
+        (merged(60, 1), "merge keys"),
+        (merged(25, 100_000), "merge keys"),
+        ("- &a x\n".repeat(10_001), "10,000 anchors"),
+        ("---\n".repeat(50_001), "50,000 documents"),
+    ] {
+        let error = documents(&text).unwrap_err().to_string();
+        assert!(error.contains(limit) && error.len() < 200, "{error}");
+    }
+}
+
+#[test]
+fn anchors_and_merge_keys_are_expanded() {
+    let text = format!(
+        "a: &a {{x: 1, y: 1}}\nb: &b {{<<: *a, y: 2}}\nc: {{<<: *b, <<: {{z: 3}}}}\nd: [{}]",
+        "*a, ".repeat(200)
+    );
+    let document = documents(&text).unwrap().remove(0);
+    assert_eq!(document["c"], json!({"x": 1, "y": 2, "z": 3}));
+    assert_eq!(document["d"][199], document["a"]);
+}
+
 /// Mistakes that people make, and what helps.
 #[test]
 fn mistakes_have_a_remedy() {
@@ -346,5 +393,14 @@ fn what_the_api_server_accepts_means_the_same() {
         let (policy, problems) = read(written);
         assert!(problems.is_empty(), "{problems:?}");
         assert_eq!(policy, read(same).0);
+    }
+}
+
+#[test]
+fn very_long_names_become_short_and_stay_different() {
+    let of = |name: String| crate::name(&json!({"metadata": {"name": name}})).1.unwrap();
+    for letter in ["x", "ä", "🙂"] {
+        let [a, b] = ["a", "b"].map(|end| of(letter.repeat(200_000) + end));
+        assert!(a != b && a.len() < 100 && a.starts_with(letter), "{a}");
     }
 }

@@ -9,16 +9,17 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, ClusterView, Collected, ConnectRequest,
-    DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, NameStatus,
+    DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, NameStatus, Named,
     PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult, RemoveRequest, Removed, Status,
     Survey, SurveyRequest, Targets, TestReport, TestRequest, path,
 };
 
 use super::Api;
+use crate::driver::refusal::with_cause;
 use crate::http::json::{self, Body, ErrorResponse};
 
 /// The policies of a large cluster, in bytes.
-const MAX_POLICIES: usize = 16 << 20;
+const MAX_POLICIES: usize = policy::MAX_TEXT;
 
 type Answer<T> = Result<Json<T>, ErrorResponse>;
 
@@ -40,6 +41,7 @@ pub fn router(api: Arc<Api>, own_uid: u32, limit: Duration) -> Router {
         .route(path::TRY, try_policies)
         .route(path::SURVEY, post(survey))
         .route(path::CLUSTER, get(cluster))
+        .route(path::PODS, get(pods))
         .route(path::NAMES, get(names))
         .route(path::TEST, post(test));
     json::guard(routes, own_uid, limit).with_state(api)
@@ -50,7 +52,10 @@ async fn attach(
     Body(request): Body<AttachRequest>,
 ) -> Answer<Attachment> {
     check_ref(&request.container_id, &request.ifname)?;
-    Ok(Json(api.attach(request).await?))
+    match api.endpoints.attach(request).await {
+        Ok(attachment) => Ok(Json(attachment)),
+        Err(error) => Err(with_cause(&api.node, &api.conditions, error).await.into()),
+    }
 }
 
 async fn detach(
@@ -58,7 +63,7 @@ async fn detach(
     Body(request): Body<DetachRequest>,
 ) -> Answer<Detached> {
     check_ref(&request.container_id, &request.ifname)?;
-    Ok(Json(api.parts.endpoints.detach(request).await?))
+    Ok(Json(api.endpoints.detach(request).await?))
 }
 
 async fn attachment(
@@ -72,79 +77,90 @@ async fn attachment(
         )
     })?;
     check_ref(&attachment.container_id, &attachment.ifname)?;
-    Ok(Json(api.parts.endpoints.look_up(attachment).await?))
+    Ok(Json(api.endpoints.look_up(attachment).await?))
 }
 
 async fn gc(State(api): State<Arc<Api>>, Body(request): Body<GcRequest>) -> Answer<Collected> {
-    Ok(Json(api.parts.endpoints.collect(request).await?))
+    Ok(Json(api.endpoints.collect(request).await?))
 }
 
 async fn remove(
     State(api): State<Arc<Api>>,
     Body(request): Body<RemoveRequest>,
 ) -> Answer<Removed> {
-    Ok(Json(api.remove(request).await?))
+    Ok(Json(api.node.remove(request).await?))
 }
 
 async fn connect(
     State(api): State<Arc<Api>>,
     Body(request): Body<ConnectRequest>,
 ) -> Answer<Targets> {
-    Ok(Json(api.parts.targets.connect(request).await?))
+    Ok(Json(api.targets.connect(request).await?))
 }
 
 async fn forget(
     State(api): State<Arc<Api>>,
     Body(request): Body<ForgetRequest>,
 ) -> Answer<Targets> {
-    Ok(Json(api.parts.targets.forget(request).await?))
+    Ok(Json(api.targets.forget(request).await?))
 }
 
 async fn leave(State(api): State<Arc<Api>>) -> Answer<Left> {
-    Ok(Json(api.parts.targets.leave().await?))
+    Ok(Json(api.targets.leave().await?))
 }
 
 async fn why(
     State(api): State<Arc<Api>>,
     Body(question): Body<PolicyQuestion>,
 ) -> Answer<PolicyAnswer> {
-    Ok(Json(
-        api.parts
-            .enforcement
-            .why(question, &api.parts.settings)
-            .await?,
-    ))
+    let answer = api.enforcement.why(question, &api.settings, &api.services);
+    Ok(Json(answer.await?))
 }
 
 async fn denied(State(api): State<Arc<Api>>) -> Answer<DeniedConnections> {
-    Ok(Json(api.parts.enforcement.denied().await?))
+    Ok(Json(api.enforcement.denied().await?))
 }
 
 async fn try_policies(
     State(api): State<Arc<Api>>,
     Body(trial): Body<PolicyTrial, MAX_POLICIES>,
 ) -> Answer<PolicyTrialResult> {
-    Ok(Json(api.parts.enforcement.try_policies(trial).await?))
+    Ok(Json(api.enforcement.try_policies(trial).await?))
 }
 
 async fn test(State(api): State<Arc<Api>>, Body(request): Body<TestRequest>) -> Answer<TestReport> {
-    Ok(Json(api.parts.tests.ask(request).await?))
+    Ok(Json(api.tests.ask(request).await?))
 }
 
 async fn survey(State(api): State<Arc<Api>>, Body(request): Body<SurveyRequest>) -> Answer<Survey> {
-    Ok(Json(api.parts.surveys.ask(request).await?))
+    Ok(Json(api.surveys.ask(request).await?))
 }
 
 async fn cluster(State(api): State<Arc<Api>>) -> Answer<ClusterView> {
-    Ok(Json(api.parts.enforcement.cluster_view().await?))
+    Ok(Json(api.enforcement.cluster_view().await?))
+}
+
+#[derive(serde::Deserialize)]
+struct Name {
+    name: String,
+}
+
+async fn pods(
+    State(api): State<Arc<Api>>,
+    query: Result<Query<Name>, QueryRejection>,
+) -> Answer<Named> {
+    let invalid =
+        |error: QueryRejection| ApiError::bad_request(error.body_text(), "pass name in the query");
+    let Query(Name { name }) = query.map_err(invalid)?;
+    Ok(Json(api.enforcement.named(&name, &api.services).await))
 }
 
 async fn names(State(api): State<Arc<Api>>) -> Json<Vec<NameStatus>> {
-    Json(api.parts.names.directory().list())
+    Json(api.names.directory().list())
 }
 
 async fn status(State(api): State<Arc<Api>>) -> Answer<Status> {
-    Ok(Json(api.status().await?))
+    Ok(Json(api.reporter.status().await?))
 }
 
 /// Checks names that come from the container runtime. The router's own have a colon, which

@@ -21,9 +21,9 @@ use nix::libc::ENOBUFS;
 
 use super::router::RouterArgs;
 use super::{pods, print_error};
-use crate::io::capture::Capture;
+use crate::rules::capture::log::Capture;
 use crate::rules::capture::{CapturedPackets, of_one_family};
-use crate::state::clock::since_1970;
+use crate::shared::clock::since_1970;
 use output::Output;
 
 /// Maximum delay until Ctrl-C ends the capture.
@@ -34,7 +34,7 @@ const POD_CHECK: Duration = Duration::from_secs(1);
 /// Flags of `weft capture`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// A pod on this node as namespace/name, or its container ID or address
+    /// A pod on this node as namespace/name, or its container ID, address, workload, label or Service
     pod: String,
 
     /// Only packets from or to this TCP, UDP or SCTP port
@@ -45,7 +45,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "ADDRESS")]
     host: Option<IpAddr>,
 
-    /// End after this number of packets
+    /// Stop after this number of packets
     #[arg(short = 'c', long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     count: Option<u64>,
 

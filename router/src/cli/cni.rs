@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use hostnet::nft::Nft;
@@ -11,23 +12,32 @@ use nix::sys::signal::{SigSet, Signal};
 
 use super::print_error;
 use super::router::RouterArgs;
-use crate::host::forget_exceptions;
-use crate::install::{CONFLIST, CniDirs, Installer, PLUGIN};
-use crate::io::rules_keeper;
+use crate::host::{self, forget_exceptions};
+use crate::install::{CONFLIST, CniDirs, InstallError, Installer, PLUGIN};
 use crate::kernel_path::routes;
-use crate::settings::Settings;
-use crate::state::password;
+use crate::password;
+use crate::rules::keeper;
+use crate::settings::{self, Options, Settings};
+
+/// The flags that select the runtime's directories.
+#[derive(Debug, clap::Args)]
+pub(super) struct DirArgs {
+    /// Directory where the container runtime finds CNI plugins
+    /// [default: /opt/cni/bin, or that of /etc/weft/weft.toml]
+    #[arg(long, env = "WEFT_CNI_BIN_DIR", value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
+
+    /// Directory where the container runtime finds CNI configurations
+    /// [default: /etc/cni/net.d, or that of /etc/weft/weft.toml]
+    #[arg(long, env = "WEFT_CNI_CONF_DIR", value_name = "DIR")]
+    conf_dir: Option<PathBuf>,
+}
 
 /// Flags of both verbs.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Directory where the container runtime finds CNI plugins
-    #[arg(long, value_name = "DIR", default_value = "/opt/cni/bin")]
-    bin_dir: PathBuf,
-
-    /// Directory where the container runtime finds CNI configurations
-    #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
-    conf_dir: PathBuf,
+    #[command(flatten)]
+    dirs: DirArgs,
 
     #[command(flatten)]
     router: RouterArgs,
@@ -39,7 +49,7 @@ pub(super) struct InstallArgs {
     #[command(flatten)]
     args: Args,
 
-    /// Install only the plugin; the router writes the configuration
+    /// Install only weft-cni, and loopback if it is missing; the router writes the configuration
     #[arg(long)]
     plugin_only: bool,
 }
@@ -54,11 +64,11 @@ pub(super) struct UninstallArgs {
     #[arg(long)]
     force: bool,
 
-    /// The routers' bridge, whose packet rules are removed even if it is gone
+    /// The routers' bridge, whose nftables rules are removed even if it is gone
     #[arg(long, env = "WEFT_BRIDGE", value_name = "NAME", default_value = "weft")]
     bridge: String,
 
-    /// Also forget the cluster's password, which routers keep in this state directory
+    /// Also delete the cluster's password, which routers keep in this state directory
     #[arg(long, value_name = "DIR")]
     forget_password: Option<PathBuf>,
 
@@ -67,25 +77,42 @@ pub(super) struct UninstallArgs {
     wait: bool,
 }
 
-impl Args {
-    fn dirs(&self) -> CniDirs {
+impl DirArgs {
+    pub(super) fn resolve(&self) -> CniDirs {
+        // `weft run` reports an invalid file.
+        let settings = settings::load(Options::default(), None, "node").ok();
+        let default = settings
+            .and_then(|settings| settings.cni_dirs)
+            .unwrap_or_else(|| CniDirs {
+                bin: "/opt/cni/bin".into(),
+                conf: "/etc/cni/net.d".into(),
+            });
+        self.or(default)
+    }
+
+    pub(super) fn or(&self, default: CniDirs) -> CniDirs {
         CniDirs {
-            bin: self.bin_dir.clone(),
-            conf: self.conf_dir.clone(),
+            bin: self.bin_dir.clone().unwrap_or(default.bin),
+            conf: self.conf_dir.clone().unwrap_or(default.conf),
         }
     }
 }
 
 pub(super) fn install(args: &InstallArgs) -> ExitCode {
     let InstallArgs { args, plugin_only } = args;
-    let mut installer = Installer::new(args.dirs(), &args.router.socket());
+    let dirs = args.dirs.resolve();
+    let mut installer = Installer::new(dirs.clone(), &args.router.socket());
     let installed = match plugin_only {
         true => installer.install_plugin(),
-        false => installer.install(),
+        false => install_all(&mut installer),
     };
+    if let Some(reason) = installer.unusable_plugins() {
+        print_error(reason);
+        return ExitCode::FAILURE;
+    }
     match installed {
         Ok(true) => {
-            let (bin, conf) = (args.bin_dir.display(), args.conf_dir.display());
+            let (bin, conf) = (dirs.bin.display(), dirs.conf.display());
             match plugin_only {
                 true => println!("installed {PLUGIN} in {bin}"),
                 false => println!("installed {PLUGIN} in {bin} and {CONFLIST} in {conf}"),
@@ -100,6 +127,19 @@ pub(super) fn install(args: &InstallArgs) -> ExitCode {
     }
 }
 
+/// Waits for another program that may be writing the configuration.
+fn install_all(installer: &mut Installer) -> Result<bool, InstallError> {
+    let mut changed = installer.install()?;
+    while installer.is_waiting() {
+        std::thread::sleep(Duration::from_millis(100));
+        changed |= installer.install()?;
+    }
+    if let Err(error) = installer.check_precedence() {
+        print_error(format_args!("{:#}", anyhow::Error::from(error)));
+    }
+    Ok(changed)
+}
+
 pub(super) fn uninstall(args: &UninstallArgs) -> ExitCode {
     let mut end = SigSet::empty();
     end.add(Signal::SIGTERM);
@@ -111,7 +151,7 @@ pub(super) fn uninstall(args: &UninstallArgs) -> ExitCode {
     } else {
         Ok(())
     };
-    if let Err(error) = args.args.dirs().uninstall() {
+    if let Err(error) = args.args.dirs.resolve().uninstall() {
         return failed(error);
     }
     println!("removed");
@@ -133,7 +173,7 @@ pub(super) fn uninstall(args: &UninstallArgs) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Removes what routers have left in the kernel: bridges with their packet rules, routing rules and
+/// Removes what routers have left in the kernel: bridges with their nftables rules, routing rules and
 /// packet forwarding. A bridge stays if a running router uses it, or if it has pods, unless these
 /// are cut off by `force`. The rules of the bridge `expected` are removed even if it is gone.
 /// With the `settings` of one network, those of `--network` stay. Returns what to say about each
@@ -165,9 +205,9 @@ pub(super) fn clean_up(
             continue;
         }
         let name = &bridge.name;
-        let ports = links
-            .iter()
-            .filter(|port| port.master == Some(bridge.index));
+        let ports = links.iter().filter(|port| {
+            port.master == Some(bridge.index) && !host::devices::is_device(port, name)
+        });
         let ports: Vec<_> = ports.collect();
         let why = if ports.iter().any(|port| is_tap(port)) {
             Some("a router uses it: stop the router, and run this again")
@@ -223,11 +263,12 @@ fn delete(netlink: &mut Netlink, link: &Link) -> anyhow::Result<()> {
 
 /// Also disables the forwarding that needs them.
 fn remove_rules(bridge: &str) -> anyhow::Result<()> {
-    let removed = Nft::open().and_then(|mut nft| rules_keeper::withdraw(&mut nft, bridge));
-    removed.with_context(|| format!("delete the packet rules of the bridge {bridge}"))
+    host::put_back();
+    let removed = Nft::open().and_then(|mut nft| keeper::withdraw(&mut nft, bridge));
+    removed.with_context(|| format!("delete the nftables rules of the bridge {bridge}"))
 }
 
-fn failed(error: crate::install::InstallError) -> ExitCode {
+fn failed(error: InstallError) -> ExitCode {
     print_error(format_args!("{:#}", anyhow::Error::from(error)));
     ExitCode::FAILURE
 }

@@ -1,20 +1,22 @@
 //! `weft flows`: shows who talks to whom in the cluster.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use control::{
-    ClusterView, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, MissingNode, Survey,
-    SurveyRequest,
+    Client, ClusterView, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows, FlowsBy, MissingNode,
+    Survey, SurveyRequest,
 };
+use lab::table::{Align, Table};
 use serde::Serialize;
 use wire::PeerName;
 
 use super::router::RouterArgs;
-use super::status::{Format, follow};
+use super::status::{Format, follow, history, period};
 use super::{print_error, shown};
 
 /// Nodes need two looks at their connections for a rate.
@@ -30,16 +32,16 @@ const FEW_BYTES: u64 = 1000;
 /// Flags of `weft flows`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Only flows from or to these pods, workloads, namespaces, nodes or addresses, or parts of
-    /// their names
+    /// Only flows from or to these pods, workloads, labels (KEY=VALUE), Services, namespaces, nodes
+    /// or addresses, or parts of their names
     #[arg(value_name = "NAME")]
     about: Vec<String>,
 
-    /// Only flows from this pod, workload, namespace, node or address
+    /// Only flows from this pod, workload, label, Service, namespace, node or address
     #[arg(long, value_name = "NAME")]
     from: Option<String>,
 
-    /// Only flows to this pod, workload, namespace, node or address
+    /// Only flows to this pod, workload, label, Service, namespace, node or address
     #[arg(long, value_name = "NAME")]
     to: Option<String>,
 
@@ -51,9 +53,13 @@ pub(super) struct Args {
     #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<PeerName>,
 
-    /// Only flows that are denied or get no answer
+    /// Only flows that fail: denied, refused, stalled or without an answer
     #[arg(long)]
     failed: bool,
+
+    /// Only flows that fail, or have failed within this time, up to 1h
+    #[arg(long, value_name = "TIME", value_parser = history)]
+    since: Option<u64>,
 
     /// Show each pod by itself, not its workload
     #[arg(long)]
@@ -63,8 +69,8 @@ pub(super) struct Args {
     #[arg(long, conflicts_with = "pods")]
     namespaces: bool,
 
-    /// Most flows to show
-    #[arg(long, short = 'n', default_value_t = FlowQuery::MOST)]
+    /// Maximum number of flows to show
+    #[arg(long, short = 'n', default_value_t = FlowQuery::MOST, value_parser = limit)]
     limit: usize,
 
     /// Output format
@@ -75,8 +81,23 @@ pub(super) struct Args {
     #[arg(long)]
     watch: bool,
 
+    /// Print a line for each flow that is new or has a new verdict, until Ctrl-C
+    #[arg(long, conflicts_with = "watch")]
+    follow: bool,
+
     #[command(flatten)]
     router: RouterArgs,
+}
+
+/// Users of kubectl expect a namespace after `-n`.
+fn limit(text: &str) -> Result<usize, String> {
+    let advice = |_| {
+        format!(
+            "this is a number of flows. For a namespace, write: weft flows {}",
+            shown(text)
+        )
+    };
+    text.parse().map_err(advice)
 }
 
 pub(super) fn run(args: &Args) -> ExitCode {
@@ -84,7 +105,11 @@ pub(super) fn run(args: &Args) -> ExitCode {
         let page = || ask(args).unwrap_or_else(|error| format!("weft: {error}\n"));
         follow::refresh(REFRESH, page);
     }
-    match ask(args) {
+    match if args.follow {
+        follow_flows(args)
+    } else {
+        ask(args)
+    } {
         Ok(text) => {
             print!("{text}");
             ExitCode::SUCCESS
@@ -96,14 +121,66 @@ pub(super) fn run(args: &Args) -> ExitCode {
     }
 }
 
-/// Asks until all nodes know their rates, and formats the answer as the flags say.
-fn ask(args: &Args) -> Result<String, String> {
-    let request = SurveyRequest {
-        flows: Some(args.query()),
-        only_flows: true,
-        ..SurveyRequest::default()
-    };
-    let client = args.router.client();
+/// Prints what changes. Only fails at the start, because routers restart.
+fn follow_flows(args: &Args) -> Result<String, String> {
+    // The verdicts of each flow, and when they were last seen.
+    let mut known = BTreeMap::<[String; 2], (BTreeSet<String>, Instant)>::new();
+    let (mut survey, mut request, client) = (survey(args)?, args.request(), args.router.client());
+    request
+        .flows
+        .iter_mut()
+        .for_each(|query| query.since_secs = None);
+    loop {
+        let (mut seen, now) = (BTreeMap::new(), Instant::now());
+        for flow in &survey.flows.rows {
+            let verdict = match &flow.verdict {
+                FlowVerdict::Forwarded => "",
+                FlowVerdict::Unanswered { failure, .. } => failure.as_str(),
+                FlowVerdict::Denied { reason, .. } => reason,
+            };
+            let key = [flow.from.name.clone(), server(flow)];
+            if !known
+                .get(&key)
+                .is_some_and(|(all, _)| all.contains(verdict))
+            {
+                println!("{}", line(flow, args.output));
+            }
+            let (all, _) = seen.entry(key).or_insert((BTreeSet::new(), now));
+            all.insert(verdict.to_owned());
+        }
+        // A node may miss a survey.
+        known.retain(|_, (_, at)| now < *at + 5 * REFRESH);
+        known.extend(seen);
+        sleep(REFRESH);
+        match client.survey(&request) {
+            Ok(next) => survey = next,
+            Err(error) => print_error(error),
+        }
+    }
+}
+
+/// A flow with the time.
+fn line(flow: &Flow, format: Format) -> String {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        time: &'a str,
+        #[serde(flatten)]
+        flow: &'a Flow,
+    }
+    let time = &humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
+    match format {
+        Format::Text => {
+            let (from, result) = (shown(&flow.from.name), result(flow));
+            format!("{time}  {from}  {}  {}", server(flow), result.trim_start())
+        }
+        // Strings and numbers can always be written as JSON.
+        Format::Json => serde_json::to_string(&Line { time, flow }).unwrap_or_default(),
+    }
+}
+
+/// Asks until all nodes know their rates.
+fn survey(args: &Args) -> Result<Survey, String> {
+    let (request, client) = (args.request(), args.router.client());
     let look = || client.survey(&request).map_err(|error| error.to_string());
     let mut survey = look()?;
     for _ in 1..LOOKS {
@@ -116,10 +193,22 @@ fn ask(args: &Args) -> Result<String, String> {
     if survey.flows.total == 0 {
         // The flows of ended pods are still listed, so an unknown name is no error before.
         let cluster = client.cluster().map_err(|error| error.to_string())?;
-        args.check_names(&cluster)?;
+        args.check_names(&cluster, |name| is_named(&client, name))?;
     }
+    Ok(survey)
+}
+
+/// Whether a name stands for pods or a Service.
+fn is_named(client: &Client, name: &str) -> bool {
+    let named = client.named(name).unwrap_or_default();
+    named.service.is_some() || !named.pods.is_empty()
+}
+
+/// Formats the flows as the flags say.
+fn ask(args: &Args) -> Result<String, String> {
+    let survey = survey(args)?;
     match args.output {
-        Format::Text => Ok(Page(&survey).to_string()),
+        Format::Text => Ok(Page(&survey, args.query().failed).to_string()),
         Format::Json => {
             for missing in &survey.missing {
                 print_error(Missing(&missing.name, &missing.reason));
@@ -143,7 +232,11 @@ struct Json {
 impl Args {
     /// Finds names that nothing in the cluster has, so that a typing mistake is not taken for
     /// silence.
-    fn check_names(&self, cluster: &ClusterView) -> Result<(), String> {
+    fn check_names(
+        &self,
+        cluster: &ClusterView,
+        is_named: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
         let is_node = |name: &str| cluster.nodes.iter().any(|node| node == name);
         if let Some(node) = self.nodes.iter().find(|node| !is_node(node.as_str())) {
             return Err(format!(
@@ -162,14 +255,23 @@ impl Args {
             is_address
                 || cluster.nodes.iter().any(|node| node.contains(name))
                 || pods.any(|pod| pod.name.contains(name))
+                || is_named(name)
         };
         let mut names = self.about.iter().chain(&self.from).chain(&self.to);
         match names.find(|name| name.parse::<IpAddr>().is_err() && !is_known(name)) {
             Some(name) => Err(format!(
-                "no pod, workload, namespace or node is called {}: `weft flows` shows all flows",
+                "no pod, workload, label, Service, namespace or node is called {}: `weft flows` shows all flows",
                 shown(name)
             )),
             None => Ok(()),
+        }
+    }
+
+    fn request(&self) -> SurveyRequest {
+        SurveyRequest {
+            flows: Some(self.query()),
+            only_flows: true,
+            ..SurveyRequest::default()
         }
     }
 
@@ -180,19 +282,24 @@ impl Args {
             to: self.to.clone(),
             port: self.port,
             nodes: self.nodes.clone(),
-            failed: self.failed,
+            failed: self.failed || self.since.is_some(),
+            since_secs: self.since,
+            aliases: Default::default(),
             by: match (self.pods, self.namespaces) {
                 (true, _) => FlowsBy::Pod,
                 (_, true) => FlowsBy::Namespace,
                 _ => FlowsBy::Workload,
             },
-            limit: self.limit,
+            limit: match (self.follow, self.limit) {
+                (true, FlowQuery::MOST) => crate::survey::MOST_FLOWS,
+                (_, limit) => limit,
+            },
         }
     }
 }
 
-/// The flows as text.
-struct Page<'a>(&'a Survey);
+/// The flows as text, and whether only failed ones were asked for.
+struct Page<'a>(&'a Survey, bool);
 
 impl fmt::Display for Page<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -202,24 +309,18 @@ impl fmt::Display for Page<'_> {
             flows,
             ..
         } = self.0;
-        let ends = flows.rows.iter();
-        let ends: Vec<_> = ends
-            .map(|flow| [shown(&flow.from.name), server(flow)])
-            .collect();
-        let width = |column: usize, title: &str| {
-            let widths = ends.iter().map(|ends| ends[column].chars().count());
-            widths.chain([title.len()]).max().unwrap_or(0)
-        };
-        let [from, to] = [width(0, "FROM"), width(1, "TO")];
-        if !ends.is_empty() {
-            let titles = format!("{:>9}  {:>9}  CONNECTIONS", "SENT", "RECEIVED");
-            writeln!(f, "{:from$}  {:to$}  {titles}", "FROM", "TO")?;
+        let mut table = Table::new(&[Align::Left; 3]);
+        if !flows.rows.is_empty() {
+            let titles = format!("{:>9}  {:>9}  NEW CONNECTIONS", "SENT", "RECEIVED");
+            table.row(["FROM", "TO", &titles]);
         }
-        for (flow, [client, server]) in flows.rows.iter().zip(&ends) {
-            writeln!(f, "{client:from$}  {server:to$}  {}", result(flow))?;
+        for flow in &flows.rows {
+            table.row([shown(&flow.from.name), server(flow), result(flow)]);
         }
+        f.write_str(&table.render(0))?;
         let left_out = flows.total.saturating_sub(flows.rows.len() as u64);
-        match (ends.is_empty(), left_out) {
+        match (flows.rows.is_empty(), left_out) {
+            (true, _) if self.1 => writeln!(f, "no failed flows")?,
             (true, _) => writeln!(f, "no flows")?,
             (false, 0) => {}
             (false, more) => {
@@ -229,11 +330,8 @@ impl fmt::Display for Page<'_> {
         let failed = flows.rows.iter();
         let failed = failed.filter(|flow| flow.verdict != FlowVerdict::Forwarded);
         let hidden = flows.failed.saturating_sub(failed.count() as u64);
-        if hidden > 0 {
-            writeln!(
-                f,
-                "{hidden} of them are denied or get no answer: --failed shows them"
-            )?;
+        if hidden > 0 && !self.1 {
+            writeln!(f, "{hidden} of them fail: --failed shows them")?;
         }
         if let Some(problem) = &flows.problem {
             writeln!(f, "problem: {}", shown(problem))?;
@@ -245,10 +343,10 @@ impl fmt::Display for Page<'_> {
         match flows.measured_secs {
             Some(secs) => writeln!(
                 f,
-                "since {:.0} s, from {answered} of {all} nodes",
+                "averaged over {:.0} s; {answered} of {all} nodes answered",
                 secs.max(1.0)
             ),
-            None => writeln!(f, "without rates, from {answered} of {all} nodes"),
+            None => writeln!(f, "without rates; {answered} of {all} nodes answered"),
         }
     }
 }
@@ -289,27 +387,26 @@ fn result(flow: &Flow) -> String {
     let columns = format!("{sent:>9}  {received:>9}  {}", opened(flow.opened));
     let mut failure = match &flow.verdict {
         FlowVerdict::Forwarded => return columns,
-        FlowVerdict::Unanswered { for_secs } => format!("no answer for {for_secs} s"),
-        FlowVerdict::Denied { reason, .. } => shown(&denied(reason)),
+        FlowVerdict::Unanswered { failure, .. } if flow.ended_secs().is_some() => {
+            failure.as_str().to_owned()
+        }
+        FlowVerdict::Unanswered { for_secs, failure } => {
+            format!("{} for {for_secs} s", failure.as_str())
+        }
+        FlowVerdict::Denied { reason, .. } => shown(&match flow.verdict.policy() {
+            Some(policy) => format!("denied by {policy}"),
+            None => format!("denied: {reason}"),
+        }),
     };
     if flow.ipv6 {
         failure.push_str(", over IPv6");
     }
+    if let Some((ended, span)) = flow.ended_secs().zip(flow.span) {
+        failure += &format!(", {}", period(ended, span.secs()));
+    }
     match flow.sent.max(flow.received) < FEW_BYTES {
         true => failure,
         false => format!("{columns}  {failure}"),
-    }
-}
-
-/// Shortens a [`policy::Reason`] to the policy.
-fn denied(reason: &str) -> String {
-    let isolated = reason.strip_prefix("no rule of ");
-    let isolated = isolated.and_then(|rest| rest.strip_suffix(" allows it"));
-    let forbidden = reason.strip_suffix(" forbids it");
-    let forbidden = forbidden.and_then(|rest| Some(rest.split_once(" of ")?.1));
-    match isolated.or(forbidden) {
-        Some(policy) => format!("denied by {policy}"),
-        None => format!("denied: {reason}"),
     }
 }
 
@@ -363,6 +460,7 @@ mod tests {
             opened: 0.34,
             verdict,
             ipv6: false,
+            span: None,
         }
     }
 
@@ -376,10 +474,14 @@ mod tests {
             egress: None,
         };
         let denied = FlowVerdict::Denied {
-            reason: Reason::Isolated(vec![&policy]).to_string(),
+            reason: "any wording".to_owned(),
+            policy: Reason::Isolated(vec![&policy]).policies(),
             ago_secs: 3,
         };
-        let unanswered = FlowVerdict::Unanswered { for_secs: 12 };
+        let unanswered = FlowVerdict::Unanswered {
+            for_secs: 12,
+            failure: control::Failure::Filtered,
+        };
         let forwarded = || FlowVerdict::Forwarded;
         let survey = Survey {
             reports: vec![NodeReport::default(); 2],
@@ -414,7 +516,7 @@ mod tests {
             ..Survey::default()
         };
         let expected = "\
-FROM                    TO                         SENT   RECEIVED  CONNECTIONS
+FROM                    TO                         SENT   RECEIVED  NEW CONNECTIONS
 shop/worker             kafka/broker:9092      2.0 Gb/s    41 Mb/s  0.3/s
 shop/api                payments/db:5432      denied by NetworkPolicy payments/db-clients
 shop/web                shop/cart:8080         2.0 Gb/s    41 Mb/s  0.3/s  no answer for 12 s
@@ -422,15 +524,15 @@ shop/\\u{1b}[2J\\u{202e}  [2001:db8::1]:53/udp   2.0 Gb/s    41 Mb/s  0.3/s
 others                  others                 2.0 Gb/s    41 Mb/s  0.3/s
 shop/web                node-1 icmp            2.0 Gb/s    41 Mb/s  0.3/s
 and at least 3 more: name an end, or raise --limit
-2 of them are denied or get no answer: --failed shows them
+2 of them fail: --failed shows them
 no report from node-3: it is unreachable
-since 4 s, from 2 of 3 nodes
+averaged over 4 s; 2 of 3 nodes answered
 ";
-        let page = Page(&survey).to_string();
+        let page = Page(&survey, false).to_string();
         assert_eq!(page, expected, "\n{page}");
         assert_eq!(
-            Page(&Survey::default()).to_string(),
-            "no flows\nwithout rates, from 0 of 0 nodes\n"
+            Page(&Survey::default(), false).to_string(),
+            "no flows\nwithout rates; 0 of 0 nodes answered\n"
         );
     }
 
@@ -456,7 +558,7 @@ since 4 s, from 2 of 3 nodes
             let command = Args::augment_args(clap::Command::new("flows").no_binary_name(true));
             let args = Args::from_arg_matches(&command.get_matches_from(line.split(' ')));
             assert_eq!(
-                args.unwrap().check_names(&cluster).is_ok(),
+                args.unwrap().check_names(&cluster, |_| false).is_ok(),
                 is_known,
                 "{line}"
             );

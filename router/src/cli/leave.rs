@@ -22,7 +22,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
             println!("to rejoin, run weft connect ADDRESS");
             if left.kept > 0 {
                 println!(
-                    "to remove the node for good, stop its router and run weft rmpeer --forget \
+                    "to remove the node permanently, stop its router and run weft rmpeer --forget \
                     NAME on another node, which takes over the kept addresses"
                 );
             }

@@ -5,10 +5,10 @@
 
 /// Replaces the standard macros in all commands. Those panic if standard output cannot be written.
 macro_rules! println {
-    ($($text:tt)*) => { $crate::cli::write_output(format_args!("{}\n", format_args!($($text)*))) };
+    ($($text:tt)*) => { $crate::cli::terminal::write_output(format_args!("{}\n", format_args!($($text)*))) };
 }
 macro_rules! print {
-    ($($text:tt)*) => { $crate::cli::write_output(format_args!($($text)*)) };
+    ($($text:tt)*) => { $crate::cli::terminal::write_output(format_args!($($text)*)) };
 }
 
 mod capture;
@@ -26,16 +26,19 @@ mod rmpeer;
 mod router;
 mod run;
 mod status;
+mod terminal;
 mod test;
 mod ui;
 mod uninstall;
 
 use std::ffi::OsString;
-use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
+use control::shortened;
+use terminal::{print_error, shown};
 
 /// Exit status for an invalid command line or configuration (`EX_USAGE`).
 pub const EXIT_USAGE: u8 = 64;
@@ -52,7 +55,7 @@ struct Cli {
 enum Verb {
     /// Run the router of this node
     Run(Box<run::Args>),
-    /// Show this node, its peers and its addresses
+    /// Show the health of this node, its peers and its addresses; with --all, the problems of all nodes
     Status(status::Args),
     /// Connect to other nodes, now and after every restart
     Connect(connect::Args),
@@ -62,19 +65,19 @@ enum Verb {
     Leave(leave::Args),
     /// List the containers of this node and their addresses
     Ps(ps::Args),
-    /// Show who talks to whom in the cluster, and how much
+    /// Show the traffic flows in the cluster: who talks to whom, and how much
     Flows(flows::Args),
-    /// Write the packets of a pod for tcpdump and Wireshark
+    /// Capture the packets of a pod for tcpdump and Wireshark
     Capture(capture::Args),
     /// Explain network policies: why a connection is denied, and what a policy would change
     Policy(policy::Args),
-    /// Take over the addresses of a node that is gone for good
+    /// Take over the addresses of a node that is permanently gone
     Rmpeer(rmpeer::Args),
     /// Check that pods and nodes reach each other, between all nodes of the cluster
     Test(test::Args),
     /// Show the cluster in a browser: problems, traffic and policies
     Ui(ui::Args),
-    /// Find faults on this node and print what to do
+    /// Diagnose this node and print how to fix each fault
     Doctor(doctor::Args),
     /// Install the CNI plugin and its configuration
     InstallCni(cni::InstallArgs),
@@ -94,8 +97,17 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             // There is nowhere left to report a failure.
-            let _ = error.print();
-            if error.kind() == clap::error::ErrorKind::InvalidUtf8 {
+            let _ = match error.kind() {
+                // Help is printed whole.
+                ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+                    error.print()
+                }
+                _ => match error.to_string() {
+                    text if shortened(text.clone()) == text => error.print(),
+                    text => write!(io::stderr(), "{}", shortened(text)),
+                },
+            };
+            if error.kind() == ErrorKind::InvalidUtf8 {
                 check_variables();
             }
             return if error.use_stderr() {
@@ -112,7 +124,28 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     {
         print_error(format_args!("cannot restore SIGPIPE: {error}"));
     }
-    match cli.verb {
+    let asks_router = matches!(
+        cli.verb,
+        Verb::Status(_) | Verb::Ps(_) | Verb::Flows(_) | Verb::Policy(_) | Verb::Capture(_)
+    );
+    let status = run(cli.verb);
+    if asks_router && status == ExitCode::FAILURE && is_beside_lab() {
+        print_error("a lab is running. To ask its routers: weft lab exec node1 -- weft ...");
+    }
+    status
+}
+
+/// Whether this machine has a lab and no router, and this command is not in that lab.
+fn is_beside_lab() -> bool {
+    let lab = lab::state::LabState::load(lab::layout::Layout::DEFAULT_NAME);
+    let is_named = std::env::var_os("WEFT_SOCKET").is_some()
+        || std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--socket"));
+    let has_router = is_named || std::path::Path::new(control::DEFAULT_SOCKET).exists();
+    !has_router && lab.is_some_and(|lab| lab.is_up())
+}
+
+fn run(verb: Verb) -> ExitCode {
+    match verb {
         Verb::Run(args) => run::run(*args),
         Verb::Status(args) => status::run(&args),
         Verb::Connect(args) => connect::run(&args),
@@ -145,38 +178,4 @@ fn check_variables() {
             print_error(format_args!("{name} is not UTF-8: correct or unset it"));
         }
     }
-}
-
-/// Writes to standard output. If that fails, for example on a full disk, reports it and ends the
-/// process.
-fn write_output(text: std::fmt::Arguments<'_>) {
-    let mut out = io::stdout().lock();
-    if let Err(error) = out.write_fmt(text).and_then(|()| out.flush()) {
-        print_error(format_args!("cannot write the output: {error}"));
-        std::process::exit(1);
-    }
-}
-
-/// Prints an error to standard error.
-fn print_error(error: impl std::fmt::Display) {
-    // If this fails, the exit status still reports the error.
-    let _ = writeln!(io::stderr(), "weft: {error}");
-}
-
-/// Escapes what could change other parts of a terminal: control characters, and those that set the
-/// direction of text (Unicode Standard Annex 9).
-fn shown(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for char in text.chars() {
-        let sets_direction = matches!(
-            char,
-            '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
-        );
-        // Writing to a `String` does not fail.
-        let _ = match char.is_control() || sets_direction {
-            true => write!(out, "{}", char.escape_unicode()),
-            false => write!(out, "{char}"),
-        };
-    }
-    out
 }

@@ -2,30 +2,47 @@
 
 use std::net::IpAddr;
 
-use control::{Client, PodStatus, PodView};
+use control::{Client, PodStatus, PodView, first_few};
 
-use super::shown;
+use super::{print_error, shown};
 
 /// Length of the container IDs that `docker ps` shows.
 const SHORT_ID: usize = 12;
 
 /// The interfaces of a pod on this node. Users name it as `namespace/name`, or by its name or its
-/// container ID. An address means the interface that has it. If another node runs the pod, the
-/// error says to run `command` there.
+/// container ID. An address means the interface that has it. A workload, label or Service means its
+/// first pod here. If another node runs the pod, the error says to run `command` there.
 pub(super) fn find(client: &Client, text: &str, command: &str) -> Result<Vec<PodStatus>, String> {
     let status = client.status().map_err(|error| error.to_string())?;
-    if let Some(pod) = select(status.pods, text)? {
+    if let Some(pod) = select(status.pods.clone(), text)? {
         return Ok(pod);
     }
-    // An older router does not know the others.
-    let others = client.cluster().map(|cluster| cluster.pods);
-    Err(elsewhere(&others.unwrap_or_default(), text, command))
+    let named = client.named(text).map(|named| named.pods);
+    // An earlier release only lists the pods.
+    let named = named.unwrap_or_else(|_| {
+        let mut pods = client.cluster().map(|all| all.pods).unwrap_or_default();
+        pods.retain(|pod| is_named(text, &pod.name, &pod.addresses));
+        pods
+    });
+    let is_here = |pod: &&PodView| pod.node == status.node.name.as_str();
+    let Some(pod) = named.iter().find(is_here) else {
+        return Err(elsewhere(&named, text, command));
+    };
+    if named.iter().any(|other| other.name != pod.name) {
+        let all = first_few(
+            named
+                .iter()
+                .map(|pod| format!("{} on {}", pod.name, pod.node)),
+            5,
+        );
+        print_error(shown(&format!("taking {}, of {all}", pod.name)));
+    }
+    select(status.pods, &pod.name)?.ok_or_else(|| elsewhere(&[], text, command))
 }
 
-/// Why this node has no such pod.
-fn elsewhere(all: &[PodView], text: &str, command: &str) -> String {
-    let mut pods = all.iter();
-    match pods.find(|pod| is_named(text, &pod.name, &pod.addresses)) {
+/// Why this node has none of the pods that a text names.
+fn elsewhere(named: &[PodView], text: &str, command: &str) -> String {
+    match named.first() {
         Some(pod) => format!(
             "{} is on {}. Run this there: {command}",
             shown(&pod.name),
@@ -139,6 +156,6 @@ mod tests {
             let expected = "shop/web is on node2. Run this there: weft capture web --port 80";
             assert_eq!(error, expected);
         }
-        assert!(elsewhere(all, "db", "").contains("no pod \"db\""));
+        assert!(elsewhere(&[], "db", "").contains("no pod \"db\""));
     }
 }

@@ -2,22 +2,24 @@
 
 use std::borrow::Cow;
 use std::fmt::Display;
-use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Subcommand;
 use control::{
-    ClientError, DeniedConnections, ErrorCode, PolicyAnswer, PolicyChange, PolicyQuestion,
-    PolicyTrial, PolicyTrialResult,
+    Client, ClientError, DeniedConnections, ErrorCode, PolicyAnswer, PolicyChange, PolicyQuestion,
+    PolicyTrial, PolicyTrialResult, SurveyRequest,
 };
+use policy::MAX_TEXT;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::print_error;
 use super::router::RouterArgs;
-use crate::status::conditions::unix_now;
+use crate::conditions::unix_now;
+use crate::flows::without_port;
+use crate::state::named_file;
 
 /// Flags of `weft policy`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +32,7 @@ pub(super) struct Args {
 enum Verb {
     /// Say whether a connection is allowed, and which policy decides
     Why(WhyArgs),
-    /// List the last connections that policies have denied on this node
+    /// List the last connections that policies have denied on this node, or on all
     Denied(DeniedArgs),
     /// Show what policies would change, without applying them
     Try(TryArgs),
@@ -40,18 +42,22 @@ enum Verb {
 
 #[derive(Debug, clap::Args)]
 struct WhyArgs {
-    /// Who opens the connection: a pod as namespace/name, a node, or an address
+    /// The client: a pod or workload as namespace/name, a label as KEY=VALUE, a Service, a node, or
+    /// an address
     from: String,
-    /// Who receives it
+    /// The server, in the same form
     to: String,
-    /// The receiver's port: 80, udp/53, icmp, or its name
-    port: String,
+    /// The server's port: 80, udp/53, icmp, or its name. It may also follow the server: db:80
+    port: Option<String>,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
 struct DeniedArgs {
+    /// Ask all nodes
+    #[arg(long)]
+    all: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -86,8 +92,14 @@ pub(super) fn run(args: &Args) -> ExitCode {
         Verb::Why(args) => why(args),
         Verb::Import(args) => import(&args.file),
         Verb::Denied(args) => {
-            let denied = args.output.router.client().denied();
-            args.output.print(denied, show_denied, |_| true)
+            let client = args.output.router.client();
+            let denied = if args.all {
+                denied_anywhere(&client)
+            } else {
+                client.denied()
+            };
+            args.output
+                .print(denied, |denied| show_denied(denied, args.all), |_| true)
         }
         Verb::Try(args) => {
             let Some(manifests) = read(&args.file) else {
@@ -112,6 +124,30 @@ pub(super) fn run(args: &Args) -> ExitCode {
     }
 }
 
+/// The latest denials of all nodes.
+fn denied_anywhere(client: &Client) -> Result<DeniedConnections, ClientError> {
+    let survey = client.survey(&SurveyRequest::default())?;
+    for node in &survey.missing {
+        print_error(format_args!(
+            "no report from {}: {}",
+            node.name, node.reason
+        ));
+    }
+    for report in survey.reports.iter().filter(|report| report.is_cut) {
+        let node = super::shown(&report.node);
+        print_error(format_args!(
+            "{node} may have more: run weft policy denied there"
+        ));
+    }
+    let denied = survey.reports.into_iter().flat_map(|report| report.denied);
+    let mut connections: Vec<_> = denied.collect();
+    connections.sort_by_key(|denied| denied.last);
+    for denied in &mut connections {
+        denied.last = unix_now().saturating_sub(denied.last);
+    }
+    Ok(DeniedConnections { connections })
+}
+
 /// Prints what can be translated. Fails if something cannot.
 fn import(file: &Path) -> ExitCode {
     let Some(text) = read(file) else {
@@ -131,7 +167,7 @@ fn import(file: &Path) -> ExitCode {
     let translation = policy::calico::translate(documents);
     print!("{}", translation.manifests);
     for note in &translation.notes {
-        print_error(note);
+        print_error(control::shortened(note.to_string()));
     }
     match translation.notes.is_empty() {
         true => ExitCode::SUCCESS,
@@ -140,10 +176,20 @@ fn import(file: &Path) -> ExitCode {
 }
 
 fn why(args: &WhyArgs) -> ExitCode {
+    // As `weft flows` prints it.
+    let joined = args
+        .to
+        .rsplit_once(':')
+        .filter(|_| without_port(&args.to).is_some());
+    let apart = args.port.as_deref().map(|port| (&args.to[..], port));
+    let Some((to, port)) = apart.or(joined) else {
+        print_error("the server's port is missing: weft policy why FROM TO PORT");
+        return ExitCode::from(2);
+    };
     let question = PolicyQuestion {
         from: args.from.clone(),
-        to: args.to.clone(),
-        port: args.port.clone(),
+        to: to.trim_matches(['[', ']']).to_owned(),
+        port: port.to_owned(),
     };
     let answer = args.output.router.client().why(&question);
     // The other family is only there if its verdict differs.
@@ -183,17 +229,30 @@ impl OutputArgs {
 
 /// Reads a file, or standard input. Reports a failure.
 fn read(file: &Path) -> Option<String> {
-    let mut bytes = Vec::new();
     let read = match file == Path::new("-") {
-        true => io::stdin().read_to_end(&mut bytes).map(drop),
-        false => fs::read(file).map(|content| bytes = content),
+        true => read_input(),
+        false => named_file::bytes(file, MAX_TEXT).map(|bytes| policy::text(&bytes)),
     };
     match read {
-        Ok(()) => Some(policy::text(&bytes)),
+        Ok(text) => Some(text),
         Err(error) => {
             print_error(format_args!("cannot read {}: {error}", shown(file)));
             None
         }
+    }
+}
+
+/// Reads standard input. It has no time limit, because somebody may be typing.
+fn read_input() -> io::Result<String> {
+    let mut bytes = Vec::new();
+    match io::stdin()
+        .take(MAX_TEXT as u64 + 1)
+        .read_to_end(&mut bytes)?
+    {
+        ..=MAX_TEXT => Ok(policy::text(&bytes)),
+        _ => Err(io::Error::other(format!(
+            "it has more than {MAX_TEXT} bytes: pass fewer policies"
+        ))),
     }
 }
 
@@ -205,12 +264,18 @@ fn shown(file: &Path) -> Cow<'_, str> {
     }
 }
 
+fn end(end: &control::PolicyEnd) -> String {
+    super::shown(&end.to_string())
+}
+
 fn show_answer(answer: &PolicyAnswer) -> String {
     let connection = &answer.connection;
     let verdict = if answer.allowed { "allowed" } else { "denied" };
     let mut text = format!(
         "{verdict}: {} to {}, {}\n",
-        connection.client, connection.server, connection.port
+        end(&connection.client),
+        end(&connection.server),
+        connection.port
     );
     for (side, decision) in [("leaving", &answer.egress), ("entering", &answer.ingress)] {
         if let Some(decision) = decision {
@@ -237,9 +302,17 @@ fn show_answer(answer: &PolicyAnswer) -> String {
     text
 }
 
-fn show_denied(denied: &DeniedConnections) -> String {
-    if denied.connections.is_empty() {
-        return "no connection was denied since the router started\n".to_owned();
+fn show_denied(denied: &DeniedConnections, of_all: bool) -> String {
+    match (&denied.connections[..], of_all) {
+        ([], true) => {
+            return "no node has denied a connection since its router started\n".to_owned();
+        }
+        ([], false) => {
+            return "this node has denied no connection since its router started. To ask all nodes: \
+                weft policy denied --all\n"
+                .to_owned();
+        }
+        _ => {}
     }
     let now = unix_now();
     let lines = denied.connections.iter().map(|denied| {
@@ -250,9 +323,14 @@ fn show_denied(denied: &DeniedConnections) -> String {
         } else {
             "denied"
         };
+        let now = match denied.is_allowed_now {
+            true => ". The policies have changed since, or the pods",
+            false => "",
+        };
+        let [client, server] = [&connection.client, &connection.server].map(end);
         format!(
-            "{age} s ago, {} packets: {} to {}, {}\n  {verdict}: {}\n",
-            denied.count, connection.client, connection.server, connection.port, denied.reason
+            "{age} s ago, {} packets: {client} to {server}, {}\n  {verdict}: {}{now}\n",
+            denied.count, connection.port, denied.reason
         )
     });
     lines.collect()

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use control::{BRIDGE_HOLDER, Status};
 use ipnet::IpNet;
+use lab::table::{Align, Table};
 
 use super::router::RouterArgs;
 use super::{pods, print_error, shown};
@@ -60,20 +61,18 @@ fn table(status: &Status) -> String {
         Some(net) => format!("{address}/{}", net.prefix_len()),
         None => address.to_string(),
     };
-    let row = |cells: [&str; 6]| {
-        let [container, interface, mac, address, node_interface, pod] = cells;
-        format!(
-            "{container:<64}  {interface:<15}  {mac:<17}  {address:<width$}  {node_interface:<14}  {pod}\n"
-        )
-    };
-    let mut text = row([
+    // The titles give the columns their widths, whichever pods there are.
+    let mut table = Table::new(&[Align::Left; 6]);
+    let titles = [
         "CONTAINER",
         "INTERFACE",
         "MAC",
         "ADDRESS",
         "NODE-INTERFACE",
         "POD",
-    ]);
+    ];
+    let titles = titles.into_iter().zip([64, 15, 17, width, 0, 0]);
+    table.row(titles.map(|(title, width)| format!("{title:width$}")));
     for held in &status.ipam.allocations {
         let mac = held.mac.map(|mac| mac.to_string());
         let pod = pods.get(&(&held.container_id, &held.ifname));
@@ -92,8 +91,8 @@ fn table(status: &Status) -> String {
             .filter(|own| held.address.addr().is_ipv4() && own.is_ipv6());
         let counterparts = counterparts.map(|own| format!("{own}/{}", 128 - host_bits));
         for address in [held.address.to_string()].into_iter().chain(counterparts) {
-            text += &row([
-                &held.container_id,
+            table.row([
+                held.container_id.as_str(),
                 &held.ifname,
                 mac.as_deref().unwrap_or("-"),
                 &address,
@@ -114,8 +113,8 @@ fn table(status: &Status) -> String {
     {
         let mac = pod.mac.map(|mac| mac.to_string());
         for address in &pod.addresses {
-            text += &row([
-                &pod.container_id,
+            table.row([
+                pod.container_id.as_str(),
                 &pod.ifname,
                 mac.as_deref().unwrap_or("-"),
                 &shown_address(address),
@@ -126,5 +125,5 @@ fn table(status: &Status) -> String {
             ]);
         }
     }
-    text
+    table.render(0)
 }

@@ -17,16 +17,45 @@ pub(super) struct RouterArgs {
 
     /// The router's network, if this host has several
     #[arg(long, env = "WEFT_NETWORK", value_name = "NAME", default_value_t)]
-    network: Network,
+    pub(super) network: Network,
 }
 
 impl RouterArgs {
     /// A client for the router. [`DEADLINE`] applies to each request.
     pub(super) fn client(&self) -> Client {
-        Client::new(self.socket(), DEADLINE)
+        Client::new(self.socket(), DEADLINE).patient()
+    }
+
+    /// The network that is named, or else the one in whose directory the socket is.
+    pub(super) fn implied_network(&self) -> Network {
+        let of_socket = || {
+            let unit = self.socket.as_ref()?.parent()?.file_name()?.to_str()?;
+            unit.strip_prefix("weft@")?.parse().ok()
+        };
+        let of_socket = of_socket().filter(|_| self.network.is_default());
+        of_socket.unwrap_or_else(|| self.network.clone())
     }
 
     pub(super) fn socket(&self) -> PathBuf {
         self.socket.clone().unwrap_or_else(|| self.network.socket())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn socket_implies_the_network_unless_one_is_named() {
+        for (socket, network, implied) in [
+            ("/run/weft@shop/weft.sock", "weft", "shop"),
+            ("/var/run/weft@shop/weft.sock", "blog", "blog"),
+            ("/run/weft/weft.sock", "weft", "weft"),
+            ("weft.sock", "shop", "shop"),
+        ] {
+            let (socket, network) = (Some(socket.into()), network.parse().unwrap());
+            let args = RouterArgs { socket, network };
+            assert_eq!(args.implied_network().as_str(), implied);
+        }
     }
 }

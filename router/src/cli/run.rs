@@ -8,9 +8,9 @@ use tracing_subscriber::EnvFilter;
 use zeroize::Zeroizing;
 
 use super::{EXIT_USAGE, print_error};
-use crate::daemon::{self, CRASHED, Failure, LastError, RESTARTS, Role, Stop};
+use crate::daemon::{self, CRASHED, Failure, LastError, Origin, RESTARTS, Role, Stop};
+use crate::password::{self, PasswordError, Passwords};
 use crate::settings::{self, Options, Settings};
-use crate::state::password::{self, PasswordError, Passwords};
 
 /// Flags of `weft run`. Those of [`Options`] can also be set in the environment and the
 /// configuration file.
@@ -24,6 +24,10 @@ pub(super) struct Args {
     /// Check the settings, print them as a configuration file, and exit
     #[arg(long)]
     check: bool,
+
+    /// Take over from a router that uses the same state directory, without losing packets
+    #[arg(long, overrides_with = "replace")]
+    replace: bool,
 
     /// Exit at the end of standard input, which comes when the parent process dies
     #[arg(long, hide = true)]
@@ -42,18 +46,24 @@ pub(super) fn run(args: Args) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let origin = match Origin::of_reload() {
+        Ok(origin) => origin,
+        Err(error) => {
+            print_error(format_args!("{error:#}"));
+            return ExitCode::FAILURE;
+        }
+    };
     let host_name = nix::unistd::gethostname().unwrap_or_default();
     let host_name = host_name.to_string_lossy();
-    let config = args
-        .config
-        .as_deref()
-        .filter(|path| !path.as_os_str().is_empty());
+    let (before, failure) = origin.failed_reload().unzip();
+    let config = before.or(args.config);
+    let config = config.filter(|path| !path.as_os_str().is_empty());
     let load = match args.check {
         true => settings::load,
         false => settings::load_or_last,
     };
-    let node = settings::kubernetes_node(&args.options, &host_name).map(str::to_owned);
-    let settings = match load(args.options, config, &host_name) {
+    let mut node = settings::kubernetes_node(&args.options, &host_name).map(str::to_owned);
+    let mut settings = match load(args.options, config.as_deref(), &host_name) {
         Ok(settings) => settings,
         Err(error) => {
             if let Some(node) = node.filter(|_| !args.check) {
@@ -63,6 +73,10 @@ pub(super) fn run(args: Args) -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
+    if let Some(error) = failure {
+        let what = "a reload has failed, and the executable before it runs again";
+        settings.refused = Some(format!("{what}: {error}"));
+    }
     let password = password.map(|text| Zeroizing::new(text.to_string_lossy().into_owned()));
     if password.is_some() && settings.password_file.is_some() {
         print_error(PasswordError::Twice);
@@ -76,7 +90,7 @@ pub(super) fn run(args: Args) -> ExitCode {
     }
     start_log(&settings);
     if let Some(error) = &settings.refused {
-        tracing::error!(error, "going on with the settings of the last start");
+        tracing::error!(error, "continuing with the settings of the last start");
     }
     for warning in misspelt {
         tracing::warn!("{warning}");
@@ -84,10 +98,19 @@ pub(super) fn run(args: Args) -> ExitCode {
     let stop = Stop {
         with_stdin: args.exit_with_stdin,
     };
+    let supervise = || {
+        let origin = match args.replace {
+            true => origin.or_replace(&settings)?,
+            false => origin,
+        };
+        // The Node keeps its network.
+        node.take_if(|_| origin.has_fallback());
+        daemon::supervise(origin, password.clone(), &settings)
+    };
     // Whoever holds standard input open supervises the router.
-    let (last, crash) = match (!stop.with_stdin).then(daemon::supervise).transpose() {
+    let (last, supervised) = match (!stop.with_stdin).then(supervise).transpose() {
         Ok(None) => (None, None),
-        Ok(Some(Role::Router(last, crash))) => (Some(last), crash),
+        Ok(Some(Role::Router(last, supervised))) => (Some(last), Some(supervised)),
         Ok(Some(Role::Supervisor(status))) => return status,
         Err(error) => {
             print_error(format_args!("{error:#}"));
@@ -97,7 +120,7 @@ pub(super) fn run(args: Args) -> ExitCode {
     if let Some(Err(error)) = last.as_ref().map(LastError::keep_panics) {
         tracing::warn!(%error, "cannot keep the text of panics");
     }
-    let (error, status) = match daemon::run(settings, password, stop, crash) {
+    let (error, status) = match daemon::run(settings, password, stop, supervised) {
         Ok(()) => return ExitCode::SUCCESS,
         Err(Failure::Start(error)) => {
             if let Some(node) = node {

@@ -15,11 +15,13 @@ use clap::ValueEnum;
 use control::{
     IpamStatus, OverlayStatus, PeerStatus, SessionStatus, Status, SurveyRequest, TrackedConnections,
 };
+use lab::table::{Align, Table};
 
 use super::print_error;
 use super::router::RouterArgs;
+use super::terminal::{has_colour, write_page};
 
-use crate::state::clock::since_1970;
+use crate::shared::clock::since_1970;
 
 /// Flags of `weft status`.
 #[derive(Debug, clap::Args)]
@@ -42,6 +44,10 @@ pub(super) struct Args {
     /// Show the problems of all nodes, each once, with cause and remedy
     #[arg(long, conflicts_with_all = ["part", "verbose", "wait"])]
     all: bool,
+
+    /// With --all: also show the problems that have ended within this time, up to 1h
+    #[arg(long, value_name = "TIME", requires = "all", value_parser = history)]
+    since: Option<u64>,
 
     /// Wait until the node is ready, but at most this long (60s without a value)
     #[arg(
@@ -71,7 +77,7 @@ enum Part {
     Targets,
     /// The address pool: owners, and addresses in use, free, quarantined and requested
     Ipam,
-    /// The names of the containers of all nodes, with their addresses
+    /// The DNS records of the containers of all nodes
     Names,
 }
 
@@ -87,6 +93,23 @@ fn time(text: &str) -> Result<Duration, &'static str> {
     humantime::parse_duration(text).map_err(|_| "write a time such as 60s")
 }
 
+/// A time that nodes remember, in seconds.
+pub(super) fn history(text: &str) -> Result<u64, &'static str> {
+    match time(text)?.as_secs() {
+        secs @ ..=SurveyRequest::HISTORY => Ok(secs),
+        _ => Err("nodes remember one hour: write 1h or less"),
+    }
+}
+
+/// When something took place that has ended.
+pub(super) fn period(ended_secs: u64, for_secs: u64) -> String {
+    format!(
+        "from {} to {} ago",
+        span(ended_secs + for_secs),
+        span(ended_secs)
+    )
+}
+
 pub(super) fn run(args: &Args) -> ExitCode {
     if args.watch {
         follow::refresh(follow::EACH_SECOND, || {
@@ -99,7 +122,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
     };
     match text {
         Ok(text) => {
-            print!("{text}");
+            write_page(&text);
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -113,8 +136,12 @@ pub(super) fn run(args: &Args) -> ExitCode {
 fn now(args: &Args) -> Result<String, String> {
     let client = args.router.client();
     if args.all {
-        let survey = client.survey(&SurveyRequest::default());
-        return cluster::show(&survey.map_err(|error| error.to_string())?, args.output);
+        let survey = client.survey(&SurveyRequest {
+            since_secs: args.since,
+            ..SurveyRequest::default()
+        });
+        let survey = survey.map_err(|error| error.to_string())?;
+        return cluster::show(&survey, args.since, args.output);
     }
     let status = client.status().map_err(|error| error.to_string())?;
     show(&status, args)
@@ -131,7 +158,7 @@ fn show(status: &Status, args: &Args) -> Result<String, String> {
         return names::show(&names, args.output);
     }
     match args.output {
-        Format::Text => Ok(page(status, args.part, args.verbose, summary::has_colour())),
+        Format::Text => Ok(page(status, args.part, args.verbose, has_colour())),
         Format::Json => json(status, args.part)
             .map(|json| json + "\n")
             .map_err(|error| format!("cannot write the status as JSON: {error}")),
@@ -252,7 +279,7 @@ fn write_details(out: &mut String, status: &Status, now: u64) -> fmt::Result {
     }
     if let Some(tracked) = status.tracked {
         let TrackedConnections { used, limit } = tracked;
-        writeln!(out, "tracked    {used} connections of {limit} at most")?;
+        writeln!(out, "conntrack  {used} entries of {limit} at most")?;
     }
     write_flooding(out, &status.counters)?;
     write_network(out, status)?;
@@ -347,17 +374,8 @@ fn write_pool(out: &mut String, ipam: &IpamStatus) -> fmt::Result {
         ipam.used, ipam.free
     )?;
     if !ipam.owned.is_empty() {
-        let owned: Vec<_> = ipam
-            .owned
-            .iter()
-            .take(4)
-            .map(|owned| owned.range.as_str())
-            .collect();
-        let more = match ipam.owned.len() - owned.len() {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        writeln!(out, "           owns {}{more}", owned.join(", "))?;
+        let owned = ipam.owned.iter().map(|owned| &owned.range);
+        writeln!(out, "           owns {}", control::first_few(owned, 4))?;
     }
     match &ipam.blocks[..] {
         [] => Ok(()),
@@ -442,20 +460,9 @@ fn via(peer: &PeerStatus, sessions: &[SessionStatus]) -> String {
 }
 
 fn write_table<const N: usize>(out: &mut String, rows: &[[String; N]]) -> fmt::Result {
-    let mut widths = [0; N];
-    for row in rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count());
-        }
-    }
-    for row in rows {
-        let mut line = String::new();
-        for (width, cell) in widths.iter().zip(row) {
-            write!(line, "{cell:width$}  ")?;
-        }
-        writeln!(out, "{}", line.trim_end())?;
-    }
-    Ok(())
+    let mut table = Table::new(&[Align::Left; N]);
+    rows.iter().for_each(|row| table.row(row));
+    out.write_str(&table.render(0))
 }
 
 /// Formats a duration in its two largest units.
@@ -533,7 +540,7 @@ addresses  10.32.0.0/12, ready
            owns 10.32.0.0-10.39.255.255
 macs       1 on this node, 1 elsewhere
 policies   3 network policies enforced
-tracked    1200 connections of 262144 at most
+conntrack  1200 entries of 262144 at most
 flooding   7 frames to all, 3 of multicast to listeners
            addresses asked of their owners 5, of this node 0, of all 1
 network    1 target, discovery on, 1 control connections of 200 at most

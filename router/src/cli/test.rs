@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use control::{TestCheck, TestReport, TestRequest, TestResult};
 use wire::PeerName;
 
+use super::doctor::checks::slow_links;
 use super::print_error;
 use super::router::RouterArgs;
-use crate::status::doctor::slow_links;
 
 /// Largest number of nodes whose matrix fits [`WIDTH`].
 const MATRIX: usize = 9;
@@ -54,7 +54,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
     } else {
         print!("{}", Page(&report));
         let status = args.router.client().status();
-        if let Some(slow) = status.ok().and_then(|status| slow_links(&status)) {
+        for slow in status.iter().flat_map(slow_links) {
             print!(
                 "{}",
                 wrapped(&format!("note: {}: {}", slow.what, slow.remedy))

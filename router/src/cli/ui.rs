@@ -11,9 +11,10 @@ use control::Client;
 use super::print_error;
 use super::router::RouterArgs;
 use crate::http::tcp;
+use crate::rules::drop_texts;
+use crate::shared::random;
 use crate::state::identity::hex;
-use crate::state::random;
-use crate::ui::{Answers, app};
+use ::ui::{Answers, app};
 
 /// Time limit for a view with all its requests to the router. `http::tcp` ends a connection after
 /// 10 s, and the page should get the error before that.
@@ -60,7 +61,10 @@ fn serve(args: &Args) -> Result<(), String> {
         let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
         tcp::serve(
             listener,
-            app(Answers::new(client, DEADLINE), token),
+            app(
+                Answers::new(client, DEADLINE, drop_texts().collect()),
+                token,
+            ),
             Arc::default(),
         )
         .await;

@@ -15,10 +15,11 @@ use nix::sys::socket::{getsockopt, sockopt};
 use super::cni::clean_up;
 use super::print_error;
 use super::router::DEADLINE;
+use crate::docker::api::{self, Docker, Dockerd};
+use crate::docker::state::DockerState;
 use crate::install::podman;
-use crate::io::docker::{self, Docker, Dockerd};
 use crate::settings::{self, DockerChoice, Options, Settings};
-use crate::state::docker::DockerState;
+use crate::state::StateFile;
 
 /// Stands for the node's name if the settings have none. The router may have got one by a flag.
 const UNNAMED: &str = "NAME";
@@ -26,7 +27,7 @@ const UNNAMED: &str = "NAME";
 /// Flags of `weft uninstall`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Cut off containers that still run, and go on if the host cannot leave its network
+    /// Cut off containers that still run, and continue if the host cannot leave its network
     #[arg(long)]
     force: bool,
 
@@ -140,10 +141,11 @@ fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Result<bool> 
     let name = settings.network.as_str();
     let socket = match &settings.docker {
         DockerChoice::Socket(socket) => socket,
-        DockerChoice::Auto | DockerChoice::Off => Path::new(docker::SOCKET),
+        DockerChoice::Auto | DockerChoice::Off => Path::new(api::SOCKET),
     };
     if Dockerd::find().is_none() {
-        if DockerState::load(&settings.state_dir).addresses.is_some() {
+        let docker: DockerState = StateFile::Docker.load(&settings.state_dir);
+        if docker.addresses.is_some() {
             println!("Docker does not run. When it does: docker network rm {name}");
         }
         return Ok(false);
@@ -195,7 +197,7 @@ fn check(status: &Status, force: bool) -> anyhow::Result<()> {
     if !status.node.left && others.peek().is_some() && !others.any(|other| other.connected) {
         bail!(
             "no other host is reachable to take this one's addresses (weft status ipam): connect \
-             it, or go on with --force"
+             it, or continue with --force"
         );
     }
     Ok(())
@@ -216,17 +218,14 @@ fn leave(client: &Client, force: bool) -> anyhow::Result<()> {
             left.given
         ),
         Err(error) if force => print_error(format_args!("cannot leave the network: {error}")),
-        Err(error) => bail!("cannot leave the network: {error}. --force goes on without"),
+        Err(error) => bail!("cannot leave the network: {error}. --force continues anyway"),
     }
     Ok(())
 }
 
 /// A node that leaves keeps its own block, and addresses that no other node could take.
 fn last_step(name: &str, network: &Network) -> String {
-    let flag = match network.is_default() {
-        true => String::new(),
-        false => format!(" --network {network}"),
-    };
+    let flag = network.flag();
     let mut text = format!(
         "run `weft rmpeer{flag} --forget {name}` on another host, which frees the addresses that this \
          one still has"

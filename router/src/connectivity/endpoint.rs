@@ -2,7 +2,7 @@
 //! connections, and checks other endpoints and hosts.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use control::{TestCheck, TestResult};
@@ -10,15 +10,20 @@ use wire::{Mac, PeerName};
 
 use super::fragments::Fragments;
 use super::message::Target;
+use super::offer::{self, Offer, Ping, ProbeKind};
 use super::packet::{
     Frame, Packet, Segment, Station, TRANSPORT_HEADER, Transport, answer, ip_header, read, request,
 };
-use crate::kernel_path::{Offer, Ping, offer};
+use crate::rules::probes::{self, LEAVING_SEQUENCE};
 
 /// How often an unanswered packet is sent. A loss of a few percent is not a failure.
 pub const ROUNDS: u16 = 5;
 /// Duration of a round.
 pub const ROUND: Duration = Duration::from_millis(500);
+
+/// After the bridge has answered a broadcast, it is asked directly for this time. A broadcast costs
+/// each pod of the node some work.
+const DIRECTLY: Duration = Duration::from_secs(15);
 
 /// Data of a small ping, as ping(8) sends it.
 const PING_DATA: usize = 56;
@@ -33,16 +38,6 @@ pub const CLOSED_PORT: u16 = 33_434;
 /// Source port, destination port and sequence number of [`Endpoint::leave`]. Firewalls that let
 /// pods out at all allow HTTPS.
 const LEAVING: (u16, u16, u32) = (50_000, 443, u32::from_be_bytes(LEAVING_SEQUENCE));
-/// Tells the packet rules which connections to count instead of sending them.
-pub const LEAVING_SEQUENCE: [u8; 4] = *b"weft";
-/// A host in another network, which gets no packets. The addresses are for documentation (RFC 5737,
-/// RFC 3849).
-pub const fn beyond(v4: bool) -> IpAddr {
-    match v4 {
-        true => IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
-        false => IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
-    }
-}
 
 /// Datagrams from lower ports get no answer. Otherwise two endpoints could answer each other
 /// forever.
@@ -69,7 +64,7 @@ pub struct Endpoint {
     /// The checks that are always made.
     watch: Run,
     answers: VecDeque<Vec<u8>>,
-    /// Pings of the kernel path.
+    /// Probes of direct routes, and their answers.
     pings: VecDeque<Ping>,
     fragments: Fragments,
 }
@@ -102,6 +97,8 @@ struct Run {
     checks: Vec<Check>,
     /// MAC addresses of the checked neighbours; `None` until known.
     neighbours: HashMap<IpAddr, Option<Mac>>,
+    /// This node's bridge, and until when it is asked [`DIRECTLY`].
+    bridge: Option<(Station, Duration)>,
     /// The current round and its end; `None` if no check is running.
     round: Option<(u16, Duration)>,
     frames: VecDeque<Vec<u8>>,
@@ -133,6 +130,7 @@ impl Endpoint {
             first_port: FIRST_PORTS[number],
             checks: Vec::new(),
             neighbours: HashMap::new(),
+            bridge: None,
             round: None,
             frames: VecDeque::new(),
             results: None,
@@ -211,22 +209,45 @@ impl Endpoint {
         self.answers.push_back(packet.frame());
     }
 
-    /// Sends a ping of the kernel path, by way of the bridge.
-    pub fn ping(&mut self, to: Station, data: &[u8]) {
+    /// Sends a probe of a direct route, by way of the bridge.
+    pub fn probe(&mut self, to: Station, kind: ProbeKind, offer: Offer) {
+        let (source, destination) = (offer.port(), ECHO_PORT);
+        let (transport, data) = match kind {
+            ProbeKind::Ping(len) => {
+                let ping = Transport::Echo {
+                    reply: false,
+                    identifier: probes::IDENTIFIER,
+                    sequence: 0,
+                };
+                (ping, offer.encode(len))
+            }
+            ProbeKind::Udp => (
+                Transport::Udp {
+                    source,
+                    destination,
+                },
+                offer.encode(0),
+            ),
+            ProbeKind::Tcp => {
+                let open = Transport::Tcp {
+                    source,
+                    destination,
+                    sequence: offer.nonce,
+                    segment: Segment::Open,
+                };
+                (open, Vec::new())
+            }
+        };
         let packet = Packet {
             from: self.me,
             to,
-            transport: Transport::Echo {
-                reply: false,
-                identifier: offer::IDENTIFIER,
-                sequence: 0,
-            },
-            data,
+            transport,
+            data: &data,
         };
         self.answers.push_back(packet.frame());
     }
 
-    /// The next ping of the kernel path, or answer to one.
+    /// The next probe of a direct route, or answer to one.
     pub fn poll_ping(&mut self) -> Option<Ping> {
         self.pings.pop_front()
     }
@@ -282,20 +303,43 @@ impl Endpoint {
         self.watch.results.take()
     }
 
+    /// What a packet means for direct routes.
+    fn ping_in(&self, packet: &Packet<'_>) -> Option<Ping> {
+        let from = packet.from.ip;
+        let (nonce, observed) = match packet.transport {
+            Transport::Echo {
+                reply,
+                identifier: probes::IDENTIFIER,
+                ..
+            } => match (Offer::decode(packet.data)?, reply) {
+                (offer, false) => return Some(Ping::Offer(from, offer)),
+                (offer, true) => (offer.nonce, None),
+            },
+            Transport::Udp {
+                source: ECHO_PORT, ..
+            } => {
+                let observed = offer::observed(packet.data)?;
+                (Offer::decode(packet.data)?.nonce, Some(observed))
+            }
+            Transport::Tcp {
+                source: ECHO_PORT,
+                destination,
+                segment: Segment::Refuse { acknowledged },
+                ..
+            } if offer::is_port(destination) => (acknowledged.wrapping_sub(1), None),
+            _ => return None,
+        };
+        let translated = observed.filter(|observed| *observed != self.me.ip);
+        Some(Ping::Answer {
+            from,
+            nonce,
+            translated,
+        })
+    }
+
     /// Answers requests and records answers.
     fn handle_packet(&mut self, packet: &Packet<'_>, now: Duration) {
-        if let Transport::Echo {
-            reply, identifier, ..
-        } = packet.transport
-            && identifier == offer::IDENTIFIER
-            && let Some(offer) = Offer::decode(packet.data)
-        {
-            self.pings.push_back(Ping {
-                from: packet.from.ip,
-                is_answer: reply,
-                offer,
-            });
-        }
+        self.pings.extend(self.ping_in(packet));
         let reply = match packet.transport {
             Transport::Echo {
                 reply: false,
@@ -332,8 +376,10 @@ impl Endpoint {
                 return;
             }
         };
+        let observed = Offer::decode(packet.data).map(|offer| offer.answer(packet.from.ip));
         let data = match reply {
             Transport::Tcp { .. } => &[],
+            Transport::Udp { .. } if let Some(observed) = &observed => &observed[..],
             Transport::Echo { .. } | Transport::Udp { .. } => packet.data,
         };
         let answer = Packet {
@@ -407,8 +453,14 @@ impl Run {
         self.round = Some((round, now + ROUND));
         let mut asked: Vec<_> = self.neighbours.iter().collect();
         asked.retain(|(_, mac)| mac.is_none());
-        let questions = asked.into_iter().map(|(ip, _)| request(self.me, *ip));
-        self.frames.extend(questions);
+        self.bridge.take_if(|(_, end)| round > 0 || now >= *end);
+        for (ip, _) in asked {
+            let mut question = request(self.me, *ip);
+            if let Some((bridge, _)) = self.bridge.filter(|(bridge, _)| bridge.ip == *ip) {
+                question.splice(..bridge.mac.0.len(), bridge.mac.0);
+            }
+            self.frames.push_back(question);
+        }
         for number in 0..self.checks.len() {
             self.send(number, round, now);
         }
@@ -468,7 +520,11 @@ impl Run {
         };
         *mac = Some(station.mac);
         for number in 0..self.checks.len() {
-            if self.checks[number].probe.via == station.ip {
+            let probe = &self.checks[number].probe;
+            if probe.via == station.ip {
+                if probe.to == self.name {
+                    self.bridge.get_or_insert((station, now + DIRECTLY));
+                }
                 self.send(number, round, now);
             }
         }

@@ -71,9 +71,9 @@ pub struct Ready {
     pub host: IpAddr,
     /// The MTU of the node's pods.
     pub mtu: u16,
-    /// Whether the node takes part in the kernel path. Earlier releases do not say.
+    /// Whether the node uses direct routes. Earlier releases do not say, and have other probes.
     #[serde(default)]
-    pub kernel_path: bool,
+    pub direct: bool,
     /// The IPv6 counterparts of `address` and `host`, if the node serves both families.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counterparts: Option<[IpAddr; 2]>,

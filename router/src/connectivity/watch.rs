@@ -268,13 +268,15 @@ impl Watch {
         turn
     }
 
-    /// Another node's endpoint.
-    pub fn found(&mut self, id: PeerId, ready: Ready) {
+    /// Another node's endpoint, and when its router told it. An answer to an earlier question does
+    /// not confirm a loss.
+    pub fn found(&mut self, id: PeerId, ready: Ready, told: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             if peer.ready.is_some_and(|old| old.address != ready.address) {
                 peer.lost = 0;
             }
-            (peer.ready, peer.asked) = (Some(ready), None);
+            peer.ready = Some(ready);
+            peer.asked.take_if(|asked| peer.lost == 0 || *asked <= told);
         }
     }
 
@@ -383,6 +385,14 @@ impl Watch {
                 .map(|peer| (peer.name.clone(), peer.small_pass))
                 .collect(),
         }
+    }
+
+    /// The nodes in [`Faults::nodes`], unless packets are lost inside this node too.
+    pub fn cut_off(&self) -> impl Iterator<Item = PeerId> {
+        let is_outside = self.node.max(self.pods) == 0;
+        let peers = self.peers.iter();
+        let cut_off = peers.filter(move |(_, peer)| is_outside && peer.lost >= LOST_TURNS);
+        cut_off.map(|(id, _)| *id)
     }
 
     /// The other nodes of this turn: first those whose packets were lost, then the next ones.

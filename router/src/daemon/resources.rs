@@ -9,13 +9,13 @@ use anyhow::Context as _;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::time::sleep;
 
+use crate::driver;
 use crate::host::preflight::metrics_address;
 use crate::http::socket::{self, SocketError};
-use crate::io::driver;
 use crate::settings::Settings;
 use crate::state::identity::Identity;
 use crate::state::lock::Lock;
-use crate::state::{copied, durable};
+use crate::state::{StateDir, copied, durable};
 
 /// Interval between attempts to create the API socket.
 const BIND_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub(super) struct Listeners {
 
 impl Resources {
     /// Takes the locks and opens the sockets.
-    pub(super) fn acquire(settings: &Settings) -> anyhow::Result<Self> {
+    pub(super) fn acquire(settings: &Settings, state: &StateDir) -> anyhow::Result<Self> {
         let state_lock = Lock::of_state(&settings.state_dir)?;
         if let Some(dir) = settings.socket.parent() {
             socket::make_dir(dir)
@@ -52,15 +52,13 @@ impl Resources {
             &settings.socket,
             "--socket",
         )?;
-        copied::settle(&settings.state_dir, &settings.name, copied::machine()).with_context(
-            || {
-                format!(
-                    "write to the state directory {}",
-                    settings.state_dir.display()
-                )
-            },
-        )?;
-        let identity = Identity::load_or_create(&settings.state_dir)?;
+        copied::settle(state, &settings.name, copied::machine()).with_context(|| {
+            format!(
+                "write to the state directory {}",
+                settings.state_dir.display()
+            )
+        })?;
+        let identity = Identity::load_or_create(state)?;
         let listeners = Listeners {
             metrics: listen(metrics_address(settings), "--metrics-address")?,
             health: listen(settings.health_address, "--health-address")?,

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::api::{Api, routes};
 use crate::http::bounded::Bounded;
 use crate::http::creds::PeerUid;
-use crate::http::{json, metrics, tcp};
+use crate::http::{json, tcp};
+use crate::reconcile::Tasks;
+use crate::status::{Reporter, metrics};
 
 /// Serves the API until `closed` says so. Then it answers the requests that have arrived.
 pub(super) async fn serve_api(
@@ -35,17 +36,17 @@ pub(super) async fn serve_api(
 
 /// Serves metrics and health on `metrics`, and health alone on `health`.
 pub(super) fn serve_metrics(
-    tasks: &mut JoinSet<&'static str>,
-    api: &Arc<Api>,
+    tasks: &mut Tasks,
+    reporter: &Arc<Reporter>,
     metrics: Option<TcpListener>,
     health: Option<TcpListener>,
 ) {
     for (listener, app) in [
-        (metrics, metrics::router(Arc::clone(api))),
-        (health, metrics::health_router(Arc::clone(api))),
+        (metrics, metrics::router(Arc::clone(reporter))),
+        (health, metrics::health_router(Arc::clone(reporter))),
     ] {
         let Some(listener) = listener else { continue };
-        let dropped = api.http_dropped();
+        let dropped = Arc::clone(&reporter.http_dropped);
         tasks.spawn(async move {
             tcp::serve(listener, app, dropped).await;
             "an HTTP server"

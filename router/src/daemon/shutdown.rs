@@ -3,70 +3,113 @@
 use std::time::Duration;
 
 use hostnet::Netlink;
-use tokio::task::{JoinError, JoinSet};
+use hostnet::nft::Nft;
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use crate::api::parts::Parts;
-use crate::host::Host;
+use super::start::Router;
+use crate::driver::forwarder::{Forwarder, LinkNotes};
+use crate::host::{Host, devices, put_back};
 use crate::kernel_path::routes;
+use crate::reconcile::Tasks;
+use crate::rules::refusals;
 
 /// Time limit for each step.
 const STEP: Duration = Duration::from_secs(3);
 
-/// Frames are forwarded until the peers are told, so the slow steps come first: finishing requests
-/// and closing files.
-pub(super) async fn shut_down(
-    parts: &Parts,
-    mut servers: JoinSet<&'static str>,
-    mut tasks: JoinSet<&'static str>,
-) {
+/// Finishes requests and closes files. Frames are forwarded meanwhile.
+pub(super) async fn wind_down(router: &Router, mut servers: JoinSet<&'static str>, tasks: Tasks) {
     let answered = async { while servers.join_next().await.is_some() {} };
     if timeout(STEP, answered).await.is_err() {
         tracing::warn!("some requests were not answered in time");
     }
     servers.shutdown().await;
-    // So that the next start connects to them at once.
-    if timeout(STEP, parts.targets.remember_peers()).await.is_err() {
-        tracing::warn!("saving the peers' addresses timed out");
+    tasks.stop().await;
+    // So that the next start connects to the peers at once, and knows their pods.
+    let saved = async {
+        tokio::join!(
+            router.targets.remember_peers(),
+            router.enforcement.save(&router.state)
+        )
+    };
+    if timeout(STEP, saved).await.is_err() {
+        tracing::warn!("saving the peers' addresses and pods timed out");
     }
-    tasks.shutdown().await;
-    if let Err(error) = parts.node.close_pool().await {
+    if let Err(error) = router.node.close_pool().await {
         tracing::warn!(%error, "cannot close the address pool");
     }
-    if timeout(STEP, parts.node.leave()).await.is_err() {
+}
+
+/// Leaves everything to the next router. Peers are not told, so they go on sending.
+pub(super) async fn hand_over(router: &Router, notes: &LinkNotes) {
+    let queue = router.host.blocking(Host::lengthen_queue);
+    let (noted, _) = tokio::join!(timeout(STEP, notes.write(true)), timeout(STEP, queue));
+    if let Err(error) = noted.unwrap_or_else(|late| Err(late.into())) {
+        tracing::warn!(%error, "cannot leave the links to the next router");
+    }
+}
+
+/// Stops the workers before the process ends, unless one hangs.
+pub(super) fn stop_at_last(forwarder: Forwarder) {
+    let (stopping, stopped) = std::sync::mpsc::channel::<()>();
+    let _ = std::thread::Builder::new().spawn(move || {
+        forwarder.stop();
+        drop(stopping);
+    });
+    let _ = stopped.recv_timeout(STEP);
+}
+
+/// Tells the peers, stops forwarding, and removes what no pod needs.
+pub(super) async fn shut_down(router: &Router) {
+    if let Some(supervisor) = &router.supervisor {
+        supervisor.release();
+    }
+    if timeout(STEP, router.node.leave()).await.is_err() {
         tracing::warn!("notifying the peers timed out");
     }
-    match timeout(STEP, stop_forwarding(parts)).await {
+    match timeout(STEP, stop_forwarding(router)).await {
         Ok(Ok(Ok(true))) => {
             tracing::info!("bridge removed");
-            let bridge = parts.settings.bridge.clone();
-            let networks: Vec<_> = parts.settings.ranges.networks().collect();
+            let bridge = router.settings.bridge.clone();
+            let networks: Vec<_> = router.settings.ranges.networks().collect();
             let withdraw =
                 move |_: &mut Host| routes::withdraw(&mut Netlink::open()?, &bridge, &networks);
-            if let Ok(Err(error)) = parts.host.blocking(withdraw).await {
+            if let Ok(Err(error)) = router.host.blocking(withdraw).await {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "cannot delete the routes to pods of other nodes");
             }
-            parts.rules.withdraw().await;
+            drop(spawn_blocking(put_back).await);
+            router.rules.withdraw().await;
         }
-        Ok(Ok(Ok(false))) => super::forwarding::end(parts).await,
+        Ok(Ok(Ok(false))) => drop(spawn_blocking(put_back).await),
         Ok(Ok(Err(error))) => {
             tracing::warn!(error = format!("{error:#}"), "cannot remove the bridge");
         }
         Ok(Err(error)) => tracing::error!(%error, "shutdown failed"),
         Err(_) => tracing::error!("stopping the data path timed out"),
     }
+    // Nobody reads their log now, and an earlier release would never delete them.
+    let bridge = router.settings.bridge.clone();
+    let withdraw = move || refusals::withdraw(&mut Nft::open()?, &bridge);
+    drop(timeout(STEP, spawn_blocking(withdraw)).await);
 }
 
 /// Stops the data path and removes the bridge if it has no pods. Returns whether it is gone.
 ///
 /// If pods' frames are encrypted, the bridge stays until this node has left the network. Without
 /// the bridge's route, the machine would send its own packets for pods in the clear.
-async fn stop_forwarding(parts: &Parts) -> Result<anyhow::Result<bool>, JoinError> {
-    parts.forwarder.stop().await?;
-    if parts.facts.has_password && !parts.targets.has_left().await {
+async fn stop_forwarding(router: &Router) -> Result<anyhow::Result<bool>, JoinError> {
+    let forwarder = router.forwarder.clone();
+    spawn_blocking(move || forwarder.stop()).await?;
+    let bridge = router.settings.bridge.clone();
+    let take_over = move |_: &mut Host| devices::take_over_floods(&mut Netlink::open()?, &bridge);
+    if let Err(error) = router.host.blocking(take_over).await? {
+        let error = format!("{error:#}");
+        tracing::warn!(error, "cannot let the VXLAN device flood unknown unicast");
+    }
+    if router.facts.has_password && !router.targets.has_left().await {
         tracing::info!("keeping the bridge, because there is a password");
         return Ok(Ok(false));
     }
-    parts.host.blocking(Host::lower_bridge).await
+    router.host.blocking(Host::lower_bridge).await
 }

@@ -3,8 +3,12 @@
 use std::io::Read as _;
 
 use anyhow::Context as _;
+use nix::sys::signal::{SigSet, Signal::SIGUSR1};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
+
+/// Tells a router to hand over. The supervisor blocks it, and the router unblocks it once it can.
+pub(super) const HAND_OVER: nix::sys::signal::Signal = SIGUSR1;
 
 /// Events that stop the router besides signals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,8 +17,18 @@ pub struct Stop {
     pub with_stdin: bool,
 }
 
+/// Why the router should end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Signalled {
+    /// For good, after this event.
+    Stop(&'static str),
+    /// For the next router.
+    HandOver,
+}
+
 #[derive(Debug)]
 pub(super) struct Signals {
+    hand_over: Signal,
     terminate: Signal,
     interrupt: Signal,
     hangup: Signal,
@@ -27,7 +41,12 @@ impl Signals {
         let interrupt = signal(SignalKind::interrupt()).context("catch SIGINT")?;
         let hangup = signal(SignalKind::hangup()).context("catch SIGHUP")?;
         let stdin = stop.with_stdin.then(watch_stdin).transpose()?;
+        let hand_over = signal(SignalKind::from_raw(HAND_OVER as i32)).context("catch SIGUSR1")?;
+        SigSet::from(HAND_OVER)
+            .thread_unblock()
+            .context("unblock SIGUSR1")?;
         Ok(Self {
+            hand_over,
             terminate,
             interrupt,
             hangup,
@@ -35,8 +54,8 @@ impl Signals {
         })
     }
 
-    /// Waits for an event that stops the router, and returns its name.
-    pub(super) async fn next(&mut self) -> &'static str {
+    /// Waits for an event that ends the router.
+    pub(super) async fn next(&mut self) -> Signalled {
         let stdin = async {
             match &mut self.stdin {
                 Some(end) => {
@@ -51,17 +70,19 @@ impl Signals {
             while self.hangup.recv().await.is_some() {
                 tracing::info!(
                     "SIGHUP ignored: changes of password and policy files are noticed without it, and \
-                    all other settings need a restart"
+                    all other settings need SIGUSR2 or a restart"
                 );
             }
             std::future::pending().await
         };
-        tokio::select! {
+        let event = tokio::select! {
+            _ = self.hand_over.recv() => return Signalled::HandOver,
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
             () = hangup => "SIGHUP",
             () = stdin => "end of standard input",
-        }
+        };
+        Signalled::Stop(event)
     }
 }
 

@@ -5,46 +5,91 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use mesh::Target;
 use mesh::noise::{Fingerprint, Psk};
 use node::links::LinkTable;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 use wire::Trouble;
+use wire::kernel_probe::KernelProbe;
 
-use super::addresses::{self, Pool};
-use super::mesh_config::{link_config, mesh_config};
-use super::password::StartPasswords;
-use super::{names, range, sessions, underlay};
-use crate::api::parts::{Facts, Parts};
+use crate::conditions::{Conditions, unix_now};
+use crate::docker::state::DockerState;
+use crate::driver::forwarder::{Forwarder, LinkNotes, Running};
+use crate::driver::ipam_store;
+use crate::driver::mesh_config::{link_config, mesh_config};
+use crate::driver::questions::{SurveyEvent, SurveyQueue, TestEvent, TestQueue};
+use crate::driver::targets::{self, Remembered, Targets};
+use crate::driver::{self, NodeHandle, Opening, Outlets};
+use crate::driver::{names, underlay};
+use crate::endpoints::addresses::{self, Pool};
+use crate::endpoints::range;
 use crate::endpoints::{Attachments, Endpoints, Gateway, find_pods};
-use crate::flows::reader::FlowReader;
-use crate::forwarder::{self, Forwarder};
+use crate::handover::{Owner, Supervisor, Vault};
 use crate::host::preflight::listen_address;
 use crate::host::{Host, Underlay};
-use crate::http::health::Loops;
-use crate::io::dns::Names;
-use crate::io::driver::{self, Opening, Outlets};
-use crate::io::ipam_store;
-use crate::io::kube::Cluster;
-use crate::kernel_path;
-use crate::packet_rules::PacketRules;
-use crate::policies::enforcement::{Enforcement, SavedPolicies};
-use crate::questions::{SurveyEvent, SurveyQueue, TestEvent, TestQueue};
+use crate::inventory::Inventory;
+use crate::kernel_path::vxlan::{self, KernelSwitch};
+use crate::kube::Cluster;
+use crate::password::follow::StartPasswords;
+use crate::password::sessions;
+use crate::policies::enforcement::Enforcement;
+use crate::reconcile::liveness::Loops;
+use crate::rules::PeerRoutes;
+use crate::rules::keeper;
+use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 use crate::shared::Shared;
-use crate::state::clock::unix_ms;
-use crate::state::docker::DockerState;
+use crate::shared::clock::unix_ms;
 use crate::state::identity::Identity;
-use crate::status::conditions::{Conditions, unix_now};
-use crate::targets::{self, Remembered, Targets};
+use crate::state::{StateDir, StateFile};
+use crate::status::Facts;
 
 /// Time limit for the kernel to remove the TAP of a killed router.
 const TAP_GONE: Duration = Duration::from_secs(1);
 
-/// The parts that run, and what their tasks need.
+/// The handles of what runs. Each task gets only those that it needs.
+pub(super) struct Router {
+    pub(super) settings: Arc<Settings>,
+    pub(super) state: StateDir,
+    pub(super) facts: Facts,
+    pub(super) conditions: Conditions,
+    pub(super) loops: Loops,
+    pub(super) node: NodeHandle,
+    pub(super) forwarder: Forwarder,
+    pub(super) host: Shared<Host>,
+    pub(super) rules: PacketRules,
+    pub(super) inventory: Inventory,
+    pub(super) enforcement: Enforcement,
+    pub(super) endpoints: Arc<Endpoints>,
+    pub(super) targets: Arc<Targets>,
+    /// The addresses of the nodes and VTEPs in the settings.
+    pub(super) peer_addresses: Vec<IpAddr>,
+    /// What the next router gets, and from whom.
+    pub(super) notes: Option<LinkNotes>,
+    pub(super) vault: Option<Vault>,
+    pub(super) supervisor: Option<Supervisor>,
+}
+
+/// What a router has from the last one, and needs for the next.
+pub(super) struct Succession {
+    pub(super) terms: Vec<String>,
+    pub(super) forwarder: Forwarder,
+    pub(super) supervisor: Option<Supervisor>,
+    /// The last router's data path, which runs in `forwarder`.
+    pub(super) resumed: Option<Running>,
+}
+
+/// The last router's data path cannot go on.
+#[derive(Debug, thiserror::Error)]
+#[error("the last router had another identity, or differed in having a password")]
+pub(super) struct OtherOwner;
+
+/// What the start leaves to the tasks.
 pub(super) struct Started {
-    pub(super) parts: Parts,
+    /// Whether the machine was no node before.
+    pub(super) is_new: bool,
     /// The address store may still be opening.
     pub(super) opening: Opening,
     pub(super) passwords: StartPasswords,
@@ -52,26 +97,31 @@ pub(super) struct Started {
     pub(super) cluster: Option<Cluster>,
     pub(super) docker: DockerState,
     pub(super) group_messages: mpsc::Receiver<Vec<u8>>,
-    pub(super) test_events: mpsc::Receiver<TestEvent>,
-    pub(super) survey_events: mpsc::Receiver<SurveyEvent>,
-    pub(super) underlay: watch::Sender<Underlay>,
-    pub(super) kernel_paths: watch::Sender<Arc<kernel_path::Report>>,
+    pub(super) tests: (TestQueue, mpsc::Receiver<TestEvent>),
+    pub(super) surveys: (SurveyQueue, mpsc::Receiver<SurveyEvent>),
+    pub(super) underlay: Underlay,
+    pub(super) switch: KernelSwitch,
+    pub(super) kernel_probes: mpsc::Receiver<(IpAddr, KernelProbe)>,
+    /// What the packet rules of the last run knew of kernel paths.
+    pub(super) left: PeerRoutes,
 }
 
 /// Starts all parts. The caller removes the bridge if this fails.
 pub(super) async fn start(
     settings: &Arc<Settings>,
+    state: &StateDir,
     identity: &Identity,
     mut passwords: StartPasswords,
     host: &Shared<Host>,
-) -> anyhow::Result<Started> {
+    succession: Succession,
+) -> anyhow::Result<(Router, Started)> {
     let started_unix = unix_now();
     // Also with `--docker off`: the network stays in Docker until somebody removes it.
-    let docker = DockerState::load(&settings.state_dir);
+    let docker: DockerState = StateFile::Docker.load(state.path());
     host.lock().share_bridge(docker.addresses.is_some());
-    let mut attachments = Attachments::load(&settings.state_dir);
+    let mut attachments = Attachments::load(state);
     attachments.complete(find_pods(&settings.bridge)?);
-    SavedPolicies::enforce(settings, attachments.pods()).await;
+    Enforcement::resume(settings, attachments.pods()).await;
     let mut cluster = None;
     if settings.kubernetes {
         let found = Cluster::infer().await?;
@@ -81,9 +131,24 @@ pub(super) async fn start(
             .await?;
         cluster = Some(found);
     }
-    let keys = passwords.keys(&settings.state_dir)?;
+    let keys = passwords.keys(state)?;
     let control_keys = sessions::control_keys(settings, identity, keys.clone());
     let has_password = control_keys.is_some();
+    let Succession {
+        terms,
+        forwarder,
+        supervisor,
+        resumed,
+    } = succession;
+    let owner = Owner {
+        terms,
+        id: identity.id,
+        public: identity.public,
+        has_password,
+    };
+    if resumed.as_ref().is_some_and(|last| last.owner != owner) {
+        return Err(OtherOwner.into());
+    }
 
     let (peers, vteps) = tokio::join!(
         names::look_up(&settings.peers),
@@ -97,7 +162,9 @@ pub(super) async fn start(
         gateways,
     } = addresses::config(settings, host)?;
 
-    wait_for_tap(settings, host).await?;
+    if resumed.is_none() {
+        wait_for_tap(settings, host).await?;
+    }
     let (underlay, mtu) = underlay::detect(settings, host, &peer_addresses, has_password)?;
     host.lock().raise_bridge(mtu, gateways)?;
     if !settings.ranges.has_ipv6() {
@@ -106,18 +173,32 @@ pub(super) async fn start(
     let targets = targets::file::load(&settings.state_dir);
     let targets = node::Targets::new(peer_targets(settings)?, targets);
     let has_left = targets.has_left();
-    let remembered = Remembered::load(&settings.state_dir);
+    let remembered = Remembered::load(state);
     let mut mesh = mesh_config(settings, identity, mtu)?;
     mesh.known = remembered.nodes();
     if settings.discovery {
         mesh.remembered = remembered.addresses().to_vec();
     }
-    let (datapath, received) = forwarder::start(settings, identity, has_password)?;
+    if settings.has_kernel_path(has_password) {
+        mesh.kernel_port = settings.kernel_vxlan_port();
+    }
+    let running = match resumed {
+        Some(running) => running,
+        None => forwarder.start(settings, owner, supervisor.as_ref())?,
+    };
+    let received = running.received;
+    // Without nftables there are no kernel paths.
+    let left = keeper::left(&settings.bridge).unwrap_or_default();
+    let (me, port_mtu) = ((identity.id, has_password), host.lock().port_mtu()?);
+    let adopt = |datapath: &_| vxlan::adopt(settings, me, port_mtu, &left.switched, datapath);
+    let switch = forwarder
+        .with(adopt)
+        .context("the data path has stopped")??;
     host.lock().join_tap()?;
     let bridge_mac = host.lock().bridge_mac()?;
     let own = host.lock().own_addresses()?;
     let sessions = control_keys.as_ref();
-    let sessions = sessions.map(|keys| sessions::config(settings, identity, keys));
+    let sessions = sessions.map(|keys| sessions::config(settings, identity, keys, state));
     let peer_links = link_config(settings, &mesh.me, &underlay, has_password)?;
     let config = node::Config {
         unix_ms: unix_ms(),
@@ -131,31 +212,36 @@ pub(super) async fn start(
         announces: true,
     };
     let probed = driver::UnderlaySockets {
-        prober: datapath.prober(),
+        prober: running.prober,
         probes: received.probes,
         seal_events: received.seal_events,
-        seals: datapath.seals(),
+        seals: running.keys,
     };
-    let forwarder = Forwarder::new(datapath);
+    let notes = running.kit.as_ref().map(|kit| LinkNotes {
+        forwarder: forwarder.clone(),
+        owner: running.owner,
+        file: Shared::new(kit.notes.clone()),
+    });
     let (conditions, loops) = (Conditions::default(), Loops::default());
     let (tests, test_events) = TestQueue::new();
     let (surveys, survey_events) = SurveyQueue::new();
-    let enforcement = Enforcement::new(settings, attachments.pods(), conditions.clone());
+    let inventory = Inventory::new(settings, attachments.pods());
+    // It adds the saved pods of other nodes, which the driver needs.
+    let enforcement = Enforcement::new(settings, inventory.clone(), conditions.clone());
     let outlets = Outlets {
         ranges: Some(settings.ranges),
         forwarder: forwarder.clone(),
         conditions: conditions.clone(),
         tests: tests.clone(),
         surveys: surveys.clone(),
-        enforcement: Some(enforcement.clone()),
+        inventory: Some(inventory.clone()),
         loops: loops.clone(),
     };
     let control = SocketAddr::new(listen_address(settings), settings.control_port);
-    let state_dir = settings.state_dir.clone();
     let started = driver::start(
         config,
         control,
-        state_dir,
+        state.clone(),
         control_keys,
         Some(probed),
         outlets,
@@ -168,13 +254,15 @@ pub(super) async fn start(
         conditions.clone(),
         has_left,
     );
+    let pods = attachments.iter();
+    let pods = pods.filter_map(|(of, entry)| Some((of.clone(), entry.interface(of)?)));
     let rules = PacketRules::new(
         settings,
         (
             bridge_mac,
             has_password && settings.encryption != Some(false),
         ),
-        &attachments,
+        pods.collect(),
         conditions.clone(),
     );
     let facts = Facts {
@@ -184,9 +272,7 @@ pub(super) async fn start(
         mtu,
         has_password,
         control,
-        peer_addresses,
         started_unix,
-        is_new,
     };
     let gateway = Gateway::new(
         settings,
@@ -204,50 +290,49 @@ pub(super) async fn start(
         enforcement.clone(),
         attachments,
     );
-    let (underlay, latest_underlay) = watch::channel(underlay);
-    let (kernel_paths, latest_kernel_paths) = watch::channel(Arc::default());
-    let parts = Parts {
+    if let Some(error) = &settings.refused {
+        let error = error.split_whitespace().collect::<Vec<_>>().join(" ");
+        let message = format!(
+            "{error}. The router continues with the settings of its last start: correct them, and \
+             restart it"
+        );
+        conditions.raise(Trouble::SettingsInvalid, message);
+    }
+    let router = Router {
         settings: Arc::clone(settings),
-        facts: Arc::new(facts),
+        state: state.clone(),
+        facts,
         conditions,
         loops,
         node,
         forwarder,
         host: host.clone(),
-        underlay: latest_underlay,
-        kernel_paths: latest_kernel_paths,
         rules,
-        flows: FlowReader::new(enforcement.clone()),
+        inventory,
         enforcement,
-        names: Names::default(),
-        awaits_docker: Arc::default(),
         endpoints: Arc::new(endpoints),
         targets: Arc::new(targets),
-        tests,
-        surveys,
+        peer_addresses,
+        notes,
+        vault: running.kit.map(|kit| kit.vault),
+        supervisor,
     };
-    underlay::check_mtu(&parts);
-    if let Some(error) = &settings.refused {
-        let error = error.split_whitespace().collect::<Vec<_>>().join(" ");
-        let message = format!(
-            "{error}. The router goes on with the settings of its last start: correct them, and \
-             restart it"
-        );
-        parts.conditions.raise(Trouble::SettingsInvalid, message);
-    }
-    Ok(Started {
-        parts,
+    let started = Started {
+        is_new,
         opening,
         passwords,
         keys,
         cluster,
         docker,
         group_messages: received.group_messages,
-        test_events,
-        survey_events,
+        tests: (tests, test_events),
+        surveys: (surveys, survey_events),
         underlay,
-        kernel_paths,
-    })
+        switch,
+        kernel_probes: received.kernel_probes,
+        left,
+    };
+    Ok((router, started))
 }
 
 /// Waits until the kernel has removed the TAP of a router that was just killed.

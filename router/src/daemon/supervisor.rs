@@ -1,216 +1,524 @@
-//! Starts the router again when it has crashed.
+//! Starts the next router when one has crashed or is updated.
 //!
 //! Kubernetes and systemd wait longer after each crash, and pods are cut off from other nodes
-//! meanwhile. So the router runs in a child process, and its parent only waits. The parent dies
-//! with its child's status if that cannot start, or crashes at once again and again.
+//! meanwhile. So the router runs in a child process. Its parent holds the kit for
+//! [the handover](crate::handover), and dies with its child's status if that cannot start, or
+//! crashes at once again and again.
 
-use std::fs::File;
-use std::io::{self, Read as _, Seek as _};
-use std::os::unix::fs::FileExt as _;
-use std::panic;
+mod ending;
+mod origin;
+
+use std::io::Write as _;
+use std::net::Shutdown;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use hostnet::poll::{PollFd, PollFlags, poll};
 use hostnet::process::{Side, fork};
 use nix::errno::Errno;
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::socket::{getsockopt, sockopt};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, geteuid};
+use zeroize::Zeroizing;
 
-/// Exit status of a router that ended although nobody stopped it.
-pub const CRASHED: u8 = 70;
-/// Exit status of a router that ended to start with other settings of the cluster.
-pub const RESTARTS: u8 = 71;
-/// Exit status of a Rust program whose main thread has panicked.
-const PANICKED: u8 = 101;
+use super::signals::HAND_OVER;
+use crate::handover::{self, Kit, Message, Supervisor};
+use crate::settings::Settings;
+pub use ending::{CRASHED, LastError, RESTARTS};
+use ending::{Ending, ending};
+pub use origin::Origin;
+use origin::{Before, Reload};
+
 /// A router that lives for less did not recover from the crash.
 const SHORT: Duration = Duration::from_secs(10);
-/// Number of consecutive short lives after which the supervisor gives up.
+/// Numbers of consecutive short lives after which the supervisor closes the kit, which may be the
+/// cause, and after which it gives up.
+const COLD: u32 = 2;
 const MOST: u32 = 5;
-/// Longest text that is kept, in bytes.
-const LONGEST: usize = 500;
+/// A router that has not handed over after this time is killed.
+const HANDOVER: Duration = Duration::from_secs(5);
+/// Time for a successor's router to become ready. Afterwards the replaced one goes on, before
+/// Kubernetes takes its pod for not ready or the new one for available (deploy/surge.yaml). After a
+/// reload, the router only has to start in this time.
+pub(super) const TRIAL: Duration = Duration::from_secs(20);
+/// Time for a successor to say that it is one.
+const GREETING: Duration = Duration::from_secs(1);
 /// Signals for the router.
 const PASSED_ON: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
+/// The signal for a reload. It stays blocked in the router.
+const RELOAD: Signal = Signal::SIGUSR2;
 
 /// Who continues after [`supervise`].
 #[derive(Debug)]
 pub enum Role {
     /// The child, which has to be the router.
-    Router(LastError, Option<Crash>),
+    Router(LastError, Supervised),
     /// The parent, which has to exit.
     Supervisor(ExitCode),
 }
 
-/// A crash of the router that ran before this one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Crash {
-    /// The number of crashes since the supervisor was started.
-    pub count: u32,
-    /// How it ended.
-    pub cause: String,
+/// What a router has from its supervisor.
+#[derive(Debug)]
+pub struct Supervised {
+    pub(super) supervisor: Supervisor,
+    /// The last router's kit; empty if there is none.
+    pub(super) kit: Vec<OwnedFd>,
 }
 
-/// Why a router ends, in memory that outlives it.
+/// What routers have sent.
+#[derive(Debug, Default)]
+struct Held {
+    kit: Vec<OwnedFd>,
+    listener: Option<UnixListener>,
+    /// The executable before a reload, until a router of this one has run for [`TRIAL`].
+    fallback: Vec<OwnedFd>,
+    has_started: bool,
+    has_failed: bool,
+    was_ready: bool,
+}
+
+impl Held {
+    fn take(&mut self, message: Option<Message>, mut descriptors: Vec<OwnedFd>) {
+        match message {
+            Some(Message::Kit) => self.kit = descriptors,
+            Some(Message::Listener) => {
+                (self.listener, self.has_started) = (descriptors.pop().map(Into::into), true);
+            }
+            Some(Message::Fallback) => self.fallback = descriptors,
+            Some(Message::Failed) => self.has_failed = true,
+            Some(Message::Ready) => self.was_ready = true,
+            Some(Message::Replace | Message::Router | Message::Return) | None => {}
+        }
+    }
+}
+
+/// A router's process.
 #[derive(Debug)]
-pub struct LastError(File);
+struct Child {
+    pid: Pid,
+    /// Ends when no thread of the router runs any more, long before the process is gone.
+    socket: UnixStream,
+    last: LastError,
+    started: Instant,
+    /// When it was told to make room for the next one.
+    asked: Option<Instant>,
+    status: Option<WaitStatus>,
+}
 
-impl LastError {
-    fn new() -> io::Result<Self> {
-        let memory = memfd_create(c"last error", MFdFlags::MFD_CLOEXEC)?;
-        Ok(Self(memory.into()))
+impl Child {
+    fn new(pid: Pid, socket: UnixStream, last: LastError) -> Self {
+        Self {
+            pid,
+            socket,
+            last,
+            started: Instant::now(),
+            asked: None,
+            status: None,
+        }
     }
 
-    /// Replaces the text.
-    pub fn write(&self, text: &str) {
-        let end = text.floor_char_boundary(LONGEST);
-        // There is nowhere to report a failure.
-        let _ = self.0.set_len(0);
-        let _ = self.0.write_all_at(&text.as_bytes()[..end], 0);
+    fn signal(&self, signal: Signal) {
+        // Afterwards, another process may have the PID.
+        if self.status.is_none() {
+            let _ = kill(self.pid, signal);
+        }
     }
 
-    /// Also keeps the text of panics.
-    pub fn keep_panics(&self) -> io::Result<()> {
-        let (error, print) = (Self(self.0.try_clone()?), panic::take_hook());
-        panic::set_hook(Box::new(move |panic| {
-            error.write(&panic.to_string());
-            print(panic);
-        }));
-        Ok(())
+    fn ask(&mut self, signal: Signal) {
+        self.asked = Some(Instant::now());
+        self.signal(signal);
     }
 
-    fn read(&mut self) -> String {
-        let mut text = String::new();
-        let _ = self.0.rewind();
-        let _ = self.0.read_to_string(&mut text);
-        text
+    /// Waits until the process is gone.
+    fn ending(&mut self) -> anyhow::Result<Ending> {
+        let status = match self.status {
+            Some(status) => status,
+            None => waitpid(self.pid, None).context("wait for the router")?,
+        };
+        self.status = Some(status);
+        Ok(match (ending(status), self.last.read()) {
+            // A panic that the router survived does not explain a signal.
+            (Ending::Crash(how), error)
+                if !error.is_empty() && matches!(status, WaitStatus::Exited(..)) =>
+            {
+                Ending::Crash(format!("{how}: {error}"))
+            }
+            (ending, _) => ending,
+        })
     }
+}
+
+/// The state of the parent.
+struct Parent {
+    signals: SignalFd,
+    held: Held,
+    reload: Reload,
+    /// The process that checks the settings for a reload.
+    check: Option<Pid>,
+    /// Whether a reload waits for the next router.
+    is_reload_due: bool,
+    /// The supervisor that this one has replaced. It gets each kit, and goes on if this one ends.
+    predecessor: Option<UnixStream>,
+    /// The supervisor that replaces this one.
+    successor: Option<UnixStream>,
+    is_stopped: bool,
+    crashes: u32,
+    short_lives: u32,
+}
+
+/// What follows the end of a router.
+enum Next {
+    /// Another one, with the message about a crash.
+    Router(String),
+    /// Another one at once, while this one is still ending.
+    Early(Child),
+    Exit(ExitCode),
 }
 
 /// Returns in a child process for each start of the router, and in the parent at its end.
+/// `password` comes from the environment.
 ///
 /// # Errors
 /// The process has several threads, or the kernel refuses a new one.
-pub fn supervise() -> anyhow::Result<Role> {
-    let mut signals: SigSet = PASSED_ON.into_iter().collect();
-    signals.add(Signal::SIGCHLD);
+pub fn supervise(
+    origin: Origin,
+    password: Option<Zeroizing<String>>,
+    settings: &Settings,
+) -> anyhow::Result<Role> {
+    let terms = handover::terms(settings, password.as_deref().map(String::as_str));
+    let of_router: SigSet = PASSED_ON.into_iter().chain([Signal::SIGCHLD]).collect();
+    let signals = of_router | RELOAD;
     // A parent that ignores it passes that on, and then the kernel does not tell of the child's
     // end.
     hostnet::signal::report_children().context("wait for signals of child processes")?;
-    let mask = signals
-        .thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK)
+    (signals | HAND_OVER)
+        .thread_block()
         .context("block signals")?;
-    let (mut crash, mut short_lives) = (None, 0);
+    let mut parent = Parent {
+        signals: SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC).context("read signals")?,
+        held: Held::default(),
+        reload: Reload::new(&origin.0, password, settings),
+        check: None,
+        is_reload_due: false,
+        predecessor: None,
+        successor: None,
+        is_stopped: false,
+        crashes: 0,
+        short_lives: 0,
+    };
+    let mut next = parent.begin(origin.0, &terms)?;
     loop {
-        let mut last = LastError::new().context("get memory for the router's last error")?;
-        let started = Instant::now();
-        let router = match fork().context("start the router's process")? {
+        if let Next::Exit(status) = next {
+            return Ok(Role::Supervisor(status));
+        }
+        let last = LastError::new().context("get memory for the router's last error")?;
+        let (socket, to_parent) = UnixStream::pair().context("connect to the router")?;
+        let child = match fork().context("start the router's process")? {
             Side::Child => {
-                mask.thread_set_mask().context("unblock signals")?;
-                return Ok(Role::Router(last, crash));
+                of_router.thread_unblock().context("unblock signals")?;
+                let (supervisor, kit) = (Supervisor::new(to_parent), parent.held.kit);
+                return Ok(Role::Router(last, Supervised { supervisor, kit }));
             }
-            Side::Parent(child) => Pid::from_raw(child),
+            Side::Parent(pid) => Child::new(Pid::from_raw(pid), socket, last),
         };
-        let (status, is_stopped) = wait(router, &signals)?;
-        let cause = match ending(status) {
-            Ending::Final(code) => return Ok(Role::Supervisor(ExitCode::from(code))),
-            _ if is_stopped => return Ok(Role::Supervisor(ExitCode::SUCCESS)),
-            Ending::Restart => {
-                crash = None;
-                continue;
-            }
-            Ending::Crash(how) => match last.read().as_str() {
-                // A panic that the router survived does not explain a signal.
-                error if !error.is_empty() && matches!(status, WaitStatus::Exited(..)) => {
-                    format!("{how}: {error}")
+        drop(to_parent);
+        let message = match next {
+            Next::Early(mut before) => parent.message(before.ending()?),
+            Next::Router(message) => message,
+            Next::Exit(_) => String::new(),
+        };
+        // It may have ended already.
+        let _ = (&child.socket).write_all(message.as_bytes());
+        let _ = child.socket.shutdown(Shutdown::Write);
+        if std::mem::take(&mut parent.is_reload_due) {
+            parent.check_reload();
+        }
+        next = parent.follow(child)?;
+    }
+}
+
+impl Parent {
+    /// Has the router before this supervisor hand over.
+    fn begin(&mut self, before: Before, terms: &[String]) -> anyhow::Result<Next> {
+        match before {
+            Before::Nothing => {}
+            Before::Failed(_, kit) => self.held.kit = kit,
+            Before::Reloaded(mut child, mut held) => {
+                let fallback = std::mem::take(&mut held.fallback);
+                self.held = held;
+                // Only this router knows what it has set up for the settings before.
+                let changed = Kit::changed(&self.held.kit, terms);
+                if let Some(setting) = &changed {
+                    tracing::info!(
+                        setting,
+                        "no handover with a new value: restarting the router"
+                    );
                 }
-                _ => how,
-            },
-        };
-        short_lives = match started.elapsed() < SHORT {
-            true => short_lives + 1,
-            false => 0,
-        };
-        if short_lives >= MOST {
-            tracing::error!(cause, "the router crashes again and again: giving up");
-            return Ok(Role::Supervisor(ExitCode::FAILURE));
-        }
-        tracing::error!(cause, "router crashed: starting it again");
-        let count = crash.map_or(0, |crash: Crash| crash.count) + 1;
-        crash = Some(Crash { count, cause });
-    }
-}
-
-/// How the router ended.
-#[derive(Debug, PartialEq, Eq)]
-enum Ending {
-    /// It was stopped or cannot start: its exit status.
-    Final(u8),
-    Restart,
-    Crash(String),
-}
-
-fn ending(status: WaitStatus) -> Ending {
-    match status {
-        WaitStatus::Exited(_, code) => match u8::try_from(code).unwrap_or(u8::MAX) {
-            PANICKED => Ending::Crash("it panicked".to_owned()),
-            CRASHED => Ending::Crash("it ended by itself".to_owned()),
-            RESTARTS => Ending::Restart,
-            code => Ending::Final(code),
-        },
-        WaitStatus::Signaled(_, signal, _) => Ending::Crash(format!("it was ended by {signal}")),
-        WaitStatus::Stopped(..)
-        | WaitStatus::PtraceEvent(..)
-        | WaitStatus::PtraceSyscall(..)
-        | WaitStatus::Continued(..)
-        | WaitStatus::StillAlive => Ending::Crash("it ended by itself".to_owned()),
-    }
-}
-
-/// Waits until the router ends, and passes signals on. Returns its status, and whether it was told
-/// to stop.
-fn wait(router: Pid, signals: &SigSet) -> anyhow::Result<(WaitStatus, bool)> {
-    let mut is_stopped = false;
-    loop {
-        let signal = signals.wait().context("wait for signals")?;
-        if signal != Signal::SIGCHLD {
-            is_stopped |= signal != Signal::SIGHUP;
-            // It may have ended already.
-            let _ = kill(router, signal);
-            continue;
-        }
-        // In a container, this process may also be the parent of orphans.
-        loop {
-            match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => break,
-                Ok(status) if status.pid() == Some(router) => return Ok((status, is_stopped)),
-                Ok(_) | Err(Errno::EINTR) => {}
-                Err(error) => return Err(error).context("wait for the router"),
+                child.ask(changed.map_or(HAND_OVER, |_| Signal::SIGTERM));
+                let next = self.follow(child);
+                self.held.fallback = fallback;
+                return next;
+            }
+            Before::Replaced(socket) => {
+                tracing::info!("replacing the running router");
+                let asked = Message::Replace.send(&socket, &self.held.kit);
+                socket.set_read_timeout(Some(4 * HANDOVER))?;
+                let answer = asked.and_then(|()| Message::receive(&socket));
+                let (message, kit) = answer.context("the running router does not hand over")?;
+                self.held.take(message, kit);
+                self.predecessor = Some(socket);
             }
         }
+        Ok(Next::Router(String::new()))
+    }
+
+    /// Follows a router to its end.
+    fn follow(&mut self, mut child: Child) -> anyhow::Result<Next> {
+        self.watch(&mut child)?;
+        let has_failed = std::mem::take(&mut self.held.has_failed);
+        let has_started = std::mem::take(&mut self.held.has_started);
+        self.held.listener = None;
+        if let Some(successor) = self.successor.take() {
+            return self.give_way(&successor, child);
+        }
+        let is_planned = child.asked.is_some();
+        let is_short = !is_planned && child.started.elapsed() < SHORT;
+        let short_lives = if is_short { self.short_lives + 1 } else { 0 };
+        // The release before this one may be the better one.
+        if !is_planned && (!has_started || short_lives >= COLD) {
+            self.undo_reload(&mut child)?;
+        }
+        let has_fallback = !is_planned && self.predecessor.as_ref().is_some_and(is_open);
+        let goes_on = !self.is_stopped && !has_failed && !has_fallback;
+        if goes_on && short_lives < COLD && !self.held.kit.is_empty() {
+            self.short_lives = short_lives;
+            return Ok(Next::Early(child));
+        }
+        if goes_on && !self.held.kit.is_empty() {
+            tracing::warn!("no handover from the last router: it has crashed twice in a row");
+        }
+        self.held.kit.clear();
+        let ending = match child.ending()? {
+            Ending::Final(0) if is_planned => Ending::Restart,
+            ending => ending,
+        };
+        match &ending {
+            Ending::Final(code) => return Ok(Next::Exit(ExitCode::from(*code))),
+            _ if self.is_stopped => return Ok(Next::Exit(ExitCode::SUCCESS)),
+            Ending::Restart => self.take(Some(Message::Kit), Vec::new()),
+            Ending::Crash(cause) if has_fallback => {
+                tracing::error!(cause, "router crashed: the one before it goes on");
+                return Ok(Next::Exit(ExitCode::FAILURE));
+            }
+            Ending::Crash(cause) if short_lives >= MOST => {
+                tracing::error!(cause, "the router crashes again and again: giving up");
+                return Ok(Next::Exit(ExitCode::FAILURE));
+            }
+            Ending::Crash(_) => self.short_lives = short_lives,
+        }
+        Ok(Next::Router(self.message(ending)))
+    }
+
+    /// Does not return if the router has failed, and the executable before the reload takes over.
+    fn undo_reload(&mut self, child: &mut Child) -> anyhow::Result<()> {
+        if self.is_stopped || self.held.fallback.is_empty() {
+            return Ok(());
+        }
+        match child.ending()? {
+            Ending::Final(0) | Ending::Restart => return Ok(()),
+            Ending::Final(_) => {}
+            Ending::Crash(cause) => child.last.write(&cause),
+        }
+        if let Err(error) = self.reload.undo(child, &self.held) {
+            tracing::error!(%error, "cannot return to the executable before the reload");
+        }
+        self.held.fallback.clear();
+        Ok(())
+    }
+
+    /// What the next router shows about the end of the last one.
+    fn message(&mut self, ending: Ending) -> String {
+        let Ending::Crash(cause) = ending else {
+            return String::new();
+        };
+        tracing::error!(cause, "router crashed: starting it again");
+        self.crashes += 1;
+        format!(
+            "the router has crashed ({} times since it was started) and started again by itself: \
+            {cause}. Please report it, with the router's log",
+            self.crashes
+        )
+    }
+
+    /// Serves a router until none of its threads runs.
+    fn watch(&mut self, child: &mut Child) -> anyhow::Result<()> {
+        loop {
+            let now = Instant::now();
+            if self.held.has_started && now >= child.started + TRIAL {
+                self.held.fallback.clear();
+            }
+            let is_tried = !self.held.was_ready && self.predecessor.as_ref().is_some_and(is_open)
+                || !self.held.fallback.is_empty();
+            let trial = is_tried.then(|| child.started + TRIAL);
+            let end = child.asked.map(|at| at + HANDOVER).or(trial);
+            let mut left = end.map(|end| end.saturating_duration_since(now));
+            if left.take_if(|left| left.is_zero()).is_some() {
+                if child.asked.is_none() && child.status.is_none() {
+                    tracing::error!("the new router is not ready after {TRIAL:?}: killing it");
+                }
+                child.signal(Signal::SIGKILL);
+            }
+            let is_wanted = |_: &&UnixListener| child.asked.is_none() && !self.is_stopped;
+            let listener = self.held.listener.as_ref().filter(is_wanted);
+            let own = [child.socket.as_fd(), self.signals.as_fd()];
+            match first_ready(own.into_iter().chain(listener.map(AsFd::as_fd)), left)? {
+                Some(0) => match Message::receive(&child.socket) {
+                    Ok((message, descriptors)) => self.take(message, descriptors),
+                    Err(_) => break,
+                },
+                Some(1) => self.take_signal(Some(child))?,
+                Some(_) => {
+                    self.successor = listener.and_then(accept);
+                    if self.successor.is_some() {
+                        child.ask(HAND_OVER);
+                    }
+                }
+                None => {}
+            }
+        }
+        // A signal to the whole process group has reached both.
+        while first_ready([self.signals.as_fd()], Some(Duration::ZERO))?.is_some() {
+            self.take_signal(Some(child))?;
+        }
+        Ok(())
+    }
+
+    /// Gives the kit to a successor, and waits until this supervisor is stopped or needed again.
+    fn give_way(&mut self, successor: &UnixStream, mut child: Child) -> anyhow::Result<Next> {
+        // If that fails, the socket has ended.
+        let _ = Message::Kit.send(successor, &self.held.kit);
+        child.ending()?;
+        tracing::info!("replaced: waiting to be stopped");
+        successor.set_read_timeout(None)?;
+        while !self.is_stopped {
+            match first_ready([self.signals.as_fd(), successor.as_fd()], None)? {
+                Some(0) => self.take_signal(None)?,
+                Some(_) => match Message::receive(successor) {
+                    Ok((message, descriptors)) => self.take(message, descriptors),
+                    Err(_) => {
+                        tracing::warn!("the successor has ended: starting the router again");
+                        return Ok(Next::Router(String::new()));
+                    }
+                },
+                None => {}
+            }
+        }
+        Ok(Next::Exit(ExitCode::SUCCESS))
+    }
+
+    fn take(&mut self, message: Option<Message>, descriptors: Vec<OwnedFd>) {
+        self.held.take(message, descriptors);
+        if message == Some(Message::Kit) {
+            let kit = &self.held.kit;
+            let is_gone = |socket: &mut _| Message::Kit.send(socket, kit).is_err();
+            self.predecessor.take_if(is_gone);
+        }
+    }
+
+    fn take_signal(&mut self, mut child: Option<&mut Child>) -> anyhow::Result<()> {
+        let info = self.signals.read_signal().context("read signals")?;
+        let signal = info.and_then(|info| Signal::try_from(info.ssi_signo.cast_signed()).ok());
+        match signal {
+            // In a container, this process may also be the parent of orphans.
+            Some(Signal::SIGCHLD) => loop {
+                match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                    Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => break,
+                    Ok(status) => self.reaped(status, child.as_deref_mut()),
+                    Err(Errno::EINTR) => {}
+                    Err(error) => return Err(error).context("wait for the router"),
+                }
+            },
+            Some(RELOAD) => self.check_reload(),
+            Some(signal) => {
+                self.is_stopped |= signal != Signal::SIGHUP;
+                child.inspect(|child| child.signal(signal));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// A check that still runs does not count, because it may be of the executable before.
+    fn check_reload(&mut self) {
+        match self.reload.check() {
+            Ok(check) => self.check = Some(check),
+            Err(error) => self.refuse_reload(&error.to_string()),
+        }
+    }
+
+    fn reaped(&mut self, status: WaitStatus, child: Option<&mut Child>) {
+        let is_check = self.check.take_if(|check| status.pid() == Some(*check));
+        let is_free = |child: &Child| child.asked.is_none() && child.status.is_none();
+        match child {
+            Some(child) if status.pid() == Some(child.pid) => child.status = Some(status),
+            _ if is_check.is_none() || self.is_stopped => {}
+            _ if !matches!(status, WaitStatus::Exited(_, 0)) => {
+                let cause = match ending(status) {
+                    Ending::Crash(cause) => cause,
+                    Ending::Final(_) | Ending::Restart => "see its error above".to_owned(),
+                };
+                self.refuse_reload(&format!("`run --check --replace` has failed: {cause}"));
+            }
+            // It would start its router beside this one.
+            _ if self.predecessor.as_ref().is_some_and(is_open) => {
+                self.refuse_reload("the replaced `weft run` has to be stopped first");
+            }
+            Some(child) if is_free(child) => {
+                tracing::info!(executable = %self.reload.path().display(), "reloading");
+                if let Err(error) = self.reload.execute(child, &self.held) {
+                    self.refuse_reload(&error.to_string());
+                }
+            }
+            Some(_) if self.successor.is_none() => self.is_reload_due = true,
+            _ => self.refuse_reload("the router is being replaced"),
+        }
+    }
+
+    fn refuse_reload(&self, reason: &str) {
+        let executable = self.reload.path().display();
+        tracing::error!(%executable, reason, "no reload: the router goes on as it is");
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// The next connection, if it is of a successor.
+fn accept(listener: &UnixListener) -> Option<UnixStream> {
+    let (socket, _) = listener.accept().ok()?;
+    let user = getsockopt(&socket, sockopt::PeerCredentials).ok()?.uid();
+    socket.set_read_timeout(Some(GREETING)).ok()?;
+    let is_own = [0, geteuid().as_raw()].contains(&user);
+    (is_own && Message::receive(&socket).ok()?.0 == Some(Message::Replace)).then_some(socket)
+}
 
-    #[test]
-    fn only_crashes_are_repeated() {
-        let pid = Pid::from_raw(7);
-        for code in [0, 1, 64] {
-            let status = WaitStatus::Exited(pid, code);
-            assert_eq!(ending(status), Ending::Final(u8::try_from(code).unwrap()));
-        }
-        let restarts = WaitStatus::Exited(pid, i32::from(RESTARTS));
-        assert_eq!(ending(restarts), Ending::Restart);
-        for status in [
-            WaitStatus::Exited(pid, i32::from(CRASHED)),
-            WaitStatus::Exited(pid, i32::from(PANICKED)),
-            WaitStatus::Signaled(pid, Signal::SIGABRT, true),
-        ] {
-            assert!(matches!(ending(status), Ending::Crash(_)), "{status:?}");
-        }
-    }
+/// Whether a predecessor still waits. It sends nothing.
+fn is_open(socket: &UnixStream) -> bool {
+    matches!(
+        first_ready([socket.as_fd()], Some(Duration::ZERO)),
+        Ok(None)
+    )
+}
+
+/// The index of the first descriptor that can be read, unless `limit` passes.
+fn first_ready<'a>(
+    descriptors: impl IntoIterator<Item = BorrowedFd<'a>>,
+    limit: Option<Duration>,
+) -> std::io::Result<Option<usize>> {
+    let readable = |descriptor| PollFd::new(descriptor, PollFlags::POLLIN);
+    let mut polled: Vec<_> = descriptors.into_iter().map(readable).collect();
+    poll(&mut polled, limit)?;
+    Ok(polled.iter().position(|one| one.any() == Some(true)))
 }

@@ -1,4 +1,5 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -139,27 +140,6 @@ fn containers_of_a_node_that_is_away_come_last() {
     assert_eq!(ask(&names, "db", TYPE::A, HOST, 0).unwrap(), [address(2)]);
     names.away.insert("c".to_owned());
     assert_eq!(ask(&names, "db", TYPE::A, HOST, 0).unwrap().len(), 2);
-}
-
-#[test]
-fn some_names_are_never_given() {
-    let long = "a".repeat(64);
-    let names = [
-        "DB",
-        "db",
-        "my.db",
-        "",
-        "WPAD",
-        "localhost",
-        &long,
-        "d\u{e4}",
-        "a_1",
-    ];
-    assert_eq!(valid_names(names), ["db", "a_1"]);
-    assert_eq!(
-        valid_names((0..99).map(|n| n.to_string())).len(),
-        MOST_NAMES
-    );
 }
 
 proptest! {

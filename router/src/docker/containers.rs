@@ -8,10 +8,10 @@ use ipnet::IpNet;
 use policy::Labels;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use wire::Mac;
 
 use super::nullable;
-use crate::dns::valid_names;
+use crate::endpoints::Container;
+use crate::inventory::valid_names;
 
 const PROJECT: &str = "com.docker.compose.project";
 /// The label that names the namespace of a container without a Compose project.
@@ -89,23 +89,6 @@ struct Config {
 struct Networks {
     #[serde(deserialize_with = "nullable")]
     networks: BTreeMap<String, Value>,
-}
-
-/// A running container in the network.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Container {
-    /// Its ID.
-    pub id: String,
-    /// Its name, and its Compose project as namespace.
-    pub pod: PodRef,
-    /// The labels that policies can name. Others may be long or secret, and stay on this host.
-    pub labels: Labels,
-    /// Its names in DNS.
-    pub names: Vec<String>,
-    /// Its MAC address.
-    pub mac: Mac,
-    /// Its address.
-    pub address: IpNet,
 }
 
 impl Listed {

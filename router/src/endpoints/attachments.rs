@@ -6,32 +6,23 @@
 //! the kernel ([`Attachments::complete`]), without the pod's name and labels.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use control::{AttachRequest, AttachmentRef, PodRef, PublishedPorts, is_of_router};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::Mac;
 
+use super::Container;
 use super::found::FoundPod;
-use crate::dns::valid_names;
-use crate::docker::Container;
-use crate::policies::{self, OwnPod};
+use crate::inventory::{OwnPod, UNKNOWN, valid_names};
 use crate::rules::PodInterface;
-
-/// Name of the file in the state directory.
-const FILE: &str = "attachments.json";
+use crate::state::{StateDir, StateFile};
 
 /// All attachments, stored in a file.
 #[derive(Debug)]
 pub struct Attachments {
-    file: PathBuf,
+    state: StateDir,
     entries: BTreeMap<AttachmentRef, Entry>,
-    /// Whether the file lacks the latest changes.
-    is_unsaved: AtomicBool,
 }
 
 /// Data about an attachment.
@@ -40,7 +31,7 @@ pub struct Entry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     network: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    netns: Option<String>,
+    pub(super) netns: Option<String>,
     /// The Kubernetes pod, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodRef>,
@@ -75,7 +66,7 @@ impl Entry {
                 name: attachment.container_id.clone(),
                 uid: None,
             }),
-            labels: BTreeMap::from([(policies::UNKNOWN.to_owned(), String::new())]),
+            labels: BTreeMap::from([(UNKNOWN.to_owned(), String::new())]),
             ..Self::default()
         }
     }
@@ -104,7 +95,7 @@ impl Entry {
     }
 
     fn is_unknown(&self) -> bool {
-        self.labels.contains_key(policies::UNKNOWN)
+        self.labels.contains_key(UNKNOWN)
     }
 
     /// The pod; `None` if the interface is not on the bridge, or is the router's own.
@@ -127,34 +118,29 @@ impl Entry {
 
 /// An entry in the file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Line {
+struct Line<A = AttachmentRef, E = Entry> {
     #[serde(flatten)]
-    attachment: AttachmentRef,
+    attachment: A,
     #[serde(flatten)]
-    entry: Entry,
+    entry: E,
 }
 
 impl Attachments {
     /// Reads the file. If it is damaged, logs a warning and keeps the entries before the damage.
-    pub fn load(state_dir: &Path) -> Self {
-        let file = state_dir.join(FILE);
-        let (lines, damage) = match fs::read(&file) {
-            Ok(text) => parse(&text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (Vec::new(), None),
-            Err(error) => (Vec::new(), Some(error.to_string())),
-        };
+    pub fn load(state: &StateDir) -> Self {
+        let text = StateFile::Attachments.read(state.path());
+        let (lines, damage) = text.map(|text| parse(&text)).unwrap_or_default();
         if let Some(damage) = damage {
             tracing::warn!(
-                file = %file.display(), damage, kept = lines.len(), "attachments are damaged"
+                dir = %state.path().display(), damage, kept = lines.len(), "attachments are damaged"
             );
         }
         Self {
-            file,
+            state: state.clone(),
             entries: lines
                 .into_iter()
                 .map(|line| (line.attachment, line.entry))
                 .collect(),
-            is_unsaved: AtomicBool::new(false),
         }
     }
 
@@ -183,6 +169,11 @@ impl Attachments {
         if is_changed {
             self.save();
         }
+    }
+
+    /// The directory with the file.
+    pub(super) fn state(&self) -> StateDir {
+        self.state.clone()
     }
 
     /// The attachments of pods whose name and labels are lost.
@@ -292,40 +283,14 @@ impl Attachments {
         self.entries.get(attachment)?.mac
     }
 
-    /// Writes the file again if the last attempt failed.
-    ///
-    /// # Errors
-    /// It cannot be written.
-    pub fn retry(&self) -> io::Result<()> {
-        match self.is_unsaved.load(Relaxed) {
-            true => self.write(),
-            false => Ok(()),
-        }
-    }
-
-    /// Writes the file. Logs a warning on failure.
-    pub fn save(&self) {
-        if let Err(error) = self.write() {
-            tracing::warn!(file = %self.file.display(), %error, "cannot save the attachments");
-        }
-    }
-
-    fn write(&self) -> io::Result<()> {
-        let lines: Vec<_> = self
-            .entries
-            .iter()
-            .map(|(attachment, entry)| Line {
-                attachment: attachment.clone(),
-                entry: entry.clone(),
-            })
+    fn save(&self) {
+        let entries = self.entries.iter();
+        let lines: Vec<_> = entries
+            .map(|(attachment, entry)| Line { attachment, entry })
             .collect();
-        let new = self.file.with_extension("new");
-        let saved = serde_json::to_vec(&lines)
-            .map_err(io::Error::from)
-            .and_then(|text| fs::write(&new, text))
-            .and_then(|()| fs::rename(&new, &self.file));
-        self.is_unsaved.store(saved.is_err(), Relaxed);
-        saved
+        // Strings and numbers can always be written as JSON.
+        let text = serde_json::to_vec(&lines).unwrap_or_default();
+        self.state.store(StateFile::Attachments, text);
     }
 }
 
@@ -354,7 +319,15 @@ fn parse(text: &[u8]) -> (Vec<Line>, Option<String>) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
+
+    /// Reads the file once it is saved.
+    fn load(state: &StateDir) -> Attachments {
+        state.settle();
+        Attachments::load(state)
+    }
 
     fn of(container_id: &str) -> AttachmentRef {
         AttachmentRef {
@@ -375,7 +348,8 @@ mod tests {
     #[test]
     fn attachments_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let mut attachments = Attachments::load(dir.path());
+        let state = StateDir::new(dir.path());
+        let mut attachments = load(&state);
         let mac = of("a").mac();
         let with_mac = AttachRequest {
             mac: Some(mac),
@@ -385,7 +359,7 @@ mod tests {
         attachments.insert(&request("b", Some("other")), &[]);
         attachments.insert(&request("c", None), &[]);
         attachments.remove([&of("b"), &of("unknown")]);
-        let attachments = Attachments::load(dir.path());
+        let attachments = load(&state);
         assert!(attachments.is_of(&of("a"), "weft"));
         assert_eq!(attachments.mac(&of("a")), Some(mac));
         assert!(!attachments.is_of(&of("a"), "other"));
@@ -397,14 +371,15 @@ mod tests {
     #[test]
     fn i7_addresses_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
+        let state = StateDir::new(dir.path());
         let net: IpNet = "10.9.0.2/24".parse().unwrap();
         let request = AttachRequest {
             mac: Some(Mac([2, 0, 0, 0, 0, 9])),
             addresses: vec![net],
             ..request("a", Some("weft"))
         };
-        Attachments::load(dir.path()).insert(&request, &[net]);
-        let attachments = Attachments::load(dir.path());
+        load(&state).insert(&request, &[net]);
+        let attachments = load(&state);
         let entry = attachments.get(&of("a")).unwrap();
         assert_eq!(entry.mac, Some(Mac([2, 0, 0, 0, 0, 9])));
         assert_eq!(
@@ -430,8 +405,9 @@ mod tests {
             pods in 1..9_u8, kept in 0..512_usize, damage in 0..5, at in 0..4000_usize, len in 1..600_usize,
         ) {
             let dir = tempfile::tempdir().unwrap();
-            let file = dir.path().join(FILE);
-            let mut attachments = Attachments::load(dir.path());
+            let state = StateDir::new(dir.path());
+            let file = StateFile::Attachments.path(dir.path());
+            let mut attachments = load(&state);
             let pods: Vec<_> = (0..pods).map(found).collect();
             // Those that started while the disk was full are missing.
             for (number, pod) in pods.iter().enumerate().filter(|(number, _)| kept >> number & 1 == 1) {
@@ -442,6 +418,7 @@ mod tests {
                 };
                 attachments.insert(&request, &pod.addresses);
             }
+            state.settle();
             let mut text = fs::read(&file).unwrap_or_default();
             let start = at.min(text.len());
             let end = (start + len).min(text.len());
@@ -455,10 +432,10 @@ mod tests {
             if damage != 4 {
                 fs::write(&file, text).unwrap();
             }
-            let mut attachments = Attachments::load(dir.path());
+            let mut attachments = load(&state);
             attachments.complete(pods.clone());
             // What was rebuilt is in the file again.
-            for attachments in [attachments, Attachments::load(dir.path())] {
+            for attachments in [attachments, load(&state)] {
                 let unknown = attachments.unknown();
                 for (number, pod) in pods.iter().enumerate() {
                     let entry = attachments.get(&pod.attachment).unwrap();
@@ -473,9 +450,10 @@ mod tests {
     #[test]
     fn damaged_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), "[{").unwrap();
-        let mut attachments = Attachments::load(dir.path());
+        let state = StateDir::new(dir.path());
+        fs::write(StateFile::Attachments.path(dir.path()), "[{").unwrap();
+        let mut attachments = load(&state);
         attachments.insert(&request("a", Some("weft")), &[]);
-        assert!(Attachments::load(dir.path()).is_of(&of("a"), "weft"));
+        assert!(load(&state).is_of(&of("a"), "weft"));
     }
 }

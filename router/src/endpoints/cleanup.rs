@@ -1,14 +1,41 @@
 //! Releases the addresses of endpoints that are gone although no DEL has arrived.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use control::{AttachmentRef, is_of_router, pending};
 
 use super::Endpoints;
 use crate::host::Host;
+use crate::reconcile::{Findings, Reconciler};
 use crate::shared::Shared;
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Cleanup {
+    pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) host: Shared<Host>,
+}
+
+impl Reconciler for Cleanup {
+    const NAME: &str = "the release of addresses";
+    /// Each release has its own time limit.
+    const WAITS: Duration = Duration::from_secs(3600);
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(30)
+    }
+
+    async fn run(&mut self) -> Findings {
+        self.endpoints.release_pending().await;
+        self.endpoints.release_absent(&self.host).await;
+        Ok(Vec::new())
+    }
+}
 
 impl Endpoints {
     /// Carries out releases that the plugin recorded because the router was down or too slow.
-    pub async fn release_pending(&self) {
+    async fn release_pending(&self) {
         let socket = &self.settings.socket;
         let listing = match pending::list(socket) {
             Ok(listing) => listing,
@@ -40,7 +67,7 @@ impl Endpoints {
     }
 
     /// Releases the addresses of pods whose interface has been gone for long.
-    pub async fn release_absent(&self, host: &Shared<Host>) {
+    async fn release_absent(&self, host: &Shared<Host>) {
         let Ok(Ok(veths)) = host.blocking(Host::veths).await else {
             return;
         };

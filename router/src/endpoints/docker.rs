@@ -3,14 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use control::AttachmentRef;
+use control::PodRef;
+use ipnet::IpNet;
+use policy::Labels;
 use wire::Mac;
 
 use super::Endpoints;
 use super::attachments::Entry;
-use crate::docker::Container;
 
 /// Stands for the name of the interface, which Docker's API does not tell.
 const IFNAME: &str = "docker";
+
+/// A running container in the network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Container {
+    /// Its ID.
+    pub id: String,
+    /// Its name, and its Compose project as namespace.
+    pub pod: PodRef,
+    /// The labels that policies can name. Others may be long or secret, and stay on this host.
+    pub labels: Labels,
+    /// Its names in DNS.
+    pub names: Vec<String>,
+    /// Its MAC address.
+    pub mac: Mac,
+    /// Its address.
+    pub address: IpNet,
+}
 
 impl Endpoints {
     /// Replaces Docker's containers. The port of one is empty while it has none.
@@ -91,12 +110,12 @@ impl Endpoints {
             changed.filter_map(|(attachment, entry)| Some((attachment, entry.pod_of(attachment)?)));
         let changed: Vec<_> = changed.collect();
         // At once, because Docker gives the address of one container to the next.
-        self.enforcement.update(|policies| {
+        self.inventory.update(|inventory| {
             for attachment in &gone {
-                policies.remove_pod(attachment);
+                inventory.remove_pod(attachment);
             }
             for (attachment, pod) in &changed {
-                policies.add_pod((*attachment).clone(), pod.clone());
+                inventory.add_pod((*attachment).clone(), pod.clone());
             }
             true
         });

@@ -5,18 +5,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::{ApiError, AttachmentRef, BRIDGE_HOLDER, ErrorCode, Ranges, is_of_router};
+use anyhow::Context as _;
+use control::{
+    ApiError, AttachmentRef, BRIDGE_HOLDER, ErrorCode, IpamStatus, Ranges, is_of_router,
+};
 use fastpath::OwnAddress;
 use ipam::AllocationKey;
 use ipnet::IpNet;
-use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::sync::{Mutex, watch};
 use wire::Mac;
 
 use super::{Attachments, Endpoints, key, left};
-use crate::forwarder::Forwarder;
+use crate::driver::forwarder::Forwarder;
+use crate::driver::{NodeHandle, reports};
 use crate::host::Host;
-use crate::io::driver::NodeHandle;
+use crate::reconcile::{Findings, Reconciler};
 use crate::rules::IpFamily;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -38,7 +41,7 @@ pub struct Gateway {
     node: NodeHandle,
     forwarder: Forwarder,
     /// Empty until the bridge has an address. Changed under `changing`.
-    addresses: Shared<Vec<IpNet>>,
+    addresses: watch::Sender<Vec<IpNet>>,
     changing: Mutex<()>,
 }
 
@@ -58,14 +61,14 @@ impl Gateway {
             host,
             node,
             forwarder,
-            addresses: Shared::default(),
+            addresses: watch::Sender::default(),
             changing: Mutex::default(),
         }
     }
 
     /// The bridge's addresses; empty until it has some.
     pub(super) fn addresses(&self) -> Vec<IpNet> {
-        self.addresses.lock().clone()
+        self.addresses.borrow().clone()
     }
 
     /// The bridge's MAC address.
@@ -104,14 +107,17 @@ impl Gateway {
         {
             let _one_at_a_time = self.changing.lock().await;
             let key = self.key()?;
-            let ipam = self.node.pool_status().await?;
             let holder = key.to_string();
-            let lost = ipam
-                .owned_elsewhere
-                .iter()
-                .any(|held| held.holder == holder);
+            let is_lost = |ipam: &IpamStatus| {
+                let mut lost = ipam.owned_elsewhere.iter();
+                lost.any(|held| held.holder == holder)
+            };
+            if !is_lost(&reports::ipam(&self.node).await?) {
+                return Ok(());
+            }
+            let ipam = self.node.pool_status().await?;
             let mut holders = ipam.allocations.iter().map(|held| &held.container_id);
-            if !lost || holders.any(|id| !is_of_router(id)) {
+            if !is_lost(&ipam) || holders.any(|id| !is_of_router(id)) {
                 return Ok(());
             }
             {
@@ -124,7 +130,7 @@ impl Gateway {
                 if pods.any(|(of, _)| !is_of_router(&of.container_id)) {
                     return Ok(());
                 }
-                self.addresses.lock().clear();
+                self.addresses.send_replace(Vec::new());
             }
             let released = self.node.release(key).await?;
             tracing::info!(?released, "bridge address released");
@@ -150,7 +156,7 @@ impl Gateway {
                 }
                 let own = OwnAddress { mac, v4, v6 };
                 self.forwarder.with(|datapath| datapath.set_own(own));
-                self.addresses.lock().clone_from(&addresses);
+                self.addresses.send_replace(addresses.clone());
                 Ok(addresses)
             }
             Ok(Err(error)) => Err(ApiError::internal(
@@ -167,6 +173,11 @@ impl Gateway {
 }
 
 impl Endpoints {
+    /// Follows the bridge's addresses. There are none until the address pool has given one.
+    pub fn follow_gateways(&self) -> watch::Receiver<Vec<IpNet>> {
+        self.gateway.addresses.subscribe()
+    }
+
     /// The bridge's address of the ring, after it was replaced if it has to be.
     ///
     /// # Errors
@@ -184,29 +195,34 @@ impl Endpoints {
 }
 
 /// Gives the bridge its address when one is available, and a new one if that is lost.
-pub async fn keep_gateway(endpoints: Arc<Endpoints>) -> &'static str {
-    let gateway = &endpoints.gateway;
-    let mut told = String::new();
-    loop {
+#[derive(Debug)]
+pub(crate) struct GatewayUpkeep {
+    pub(crate) endpoints: Arc<Endpoints>,
+    /// Why the last run has failed.
+    pub(crate) failure: Option<ErrorCode>,
+}
+
+impl Reconciler for GatewayUpkeep {
+    const NAME: &str = "the bridge's address";
+    /// The address pool answers each request in time, if only with an error.
+    const WAITS: Duration = Duration::from_secs(60);
+
+    fn interval(&self) -> Duration {
+        match self.failure {
+            None => RENEW_INTERVAL,
+            Some(ErrorCode::Deadline) => Self::PAUSE,
+            Some(_) => PAUSE,
+        }
+    }
+
+    async fn run(&mut self) -> Findings {
+        let (gateway, attachments) = (&self.endpoints.gateway, &self.endpoints.attachments);
         let kept = match gateway.ensure(ATTEMPT).await {
-            Ok(_) => {
-                sleep(RENEW_INTERVAL).await;
-                gateway.renew(&endpoints.attachments, ATTEMPT).await
-            }
+            Ok(_) => gateway.renew(attachments, ATTEMPT).await,
             Err(error) => Err(error),
         };
-        match kept {
-            Ok(()) => told.clear(),
-            Err(error) => {
-                let text = error.to_string();
-                if text != told {
-                    tracing::warn!(reason = text, "no address for the bridge yet");
-                    told = text;
-                }
-                if error.code != ErrorCode::Deadline {
-                    sleep(PAUSE).await;
-                }
-            }
-        }
+        self.failure = kept.as_ref().err().map(|error| error.code);
+        kept.context("no address for the bridge yet")?;
+        Ok(Vec::new())
     }
 }

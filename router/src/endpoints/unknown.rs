@@ -10,9 +10,9 @@ use tokio::time::sleep;
 use wire::Trouble;
 
 use super::Endpoints;
-use crate::io::kube::Cluster;
+use crate::conditions::Conditions;
+use crate::kube::Cluster;
 use crate::rules::PodInterface;
-use crate::status::conditions::Conditions;
 
 /// Interval between checks whether the containers are still there.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub async fn identify(
                 Trouble::PodUnknown,
                 format!(
                     "network policies isolate {} containers, such as {}, because their records in {} are \
-                    lost: {why}. Start these containers anew",
+                    lost: {why}. Recreate these containers",
                     unknown.len(),
                     first.container_id,
                     endpoints.settings.state_dir.display(),
@@ -128,10 +128,8 @@ impl Endpoints {
             is_any = true;
             let entry = attachments.get(attachment);
             if let Some(pod) = entry.and_then(|entry| entry.pod_of(attachment)) {
-                self.enforcement.update(|policies| {
-                    policies.add_pod(attachment.clone(), pod);
-                    true
-                });
+                self.inventory
+                    .update(|all| all.add_pod(attachment.clone(), pod));
             }
         }
         is_any
@@ -146,10 +144,8 @@ impl Endpoints {
         let interface = PodInterface::new(attachment, mac, &entry.addresses);
         self.rules.add(attachment.clone(), interface).await;
         if let Some(pod) = entry.pod_of(attachment) {
-            self.enforcement.update(|policies| {
-                policies.add_pod(attachment.clone(), pod);
-                true
-            });
+            self.inventory
+                .update(|all| all.add_pod(attachment.clone(), pod));
         }
     }
 }

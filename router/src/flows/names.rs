@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::{EndKind, FlowEnd, FlowsBy};
+use control::{EndKind, FailedEnd, FlowEnd, FlowsBy, PolicyEnd};
 use hostnet::nft::TrackedConnection;
 use ipnet::IpNet;
 use policy::{Cluster, Pod};
 
-use super::workload;
+use crate::inventory::{is_named, workload};
 
 /// How long the name of an ended pod is remembered. Its connections stay listed as long.
 const REMEMBERED: Duration = Duration::from_secs(120);
@@ -21,6 +21,8 @@ pub(super) struct Names {
     /// This node.
     pub(super) here: Arc<str>,
     owners: HashMap<IpAddr, Owner>,
+    /// When addresses were lately seen to pass from one pod to another.
+    reused: HashMap<IpAddr, Duration>,
 }
 
 #[derive(Debug, Clone)]
@@ -32,11 +34,11 @@ enum Owner {
     Node(Arc<str>),
 }
 
-/// An end of a connection.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct End<'a> {
-    address: IpAddr,
-    owner: Option<&'a Owner>,
+/// An end of a connection. It keeps its names when the address gets another owner.
+#[derive(Debug, Clone)]
+pub(super) struct End {
+    pub(super) address: IpAddr,
+    owner: Option<Owner>,
 }
 
 impl Names {
@@ -44,11 +46,12 @@ impl Names {
         Self {
             here: here.into(),
             owners: HashMap::new(),
+            reused: HashMap::new(),
         }
     }
 
-    /// Takes over the pods and nodes of the cluster.
-    pub(super) fn update(&mut self, cluster: &Cluster, now: Duration) {
+    /// The pods and nodes of the cluster, and the pods that have ended lately.
+    pub(super) fn next(&self, cluster: &Cluster, now: Duration) -> Self {
         let mut owners = HashMap::with_capacity(self.owners.len());
         for pod in &cluster.pods {
             for address in &pod.addresses {
@@ -68,25 +71,91 @@ impl Names {
         }
         let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         owners.extend(loopback.map(|address| (address, Owner::Node(Arc::clone(&self.here)))));
-        for (address, owner) in self.owners.drain() {
+        let mut reused = self.reused.clone();
+        reused.retain(|_, since| now.saturating_sub(*since) < REMEMBERED);
+        for (address, owner) in &self.owners {
             let Owner::Pod { pod, ended } = owner else {
                 continue;
             };
+            if matches!(owners.get(address), Some(Owner::Pod { pod: new, .. }) if differ(pod, new))
+            {
+                reused.insert(*address, now);
+            }
             let ended = ended.unwrap_or(now);
             if now.saturating_sub(ended) < REMEMBERED {
-                owners.entry(address).or_insert(Owner::Pod {
-                    pod,
+                owners.entry(*address).or_insert_with(|| Owner::Pod {
+                    pod: Arc::clone(pod),
                     ended: Some(ended),
                 });
             }
         }
-        self.owners = owners;
+        let here = Arc::clone(&self.here);
+        Self {
+            here,
+            owners,
+            reused,
+        }
     }
 
-    pub(super) fn end(&self, address: IpAddr) -> End<'_> {
-        End {
-            address,
-            owner: self.owners.get(&address),
+    pub(super) fn end(&self, address: IpAddr) -> End {
+        let owner = self.owners.get(&address).cloned();
+        End { address, owner }
+    }
+
+    /// The end of a denied connection, whose pod may have ended since.
+    pub(super) fn end_then(&self, then: &PolicyEnd) -> End {
+        let (mut end, (name, kind)) = (self.end(then.address), then.name_and_kind());
+        if kind == EndKind::Pod && end.shown(FlowsBy::Pod).name != name {
+            let (namespace, name) = name.split_once('/').unwrap_or(("", &name));
+            let pod = Arc::new(Pod {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                node: String::new(),
+                addresses: Vec::new(),
+                labels: policy::Labels::new(),
+                ports: Vec::new(),
+            });
+            let ended = Some(Duration::ZERO);
+            end.owner = Some(Owner::Pod { pod, ended });
+        }
+        end
+    }
+
+    /// Whether a pod runs with this address, and if so whether on this node.
+    pub(super) fn runs_here(&self, address: IpAddr) -> Option<bool> {
+        match self.owners.get(&address)? {
+            Owner::Pod { pod, ended: None } => Some(*pod.node == *self.here),
+            Owner::Pod { .. } | Owner::Node(_) => None,
+        }
+    }
+
+    /// Whether the last owner of this address was a pod that has ended.
+    pub(super) fn has_ended(&self, address: IpAddr) -> bool {
+        let owner = self.owners.get(&address);
+        matches!(owner, Some(Owner::Pod { ended: Some(_), .. }))
+    }
+
+    /// Whether a packet of this time between two addresses may be of a pod that had one of them
+    /// before.
+    pub(super) fn is_of_earlier_pod(&self, ends: [IpAddr; 2], at: Duration) -> bool {
+        ends.iter().any(|end| self.reused.get(end) > Some(&at))
+    }
+
+    /// The IPv4 address of the pod with this IPv6 address.
+    pub(super) fn ipv4_of(&self, address: IpAddr) -> Option<IpAddr> {
+        let Owner::Pod { pod, .. } = self.owners.get(&address).filter(|_| address.is_ipv6())?
+        else {
+            return None;
+        };
+        pod.addresses.iter().copied().find(IpAddr::is_ipv4)
+    }
+
+    /// Whether another pod has the end's address by now.
+    pub(super) fn has_replaced(&self, end: &End) -> bool {
+        match (self.owners.get(&end.address), &end.owner) {
+            (Some(Owner::Pod { pod, .. }), Some(Owner::Pod { pod: then, .. })) => differ(pod, then),
+            (Some(Owner::Pod { .. }), _) => true,
+            _ => false,
         }
     }
 
@@ -106,17 +175,21 @@ impl Names {
     }
 }
 
-impl End<'_> {
+fn differ(one: &Pod, other: &Pod) -> bool {
+    (&one.namespace, &one.name) != (&other.namespace, &other.name)
+}
+
+impl End {
     /// The node of a pod, or the node itself.
     pub(super) fn node(&self) -> Option<&str> {
-        match self.owner? {
-            Owner::Pod { pod, .. } => Some(&pod.node),
+        match self.owner.as_ref()? {
+            Owner::Pod { pod, .. } => Some(&pod.node[..]).filter(|node| !node.is_empty()),
             Owner::Node(node) => Some(node),
         }
     }
 
-    /// Whether this is the end's pod, with or without its namespace, its workload, its namespace,
-    /// its node, its address or a network around it.
+    /// Whether this is the end's pod, its workload, one of its labels, its namespace, its node, its
+    /// address or a network around it.
     pub(super) fn is(&self, text: &str) -> bool {
         let is_within = text
             .parse()
@@ -124,15 +197,21 @@ impl End<'_> {
         if text.parse() == Ok(self.address) || is_within || self.node() == Some(text) {
             return true;
         }
-        let Some(Owner::Pod { pod, .. }) = self.owner else {
-            return false;
-        };
-        let (namespace, name) = match text.split_once('/') {
-            Some((namespace, name)) => (namespace, name),
-            None => (&*pod.namespace, text),
-        };
-        let is_named = pod.name == name || workload(pod) == Some(name);
-        pod.namespace == text || pod.namespace == namespace && is_named
+        let is_of_pod = |pod: &Pod| pod.namespace == text || is_named(pod, text);
+        matches!(&self.owner, Some(Owner::Pod { pod, .. }) if is_of_pod(pod))
+    }
+
+    /// The end as a report has it.
+    pub(super) fn failed(&self) -> FailedEnd {
+        let FlowEnd { name, kind, node } = self.shown(FlowsBy::Pod);
+        FailedEnd {
+            workload: Some(self.shown(FlowsBy::Workload).name).filter(|one| *one != name),
+            name,
+            kind,
+            address: self.address,
+            node,
+            service: None,
+        }
     }
 
     /// Whether the end's name contains this text.
@@ -143,7 +222,7 @@ impl End<'_> {
 
     /// The end as a part of what is added up.
     pub(super) fn shown(&self, by: FlowsBy) -> FlowEnd {
-        let (name, kind) = match self.owner {
+        let (name, kind) = match &self.owner {
             Some(Owner::Pod { pod, .. }) => {
                 let name = match by {
                     FlowsBy::Namespace if !pod.namespace.is_empty() => pod.namespace.clone(),

@@ -1,46 +1,61 @@
-//! Reads the tracked connections while somebody asks for flows.
+//! Reads the tracked connections: often while somebody asks, and otherwise now and then.
 
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::{DeniedConnection, FlowQuery, Flows};
-use hostnet::nft::{Nft, NftError};
+use control::{DeniedConnection, FailedFlow, FlowQuery, Flows};
+use hostnet::NetNs;
+use hostnet::nft::{self, Nft, NftError, PacketLog};
+use hostnet::tcp_queues::TcpQueues;
+use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::{Sums, Table};
-use crate::policies::Policies;
-use crate::policies::enforcement::Enforcement;
+use crate::inventory::Inventory;
+use crate::reconcile::{Findings, Reconciler, Tasks, changed};
+use crate::rules::installed_tables::InstalledTables;
+use crate::rules::packet_rules::SLOW_COMMIT;
+use crate::rules::refusals::{self, Refusal};
 use crate::shared::Shared;
+use crate::shared::clock::thread_time;
 
 /// After this time without a question, rates are not those of the last seconds. The memory is freed
 /// then.
 pub const COLD: Duration = Duration::from_secs(10);
 /// Shortest time between the first two readings, which give the first rates.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// Shortest time between two readings.
-const PAUSE: Duration = Duration::from_secs(2);
-/// A pause is this many times as long as the reading before it. So readings and answers take less
-/// than 5 % of a processor.
-const PAUSE_FACTOR: u32 = 30;
+/// Shortest time between two readings, with and without a question. A pause is also this many times
+/// as long as the reading before it. So they take less than 5 % and 1 % of a processor.
+const ASKED: (Duration, u32) = (Duration::from_secs(2), 30);
+const UNASKED: (Duration, u32) = (Duration::from_secs(10), 100);
 /// How long a question waits for a reading. After that, it gets the last one.
 const PATIENCE: Duration = Duration::from_millis(500);
+/// The groups of logged packets. Each router of a machine takes one.
+const GROUPS: RangeInclusive<u16> = 6801..=6832;
+/// Logged packets that are read at once.
+const BATCH: usize = 1024;
 
 /// Answers questions about the flows of this node. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct FlowReader {
-    enforcement: Enforcement,
-    /// `None` while nobody asks.
-    running: Shared<Option<Running>>,
+    /// Zero of the table's clock.
+    started: Instant,
+    asked: watch::Sender<Asked>,
+    latest: watch::Sender<Arc<Latest>>,
 }
 
-/// The task that reads.
-#[derive(Debug)]
-struct Running {
-    /// When the last question came.
-    asked: watch::Sender<Instant>,
-    latest: watch::Receiver<Arc<Latest>>,
+/// When the last question came, and the last one about rates.
+#[derive(Debug, Clone, Copy, Default)]
+struct Asked {
+    any: Option<Instant>,
+    rates: Option<Instant>,
 }
 
 /// The result of the last reading.
@@ -49,33 +64,70 @@ struct Latest {
     sums: Sums,
     /// Why it failed.
     problem: Option<String>,
-    /// Zero of the clock of `sums`.
-    started: Instant,
-    /// When the next reading may begin.
-    next: Instant,
+    omitted: u64,
+    /// Whether bytes were counted.
+    counts: bool,
+    /// When the next reading may begin for a question, and when it begins without one.
+    next: [Instant; 2],
+}
+
+impl Latest {
+    /// Whether a question at this time needs another reading.
+    fn is_stale(&self, at: Instant, rates: bool) -> bool {
+        at >= self.next[0] || rates && !self.counts
+    }
 }
 
 impl FlowReader {
-    /// Reads nothing until the first question.
-    pub fn new(enforcement: Enforcement) -> Self {
+    /// Knows nothing until [`Self::read`] runs. `node` is the name of this node.
+    pub fn new(node: &str) -> Self {
+        let started = Instant::now();
+        let latest = Latest {
+            sums: Table::new(node).sums,
+            problem: None,
+            omitted: 0,
+            counts: false,
+            next: [started, started + UNASKED.0],
+        };
         Self {
-            enforcement,
-            running: Shared::default(),
+            started,
+            asked: watch::Sender::default(),
+            latest: watch::Sender::new(Arc::new(latest)),
         }
+    }
+
+    /// Starts the tasks. `netns` gives the path of the namespace of the pod with an address.
+    pub fn read(
+        &self,
+        tasks: &mut Tasks,
+        (bridge, lost_tables): (&str, watch::Receiver<()>),
+        inventory: Inventory,
+        netns: impl Fn(IpAddr) -> Option<String> + Send + Sync + 'static,
+    ) {
+        let table = Shared::new(Table::new(inventory.snapshot().node().as_str()));
+        match RefusalLog::open(bridge, lost_tables, table.clone(), self.started) {
+            Ok(log) => tasks.keep(log),
+            Err(error) => {
+                let error = format!("{error:#}");
+                tracing::warn!(error, "refused connections are not reported");
+            }
+        }
+        tasks.keep(Readings {
+            reader: self.clone(),
+            questions: self.asked.subscribe(),
+            table,
+            inventory,
+            netns: Arc::new(netns),
+        });
     }
 
     /// The flows that this node reports. `denied` are the connections that policies have denied,
     /// with their age. After a pause without questions, the first answer has no rates: ask again
     /// after a second.
     pub async fn answer(&self, query: FlowQuery, denied: Vec<DeniedConnection>) -> Flows {
-        let (now, mut latest) = self.ask();
-        // A long reading must not make this node miss the survey.
-        drop(timeout(PATIENCE, latest.wait_for(|latest| latest.next > now)).await);
-        let latest = Arc::clone(&latest.borrow());
+        let (latest, started) = (self.ask(true).await, self.started);
         let answered = spawn_blocking(move || {
-            let flows = latest
-                .sums
-                .answer(&query, &denied, latest.started.elapsed());
+            let flows = latest.sums.answer(&query, &denied, started.elapsed());
             Flows {
                 problem: latest.problem.clone().or(flows.problem),
                 ..flows
@@ -87,85 +139,193 @@ impl FlowReader {
         })
     }
 
-    /// Tells the task of a question, or starts it.
-    fn ask(&self) -> (Instant, watch::Receiver<Arc<Latest>>) {
-        let now = Instant::now();
-        let mut running = self.running.lock();
-        let running = running.get_or_insert_with(|| {
-            let node = self.enforcement.read(|policies| policies.node().clone());
-            let table = Table::new(node.as_str());
-            let (publish, latest) = watch::channel(Arc::new(Latest {
-                sums: table.sums().clone(),
-                problem: None,
-                started: now,
-                next: now,
-            }));
-            let (asked, questions) = watch::channel(now);
-            tokio::spawn(self.clone().follow(table, questions, publish));
-            Running { asked, latest }
-        });
-        running.asked.send_replace(now);
-        (now, running.latest.clone())
+    /// The flows that fail, and those that have failed within this many seconds. `None` if the
+    /// connections cannot be read.
+    pub async fn failures(&self, since_secs: Option<u64>) -> Option<Vec<FailedFlow>> {
+        let latest = self.ask(false).await;
+        let failures = || latest.sums.failures(since_secs, self.started.elapsed());
+        latest.problem.is_none().then(failures)
     }
 
-    /// Reads when a question finds the last reading too old, until nobody asks any more.
-    async fn follow(
-        self,
-        table: Table,
-        mut questions: watch::Receiver<Instant>,
-        publish: watch::Sender<Arc<Latest>>,
-    ) {
-        let table = Shared::new(table);
-        loop {
-            let asked = *questions.borrow_and_update();
-            let (started, next) = (publish.borrow().started, publish.borrow().next);
-            if asked >= next {
-                let enforcement = self.enforcement.clone();
-                match table
-                    .blocking(move |table| read(table, &enforcement, started))
-                    .await
-                {
-                    Ok(latest) => drop(publish.send_replace(Arc::new(latest))),
-                    Err(_) => return drop(self.running.lock().take()),
-                }
-            }
-            tokio::select! {
-                _ = questions.changed() => {}
-                () = sleep_until((asked + COLD).into()) => {
-                    // Locked, so that no question comes in between.
-                    let mut running = self.running.lock();
-                    if *questions.borrow() == asked {
-                        return drop(running.take());
-                    }
-                }
-            }
-        }
+    /// Signs of failures that have found no room.
+    pub fn omitted(&self) -> u64 {
+        self.latest.borrow().omitted
+    }
+
+    async fn ask(&self, rates: bool) -> Arc<Latest> {
+        let (now, mut latest) = (Instant::now(), self.latest.subscribe());
+        self.asked.send_modify(|asked| {
+            (asked.any, asked.rates) = (Some(now), asked.rates.max(rates.then_some(now)));
+        });
+        // A long reading must not make this node miss the survey.
+        let is_fresh = |latest: &Arc<Latest>| !latest.is_stale(now, rates);
+        drop(timeout(PATIENCE, latest.wait_for(is_fresh)).await);
+        Arc::clone(&latest.borrow())
     }
 }
 
-fn read(table: &mut Table, enforcement: &Enforcement, started: Instant) -> Latest {
-    let begun = Instant::now();
-    let (node, cluster) =
-        enforcement.read(|policies| (policies.node().clone(), Policies::cluster(policies)));
-    let is_first = !table.has_read();
-    let mut reading = table.read(&cluster, begun - started);
-    let listed: Result<(), NftError> =
-        Nft::open().and_then(|mut nft| nft.connections(|connection| reading.add(connection)));
-    reading.end();
-    let problem = listed.err().map(|error| {
-        *table = Table::new(node.as_str());
-        format!("{node}: {:#}", anyhow::Error::from(error))
-    });
-    let sums = table.sums().clone();
-    let ended = Instant::now();
-    let next = match is_first {
-        true => ended + FIRST_PAUSE,
-        false => (begun + PAUSE).max(ended + PAUSE_FACTOR * (ended - begun)),
-    };
-    Latest {
-        sums,
-        problem,
-        started,
-        next,
+/// Reads when a question finds the last reading too old, or its time has come.
+struct Readings {
+    reader: FlowReader,
+    questions: watch::Receiver<Asked>,
+    table: Shared<Table>,
+    inventory: Inventory,
+    netns: Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>,
+}
+
+impl Reconciler for Readings {
+    const NAME: &str = "the reading of connections";
+    const PAUSE: Duration = Duration::ZERO;
+
+    fn interval(&self) -> Duration {
+        UNASKED.0
+    }
+
+    async fn woken(&mut self) {
+        changed(&mut self.questions).await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        let (asked, now) = (*self.questions.borrow_and_update(), Instant::now());
+        let last = Arc::clone(&self.reader.latest.borrow());
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + COLD);
+        let (is_asked, counts) = (is_recent(asked.any), is_recent(asked.rates));
+        let snapshot = self.inventory.snapshot();
+        // The runner's turns do not follow the readings.
+        let is_due = now + UNASKED.0 / 2 >= last.next[1] && snapshot.interfaces().len() > 0;
+        let is_wanted = asked.any.is_some_and(|at| last.is_stale(at, counts));
+        if !is_wanted && !is_due && counts == last.counts {
+            return Ok(Vec::new());
+        }
+        let (netns, started) = (Arc::clone(&self.netns), self.reader.started);
+        let latest = self.table.blocking(move |table| {
+            let (begun, used) = (Instant::now(), thread_time());
+            table.count(counts);
+            let mut cost = Duration::ZERO;
+            let inspect = |pod| {
+                let netns = NetNs::open(Path::new(&netns(pod)?)).ok()?;
+                let (queues, time) = netns.run(|| (TcpQueues::read(), thread_time())).ok()?;
+                cost += time;
+                Some((pod, queues.ok()?))
+            };
+            let queues: BTreeMap<_, _> = table
+                .suspects(is_asked)
+                .into_iter()
+                .filter_map(inspect)
+                .collect();
+            let mut reading = table.read(&snapshot.cluster(), queues, begun - started);
+            let listed: Result<(), NftError> =
+                Nft::open().and_then(|mut nft| nft.connections(|one| reading.add(one)));
+            reading.end();
+            let is_first = table.readings == 1;
+            let problem = listed.err().map(|error| {
+                table.count(false);
+                format!("{}: {:#}", snapshot.node(), anyhow::Error::from(error))
+            });
+            let (sums, ended) = (table.sums.clone(), Instant::now());
+            cost += thread_time().saturating_sub(used);
+            let after =
+                |(pause, factor): (Duration, u32)| (begun + pause).max(ended + cost * factor);
+            Latest {
+                sums,
+                problem,
+                omitted: table.failures.omitted,
+                counts,
+                next: [
+                    if is_first {
+                        ended + FIRST_PAUSE
+                    } else {
+                        after(ASKED)
+                    },
+                    after(UNASKED),
+                ],
+            }
+        });
+        self.reader.latest.send_replace(Arc::new(latest.await?));
+        Ok(Vec::new())
+    }
+}
+
+/// Keeps the rules that log refusals, and passes on what they log.
+struct RefusalLog {
+    log: AsyncFd<PacketLog>,
+    tables: [nft::Table; 2],
+    installed: Shared<InstalledTables>,
+    lost_tables: watch::Receiver<()>,
+    /// When the rules were last compared. `None` if that is due.
+    checked: Option<Instant>,
+    table: Shared<Table>,
+    started: Instant,
+}
+
+impl RefusalLog {
+    fn open(
+        bridge: &str,
+        lost_tables: watch::Receiver<()>,
+        table: Shared<Table>,
+        started: Instant,
+    ) -> anyhow::Result<Self> {
+        let bind = |group| PacketLog::bind(group, refusals::LOGGED).map(|log| (group, log));
+        let mut groups = GROUPS.map(bind);
+        let (group, log) = groups
+            .find(Result::is_ok)
+            .unwrap_or_else(|| bind(*GROUPS.start()))?;
+        #[expect(
+            deprecated,
+            reason = "its successor is unsafe only if the socket is replaced"
+        )]
+        let log = AsyncFd::with_interest(log, tokio::io::Interest::READABLE)?;
+        Ok(Self {
+            log,
+            tables: refusals::tables(bridge, group),
+            installed: Shared::new(InstalledTables::open()?),
+            lost_tables,
+            checked: None,
+            table,
+            started,
+        })
+    }
+}
+
+impl Reconciler for RefusalLog {
+    const NAME: &str = "the log of refused connections";
+    const PAUSE: Duration = Duration::from_millis(250);
+    const WAITS: Duration = SLOW_COMMIT;
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(60)
+    }
+
+    async fn woken(&mut self) {
+        let logged = async {
+            match self.log.readable().await {
+                Ok(mut ready) => ready.clear_ready(),
+                Err(_) => pending().await,
+            }
+        };
+        tokio::select! {
+            () = logged => {}
+            () = changed(&mut self.lost_tables) => self.checked = None,
+        }
+    }
+
+    async fn run(&mut self) -> Findings {
+        let (packets, now) = (self.log.get_mut().waiting(BATCH), self.started.elapsed());
+        if !packets.is_empty() {
+            let refusals: Vec<_> = packets.iter().filter_map(Refusal::read).collect();
+            let log =
+                move |table: &mut Table| refusals.into_iter().for_each(|one| table.log(one, now));
+            self.table.blocking(log).await?;
+        }
+        if self
+            .checked
+            .is_none_or(|at| at.elapsed() >= self.interval() / 2)
+        {
+            self.checked = Some(Instant::now());
+            let tables = self.tables.clone();
+            let restore = move |installed: &mut InstalledTables| installed.restore(&tables);
+            self.installed.blocking(restore).await??;
+        }
+        Ok(Vec::new())
     }
 }

@@ -1,8 +1,9 @@
 //! Selects, adds up and sorts flows.
 
 use std::cmp::Reverse;
+use std::net::IpAddr;
 
-use control::{EndKind, Flow, FlowQuery, FlowVerdict, Flows};
+use control::{EndKind, Failure, Flow, FlowQuery, FlowVerdict, Flows, Span, share_fairly};
 
 use super::names::End;
 
@@ -15,6 +16,8 @@ pub(super) fn selects_all(query: &FlowQuery) -> bool {
         port,
         nodes,
         failed,
+        since_secs: _,
+        aliases: _,
         by: _,
         limit: _,
     } = query;
@@ -22,33 +25,49 @@ pub(super) fn selects_all(query: &FlowQuery) -> bool {
     !names_end && port.is_none() && nodes.is_empty() && !failed
 }
 
-/// Whether a flow matches a query.
+/// Whether a flow matches a query. Its clients send to `asked`, which may be a Service's address.
 pub(super) fn selects(
     query: &FlowQuery,
-    ends: [End<'_>; 2],
+    ends: [&End; 2],
+    asked: IpAddr,
     port: u16,
-    verdict: &FlowVerdict,
+    is_failed: bool,
 ) -> bool {
-    let [from, to] = &ends;
+    let [from, to] = ends;
+    let has = |text: &str, address| {
+        query
+            .aliases
+            .get(text)
+            .is_some_and(|all| all.contains(&address))
+    };
+    let is_client = |text: &str| from.is(text) || has(text, from.address);
+    let is_server = |text: &str| {
+        to.is(text) || text.parse() == Ok(asked) || has(text, asked) || has(text, to.address)
+    };
     // As the column TO has it: `db:5432`, `[fd00::1]:53/udp`.
     let is_server = |text: &str| {
-        text.rsplit_once(':').is_some_and(|(name, rest)| {
-            let number = rest.split('/').next().unwrap_or(rest);
-            number.parse() == Ok(port) && to.is(name.trim_matches(['[', ']']))
-        })
+        let with_port = without_port(text).filter(|(_, number)| *number == port);
+        is_server(text) || with_port.is_some_and(|(name, _)| is_server(name))
     };
-    let is_end = |text: &str| ends.iter().any(|end| end.is(text) || end.contains(text));
-    let mut about = query.about.iter();
+    let is_end = |text: &str| {
+        is_client(text) || is_server(text) || ends.iter().any(|end| end.contains(text))
+    };
     let mut nodes = query.nodes.iter();
     query.port.is_none_or(|wanted| port == wanted)
-        && (!query.failed || is_failed(verdict))
-        && query.from.as_ref().is_none_or(|text| from.is(text))
-        && query
-            .to
-            .as_ref()
-            .is_none_or(|text| to.is(text) || is_server(text))
+        && (!query.failed || is_failed)
+        && query.from.as_deref().is_none_or(is_client)
+        && query.to.as_deref().is_none_or(is_server)
         && nodes.all(|node| ends.iter().any(|end| end.node() == Some(node.as_str())))
-        && about.all(|text| is_end(text) || is_server(text))
+        && query.about.iter().all(|text| is_end(text))
+}
+
+/// The name and the port of a server, if it has one.
+pub fn without_port(text: &str) -> Option<(&str, u16)> {
+    let (name, rest) = text
+        .rsplit_once(':')
+        .filter(|_| text.parse::<IpAddr>().is_err())?;
+    let port = rest.split('/').next()?.parse().ok()?;
+    Some((name.trim_matches(['[', ']']), port))
 }
 
 /// Adds up the flows of several nodes.
@@ -89,12 +108,20 @@ pub(super) fn answer(mut rows: Vec<Flow>, query: &FlowQuery) -> Flows {
     // The sort is stable, so equally busy ones stay sorted by name.
     rows.sort_by_key(|row| {
         let is_later = names_end && !is_failed(&row.verdict);
-        (is_later, Reverse(row.sent.saturating_add(row.received)))
+        (
+            row.ended_secs(),
+            is_later,
+            Reverse(row.sent.saturating_add(row.received)),
+        )
     });
-    rows.truncate(match query.limit {
+    let limit = match query.limit {
         0 => FlowQuery::MOST,
         limit => limit,
-    });
+    };
+    match query.failed {
+        true => share_fairly(&mut rows, limit, |row| row.from.name.clone()),
+        false => rows.truncate(limit),
+    }
     Flows {
         rows,
         total,
@@ -106,23 +133,41 @@ pub(super) fn answer(mut rows: Vec<Flow>, query: &FlowQuery) -> Flows {
 
 /// Adds up the flows that have equal ends, port and protocol, and that fail or work alike.
 fn add_up(flows: &mut Vec<Flow>) {
-    flows.sort_unstable_by(|a, b| identity(a).cmp(&identity(b)));
+    flows
+        .sort_unstable_by(|a, b| (identity(a), a.ended_secs()).cmp(&(identity(b), b.ended_secs())));
     flows.dedup_by(|flow, row| {
-        let is_same = identity(flow) == identity(row);
+        let is_same = identity(flow) == identity(row)
+            && match (flow.span, row.span) {
+                (Some(one), Some(other)) if one.ended_secs.is_some() => {
+                    let is_repeated = one.overlaps(&other) && failure(flow) == failure(row);
+                    other.ended_secs.is_some()
+                        && (is_repeated || one.covers(&other) || other.covers(&one))
+                }
+                _ => true,
+            };
         if is_same {
             add(row, flow);
         }
         is_same
     });
-    // What the server's node denies may still look forwarded to the client's node.
+    // What only the server's node sees may still look forwarded to the client's node.
     flows.dedup_by(|flow, row| {
-        let is_denied = matches!(flow.verdict, FlowVerdict::Denied { .. });
-        let is_same = is_denied && row.received == 0 && identity(flow).0 == identity(row).0;
+        let by_server =
+            is_failed(&flow.verdict) && matches!(failure(flow), None | Some(Failure::Hung));
+        let is_same = by_server && flow.ended_secs().is_none() && row.received == 0;
+        let is_same = is_same && identity(flow).0 == identity(row).0;
         if is_same {
             add(row, flow);
         }
         is_same
     });
+}
+
+const fn failure(flow: &Flow) -> Option<Failure> {
+    match flow.verdict {
+        FlowVerdict::Unanswered { failure, .. } => Some(failure),
+        FlowVerdict::Forwarded | FlowVerdict::Denied { .. } => None,
+    }
 }
 
 type Name<'a> = (&'a str, EndKind);
@@ -143,21 +188,30 @@ fn add(row: &mut Flow, flow: &Flow) {
     row.received = row.received.saturating_add(flow.received);
     row.opened += flow.opened;
     row.ipv6 &= flow.ipv6;
-    if is_more_telling(&flow.verdict, &row.verdict) {
-        row.verdict = flow.verdict.clone();
-    }
+    row.span = row.span.into_iter().chain(flow.span).reduce(Span::union);
+    row.verdict = more_telling(&row.verdict, &flow.verdict);
 }
 
-/// Whether a verdict explains more than another one. If the server's node denies a connection, the
-/// client's node only sees that it gets no answer.
-fn is_more_telling(verdict: &FlowVerdict, than: &FlowVerdict) -> bool {
+/// The verdict that explains more. If the server's node denies a connection, the client's node only
+/// sees that it gets no answer.
+fn more_telling(one: &FlowVerdict, other: &FlowVerdict) -> FlowVerdict {
     use FlowVerdict::{Denied, Forwarded, Unanswered};
-    match (verdict, than) {
-        (Denied { ago_secs, .. }, Denied { ago_secs: than, .. }) => ago_secs < than,
-        (Unanswered { for_secs }, Unanswered { for_secs: than }) => for_secs > than,
-        (Denied { .. }, _) => true,
-        (Unanswered { .. }, _) => matches!(than, Forwarded),
-        (Forwarded, _) => false,
+    match (one, other) {
+        (Denied { ago_secs, .. }, Denied { ago_secs: than, .. }) if than < ago_secs => {
+            other.clone()
+        }
+        (
+            Unanswered { for_secs, failure },
+            Unanswered {
+                for_secs: secs,
+                failure: or,
+            },
+        ) => Unanswered {
+            for_secs: *for_secs.max(secs),
+            failure: failure.or(*or),
+        },
+        (Denied { .. }, _) | (_, Forwarded) => one.clone(),
+        (Forwarded | Unanswered { .. }, _) => other.clone(),
     }
 }
 

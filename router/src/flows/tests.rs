@@ -1,6 +1,7 @@
 //! Rates, verdicts and filters of one node. `tests::cluster` adds the reports of several.
 
 mod cluster;
+mod failures;
 
 use std::sync::Arc;
 
@@ -71,15 +72,16 @@ fn connection(client: &str, server: &str, [sent, received]: [u64; 2]) -> Tracked
         port: 80,
         protocol: TCP,
         is_answered: true,
-        is_closed: false,
-        waited: 0,
+        phase: Phase::Open,
+        unacknowledged: [false; 2],
+        idle: 0,
         sent: counted(sent),
         received: counted(received),
     }
 }
 
 fn read(table: &mut Table, at: Duration, connections: &[TrackedConnection]) {
-    let mut reading = table.read(&cluster(), at);
+    let mut reading = table.read(&cluster(), BTreeMap::new(), at);
     connections.iter().for_each(|one| reading.add(one));
     reading.end();
 }
@@ -97,8 +99,10 @@ fn shown(flows: &Flows) -> Vec<String> {
     let row = |row: &Flow| {
         let result = match &row.verdict {
             FlowVerdict::Forwarded => format!("{} {}", row.sent, row.received),
-            FlowVerdict::Unanswered { for_secs } => format!("unanswered {for_secs}"),
-            FlowVerdict::Denied { reason, ago_secs } => format!("{reason} {ago_secs}"),
+            FlowVerdict::Unanswered { for_secs, failure } => format!("{failure:?} {for_secs}"),
+            FlowVerdict::Denied {
+                reason, ago_secs, ..
+            } => format!("{reason} {ago_secs}"),
         };
         format!("{} {}:{} {result}", row.from.name, row.to.name, row.port)
     };
@@ -116,10 +120,11 @@ fn a_failure_of_ipv6_alone_says_so() {
         let mut table = Table::new("node-1");
         let over_ipv6 = TrackedConnection {
             is_answered,
+            phase: Phase::Opening,
             ..connection(six[0], six[1], [0, 0])
         };
         for at in [SECOND, 9 * SECOND] {
-            let mut reading = table.read(&cluster, at);
+            let mut reading = table.read(&cluster, BTreeMap::new(), at);
             reading.add(&connection(WEB, DB, [0, 0]));
             reading.add(&over_ipv6);
             reading.end();
@@ -151,74 +156,12 @@ fn rates_need_two_readings() {
     assert_eq!(second.rows[0].opened, 0.5);
 }
 
-#[test]
-fn a_server_that_does_not_answer_is_reported_after_three_seconds() {
-    let unanswered = |server, client_port| TrackedConnection {
-        client_port,
-        protocol: 17,
-        is_answered: false,
-        ..connection(WEB, server, [60, 0])
-    };
-    let mut table = Table::new("node-1");
-    let mut verdicts_at = |secs, connections: &[TrackedConnection]| {
-        read(&mut table, secs * SECOND, connections);
-        let flows = table.sums().answer(&all(FlowsBy::Pod), &[], secs * SECOND);
-        flows
-            .rows
-            .into_iter()
-            .map(|row| row.verdict)
-            .collect::<Vec<_>>()
-    };
-    let lost = [unanswered(DB, 1), unanswered("224.0.0.251", 1)];
-    assert_eq!(verdicts_at(1, &lost), [const { FlowVerdict::Forwarded }; 2]);
-    assert_eq!(verdicts_at(3, &lost), [const { FlowVerdict::Forwarded }; 2]);
-    let for_secs = |for_secs| FlowVerdict::Unanswered { for_secs };
-    assert!(verdicts_at(4, &lost).contains(&for_secs(3)));
-    // The client tries again, and gets an answer.
-    let again = TrackedConnection {
-        is_answered: true,
-        ..unanswered(DB, 2)
-    };
-    assert_eq!(verdicts_at(5, &[lost[0], again]), [FlowVerdict::Forwarded]);
-    // The next attempt fails.
-    let after = [lost[0], again, unanswered(DB, 3)];
-    assert_eq!(verdicts_at(7, &after), [FlowVerdict::Forwarded]);
-    assert_eq!(verdicts_at(12, &after), [for_secs(7)]);
-}
-
-/// The first look at a cluster already says what hangs.
-#[test]
-fn repeated_packets_tell_how_long_a_client_waits() {
-    let mut table = Table::new("node-1");
-    let waiting = TrackedConnection {
-        is_answered: false,
-        sent: Some(Counted {
-            packets: 5,
-            bytes: 300,
-        }),
-        ..connection(WEB, DB, [0, 0])
-    };
-    read(&mut table, Duration::ZERO, &[waiting]);
-    let flows = table.sums().answer(&all(FlowsBy::Pod), &[], Duration::ZERO);
-    let expected = ["shop/web-5d9-abcde payments/db:80 unanswered 4"];
-    assert_eq!(shown(&flows), expected);
-    assert_eq!((flows.total, flows.failed), (1, 1));
-    let waiting = TrackedConnection {
-        id: 2,
-        waited: 65,
-        ..waiting
-    };
-    read(&mut table, SECOND, &[waiting]);
-    let flows = table.sums().answer(&all(FlowsBy::Pod), &[], SECOND);
-    let for_secs = 65;
-    assert_eq!(flows.rows[0].verdict, FlowVerdict::Unanswered { for_secs });
-}
-
 /// The client's node needs some seconds to miss the answer.
 #[test]
 fn a_flow_that_another_node_denies_is_one_row() {
     let denied = FlowVerdict::Denied {
         reason: "closed".to_owned(),
+        policy: None,
         ago_secs: 0,
     };
     for (received, rows) in [(0, 1), (9, 2)] {
@@ -242,7 +185,7 @@ fn a_flow_that_another_node_denies_is_one_row() {
 fn ended_pods_keep_their_names_for_two_minutes() {
     let mut table = Table::new("node-1");
     let mut name_at = |secs, cluster: &Cluster| {
-        let mut reading = table.read(cluster, secs * SECOND);
+        let mut reading = table.read(cluster, BTreeMap::new(), secs * SECOND);
         reading.add(&connection(WEB, DB, [0, 0]));
         reading.end();
         shown(&table.sums().answer(&all(FlowsBy::Pod), &[], secs * SECOND))
@@ -260,7 +203,10 @@ fn ended_pods_keep_their_names_for_two_minutes() {
 #[test]
 fn queries_select_flows_by_their_ends() {
     let mut table = Table::new("node-1");
-    let to_db = connection(WEB, DB, [0, 0]);
+    let to_db = TrackedConnection {
+        asked: ip("10.96.0.20"),
+        ..connection(WEB, DB, [0, 0])
+    };
     let to_outside = TrackedConnection {
         port: 443,
         ..connection(WEB, OUTSIDE, [0, 0])
@@ -270,17 +216,22 @@ fn queries_select_flows_by_their_ends() {
         connection: JudgedConnection {
             client: PolicyEnd {
                 name: None,
+                node: None,
                 address: ip(DB),
             },
             server: PolicyEnd {
                 name: None,
+                node: None,
                 address: ip(WEB),
             },
             port: "TCP 22".to_owned(),
         },
         last: 7,
+        for_secs: 0,
+        is_allowed_now: false,
         count: 1,
         reason: "closed".to_owned(),
+        policy: None,
         audited: false,
     };
     let ports = |change: &dyn Fn(&mut FlowQuery)| {
@@ -313,6 +264,8 @@ fn queries_select_flows_by_their_ends() {
         ("payments/db:80", &[], &[80], &[80]),
         ("db:81", &[], &[], &[]),
         ("203.0.113.0/24", &[], &[443], &[443]),
+        ("pod-template-hash=5d9", &[80, 443], &[22], &[22, 80, 443]),
+        ("10.96.0.20", &[], &[80], &[80]),
         ("pay", &[], &[], &[22, 80]),
         (DB, &[22], &[80], &[22, 80]),
         (OUTSIDE, &[], &[443], &[443]),

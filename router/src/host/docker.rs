@@ -41,13 +41,17 @@ impl Host {
     /// # Errors
     /// The kernel does not answer.
     pub fn docker_ports(&mut self) -> Result<BTreeMap<String, Mac>, NetlinkError> {
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let bridge = links.iter().find(|link| link.name == self.spec.name);
         let bridge = bridge.map(|link| link.index);
         let mut ports = BTreeMap::new();
-        for port in links {
+        for port in links.iter() {
             if is_docker_port(&port.name) && (port.master == bridge || port.master.is_none()) {
-                ports.extend(self.netlink.peer(&port)?.map(|peer| (port.name, peer.mac)));
+                ports.extend(
+                    self.netlink
+                        .peer(port)?
+                        .map(|peer| (port.name.clone(), peer.mac)),
+                );
             }
         }
         Ok(ports)
@@ -61,7 +65,7 @@ impl Host {
         &mut self,
         ports: &BTreeSet<String>,
     ) -> Result<Vec<String>, NetlinkError> {
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let Some(bridge) = links.iter().find(|link| link.name == self.spec.name) else {
             return Ok(Vec::new());
         };

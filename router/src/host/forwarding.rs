@@ -8,6 +8,8 @@
 //! IPv4 has a setting for each interface, and `ip_forward` stays as it is: Docker before release 28
 //! closes its `FORWARD` chain only if it enables that itself. IPv6 forwards as a whole.
 
+pub(crate) mod keep;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -16,8 +18,8 @@ use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::sysctl::{self, Family};
 use ipnet::IpNet;
 
-use super::{Host, LOOPBACK, OUTSIDE, is_reachable, leads_nowhere};
-use crate::rules::{ForPods, OuterInterfaces};
+use super::{Host, OUTSIDE, is_reachable, leads_nowhere};
+use crate::rules::{ForPods, LOOPBACK_INDEX, OuterInterfaces};
 
 /// What weft writes to enable forwarding.
 const BY_WEFT: &str = "2";
@@ -27,14 +29,14 @@ const BY_WEFT_WITH_RA: &str = "3";
 const OFF: &str = "0";
 
 impl Host {
-    /// Enables packet forwarding for the range's family where it is off. Returns the settings that
-    /// keep pods from reaching the outside, because `/proc/sys` is read-only, as in most
-    /// containers.
+    /// Enables packet forwarding for the range's family where it is off, and keeps the routes of
+    /// router advertisements. Returns the settings that keep pods from reaching the outside, because
+    /// `/proc/sys` is read-only, as in most containers.
     ///
     /// # Errors
     /// The kernel does not answer.
     pub fn forward(&mut self, range: IpNet) -> anyhow::Result<Vec<String>> {
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let settings: Vec<_> = match range {
             IpNet::V4(_) => {
                 let own = links.iter().filter(|link| link.name == self.spec.name);
@@ -61,14 +63,17 @@ impl Host {
                 sysctl::write(&of_v6(&name, "forwarding"), BY_WEFT_WITH_RA)?;
             }
         }
-        Ok(off(&mut self.netlink, &self.spec.name, range)?)
+        if matches!(range, IpNet::V6(_)) {
+            restore_accept_ra(&links);
+        }
+        Ok(off(&links, &mut self.netlink, &self.spec.name, range))
     }
 
     /// When IPv6 forwarding is enabled, the kernel drops routes from router advertisements,
     /// including the default route, unless `accept_ra` is 2 (ip-sysctl.rst). Returns the interfaces
     /// where this has changed it.
     fn keep_advertised_routes(&mut self) -> anyhow::Result<Vec<String>> {
-        let changed = accepting_advertisements(&self.netlink.links()?);
+        let changed = accepting_advertisements(&self.links()?);
         for name in &changed {
             sysctl::write(&of_v6(name, "accept_ra"), "2")?;
         }
@@ -84,7 +89,7 @@ impl Host {
         if !is(&all_v6(), BY_WEFT) {
             return Ok(());
         }
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let bridges = links
             .iter()
             .filter(|link| link.kind == Some(LinkKind::Bridge));
@@ -98,21 +103,37 @@ impl Host {
         Ok(())
     }
 
-    /// Names of the interfaces that lead out of the overlay. The packet rules have them.
+    /// What the packet rules have to know of the machine's interfaces. The router enables
+    /// forwarding for these `networks`.
     ///
     /// # Errors
     /// The kernel does not answer.
-    pub fn outer_names(&mut self) -> Result<BTreeSet<String>, NetlinkError> {
-        let links = self.netlink.links()?;
-        Ok(others(&links).map(|link| link.name.clone()).collect())
+    pub fn outer_interfaces(
+        &mut self,
+        networks: &[IpNet],
+    ) -> Result<OuterInterfaces, NetlinkError> {
+        let links = self.links()?;
+        let is_no_network = |link: &&Link| {
+            let may_be_network = link.kind == Some(LinkKind::Bridge) && leads_nowhere(link, &links);
+            link.name.starts_with("weft") && !may_be_network
+        };
+        let no_networks = others(&links).filter(is_no_network);
+        let for_pods = networks
+            .iter()
+            .map(|range| (*range, for_pods(&links, *range)));
+        Ok(OuterInterfaces {
+            for_pods: for_pods.collect(),
+            no_networks: no_networks.map(|link| link.name.clone()).collect(),
+        })
     }
 }
 
 /// The setting that keeps this node's pods from reaching the outside, if there is one. The format
 /// is that of `sysctl`.
 pub fn forwarding_off(bridge: &str, range: IpNet) -> Option<String> {
-    let off = Netlink::open().and_then(|mut netlink| off(&mut netlink, bridge, range));
-    off.ok()?.first().map(|setting| dotted(setting))
+    let mut netlink = Netlink::open().ok()?;
+    let off = off(&netlink.links().ok()?, &mut netlink, bridge, range);
+    off.first().map(|setting| dotted(setting))
 }
 
 /// The `accept_ra` of the interfaces that would lose their advertised routes with IPv6 forwarding.
@@ -120,6 +141,27 @@ pub fn advertised_settings() -> Vec<String> {
     let links = Netlink::open().and_then(|mut netlink| netlink.links());
     let names = accepting_advertisements(&links.unwrap_or_default()).into_iter();
     names.map(|name| of_v6(&name, "accept_ra")).collect()
+}
+
+/// Sets `accept_ra` to 2 again where another program has written 1, if the interface forwards
+/// because of weft alone. It would ignore advertisements, and its default route would expire.
+fn restore_accept_ra(links: &[Link]) {
+    let mut names = accepting_advertisements(links);
+    names.retain(|name| {
+        let forwarding = of_v6(name, "forwarding");
+        is(&forwarding, BY_WEFT) || is(&forwarding, BY_WEFT_WITH_RA)
+    });
+    // A write to any `forwarding` drops the advertised routes of all interfaces that still have 1.
+    for (setting, value) in [("accept_ra", "2"), ("forwarding", BY_WEFT_WITH_RA)] {
+        for name in &names {
+            let setting = of_v6(name, setting);
+            match sysctl::write(&setting, value) {
+                Ok(true) => tracing::info!(setting, value, "setting restored"),
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "cannot keep advertised routes"),
+            }
+        }
+    }
 }
 
 /// The interfaces that accept router advertisements only without forwarding.
@@ -146,39 +188,16 @@ pub fn dotted(setting: &str) -> String {
 
 /// The settings that keep pods from reaching the outside: that of the bridge, and that of the
 /// interface with the default route. Without such a route, any interface counts.
-fn off(netlink: &mut Netlink, bridge: &str, range: IpNet) -> Result<Vec<String>, NetlinkError> {
+fn off(links: &[Link], netlink: &mut Netlink, bridge: &str, range: IpNet) -> Vec<String> {
     if matches!(range, IpNet::V6(_)) {
-        return Ok(Vec::from_iter(Some(all_v6()).filter(|all| is(all, OFF))));
+        return Vec::from_iter(Some(all_v6()).filter(|all| is(all, OFF)));
     }
     let outside = OUTSIDE.into_iter().find(IpAddr::is_ipv4);
     let outside = outside.and_then(|address| netlink.route_to(address).ok().flatten());
-    let links = netlink.links()?;
-    let outer = others(&links).filter(|link| outside.is_none_or(|route| route.oif == link.index));
+    let outer = others(links).filter(|link| outside.is_none_or(|route| route.oif == link.index));
     let own = links.iter().filter(|link| link.name == bridge);
     let settings = own.chain(outer).map(of_v4);
-    Ok(settings.filter(|setting| is(setting, OFF)).collect())
-}
-
-/// What the packet rules have to know of the machine's interfaces. The router enables forwarding
-/// for these `networks`.
-///
-/// # Errors
-/// The kernel does not answer.
-pub fn outer_interfaces(
-    networks: impl Iterator<Item = IpNet>,
-) -> Result<OuterInterfaces, NetlinkError> {
-    let links = Netlink::open()?.links()?;
-    let is_no_network = |link: &&Link| {
-        let may_be_network = link.kind == Some(LinkKind::Bridge) && leads_nowhere(link, &links);
-        link.name.starts_with("weft") && !may_be_network
-    };
-    let no_networks = others(&links).filter(is_no_network);
-    Ok(OuterInterfaces {
-        for_pods: networks
-            .map(|range| (range, for_pods(&links, range)))
-            .collect(),
-        no_networks: no_networks.map(|link| link.name.clone()).collect(),
-    })
+    settings.filter(|setting| is(setting, OFF)).collect()
 }
 
 /// The interfaces between which this machine forwards nothing, or only because of weft.
@@ -204,23 +223,22 @@ fn for_pods(links: &[Link], range: IpNet) -> ForPods {
     found
 }
 
-/// Disables what only weft has enabled, unless this machine still has pods.
-///
-/// # Errors
-/// The kernel does not answer.
-pub fn put_back() -> Result<(), NetlinkError> {
-    let links = Netlink::open()?.links()?;
+/// Disables what only weft has enabled, unless this machine still has pods. Call it before the
+/// packet rules are removed, because they limit the forwarding.
+pub fn put_back() {
+    let links = match Netlink::open().and_then(|mut netlink| netlink.links()) {
+        Ok(links) => links,
+        Err(error) => return tracing::warn!(%error, "cannot disable packet forwarding"),
+    };
     let bridges = links.iter().filter(|link| is_of_weft(link));
     let bridges: BTreeSet<_> = bridges.map(|link| link.index).collect();
     let is_port = |link: &Link| link.master.is_some_and(|master| bridges.contains(&master));
     // The TAP of a router that is stopping may still exist.
     let mut pods = links.iter().filter(|link| link.kind != Some(LinkKind::Tun));
-    if pods.any(is_port) {
-        return Ok(());
+    if !pods.any(is_port) {
+        links.iter().for_each(|link| disable(&of_v4(link)));
+        put_back_ipv6(&links);
     }
-    links.iter().for_each(|link| disable(&of_v4(link)));
-    put_back_ipv6(&links);
-    Ok(())
 }
 
 fn disable(setting: &str) {
@@ -247,14 +265,14 @@ fn put_back_ipv6(links: &[Link]) {
 }
 
 /// The interfaces that lead out of the overlay. Ports of bridges do not route.
-fn others(links: &[Link]) -> impl Iterator<Item = &Link> {
+pub(super) fn others(links: &[Link]) -> impl Iterator<Item = &Link> {
     let bridges = links
         .iter()
         .filter(|link| link.kind == Some(LinkKind::Bridge));
     let bridges: BTreeSet<_> = bridges.map(|link| link.index).collect();
     links.iter().filter(move |link| {
         let is_port = link.master.is_some_and(|master| bridges.contains(&master));
-        !is_port && !is_of_weft(link) && link.index != LOOPBACK
+        !is_port && !is_of_weft(link) && link.index != LOOPBACK_INDEX
     })
 }
 

@@ -7,10 +7,9 @@ use std::net::IpAddr;
 use hostnet::link::{Link, LinkKind};
 use hostnet::netlink::{Netlink, NetlinkError};
 
-use super::Host;
 use super::forwarding::is_of_weft;
+use super::{Host, PROTOCOL};
 use crate::host::overlap::{KnownRoute, Network};
-use crate::kernel_path::routes::PROTOCOL;
 
 /// The variable in which kubelet passes the API server's address: the first one of the Service
 /// range.
@@ -22,7 +21,8 @@ impl Host {
     /// # Errors
     /// The kernel does not answer.
     pub fn network(&mut self, peers: &[IpAddr]) -> Result<Network, NetlinkError> {
-        network(&mut self.netlink, &self.spec.name, peers)
+        let links = self.links()?;
+        among(&links, &mut self.netlink, &self.spec.name, peers)
     }
 
     /// Whether the bridge has pods.
@@ -30,10 +30,10 @@ impl Host {
     /// # Errors
     /// The kernel does not answer.
     pub fn has_pods(&mut self) -> Result<bool, NetlinkError> {
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let bridge = links.iter().find(|link| link.name == self.spec.name);
         let index = bridge.map(|link| link.index);
-        let mut ports = links.iter().filter(|link| link.name != self.tap);
+        let mut ports = links.iter().filter(|link| self.is_pod(link));
         Ok(index.is_some() && ports.any(|link| link.master == index))
     }
 }
@@ -47,14 +47,22 @@ pub fn network(
     bridge: &str,
     peers: &[IpAddr],
 ) -> Result<Network, NetlinkError> {
-    let links = netlink.links()?;
+    among(&netlink.links()?, netlink, bridge, peers)
+}
+
+fn among(
+    links: &[Link],
+    netlink: &mut Netlink,
+    bridge: &str,
+    peers: &[IpAddr],
+) -> Result<Network, NetlinkError> {
     let overlay = links.iter().find(|link| link.name == bridge);
     let overlay = overlay.map(|link| link.index);
     let others: BTreeMap<u32, String> = links
-        .into_iter()
+        .iter()
         .filter(|link| !is_of_weft(link) || is_other_network(link, bridge))
         .filter(|link| overlay.is_none() || ![Some(link.index), link.master].contains(&overlay))
-        .map(|link| (link.index, link.name))
+        .map(|link| (link.index, link.name.clone()))
         .collect();
     let mut addresses = Vec::new();
     for (index, name) in &others {

@@ -127,9 +127,13 @@ impl Network {
             (IpNet::V4(_), Some(free)) => format!(", such as --range {free}"),
             _ => String::new(),
         };
+        let cluster = match self.service.is_some_and(|address| range.contains(&address)) {
+            true => ". If kube-proxy has a clusterCIDR, use that one: see docs/platforms.md",
+            false => "",
+        };
         Some(format!(
             "the range {range} is in use on this machine by {}, which would become unreachable: \
-            choose a free range for all nodes{free} (WEFT_RANGE in Kubernetes)",
+            choose a free range for all nodes{free} (WEFT_RANGE in Kubernetes){cluster}",
             conflicts.join(", ")
         ))
     }

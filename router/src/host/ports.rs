@@ -1,12 +1,18 @@
 //! Keeps the pods' ports on the bridge.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use control::AttachmentRef;
 use hostnet::link::{Link, LinkKind};
 use hostnet::plan::{self, PortSpec};
 
 use super::Host;
+
+/// Ports are checked for this time after any change. A chained plugin may still set a pod's MTU,
+/// and the host gets no notification of that.
+const SETTLING: Duration = Duration::from_secs(8);
 
 /// What happened to the pods' ports.
 #[derive(Debug, Default)]
@@ -28,13 +34,21 @@ impl Host {
         is_known: impl Fn(&AttachmentRef) -> bool,
     ) -> anyhow::Result<Ports> {
         let mut ports = Ports::default();
-        let links = self.netlink.links()?;
+        let links = self.links()?;
         let bridge = links.iter().find(|link| link.name == self.spec.name);
         let Some(bridge) = bridge.filter(|_| self.spec.tap.is_some()) else {
             return Ok(ports);
         };
+        let is_checked = self
+            .checked
+            .take()
+            .is_some_and(|old| Arc::ptr_eq(&old, &links));
+        if is_checked && self.links.changed.elapsed() > SETTLING {
+            self.checked = Some(links);
+            return Ok(ports);
+        }
         let mut hairpin = BTreeMap::new();
-        for port in &links {
+        for port in links.iter() {
             let Some(pod) = pod_of(port).filter(&is_known) else {
                 continue;
             };
@@ -62,6 +76,7 @@ impl Host {
             }
         }
         self.hairpin = hairpin;
+        self.checked = ports.lost.is_empty().then_some(links);
         Ok(ports)
     }
 }

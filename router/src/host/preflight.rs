@@ -21,11 +21,12 @@ pub struct PreflightError {
     problems: Vec<String>,
 }
 
-/// Checks the machine, and creates the state directory.
+/// Checks the machine, and creates the state directory. With `has_udp`, this router has its UDP
+/// ports from the last one.
 ///
 /// # Errors
 /// Something that the router needs is missing or in use.
-pub fn check(settings: &Settings) -> Result<(), PreflightError> {
+pub fn check(settings: &Settings, has_udp: bool) -> Result<(), PreflightError> {
     let mut problems = Vec::new();
     if !hostnet::caps::has_net_admin() {
         problems.push(
@@ -38,7 +39,7 @@ pub fn check(settings: &Settings) -> Result<(), PreflightError> {
     if let Some(problem) = tun_problem(OpenOptions::new().read(true).write(true).open(TUN)) {
         problems.push(problem);
     }
-    if let Err(error) = writable(&settings.state_dir)
+    if let Err(error) = durable::unless_hanging(&settings.state_dir, writable)
         && !durable::can_start(&settings.state_dir, &error)
     {
         problems.push(format!(
@@ -54,7 +55,7 @@ pub fn check(settings: &Settings) -> Result<(), PreflightError> {
             settings.ranges
         ));
     }
-    problems.extend(port_problems(settings));
+    problems.extend(port_problems(settings, has_udp));
     if problems.is_empty() {
         Ok(())
     } else {
@@ -109,10 +110,10 @@ fn writable(dir: &Path) -> io::Result<()> {
 
 /// Finds ports that other programs use. The check does not reserve them. If another program takes
 /// one before the router does, the start fails later.
-fn port_problems(settings: &Settings) -> Vec<String> {
+fn port_problems(settings: &Settings, has_udp: bool) -> Vec<String> {
     let ip = listen_address(settings);
     let tcp = |address| TcpListener::bind(address).err();
-    let udp = |address| UdpSocket::bind(address).err();
+    let udp = |address| UdpSocket::bind(address).err().filter(|_| !has_udp);
     let control = SocketAddr::new(ip, settings.control_port);
     let vxlan = SocketAddr::new(ip, settings.vxlan_port);
     let sleeve = SocketAddr::new(ip, settings.sleeve_port);
@@ -206,7 +207,7 @@ mod tests {
             &format!("--metrics-address={metrics}"),
             &format!("--health-address={health}"),
         ]);
-        let problems = port_problems(&settings);
+        let problems = port_problems(&settings, false);
         assert_eq!(problems.len(), 5, "{problems:?}");
         for (problem, address, flag) in [
             (&problems[0], control, "--control-port"),
@@ -222,11 +223,14 @@ mod tests {
 
     #[test]
     fn address_of_another_machine_is_named() {
-        let problems = port_problems(&settings(&[
-            "--listen=192.0.2.1",
-            "--metrics-address=off",
-            "--health-address=off",
-        ]));
+        let problems = port_problems(
+            &settings(&[
+                "--listen=192.0.2.1",
+                "--metrics-address=off",
+                "--health-address=off",
+            ]),
+            false,
+        );
         assert_eq!(problems.len(), 3);
         assert!(
             problems[0].contains("does not have the address"),

@@ -13,7 +13,11 @@ use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::route::AnyRoute;
 use ipnet::IpNet;
 
-use super::{Host, LOOPBACK};
+use super::Host;
+use crate::rules::LOOPBACK_INDEX;
+
+/// Marks weft's routes (`rtm_protocol`). No other program in /etc/iproute2/rt_protos has it.
+pub const PROTOCOL: u8 = 67;
 
 /// Most addresses that are looked up.
 const MOST_LOOKUPS: usize = 32;
@@ -135,7 +139,7 @@ impl Host {
                 Some((selected, interface)) => (selected, interface),
                 None => (*route, None),
             };
-            let interface = interface.filter(|index| *index != LOOPBACK);
+            let interface = interface.filter(|index| *index != LOOPBACK_INDEX);
             let interface = match interface {
                 Some(index) => self.netlink.link_by_index(index)?,
                 None => None,

@@ -8,11 +8,12 @@ use hostnet::tap::{Offloads, Tap, TapOptions};
 use super::*;
 use crate::settings::{Options, load};
 
+pub(crate) mod machine;
 mod repair;
 
 const ID: PeerId = PeerId([0x10, 2, 3, 4, 5, 6, 7, 8]);
 
-fn settings(line: &[&str]) -> Settings {
+pub(crate) fn settings(line: &[&str]) -> Settings {
     let command = Options::augment_args(clap::Command::new("weft").no_binary_name(true));
     let matches = command.try_get_matches_from(line).unwrap();
     let options = Options::from_arg_matches(&matches).unwrap();
@@ -32,6 +33,16 @@ fn in_namespace(name: &str, test: impl FnOnce() + Send) {
         NetNs::create(&name).expect("the test needs root to create a network namespace");
     let _remove = Remove(name);
     namespace.run(test).unwrap();
+}
+
+pub(crate) fn shell(command: &str) -> String {
+    let output = std::process::Command::new("sh")
+        .args(["-c", command])
+        .output()
+        .unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command}: {error}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 fn open() -> Host {

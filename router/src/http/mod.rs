@@ -5,8 +5,6 @@
 
 pub mod bounded;
 pub mod creds;
-pub mod health;
 pub mod json;
-pub mod metrics;
 pub mod socket;
 pub mod tcp;

@@ -6,44 +6,67 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use super::copy::Stamp;
 
 /// Plugins that are chained if installed, each with its capability.
 pub(super) const CHAINED: [(&str, &str); 2] =
     [("portmap", "portMappings"), ("bandwidth", "bandwidth")];
-/// Versions that the configuration can offer, oldest first.
-pub(super) const OFFERED: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
+/// Versions that the configuration can offer, oldest first. The first one is only for plugins that
+/// support no other.
+const OFFERED: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// Assumed version of plugins that do not answer. All plugins of the last years support it.
 const ASSUMED: &str = "1.0.0";
+/// Time until a plugin that has not answered is asked again.
+const RETRY: Duration = Duration::from_secs(30);
 
-/// The versions that installed plugins have reported, until they are replaced.
+/// The versions that the chained plugins have reported, until they are replaced.
 #[derive(Debug, Default)]
-pub(super) struct SupportedVersions(BTreeMap<&'static str, (Stamp, Vec<String>)>);
+pub(super) struct SupportedVersions(BTreeMap<String, Answer>);
+
+#[derive(Debug)]
+struct Answer {
+    program: Option<Stamp>,
+    asked: Instant,
+    versions: Option<Vec<String>>,
+}
 
 impl SupportedVersions {
-    /// The versions that all plugins support, oldest first.
-    pub(super) fn by_all(&mut self, bin: &Path) -> &'static [&'static str] {
-        let installed = CHAINED.iter().filter(|(name, _)| bin.join(name).is_file());
-        let newest = installed.map(|(name, _)| match self.by(name, &bin.join(name)) {
-            Some(versions) => newest(versions),
-            None => Some(ASSUMED),
+    /// The versions that all these plugins support, oldest first.
+    pub(super) fn by_all(&mut self, bin: &Path, names: &[String]) -> &'static [&'static str] {
+        self.0.retain(|name, _| names.contains(name));
+        let newest = names.iter().map(|name| match self.by(bin, name) {
+            Some(versions) => newest(versions).unwrap_or(OFFERED[0]),
+            None => ASSUMED,
         });
-        // A plugin that supports none of them gets the oldest. `weft doctor` reports that.
-        let newest = newest.map(|version| version.unwrap_or(OFFERED[0])).min();
-        let newest = newest.unwrap_or(OFFERED[OFFERED.len() - 1]);
+        let newest = newest.min().unwrap_or(OFFERED[OFFERED.len() - 1]);
         let count = OFFERED.iter().filter(|version| **version <= newest).count();
-        &OFFERED[..count]
+        &OFFERED[usize::from(count > 1)..count]
     }
 
-    fn by(&mut self, name: &'static str, program: &Path) -> Option<&[String]> {
-        let stamp = Stamp::of(program).ok()?;
-        if self.0.get(name).is_none_or(|(asked, _)| *asked != stamp) {
-            self.0.remove(name);
-            self.0
-                .insert(name, (stamp, cni_shim::versions_of(program)?));
+    /// Whether the plugin has reported versions without this one.
+    pub(super) fn lacks(&self, name: &str, version: &str) -> bool {
+        let versions = self.0.get(name).and_then(|answer| answer.versions.as_ref());
+        versions.is_some_and(|versions| versions.iter().all(|other| other != version))
+    }
+
+    fn by(&mut self, bin: &Path, name: &str) -> Option<&[String]> {
+        let file = bin.join(name);
+        let program = Stamp::of(&file).ok();
+        let is_current = |answer: &Answer| {
+            answer.program == program
+                && (answer.versions.is_some() || answer.asked.elapsed() < RETRY)
+        };
+        if !self.0.get(name).is_some_and(is_current) {
+            let answer = Answer {
+                program,
+                versions: cni_shim::versions_of(&file),
+                asked: Instant::now(),
+            };
+            self.0.insert(name.to_owned(), answer);
         }
-        self.0.get(name).map(|(_, versions)| versions.as_slice())
+        self.0.get(name)?.versions.as_deref()
     }
 }
 
@@ -54,32 +77,39 @@ pub fn newest<T: AsRef<str>>(versions: &[T]) -> Option<&'static str> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 
     /// Creates a plugin that supports these versions.
-    fn plugin(bin: &Path, name: &str, versions: &str) {
+    pub(in crate::install) fn plugin(bin: &Path, name: &str, versions: &str) {
         let program = bin.join(name);
         let text = format!("#!/bin/sh\necho '{{\"supportedVersions\":[{versions}]}}'\n");
         fs::write(&program, text).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
+    fn names() -> [String; 2] {
+        CHAINED.map(|(name, _)| name.to_owned())
+    }
+
     #[test]
     fn newest_common_version_is_offered() {
         let dir = tempfile::tempdir().unwrap();
-        let bin = dir.path();
+        let (bin, names) = (dir.path(), names());
         let mut spoken = SupportedVersions::default();
-        assert_eq!(spoken.by_all(bin), OFFERED, "there is only weft-cni");
+        assert_eq!(spoken.by_all(bin, &[]), &OFFERED[1..], "only weft-cni");
         plugin(bin, "portmap", r#""0.4.0","1.0.0","1.1.0""#);
-        assert_eq!(spoken.by_all(bin), OFFERED);
+        assert_eq!(spoken.by_all(bin, &names[..1]), &OFFERED[1..]);
         plugin(bin, "bandwidth", r#""0.4.0","1.0.0""#);
-        assert_eq!(spoken.by_all(bin), ["0.4.0", "1.0.0"]);
-        plugin(bin, "bandwidth", r#""0.3.1","0.4.0""#);
-        assert_eq!(spoken.by_all(bin), ["0.4.0"], "it was replaced");
+        assert_eq!(spoken.by_all(bin, &names), ["0.4.0", "1.0.0"]);
+        plugin(bin, "bandwidth", r#""0.3.0","0.3.1","0.4.0""#);
+        assert_eq!(spoken.by_all(bin, &names), ["0.4.0"], "it was replaced");
+        plugin(bin, "bandwidth", r#""0.3.1""#);
+        assert_eq!(spoken.by_all(bin, &names), ["0.3.1"]);
+        assert!(spoken.lacks("portmap", "0.3.1") && !spoken.lacks("bandwidth", "0.3.1"));
     }
 
     /// Like a program without its libc.
@@ -88,7 +118,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         plugin(dir.path(), "portmap", r#""1.1.0""#);
         fs::write(dir.path().join("bandwidth"), "#!/nowhere/ld.so\n").unwrap();
-        let offered = SupportedVersions::default().by_all(dir.path());
+        let offered = SupportedVersions::default().by_all(dir.path(), &names());
         assert_eq!(offered, ["0.4.0", "1.0.0"]);
     }
 }

@@ -1,7 +1,7 @@
 //! Replaces files atomically, and compares them without loading them into memory.
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, BufRead as _, BufReader};
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -20,24 +20,35 @@ pub(super) struct Stamp {
 
 impl Stamp {
     pub(super) fn of(file: &Path) -> io::Result<Self> {
-        let facts = fs::metadata(file)?;
-        Ok(Self {
+        fs::metadata(file).map(|facts| Self::from(&facts))
+    }
+
+    /// Does not follow a symbolic link. `None` if nothing has this name.
+    pub(super) fn of_entry(file: &Path) -> Option<Self> {
+        let facts = fs::symlink_metadata(file).ok()?;
+        Some(Self::from(&facts))
+    }
+}
+
+impl From<&fs::Metadata> for Stamp {
+    fn from(facts: &fs::Metadata) -> Self {
+        Self {
             device: facts.dev(),
             inode: facts.ino(),
             size: facts.size(),
             modified: (facts.mtime(), facts.mtime_nsec()),
             changed: (facts.ctime(), facts.ctime_nsec()),
-        })
+        }
     }
 }
 
-/// Whether two files have the same content.
-pub(super) fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
+/// Whether `other` consists of the content of `one` and the `trailer`.
+pub(super) fn are_equal(one: &Path, trailer: &[u8], other: &Path) -> io::Result<bool> {
     let (one, other) = (File::open(one)?, File::open(other)?);
-    if one.metadata()?.size() != other.metadata()?.size() {
+    if one.metadata()?.size() + trailer.len() as u64 != other.metadata()?.size() {
         return Ok(false);
     }
-    let mut one = BufReader::with_capacity(BLOCK, one);
+    let mut one = BufReader::with_capacity(BLOCK, one.chain(trailer));
     let mut other = BufReader::with_capacity(BLOCK, other);
     loop {
         let (left, right) = (one.fill_buf()?, other.fill_buf()?);
@@ -61,8 +72,34 @@ pub(super) fn replace(
     mode: u32,
     write: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
+    let publish = |draft: &Path| fs::rename(draft, file).map(|()| true);
+    write_draft(file, mode, write, publish).map(drop)
+}
+
+/// Like [`replace`], for a file that other programs write too. Returns false and leaves the file
+/// alone if its [`Stamp::of_entry`] is no longer `seen`.
+pub(super) fn replace_unchanged(
+    file: &Path,
+    seen: Option<Stamp>,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<bool> {
+    write_draft(file, mode, write, |draft| {
+        if Stamp::of_entry(file) != seen {
+            return Ok(false);
+        }
+        fs::rename(draft, file).map(|()| true)
+    })
+}
+
+fn write_draft(
+    file: &Path,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+    publish: impl FnOnce(&Path) -> io::Result<bool>,
+) -> io::Result<bool> {
     let draft = draft(file);
-    let written = OpenOptions::new()
+    let published = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
@@ -73,21 +110,31 @@ pub(super) fn replace(
             out.set_permissions(Permissions::from_mode(mode))?;
             out.sync_all()
         })
-        .and_then(|()| fs::rename(&draft, file))
-        .and_then(|()| match file.parent() {
-            Some(dir) => File::open(dir)?.sync_all(),
-            None => Ok(()),
-        });
-    if written.is_err() {
+        .and_then(|()| publish(&draft));
+    match (&published, file.parent()) {
+        (Ok(true), Some(dir)) => File::open(dir)?.sync_all()?,
         // The original error is reported. Runtimes ignore drafts.
-        let _ = fs::remove_file(&draft);
+        _ => drop(fs::remove_file(&draft)),
     }
-    written
+    published
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_that_changes_during_a_write_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        for theirs in ["created", "written again"] {
+            let seen = Stamp::of_entry(&file);
+            let is_replaced = replace_unchanged(&file, seen, 0o600, |_| fs::write(&file, theirs));
+            assert!(!is_replaced.unwrap());
+            assert_eq!(fs::read_to_string(&file).unwrap(), theirs);
+            assert!(!draft(&file).exists());
+        }
+    }
 
     #[test]
     fn files_are_compared_to_their_last_byte() {
@@ -96,12 +143,12 @@ mod tests {
         let mut bytes = vec![7; 3 * BLOCK + 1];
         fs::write(&one, &bytes).unwrap();
         fs::write(&other, &bytes).unwrap();
-        assert!(are_equal(&one, &other).unwrap());
+        assert!(are_equal(&one, b"", &other).unwrap());
         *bytes.last_mut().unwrap() = 8;
         fs::write(&other, &bytes).unwrap();
-        assert!(!are_equal(&one, &other).unwrap());
+        assert!(!are_equal(&one, b"", &other).unwrap());
         fs::write(&other, &bytes[1..]).unwrap();
-        assert!(!are_equal(&one, &other).unwrap());
-        assert!(are_equal(&one, &dir.path().join("missing")).is_err());
+        assert!(!are_equal(&one, b"", &other).unwrap());
+        assert!(are_equal(&one, b"", &dir.path().join("missing")).is_err());
     }
 }

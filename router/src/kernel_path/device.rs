@@ -1,118 +1,263 @@
-//! The kernel's VXLAN device. It serves an underlay of one family, and pods of both.
+//! The kernel's VXLAN devices. Each is a port of the bridge, and serves an underlay of one family.
+//!
+//! A device is up only while the packet rules admit a peer to it. It joins the bridge before the
+//! TAP, because the rule for floods depends on that order (`rules::switch`).
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Context as _;
-use hostnet::link::Ipv4Setting;
-use hostnet::{Link, LinkKind, Netlink, VxlanOptions, sysctl};
+use hostnet::ethtool::{self, Feature};
+use hostnet::fdb::{FdbChange, FdbEntry};
+use hostnet::link::PortFlag;
+use hostnet::{Link, Netlink, VxlanOptions, sysctl};
 use ipnet::IpNet;
-use wire::{Mac, PeerId, Vni};
+use wire::kernel_probe::{ADDRESS, device_mac};
+use wire::{Mac, PeerId};
 
-use crate::rules::{IpFamily, kernel_vxlan_port, vxlan_device_of};
+use super::fdb::{Indices, Plan};
+use crate::host::devices::{existing, is_device};
+use crate::rules::{IpFamily, vxlan_device_of};
 use crate::settings::Settings;
 
-/// The wanted device.
+/// Seconds after which a device forgets a silent address. The bridge forgets it first, so that the
+/// router carries the next frame.
+const AGEING: u32 = 600;
+/// Most addresses in a device's table. Frames for further ones go to all peers in use.
+const MAX_ENTRIES: u32 = 65_536;
+
+/// The devices of one router.
 #[derive(Debug)]
-pub(super) struct Device {
-    pub(super) name: String,
-    underlay: IpFamily,
-    alias: String,
+pub struct Devices {
+    netlink: Netlink,
+    bridge: String,
+    tap: String,
     mac: Mac,
-    vni: Vni,
-    port: u16,
     mtu: u16,
+    /// By the family of the underlay. `None`: the router does not listen on that family.
+    wanted: [Option<Device>; 2],
 }
 
-/// The MAC address of a node's VXLAN devices. Peers derive it from the ID.
-pub(super) fn vxlan_mac(id: PeerId) -> Mac {
-    let [.., a, b, c, d, e, f] = id.0;
-    Mac::local([a, b, c, d, e, f])
+#[derive(Debug, Clone)]
+struct Device {
+    name: String,
+    /// A device with a different alias is created again.
+    alias: String,
+    options: VxlanOptions,
 }
 
-/// Deletes the device with this name if weft created it.
-pub(super) fn delete_device(netlink: &mut Netlink, name: &str) -> anyhow::Result<()> {
-    // It has no alias yet if the router was killed while it made the device.
-    let is_ours = |link: &Link| {
-        let alias = link.alias.as_deref();
-        link.kind == Some(LinkKind::Vxlan) && alias.is_none_or(|alias| alias.starts_with("weft:"))
-    };
-    if let Some(link) = netlink.link(name)?.filter(is_ours) {
-        netlink.delete_link(link.index)?;
-    }
-    Ok(())
+/// The state of the devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Kept {
+    /// Those that are in order.
+    pub indices: Indices,
+    /// Why the others are not.
+    pub faults: [Option<String>; 2],
+    /// Whether the TAP was taken off the bridge, and has to join it again.
+    pub has_lost_tap: bool,
 }
 
-impl Device {
-    pub(super) fn new(settings: &Settings, me: PeerId, mtu: u16, underlay: IpFamily) -> Self {
-        let port = kernel_vxlan_port(settings.vxlan_port, settings.sleeve_port);
-        Self {
-            name: vxlan_device_of(&settings.bridge, underlay),
-            underlay,
-            // A device with a different alias is recreated.
-            alias: format!(
-                "weft:{} VNI {} port {port} MTU {mtu}",
-                settings.name,
-                settings.vni.get()
-            ),
-            mac: vxlan_mac(me),
-            vni: settings.vni,
-            port,
+impl Devices {
+    /// Opens a netlink socket in the calling thread's network namespace. Changes nothing yet.
+    /// `listen` is the address of the router's sockets, and `mtu` that of the TAP.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn open(settings: &Settings, me: PeerId, listen: IpAddr, mtu: u16) -> anyhow::Result<Self> {
+        let (vni, port) = (settings.vni, settings.kernel_vxlan_port());
+        let wanted = IpFamily::ALL.map(|underlay| {
+            let local = Some(listen).filter(|listen| underlay.has(*listen));
+            let options = VxlanOptions {
+                // An unspecified IPv6 address selects the family.
+                local,
+                // The inner packets have checksums, but IPv6 requires an outer one too.
+                udp_csum: underlay == IpFamily::V6,
+                dont_fragment: true,
+                ageing: AGEING,
+                max_entries: MAX_ENTRIES,
+                ..VxlanOptions::new(vni, port)
+            };
+            let bridge = &settings.bridge;
+            (local.is_some() || listen == Ipv6Addr::UNSPECIFIED).then(|| Device {
+                name: vxlan_device_of(bridge, underlay),
+                alias: format!(
+                    "weft:{bridge} {underlay:?} VNI {} on {listen} port {port}",
+                    vni.get()
+                ),
+                options,
+            })
+        });
+        Ok(Self {
+            netlink: Netlink::open().context("open a netlink socket")?,
+            bridge: settings.bridge.clone(),
+            tap: settings.tap.clone(),
+            mac: device_mac(me),
             mtu,
-        }
+            wanted,
+        })
     }
 
-    /// Creates the device if it does not exist, and returns its index. Its addresses are the
-    /// `hosts` of the bridge, because packets that leave by it may get the interface's address.
-    pub(super) fn raise(&self, netlink: &mut Netlink, hosts: &[IpAddr]) -> anyhow::Result<u32> {
-        let is_right =
-            |link: &Link| link.mac == self.mac && link.alias.as_ref() == Some(&self.alias);
-        let (index, is_up) = match netlink.link(&self.name)?.filter(is_right) {
-            Some(link) => (link.index, link.up),
-            None => (self.create(netlink)?, false),
+    /// Whether there is a device that is no port of the bridge. Earlier releases route over it.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn has_routed_device(&mut self) -> anyhow::Result<bool> {
+        let links = existing(&mut self.netlink, &self.bridge)?;
+        Ok(links.iter().any(|link| link.up && link.master.is_none()))
+    }
+
+    /// Creates and repairs the devices. `up` says which are needed; `None` leaves them as they are.
+    pub fn keep(&mut self, up: Option<[bool; 2]>) -> Kept {
+        let mut kept = Kept::default();
+        for underlay in IpFamily::ALL {
+            let at = underlay as usize;
+            let result = match self.wanted[at].clone() {
+                Some(device) => self
+                    .keep_one(&device, up.map(|up| up[at]), &mut kept)
+                    .map(Some),
+                None => self
+                    .remove(&vxlan_device_of(&self.bridge, underlay))
+                    .map(|()| None),
+            };
+            match result {
+                Ok(index) => kept.indices[at] = index,
+                Err(error) => kept.faults[at] = Some(format!("no VXLAN device: {error:#}")),
+            }
+        }
+        kept
+    }
+
+    fn remove(&mut self, name: &str) -> anyhow::Result<()> {
+        let link = self.netlink.link(name)?;
+        if let Some(link) = link.filter(|link| is_device(link, &self.bridge)) {
+            self.netlink.delete_link(link.index)?;
+        }
+        Ok(())
+    }
+
+    fn keep_one(
+        &mut self,
+        device: &Device,
+        up: Option<bool>,
+        kept: &mut Kept,
+    ) -> anyhow::Result<u32> {
+        let bridge = self.netlink.link(&self.bridge)?;
+        let bridge = bridge.context("the bridge does not exist")?.index;
+        let is_right = |link: &Link| {
+            link.mac == self.mac
+                && link.learns
+                && link.alias.as_ref() == Some(&device.alias)
+                && link.master == Some(bridge)
         };
-        if !is_up {
-            let other = || format!("another program or device may use UDP port {}", self.port);
-            netlink.set_up(index).with_context(other)?;
-            if hosts.iter().any(IpAddr::is_ipv4) {
-                // Answers may come by another next hop for a moment.
-                netlink.set_ipv4(index, Ipv4Setting::RpFilter, 2)?;
-                netlink.set_ipv4(index, Ipv4Setting::Forwarding, 1)?;
-            }
+        let link = match self.netlink.link(&device.name)?.filter(is_right) {
+            Some(link) => link,
+            None => self.create(device, bridge, kept)?,
+        };
+        let (netlink, index) = (&mut self.netlink, link.index);
+        if link.mtu != u32::from(self.mtu) {
+            netlink.set_mtu(index, self.mtu)?;
         }
-        let wanted: Vec<_> = hosts.iter().copied().map(IpNet::from).collect();
-        let has = netlink.addresses(index)?;
-        for old in has.iter().filter(|old| !wanted.contains(old)) {
-            netlink.del_address(index, *old)?;
+        if !link.arp {
+            netlink.set_arp(index)?;
         }
-        for address in wanted.into_iter().filter(|new| !has.contains(new)) {
-            if address.addr().is_ipv6() {
-                let disabled = sysctl::interface(sysctl::Family::V6, &self.name, "disable_ipv6");
-                sysctl::write(&disabled, "0")?;
+        // Frames of peers never go to other peers (I3).
+        if !link.isolated {
+            netlink.set_port_flag(index, PortFlag::Isolated, true)?;
+        }
+        if link.hairpin {
+            netlink.set_hairpin(index, false)?;
+        }
+        // The router knows better where unknown addresses are.
+        let floods = PortFlag::Flood.option(true);
+        if !link.changed.contains(&floods) {
+            netlink.set_port_flag(index, PortFlag::Flood, false)?;
+        }
+        for option in link.changed.iter().filter(|option| **option != floods) {
+            netlink.reset_option(index, *option)?;
+        }
+        if up == Some(false) && link.up {
+            netlink.set_down(index)?;
+        }
+        if up == Some(true) {
+            let address = IpNet::from(IpAddr::from(ADDRESS));
+            if !netlink.addresses(index)?.contains(&address) {
+                netlink.add_address(index, address)?;
             }
-            netlink.add_address(index, address)?;
+            if !link.up {
+                let port = device.options.port;
+                let other = || format!("another program or device may use UDP port {port}");
+                netlink.set_up(index).with_context(other)?;
+            }
         }
         Ok(index)
     }
 
-    fn create(&self, netlink: &mut Netlink) -> anyhow::Result<u32> {
-        delete_device(netlink, &self.name)?;
-        let is_ipv6 = self.underlay == IpFamily::V6;
-        let options = VxlanOptions {
-            learning: false,
-            // The inner packets have checksums, but IPv6 requires an outer one too.
-            udp_csum: is_ipv6,
-            // Selects the family.
-            local: is_ipv6.then_some(Ipv6Addr::UNSPECIFIED.into()),
-            ..VxlanOptions::new(self.vni, self.port)
+    fn create(&mut self, device: &Device, bridge: u32, kept: &mut Kept) -> anyhow::Result<Link> {
+        self.remove(&device.name)?;
+        let netlink = &mut self.netlink;
+        let index = match netlink.add_vxlan(&device.name, &device.options) {
+            // Another program may have renamed it.
+            Err(error) if error.is_exists() => {
+                let mut links = netlink.links()?.into_iter();
+                let renamed = links.find(|link| link.alias.as_ref() == Some(&device.alias));
+                netlink.delete_link(renamed.ok_or(error)?.index)?;
+                netlink.add_vxlan(&device.name, &device.options)?
+            }
+            added => added?,
         };
-        let index = netlink.add_vxlan(&self.name, &options)?;
-        netlink.set_alias(index, &self.alias)?;
+        netlink.set_alias(index, &device.alias)?;
         netlink.set_mac(index, self.mac)?;
-        netlink.set_no_link_local(index)?;
-        // Fails without IPv6 or a writable `/proc/sys`. Then weft has not changed the default.
-        let accept_ra = sysctl::interface(sysctl::Family::V6, &self.name, "accept_ra");
-        let _ = sysctl::write(&accept_ra, "0");
         netlink.set_mtu(index, self.mtu)?;
-        Ok(index)
+        netlink.set_no_link_local(index)?;
+        // The network card's GRO has merged the segments already, and a second pass only takes time.
+        let _ = ethtool::set(&device.name, Feature::Gro, false);
+        // Fails without IPv6 or a writable `/proc/sys`. Then weft has not changed the default.
+        let accept_ra = sysctl::interface(sysctl::Family::V6, &device.name, "accept_ra");
+        let _ = sysctl::write(&accept_ra, "0");
+        netlink.set_master(index, Some(bridge))?;
+        if let Some(tap) = netlink.link(&self.tap)?.filter(|tap| tap.master.is_some()) {
+            netlink.set_master(tap.index, None)?;
+            kept.has_lost_tap = true;
+        }
+        let link = netlink.link_by_index(index)?;
+        link.with_context(|| format!("{} was deleted", device.name))
+    }
+
+    /// The entries of these devices, and those of the bridge on them.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn entries(&mut self, indices: Indices) -> anyhow::Result<Vec<FdbEntry>> {
+        let mut entries = Vec::new();
+        for index in indices.into_iter().flatten() {
+            entries.extend(self.netlink.fdb(index)?);
+        }
+        Ok(entries)
+    }
+
+    /// The addresses that the bridge has learned on the TAP.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn behind_tap(&mut self) -> anyhow::Result<BTreeSet<Mac>> {
+        let tap = self.netlink.link(&self.tap)?.map(|tap| tap.index);
+        let entries = self.entries([tap, None])?.into_iter();
+        let learned = entries.filter(|entry| !entry.is_static);
+        Ok(learned.map(|entry| entry.mac).collect())
+    }
+
+    /// Takes all steps.
+    ///
+    /// # Errors
+    /// The first step that the kernel has refused.
+    pub fn apply(&mut self, plan: &Plan) -> anyhow::Result<()> {
+        let change = |change: &FdbChange| self.netlink.change_fdb(change).err();
+        let mut errors: Vec<_> = plan.changes.iter().filter_map(change).collect();
+        let flushed = plan.flushed.iter();
+        errors.extend(flushed.filter_map(|index| self.netlink.flush_port(*index).err()));
+        errors
+            .into_iter()
+            .next()
+            .map_or(Ok(()), |error| Err(error.into()))
     }
 }

@@ -1,16 +1,18 @@
-//! Decides which routes lead to the pods of other nodes.
+//! Decides which direct routes lead to the pods of other nodes.
 //!
 //! Both ends of a path decide for themselves, and tell each other in their probes ([`Offer`]). The
-//! probes go from endpoint to endpoint, so whatever stops pods stops them.
+//! probes go from endpoint to endpoint, and open new connections. So whatever stops or translates
+//! pods' packets does the same to them.
 //!
-//! 1. The peer's endpoint alone gets a route, by the best next hop that neither side excludes.
-//! 2. Its probes pass, small and full-size: the peer's blocks get the same route.
+//! 1. The peer's endpoint alone gets a route.
+//! 2. Its probes pass: the peer's blocks get the same route.
 //! 3. The peer has routes back: the packet rules select the blocks. Some nodes drop packets from
 //!    addresses to which they have no such route (`rp_filter`).
 //!
 //! Each change is told before it happens, so both ends change at about the same time.
 //!
-//! To leave a path, the steps go backwards. A next hop that failed is tried again later.
+//! To leave a path, the steps go backwards. That is also how the routes of the last run end if this
+//! one wants none. A path that failed is tried again later.
 //!
 //! A router that does not answer is no failure while its kernel does: it restarts, and its pods'
 //! packets still arrive.
@@ -20,21 +22,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use wire::{NextHop, PeerId, PeerName};
+use wire::{PeerId, PeerName};
 
-use super::Offer;
-use super::peer::{PROBES, Peer};
+use super::peer::{Fault, Peer};
+use super::{BATCH, PAUSE, UNCLAIMED, View, idle_interval};
 use crate::connectivity::Ready;
-
-/// Interval of probes without traffic.
-const IDLE: Duration = Duration::from_secs(10);
-/// Idle paths together send at most one probe in this time.
-const IDLE_EACH: Duration = Duration::from_millis(50);
-/// Routes of the last run are deleted if no peer has claimed them after this time.
-pub(super) const UNCLAIMED: Duration = Duration::from_secs(600);
-/// Peers that are handled at once, and the pause before the next ones.
-const BATCH: usize = 20;
-const PAUSE: Duration = Duration::from_millis(50);
+use crate::connectivity::offer::{Offer, PROBES, ProbeKind};
 
 /// Where the kernel sends packets for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +38,7 @@ pub struct Gateway {
     pub interface: u32,
 }
 
-/// What this node knows of a next hop without probes.
+/// What this node knows of a direct route without probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HopState {
     /// Nothing is known at the moment, as while the peer restarts. What works stays.
@@ -54,6 +47,8 @@ pub enum HopState {
     Open(Gateway),
     /// It cannot be used, for this reason.
     Closed(String),
+    /// The link is encrypted, perhaps only because a router is busy. What works stays for a while.
+    Doubtful,
     /// Packets must not leave this node unencrypted. Routes are deleted at once.
     Sealed,
 }
@@ -65,8 +60,8 @@ pub struct Facts {
     pub name: PeerName,
     /// The blocks of addresses that only this peer uses.
     pub blocks: Vec<IpNet>,
-    /// The state of each [`NextHop`].
-    pub hops: [HopState; 2],
+    /// The state of the next hop.
+    pub hop: HopState,
 }
 
 /// A route to pods of a peer.
@@ -75,8 +70,6 @@ pub struct Route {
     /// The peer.
     pub peer: PeerId,
     /// The next hop.
-    pub hop: NextHop,
-    /// Where it is.
     pub gateway: Gateway,
 }
 
@@ -89,50 +82,23 @@ pub struct Table {
     pub selected: BTreeSet<IpNet>,
 }
 
-impl Table {
-    /// The routes that the last run has left, and those that pods' packets take.
-    pub fn left(routes: &BTreeMap<IpNet, NextHop>, selected: &BTreeSet<IpNet>) -> Self {
-        Self {
-            routes: routes.keys().map(|net| (*net, None)).collect(),
-            selected: selected
-                .iter()
-                .filter(|net| routes.contains_key(net))
-                .copied()
-                .collect(),
-        }
-    }
-}
-
 /// An action for the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Ask a peer for its endpoint.
     Ask(PeerId),
-    /// Send a ping from this node's endpoint by the routes.
+    /// Send a probe from this node's endpoint by the routes.
     Probe {
         /// The destination.
         to: IpAddr,
-        /// The data.
-        data: Vec<u8>,
+        /// Its kind.
+        kind: ProbeKind,
+        /// What it carries.
+        offer: Offer,
     },
 }
 
-/// The path to a peer, for status.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
-    /// The peer's name.
-    pub name: PeerName,
-    /// The next hop that pods' packets take. `None`: the router.
-    pub hop: Option<NextHop>,
-    /// Why not a better one.
-    pub reason: Option<String>,
-    /// Time since the last change of the next hop.
-    pub since: Duration,
-    /// Round-trip time between the endpoints.
-    pub rtt: Option<Duration>,
-}
-
-/// The kernel paths of one node.
+/// The direct routes of one node, for one family of the pods.
 #[derive(Debug)]
 pub struct Paths {
     me: PeerId,
@@ -143,7 +109,7 @@ pub struct Paths {
     /// The peers by the number of their last probes.
     rounds: BTreeMap<u32, PeerId>,
     /// Blocks with a route of the last run, and whether they were selected.
-    unclaimed: BTreeMap<IpNet, (NextHop, bool)>,
+    unclaimed: BTreeMap<IpNet, bool>,
     /// When the last batch was handled.
     last_batch: Option<Duration>,
     outputs: VecDeque<Output>,
@@ -152,7 +118,7 @@ pub struct Paths {
 impl Paths {
     /// The paths of the node `me`, with the routes that the last run has left to blocks. `nonce` is
     /// random.
-    pub fn new(me: PeerId, nonce: u32, left: BTreeMap<IpNet, (NextHop, bool)>) -> Self {
+    pub fn new(me: PeerId, nonce: u32, left: BTreeMap<IpNet, bool>) -> Self {
         Self {
             me,
             mtu: 0,
@@ -189,10 +155,10 @@ impl Paths {
             let peer = peer.or_insert_with(|| Peer::new(facts.name.clone(), now));
             // The blocks of a peer may be known later than its link.
             for net in &facts.blocks {
-                if let Some((hop, selected)) = self.unclaimed.remove(net)
+                if let Some(selected) = self.unclaimed.remove(net)
                     && !peer.is_routed()
                 {
-                    peer.adopt(hop, selected, now);
+                    peer.adopt(selected, now);
                 }
             }
             peer.update(facts, &taken, now);
@@ -222,10 +188,22 @@ impl Paths {
     }
 
     /// The kernel refuses a route to a peer.
-    pub fn refused(&mut self, id: PeerId, hop: NextHop, now: Duration) {
+    pub fn refused(&mut self, id: PeerId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.refused(hop, now);
+            peer.fail(Fault::Refused, now);
         }
+    }
+
+    /// Pods' packets to a peer are lost, although the probes may pass.
+    pub fn check_failed(&mut self, id: PeerId, now: Duration) {
+        if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.is_routed()) {
+            peer.fail(Fault::Check, now);
+        }
+    }
+
+    /// Whether there is no route, and no peer has yet to learn that.
+    pub fn is_idle(&self) -> bool {
+        self.unclaimed.is_empty() && self.peers.values().all(Peer::is_idle)
     }
 
     /// Whether a path in use gets no answers.
@@ -250,14 +228,14 @@ impl Paths {
         }
     }
 
-    /// An answer to a probe of this node.
-    pub fn answered(&mut self, offer: Offer, now: Duration) {
-        let number = offer.nonce % PROBES;
-        let first = offer.nonce - number;
+    /// An answer to a probe of this node, which arrived with another source address if `translated`.
+    pub fn answered(&mut self, nonce: u32, translated: Option<IpAddr>, now: Duration) {
+        let number = nonce % PROBES;
+        let first = nonce - number;
         if let Some(id) = self.rounds.get(&first)
             && let Some(peer) = self.peers.get_mut(id)
         {
-            peer.answered(first, number as usize, now);
+            peer.answered(first, number as usize, translated, now);
         }
     }
 
@@ -268,7 +246,7 @@ impl Paths {
         }
         self.last_batch = Some(now);
         let routed = self.peers.values().filter(|peer| peer.is_routed()).count();
-        let idle = IDLE.max(IDLE_EACH * u32::try_from(routed).unwrap_or(u32::MAX));
+        let idle = idle_interval(routed);
         let due = self.peers.iter().map(|(id, peer)| (peer.due(), *id));
         let mut due: Vec<_> = due.filter(|(at, _)| *at <= now).collect();
         due.sort_unstable();
@@ -290,6 +268,15 @@ impl Paths {
         }
     }
 
+    /// The probes of the last [`handle_timeout`](Self::handle_timeout) have left. They waited for
+    /// the kernel's routes, and that time does not count against the path.
+    pub fn sent(&mut self, now: Duration) {
+        let began = self.last_batch.unwrap_or(now);
+        for peer in self.peers.values_mut() {
+            peer.sent(began, now);
+        }
+    }
+
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let first = self.peers.values().map(Peer::due).min()?;
@@ -305,7 +292,7 @@ impl Paths {
     /// The routes that the kernel should have.
     pub fn table(&self) -> Table {
         let mut table = Table::default();
-        for (net, (_, selected)) in &self.unclaimed {
+        for (net, selected) in &self.unclaimed {
             table.routes.insert(*net, None);
             table.selected.extend(selected.then_some(*net));
         }

@@ -1,40 +1,29 @@
-//! The kernel path to one peer.
+//! The direct route to one peer.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use mesh::links::RoundTrips;
 use wire::{NextHop, PeerId, PeerName};
 
-use super::Offer;
-use super::paths::{Facts, Gateway, HopState, Output, Route, Table, UNCLAIMED, View};
+use super::paths::{Facts, Gateway, HopState, Output, Route, Table};
+use super::{
+    AGREEING, BUSY, BUSY_FOR, CHECK_FAILED, DOUBT, ENCRYPTED, LOST, LOST_IN_TRIAL, NO_LINK, RETRY,
+    RETRY_MAX, SETTLING, UNCLAIMED, View, backoff, patience,
+};
 use crate::connectivity::Ready;
+use crate::connectivity::offer::{Offer, PROBES, ProbeKind};
 use crate::connectivity::packet::{TRANSPORT_HEADER, ip_header};
 
-/// Time for an answer on a path that has not worked yet, and limits otherwise.
-const PATIENCE: Duration = Duration::from_millis(500);
-const SHORTEST: Duration = Duration::from_millis(300);
-const LONGEST: Duration = Duration::from_secs(1);
-/// Unanswered rounds in a row that end a path, and that end the trial of a new one.
-const LOST: u32 = 3;
-const LOST_IN_TRIAL: u32 = 6;
-/// Interval of rounds while the two ends agree, and with traffic.
-const SETTLING: Duration = Duration::from_millis(250);
-const BUSY: Duration = Duration::from_secs(1);
-/// Rounds for two ends to agree. A peer that needs longer is probed like any other.
-const AGREEING: u32 = 40;
-/// A path counts as busy for this time after the last traffic.
-const BUSY_FOR: Duration = Duration::from_secs(3);
 /// How long a route that works stays after this node stopped using it, because the peer may still
 /// use its own.
 const LEAVING: Duration = Duration::from_secs(3);
-/// First and longest pause before a next hop that failed is tried again.
-const RETRY: Duration = Duration::from_secs(30);
-const RETRY_MAX: Duration = Duration::from_secs(600);
-/// A next hop that the peer tries again is tried here too, unless it failed a moment ago.
+/// A route that the peer tries again is tried here too, unless it failed a moment ago.
 const JOIN: Duration = Duration::from_secs(15);
-/// Pause before a silent peer is asked for its endpoint again, and one that has no kernel path.
+/// Pause before a silent peer is asked for its endpoint again, and one that has no direct routes.
 const ASK: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_secs(600);
 /// A peer that starts has no endpoint yet, and is asked this often after a shorter pause. Its trial
@@ -42,55 +31,73 @@ const ASK_AGAIN: Duration = Duration::from_secs(600);
 const FIRST_ASKS: u32 = 20;
 const ASK_SOON: Duration = Duration::from_secs(1);
 
-/// Probes of a round: small and full-size to the endpoint, and the same to the peer's kernel. Their
-/// numbers follow each other.
-pub(super) const PROBES: u32 = 4;
+/// Small and full-size pings to the endpoint, the same to the peer's kernel, and new connections.
 const SMALL: usize = 0;
 const LARGE: usize = 1;
 const SMALL_OF_KERNEL: usize = 2;
 const LARGE_OF_KERNEL: usize = 3;
+const UDP: usize = 4;
+const TCP: usize = 5;
 
-/// Why a next hop fails, by [`NextHop`].
-pub(super) const FILTERED: [&str; 2] = [
-    "packets with pods' addresses do not arrive: the network may filter them",
-    "packets of the kernel's VXLAN device do not arrive: the network may filter its UDP port",
-];
-pub(super) const CUT: &str = "only small packets pass";
-const REFUSED: &str = "the kernel refuses the route";
+/// Why a route does not work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Filtered,
+    Cut,
+    Blocked,
+    Translated(IpAddr),
+    Refused,
+    Check,
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Filtered => {
+                "packets with pods' addresses do not arrive: the network may filter them"
+            }
+            Self::Cut => "only small packets pass",
+            Self::Blocked => "pings pass, but new connections do not: a firewall may drop them",
+            Self::Translated(source) => {
+                return write!(f, "pods' packets arrive with the source address {source}");
+            }
+            Self::Refused => "the kernel refuses the route",
+            Self::Check => CHECK_FAILED,
+        })
+    }
+}
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Peer {
     facts: Facts,
+    /// Since when the link would not start the route that is in use.
+    doubted: Option<Duration>,
     endpoint: Option<Ready>,
     /// When it was last asked for its endpoint.
     asked: Option<Duration>,
     asks: u32,
-    /// Why a next hop does not work.
-    failed: [Option<&'static str>; 2],
+    fault: Option<Fault>,
     failures: u32,
     failed_at: Duration,
-    /// The best next hop that this node may use.
-    best: Option<NextHop>,
+    /// Whether this node may use the route.
+    is_willing: bool,
     /// The peer's last offer.
     offer: Option<Offer>,
-    /// What this node told the peer last: its best next hop, and that of its routes.
-    announced: Option<[Option<NextHop>; 2]>,
+    /// What this node told the peer last: whether it is willing, and whether it has routes.
+    announced: Option<[bool; 2]>,
     trial: Trial,
     routed: Option<Routed>,
-    /// Whether pods' packets take the route.
+    /// Whether pods' packets take the route, and since when that holds.
     selected: bool,
-    /// The next hop that pods' packets take, and since when.
-    used: Option<NextHop>,
     since: Duration,
     busy_until: Duration,
-    rtt: Option<Duration>,
+    rtt: RoundTrips,
 }
 
 /// The route of the peer's blocks.
 #[derive(Debug, Clone, Copy)]
 struct Routed {
-    hop: NextHop,
     /// `None`: it is of the last run, and not compared yet.
     gateway: Option<Gateway>,
     since: Duration,
@@ -99,19 +106,20 @@ struct Routed {
 }
 
 /// The next hop that is probed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Trial {
-    /// `None`: the router.
-    hop: Option<(NextHop, Gateway)>,
-    /// Whether small and full-size probes have passed.
+    /// `None`: the probes take no route of their own.
+    gateway: Option<Gateway>,
+    /// Whether all probes of a round have passed.
     is_proven: bool,
     /// Rounds since the last change.
     rounds: u32,
-    /// Rounds in a row without any answer, without one to a large probe, and without one from the
-    /// peer's router.
+    /// Rounds in a row without any answer, without one to a large ping, without one from the peer's
+    /// router, and without one to a new connection.
     lost: u32,
     cut: u32,
     silent: u32,
+    blocked: u32,
     /// The number of the last round, its time, and its answers.
     first: u32,
     sent: Duration,
@@ -123,20 +131,14 @@ struct Trial {
 }
 
 impl Trial {
-    const fn new(hop: Option<(NextHop, Gateway)>, first: u32, now: Duration) -> Self {
-        Self {
-            hop,
-            is_proven: false,
-            rounds: 0,
-            lost: 0,
-            cut: 0,
-            silent: 0,
-            first,
-            sent: Duration::ZERO,
-            answered: [false; PROBES as usize],
-            is_open: false,
+    /// Begins anew with another next hop.
+    fn restart(&mut self, gateway: Option<Gateway>, now: Duration) {
+        *self = Self {
+            gateway,
+            first: self.first,
             due: now,
-        }
+            ..Self::default()
+        };
     }
 
     /// Begins the next round at once.
@@ -145,45 +147,49 @@ impl Trial {
             self.due = self.due.min(now);
         }
     }
+
+    /// Whether the peer's endpoint has answered all probes of the round.
+    fn is_complete(&self) -> bool {
+        [SMALL, LARGE, UDP, TCP].map(|probe| self.answered[probe]) == [true; 4]
+    }
 }
 
 impl Peer {
     /// A peer of which nothing is known yet.
-    pub(super) const fn new(name: PeerName, now: Duration) -> Self {
+    pub(super) fn new(name: PeerName, now: Duration) -> Self {
         Self {
             facts: Facts {
                 name,
                 blocks: Vec::new(),
-                hops: [HopState::Unknown, HopState::Unknown],
+                hop: HopState::Unknown,
             },
+            doubted: None,
             endpoint: None,
             asked: None,
             asks: 0,
-            failed: [None; 2],
+            fault: None,
             failures: 0,
             failed_at: Duration::ZERO,
-            best: None,
+            is_willing: false,
             offer: None,
             announced: None,
-            trial: Trial::new(None, 0, now),
+            trial: Trial::default(),
             routed: None,
             selected: false,
-            used: None,
             since: now,
             busy_until: Duration::ZERO,
-            rtt: None,
+            rtt: RoundTrips::default(),
         }
     }
 
     /// Takes over a route of the last run.
-    pub(super) const fn adopt(&mut self, hop: NextHop, selected: bool, now: Duration) {
+    pub(super) const fn adopt(&mut self, selected: bool, now: Duration) {
         self.routed = Some(Routed {
-            hop,
             gateway: None,
             since: now,
             until: None,
         });
-        self.selected = selected;
+        (self.is_willing, self.selected) = (true, selected);
     }
 
     /// Replaces the facts. Without blocks, the address plan is unknown for a moment, and the peer
@@ -192,6 +198,32 @@ impl Peer {
         if facts.blocks.is_empty() {
             let blocks = self.facts.blocks.iter();
             facts.blocks = blocks.filter(|net| !taken.contains(net)).copied().collect();
+        }
+        // A link changes between a peer's addresses of both families. The way stays the same.
+        if let (HopState::Open(new), Some(old)) =
+            (&facts.hop, self.routed.and_then(|routed| routed.gateway))
+            && new.interface == old.interface
+            && new.address.is_ipv4() != old.address.is_ipv4()
+            && !self.is_losing()
+        {
+            facts.hop = HopState::Open(old);
+        }
+        // While the peer's router is silent, its link is encrypted and tries other addresses.
+        let is_doubted = match (&facts.hop, self.routed) {
+            (HopState::Doubtful, Some(_)) => true,
+            (
+                HopState::Open(_) | HopState::Closed(_),
+                Some(Routed {
+                    gateway: Some(old), ..
+                }),
+            ) => facts.hop != HopState::Open(old) && self.selected && !self.is_losing(),
+            _ => false,
+        };
+        self.doubted = is_doubted.then(|| self.doubted.unwrap_or(now));
+        if self.doubted.is_some_and(|since| now < since + DOUBT) {
+            facts.hop = HopState::Unknown;
+        } else if facts.hop == HopState::Doubtful {
+            facts.hop = HopState::Sealed;
         }
         if self.facts != facts {
             self.facts = facts;
@@ -202,7 +234,7 @@ impl Peer {
     /// The peer has no link now.
     pub(super) fn miss(&mut self, taken: &BTreeSet<IpNet>, now: Duration) {
         self.facts.blocks.retain(|net| !taken.contains(net));
-        self.facts.hops = [HopState::Unknown, HopState::Unknown];
+        (self.facts.hop, self.doubted) = (HopState::Unknown, None);
         if self.facts.blocks.is_empty() {
             self.routed = None;
         }
@@ -211,16 +243,21 @@ impl Peer {
 
     /// Whether there is anything to keep: a link, or a route.
     pub(super) fn is_needed(&self) -> bool {
-        self.is_known() || self.routed.is_some()
+        self.is_known() || self.is_routed()
     }
 
     pub(super) const fn is_routed(&self) -> bool {
         self.routed.is_some()
     }
 
+    /// Whether there is no route, not even for a trial.
+    pub(super) const fn is_idle(&self) -> bool {
+        !self.is_routed() && self.trial.gateway.is_none()
+    }
+
     /// Whether the path in use gets no answers.
-    pub(super) fn is_losing(&self) -> bool {
-        self.trial.lost > 0 && self.hop().is_some()
+    pub(super) const fn is_losing(&self) -> bool {
+        self.trial.lost > 0 && self.selected
     }
 
     pub(super) fn found(&mut self, endpoint: Ready, now: Duration) {
@@ -229,67 +266,60 @@ impl Peer {
         }
         self.trial.silent = 0;
         if !self.is_addressed() {
-            self.trial = Trial::new(None, self.trial.first, now);
+            self.trial.restart(None, now);
         }
         self.review(now);
     }
 
     pub(super) fn moved(&mut self, address: IpAddr, now: Duration) {
-        let is_there = |hop: &HopState| matches!(hop, HopState::Open(at) if at.address == address);
-        if self.facts.hops.iter().any(is_there) {
-            self.failed = [None; 2];
-            self.failures = 0;
+        if self.gateway().is_some_and(|at| at.address == address) {
+            (self.fault, self.failures) = (None, 0);
             self.review(now);
-        }
-    }
-
-    pub(super) fn refused(&mut self, hop: NextHop, now: Duration) {
-        if self.may_work(hop) {
-            self.fail(hop, REFUSED, now);
         }
     }
 
     pub(super) fn busy(&mut self, now: Duration) {
         self.busy_until = now + BUSY_FOR;
-        if !self.trial.is_open {
-            self.trial.due = self.trial.due.min(self.trial.sent + BUSY);
-        }
+        self.trial.hurry(self.trial.sent + BUSY);
     }
 
-    /// Handles a ping. Returns false if it comes from another endpoint than the known one.
+    /// Handles a ping. Returns false if it does not fit what is known of the peer's endpoint.
     pub(super) fn received(&mut self, from: IpAddr, offer: Offer, now: Duration) -> bool {
-        if self
-            .endpoint
-            .is_none_or(|endpoint| endpoint.address != from)
-        {
+        let Some(endpoint) = self.endpoint.filter(|endpoint| endpoint.address == from) else {
             return false;
+        };
+        if offer.is_willing && now >= self.failed_at + JOIN {
+            self.fault = None;
         }
-        if let Some(hop) = offer.best
-            && now >= self.failed_at + JOIN
-        {
-            self.failed[hop as usize] = None;
-        }
-        let before = self.offer.replace(offer);
-        if before.is_none_or(|old| (old.best, old.routed) != (offer.best, offer.routed)) {
+        let content = |offer: Offer| (offer.is_willing, offer.is_routed);
+        if self.offer.replace(offer).map(content) != Some(content(offer)) {
             self.trial.rounds = 0;
             self.trial.hurry(now);
             self.review(now);
         }
-        true
+        endpoint.direct || !offer.is_willing
     }
 
     /// Handles an answer to a probe of the round that begins with the number `first`.
-    pub(super) fn answered(&mut self, first: u32, number: usize, now: Duration) {
+    pub(super) fn answered(
+        &mut self,
+        first: u32,
+        number: usize,
+        translated: Option<IpAddr>,
+        now: Duration,
+    ) {
         let trial = &mut self.trial;
         if trial.first != first || !trial.is_open {
             return;
         }
+        if let Some(source) = translated {
+            return self.fail(Fault::Translated(source), now);
+        }
         trial.answered[number] = true;
         if number == SMALL {
-            let new = now.saturating_sub(trial.sent);
-            self.rtt = Some(self.rtt.map_or(new, |rtt| (rtt * 7 + new) / 8));
+            self.rtt.add(now.saturating_sub(trial.sent));
         }
-        if trial.answered[SMALL] && (trial.answered[LARGE] || trial.hop.is_none()) {
+        if trial.is_complete() || (trial.answered[SMALL] && trial.gateway.is_none()) {
             trial.due = now;
         }
     }
@@ -307,9 +337,11 @@ impl Peer {
     }
 
     const fn ask_pause(&self) -> Duration {
-        match self.endpoint.is_none() && self.asks < FIRST_ASKS {
-            true => ASK_SOON,
-            false => ASK,
+        match self.endpoint {
+            None if self.asks < FIRST_ASKS => ASK_SOON,
+            // Its first offer after it got direct routes is the only one that arrives.
+            Some(endpoint) if !endpoint.direct && !self.is_routed() => ASK_SOON,
+            _ => ASK,
         }
     }
 
@@ -319,7 +351,7 @@ impl Peer {
 
     fn ask_at(&self) -> Duration {
         let pause = match self.endpoint {
-            _ if !self.has_gateway() => return Duration::MAX,
+            _ if self.gateway().is_none() && !self.is_leaving() => return Duration::MAX,
             Some(_) if !self.is_addressed() => ASK_AGAIN,
             // After a failure, the peer may have other settings.
             Some(_) if self.trial.silent < LOST && self.asked >= Some(self.failed_at) => {
@@ -330,13 +362,12 @@ impl Peer {
         self.asked.map_or(Duration::ZERO, |asked| asked + pause)
     }
 
-    /// When a next hop that failed is tried again.
+    /// When a route that failed is tried again.
     fn retry_at(&self) -> Duration {
-        if self.failed == [None; 2] {
-            return Duration::MAX;
+        match self.fault {
+            Some(_) => self.failed_at + backoff(RETRY, self.failures),
+            None => Duration::MAX,
         }
-        let doublings = self.failures.saturating_sub(1).min(8);
-        self.failed_at + (RETRY * (1 << doublings)).min(RETRY_MAX)
     }
 
     /// When the route of a peer that never appeared is deleted.
@@ -366,18 +397,17 @@ impl Peer {
             self.routed = None;
         }
         if now >= self.retry_at() {
-            self.failed = [None; 2];
             // If it fails again, the next pause is longer.
-            self.failed_at = now;
+            (self.fault, self.failed_at) = (None, now);
         }
         self.review(now);
         if self.trial.is_open && now >= self.trial.due {
             self.trial.is_open = false;
             self.judge(idle, now);
-            // The peer knows by now that another next hop is better.
+            // The peer knows of the change by now.
             let chosen = self.chosen();
-            if !self.has_news() && chosen != self.trial.hop {
-                self.trial = Trial::new(chosen, self.trial.first, now);
+            if !self.has_news() && chosen != self.trial.gateway {
+                self.trial.restart(chosen, now);
             }
         }
     }
@@ -397,48 +427,47 @@ impl Peer {
         let Some(endpoint) = self.endpoint else {
             return Vec::new();
         };
-        let [best, routed] = self.to_announce();
-        self.announced = Some([best, routed]);
-        let on_trial = self.trial.hop.map(|(hop, _)| hop);
-        // Only the blocks' route leads to the bridge's address.
-        let is_routed = self
-            .routed
-            .is_some_and(|routed| Some(routed.hop) == on_trial);
+        let [is_willing, is_routed] = self.to_announce();
+        self.announced = Some([is_willing, is_routed]);
         let trial = &mut self.trial;
-        let asks_kernel = is_routed && trial.lost.max(trial.silent) > 0;
+        let is_on_trial = trial.gateway.is_some();
+        // Only the blocks' route leads to the bridge's address.
+        let asks_kernel = is_on_trial && self.routed.is_some() && trial.lost.max(trial.silent) > 0;
         let header = ip_header(endpoint.address) + TRANSPORT_HEADER;
         let full = usize::from(mtu.min(endpoint.mtu)).saturating_sub(header);
         let probes = [
-            (endpoint.address, 0, true),
-            (endpoint.address, full, on_trial.is_some()),
-            (endpoint.host, 0, asks_kernel),
-            (endpoint.host, full, asks_kernel),
+            (endpoint.address, ProbeKind::Ping(0), true),
+            (endpoint.address, ProbeKind::Ping(full), is_on_trial),
+            (endpoint.host, ProbeKind::Ping(0), asks_kernel),
+            (endpoint.host, ProbeKind::Ping(full), asks_kernel),
+            (endpoint.address, ProbeKind::Udp, is_on_trial),
+            (endpoint.address, ProbeKind::Tcp, is_on_trial),
         ];
-        trial.first = first;
-        trial.sent = now;
+        (trial.first, trial.sent, trial.is_open) = (first, now, true);
         trial.answered = [false; PROBES as usize];
-        trial.is_open = true;
-        trial.due = now
-            + match (trial.is_proven, self.rtt) {
-                (true, Some(rtt)) => (rtt * 3).clamp(SHORTEST, LONGEST),
-                _ => PATIENCE,
-            };
-        let probes = (first..).zip(probes).filter(|(_, (.., wanted))| *wanted);
-        let probes = probes.map(|(nonce, (to, len, _))| {
+        trial.due = now + patience(self.rtt.smoothed().filter(|_| trial.is_proven));
+        let probes = (0..).zip(probes).filter(|(_, (.., wanted))| *wanted);
+        let probes = probes.map(|(number, (to, kind, _))| {
             let offer = Offer {
                 from: me,
-                best,
-                routed,
-                nonce,
+                is_willing,
+                is_routed,
+                nonce: first + number,
             };
-            let data = offer.encode(len);
-            Output::Probe { to, data }
+            Output::Probe { to, kind, offer }
         });
         probes.collect()
     }
 
+    /// See [`Paths::sent`](super::Paths::sent).
+    pub(super) fn sent(&mut self, began: Duration, now: Duration) {
+        let trial = &mut self.trial;
+        if trial.is_open && trial.sent == began {
+            (trial.sent, trial.due) = (now, trial.due + (now - began));
+        }
+    }
+
     fn judge(&mut self, idle: Duration, now: Duration) {
-        let used = self.hop();
         let trial = &mut self.trial;
         let answered = trial.answered;
         let count = |lost: &mut u32, passed: bool| {
@@ -450,8 +479,10 @@ impl Peer {
         count(&mut trial.silent, answered[SMALL]);
         count(&mut trial.lost, small || large);
         count(&mut trial.cut, large || !small);
-        let Some((hop, _)) = trial.hop else {
-            // The router carries the probes. They only tell the peer what this node offers.
+        let connects = answered[UDP] && answered[TCP];
+        count(&mut trial.blocked, connects || !answered[SMALL]);
+        if trial.gateway.is_none() {
+            // These probes only tell the peer what this node offers.
             trial.due = now
                 + match trial.silent {
                     0 => RETRY_MAX,
@@ -459,179 +490,161 @@ impl Peer {
                     _ => Duration::ZERO,
                 };
             return;
-        };
-        if self.failed[hop as usize].is_some() {
+        }
+        if self.fault.is_some() {
             // These probes only told it to the peer.
             trial.due = now;
             return;
         }
-        trial.is_proven |= answered[SMALL] && answered[LARGE];
-        let works = trial.is_proven || self.routed.is_some_and(|routed| routed.hop == hop);
+        trial.is_proven |= trial.is_complete();
+        let works = trial.is_proven || self.routed.is_some();
         let most = if works { LOST } else { LOST_IN_TRIAL };
-        let lost = (trial.lost >= most).then_some(FILTERED[hop as usize]);
-        if let Some(fault) = lost.or((trial.cut >= most).then_some(CUT)) {
-            return self.fail(hop, fault, now);
+        let faults = [
+            (trial.lost, Fault::Filtered),
+            (trial.cut, Fault::Cut),
+            (trial.blocked, Fault::Blocked),
+        ];
+        if let Some((_, fault)) = faults.into_iter().find(|(rounds, _)| *rounds >= most) {
+            if self.offer.is_none() && !trial.is_proven && self.routed.take().is_some() {
+                // The peer has ended its side of the last run's route, so it knows of no trial.
+                trial.restart(None, now);
+                return self.review(now);
+            }
+            return self.fail(fault, now);
         }
+        let is_losing = trial.lost + trial.cut + trial.silent + trial.blocked > 0;
         trial.due = match () {
             // The peer's router restarts.
             () if trial.silent > LOST => now + BUSY,
-            () if trial.lost + trial.cut + trial.silent > 0 || !trial.is_proven => now,
-            () if used != Some(hop) && trial.rounds < AGREEING => now + SETTLING,
+            () if is_losing || !trial.is_proven => now,
+            () if !self.selected && trial.rounds < AGREEING => now + SETTLING,
             () if now < self.busy_until => trial.sent + BUSY,
             () => trial.sent + idle,
         };
         self.review(now);
     }
 
-    fn fail(&mut self, hop: NextHop, fault: &'static str, now: Duration) {
-        if let Some(routed) = self.routed.take_if(|routed| routed.hop == hop)
-            && now >= routed.since + RETRY_MAX
-        {
+    pub(super) fn fail(&mut self, fault: Fault, now: Duration) {
+        if self.fault.is_some() {
+            return;
+        }
+        let routed = self.routed.take();
+        if routed.is_some_and(|routed| now >= routed.since + RETRY_MAX) {
             self.failures = 0;
         }
         self.failures = self.failures.saturating_add(1);
-        self.failed[hop as usize] = Some(fault);
-        self.failed_at = now;
+        (self.fault, self.failed_at) = (Some(fault), now);
         self.trial.is_proven = false;
         if !self.is_known() {
-            // The route that is left may still work.
-            let left = self
-                .routed
-                .and_then(|routed| Some((routed.hop, routed.gateway?)));
-            self.trial = Trial::new(left, self.trial.first, now);
+            self.trial.restart(None, now);
         }
         self.review(now);
     }
 
     /// Decides anew after a change.
     fn review(&mut self, now: Duration) {
-        if self.is_known() {
-            let mut all = NextHop::ALL.into_iter();
-            self.best = all.find(|hop| self.gateway(*hop).is_some() && self.may_work(*hop));
+        let is_refused = self.endpoint.is_some_and(|endpoint| !endpoint.direct);
+        if self.is_known() || is_refused || self.fault.is_some() {
+            self.is_willing = self.gateway().is_some() && self.fault.is_none() && !is_refused;
         }
-        if self.facts.hops.contains(&HopState::Sealed) {
+        if self.facts.hop == HopState::Sealed {
             self.routed = None;
-            if self.trial.hop.is_some() {
-                self.trial = Trial::new(None, self.trial.first, now);
+            if self.trial.gateway.is_some() {
+                self.trial.restart(None, now);
             }
         }
-        if self.chosen() != self.trial.hop {
+        let chosen = self.chosen();
+        if chosen != self.trial.gateway {
             self.trial.hurry(now);
         }
         self.leave(now);
-        if self.routed.is_none() && self.trial.is_proven {
-            self.routed = self.trial.hop.map(|(hop, gateway)| Routed {
-                hop,
-                gateway: Some(gateway),
+        if self.routed.is_none() && self.trial.is_proven && chosen == self.trial.gateway {
+            self.routed = Some(Routed {
+                gateway: chosen,
                 since: now,
                 until: None,
             });
         }
-        let back = self.offer.map(|offer| offer.routed);
-        self.selected = match (self.routed, back) {
-            (None, _) | (Some(Routed { until: Some(_), .. }), _) => false,
+        let selected = match (self.routed, self.offer) {
+            (None | Some(Routed { until: Some(_), .. }), _) => false,
             // One of the last run stays as it was until the peer says something.
             (Some(_), None) => self.selected,
-            (Some(routed), Some(back)) => back == Some(routed.hop),
+            (Some(_), Some(offer)) => offer.is_routed,
         };
-        if self.hop() != self.used {
-            self.used = self.hop();
-            self.since = now;
+        if self.selected != selected {
+            (self.selected, self.since) = (selected, now);
         }
     }
 
-    /// Leaves the route if another one is better, or if the peer does not want it.
+    /// Leaves the route if it leads to the wrong place, or if one side does not want it.
     fn leave(&mut self, now: Duration) {
-        let is_refused = self.endpoint.is_some_and(|endpoint| !endpoint.kernel_path)
-            || self.offer.is_some_and(|offer| offer.best.is_none());
-        let proven = self.trial.hop.filter(|_| self.trial.is_proven);
-        let back = self.offer.and_then(|offer| offer.routed);
+        let gateway = self.gateway();
         let Some(routed) = &mut self.routed else {
             return;
         };
-        let has_moved = match &self.facts.hops[routed.hop as usize] {
-            HopState::Open(gateway) => *routed.gateway.get_or_insert(*gateway) != *gateway,
-            HopState::Closed(_) => true,
-            HopState::Unknown | HopState::Sealed => false,
-        };
-        let is_better = proven.is_some_and(|(hop, _)| hop != routed.hop);
-        if has_moved || is_better || is_refused {
+        let has_moved = gateway.is_some_and(|now| *routed.gateway.get_or_insert(now) != now);
+        if has_moved || !self.is_willing || self.offer.is_some_and(|offer| !offer.is_willing) {
             routed.until.get_or_insert(now + LEAVING);
         }
-        let is_over = |until| now >= until || back != Some(routed.hop);
-        if routed.until.is_some_and(is_over) {
+        let has_left = self.offer.is_some_and(|offer| !offer.is_routed);
+        if routed.until.is_some_and(|until| now >= until || has_left) {
             self.routed = None;
         }
     }
 
-    /// The next hop to probe: the best one that neither side excludes.
-    fn chosen(&self) -> Option<(NextHop, Gateway)> {
+    /// The next hop to probe, unless one side excludes it.
+    fn chosen(&self) -> Option<Gateway> {
         if !self.is_known() {
-            return self.trial.hop;
+            return self.trial.gateway;
         }
-        let both = match (self.best.filter(|_| self.is_addressed()), self.offer) {
-            (Some(own), Some(offer)) => offer.best.map(|best| best.max(own)),
-            (own, _) => own,
-        };
-        both.and_then(|hop| Some((hop, self.gateway(hop)?)))
+        let both = self.is_willing && self.offer.is_none_or(|offer| offer.is_willing);
+        self.gateway().filter(|_| both && self.is_addressed())
     }
 
     /// Whether the peer has a link.
     fn is_known(&self) -> bool {
-        !self.facts.hops.contains(&HopState::Unknown)
+        self.facts.hop != HopState::Unknown
     }
 
-    fn may_work(&self, hop: NextHop) -> bool {
-        self.failed[hop as usize].is_none()
+    fn is_leaving(&self) -> bool {
+        self.routed.is_some_and(|routed| routed.until.is_some())
     }
 
-    fn has_gateway(&self) -> bool {
-        let mut all = NextHop::ALL.into_iter();
-        all.any(|hop| self.gateway(hop).is_some())
-    }
-
-    fn gateway(&self, hop: NextHop) -> Option<Gateway> {
-        match &self.facts.hops[hop as usize] {
-            HopState::Open(gateway) => Some(*gateway),
-            HopState::Unknown | HopState::Closed(_) | HopState::Sealed => None,
+    const fn gateway(&self) -> Option<Gateway> {
+        match self.facts.hop {
+            HopState::Open(gateway) => Some(gateway),
+            _ => None,
         }
     }
 
-    /// The next hop that pods' packets take.
-    fn hop(&self) -> Option<NextHop> {
-        let routed = self.routed.filter(|_| self.selected);
-        routed.map(|routed| routed.hop)
-    }
-
     /// What the peer has to know.
-    fn to_announce(&self) -> [Option<NextHop>; 2] {
-        let routed = self.routed.filter(|routed| routed.until.is_none());
-        [self.best, routed.map(|routed| routed.hop)]
+    fn to_announce(&self) -> [bool; 2] {
+        [self.is_willing, self.is_routed() && !self.is_leaving()]
     }
 
     fn has_news(&self) -> bool {
         self.is_addressed() && self.announced != Some(self.to_announce())
     }
 
-    /// Whether the peer's endpoint understands probes, and is in one of its blocks.
+    /// Whether the peer's endpoint is in one of its blocks, and is to get probes. One without direct
+    /// routes, or of an earlier release, only has to learn that the routes end.
     fn is_addressed(&self) -> bool {
         let has = |address| self.facts.blocks.iter().any(|net| net.contains(address));
         let endpoint = self.endpoint.as_ref();
-        endpoint.is_some_and(|at| at.kernel_path && has(&at.address) && has(&at.host))
+        endpoint
+            .is_some_and(|at| (at.direct || self.is_routed()) && has(&at.address) && has(&at.host))
     }
 
     /// Adds the routes to this peer.
     pub(super) fn add_routes(&self, peer: PeerId, table: &mut Table) {
-        let route = |(hop, gateway)| Route { peer, hop, gateway };
-        let routed = self
-            .routed
-            .map(|routed| Some((routed.hop, routed.gateway?)));
+        let route = |gateway| Route { peer, gateway };
+        let routed = self.routed.map(|routed| routed.gateway);
         let endpoint = self.endpoint.filter(|_| self.is_addressed());
-        if let (Some(endpoint), Some(hop)) = (endpoint, self.trial.hop)
-            && routed != Some(Some(hop))
+        if let (Some(endpoint), Some(gateway)) = (endpoint, self.trial.gateway)
+            && routed != Some(Some(gateway))
         {
             let endpoint = IpNet::from(endpoint.address);
-            table.routes.insert(endpoint, Some(route(hop)));
+            table.routes.insert(endpoint, Some(route(gateway)));
         }
         if let Some(routed) = routed {
             let blocks = self.facts.blocks.iter().copied();
@@ -642,39 +655,35 @@ impl Peer {
     }
 
     pub(super) fn view(&self, now: Duration) -> View {
-        let hop = self.hop();
-        let better = NextHop::ALL.into_iter();
-        let better = better.filter(|better| hop.is_none_or(|hop| *better < hop));
-        let mut reasons: Vec<_> = better.map(|better| self.why_not(better)).collect();
-        reasons.dedup();
         View {
             name: self.facts.name.clone(),
-            hop,
-            reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
+            hop: self.selected.then_some(NextHop::Direct),
+            reason: (!self.selected).then(|| self.why_not()),
+            unanswered: false,
             since: now.saturating_sub(self.since),
-            rtt: self.rtt.filter(|_| hop.is_some()),
+            rtt: self.rtt.shortest().filter(|_| self.selected),
         }
     }
 
-    /// Why pods' packets do not take this next hop.
-    fn why_not(&self, hop: NextHop) -> String {
+    /// Why pods' packets do not take the route.
+    fn why_not(&self) -> String {
         let name = &self.facts.name;
-        match &self.facts.hops[hop as usize] {
+        match &self.facts.hop {
             HopState::Closed(reason) => return reason.clone(),
-            HopState::Sealed => return "frames are encrypted".to_owned(),
-            HopState::Unknown => return "the link is down".to_owned(),
+            HopState::Sealed | HopState::Doubtful => return ENCRYPTED.to_owned(),
+            HopState::Unknown => return NO_LINK.to_owned(),
             HopState::Open(_) => {}
         }
-        match (self.endpoint, self.offer, self.failed[hop as usize]) {
+        match (self.endpoint, self.offer, self.fault) {
             (None, ..) => format!("{name} has not told its endpoint yet"),
-            (Some(endpoint), ..) if !endpoint.kernel_path => {
-                format!("{name} has --datapath userspace, or an earlier release")
+            (Some(endpoint), ..) if !endpoint.direct => {
+                format!("{name} does not have --datapath direct")
             }
             _ if !self.is_addressed() => {
                 format!("the address of {name}'s endpoint is outside of its blocks")
             }
-            (_, _, Some(fault)) => fault.to_owned(),
-            (_, Some(offer), _) if offer.best.is_none_or(|best| best > hop) => {
+            (_, _, Some(fault)) => fault.to_string(),
+            (_, Some(offer), _) if !offer.is_willing => {
                 format!("{name} cannot use it: see weft status links there")
             }
             _ => "not tested yet".to_owned(),

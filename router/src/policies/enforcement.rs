@@ -1,7 +1,7 @@
 //! Enforces network policies: collects what they depend on, and keeps the kernel's rules up to
 //! date.
 //!
-//! A pod is isolated before it starts. So [`Enforcement::attach`] returns once the kernel has its
+//! A pod is isolated before it starts. So [`Enforcement::isolate`] returns once the kernel has its
 //! rules. All other changes are gathered for a moment.
 
 mod answers;
@@ -9,30 +9,31 @@ mod denied;
 mod saved;
 mod strangers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use control::{ApiError, AttachmentRef, PodRef};
+use control::{ApiError, PodRef};
 use hostnet::nft::{Nft, NftError};
-use node::Record;
 use policy::{Closed, Cluster};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use wire::{Mac, PeerId, PeerName, Trouble};
+use wire::Trouble;
 
-use crate::io::rules_keeper::withdraw_policies;
+use crate::conditions::Conditions;
+use crate::inventory::Inventory;
+use crate::policies::Policies;
 use crate::policies::keeper::PolicyKeeper;
 use crate::policies::rules::{Enforced, PolicyRules};
-use crate::policies::{OwnPod, Policies};
 use crate::rules::PodInterface;
+use crate::rules::keeper::withdraw_policies;
 use crate::settings::Settings;
 use crate::shared::Shared;
-use crate::status::conditions::Conditions;
 use denied::DeniedLog;
 pub use denied::follow as follow_denied;
-pub use saved::SavedPolicies;
+use strangers::Strangers;
 
 /// How long a pod waits for its labels, or for the policies after a start.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -42,18 +43,21 @@ const STARTING: Duration = Duration::from_secs(30);
 /// The policies and their enforcement. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Enforcement {
+    /// It also counts the changes of the policies.
+    inventory: Inventory,
     policies: Shared<Policies>,
     /// `None` if policies are not enforced, or the kernel lacks nftables.
     keeper: Option<Shared<PolicyKeeper>>,
-    /// Grows with each change of the policies.
-    changes: Arc<watch::Sender<u64>>,
     progress: Arc<watch::Sender<Progress>>,
     started: Instant,
-    /// What other nodes have announced since `policies` were last read or changed.
-    announced: Shared<BTreeMap<PeerId, (PeerName, Vec<Record>)>>,
+    /// Whether the last run has saved what it knew.
+    is_restored: bool,
+    /// Whether the pods that ended with the machine's last boot are removed.
+    has_checked_pods: Arc<AtomicBool>,
     denied: Shared<DeniedLog>,
-    /// Addresses of the range that belong to no pod, with their MAC addresses.
-    strangers: Shared<BTreeMap<IpAddr, Mac>>,
+    strangers: Shared<Strangers>,
+    /// The result of [`Self::unknown_pods`], with the change that it follows from.
+    unknown: Shared<(u64, Vec<PodRef>)>,
     /// The last change that the kernel enforces.
     enforced: Shared<Option<u64>>,
     /// The policies that are too large.
@@ -84,15 +88,10 @@ pub enum Progress {
 }
 
 impl Enforcement {
-    /// Knows only the pods that exist already. Changes nothing yet.
-    pub fn new(
-        settings: &Settings,
-        pods: impl Iterator<Item = (AttachmentRef, OwnPod)>,
-        conditions: Conditions,
-    ) -> Self {
-        let mut policies =
-            Policies::new(settings.name.clone(), settings.ranges, settings.kubernetes);
-        pods.for_each(|(attachment, pod)| policies.add_pod(attachment, pod));
+    /// Knows the pods that exist already, and what the last run has saved. Changes nothing yet.
+    pub fn new(settings: &Settings, inventory: Inventory, conditions: Conditions) -> Self {
+        let mut policies = Policies::new(inventory.clone());
+        let is_restored = saved::load(&settings.state_dir, &mut policies);
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
             marks: settings.policy_marks,
@@ -112,18 +111,25 @@ impl Enforcement {
             }
         };
         Self {
+            inventory,
             policies: Shared::new(policies),
             keeper,
-            changes: Arc::new(watch::Sender::new(0)),
             progress: Arc::new(watch::Sender::new(Progress::Reading)),
             started: Instant::now(),
-            announced: Shared::default(),
+            is_restored,
+            has_checked_pods: Arc::default(),
             denied: Shared::default(),
             strangers: Shared::default(),
+            unknown: Shared::default(),
             enforced: Shared::default(),
             closed: Shared::default(),
             conditions,
         }
+    }
+
+    /// The pods and nodes that the policies apply to.
+    pub const fn inventory(&self) -> &Inventory {
+        &self.inventory
     }
 
     /// Whether policies are enforced on this node.
@@ -137,41 +143,60 @@ impl Enforcement {
         self.is_on().then_some(count as u64)
     }
 
-    /// Changes what this node knows. `change` returns whether it changed anything.
+    /// Changes the policies. `change` returns whether it changed anything.
     pub fn update(&self, change: impl FnOnce(&mut Policies) -> bool) {
-        if change(&mut self.lock()) {
-            self.changes.send_modify(|number| *number += 1);
+        if change(&mut self.policies.lock()) {
+            self.inventory.notify();
         }
     }
 
-    /// Reads what this node knows.
+    /// Reads the policies.
     pub fn read<T>(&self, read: impl FnOnce(&Policies) -> T) -> T {
-        read(&self.lock())
+        read(&self.policies.lock())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Policies> {
-        let mut policies = self.policies.lock();
-        let announced = std::mem::take(&mut *self.announced.lock());
-        for (id, (name, records)) in announced {
-            policies.set_peer(id, name, &records);
-        }
-        policies
-    }
-
-    /// Changes whenever this node knows something new.
+    /// Grows with each change of the policies or the inventory.
     pub fn changes(&self) -> watch::Receiver<u64> {
-        self.changes.subscribe()
+        self.inventory.changes()
     }
 
-    /// Another node has announced its pods. Returns at once: the caller drives the links, too.
-    pub fn announced(&self, id: PeerId, name: PeerName, records: Vec<Record>) {
-        self.announced.lock().insert(id, (name, records));
-        self.changes.send_modify(|number| *number += 1);
+    /// See [`Policies::unknown_pods`]. Reads the pods only after a change.
+    pub fn unknown_pods(&self) -> Vec<PodRef> {
+        let (change, mut last) = (*self.changes().borrow(), self.unknown.lock());
+        if last.0 != change {
+            *last = (change, self.read(Policies::unknown_pods));
+        }
+        last.1.clone()
+    }
+
+    /// Whether this run began with what the last one has saved.
+    pub const fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+
+    /// The pods that ended with the machine's last boot are removed, or that has failed.
+    pub fn pods_checked(&self) {
+        if !self.has_checked_pods.swap(true, Relaxed) {
+            self.inventory.notify();
+        }
+    }
+
+    /// Whether this node knows its pods well enough to replace what its last run has announced.
+    pub fn may_announce(&self) -> bool {
+        // Without the API server, the saved labels count after a while.
+        let has_labels =
+            self.progress() > Progress::Reading || !self.inventory.snapshot().awaits_labels();
+        has_labels && self.has_checked_pods.load(Relaxed)
     }
 
     /// How much is known.
     pub fn progress(&self) -> Progress {
         *self.progress.borrow()
+    }
+
+    /// Follows how much is known.
+    pub fn follow_progress(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
     }
 
     /// From now on, this much is known.
@@ -183,27 +208,17 @@ impl Enforcement {
         });
     }
 
-    /// Isolates a pod before it gets its interface.
+    /// Isolates a new pod of the inventory before it gets its interface.
     ///
     /// # Errors
     /// There are policies, but the kernel does not enforce them.
-    pub async fn attach(
-        &self,
-        attachment: AttachmentRef,
-        pod: OwnPod,
-        limit: Duration,
-    ) -> Result<(), ApiError> {
-        let name = pod.pod.clone();
-        self.update(|policies| {
-            policies.add_pod(attachment, pod);
-            true
-        });
+    pub async fn isolate(&self, pod: &PodRef, limit: Duration) -> Result<(), ApiError> {
         if !self.is_on() {
             return Ok(());
         }
         // Without an answer, the pod is isolated until its labels are known.
         if self.progress() == Progress::Enforcing || self.started.elapsed() < STARTING {
-            let _ = timeout(limit.min(PATIENCE), self.wait_for(&name)).await;
+            let _ = timeout(limit.min(PATIENCE), self.wait_for(pod)).await;
         }
         self.enforce().await.map_err(|error| {
             ApiError::not_ready(
@@ -213,22 +228,20 @@ impl Enforcement {
         })
     }
 
-    async fn wait_for(&self, pod: &PodRef) {
-        let (mut changes, mut progress) = (self.changes(), self.progress.subscribe());
+    /// Waits until the policies are enforced.
+    async fn enforcing(&self) {
         let is_enforcing = |progress: &Progress| *progress == Progress::Enforcing;
-        drop(progress.wait_for(is_enforcing).await);
-        while !self.read(|policies| policies.is_known(pod)) {
+        drop(self.progress.subscribe().wait_for(is_enforcing).await);
+    }
+
+    async fn wait_for(&self, pod: &PodRef) {
+        let mut changes = self.changes();
+        self.enforcing().await;
+        while !self.inventory.snapshot().is_known(pod) {
             if changes.changed().await.is_err() {
                 return;
             }
         }
-    }
-
-    /// Removes a pod. Its address must not be given to another one before this returns.
-    pub async fn detach(&self, attachment: &AttachmentRef) {
-        self.update(|policies| policies.remove_pod(attachment));
-        // The condition says why it failed.
-        let _ = self.enforce().await;
     }
 
     /// Brings the kernel's rules up to date.
@@ -268,25 +281,23 @@ impl Enforcement {
     /// The policies are read with the keeper locked, so that an older state cannot replace a newer
     /// one.
     fn enforce_with(&self, keeper: &mut PolicyKeeper) -> Result<(), NftError> {
-        let change = *self.changes.borrow();
+        let change = *self.changes().borrow();
         if *self.enforced.lock() == Some(change) {
             return Ok(());
         }
-        let (node, mut cluster, with_audited, pods) = self.read(|policies| {
-            let has_audited = policies.manifests().has_audited();
-            let with_audited = has_audited.then(|| policies.cluster_with_audited());
-            let node = policies.node().to_string();
-            (
-                node,
-                policies.cluster(),
-                with_audited,
-                policies.interfaces(),
-            )
+        let (inventory, mut cluster, with_audited) = self.read(|policies| {
+            let (inventory, manifests) = (self.inventory.snapshot(), policies.manifests());
+            let cluster = |audited| policies.cluster_of(&inventory, manifests, audited);
+            // Without policies, the pods of other nodes do not matter.
+            let enforced = (manifests.policies() > 0).then(|| cluster(false));
+            let with_audited = manifests.has_audited().then(|| cluster(true));
+            (inventory, enforced.unwrap_or_default(), with_audited)
         });
+        let pods: Vec<_> = inventory.interfaces().cloned().collect();
         let audited =
             with_audited.map_or_else(BTreeSet::new, |all| audited_pods(&cluster, &all, &pods));
         let mut closed = self.closed.lock().clone();
-        let verdicts = cluster.compile_or_close(&node, &mut closed);
+        let verdicts = cluster.compile_or_close(inventory.node().as_str(), &mut closed);
         let names = closed.names();
         match names.first() {
             None => self.conditions.clear(Trouble::PolicyTooLarge),
@@ -350,13 +361,9 @@ impl Enforcement {
             Err(error) => error.to_string(),
         };
         *self.enforced.lock() = None;
-        let message = format!("the kernel does not take the rules of network policies: {failed}");
+        let message =
+            format!("the kernel refuses the nftables rules of network policies: {failed}");
         self.conditions.raise(Trouble::PoliciesNotEnforced, message);
         Err(failed)
-    }
-
-    /// What this node announces to all others.
-    pub fn announcements(&self) -> BTreeSet<Vec<u8>> {
-        self.read(Policies::announcements)
     }
 }

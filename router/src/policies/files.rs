@@ -14,9 +14,9 @@ use tokio::task::spawn_blocking;
 
 use wire::Trouble;
 
+use crate::conditions::Conditions;
 use crate::policies::enforcement::{Enforcement, Progress};
 use crate::policies::{Kind, Name, parse};
-use crate::status::conditions::Conditions;
 
 /// Largest file in bytes.
 const MAX_FILE: u64 = 4 << 20;
@@ -118,7 +118,7 @@ impl PolicyFiles {
         let more = problems.len().saturating_sub(MAX_CONDITIONS);
         let mut shown: BTreeMap<_, _> = problems.into_iter().take(MAX_CONDITIONS).collect();
         if more > 0 {
-            let message = format!("{more} more files have problems: mend the named ones first");
+            let message = format!("{more} more files have problems: fix the named ones first");
             shown.insert(String::new(), message);
         }
         for path in self
@@ -318,7 +318,7 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
 /// The text of a file.
 fn read(path: &Path, data: Option<&Metadata>) -> Result<String, String> {
     if data.is_some_and(|data| !data.is_file()) {
-        return Err("it is no regular file: replace it by one".to_owned());
+        return Err("it is not a regular file: replace it with one".to_owned());
     }
     let mut bytes = Vec::new();
     Opened::open(path)
@@ -343,6 +343,7 @@ mod tests {
     use proptest::sample::select;
 
     use super::*;
+    use crate::policies::manifests::Manifests;
 
     const POLICY: &str =
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: a}\n";
@@ -469,6 +470,31 @@ mod tests {
         let (applied, problems) = read_all(directory.path());
         assert!(problems.is_empty(), "{problems:?}");
         assert_eq!(applied.len(), 6, "{applied:?}");
+    }
+
+    #[test]
+    fn problems_do_not_repeat_long_values() {
+        let long = "x".repeat(200_000);
+        for text in [
+            POLICY.replace("NetworkPolicy", &long),
+            POLICY.replace("name: a", &format!("name: {long}")),
+            format!("{POLICY}? {long}\n: 1"),
+            format!("{POLICY}spec: *{long}"),
+            POLICY.replace(
+                "name: a",
+                &format!("name: a, annotations: {{weft/audit: {long}}}"),
+            ),
+        ] {
+            let (manifests, mut problems) =
+                parse(&text).unwrap_or_else(|error| (Vec::new(), vec![error]));
+            let all = Manifests::default().with(manifests).problems().into_iter();
+            problems.extend(all.map(|(name, problem)| name + &problem));
+            let length = problems.concat().len();
+            assert!(
+                (1..2500).contains(&length),
+                "{length} bytes for {text:.150}"
+            );
+        }
     }
 
     #[test]

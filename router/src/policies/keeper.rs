@@ -3,8 +3,8 @@
 use hostnet::nft::{Family, NftError};
 use policy::Tables;
 
-use crate::io::installed_tables::InstalledTables;
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
+use crate::rules::installed_tables::InstalledTables;
 
 /// The rules of a node. There are none until a policy applies to one of its pods.
 #[derive(Debug)]
@@ -12,8 +12,6 @@ pub struct PolicyKeeper {
     rules: PolicyRules,
     installed: InstalledTables,
     state: Option<State>,
-    /// The kernel's last transaction when the rules were found complete.
-    checked: Option<u32>,
 }
 
 /// What the kernel has.
@@ -36,17 +34,17 @@ impl PolicyKeeper {
             rules,
             installed: InstalledTables::open()?,
             state: None,
-            checked: None,
         })
     }
 
-    /// Whether the kernel has rules, perhaps of an earlier router.
+    /// Whether the kernel has rules, perhaps of an earlier router. A saved copy does not count.
     ///
     /// # Errors
     /// The kernel does not answer.
     pub fn has_rules(&mut self) -> Result<bool, NftError> {
         let name = self.rules.table();
-        Ok(!self.installed.nft.counters(Family::Inet, &name)?.is_empty())
+        let observed = self.installed.nft.observe(Family::Inet, &name)?;
+        Ok(observed.is_some_and(|observed| !observed.is_copy()))
     }
 
     /// Enforces these verdicts. Open connections that they forbid end at their next packet.
@@ -64,11 +62,12 @@ impl PolicyKeeper {
             None => {
                 let name = self.rules.table();
                 let observed = self.installed.nft.observe(Family::Inet, &name)?;
+                let observed = observed.filter(|observed| !observed.is_copy());
                 if observed.is_none()
                     && wanted.verdicts == Tables::default()
                     && wanted.audited.is_empty()
                 {
-                    return Ok(());
+                    return self.installed.delete_copies(&name).map(drop);
                 }
                 // Connections may have marks of an earlier router, and of rules that were deleted.
                 let last = observed.as_ref().and_then(PolicyRules::generation);
@@ -101,7 +100,7 @@ impl PolicyKeeper {
         let kept = last.mark(self.rules.marks);
         if let Err(error) = self.installed.nft.clear_marks(self.rules.marks, kept) {
             let error = format!("{:#}", anyhow::Error::from(error));
-            tracing::warn!(error, "network policies judge every packet from now on");
+            tracing::warn!(error, "network policies evaluate every packet from now on");
             self.rules.marks = 0;
         }
         // Without rules before, all marks are cleared.
@@ -113,17 +112,13 @@ impl PolicyKeeper {
     /// # Errors
     /// The kernel refuses.
     pub fn restore(&mut self) -> Result<bool, NftError> {
-        let Some(state) = &self.state else {
-            return Ok(false);
-        };
-        // Reading all rules takes long if there are many.
-        let last = self.installed.nft.generation()?;
-        if self.checked == Some(last) {
-            return Ok(false);
+        match &self.state {
+            Some(_) if self.installed.is_intact()? => Ok(false),
+            Some(state) => {
+                let tables = self.rules.tables(&state.enforced, state.generation);
+                self.installed.restore(&tables)
+            }
+            None => self.installed.delete_copies(&self.rules.table()),
         }
-        let tables = self.rules.tables(&state.enforced, state.generation);
-        let restored = self.installed.restore(&tables)?;
-        self.checked = (!restored).then_some(last);
-        Ok(restored)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use control::shortened;
 use policy::{
     ClusterPolicy, Labels, ManifestError, NAMESPACE_NAME, Namespaces, NetworkPolicy, Selector,
 };
@@ -144,13 +145,13 @@ pub(super) type Parsed = (Vec<(Name, Value)>, Vec<String>);
 /// # Errors
 /// The text is not YAML.
 pub fn parse(text: &str) -> Result<Parsed, String> {
-    let documents = policy::documents(text).map_err(|error| error.to_string())?;
+    let documents = policy::documents(text).map_err(|error| shortened(error.to_string()))?;
     let (mut manifests, mut problems) = (Vec::new(), Vec::new());
     let related = |manifest: &Value| !policy::is_unrelated(manifest);
     for manifest in documents.into_iter().filter(related) {
         match Name::of(&manifest) {
             Ok(name) => manifests.push((name, manifest)),
-            Err(problem) => problems.push(problem),
+            Err(problem) => problems.push(shortened(problem)),
         }
     }
     Ok((manifests, problems))
@@ -217,7 +218,7 @@ impl Manifests {
                 Some(path) => format!("{problem} ({})", path.display()),
                 None => problem.clone(),
             };
-            Some((name.to_string(), problem))
+            Some((shortened(name.to_string()), shortened(problem)))
         });
         own.chain(self.equal_priorities()).collect()
     }

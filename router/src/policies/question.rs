@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use control::{JudgedConnection, PolicyAnswer, PolicyDecision, PolicyEnd, PolicyQuestion};
-use policy::{
-    Closed, Cluster, Connection, Decision, Judgement, Labels, NamedPort, Owner, Pod, Protocol,
-    Reason,
+use control::{
+    AllowingRule, JudgedConnection, PolicyAnswer, PolicyDecision, PolicyEnd, PolicyQuestion,
 };
+use policy::{Closed, Cluster, Connection, Decision, Judgement, Owner, Pod, Protocol, Reason};
 
 use super::ISOLATES_UNKNOWN;
+use crate::inventory::{Service, pods_named, protocol_and_port};
 
 /// Names of labels that controllers give to pods, and that change with each version or run.
 const GENERATED: [&str; 6] = [
@@ -56,6 +56,51 @@ pub fn answer(
     Ok(answer)
 }
 
+/// Replaces each workload, label and Service by its first pod. `services` are those of the client
+/// and the server.
+///
+/// # Errors
+/// A Service has no pods, or a workload is in several namespaces.
+pub fn about_pods(
+    cluster: &Cluster,
+    services: &[Option<Service>; 2],
+    question: &PolicyQuestion,
+) -> Result<PolicyQuestion, String> {
+    let pod = |text: &String, service: &Option<Service>| {
+        let is_known = |pod: &Pod| pod.name == *text || pod.to_string() == *text;
+        if service.is_none() && addresses(cluster, text).is_ok() {
+            return Ok(text.clone());
+        }
+        let pods = pods_named(cluster, service.as_ref(), text);
+        match (pods.first().zip(pods.last()), service) {
+            (Some((first, _)), _) if is_known(first) => Ok(text.clone()),
+            (Some((first, last)), _)
+                if first.namespace != last.namespace && !text.contains('=') =>
+            {
+                let [one, other] = [first, last].map(|pod| pod.qualified(text));
+                Err(format!(
+                    "{text:?} means {one} and {other}: name its namespace too"
+                ))
+            }
+            (Some((first, _)), _) => Ok(first.to_string()),
+            (None, Some(service)) => Err(format!("the Service {service} selects no pod")),
+            (None, None) => Ok(text.clone()),
+        }
+    };
+    let mut ports = services[1].iter().flat_map(|service| &service.ports);
+    let (protocol, port) = protocol_and_port(&question.port)?;
+    let target = ports.find(|(number, _)| port.parse() == Ok(*number));
+    Ok(PolicyQuestion {
+        from: pod(&question.from, &services[0])?,
+        to: pod(&question.to, &services[1])?,
+        port: match (target, protocol) {
+            (Some((_, target)), Some(protocol)) => format!("{protocol}/{target}"),
+            (Some((_, target)), None) => target.clone(),
+            (None, _) => question.port.clone(),
+        },
+    })
+}
+
 fn answer_for(
     cluster: &Cluster,
     (client, server): (IpAddr, IpAddr),
@@ -73,6 +118,7 @@ fn answer_for(
     let judgement = cluster.judge(&connection);
     let decision = |decision: &Decision<'_>| PolicyDecision {
         allowed: decision.allowed,
+        no_policy: matches!(decision.reason, Reason::NoPolicy),
         reason: match is_closed(decision, closed) {
             true => format!(
                 "{}. A policy that is too large allows nothing: see weft status",
@@ -81,12 +127,15 @@ fn answer_for(
             false => decision.reason.to_string(),
         },
     };
+    let rules = remedies(cluster, &connection, &judgement, closed);
+    let text = |AllowingRule { place, rule }: &AllowingRule| format!("{place}: {rule}");
     let mut answer = PolicyAnswer {
         connection: describe(cluster, &connection),
         allowed: judgement.allowed(),
         egress: judgement.egress.as_ref().map(decision),
         ingress: judgement.ingress.as_ref().map(decision),
-        remedies: remedies(cluster, &connection, &judgement, closed),
+        remedies: rules.iter().map(text).collect(),
+        rules,
         not_enforced: None,
         other_family: None,
     };
@@ -94,8 +143,10 @@ fn answer_for(
     if is_guarded && pod(cluster, client).is_some() && pod(cluster, server).is_none() {
         answer.allowed = false;
         answer.remedies.clear();
+        answer.rules.clear();
         answer.egress = Some(PolicyDecision {
             allowed: false,
+            no_policy: false,
             reason:
                 "weft keeps pods from this port of nodes and other machines, because its routers \
                      use it. No policy can allow it: use another port"
@@ -109,6 +160,10 @@ fn answer_for(
 pub fn describe(cluster: &Cluster, connection: &Connection) -> JudgedConnection {
     let end = |address| PolicyEnd {
         name: name(cluster, address),
+        node: match cluster.owner(address) {
+            Owner::Node(node) => Some(node.name.to_string()),
+            _ => None,
+        },
         address,
     };
     JudgedConnection {
@@ -171,7 +226,7 @@ fn addresses(cluster: &Cluster, text: &str) -> Result<Vec<IpAddr>, String> {
         ([pod], _) => Ok(pod.addresses.clone()),
         ([], Some(node)) => Ok([&node.addresses[..], &node.overlay_addresses].concat()),
         ([], None) => Err(format!(
-            "no pod, node or address {text:?}: name a pod as namespace/name, as kubectl get pods -A does"
+            "no pod, workload, label, Service, node or address {text:?}: name a pod as namespace/name, as kubectl get pods -A does"
         )),
         ([one, two, ..], _) if one.namespace == two.namespace => {
             let addresses = found.iter().flat_map(|pod| &pod.addresses);
@@ -186,21 +241,6 @@ fn addresses(cluster: &Cluster, text: &str) -> Result<Vec<IpAddr>, String> {
             one.namespace, two.namespace
         )),
     }
-}
-
-/// A port as people write it: its protocol, if they name one, and its number or name.
-fn protocol_and_port(text: &str) -> Result<(Option<Protocol>, &str), String> {
-    let parts: Vec<&str> = text.split(['/', ' ']).collect();
-    let (protocol, port) = match parts[..] {
-        [port] => (None, port),
-        // `53/udp` is as common as `udp/53`.
-        [first, second] if first.parse::<u16>().is_ok() => (Some(second), first),
-        [protocol, port] => (Some(protocol), port),
-        _ => (None, ""),
-    };
-    let protocol = protocol.map(|name| name.to_ascii_uppercase().parse::<Protocol>());
-    let protocol = protocol.transpose().map_err(|error| error.to_string())?;
-    Ok((protocol, port))
 }
 
 fn port(cluster: &Cluster, server: IpAddr, text: &str) -> Result<(Protocol, u16), String> {
@@ -222,20 +262,6 @@ fn port(cluster: &Cluster, server: IpAddr, text: &str) -> Result<(Protocol, u16)
     }
 }
 
-/// The ports that a pod without Kubernetes names, with labels such as `weft/port.http: 80`.
-pub(super) fn named_ports(labels: &Labels) -> Vec<NamedPort> {
-    let ports = labels.iter().filter_map(|(key, value)| {
-        let name = key.strip_prefix(control::PORT_LABEL)?;
-        let (protocol, port) = protocol_and_port(value).ok()?;
-        Some(NamedPort {
-            name: name.to_owned(),
-            protocol: protocol.unwrap_or(Protocol::Tcp),
-            port: port.parse().ok()?,
-        })
-    });
-    ports.collect()
-}
-
 /// Whether a policy that is too large denies the connection.
 fn is_closed(decision: &Decision<'_>, closed: &Closed) -> bool {
     !decision.allowed && closed.denies(&decision.reason)
@@ -247,7 +273,7 @@ fn remedies(
     connection: &Connection,
     judgement: &Judgement<'_>,
     closed: &Closed,
-) -> Vec<String> {
+) -> Vec<AllowingRule> {
     let Connection { client, server, .. } = *connection;
     let sides = [
         ("egress", "to", &judgement.egress, server),
@@ -274,10 +300,13 @@ fn remedies(
                     connection.port
                 ),
             };
-            Some(format!(
-                "{direction} of NetworkPolicy {}/{}: {{{field}: [{peer}]{ports}}}{advice}",
-                policy.namespace, policy.name
-            ))
+            Some(AllowingRule {
+                place: format!(
+                    "{direction} of NetworkPolicy {}/{}",
+                    policy.namespace, policy.name
+                ),
+                rule: format!("{{{field}: [{peer}]{ports}}}{advice}"),
+            })
         });
     remedies.collect()
 }

@@ -12,6 +12,10 @@
 //! The rules judge both families, whatever the ranges are: another IPAM plugin may give pods any
 //! addresses.
 //!
+//! `nft` has no syntax for a look-up by the result of another, and lists such rules without their
+//! conditions. So a copy that was loaded from a listing cannot judge. It sends all packets to
+//! the chain `saved_copy` instead, until a router replaces it.
+//!
 //! A `bridge` table (`frames`) drops what connection tracking does not see.
 
 mod frames;
@@ -86,9 +90,19 @@ impl Generation {
 const PEERS: &str = "peers";
 const NETWORKS: &str = "networks";
 const HAIRPIN: &str = "hairpin";
-const PORTS: &str = "ports";
+const PORTS: &str = "allowed_ports";
 const GENERATION: &str = "generation";
 const AUDIT: &str = "audited_pods";
+/// A map that has no elements.
+const EMPTY: &str = "empty";
+
+/// The name of [`saved_copy`].
+const SAVED_COPY: &str = "saved_copy";
+/// What `nft` lists in place of a rule's conditions.
+const IF_ALLOWED: Expr = Expr::Comment("if policies allow it; nft cannot show this condition");
+const IF_PEER: Expr =
+    Expr::Comment("if the other side is in @peers; nft cannot show this condition");
+const IF_HAIRPIN: Expr = Expr::Comment("if it is in @hairpin; nft cannot show this condition");
 
 /// Names of chains that exist for each family.
 const JUDGE: &str = "judge";
@@ -113,6 +127,8 @@ struct Direction {
     /// Names of the maps from pods to profiles, and from profiles and classes to sets of ports.
     pods: &'static str,
     verdicts: &'static str,
+    /// Name of the set of the pods that have a profile.
+    isolated: &'static str,
     /// The side that the policies apply to, and the other one.
     pod: fn(Field) -> Tracked,
     other: fn(Field) -> Tracked,
@@ -124,6 +140,7 @@ const EGRESS: Direction = Direction {
     chain: "egress",
     pods: "egress_pods",
     verdicts: "egress_verdicts",
+    isolated: "egress_isolated",
     pod: Tracked::Client,
     other: Tracked::Server,
     denied: "denied_egress",
@@ -134,6 +151,7 @@ const INGRESS: Direction = Direction {
     chain: "ingress",
     pods: "ingress_pods",
     verdicts: "ingress_verdicts",
+    isolated: "ingress_isolated",
     pod: Tracked::Server,
     other: Tracked::Client,
     denied: "denied_ingress",
@@ -144,6 +162,8 @@ const INGRESS: Direction = Direction {
 const BEFORE_FILTER: i32 = -10;
 /// `NF_CT_STATE_INVALID_BIT` and `NF_CT_STATE_UNTRACKED_BIT`.
 const NO_CONNECTION: u32 = 1 | 1 << 6;
+/// The bits of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
+const ANSWERED: u32 = 0b110;
 /// The bit of `IP_CT_NEW`.
 const NEW_CONNECTION: u32 = 1 << 3;
 /// RFC 9293, section 3.1.
@@ -198,6 +218,7 @@ impl PolicyRules {
             denied(&EGRESS),
             denied(&INGRESS),
             chain("strays", None, strays()),
+            chain(SAVED_COPY, None, saved_copy()),
             chain("audit", None, vec![log(AUDITED)]),
         ];
         for family in IpFamily::ALL {
@@ -252,6 +273,7 @@ impl PolicyRules {
                 is_not(&[SYN]),
                 jump("strays"),
             ]),
+            if_saved_copy(),
         ]);
         let judged = |family: IpFamily| [family.packets(), vec![goto(&family.name(JUDGE))]];
         rules.extend(IpFamily::ALL.map(|family| rule(judged(family).concat())));
@@ -266,13 +288,14 @@ impl PolicyRules {
             accept(),
         ])];
         rules.extend(self.remembered(generation));
+        rules.push(if_saved_copy());
         for family in IpFamily::ALL {
             let remember = vec![goto(&family.name(REMEMBER))];
             let allowed = [EGRESS.allows(family, PEERS), remember].concat();
             let denied = [
-                find_side(family, Tracked::Client, EGRESS.pods, PROFILE),
+                EGRESS.isolates(family),
                 find_side(family, Tracked::Server, PEERS, CLASS),
-                vec![goto(EGRESS.denied)],
+                vec![goto(EGRESS.denied), IF_PEER],
             ];
             let both = [allowed, denied.concat()];
             rules.extend(both.map(|rest| rule([family.packets(), rest].concat())));
@@ -309,11 +332,13 @@ impl PolicyRules {
     }
 
     /// Stores the generation in the connection's mark, and keeps the bits of other programs.
-    fn mark(&self, generation: Generation) -> [Expr; 4] {
+    fn mark(&self, generation: Generation) -> [Expr; 3] {
         [
             tracked(Tracked::Mark, ADDRESS),
-            Expr::Mask((!self.marks).to_ne_bytes().to_vec()),
-            Expr::Flip(generation.mark(self.marks).to_ne_bytes().to_vec()),
+            Expr::MaskAndFlip(
+                (!self.marks).to_ne_bytes().to_vec(),
+                generation.mark(self.marks).to_ne_bytes().to_vec(),
+            ),
             Expr::SetMark,
         ]
     }
@@ -323,14 +348,23 @@ impl Direction {
     /// Returns if the policies of the pod's profile allow the connection.
     fn rules(&self, family: IpFamily) -> Vec<Rule> {
         let (pass, deny) = (Expr::Verdict(Verdict::Return), goto(self.denied));
+        let is_peer = [find_side(family, self.other, PEERS, CLASS), vec![IF_PEER]].concat();
         let rules = [
             (self.allows(family, PEERS), &pass),
-            (find_side(family, self.other, PEERS, CLASS), &deny),
+            (is_peer, &deny),
             (self.allows(family, NETWORKS), &pass),
             (Vec::new(), &deny),
         ];
         let rules = rules.map(|(condition, verdict)| [condition, vec![verdict.clone()]].concat());
         rules.map(rule).to_vec()
+    }
+
+    /// Matches if policies apply to the connection's pod.
+    fn isolates(&self, family: IpFamily) -> Vec<Expr> {
+        vec![
+            tracked((self.pod)(family.field()), ADDRESS),
+            lookup(&family.name(self.isolated), false),
+        ]
     }
 
     /// Matches if policies allow the connection. `classes` is the map with the other side's class.
@@ -356,17 +390,43 @@ fn judge(family: IpFamily) -> Vec<Rule> {
         find(&family.name(HAIRPIN), ADDRESS, PORT_SET),
     ];
     let judged = |direction: &Direction| {
-        let pod = find_side(family, direction.pod, direction.pods, PROFILE);
+        let pod = direction.isolates(family);
         rule([pod, vec![jump(&family.name(direction.chain))]].concat())
     };
     let remember = vec![goto(&family.name(REMEMBER))];
     vec![
         rule([hairpin.clone(), in_port_set(), remember.clone()].concat()),
-        rule([hairpin, vec![goto(INGRESS.denied)]].concat()),
+        rule([hairpin, vec![goto(INGRESS.denied), IF_HAIRPIN]].concat()),
         judged(&EGRESS),
         judged(&INGRESS),
         rule(remember),
     ]
+}
+
+/// Never matches. But `nft` lists it without the look-up, so it always matches in a saved copy.
+fn if_saved_copy() -> Rule {
+    rule([
+        zeros(ADDRESS),
+        find(EMPTY, ADDRESS, ADDRESS),
+        goto(SAVED_COPY),
+        Expr::Comment("only if nft has loaded this table from a file"),
+    ])
+}
+
+/// Open connections go on, and pods with policies get no new ones. No connection gets a mark.
+fn saved_copy() -> Vec<Rule> {
+    let mut rules = vec![rule([
+        tracked(Tracked::State, ADDRESS),
+        Expr::Mask(ANSWERED.to_ne_bytes().to_vec()),
+        is_not(&[0; 4]),
+        accept(),
+    ])];
+    for family in IpFamily::ALL {
+        rules.extend([EGRESS, INGRESS].map(|direction| {
+            rule([direction.isolates(family), drop_as(direction.counter)].concat())
+        }));
+    }
+    rules
 }
 
 /// Packets without a connection: invalid ones, and neighbour discovery.
@@ -378,11 +438,8 @@ fn strays() -> Vec<Rule> {
     let mut rules = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(exempt).to_vec();
     for family in IpFamily::ALL {
         for side in [Side::Source, Side::Destination] {
-            for pods in [EGRESS.pods, INGRESS.pods] {
-                let judged = vec![
-                    family.load(side),
-                    find(&family.name(pods), ADDRESS, PROFILE),
-                ];
+            for pods in [EGRESS.isolated, INGRESS.isolated] {
+                let judged = vec![family.load(side), lookup(&family.name(pods), false)];
                 let parts = [family.packets(), judged, drop_as(DENIED_STRAY)];
                 rules.push(rule(parts.concat()));
             }
@@ -418,11 +475,8 @@ fn in_port_set() -> Vec<Expr> {
     vec![
         tracked(Tracked::Protocol, PROTOCOL),
         tracked(Tracked::ServerPort, PORT),
-        Expr::Lookup {
-            set: PORTS.to_owned(),
-            key: PORT_KEY,
-            absent: false,
-        },
+        find(PORTS, PORT_KEY, PORT),
+        IF_ALLOWED,
     ]
 }
 

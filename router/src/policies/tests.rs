@@ -1,31 +1,12 @@
+use std::sync::Arc;
+
 use control::PolicyQuestion;
-use policy::{Closed, Connection};
+use policy::{Closed, Connection, Labels};
 use serde_json::json;
 
 use super::*;
-
-const SERVER: &str = "10.32.0.2";
-const CLIENT: &str = "10.40.0.3";
-
-fn range() -> Ranges {
-    "10.32.0.0/12".parse().unwrap()
-}
-
-fn own_pod(namespace: &str, name: &str, address: &str) -> (AttachmentRef, OwnPod) {
-    let attachment = AttachmentRef::new(name, "eth0");
-    let address = format!("{address}/12").parse().unwrap();
-    let pod = OwnPod {
-        names: Vec::new(),
-        pod: PodRef {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            uid: None,
-        },
-        interface: PodInterface::new(&attachment, attachment.mac(), &[address]),
-        labels: Labels::new(),
-    };
-    (attachment, pod)
-}
+use crate::inventory::PodDescription;
+use crate::inventory::tests::{CLIENT, SERVER, announced, description, own_pod, range, two_nodes};
 
 #[expect(
     clippy::needless_pass_by_value,
@@ -38,32 +19,24 @@ fn policy(name: &str, spec: Value) -> (Name, Value) {
     (Name::of(&manifest).unwrap(), manifest)
 }
 
-/// A node with the pod `server`, and another one that has announced the pod `client`.
 fn policies() -> Policies {
-    let mut other = Policies::new("n2".parse().unwrap(), range(), true);
-    let (attachment, pod) = own_pod("shop", "client", CLIENT);
-    other.add_pod(attachment, pod);
-    other.describe("shop", "client", Some(description("client")));
-    let records: Vec<_> = other.announcements().into_iter().collect();
-
-    let mut policies = Policies::new("n1".parse().unwrap(), range(), true);
-    policies.set_peer(PeerId([2; 8]), "n2".parse().unwrap(), &records);
-    let (attachment, pod) = own_pod("shop", "server", SERVER);
-    policies.add_pod(attachment, pod);
-    policies.describe("shop", "server", Some(description("server")));
-    policies
+    Policies::new(two_nodes().into())
 }
 
-fn description(app: &str) -> PodDescription {
-    PodDescription {
-        labels: [("app".to_owned(), app.to_owned())].into(),
-        ports: vec![NamedPort {
-            name: "web".to_owned(),
-            protocol: policy::Protocol::Tcp,
-            port: 80,
-        }],
-        ..PodDescription::default()
-    }
+fn without_pods(kubernetes: bool) -> Policies {
+    Policies::new(Snapshot::new("n1".parse().unwrap(), range(), kubernetes).into())
+}
+
+fn change<T>(policies: &Policies, change: impl FnOnce(&mut Snapshot) -> T) {
+    policies.inventory.update(|inventory| {
+        change(inventory);
+        true
+    });
+}
+
+fn save(policies: &Policies) -> Vec<u8> {
+    let manifests = policies.manifests.values().cloned().collect();
+    policies.inventory.snapshot().save(manifests)
 }
 
 fn allows(policies: &Policies, port: u16) -> bool {
@@ -90,7 +63,9 @@ fn announced_pods_have_labels_and_named_ports() {
         policy("server", json!({"podSelector": {}, "ingress": rule})),
     );
     assert!(allows(&policies, 80) && !allows(&policies, 81));
-    policies.set_peer(PeerId([2; 8]), "n2".parse().unwrap(), &[] as &[Vec<u8>]);
+    change(&policies, |all| {
+        all.update_peers([announced(2, BTreeSet::new())])
+    });
     assert!(!allows(&policies, 80), "the other node has left");
 }
 
@@ -104,11 +79,11 @@ fn saved_state_is_restored() {
             json!({"podSelector": {}, "ingress": [{"ports": [{"port": "web"}]}]}),
         ),
     );
-    let mut after = Policies::new("n1".parse().unwrap(), range(), true);
+    let mut after = without_pods(true);
     let (attachment, pod) = own_pod("shop", "server", SERVER);
-    after.add_pod(attachment, pod);
-    assert!(after.restore(&before.save()));
-    assert_eq!(after.save(), before.save());
+    change(&after, |all| all.add_pod(attachment, pod));
+    assert!(after.restore(&save(&before)));
+    assert_eq!(save(&after), save(&before));
     assert!(allows(&after, 80) && !allows(&after, 81));
     assert!(!after.restore(b"{"));
 }
@@ -117,7 +92,7 @@ fn saved_state_is_restored() {
 #[test]
 fn pod_without_description_is_closed_if_there_are_policies() {
     let mut policies = policies();
-    policies.describe("shop", "server", None);
+    change(&policies, |all| all.describe("shop", "server", None));
     assert!(policies.unknown_pods().is_empty() && allows(&policies, 80));
     apply(
         &mut policies,
@@ -128,9 +103,15 @@ fn pod_without_description_is_closed_if_there_are_policies() {
     );
     assert_eq!(policies.unknown_pods().len(), 1);
     assert!(!allows(&policies, 80));
-    policies.describe("shop", "server", Some(description("server")));
+    change(&policies, |all| {
+        all.describe("shop", "server", Some(description("server")))
+    });
     assert!(allows(&policies, 80));
-    assert_eq!(policies.announcements().len(), 2, "the node and its pod");
+    assert_eq!(
+        policies.inventory.snapshot().announcements().len(),
+        2,
+        "the node and its pod"
+    );
 }
 
 /// A policy that makes no sense stays closed, and is named.
@@ -193,17 +174,17 @@ fn new_pod_does_not_get_the_labels_of_an_earlier_one() {
             json!({"podSelector": {}, "ingress": [{"from": rule}]}),
         ),
     );
-    let describe = |policies: &mut Policies, uid: &str, has_finished| {
+    let describe = |policies: &Policies, uid: &str, has_finished| {
         let pod = PodDescription {
             uid: Some(uid.to_owned()),
             has_finished,
             ..description("server")
         };
-        policies.describe("shop", "second", Some(pod));
+        change(policies, |all| all.describe("shop", "second", Some(pod)));
     };
     let (attachment, mut pod) = own_pod("shop", "second", "10.32.0.9");
     pod.pod.uid = Some("new".to_owned());
-    policies.add_pod(attachment, pod);
+    change(&policies, |all| all.add_pod(attachment, pod));
     let connection = Connection {
         client: "10.32.0.9".parse().unwrap(),
         server: SERVER.parse().unwrap(),
@@ -216,14 +197,17 @@ fn new_pod_does_not_get_the_labels_of_an_earlier_one() {
         ("new", false, true),
         ("new", true, false),
     ] {
-        describe(&mut policies, uid, has_finished);
+        describe(&policies, uid, has_finished);
         let judged = policies.cluster();
         assert_eq!(
             judged.judge(&connection).allowed(),
             is_allowed,
             "{uid}, {has_finished}"
         );
-        assert_eq!(policies.announcements().len(), 2 + usize::from(is_allowed));
+        assert_eq!(
+            policies.inventory.snapshot().announcements().len(),
+            2 + usize::from(is_allowed)
+        );
     }
 }
 
@@ -280,7 +264,9 @@ fn unknown_pods_are_denied_if_some_pods_are() {
     });
     apply(&mut policies, (Name::of(&manifest).unwrap(), manifest));
     assert!(allows(&policies, 80));
-    policies.set_peer(PeerId([2; 8]), "n2".parse().unwrap(), &[] as &[Vec<u8>]);
+    change(&policies, |all| {
+        all.update_peers([announced(2, BTreeSet::new())])
+    });
     assert!(!allows(&policies, 80));
 }
 
@@ -437,9 +423,9 @@ fn remedy_allows_only_the_client() {
 /// The spoof guard drops packets to the routers' ports, except between pods.
 #[test]
 fn ports_of_routers_are_closed_to_pods() {
-    let mut policies = policies();
+    let policies = policies();
     let own = ["192.0.2.1", "10.32.0.1"].map(|address| BTreeSet::from([address.parse().unwrap()]));
-    policies.set_addresses(own);
+    change(&policies, |all| all.set_addresses(own));
     let guarded = [(policy::Protocol::Tcp, 6783), (policy::Protocol::Udp, 6784)];
     for (from, to, port, is_allowed) in [
         ("server", "n1", "6783", false),
@@ -465,7 +451,7 @@ fn ports_of_routers_are_closed_to_pods() {
 /// Without Kubernetes, a pod names its ports with labels.
 #[test]
 fn labels_name_ports_without_kubernetes() {
-    let mut policies = Policies::new("n1".parse().unwrap(), range(), false);
+    let mut policies = without_pods(false);
     let label = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     let (attachment, mut pod) = own_pod("shop", "server", SERVER);
     pod.labels = [
@@ -473,7 +459,7 @@ fn labels_name_ports_without_kubernetes() {
         label("weft/port.dns", "udp/53"),
     ]
     .into();
-    policies.add_pod(attachment, pod);
+    change(&policies, |all| all.add_pod(attachment, pod));
     let rule = json!([{"ports": [{"port": "web"}]}]);
     apply(
         &mut policies,

@@ -4,16 +4,11 @@ use control::{ClusterView, PodView, PolicyView};
 use policy::Cluster;
 
 use super::ISOLATES_UNKNOWN;
-use crate::flows::workload;
+use crate::inventory::workload;
 
 /// The nodes, pods and policies, by name.
 pub fn view(cluster: &Cluster) -> ClusterView {
-    let pods = cluster.pods.iter().map(|pod| PodView {
-        name: pod.to_string(),
-        workload: workload(pod).map(|name| pod.qualified(name)),
-        node: pod.node.clone(),
-        addresses: pod.addresses.clone(),
-    });
+    let pods = cluster.pods.iter().map(|pod| pod_view(pod));
     let mut pods: Vec<_> = pods.collect();
     pods.sort_by(|a, b| a.name.cmp(&b.name));
     // A pod is listed once for each of its interfaces.
@@ -46,5 +41,15 @@ pub fn view(cluster: &Cluster) -> ClusterView {
         nodes: cluster.nodes.iter().map(|node| node.name.clone()).collect(),
         pods,
         policies: of_cluster.chain(of_namespaces).collect(),
+    }
+}
+
+/// One interface of a pod.
+pub fn pod_view(pod: &policy::Pod) -> PodView {
+    PodView {
+        name: pod.to_string(),
+        workload: workload(pod).map(|name| pod.qualified(name)),
+        node: pod.node.clone(),
+        addresses: pod.addresses.clone(),
     }
 }

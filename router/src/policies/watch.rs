@@ -1,6 +1,8 @@
 //! Watches what network policies depend on: the policies, the namespaces, and the pods of this
 //! node. No node watches all pods of the cluster.
 
+mod ignored;
+
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::pin::pin;
@@ -19,22 +21,23 @@ use serde_json::{Value, json};
 
 use wire::Trouble;
 
-use crate::io::kube::{ApiFailure, Cluster, connection, watch_failure};
+use crate::conditions::Conditions;
+use crate::inventory::PodDescription;
+use crate::kube::{ApiFailure, Cluster, Watched, watched};
 use crate::policies::enforcement::{Enforcement, Progress};
-use crate::policies::{Kind, Name, PodDescription};
-use crate::status::conditions::Conditions;
+use crate::policies::{Kind, Name};
 
 /// Duration of a watch, in seconds. The server sends nothing while nothing changes.
 const WATCH_SECS: u32 = 240;
 /// First and longest pause between attempts to watch.
 const PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
-/// Interval at which the API server is asked whether it has the type ClusterNetworkPolicy by now.
+/// Interval at which the API server is asked again for a kind that it did not serve.
 const MISSING: Duration = Duration::from_secs(60);
 /// The versions of ClusterNetworkPolicy, newest first.
 const CLUSTER_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha2"];
 /// The kind of what is watched besides manifests.
 const POD: &str = "Pod";
-/// Number of watches.
+/// Number of watches that enforcement waits for.
 const WATCHES: usize = 4;
 
 /// Follows the cluster's policies. Never returns.
@@ -59,6 +62,8 @@ pub async fn follow_policies(
             &CLUSTER_VERSIONS
         ),
         follower.pods(node),
+        follower.ignored(ignored::ADMIN),
+        follower.ignored(ignored::BASELINE),
     );
 }
 
@@ -84,7 +89,7 @@ impl Follower<'_> {
                 };
                 let resource = ApiResource::from_gvk_with_plural(&of, plural);
                 let api: Api<DynamicObject> = Api::all_with(self.client.clone(), &resource);
-                let stream = self.watch(api, watcher::Config::default());
+                let stream = self.watch(kind.as_str(), api, watcher::Config::default());
                 if self.follow_manifests(kind, stream, &mut is_listed).await {
                     was_missing = false;
                 }
@@ -103,20 +108,18 @@ impl Follower<'_> {
     async fn follow_manifests(
         &self,
         kind: Kind,
-        stream: impl Stream<Item = watcher::Result<Event<DynamicObject>>>,
+        stream: impl Stream<Item = Watched<DynamicObject>>,
         is_listed: &mut bool,
     ) -> bool {
         let mut stream = pin!(stream);
         let (mut names, mut existed) = (BTreeSet::new(), false);
-        while let Some(event) = stream.next().await {
+        while let Some(event) = next(kind.as_str(), &mut stream, self.conditions).await {
             match event {
                 Ok(Event::Init) => names.clear(),
                 Ok(Event::InitApply(object)) => names.extend(self.apply(kind, &object)),
                 Ok(Event::InitDone) => {
                     existed = true;
                     self.replace(kind, &names);
-                    self.conditions
-                        .clear_for(Trouble::PoliciesUnreadable, kind.as_str());
                     self.has_listed(is_listed);
                 }
                 Ok(Event::Apply(object)) => drop(self.apply(kind, &object)),
@@ -126,11 +129,7 @@ impl Follower<'_> {
                             .update(|policies| policies.manifests_mut().remove(&name));
                     }
                 }
-                Err(error) => {
-                    if self.failed(kind.as_str(), &error) {
-                        break;
-                    }
-                }
+                Err(NotServed) => break,
             }
         }
         existed
@@ -153,9 +152,9 @@ impl Follower<'_> {
     async fn pods(&self, node: &str) {
         let api: Api<Pod> = Api::all(self.client.clone());
         let own = watcher::Config::default().fields(&format!("spec.nodeName={node}"));
-        let mut stream = pin!(self.watch(api, own));
+        let mut stream = pin!(self.watch(POD, api, own));
         let (mut names, mut is_listed) = (BTreeSet::new(), false);
-        while let Some(event) = stream.next().await {
+        while let Some(event) = next(POD, &mut stream, self.conditions).await {
             match event {
                 Ok(Event::Init) => names.clear(),
                 Ok(Event::InitApply(pod)) => {
@@ -164,13 +163,13 @@ impl Follower<'_> {
                 }
                 Ok(Event::InitDone) => {
                     self.enforcement
-                        .update(|policies| policies.keep_descriptions(&names));
-                    self.conditions.clear_for(Trouble::PoliciesUnreadable, POD);
+                        .inventory()
+                        .update(|all| all.keep_descriptions(&names));
                     self.has_listed(&mut is_listed);
                 }
                 Ok(Event::Apply(pod)) => self.describe(&pod, Some(description(&pod))),
                 Ok(Event::Delete(pod)) => self.describe(&pod, None),
-                Err(error) => drop(self.failed(POD, &error)),
+                Err(NotServed) => {}
             }
         }
     }
@@ -178,20 +177,22 @@ impl Follower<'_> {
     fn describe(&self, pod: &Pod, description: Option<PodDescription>) {
         let (namespace, name) = name(pod);
         self.enforcement
-            .update(|policies| policies.describe(&namespace, &name, description));
+            .inventory()
+            .update(|all| all.describe(&namespace, &name, description));
     }
 
     fn watch<K>(
         &self,
+        kind: &str,
         api: Api<K>,
         config: watcher::Config,
-    ) -> impl Stream<Item = watcher::Result<Event<K>>> + use<K>
+    ) -> impl Stream<Item = Watched<K>> + use<K>
     where
         K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        watch(api, config.timeout(WATCH_SECS))
-            .backoff(connection::pauses(PAUSES))
-            .modify(|object: &mut K| object.meta_mut().managed_fields = None)
+        let events = watch(api, config.timeout(WATCH_SECS))
+            .modify(|object: &mut K| object.meta_mut().managed_fields = None);
+        watched(format!("{kind} objects"), events, PAUSES)
     }
 
     /// Once all objects are listed, the policies can be enforced.
@@ -200,20 +201,35 @@ impl Follower<'_> {
             self.enforcement.advance(Progress::Meeting);
         }
     }
+}
 
-    /// Returns whether the API server does not have the type. Failures of the connection are
-    /// reported by the watch of the nodes.
-    fn failed(&self, kind: &str, error: &watcher::Error) -> bool {
-        match watch_failure(&format!("{kind} objects"), error) {
-            ApiFailure::NotFound { .. } => return true,
-            failure @ ApiFailure::Forbidden { .. } => {
-                let message = format!("network policies may be wrong: {failure}");
-                self.conditions
-                    .raise_for(Trouble::PoliciesUnreadable, kind, message);
+/// The API server does not have the type.
+struct NotServed;
+
+/// The next event of a watch. Meanwhile, keeps the condition for its kind. Failures of the
+/// connection are reported by the watch of the nodes.
+async fn next<K>(
+    kind: &str,
+    watch: &mut (impl Stream<Item = Watched<K>> + Unpin),
+    conditions: &Conditions,
+) -> Option<Result<Event<K>, NotServed>> {
+    loop {
+        match watch.next().await? {
+            Watched::Event(event) => return Some(Ok(event)),
+            Watched::Recovered => conditions.clear_for(Trouble::PoliciesUnreadable, kind),
+            // The server checks the permission first, also for a type that it lacks.
+            Watched::Failed(ApiFailure::NotFound { .. }) => {
+                conditions.clear_for(Trouble::PoliciesUnreadable, kind);
+                return Some(Err(NotServed));
             }
-            failure => tracing::debug!(kind, %failure, "watching for network policies failed"),
+            Watched::Failed(failure @ ApiFailure::Forbidden { .. }) => {
+                let message = format!("network policies may be wrong: {failure}");
+                conditions.raise_for(Trouble::PoliciesUnreadable, kind, message);
+            }
+            Watched::Failed(failure) => {
+                tracing::debug!(kind, %failure, "watching for network policies failed");
+            }
         }
-        false
     }
 }
 
@@ -268,5 +284,36 @@ fn description(pod: &Pod) -> PodDescription {
         labels: pod.metadata.labels.clone().unwrap_or_default(),
         ports: ports.collect(),
         has_finished: matches!(phase, Some("Succeeded" | "Failed")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::stream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refusal_is_reported_until_the_server_accepts_the_watch() {
+        let (action, reason) = (String::new, String::new());
+        let missing = ApiFailure::NotFound { action: action() };
+        let down = ApiFailure::Unavailable {
+            action: action(),
+            reason,
+        };
+        for (then, stays) in [
+            (Watched::<()>::Recovered, false),
+            (Watched::Failed(missing), false),
+            (Watched::Failed(down), true),
+            (Watched::Event(Event::Init), true),
+        ] {
+            let conditions = Conditions::default();
+            let refusal = Watched::Failed(ApiFailure::Forbidden {
+                action: action(),
+                status: 403,
+            });
+            next(POD, &mut stream::iter([refusal, then]), &conditions).await;
+            assert_eq!(conditions.has(Trouble::PoliciesUnreadable, POD), stays);
+        }
     }
 }

@@ -1,8 +1,10 @@
-//! The rules of `weft capture`. They log packets as the pod sees them (`io::capture`):
+//! The rules of `weft capture`. They log packets as the pod sees them ([`log`]):
 //! - What the pod sends is logged where it arrives from the bridge, and what it receives where it
 //!   leaves to the bridge. In between, Services and masquerading change the addresses.
 //! - A multicast packet leaves once for each port of the bridge. So a `bridge` table logs the one
 //!   that goes to the pod's port.
+
+pub mod log;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

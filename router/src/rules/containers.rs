@@ -40,7 +40,7 @@ pub fn containers_table_of(bridge: &str) -> String {
 }
 
 impl RuleSettings {
-    pub(super) fn ports<'a>(
+    pub(crate) fn ports<'a>(
         &self,
         pods: impl Iterator<Item = &'a PodInterface>,
         containers: ContainerRules,
@@ -165,7 +165,7 @@ impl RuleSettings {
     }
 }
 
-/// One rule if the ports keep their numbers, and otherwise one for each.
+/// One rule for a range of ports that keep their numbers, and otherwise one for each.
 fn publish(ports: &PublishedPorts, to: IpAddr) -> Vec<Rule> {
     let mut condition = IpFamily::of(to).packets();
     match ports.address {
@@ -182,8 +182,8 @@ fn publish(ports: &PublishedPorts, to: IpAddr) -> Vec<Rule> {
     ]);
     let family = IpFamily::of(to).field();
     let translate = |port| [constant(&octets(to)), Expr::Translate { family, port }];
-    if ports.host == ports.container {
-        let last = ports.host.saturating_add(ports.count.saturating_sub(1));
+    let last = ports.host.saturating_add(ports.count.saturating_sub(1));
+    if ports.host == ports.container && last > ports.host {
         let between = [(Operator::AtLeast, ports.host), (Operator::AtMost, last)];
         let between =
             between.map(|(operator, port)| Expr::Compare(operator, port.to_be_bytes().to_vec()));

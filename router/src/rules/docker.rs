@@ -49,17 +49,16 @@ pub fn is_docker_port(name: &str) -> bool {
 
 impl RuleSettings {
     pub(super) fn docker_guard(&self, share: DockerShare) -> Table {
-        let letter = |at: usize| {
-            let mut mask = vec![0; 16];
-            mask[at] = 0xff;
-            [Expr::Meta(Meta::InName), Expr::Mask(mask)]
-        };
+        // Digits and small letters have the bit of the space, and the name ends after them. `nft`
+        // lists mask and value as texts, so they cannot have zeros in between.
+        let spaces = " ".repeat(DOCKER_LENGTH);
         let of_docker = [
-            &[Expr::Meta(Meta::InName), is(DOCKER_PREFIX)][..],
-            &letter(DOCKER_LENGTH - 1),
-            &[is_not(&[0; 16])],
-            &letter(DOCKER_LENGTH),
-            &[is(&[0; 16]), jump(OF_DOCKER)],
+            Expr::Meta(Meta::InName),
+            is(DOCKER_PREFIX),
+            Expr::Meta(Meta::InName),
+            Expr::Mask(padded(&format!("{spaces}~"))),
+            is(&padded(&spaces)),
+            jump(OF_DOCKER),
         ];
         // The rules cannot tell the bridge of a port. But Docker has no other network in the range.
         let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
@@ -76,9 +75,12 @@ impl RuleSettings {
         let of_ipv6 = self.ranges.embedded().map(|range| {
             rule([is_ipv6(), within(8, range, is), drop_as(SPOOFED_ADDRESS)].concat())
         });
-        let to_tap = [Expr::Meta(Meta::OutName), is(&padded(&self.tap))];
         let of_veth = [Expr::Meta(Meta::InName), is(DOCKER_PREFIX)];
-        let advertises = rule([&to_tap, &of_veth, &router_advertisements()[..]].concat());
+        let devices = self.devices();
+        let advertises = [&self.tap].into_iter().chain(&devices).map(|port| {
+            let to_peers = [Expr::Meta(Meta::OutName), is(&padded(port))];
+            rule([&of_veth, &to_peers, &router_advertisements()[..]].concat())
+        });
         let chains = vec![
             chain(
                 OF_DOCKER,
@@ -88,12 +90,12 @@ impl RuleSettings {
             chain(
                 "prerouting",
                 filter(HookPoint::PreRouting, -351),
-                vec![rule(of_docker.concat())],
+                vec![rule(of_docker)],
             ),
             chain(
                 "forward",
                 filter(HookPoint::Forward, -200),
-                vec![advertises],
+                advertises.collect(),
             ),
         ];
         Table {

@@ -1,5 +1,6 @@
 //! Names and meanings of the counters of dropped packets.
 
+pub use control::DropText;
 use fastpath::DropReason;
 
 /// Counters of dropped packets, as in `weft status` and the metrics.
@@ -39,17 +40,6 @@ pub const UNTRACKED: &str = "conntrack_refused";
 /// Counts packets of the node's endpoint that would have left the node. Nothing is lost with them.
 pub const LEFT: &str = "endpoint_left";
 
-/// Why packets are dropped, in words.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DropText {
-    /// The counter, as in the metrics.
-    pub reason: &'static str,
-    /// A few words for people.
-    pub title: &'static str,
-    /// The meaning, and the remedy if there is one.
-    pub meaning: &'static str,
-}
-
 /// The texts for all counters of dropped packets: those of the data path, then those of the kernel.
 pub fn drop_texts() -> impl Iterator<Item = DropText> {
     let of_engine = DropReason::ALL.iter().map(|one| DropText {
@@ -80,7 +70,7 @@ const RULES: &[(&str, &str, &str)] = &[
     (
         ROUTER_ADVERTISEMENT,
         "Pod that claims to be a router",
-        "A pod tried to become the others' router.",
+        "A pod sent an IPv6 router advertisement.",
     ),
     (
         PRIORITY_TAG,
@@ -97,7 +87,7 @@ const RULES: &[(&str, &str, &str)] = &[
         ROUTER_PORT,
         "Packet to a port of weft's routers",
         "A pod sent to TCP 6783, UDP 6783, UDP 6784 or UDP 6786 of a node or of a machine outside. \
-        Pods reach these ports of other pods only. Or a machine that is no node sent to UDP 6786.",
+        Pods reach these ports of other pods only. Or a machine that is not a node sent to UDP 6786.",
     ),
     (
         OUTSIDE_SOURCE,
@@ -110,7 +100,7 @@ const RULES: &[(&str, &str, &str)] = &[
         STRANGER,
         "Machine that uses the node as a router",
         "A machine tried to use this node as a router between other networks. The node forwards for \
-        pods only, unless somebody else enables forwarding: `sysctl -w net.ipv4.ip_forward=1`, or \
+        pods only, unless another program or the administrator enables forwarding: `sysctl -w net.ipv4.ip_forward=1`, or \
         `net.ipv6.conf.all.forwarding=1`.",
     ),
     (
@@ -156,9 +146,9 @@ const RULES: &[(&str, &str, &str)] = &[
     ),
     (
         UNTRACKED,
-        "Table of tracked connections full",
-        "The kernel could not track the connection of a packet, of a pod or of the node. Its table \
-        is full, which `weft status` shows. Or two packets began one connection at once; a few \
+        "Conntrack table full",
+        "Conntrack could not create an entry for a packet of a pod or of the node. Its table is \
+        full, which `weft status` shows. Or two packets began one connection at once; a few \
         are normal.",
     ),
 ];

@@ -99,7 +99,7 @@ impl From<IpNet> for IpFamily {
 impl Side {
     /// In an `inet` table, matches packets of the network's family and compares this address with
     /// the network, by `is` or `is_not`.
-    pub(super) fn within(self, network: IpNet, compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
+    pub(crate) fn within(self, network: IpNet, compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
         let family = IpFamily::from(network);
         let (offset, _) = family.place(self);
         [family.packets(), within(offset, network, compare)].concat()

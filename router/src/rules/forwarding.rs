@@ -25,13 +25,13 @@ use hostnet::nft::{
 use ipnet::IpNet;
 
 use super::Side::{Destination, Source};
+use super::probes::{LEAVING_SEQUENCE, beyond};
 use super::{
     ACK, DST_NAT, ForPods, IpFamily, LEFT, OTHER_NETWORK, OUTSIDE_SOURCE, OuterInterfaces,
-    PeerRoutes, ROUTER_PORT, RTN_LOCAL, RuleSettings, STALE_ROUTE, STRANGER, SYN, TCP, UDP, accept,
-    chain, drop_as, filter, flags, is, is_not, jump, load, lookup, octets, rule, set,
-    vxlan_device_of,
+    PeerRoutes, ROUTER_PORT, RTN_LOCAL, RuleSettings, STALE_ROUTE, STRANGER, SYN, SwitchedPeers,
+    TCP, UDP, accept, chain, drop_as, filter, flags, is, is_not, jump, load, lookup, octets, rule,
+    set,
 };
-use crate::connectivity::endpoint::{LEAVING_SEQUENCE, beyond};
 
 /// `enum nf_ip_hook_priorities`: before connection tracking, for filtering, for source NAT, and
 /// after all others.
@@ -57,7 +57,7 @@ impl RuleSettings {
         routes: &PeerRoutes,
         knows_way_back: bool,
     ) -> Table {
-        let devices = IpFamily::ALL.map(|underlay| vxlan_device_of(&self.bridge, underlay));
+        let devices = self.devices();
         let mut counters = [
             ROUTER_PORT,
             OUTSIDE_SOURCE,
@@ -67,12 +67,12 @@ impl RuleSettings {
         ]
         .map(str::to_owned)
         .to_vec();
-        let mut sets = self.peer_sets(routes);
+        let mut sets = [self.peer_sets(routes), routes.switched.sets()].concat();
         sets.push(interfaces(
             NO_NETWORKS,
             outer.no_networks.iter().chain(&devices),
         ));
-        let (mut chains, mut leaving) = (Vec::new(), Vec::new());
+        let (mut chains, mut routed, mut leaving) = (Vec::new(), Vec::new(), Vec::new());
         for range in self.ranges.networks() {
             let family = IpFamily::from(range);
             let for_pods = outer.for_pods.get(&range).into_iter();
@@ -81,25 +81,41 @@ impl RuleSettings {
             sets.push(interfaces(&family.name(FOR_PODS), for_pods));
             chains.extend(self.peer_chains(range));
             chains.extend(self.outside_chains(range, knows_way_back));
-            leaving.extend([self.leaving(family), self.leaving_to_range(range)]);
+            if !routes.networks.is_empty() {
+                routed.push(self.routed_to_peer(family));
+            }
+            leaving.push(self.leaving(family));
+            if self.seals || !routes.networks.is_empty() {
+                leaving.push(self.leaving_to_range(range));
+            }
         }
-        let ports = [self.vxlan_port, self.kernel_vxlan_port()];
+        if !routes.switched.admitted.is_empty() {
+            leaving.push(self.unmarked());
+        }
+        let leaving = [routed, leaving].concat();
+        let ports = [self.kernel_vxlan_port(), self.vxlan_port];
         let untracked = |side| ports.map(|port| self.vxlan(side, port)).to_vec();
         let nat = Some(Hook {
             kind: ChainKind::Nat,
             at: HookPoint::PostRouting,
             priority: SRCNAT,
         });
-        let (arriving, sent) = (untracked(Meta::InName), untracked(Meta::OutName));
-        let forwarded = self.forwarded(outer);
+        let arriving = untracked(Meta::InName);
+        let sent = [
+            self.sent_to_devices(&routes.switched),
+            untracked(Meta::OutName),
+        ]
+        .concat();
+        let received = self.received(&routes.switched);
+        let forwarded = self.forwarded(outer, routes);
         chains.extend([
             chain(UNTRACKED, None, self.untracked()),
             chain("accounting", None, vec![accounting()]),
             chain("prerouting", filter(HookPoint::PreRouting, RAW), arriving),
             chain("output", filter(HookPoint::Output, RAW), sent),
-            chain("input", filter(HookPoint::Input, FILTER), self.received()),
+            chain("input", filter(HookPoint::Input, FILTER), received),
             chain("forward", filter(HookPoint::Forward, FILTER), forwarded),
-            chain("postrouting", nat, self.translated(&devices)),
+            chain("postrouting", nat, self.translated()),
             chain("leaving", filter(HookPoint::PostRouting, LAST), leaving),
         ]);
         Table {
@@ -121,23 +137,28 @@ impl RuleSettings {
     }
 
     /// The rules for packets to this machine.
-    fn received(&self) -> Vec<Rule> {
+    fn received(&self, peers: &SwitchedPeers) -> Vec<Rule> {
+        // Most of the traffic, unless the underlay's name looks like that of another network.
+        let of_underlay = [self.not_of_bridge(), vec![is_not(b"weft")]].concat();
+        let mut rules = self.received_by_devices(peers, &of_underlay);
         let networks = self.ranges.networks();
-        let mut rules: Vec<_> = networks
-            .map(|range| self.outside_sources(range, FROM_OUTSIDE))
-            .collect();
+        rules.extend(networks.map(|range| self.outside_sources(range, FROM_OUTSIDE)));
         rules.extend(self.router_ports(&self.of_bridge()));
         if let Some(of_others) = self.of_other_networks() {
             rules.extend(self.router_ports(&of_others));
         }
+        rules.extend(self.received_by_devices(peers, &self.not_of_bridge()));
         rules.extend(IpFamily::ALL.map(|underlay| self.only_vteps(underlay)));
         rules
     }
 
     /// The rules for packets through this machine.
-    fn forwarded(&self, outer: &OuterInterfaces) -> Vec<Rule> {
+    fn forwarded(&self, outer: &OuterInterfaces, routes: &PeerRoutes) -> Vec<Rule> {
         let networks = || self.ranges.networks();
         let mut rules: Vec<_> = networks().map(|range| self.between_pods(range)).collect();
+        if !routes.networks.is_empty() {
+            rules.extend(self.families().map(|family| self.routed_to_pod(family)));
+        }
         rules.extend(networks().map(|range| self.outside_sources(range, THROUGH)));
         if let Some(of_others) = self.of_other_networks() {
             for is_outer in [is_not(b"weft"), lookup(NO_NETWORKS, false)] {
@@ -154,13 +175,12 @@ impl RuleSettings {
         rules
     }
 
-    /// The rules that masquerade. `devices` are those of the kernel path.
-    fn translated(&self, devices: &[String]) -> Vec<Rule> {
-        let mut rules = Vec::new();
-        for range in self.ranges.networks() {
-            let inwards = [&self.bridge].into_iter().chain(devices);
-            rules.extend(inwards.map(|device| own_sources(range, device)));
-        }
+    /// The rules that masquerade.
+    fn translated(&self) -> Vec<Rule> {
+        let networks = self.ranges.networks();
+        let mut rules: Vec<_> = networks
+            .map(|range| own_sources(range, &self.bridge))
+            .collect();
         if self.masquerade {
             let to_bridge = [Expr::Meta(Meta::OutName), is(&self.bridge_name()), accept()];
             rules.push(rule(to_bridge));
@@ -182,28 +202,35 @@ impl RuleSettings {
     }
 
     /// The chains of [`Self::outside_sources`]. They drop the packets that enter this machine, and
-    /// those that enter the overlay: `br_netfilter` also passes frames that stay on another bridge.
+    /// those that enter the overlay or a direct route: `br_netfilter` also passes frames that stay
+    /// on another bridge.
+    ///
     /// Packets with a route back to their interface are excepted, because another plugin may give
     /// addresses of the range to interfaces of its own. Without masquerading, pods reach other
     /// nodes and their Services under their own address.
     fn outside_chains(&self, range: IpNet, knows_way_back: bool) -> [Chain; 2] {
         let family = IpFamily::from(range);
         let mut to_machine = Vec::new();
-        let mut to_overlay = vec![Expr::Meta(Meta::OutName), is(&self.bridge_name())];
+        let to_bridge = vec![Expr::Meta(Meta::OutName), is(&self.bridge_name())];
+        let mut to_overlay = vec![to_bridge, super::peer_routes::onto_route(family)];
         if !self.masquerade {
             to_machine = Destination.within(range, is);
-            to_overlay.extend(flags(Tracked::Status, DST_NAT, is));
+            for way in &mut to_overlay {
+                way.extend(flags(Tracked::Status, DST_NAT, is));
+            }
         }
         let chains = [
-            (FROM_OUTSIDE, self.router_ports(&[]), to_machine),
+            (FROM_OUTSIDE, self.router_ports(&[]), vec![to_machine]),
             (THROUGH, Vec::new(), to_overlay),
         ];
-        chains.map(|(name, mut rules, mut entering)| {
-            if knows_way_back {
-                entering.extend([Expr::SourceInterface, is(&[0; 4])]);
-            }
+        chains.map(|(name, mut rules, ways)| {
             rules.extend(super::peer_routes::peer_sources(family));
-            rules.push(rule([entering, drop_as(OUTSIDE_SOURCE)].concat()));
+            for mut entering in ways {
+                if knows_way_back {
+                    entering.extend([Expr::SourceInterface, is(&[0; 4])]);
+                }
+                rules.push(rule([entering, drop_as(OUTSIDE_SOURCE)].concat()));
+            }
             chain(&family.name(name), None, rules)
         })
     }
@@ -237,12 +264,13 @@ impl RuleSettings {
     /// Leads to [`Self::untracked`].
     fn vxlan(&self, side: Meta, port: u16) -> Rule {
         rule([
-            Expr::Meta(side),
-            is_not(&self.bridge_name()),
-            Expr::Meta(Meta::L4Proto),
-            is(&[UDP]),
+            // First, because it is the cheapest comparison.
             load(Base::Transport, 2, 2),
             is(&port.to_be_bytes()),
+            Expr::Meta(Meta::L4Proto),
+            is(&[UDP]),
+            Expr::Meta(side),
+            is_not(&self.bridge_name()),
             Expr::Verdict(Verdict::Goto(UNTRACKED.to_owned())),
         ])
     }
@@ -297,10 +325,10 @@ impl RuleSettings {
             is(&octets(beyond(family == IpFamily::V4))),
             Expr::Meta(Meta::L4Proto),
             is(&[TCP]),
-            load(Base::Transport, 4, 4),
-            is(&LEAVING_SEQUENCE),
         ];
         let parts = [
+            // First, because it is the cheapest comparison.
+            vec![load(Base::Transport, 4, 4), is(&LEAVING_SEQUENCE)],
             vec![Expr::Meta(Meta::InName), is_own],
             family.packets(),
             packet,
@@ -348,11 +376,11 @@ fn entering_from(of_others: &[Expr], range: IpNet) -> Rule {
     rule(parts.concat())
 }
 
-/// Masquerades packets of this machine that leave by this interface of the overlay.
-fn own_sources(range: IpNet, device: &str) -> Rule {
+/// Masquerades packets of this machine that leave by the bridge.
+fn own_sources(range: IpNet, bridge: &str) -> Rule {
     let is_local = [Expr::SourceType, is(&RTN_LOCAL.to_ne_bytes())];
     let parts = [
-        &[Expr::Meta(Meta::OutName), is(&padded(device))][..],
+        &[Expr::Meta(Meta::OutName), is(&padded(bridge))][..],
         &Source.within(range, is_not),
         &is_local,
         &[Expr::Masquerade],
@@ -378,8 +406,10 @@ fn masquerade(range: IpNet) -> Rule {
 /// No packet passes this rule. Loading it makes the kernel count the bytes of new connections, which
 /// `weft flows` shows. The router's container cannot write `nf_conntrack_acct` instead.
 fn accounting() -> Rule {
-    rule([Expr::Tracked {
+    let bytes = Expr::Tracked {
         key: Tracked::Bytes,
         to: Register::FIRST,
-    }])
+    };
+    // Without a comparison, `nft` finds the rule empty and complains.
+    rule([bytes, is(&[0; 8])])
 }

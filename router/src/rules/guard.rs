@@ -17,14 +17,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hostnet::nft::{
-    Base, Chain, ChainKind, Element, Expr, Family, Field, Hook, HookPoint, Meta, Rule, Table,
-    padded,
+    Base, Chain, Element, Expr, Family, Field, HookPoint, Meta, Register, Rule, Set, Table,
+    Verdict, padded,
 };
 
 use super::{
     ICMPV6, LOOPBACK, NEIGHBOUR_ADVERT, PRIORITY_TAG, PeerRoutes, PodInterface,
     ROUTER_ADVERTISEMENT, RuleSettings, SECOND, SPOOFED_ADDRESS, SPOOFED_MAC, VETH_PREFIX, accept,
-    drop_as, is, is_ipv4, is_ipv6, is_not, load, lookup, rule, set,
+    chain, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, load, lookup, rule, set,
 };
 
 /// RFC 4861 §4.
@@ -39,6 +39,10 @@ const OF_DOCKER: &str = "docker_ports";
 const MACS: &str = "pod_macs";
 const V4: &str = "pod_ipv4";
 const V6: &str = "pod_ipv6";
+/// The chain for the targets of neighbour discovery, and its map.
+const TARGETS: &str = "targets";
+/// The chain for frames that have passed all checks.
+const ALLOWED: &str = "allowed";
 
 impl RuleSettings {
     pub(super) fn guard<'a>(
@@ -56,15 +60,20 @@ impl RuleSettings {
                 keys.add(pod);
             }
         }
-        let mut rules: Vec<_> = self.answer_only_pods().into_iter().collect();
-        rules.extend([
-            rule([
-                Expr::Meta(Meta::InName),
-                is_not(VETH_PREFIX.as_bytes()),
-                Expr::Meta(Meta::InName),
-                lookup(OF_DOCKER, true),
-                accept(),
-            ]),
+        // Only frames that may be sent are routed.
+        let routed = self.families().filter(|_| !routes.selected.is_empty());
+        let routed: Vec<_> = routed.map(|family| self.select_routed(family)).collect();
+        let allowed = match routed.is_empty() {
+            true => accept(),
+            false => Expr::Verdict(Verdict::Goto(ALLOWED.to_owned())),
+        };
+        let mut of_others = vec![Expr::Meta(Meta::InName), is_not(VETH_PREFIX.as_bytes())];
+        if !of_docker.is_empty() {
+            of_others.extend([Expr::Meta(Meta::InName), lookup(OF_DOCKER, true)]);
+        }
+        let mut rules = vec![
+            rule([of_others, vec![accept()]].concat()),
+            rule([self.usual_packets(), vec![allowed.clone()]].concat()),
             priority_tagged(ETHERTYPE_CTAG),
             priority_tagged(ETHERTYPE_STAG),
             rule(
@@ -76,12 +85,19 @@ impl RuleSettings {
                 .concat(),
             ),
             rule(router_advertisements()),
-        ]);
+        ];
         if self.spoof_guard {
             rules.extend(spoof_rules());
         }
-        // The last ones, so that only frames are routed that may be sent.
-        rules.extend(self.families().map(|family| self.select_routed(family)));
+        rules.push(rule([allowed]));
+        let (flooded, floods) = self.floods();
+        let mut chains = [&floods[..], &[own_target(), chain(ALLOWED, None, routed)]].concat();
+        // Before `br_netfilter`, which passes IP packets to the hooks of IP.
+        chains.push(chain(
+            "prerouting",
+            filter(HookPoint::PreRouting, -350),
+            rules,
+        ));
         Table {
             family: Family::Bridge,
             name: self.table(),
@@ -99,24 +115,54 @@ impl RuleSettings {
                     set(PODS, &[Field::Interface], keys.pods),
                     set(OF_DOCKER, &[Field::Interface], of_docker),
                     set(MACS, &[Field::Interface, Field::Ether], keys.macs),
-                    set(V4, &[Field::Interface, Field::Ipv4], keys.v4),
+                    set(V4, &[Field::Interface, Field::Ether, Field::Ipv4], keys.v4),
+                    targets(&keys.v6),
                     set(V6, &[Field::Interface, Field::Ipv6], keys.v6),
+                    flooded,
                 ],
                 self.sets_for_frames(routes),
             ]
             .concat(),
-            chains: vec![Chain {
-                name: "prerouting".to_owned(),
-                hook: Some(Hook {
-                    kind: ChainKind::Filter,
-                    at: HookPoint::PreRouting,
-                    // Before `br_netfilter`, which passes IP packets to the hooks of IP.
-                    priority: -350,
-                }),
-                rules,
-            }],
+            chains,
         }
     }
+
+    /// Matches untagged IPv4 that no rule would drop, which is most of the traffic.
+    fn usual_packets(&self) -> Vec<Expr> {
+        let mut usual = vec![
+            load(Base::Link, 12, 2),
+            is(&[0x08, 0x00]),
+            load(Base::Network, 16, 1),
+            is_not(&[127]),
+        ];
+        if self.spoof_guard {
+            usual.extend(of_sender(12));
+            usual.push(lookup(V4, false));
+        }
+        usual
+    }
+}
+
+/// Loads a key of the interface's name and a field of the frame.
+fn of_interface(offset: u32, base: Base, len: u32) -> Vec<Expr> {
+    let field = Expr::Payload {
+        base,
+        offset,
+        len,
+        to: SECOND,
+    };
+    vec![Expr::Meta(Meta::InName), field]
+}
+
+/// Loads a key of [`V4`]: the interface's name, the frame's source, and the address at this offset.
+fn of_sender(offset: u32) -> Vec<Expr> {
+    let address = Expr::Payload {
+        base: Base::Network,
+        offset,
+        len: 4,
+        to: Register(SECOND.0 + 2),
+    };
+    [of_interface(6, Base::Link, 6), vec![address]].concat()
 }
 
 /// Drops router advertisements.
@@ -131,13 +177,15 @@ pub(super) fn router_advertisements() -> Vec<Expr> {
 }
 
 /// Drops frames whose outer tag has this type and VLAN ID 0, with any priority.
-fn priority_tagged([high, low]: [u8; 2]) -> Rule {
+fn priority_tagged(ethertype: [u8; 2]) -> Rule {
     rule(
         [
             vec![
-                load(Base::Link, 12, 4),
-                Expr::Mask(vec![0xff, 0xff, 0x0f, 0xff]),
-                is(&[high, low, 0, 0]),
+                load(Base::Link, 12, 2),
+                is(&ethertype),
+                load(Base::Link, 14, 2),
+                Expr::Mask(vec![0x0f, 0xff]),
+                is(&[0, 0]),
             ],
             drop_as(PRIORITY_TAG),
         ]
@@ -146,17 +194,6 @@ fn priority_tagged([high, low]: [u8; 2]) -> Rule {
 }
 
 fn spoof_rules() -> Vec<Rule> {
-    let of_interface = |offset, base, len| {
-        vec![
-            Expr::Meta(Meta::InName),
-            Expr::Payload {
-                base,
-                offset,
-                len,
-                to: SECOND,
-            },
-        ]
-    };
     let unless_in = |set: &str| vec![lookup(set, true)];
     let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
     let not_zero = |offset, len: u32| {
@@ -203,14 +240,14 @@ fn spoof_rules() -> Vec<Rule> {
         &[
             is_arp,
             not_zero(14, 4),
-            of_interface(14, Base::Network, 4),
+            of_sender(14),
             unless_in(V4),
             address.clone(),
         ],
         &[
             is_ipv4(),
             not_zero(12, 4),
-            of_interface(12, Base::Network, 4),
+            of_sender(12),
             unless_in(V4),
             address.clone(),
         ],
@@ -223,12 +260,53 @@ fn spoof_rules() -> Vec<Rule> {
     ];
     let claims = claims.iter().flat_map(|(condition, base)| {
         [not_link_local(*base, 8), of_mac(*base, 8)].map(|kind| {
-            let own = [of_interface(8, *base, 16), unless_in(V6)].concat();
-            rule([is_ipv6(), condition.clone(), kind, own, address.clone()].concat())
+            let check = match base {
+                Base::Transport => vec![jump(TARGETS)],
+                _ => [of_interface(8, *base, 16), unless_in(V6), address.clone()].concat(),
+            };
+            rule([is_ipv6(), condition.clone(), kind, check].concat())
         })
     });
     let rules = rules.into_iter().map(|parts| rule(parts.concat()));
     rules.chain(claims).collect()
+}
+
+/// Drops neighbour discovery for a target that is not the sender's. `nft` 1.0 knows no type for the
+/// target, and could not read a look-up in a set back. It does not list one in a map.
+fn own_target() -> Chain {
+    let is_own = rule([
+        Expr::Meta(Meta::InName),
+        Expr::Payload {
+            base: Base::Transport,
+            offset: 8,
+            len: 16,
+            to: SECOND,
+        },
+        Expr::Find {
+            map: TARGETS.to_owned(),
+            key: Register::FIRST,
+            to: Register::FIRST,
+        },
+        Expr::Verdict(Verdict::Return),
+        Expr::Comment("if the target is in @targets; nft cannot show this condition"),
+    ]);
+    chain(TARGETS, None, vec![is_own, rule(drop_as(SPOOFED_ADDRESS))])
+}
+
+/// The map of [`own_target`]. Its values mean nothing.
+fn targets(addresses: &BTreeSet<Element>) -> Set {
+    let elements = addresses.iter().map(|address| Element {
+        value: vec![0; 4],
+        ..address.clone()
+    });
+    Set {
+        value: vec![Field::Number],
+        ..set(
+            TARGETS,
+            &[Field::Interface, Field::Ipv6],
+            elements.collect(),
+        )
+    }
 }
 
 /// Keys of the sets.
@@ -252,7 +330,9 @@ impl Keys {
         self.v6.insert(with(&pod.mac.ipv6_link_local().octets()));
         for address in &pod.addresses {
             match address {
-                IpAddr::V4(v4) => self.v4.insert(with(&v4.octets())),
+                IpAddr::V4(v4) => self
+                    .v4
+                    .insert(with(&[&pod.mac.0[..], &[0; 2], &v4.octets()].concat())),
                 IpAddr::V6(v6) => self.v6.insert(with(&v6.octets())),
             };
         }

@@ -1,9 +1,9 @@
-//! Rules of the kernel path (`kernel_path`):
+//! Rules of direct routes (`kernel_path`):
 //! - A packet from a pod to a selected block gets the bridge's MAC address, so the kernel routes it
 //!   instead of passing it to the TAP. Neighbour discovery and other protocols that must not be
 //!   routed use a TTL of 1 or 255.
 //! - Packets from the range may arrive on other interfaces than the bridge only from the nodes that
-//!   have routes, known by their MAC addresses.
+//!   have routes, known by their MAC addresses. Nobody else may send them onto a route.
 //! - If frames are encrypted, packets for other pods leave by the bridge only. So a route that
 //!   somebody has left carries nothing in the clear.
 
@@ -15,37 +15,37 @@ use ipnet::IpNet;
 use wire::Mac;
 
 use super::Side::{self, Destination, Source};
+use super::probes;
 use super::{
-    DST_NAT, ICMPV6, IpFamily, OUTSIDE_SOURCE, ROUTER_PORT, RuleSettings, SECOND, STALE_ROUTE, UDP,
+    DST_NAT, ICMPV6, IpFamily, OUTSIDE_SOURCE, RuleSettings, SECOND, STALE_ROUTE, SwitchedPeers,
     accept, chain, constant, drop_as, flags, is, is_not, jump, load, lookup, octets, rule, set,
 };
-use crate::kernel_path::offer;
 
 /// The set of blocks that are routed for pods, and that of this node's own blocks. Each set of
 /// addresses exists for each family ([`IpFamily::name`]).
 pub const SELECTED: &str = "routed";
 /// See [`SELECTED`].
 pub const OWN: &str = "own_blocks";
-/// The set of networks of nodes with a route. Each element counts what is sent there.
-pub const SENT: &str = "to_peers";
-/// The same networks. Each element counts what is received from there.
-pub const RECEIVED: &str = "from_peers";
+/// The sets of networks of nodes with a route. Each element counts what is sent there, or received
+/// from there.
+pub const ROUTED: [&str; 2] = [SENT, RECEIVED];
+const SENT: &str = "to_peers";
+const RECEIVED: &str = "from_peers";
 /// The same networks, without counters.
 pub const NETWORKS: &str = "peer_networks";
 /// The neighbours that may send from there.
 const NEIGHBOURS: &str = "peer_macs";
-/// The set of addresses of nodes that use the kernel's VXLAN device.
-pub const VTEPS: &str = "kernel_vteps";
 /// The chains for packets of the range that leave by another interface than the bridge, and for
 /// those that arrive from known neighbours.
 const TO_PEERS: &str = "to_peer";
 const FROM_PEERS: &str = "from_peer";
 const ICMP: u8 = 1;
-/// `PACKET_HOST` and `PACKET_OTHERHOST` (linux/if_packet.h).
+/// `ARPHRD_ETHER`.
+const ETHERNET: u16 = 1;
+/// `PACKET_HOST` (linux/if_packet.h).
 const FOR_THIS_MACHINE: u8 = 0;
-const FOR_ANOTHER: u8 = 3;
 
-/// The routes to pods of other nodes, as far as the rules have to know them.
+/// The kernel paths to pods of other nodes, as far as the rules have to know them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerRoutes {
     /// The destinations of all routes.
@@ -57,19 +57,8 @@ pub struct PeerRoutes {
     pub own: BTreeSet<IpNet>,
     /// The nodes' MAC addresses, with the interface.
     pub neighbours: BTreeSet<(String, Mac)>,
-    /// The underlay addresses of nodes behind the kernel's VXLAN device.
-    pub vteps: BTreeSet<IpAddr>,
-}
-
-/// The name of the kernel's VXLAN device for an underlay of this family, for the router with this
-/// bridge. Names of interfaces have at most 15 bytes.
-pub fn vxlan_device_of(bridge: &str, underlay: IpFamily) -> String {
-    let start: String = bridge.chars().take(12).collect();
-    match underlay {
-        IpFamily::V4 => start + "-vx",
-        // No network's name has an underscore.
-        IpFamily::V6 => start + "_v6",
-    }
+    /// The peers of the kernel's VXLAN devices.
+    pub switched: SwitchedPeers,
 }
 
 impl RuleSettings {
@@ -83,35 +72,19 @@ impl RuleSettings {
             constant(&self.bridge_mac.0),
             Expr::WriteLink { offset: 0, len: 6 },
             constant(&[FOR_THIS_MACHINE]),
-            Expr::SetPacketType,
+            Expr::SetMeta(Meta::PacketType),
         ];
         let parts = [
             family.frames(),
             vec![load(Base::Network, ttl, 1), is_not(&[1]), is_not(&[255])],
-            is_in(family, Destination, SELECTED),
-            is_in(family, Source, OWN),
+            vec![
+                family.load(Destination),
+                lookup(&family.name(SELECTED), false),
+            ],
+            vec![family.load(Source), lookup(&family.name(OWN), false)],
             rewrite,
         ];
         rule(parts.concat())
-    }
-
-    /// Hides ARP requests of other nodes for routed addresses from the kernel, which answers pods in
-    /// place of the owner. Otherwise a request for an unused address would be answered by all nodes,
-    /// and packets for it would circulate.
-    pub(super) fn answer_only_pods(&self) -> Option<Rule> {
-        let hide = rule([
-            Expr::Meta(Meta::InName),
-            is(&padded(&self.tap)),
-            Expr::Meta(Meta::Protocol),
-            is(&[0x08, 0x06]),
-            // The target's address (RFC 826).
-            load(Base::Network, 24, 4),
-            lookup(NETWORKS, false),
-            constant(&[FOR_ANOTHER]),
-            Expr::SetPacketType,
-        ]);
-        // IPv6 has no such answers.
-        self.ranges.ring().addr().is_ipv4().then_some(hide)
     }
 
     /// The families of the pods.
@@ -146,11 +119,6 @@ impl RuleSettings {
                 ..set_of(family, name, &routes.networks)
             }));
         }
-        for underlay in IpFamily::ALL {
-            let vteps = routes.vteps.iter().filter(|vtep| underlay.has(**vtep));
-            let vteps = vteps.map(|vtep| octets(*vtep).into()).collect();
-            sets.push(set(&underlay.name(VTEPS), &[underlay.field()], vteps));
-        }
         sets
     }
 
@@ -178,28 +146,25 @@ impl RuleSettings {
         let accepted = |side, set| [is_in(family, side, set), vec![accept()]].concat();
         let uncounted = |side| {
             let is_probe = vec![
+                // The identifier of probes, which are no traffic. After the protocol, `nft` would
+                // list it as a field that it cannot read back.
+                load(Base::Transport, 4, 2),
+                is(&probes::IDENTIFIER.to_be_bytes()),
                 Expr::Meta(Meta::L4Proto),
                 is(&[echo]),
-                // The identifier of probes, which are no traffic.
-                load(Base::Transport, 4, 2),
-                is(&offer::IDENTIFIER.to_be_bytes()),
             ];
             rule([is_probe, accepted(side, NETWORKS)].concat())
         };
         let mut to_peers = vec![uncounted(Destination), rule(accepted(Destination, SENT))];
         if self.seals {
-            let by_device = IpFamily::ALL.map(|underlay| {
-                let device = padded(&vxlan_device_of(&self.bridge, underlay));
-                vec![Expr::Meta(Meta::OutName), is(&device)]
-            });
             // Another plugin may have interfaces with addresses of the range. They are on the link.
-            let by_underlay = vec![
+            let mut by_underlay = family.packets();
+            by_underlay.extend([
                 Expr::NextHop(family.field()),
                 Expr::Mask(octets(range.netmask())),
                 is_not(&octets(range.network())),
-            ];
-            let stale = by_device.into_iter().chain([by_underlay]);
-            to_peers.extend(stale.map(|way| rule([way, drop_as(STALE_ROUTE)].concat())));
+            ]);
+            to_peers.push(rule([by_underlay, drop_as(STALE_ROUTE)].concat()));
         }
         let from_peers = vec![
             self.never_back(family),
@@ -213,6 +178,33 @@ impl RuleSettings {
         ]
     }
 
+    /// Does in one rule what [`Self::peer_chains`] do with most packets that arrive by a route.
+    pub(super) fn routed_to_pod(&self, family: IpFamily) -> Rule {
+        let to_bridge = vec![Expr::Meta(Meta::OutName), is(&self.bridge_name())];
+        let counted = is_in(family, Source, RECEIVED);
+        rule(
+            [
+                no_probe(),
+                to_bridge,
+                of_neighbour(),
+                counted,
+                vec![accept()],
+            ]
+            .concat(),
+        )
+    }
+
+    /// The same for packets that leave by a route.
+    pub(super) fn routed_to_peer(&self, family: IpFamily) -> Rule {
+        let elsewhere = vec![
+            Expr::Meta(Meta::OutName),
+            is_not(&self.bridge_name()),
+            is_not(&padded("lo")),
+        ];
+        let counted = is_in(family, Destination, SENT);
+        rule([no_probe(), elsewhere, counted, vec![accept()]].concat())
+    }
+
     /// Leads to one of [`Self::peer_chains`].
     pub(super) fn leaving_to_range(&self, range: IpNet) -> Rule {
         let elsewhere = vec![
@@ -223,37 +215,28 @@ impl RuleSettings {
         ];
         rule([Destination.within(range, is), elsewhere].concat())
     }
-
-    /// Only nodes with a route may send to the kernel's VXLAN device.
-    pub(super) fn only_vteps(&self, underlay: IpFamily) -> Rule {
-        let to_device = vec![
-            Expr::Meta(Meta::InName),
-            is_not(&self.bridge_name()),
-            Expr::Meta(Meta::L4Proto),
-            is(&[UDP]),
-            load(Base::Transport, 2, 2),
-            is(&self.kernel_vxlan_port().to_be_bytes()),
-        ];
-        let of_others = vec![underlay.load(Source), lookup(&underlay.name(VTEPS), true)];
-        let parts = [
-            to_device,
-            underlay.packets(),
-            of_others,
-            drop_as(ROUTER_PORT),
-        ];
-        rule(parts.concat())
-    }
-
-    /// The UDP port of the kernel's VXLAN device. No socket can share it.
-    pub fn kernel_vxlan_port(&self) -> u16 {
-        kernel_vxlan_port(self.vxlan_port, self.sleeve_port)
-    }
 }
 
 /// Accept packets from the pods of nodes with a route, and drop those that other machines send
 /// under their addresses.
 pub(super) fn peer_sources(family: IpFamily) -> [Rule; 2] {
-    let known = rule([
+    let goto = Expr::Verdict(Verdict::Goto(family.name(FROM_PEERS)));
+    let known = rule([of_neighbour(), vec![goto]].concat());
+    let forged = is_in(family, Source, NETWORKS);
+    [known, rule([forged, drop_as(OUTSIDE_SOURCE)].concat())]
+}
+
+/// Matches most packets, but no probe.
+fn no_probe() -> Vec<Expr> {
+    let identifier = probes::IDENTIFIER.to_be_bytes();
+    vec![load(Base::Transport, 4, 2), is_not(&identifier)]
+}
+
+/// Matches packets from the MAC address of a node with a route.
+fn of_neighbour() -> Vec<Expr> {
+    vec![
+        Expr::Meta(Meta::InType),
+        is(&ETHERNET.to_ne_bytes()),
         Expr::Meta(Meta::InName),
         Expr::Payload {
             base: Base::Link,
@@ -262,15 +245,18 @@ pub(super) fn peer_sources(family: IpFamily) -> [Rule; 2] {
             to: SECOND,
         },
         lookup(NEIGHBOURS, false),
-        Expr::Verdict(Verdict::Goto(family.name(FROM_PEERS))),
-    ]);
-    let forged = is_in(family, Source, NETWORKS);
-    [known, rule([forged, drop_as(OUTSIDE_SOURCE)].concat())]
+    ]
 }
 
-/// Matches if the family's set has this address of the packet.
+/// Matches packets that would take a route.
+pub(super) fn onto_route(family: IpFamily) -> Vec<Expr> {
+    is_in(family, Destination, NETWORKS)
+}
+
+/// In the `inet` table, matches if the family's set has this address of the packet.
 fn is_in(family: IpFamily, side: Side, set: &str) -> Vec<Expr> {
-    vec![family.load(side), lookup(&family.name(set), false)]
+    let address = vec![family.load(side), lookup(&family.name(set), false)];
+    [family.packets(), address].concat()
 }
 
 /// The set with the networks of one family.
@@ -281,16 +267,6 @@ fn set_of(family: IpFamily, name: &str, networks: &BTreeSet<IpNet>) -> Set {
         ranges: true,
         ..set(&family.name(name), &[family.field()], elements)
     }
-}
-
-/// The UDP port of the kernel's VXLAN device, the same on all nodes with these settings. Usually the
-/// port after next, because the next one belongs to the health check.
-pub fn kernel_vxlan_port(vxlan_port: u16, sleeve_port: u16) -> u16 {
-    let above = [2, 3].map(|n| vxlan_port.checked_add(n));
-    let below = [2, 3].map(|n| vxlan_port.checked_sub(n));
-    let mut free = above.into_iter().chain(below).flatten();
-    free.find(|port| ![0, sleeve_port].contains(port))
-        .unwrap_or_default()
 }
 
 /// The networks as ranges that do not overlap.
@@ -319,15 +295,6 @@ fn ranges(networks: &BTreeSet<IpNet>) -> BTreeSet<Element> {
         });
     }
     found
-}
-
-/// The addresses in a set.
-pub fn addresses(elements: &BTreeSet<Element>) -> BTreeSet<IpAddr> {
-    let address = |element: &Element| {
-        let v4 = <[u8; 4]>::try_from(&element.key[..]).map(IpAddr::from);
-        v4.or_else(|_| <[u8; 16]>::try_from(&element.key[..]).map(IpAddr::from))
-    };
-    elements.iter().flat_map(address).collect()
 }
 
 /// The networks of a set. Each has a range of its own.
@@ -379,23 +346,5 @@ mod tests {
         assert_eq!(networks(&ranges(&nets)), blocks.into());
         let all = ["0.0.0.0/0".parse().unwrap()].into();
         assert_eq!(ranges(&all).first().unwrap().end, None);
-    }
-
-    #[test]
-    fn the_device_has_a_port_of_its_own() {
-        assert_eq!(kernel_vxlan_port(6784, 6783), 6786);
-        for vxlan in 1..=u16::MAX {
-            for sleeve in [vxlan.wrapping_add(2), vxlan.wrapping_sub(2), 6783] {
-                let port = kernel_vxlan_port(vxlan, sleeve);
-                assert!(![0, vxlan, sleeve].contains(&port), "{vxlan} {sleeve}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_device_has_a_valid_name() {
-        let names = |bridge| IpFamily::ALL.map(|underlay| vxlan_device_of(bridge, underlay));
-        assert_eq!(names("weft"), ["weft-vx", "weft_v6"]);
-        assert_eq!(names("a-long-bridge-0").map(|name| name.len()), [15; 2]);
     }
 }

@@ -12,8 +12,6 @@ use mesh::noise::Fingerprint;
 use wire::{NextHop, PeerName, Vni};
 
 use super::Endpoint;
-use crate::install::CniDirs;
-use crate::rules::kernel_vxlan_port;
 
 /// The settings of a router. All values are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,9 +78,9 @@ pub struct Settings {
     pub mtu: Option<u16>,
     /// Lifetime of silent MAC addresses.
     pub mac_age: Duration,
-    /// By which next hops the kernel may forward pods' packets to other nodes; none: all take the
-    /// router.
-    pub next_hops: &'static [NextHop],
+    /// The best path by which the kernel may forward pods' packets to other nodes. `None`: all take
+    /// the router.
+    pub datapath: Option<NextHop>,
     /// Number of TAP queues; `None` to use the number of CPUs.
     pub queues: Option<usize>,
     /// Whether segmentation offloads are used.
@@ -150,6 +148,35 @@ impl Display for NodeAddressChoice {
     }
 }
 
+/// Directories of the container runtime.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CniDirs {
+    /// Plugins, usually `/opt/cni/bin`.
+    pub bin: PathBuf,
+    /// Configurations, usually `/etc/cni/net.d`.
+    pub conf: PathBuf,
+}
+
+/// Where runtimes look by default.
+impl Default for CniDirs {
+    fn default() -> Self {
+        Self {
+            bin: "/opt/cni/bin".into(),
+            conf: "/etc/cni/net.d".into(),
+        }
+    }
+}
+
+/// The UDP port of the kernel's VXLAN device, the same on all nodes with these settings. Usually the
+/// port after next, because the next one belongs to the health check.
+pub fn kernel_vxlan_port(vxlan_port: u16, sleeve_port: u16) -> u16 {
+    let above = [2, 3].map(|n| vxlan_port.checked_add(n));
+    let below = [2, 3].map(|n| vxlan_port.checked_sub(n));
+    let mut free = above.into_iter().chain(below).flatten();
+    free.find(|port| ![0, sleeve_port].contains(port))
+        .unwrap_or_default()
+}
+
 impl Settings {
     /// Checks the settings that need a password, and those that exclude one.
     ///
@@ -185,14 +212,27 @@ impl Settings {
         }
     }
 
+    /// Whether the settings let frames go to this address in the clear.
+    pub fn allows_clear(&self, address: IpAddr, has_password: bool) -> bool {
+        let mut plain = self.plain_subnets().into_iter();
+        !has_password || self.password_transition || plain.any(|net| net.contains(&address))
+    }
+
+    /// Whether the kernel may forward frames to any peer.
+    pub fn has_kernel_path(&self, has_password: bool) -> bool {
+        let is_sealed = has_password && !self.password_transition;
+        self.datapath.is_some() && !(is_sealed && self.plain_subnets().is_empty())
+    }
+
+    /// The UDP port of the kernel's VXLAN devices.
+    pub fn kernel_vxlan_port(&self) -> u16 {
+        kernel_vxlan_port(self.vxlan_port, self.sleeve_port)
+    }
+
     /// The UDP port on which containers' names are answered: the first one after that of VXLAN that
     /// the router does not use otherwise.
     pub fn names_port(&self) -> u16 {
-        let taken = [
-            0,
-            self.sleeve_port,
-            kernel_vxlan_port(self.vxlan_port, self.sleeve_port),
-        ];
+        let taken = [0, self.sleeve_port, self.kernel_vxlan_port()];
         let mut next = (1..=4).map(|step| self.vxlan_port.wrapping_add(step));
         next.find(|port| !taken.contains(port)).unwrap_or_default()
     }

@@ -129,7 +129,7 @@ const NODES: &[Setting] = &[
     list(
         "vtep",
         "HOST[:PORT]",
-        "an endpoint that speaks VXLAN but not weft, such as a Linux VXLAN device",
+        "a VXLAN tunnel endpoint without a router, such as a Linux VXLAN device",
     ),
     one(
         "conn_limit",
@@ -146,7 +146,7 @@ const NODES: &[Setting] = &[
         "node_address",
         "CIDR|INTERFACE",
         "(the InternalIP)",
-        "which address of a Kubernetes node is used: the one in this network, or in that of this \
+        "selects a Kubernetes node's address by its subnet, or by the subnet of an \
          interface",
     ),
 ];
@@ -158,7 +158,7 @@ const ADDRESSES: &[Setting] = &[
         ..list(
             "range",
             "CIDR",
-            "the overlay's addresses, the same on all nodes: one range, one of each family, or dual \
+            "the pod CIDR, the same on all nodes; for dual-stack an IPv4 and an IPv6 range, or dual \
              for 10.32.0.0/12,fd32::/48",
         )
     },
@@ -180,8 +180,8 @@ const ADDRESSES: &[Setting] = &[
             "ipam_init",
             "seed=NAME,..|cluster",
             "(the first node; with --kubernetes, cluster)",
-            "the nodes that may start the range, or cluster: the one that the cluster's record names; no \
-             effect where a range exists",
+            "the nodes that may initialise IPAM, or cluster for the node that the Kubernetes cluster \
+             elects; no effect once IPAM is initialised",
         ),
     ),
 ];
@@ -203,7 +203,7 @@ const SECURITY: &[Setting] = &[
             "password_secret",
             "NAME",
             "(none)",
-            "Secret of a Kubernetes cluster that holds the password; the first node fills it",
+            "Kubernetes Secret that holds the password; if it is empty, the first node generates one",
         ),
     ),
     see(
@@ -264,13 +264,13 @@ const SECURITY: &[Setting] = &[
             "policy_marks",
             "MASK",
             "0xffff0000",
-            "bits of connections' marks (ct mark) that remember verdicts; 0 judges every packet",
+            "bits of the conntrack mark (ct mark) that cache policy verdicts; 0 evaluates every packet",
         ),
     ),
     switch(
         "spoof_guard",
         "(on with --kubernetes or --policies)",
-        "drop frames from a pod with an Ethernet or IP address that is not the pod's",
+        "source address filtering: drop frames from a pod with a MAC or IP address that is not its own",
     ),
 ];
 
@@ -292,18 +292,18 @@ const PACKETS: &[Setting] = &[
         "sleeve_port",
         "PORT",
         "(as --control-port)",
-        "UDP port of encrypted and relayed frames and of probes",
+        "UDP port of sleeve, the encapsulation of encrypted and relayed frames and of probes",
     ),
     switch(
         "masquerade",
         "on",
-        "packets that leave the range get the node's address; enables forwarding for pods",
+        "source NAT to the node's address for packets that leave the range; enables forwarding for pods",
     ),
     one(
         "mac_age",
         "DURATION",
         "10m",
-        "lifetime of silent MAC addresses",
+        "ageing time of learned MAC addresses",
     ),
 ];
 
@@ -312,26 +312,31 @@ const SPEED: &[Setting] = &[
         "links.md#the-kernel-path",
         one(
             "datapath",
-            "auto|vxlan|userspace",
+            "auto|vxlan|direct|userspace",
             "auto",
-            "who forwards pods' packets to other nodes: the kernel by the best path that works, the \
-             kernel by VXLAN only, or the router",
+            "what forwards pods' packets to other nodes: the kernel's VXLAN device (auto and vxlan), \
+             the kernel's routes without encapsulation, or the router",
         ),
     ),
     one(
         "queues",
         "NUMBER|auto",
         "auto",
-        "TAP queues, each with its own thread; auto uses the number of CPUs",
+        "Workers, each with a TAP queue; auto uses the number of CPUs, up to 8. Several get an \
+         express worker in addition",
     ),
-    switch("offloads", "on", "use the kernel's segmentation offloads"),
+    switch(
+        "offloads",
+        "on",
+        "use the kernel's segmentation offloads (GSO, GRO)",
+    ),
     see(
         "performance.md#spinning",
         one(
             "spin",
             "off|auto|DURATION",
             "auto",
-            "how long a thread of the data path polls before it sleeps",
+            "how long a thread of the data path busy-polls before it sleeps",
         ),
     ),
     see(
@@ -353,8 +358,8 @@ const MACHINE: &[Setting] = &[
             "network",
             "NAME",
             "weft",
-            "the network's name in Docker and Podman; with another name, the range, the ports, the \
-             interfaces and the directories have other defaults",
+            "the network's name in Docker and Podman; an additional network has its own default \
+             range, ports, interfaces and directories",
         ),
     ),
     see(
@@ -363,7 +368,7 @@ const MACHINE: &[Setting] = &[
             "docker",
             "auto|off|SOCKET",
             "(auto; with --kubernetes, off)",
-            "whether the router makes its network in Docker; auto: whenever Docker runs",
+            "whether the router creates its network in Docker; auto: whenever Docker runs",
         ),
     ),
     one(
@@ -382,13 +387,13 @@ const MACHINE: &[Setting] = &[
         "metrics_address",
         "ADDRESS:PORT|off",
         "[::]:6782",
-        "/metrics, /healthz and /readyz, over IPv4 too",
+        "address of /metrics (Prometheus), /healthz and /readyz; [::] includes IPv4",
     ),
     one(
         "health_address",
         "ADDRESS:PORT|off",
         "127.0.0.1:6785",
-        "/healthz and /readyz for probes on this machine",
+        "address of /healthz and /readyz for liveness and readiness probes on this machine",
     ),
     one("bridge", "NAME", "weft", "bridge that the pods join"),
     one(

@@ -55,7 +55,7 @@ fn documentation_is_up_to_date() {
     let (introduction, _) = text.split_once("\n## ").unwrap();
     let mut page = format!("{introduction}\n");
     for (title, settings) in table::SECTIONS {
-        page += &format!("## {title}\n\n| flag | default | |\n| --- | --- | --- |\n");
+        page += &format!("## {title}\n\n| Flag | Default | Meaning |\n| --- | --- | --- |\n");
         for setting in *settings {
             let default = setting.shown_default().unwrap_or_default();
             let value = match setting.form {
@@ -273,7 +273,7 @@ fn all_errors_are_reported_with_their_source() {
         text,
         "5 invalid settings:
   mtuu (/etc/weft/test.toml): unknown key; did you mean mtu?
-  range = \"10.32.0.1/12\" (/etc/weft/test.toml): has bits set behind the prefix: write 10.32.0.0/12
+  range = \"10.32.0.1/12\" (/etc/weft/test.toml): has host bits set: write 10.32.0.0/12
   bridge = \"a-name-of-16-bytes\" (/etc/weft/test.toml): not a device name: use 1 to 15 letters, digits, '-', '_' or '.'
   peer = \"a:0\" (--peer or WEFT_PEER): port \"0\" is not a number from 1 to 65535
   mtu = \"99\" (--mtu or WEFT_MTU): use a number from 576 to 65485, or auto"
@@ -479,7 +479,9 @@ fn invalid_settings_do_not_stop_a_router_of_kubernetes() {
     let start = |line: &[&str]| {
         let line = [&[&state[..]], line].concat();
         let loaded = load_or_last(flags(&line), Some(Path::new("/dev/null")), "host-1")?;
-        keep(&loaded).unwrap();
+        let state = StateDir::new(dir.path());
+        keep(&loaded, &state);
+        state.settle();
         Ok::<_, SettingsError>(loaded)
     };
     let bad = ["--kubernetes", "--mtu=abc", "--range=10.9.0.0/16"];
@@ -511,4 +513,54 @@ fn invalid_settings_do_not_stop_a_router_of_kubernetes() {
     // The state directory may be a copy.
     let copy = start(&["--kubernetes", "--name=b", "--mtu=abc"]).unwrap();
     assert_eq!(copy.name.as_str(), "b");
+}
+
+#[test]
+fn seed_names_this_node_in_any_case() {
+    for (seed, is_named) in [
+        ("host-1", true),
+        ("b,Host-1", true),
+        ("HOST-1", true),
+        ("host-2", false),
+    ] {
+        let settings = settings(&[&format!("--ipam-init=seed={seed}")], "").unwrap();
+        assert_eq!(settings.seeds.contains(&settings.name), is_named, "{seed}");
+    }
+}
+
+#[test]
+fn lists_have_a_limit() {
+    let list = |count: u32, end: &str| {
+        let addresses = (0..count)
+            .map(|number| format!("{}{end}", std::net::Ipv4Addr::from(10 << 24 | number)));
+        addresses.collect::<Vec<_>>().join(",")
+    };
+    for (key, start, end) in [
+        ("peer", "", ""),
+        ("vtep", "", ""),
+        ("trusted_subnets", "", "/32"),
+        ("ipam_init", "seed=", ""),
+    ] {
+        let file = |count| format!("{key} = '{start}{}'", list(count, end));
+        settings(&[], &file(1024)).unwrap();
+        for count in [1025, 50_000] {
+            assert!(refusal(&[], &file(count)).contains("at most 1024"), "{key}");
+        }
+    }
+}
+
+#[test]
+fn errors_do_not_repeat_long_values() {
+    let long = "ä: ".repeat(50_000);
+    let values = Options::keys().map(|key| format!("{key} = 'a{long}'"));
+    let others = [
+        format!("'{long}' = 1"),
+        format!("mtu = {long}"),
+        format!("mtu = ['{long}']"),
+        format!("allow_identity = '{}'", "x,".repeat(50_000)),
+    ];
+    for file in values.chain(others) {
+        let length = refusal(&[], &file).len();
+        assert!(length < 6000, "{length} bytes for {file:.40}");
+    }
 }

@@ -3,20 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 
+use super::CniDirs;
 use super::resolved::Settings;
 use super::table::{self, Form};
 use super::values::{
-    IpamInit, absolute_path, address_or_off, conn_limit, docker, duration, ifname, ipam_init,
-    listen, log_level, marks, mtu, next_hops, node_address, parsed, port, queues, rekey_interval,
+    IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, ifname,
+    ipam_init, listen, log_level, marks, mtu, node_address, parsed, port, queues, rekey_interval,
     secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
-use crate::install::CniDirs;
 use control::{Network, Ranges};
 use ipnet::IpNet;
 use mesh::noise::Fingerprint;
 use wire::PeerName;
 use wire::ethernet::IPV6_MIN_MTU;
+
+/// Most entries of a list. A node connects to no more addresses.
+pub(super) const MAX_LIST: usize = 1024;
 
 /// Validates all options. `problems` already contains the unknown keys of the file.
 pub(super) fn validate(
@@ -76,7 +79,7 @@ pub(super) fn validate(
         ipam_hold_down: v.read("ipam_hold_down", duration),
         mtu: v.read("mtu", mtu),
         mac_age: v.read("mac_age", duration),
-        next_hops: v.read("datapath", next_hops),
+        datapath: v.read("datapath", datapath),
         queues: v.read("queues", queues),
         offloads: v.read("offloads", switch),
         spin: v.read("spin", spin),
@@ -96,6 +99,12 @@ pub(super) fn validate(
         refused: None,
         file: String::new(),
     };
+    // Host names ignore case.
+    for seed in &mut settings.seeds {
+        if seed.as_str().eq_ignore_ascii_case(settings.name.as_str()) {
+            seed.clone_from(&settings.name);
+        }
+    }
     v.together(&settings);
     settings.file = v.file();
     if v.problems.is_empty() {
@@ -210,7 +219,14 @@ impl Validator<'_> {
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Vec<T> {
         let mut items = Vec::new();
-        for given in self.options.get(key) {
+        let all = self.options.get(key);
+        if let Some(given) = all.get(MAX_LIST) {
+            let message =
+                format_args!("the list has {} entries: use at most {MAX_LIST}", all.len());
+            self.problem(key, Some(given), message);
+            return items;
+        }
+        for given in all {
             match parse(plain(&given.text)) {
                 Ok(item) if items.contains(&item) => {
                     self.problem(key, Some(given), "listed twice");

@@ -9,6 +9,7 @@ use tracing_subscriber::EnvFilter;
 use wire::{NextHop, PeerName, vxlan};
 
 use super::resolved::NodeAddressChoice;
+use super::validate::MAX_LIST;
 
 /// Smallest MTU, which every IPv4 host must be able to receive (RFC 791 §3.1).
 const MIN_MTU: u16 = 576;
@@ -133,7 +134,7 @@ pub(super) fn subnet(text: &str) -> Result<IpNet, String> {
         .map_err(|_| "not a subnet in CIDR form: write it as 10.32.64.0/20".to_owned())?;
     if subnet.trunc() != subnet {
         let network = subnet.trunc();
-        return Err(format!("has bits set behind the prefix: write {network}"));
+        return Err(format!("has host bits set: write {network}"));
     }
     let longest = subnet.max_prefix_len() - 2;
     if subnet.prefix_len() > longest {
@@ -163,7 +164,7 @@ pub(super) fn trusted_subnet(text: &str) -> Result<IpNet, String> {
     })?;
     if subnet.trunc() != subnet {
         let network = subnet.trunc();
-        return Err(format!("has bits set behind the prefix: write {network}"));
+        return Err(format!("has host bits set: write {network}"));
     }
     if subnet.prefix_len() == 0 {
         return Err("trusts every network: set --encryption off instead".to_owned());
@@ -200,6 +201,9 @@ pub(super) fn ipam_init(text: &str) -> Result<IpamInit, String> {
         let name: PeerName = name.trim().parse().map_err(|error| format!("{error}"))?;
         if seeds.contains(&name) {
             return Err(format!("{name} is listed twice"));
+        }
+        if seeds.len() == MAX_LIST {
+            return Err(format!("name at most {MAX_LIST} nodes"));
         }
         seeds.push(name);
     }
@@ -294,12 +298,12 @@ pub(super) fn docker(text: &str) -> Result<super::DockerChoice, String> {
     }
 }
 
-pub(super) fn next_hops(text: &str) -> Result<&'static [NextHop], String> {
+pub(super) fn datapath(text: &str) -> Result<Option<NextHop>, String> {
     match &text.to_lowercase()[..] {
-        "auto" => Ok(&NextHop::ALL),
-        "vxlan" => Ok(&[NextHop::Vxlan]),
-        "userspace" => Ok(&[]),
-        _ => Err("use auto, vxlan or userspace".to_owned()),
+        "auto" | "vxlan" => Ok(Some(NextHop::Vxlan)),
+        "direct" => Ok(Some(NextHop::Direct)),
+        "userspace" => Ok(None),
+        _ => Err("use auto, vxlan, direct or userspace".to_owned()),
     }
 }
 

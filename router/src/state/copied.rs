@@ -7,16 +7,12 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
 
 use wire::PeerName;
 
-use crate::state::durable;
-use crate::state::identity::{self, ASIDE};
+use crate::state::identity::ASIDE;
 use crate::state::lock::Lock;
-
-/// Name of the file in the state directory.
-const FILE: &str = "machine";
+use crate::state::{StateDir, StateFile};
 
 /// Sources of a machine ID; the first that exists is used. Hypervisors give each machine its own
 /// UUID, and boards such as the Raspberry Pi have a serial number. The last one is copied with a
@@ -42,21 +38,15 @@ pub fn machine() -> Option<String> {
 ///
 /// # Errors
 /// The directory cannot be read or written.
-pub fn settle(state_dir: &Path, name: &PeerName, machine: Option<String>) -> io::Result<()> {
+pub fn settle(state: &StateDir, name: &PeerName, machine: Option<String>) -> io::Result<()> {
     let Some(machine) = machine else {
         return Ok(());
     };
-    let path = state_dir.join(FILE);
-    let before = match fs::read_to_string(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        // A damaged file is ignored.
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => String::new(),
-        read => read?,
-    };
+    let state_dir = state.path();
+    let before = StateFile::Machine.read(state_dir).unwrap_or_default();
+    // A damaged file is ignored.
+    let before = String::from_utf8(before).unwrap_or_default();
     let now = format!("{machine}\n{name}\n");
-    if before == now {
-        return Ok(());
-    }
     if let [was, node] = before.lines().collect::<Vec<_>>()[..]
         && was != machine
         && was.split(' ').next() == machine.split(' ').next()
@@ -66,8 +56,9 @@ pub fn settle(state_dir: &Path, name: &PeerName, machine: Option<String>) -> io:
         fs::create_dir_all(&aside)?;
         for entry in fs::read_dir(state_dir)? {
             let file = entry?.file_name();
-            let stays = [FILE, ASIDE, Lock::STATE].iter().any(|name| file == *name);
-            if !stays && (!same || file == identity::FILE) {
+            let stays = [StateFile::Machine.name(), ASIDE, Lock::STATE];
+            let stays = stays.iter().any(|name| file == *name);
+            if !stays && (!same || file == StateFile::Identity.name()) {
                 fs::rename(state_dir.join(&file), aside.join(&file))?;
             }
         }
@@ -76,7 +67,8 @@ pub fn settle(state_dir: &Path, name: &PeerName, machine: Option<String>) -> io:
             "state directory was copied from another machine: starting with a new identity"
         );
     }
-    durable::unless_of_disk(&path, durable::write(&path, now.as_bytes()))
+    state.store(StateFile::Machine, now.into());
+    Ok(())
 }
 
 #[cfg(test)]
@@ -89,8 +81,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let start = |machine: &str, name: &str| {
             let name = name.parse().unwrap();
-            settle(dir.path(), &name, Some(machine.to_owned())).unwrap();
-            Identity::load_or_create(dir.path()).unwrap().id
+            let state = StateDir::new(dir.path());
+            settle(&state, &name, Some(machine.to_owned())).unwrap();
+            let identity = Identity::load_or_create(&state).unwrap();
+            state.settle();
+            identity.id
         };
         let addresses = dir.path().join("ipam.redb");
         let first = start("uuid 1", "node1");

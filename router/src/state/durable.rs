@@ -1,60 +1,79 @@
-//! Small files that are replaced atomically and survive a crash or a power failure.
+//! Blocking access to the state directory: files that survive a crash, and a disk that fails.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
 
 use nix::errno::Errno;
+use zeroize::Zeroizing;
 
-use crate::state::identity;
+use super::StateFile;
 
 /// Size of the file that [`probe`] writes, in bytes.
 const PROBE: usize = 64 << 10;
+/// End of the names of damaged files.
+pub(super) const DAMAGED: &str = ".damaged";
+/// Time limit for each step of the start that writes to the disk.
+pub const START_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Whether an error is about the disk, which may recover: it is full, read-only or fails.
+/// The error of a disk that hangs.
+pub fn hangs() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer")
+}
+
+/// Whether an error is about the disk, which may recover: it is full, read-only, hangs or fails.
 pub fn is_of_disk(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
-    matches!(
-        errno,
-        Some(Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS | Errno::EIO)
-    )
+    error.kind() == io::ErrorKind::TimedOut
+        || matches!(
+            errno,
+            Some(Errno::ENOSPC | Errno::EDQUOT | Errno::EROFS | Errno::EIO)
+        )
 }
 
 /// Whether the router can start although this error keeps it from writing to its state directory. A
 /// new node needs a directory that is only full for now.
 pub fn can_start(state_dir: &Path, error: &io::Error) -> bool {
-    let is_known = state_dir.join(identity::FILE).exists();
+    let is_known = StateFile::Identity.path(state_dir).exists();
     is_of_disk(error) && (is_known || error.kind() == io::ErrorKind::StorageFull)
 }
 
-/// Lets the router start although a file cannot be written because of the disk. Logs that.
+/// Runs a step of the start that writes to a directory. A node whose identity is there may have
+/// pods, so it waits only briefly.
 ///
 /// # Errors
-/// All other errors.
-pub fn unless_of_disk(path: &Path, written: io::Result<()>) -> io::Result<()> {
-    match written {
-        Err(error) if is_of_disk(&error) => {
-            tracing::error!(path = %path.display(), %error, "cannot write a file: going on without it");
-            Ok(())
-        }
-        written => written,
+/// The step fails or hangs.
+pub fn unless_hanging<T: Send + 'static>(
+    dir: &Path,
+    step: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    if !StateFile::Identity.path(dir).exists() {
+        return step(dir);
     }
+    let ((done, result), dir) = (mpsc::channel(), dir.to_owned());
+    std::thread::Builder::new().spawn(move || drop(done.send(step(&dir))))?;
+    result.recv_timeout(START_PATIENCE).map_err(|_| hangs())?
 }
 
-/// Finds out whether a directory can be written, without keeping anything.
+/// Finds out whether a directory can be written, without keeping anything. Only the test for
+/// `space` writes: a read-only or frozen filesystem refuses to remove even a missing file.
 ///
 /// # Errors
 /// It cannot, or the disk is full.
-pub fn probe(dir: &Path) -> io::Result<()> {
+pub fn probe(dir: &Path, space: bool) -> io::Result<()> {
     let file = dir.join(".writable");
-    let written = fs::write(&file, [0; PROBE]);
-    let removed = fs::remove_file(&file);
-    written.and(removed)
+    let written = match space {
+        true => fs::write(&file, [0; PROBE]),
+        false => Ok(()),
+    };
+    match fs::remove_file(&file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => written.and(Err(error)),
+        _ => written,
+    }
 }
-
-/// Extension of the names of damaged files.
-const DAMAGED: &str = "damaged";
 
 /// Renames a damaged file, so that the router can start without it.
 ///
@@ -62,64 +81,41 @@ const DAMAGED: &str = "damaged";
 /// The directory cannot be written to.
 pub fn set_aside(path: &Path, fault: &str) -> io::Result<()> {
     let mut aside = path.to_owned().into_os_string();
-    aside.push(format!(".{DAMAGED}"));
+    aside.push(DAMAGED);
     fs::rename(path, &aside)?;
     let aside = Path::new(&aside).display();
-    tracing::error!(path = %path.display(), fault, %aside, "file is damaged: going on without it");
+    tracing::error!(path = %path.display(), fault, %aside, "file is damaged: continuing without it");
     Ok(())
 }
 
-/// The files of a directory that were set aside.
-///
-/// # Errors
-/// The directory cannot be read.
-pub fn damaged(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let files = fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
-    let files: io::Result<Vec<_>> = files.collect();
-    let mut files = files?;
-    files.retain(|file| {
-        file.extension()
-            .is_some_and(|extension| extension == DAMAGED)
-    });
-    files.sort();
-    Ok(files)
-}
-
-/// Replaces the content of a file. The new content is on disk when this returns. After a failure,
-/// the old content is still there.
-///
-/// # Errors
-/// The directory cannot be written to, or the disk is full.
-pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    match path.parent() {
-        Some(dir) => File::open(dir)?.sync_all(),
-        None => Ok(()),
+/// Replaces the content of a file atomically, unless it is the same.
+pub(super) fn write(dir: &Path, file: StateFile, content: &[u8]) -> io::Result<()> {
+    let (path, draft) = (file.path(dir), file.draft(dir));
+    if fs::metadata(&path).is_ok_and(|old| old.len() == content.len() as u64)
+        && fs::read(&path).is_ok_and(|old| *Zeroizing::new(old) == content)
+    {
+        return Ok(());
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_is_replaced_despite_a_leftover_draft() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("some.json");
-        fs::write(dir.path().join("some.new"), "a longer half").unwrap();
-        for text in ["first", "2"] {
-            write(&path, text.as_bytes()).unwrap();
-            assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    let mode = match file {
+        StateFile::Attachments | StateFile::Starts => 0o666,
+        _ => 0o600,
+    };
+    // New pods wait for their records, and the kernel knows enough of them after a crash.
+    let sync = |open: &File| match file {
+        StateFile::Attachments => Ok(()),
+        _ => open.sync_all(),
+    };
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(true).mode(mode);
+    let written = options.open(&draft).and_then(|mut open| {
+        if !open.metadata()?.is_file() {
+            return Err(io::Error::other("its draft is not a regular file"));
         }
-        assert!(write(&dir.path().join("no/file"), b"").is_err());
-    }
+        open.write_all(content)?;
+        sync(&open)?;
+        fs::rename(&draft, &path)
+    });
+    // The draft is incomplete, and on a full disk it takes space.
+    written.inspect_err(|_| drop(fs::remove_file(&draft)))?;
+    sync(&File::open(dir)?)
 }

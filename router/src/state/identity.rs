@@ -5,9 +5,9 @@
 //! checks that the public key belongs to the private one.
 
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use ring::digest;
@@ -15,17 +15,13 @@ use snow::params::DHChoice;
 use snow::resolvers::{CryptoResolver as _, DefaultResolver};
 use wire::PeerId;
 
-use crate::state::clock::unix_ms;
-use crate::state::durable;
+use crate::shared::clock::unix_ms;
+use crate::state::{StateDir, StateFile, durable};
 
-/// Name of the file in the state directory.
-pub const FILE: &str = "identity.key";
 /// Subdirectory with the files of the machine that the directory was copied from.
 pub const ASIDE: &str = "copied";
 
 const HEADER: &str = "weft identity 1";
-/// The fault of a file that a newer release wrote.
-const NEWER: &str = "unsupported version";
 /// The handshake that uses the keys. Only its curve matters here.
 const NOISE: &str = "Noise_XXpsk3_25519_ChaChaPoly_BLAKE2s";
 /// Most key pairs to generate for a greater ID. One of a thousand originals needs more.
@@ -56,11 +52,9 @@ impl fmt::Debug for Identity {
 /// Why there is no identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The file cannot be read or written.
-    #[error("cannot {verb} the node's identity {}: {error}", path.display())]
+    /// The file cannot be read.
+    #[error("cannot read the node's identity {}: {error}", path.display())]
     Io {
-        /// `read` or `write`.
-        verb: &'static str,
         /// The file.
         path: PathBuf,
         /// The cause.
@@ -88,36 +82,31 @@ impl Identity {
     /// node finds its addresses without it.
     ///
     /// # Errors
-    /// The file cannot be read or written, or is from a newer release.
-    pub fn load_or_create(state_dir: &Path) -> Result<Self, IdentityError> {
-        let path = state_dir.join(FILE);
-        match read(&path) {
-            Ok(text) => match parse(&text) {
-                Err(fault) if fault != NEWER && durable::set_aside(&path, fault).is_ok() => {
-                    Self::create(state_dir)
-                }
-                parsed => parsed.map_err(|fault| IdentityError::Damaged { path, fault }),
+    /// The file cannot be read, or is from a newer release.
+    pub fn load_or_create(state: &StateDir) -> Result<Self, IdentityError> {
+        let path = StateFile::Identity.path(state.path());
+        match read(&path).map(|text| parse(&text)) {
+            Ok(Ok(identity)) => Ok(identity),
+            Ok(Err(Fault::Damaged(fault))) => match durable::set_aside(&path, fault) {
+                Ok(()) => Self::create(state),
+                Err(_) => Err(IdentityError::Damaged { path, fault }),
             },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::create(state_dir),
-            Err(error) => Err(IdentityError::Io {
-                verb: "read",
-                path,
-                error,
-            }),
+            Ok(Err(Fault::Newer)) => {
+                let fault = "unsupported version";
+                Err(IdentityError::Damaged { path, fault })
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Self::create(state),
+            Err(error) => Err(IdentityError::Io { path, error }),
         }
     }
 
-    fn create(state_dir: &Path) -> Result<Self, IdentityError> {
-        let path = state_dir.join(FILE);
-        let original = read(&state_dir.join(ASIDE).join(FILE)).ok();
+    fn create(state: &StateDir) -> Result<Self, IdentityError> {
+        let original = read(&StateFile::Identity.path(&state.path().join(ASIDE))).ok();
         let original = original.and_then(|text| parse(&text).ok());
         let identity = Self::generate_above(original.map(|original| original.id))?;
-        let written = durable::unless_of_disk(&path, identity.write(&path));
-        written.map_err(|error| IdentityError::Io {
-            verb: "write",
-            path,
-            error,
-        })?;
+        let (private, public) = (hex(&identity.private), hex(&identity.public));
+        let text = format!("{HEADER}\nprivate {private}\npublic {public}\n");
+        state.store(StateFile::Identity, text.into());
         Ok(identity)
     }
 
@@ -159,78 +148,18 @@ impl Identity {
             id,
         })
     }
-
-    /// Writes atomically.
-    pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
-        let new = path.with_extension("new");
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&new)?;
-        write!(
-            file,
-            "{HEADER}\nprivate {}\npublic {}\n",
-            hex(&self.private),
-            hex(&self.public)
-        )?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        match path.parent() {
-            Some(dir) => File::open(dir)?.sync_all(),
-            None => Ok(()),
-        }
-    }
 }
-
-/// Name of the file with the number of the last start.
-const STARTS: &str = "starts";
 
 /// Returns a number that is larger than that of any earlier start with this state directory, even
 /// if the clock was set back: the time in milliseconds, or the last number plus one.
 ///
-/// Links wait for this number, so it is synced to disk in the background. A power failure before
-/// the sync only matters if the clock is set back as well.
-///
-/// # Errors
-/// The file cannot be read or written.
-pub fn next_start(state_dir: &Path) -> Result<u64, IdentityError> {
-    let path = state_dir.join(STARTS);
-    let failed = |verb| {
-        let path = path.clone();
-        move |error| IdentityError::Io { verb, path, error }
-    };
-    let last: u64 = match fs::read_to_string(&path) {
-        Ok(text) => text.trim().parse().unwrap_or(0),
-        // Missing or damaged.
-        Err(error)
-            if [io::ErrorKind::NotFound, io::ErrorKind::InvalidData].contains(&error.kind()) =>
-        {
-            0
-        }
-        Err(error) => return Err(failed("read")(error)),
-    };
+/// Links do not wait until it is on disk. A crash before that only matters if the clock is set back
+/// as well.
+pub fn next_start(state: &StateDir) -> u64 {
+    let last: u64 = StateFile::Starts.load(state.path());
     let start = unix_ms().max(last.saturating_add(1));
-    let new = path.with_extension("new");
-    let written = File::create(&new).and_then(|mut file| {
-        writeln!(file, "{start}")?;
-        fs::rename(&new, &path)?;
-        Ok((file, File::open(state_dir)?))
-    });
-    if let Err(error) = &written
-        && durable::is_of_disk(error)
-    {
-        tracing::error!(path = %path.display(), %error, "cannot record the number of this start");
-        return Ok(start);
-    }
-    let (file, dir) = written.map_err(failed("write"))?;
-    std::thread::spawn(move || {
-        if let Err(error) = file.sync_all().and_then(|()| dir.sync_all()) {
-            tracing::warn!(path = %path.display(), %error, "cannot sync the number of this start");
-        }
-    });
-    Ok(start)
+    state.store(StateFile::Starts, format!("{start}\n").into());
+    start
 }
 
 fn read(path: &Path) -> io::Result<String> {
@@ -249,24 +178,30 @@ fn read(path: &Path) -> io::Result<String> {
     }
 }
 
-fn parse(text: &str) -> Result<Identity, &'static str> {
+/// Why a file has no identity.
+enum Fault {
+    /// A newer release wrote it.
+    Newer,
+    Damaged(&'static str),
+}
+
+fn parse(text: &str) -> Result<Identity, Fault> {
+    use Fault::Damaged;
     let mut lines = text.lines();
     match lines.next() {
         Some(HEADER) => {}
-        Some(line) if line.starts_with("weft identity ") => {
-            return Err(NEWER);
-        }
-        _ => return Err("it does not begin with \"weft identity\""),
+        Some(line) if line.starts_with("weft identity ") => return Err(Fault::Newer),
+        _ => return Err(Damaged("it does not begin with \"weft identity\"")),
     }
     let mut key = |name| {
         let line = lines.next()?.strip_prefix(name)?;
         unhex(line.trim())
     };
-    let private = key("private ").ok_or("its private key is not 64 hexadecimal digits")?;
-    let public = key("public ").ok_or("its public key is not 64 hexadecimal digits")?;
-    let identity = Identity::of_private(private).ok_or("its curve is not supported")?;
+    let private = key("private ").ok_or(Damaged("its private key is not 64 hexadecimal digits"))?;
+    let public = key("public ").ok_or(Damaged("its public key is not 64 hexadecimal digits"))?;
+    let identity = Identity::of_private(private).ok_or(Damaged("its curve is not supported"))?;
     if identity.public != public {
-        return Err("its public key does not belong to its private key");
+        return Err(Damaged("its public key does not belong to its private key"));
     }
     Ok(identity)
 }
@@ -290,18 +225,32 @@ pub(crate) fn unhex(text: &str) -> Option<[u8; 32]> {
 mod tests {
     use super::*;
 
+    const FILE: &str = StateFile::Identity.name();
+    const STARTS: &str = StateFile::Starts.name();
+
+    fn start<T>(dir: &Path, step: fn(&StateDir) -> T) -> T {
+        let state = StateDir::new(dir);
+        let result = step(&state);
+        state.settle();
+        result
+    }
+
+    fn load(dir: &Path) -> Result<Identity, IdentityError> {
+        start(dir, Identity::load_or_create)
+    }
+
     #[test]
     fn identity_is_created_once() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Identity::load_or_create(dir.path()).unwrap();
-        assert_eq!(Identity::load_or_create(dir.path()).unwrap(), first);
+        let first = load(dir.path()).unwrap();
+        assert_eq!(load(dir.path()).unwrap(), first);
         let mode = fs::metadata(dir.path().join(FILE))
             .unwrap()
             .permissions()
             .mode();
         assert_eq!(mode & 0o777, 0o600);
         let other = tempfile::tempdir().unwrap();
-        assert_ne!(Identity::load_or_create(other.path()).unwrap().id, first.id);
+        assert_ne!(load(other.path()).unwrap().id, first.id);
         assert!(!format!("{first:?}").contains(&hex(&first.private)));
     }
 
@@ -318,7 +267,7 @@ mod tests {
     fn damaged_file_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
-        let first = Identity::load_or_create(dir.path()).unwrap();
+        let first = load(dir.path()).unwrap();
         let good = fs::read_to_string(&path).unwrap();
         let public = good.lines().nth(2).unwrap();
         let flipped = if public.ends_with('0') { "1" } else { "0" };
@@ -331,12 +280,11 @@ mod tests {
             vec![0xff, 0xfe],
         ] {
             fs::write(&path, &bad).unwrap();
-            let new = Identity::load_or_create(dir.path()).unwrap();
+            let new = load(dir.path()).unwrap();
             assert!(new != first);
-            assert_eq!(Identity::load_or_create(dir.path()).unwrap(), new);
-            let aside = durable::damaged(dir.path()).unwrap();
-            assert_eq!(aside, [dir.path().join("identity.key.damaged")]);
-            assert_eq!(fs::read(&aside[0]).unwrap(), bad);
+            assert_eq!(load(dir.path()).unwrap(), new);
+            let aside = dir.path().join("identity.key.damaged");
+            assert_eq!(fs::read(aside).unwrap(), bad);
         }
     }
 
@@ -345,7 +293,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
         fs::write(&path, "weft identity 2\n").unwrap();
-        let error = Identity::load_or_create(dir.path()).unwrap_err();
+        let error = load(dir.path()).unwrap_err();
         assert!(error.to_string().contains("restore it"), "{error}");
         assert_eq!(fs::read_to_string(&path).unwrap(), "weft identity 2\n");
     }
@@ -353,22 +301,22 @@ mod tests {
     #[test]
     fn start_number_only_grows() {
         let dir = tempfile::tempdir().unwrap();
-        let first = next_start(dir.path()).unwrap();
-        assert!(next_start(dir.path()).unwrap() > first);
+        let first = start(dir.path(), next_start);
+        assert!(start(dir.path(), next_start) > first);
         // The clock was set back.
         fs::write(dir.path().join(STARTS), format!("{}\n", u64::MAX - 9)).unwrap();
-        assert_eq!(next_start(dir.path()).unwrap(), u64::MAX - 8);
+        assert_eq!(start(dir.path(), next_start), u64::MAX - 8);
         fs::write(dir.path().join(STARTS), [0xff]).unwrap();
-        assert!(next_start(dir.path()).unwrap() >= first);
+        assert!(start(dir.path(), next_start) >= first);
     }
 
     #[test]
     fn mode_of_a_readable_file_is_corrected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
-        Identity::load_or_create(dir.path()).unwrap();
+        load(dir.path()).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-        Identity::load_or_create(dir.path()).unwrap();
+        load(dir.path()).unwrap();
         assert_eq!(
             fs::metadata(&path).unwrap().permissions().mode() & 0o777,
             0o600

@@ -71,26 +71,21 @@ impl Lock {
             path: file.to_owned(),
             error,
         };
-        let open = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(MODE)
-            .open(file)
+        let (dir, own) = (file.parent().unwrap_or(path), file.to_owned());
+        let open = durable::unless_hanging(dir, move |_| {
+            let mut options = OpenOptions::new();
+            options.read(true).write(true).create(true).truncate(false);
+            let open = options.mode(MODE).open(own)?;
             // An earlier version created it readable for all users.
-            .and_then(|open| {
-                open.set_permissions(Permissions::from_mode(MODE))?;
-                Ok(open)
-            })
-            // A full or read-only disk does not keep the router from starting.
-            .or_else(|error| match file.parent() {
-                Some(dir) if durable::is_of_disk(&error) => {
-                    File::open(file).or_else(|_| File::open(dir))
-                }
-                _ => Err(error),
-            })
-            .map_err(io)?;
+            open.set_permissions(Permissions::from_mode(MODE))?;
+            Ok(open)
+        });
+        // A disk that is full, read-only or frozen does not keep the router from starting.
+        let open = open.or_else(|error| match durable::is_of_disk(&error) {
+            true => File::open(file).or_else(|_| File::open(dir)),
+            false => Err(error),
+        });
+        let open = open.map_err(io)?;
         match Flock::lock(open, FlockArg::LockExclusiveNonblock) {
             Ok(mut file) => {
                 // Only the error message needs the process ID.

@@ -20,10 +20,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// # Errors
 /// The file cannot be read, is too long, does not end in time, or is neither UTF-8 nor UTF-16.
 pub fn read(path: &Path, most: usize) -> io::Result<Zeroizing<String>> {
+    decode(&bytes(path, most)?)
+}
+
+/// Reads at most `most` bytes.
+///
+/// # Errors
+/// The file cannot be read, is too long, or does not end in time.
+pub fn bytes(path: &Path, most: usize) -> io::Result<Zeroizing<Vec<u8>>> {
     read_within(path, most, TIMEOUT)
 }
 
-fn read_within(path: &Path, most: usize, timeout: Duration) -> io::Result<Zeroizing<String>> {
+fn read_within(path: &Path, most: usize, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut file = OpenOptions::new()
         .read(true)
         .custom_flags(OFlag::O_NONBLOCK.bits())
@@ -33,7 +41,7 @@ fn read_within(path: &Path, most: usize, timeout: Duration) -> io::Result<Zeroiz
     let mut len = 0;
     while len <= most {
         match file.read(&mut bytes[len..]) {
-            Ok(0) => return decode(&bytes[..len]),
+            Ok(0) => return Ok(Zeroizing::new(bytes[..len].to_vec())),
             Ok(more) => len += more,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

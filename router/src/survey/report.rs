@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use control::{
-    DeniedConnection, DropRate, Flows, LinkReport, NodeReport, PeerKind, PeerState, PeerStatus,
-    PodTraffic, Status, SurveyRequest,
+    DeniedConnection, DropRate, FailedFlow, Flows, LinkReport, NodeReport, PastFault, PeerKind,
+    PeerState, PeerStatus, PodTraffic, Status, SurveyRequest, share_fairly,
 };
 
 use crate::rules::drop_texts;
@@ -22,8 +22,11 @@ const MOST_FAULTS: usize = 50;
 const MOST_SENDERS: usize = 12;
 /// Most pods of one workload.
 const MOST_MEMBERS: usize = 50;
-/// Most denied connections.
-const MOST_DENIED: usize = 30;
+/// Most denied connections, failed flows and past faults of each kind, and of all nodes together.
+const MOST_EVENTS: usize = 60;
+const MOST_EVENTS_OF_ALL: usize = 4000;
+/// Fewer would not show a port scan.
+const FEWEST_EVENTS: usize = 12;
 
 /// A pod on this node, with the counters of its interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,6 +90,10 @@ pub struct Inputs<'a> {
     pub flows: Flows,
     /// The connections that policies have denied, latest first, with their age.
     pub denied: Vec<DeniedConnection>,
+    /// The flows that fail or have failed, if they are known.
+    pub failures: Option<Vec<FailedFlow>>,
+    /// The faults that have ended, latest first.
+    pub past_faults: Vec<PastFault>,
     /// The time, in seconds since 1970-01-01 UTC.
     pub now: u64,
 }
@@ -114,10 +121,25 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
         });
         links.truncate(most);
     }
-    let mut denied = inputs.denied;
+    let most = (MOST_EVENTS_OF_ALL / (1 + peers(status).count())).clamp(FEWEST_EVENTS, MOST_EVENTS);
+    let (mut denied, mut failures, mut past_faults) =
+        (inputs.denied, inputs.failures, inputs.past_faults);
+    let mut is_cut = denied.len() > most;
     // The sort is stable.
     denied.sort_by_key(|one| one.audited);
-    denied.truncate(MOST_DENIED);
+    share_fairly(&mut denied, most, |one| one.connection.client.address);
+    if let Some(all) = &mut failures {
+        let (mut present, mut past): (Vec<_>, Vec<_>) =
+            all.drain(..).partition(|one| one.span.is_within(None));
+        for flows in [&mut present, &mut past] {
+            flows.retain(FailedFlow::matters);
+            is_cut |= flows.get(most).is_some_and(|one| one.span.is_within(None));
+            flows.sort_by_key(|one| std::cmp::Reverse(one.span.secs()));
+            share_fairly(flows, most, |one| one.from.address);
+            all.append(flows);
+        }
+    }
+    past_faults.truncate(most);
     NodeReport {
         node: status.node.name.to_string(),
         version: status.version.clone(),
@@ -130,6 +152,11 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
         history: meter.history().clone(),
         flows: inputs.flows,
         denied,
+        failures,
+        is_cut,
+        past_faults,
+        late_ms: status.node.late_ms,
+        mtu: status.overlay.mtu,
     }
 }
 
@@ -170,6 +197,8 @@ fn link(peer: &PeerStatus, request: &SurveyRequest, status: &Status, meter: &Met
         encapsulation: peer.encapsulation,
         rtt_us: round_trip(peer),
         loss_percent: peer.loss_percent,
+        steady_loss: peer.steady_loss,
+        queued_us: peer.queued_us,
         mtu: peer.mtu,
         sent: rate(Counter::LinkSent(peer.name.clone())),
         received: rate(Counter::LinkReceived(peer.name.clone())),
@@ -222,6 +251,8 @@ mod tests {
             pods,
             flows: Flows::default(),
             denied: Vec::new(),
+            failures: None,
+            past_faults: Vec::new(),
             now: 1_000_100,
         }
     }

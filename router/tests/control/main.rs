@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
+mod host;
 mod uninstall;
 
 use std::fs::Permissions;
@@ -20,6 +21,7 @@ use control::{
 };
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
+use lab::probe::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
@@ -515,11 +517,7 @@ fn network_is_not_installed_before_that_of_others() {
     let flags = [("cni-bin-dir", &bin), ("cni-conf-dir", &conf)];
     let flags = flags.map(|(name, dir)| format!("--{name}={}", dir.display()));
     let _router = place.start(&flags.each_ref().map(String::as_str));
-    let end = Instant::now() + TIMEOUT;
-    while !bin.join("weft-cni").exists() {
-        assert!(Instant::now() < end, "the plugin is not installed");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually("the plugin is installed", || bin.join("weft-cni").exists());
     assert_eq!(std::fs::read_dir(&conf).unwrap().count(), 1);
 }
 
@@ -670,11 +668,9 @@ fn router_survives_without_a_reader_of_its_log() {
     };
     let child = place.netns.run(spawn).unwrap().unwrap();
     let mut router = Router { child };
-    let end = Instant::now() + TIMEOUT;
-    while place.client().attach(&request("pod", "weft")).is_err() {
-        assert!(Instant::now() < end, "the router does not come up");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    eventually("the router comes up", || {
+        place.client().attach(&request("pod", "weft")).is_ok()
+    });
     place.client().detach(&of("pod").into()).unwrap();
     assert!(router.child.try_wait().unwrap().is_none());
 }
@@ -756,14 +752,11 @@ fn liveness_and_readiness_differ() {
     assert_eq!(place.get("/healthz").0, "HTTP/1.1 200 OK");
     let (status, reasons) = place.get("/readyz");
     assert_eq!(status, "HTTP/1.1 503 Service Unavailable");
-    assert!(
-        reasons.contains("no address can be handed out"),
-        "{reasons}"
-    );
+    assert!(reasons.contains("no address can be allocated"), "{reasons}");
     let (status, said) = place.wait("--wait=1s");
     assert_eq!(status, Some(1));
     assert!(
-        said.contains("not ready after 1s: no address can be handed out: "),
+        said.contains("not ready after 1s: no address can be allocated: "),
         "{said}"
     );
     // The request waits until its deadline, because the peer may answer at any moment.

@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
+mod firewalls;
 mod hosts;
 
 use std::path::PathBuf;
@@ -10,6 +11,7 @@ use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Completion, Trial};
 
+use firewalls::{advice_for_firewalld_works_with_docker, advice_for_ufw_works_with_docker};
 use hosts::{Host, Lan};
 
 macro_rules! tests {
@@ -27,6 +29,9 @@ fn main() -> ExitCode {
         policies_select_containers_by_their_labels,
         podman_publishes_ports_and_returns_after_a_reboot,
         networks_do_not_reach_each_other,
+        advice_for_firewalld_works_with_docker,
+        advice_for_ufw_works_with_docker,
+        saved_firewall_loads_at_boot,
     ];
     let trials = tests.map(|(name, test)| {
         Trial::ignorable_test(name, move || {
@@ -187,6 +192,26 @@ fn containers_return_in_any_order_of_start(lan: &Lan) {
     }
 }
 
+/// The saved file has the tables for Docker and for names, and Docker's control group.
+fn saved_firewall_loads_at_boot(lan: &Lan) {
+    let [mut host] = lan.hosts("docker");
+    host.start_weft("");
+    host.run("for name in web client; do docker run -d --network weft --restart always --name $name nginx; done");
+    host.until("weft status names | grep client; nft list table inet weft_names | grep cgroupv2");
+    // Docker's own rules are those of iptables, which `nft` cannot always read back.
+    host.run(
+        "nft list tables | grep -e ' inet ' -e ' bridge ' | while read -r table; do nft list $table; done >/etc/nftables.conf
+        echo 'table inet mine { chain input { type filter hook input priority 0; tcp dport 23 drop; }; }' >>/etc/nftables.conf
+        systemctl enable nftables; systemctl disable weft",
+    );
+    host.boot();
+    host.run("nft list table inet mine; nft list table inet weft_names; getent hosts nas");
+    host.until("docker exec client wget -T 2 -qO- web");
+    host.run("systemctl start weft; weft status --wait");
+    host.until("getent hosts web.weft.internal; weft status | grep 'health *good'");
+    host.run("docker exec client wget -T 9 -qO- web.weft.internal; nft list table inet mine");
+}
+
 fn network_is_kept_right(lan: &Lan) {
     let [one, two] = pair(lan, "");
     two.run("docker run -d --network weft --name client alpine");
@@ -250,10 +275,10 @@ fn i1_no_container_takes_the_address_of_another(lan: &Lan) {
     let (db, client) = (one.address("db"), two.address("client"));
     let reaches_db = format!("docker exec client wget -T 2 -qO- {db} | grep -w {client}");
     two.until(&format!(
-        "weft status links | grep 'direct *yes *up'; {reaches_db}"
+        "weft status links | grep 'kernel vxlan *yes *up'; {reaches_db}"
     ));
-    // Two hosts have routed it, so the routers did not carry it.
-    two.until(&format!("docker exec client ping -c 1 {db} | grep ttl=62"));
+    // No host has routed it.
+    two.until(&format!("docker exec client ping -c 1 {db} | grep ttl=64"));
 
     let takes = |name| {
         format!(
@@ -412,7 +437,7 @@ fn networks_do_not_reach_each_other(lan: &Lan) {
     let shop = [in_shop(one, "shop1"), in_shop(two, "shop2")].join(" ");
     for (number, host) in (1..).zip(&hosts) {
         let other = 3 - number;
-        host.until("for net in weft shop; do weft status --network $net links | grep 'direct *yes *up'; done");
+        host.until("for net in weft shop; do weft status --network $net links | grep 'kernel vxlan *yes *up'; done");
         for (own, foreign) in [("weft", &shop), ("shop", &weft)] {
             host.until(&format!(
                 "docker exec {own}{number} ping -c 1 -W 1 {own}{other}"

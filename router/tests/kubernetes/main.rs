@@ -1,10 +1,13 @@
 //! Tests weft in a real Kubernetes cluster. It is installed and removed with the commands in
-//! `docs/install.md`.
+//! `docs/install.md`, first with Helm and then with the manifest.
 //!
 //! `CONTRIBUTING.md` explains how to provide a cluster. Without one, all steps are listed as
 //! ignored.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
+
+mod helm;
+mod restart;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -25,12 +28,14 @@ const LOAD: &str = "WEFT_TEST_LOAD";
 const IMAGE: &str = "WEFT_TEST_IMAGE";
 
 /// Commands in `docs/install.md`: the section, and the index of its code block.
+const HELM: (&str, usize) = ("Helm", 0);
 const INSTALL: (&str, usize) = ("The manifest", 0);
-const ENCRYPTION: (&str, usize) = ("The manifest", 2);
-const DUAL_STACK: (&str, usize) = ("Dual stack", 0);
+const ENCRYPTION: (&str, usize) = ("Encryption", 0);
+const DUAL_STACK: (&str, usize) = ("Dual-stack", 0);
 const FIRST_PASSWORD: (&str, usize) = ("The first password of a running cluster", 0);
-const REMOVE: (&str, usize) = ("Removing it", 0);
-const CLEAN_NODE: (&str, usize) = ("Removing it", 1);
+const SURGE: (&str, usize) = ("Updating", 0);
+const REMOVE: (&str, usize) = ("Uninstall", 0);
+const CLEAN_NODE: (&str, usize) = ("Uninstall", 1);
 
 /// Held by the running step. A failed step poisons the lock, so that the next ones are skipped.
 static TURN: Mutex<()> = Mutex::new(());
@@ -59,11 +64,17 @@ fn main() -> ExitCode {
             documented_commands_are_shell,
         ),
         step(images_are_built_and_loaded),
-        step(manifest_is_applied),
+        step(helm::chart_is_installed),
         step(nodes_become_ready),
         step(pods_start_on_all_nodes),
         step(pods_reach_pods),
+        step(helm::password_is_changed_and_rolled_back),
+        step(helm::only_a_sudden_password_change_restarts_all_routers),
+        step(helm::forgotten_range_is_refused),
+        step(helm::chart_is_uninstalled),
+        step(manifest_is_applied),
         step(pods_reach_a_service),
+        step(pods_reach_a_load_balancer_on_another_node),
         step(nodes_reach_pods),
         step(host_ports_lead_to_pods),
         step(cluster_becomes_dual),
@@ -73,8 +84,9 @@ fn main() -> ExitCode {
         step(lasting_problem_is_an_event),
         step(policies_decide_who_reaches_pods),
         step(a_router_may_change_its_own_node_only),
-        step(replaced_routers_lose_no_pod),
+        step(restart::rolling_restart_loses_no_packet),
         step(frames_are_encrypted_on_request),
+        step(restart::update_with_surge_loses_no_encrypted_packet),
         step(addresses_of_a_deleted_node_come_back),
         step(uninstalling_leaves_nothing),
     ];
@@ -101,10 +113,12 @@ fn step<F: Fn() + Send + 'static>(run: F) -> Trial {
 /// Needs no cluster, so that changes of the page are checked early.
 fn documented_commands_are_shell() -> Result<(), Failed> {
     for block in [
+        HELM,
         INSTALL,
         ENCRYPTION,
         DUAL_STACK,
         FIRST_PASSWORD,
+        SURGE,
         REMOVE,
         CLEAN_NODE,
     ] {
@@ -131,6 +145,9 @@ fn images_are_built_and_loaded() {
 
 fn manifest_is_applied() {
     sh(&documented(INSTALL));
+    nodes_become_ready();
+    pods_start_on_all_nodes();
+    pods_reach_pods();
 }
 
 fn nodes_become_ready() {
@@ -161,10 +178,37 @@ fn pods_reach_a_service() {
     }
 }
 
+/// With `externalTrafficPolicy: Local`, this needs kube-proxy's `clusterCIDR`.
+fn pods_reach_a_load_balancer_on_another_node() {
+    let pod = &names("weft-test", "app=pod")[0];
+    let spec =
+        r#"{"spec":{"externalTrafficPolicy":"Local","selector":{"app":null,"balanced":"yes"}}}"#;
+    let status = r#"{"status":{"loadBalancer":{"ingress":[{"ip":"192.0.2.1"}]}}}"#;
+    sh(&format!(
+        "kubectl -n weft-test label {pod} balanced=yes
+         kubectl -n weft-test create service loadbalancer balanced --tcp 80:8080
+         kubectl -n weft-test patch service balanced -p '{spec}'
+         kubectl -n weft-test patch service balanced --subresource status -p '{status}'"
+    ));
+    for pod in names("weft-test", "app=pod") {
+        await_service(&pod, "192.0.2.1:80".parse().unwrap());
+    }
+    sh("kubectl -n weft-test delete service balanced");
+}
+
+fn await_service(pod: &str, service: SocketAddr) {
+    let connect = format!("busybox timeout 2 busybox nc {} 80", service.ip());
+    eventually(&format!("{pod} reaches the Service {service}"), || {
+        let exec = format!("kubectl -n weft-test exec {pod} -- {connect}");
+        sh(&format!("{exec} 2>/dev/null | wc -c")) != "0"
+    });
+}
+
 /// The later steps use both families. Services have both if the nodes do.
 fn cluster_becomes_dual() {
     let before = sockets("pod", 8080);
-    sh(&documented(DUAL_STACK));
+    restart_quickly(&documented(DUAL_STACK));
+    eventually("health is good", || all_routers_say("health     good"));
     assert_eq!(sockets("pod", 8080), before);
     pods_reach_pods();
     sh("kubectl -n weft-test rollout restart daemonset pod");
@@ -178,17 +222,13 @@ fn cluster_becomes_dual() {
     ));
     let pod = &names("weft-test", "app=pod")[0];
     for address in [services("pod"), services("local")].concat() {
-        let connect = format!("busybox timeout 2 busybox nc {} 80", address.ip());
-        eventually("kube-proxy knows the Service", || {
-            let exec = format!("kubectl -n weft-test exec {pod} -- {connect}");
-            sh(&format!("{exec} 2>/dev/null | wc -c")) != "0"
-        });
+        await_service(pod, address);
     }
     pods_reach_pods();
     pods_reach_a_service();
     nodes_reach_pods();
     host_ports_lead_to_pods();
-    assert_status("health     good");
+    eventually("health is good", || all_routers_say("health     good"));
 }
 
 fn nodes_reach_pods() {
@@ -345,37 +385,42 @@ fn a_router_may_change_its_own_node_only() {
     assert_eq!(patched["kind"], "Node", "{patched}");
 }
 
-fn replaced_routers_lose_no_pod() {
-    let columns = ".metadata.uid,:.status.podIP,:.status.containerStatuses[*].restartCount";
-    // If a node became NotReady, this time would change.
-    let ready = r#"{.items[*].status.conditions[?(@.type=="Ready")].lastTransitionTime}"#;
-    let state = || {
+/// Runs commands that restart the routers, without the manifest's pause after each node.
+/// `rolling_restart_loses_no_packet` has that pause.
+fn restart_quickly(commands: &str) {
+    let daemonset = "kubectl -n kube-system get daemonset weft";
+    let pause = sh(&format!(
+        "{daemonset} -o 'jsonpath={{.spec.minReadySeconds}}'"
+    ));
+    let set = |seconds: &str| {
+        let patch = format!(r#"{{"spec":{{"minReadySeconds":{seconds}}}}}"#);
         sh(&format!(
-            "kubectl -n weft-test get pods -o 'custom-columns=:{columns}'
-             kubectl get nodes -o 'jsonpath={ready}'"
+            "kubectl -n kube-system patch daemonset weft -p '{patch}'"
         ))
     };
-    let before = state();
-    sh("kubectl -n kube-system rollout restart daemonset weft
-        kubectl -n kube-system rollout status daemonset weft");
-    assert_eq!(state(), before);
-    pods_reach_pods();
+    set("0");
+    sh(commands);
+    set(&pause);
 }
 
 fn frames_are_encrypted_on_request() {
-    assert_status(" up, password required, pods' frames not encrypted");
-    sh(&documented(ENCRYPTION));
-    assert_status(" up, encrypted");
+    assert!(all_routers_say(
+        " up, password required, pods' frames not encrypted"
+    ));
+    restart_quickly(&documented(ENCRYPTION));
+    eventually("links are encrypted", || all_routers_say(" up, encrypted"));
     pods_reach_pods();
 }
 
-fn assert_status(says: &str) {
-    for router in names("kube-system", "app.kubernetes.io/name=weft") {
-        let status = sh(&format!(
-            "kubectl -n kube-system exec {router} -- weft status"
-        ));
-        assert!(status.contains(says), "{router}: {status}");
-    }
+/// Whether `weft status` succeeds on all nodes, and prints this.
+fn all_routers_say(text: &str) -> bool {
+    let routers = names("kube-system", "app.kubernetes.io/name=weft");
+    let says = |router: &String| {
+        let status = format!("kubectl -n kube-system exec {router} -- weft status");
+        let status = sh(&format!("{status} || echo failed"));
+        status.contains(text) && !status.ends_with("failed")
+    };
+    !routers.is_empty() && routers.iter().all(says)
 }
 
 /// Simulates the replacement of a machine: its Node is deleted, and later created again.
@@ -419,10 +464,16 @@ fn addresses_of_a_deleted_node_come_back() {
 }
 
 fn uninstalling_leaves_nothing() {
+    sh("kubectl delete -f deploy/admission.yaml");
+    uninstall(&documented(REMOVE));
+    sh("kubectl delete namespace weft-test");
+}
+
+/// Removes weft with these commands, and checks that nothing is left.
+fn uninstall(commands: &str) {
     sh("kubectl -n weft-test delete service,daemonset pod
         kubectl -n weft-test wait --for=delete pod -l app=pod --timeout=2m");
-    sh("kubectl delete -f deploy/admission.yaml");
-    sh(&documented(REMOVE));
+    sh(commands);
     let kinds = "clusterroles,clusterrolebindings,roles,rolebindings,serviceaccounts,configmaps,secrets,daemonsets";
     let objects = sh(&format!("kubectl -n kube-system get {kinds} -o name"));
     assert_no_weft(&objects);
@@ -435,7 +486,6 @@ fn uninstalling_leaves_nothing() {
         ));
         assert_no_weft(&left);
     }
-    sh("kubectl delete namespace weft-test");
 }
 
 fn assert_no_weft(found: &str) {
@@ -528,6 +578,6 @@ fn eventually(what: &str, mut answer: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(300);
     while !answer() {
         assert!(Instant::now() < end, "not within 5 minutes: {what}");
-        thread::sleep(Duration::from_secs(2));
+        thread::sleep(Duration::from_millis(500));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests `weft lab` with the real executable, namespaces and routers.
 //!
-//! Needs root. All tests use the same lab, so they run one after the other.
+//! Needs root. Each test has a `/run` of its own, so it does not see a lab that the user keeps. They
+//! run one after the other: by a group in `.config/nextest.toml`, or by a lock under `cargo test`.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
@@ -12,9 +13,10 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard};
-use std::thread;
-use std::time::{Duration, Instant};
 
+use lab::probe::eventually;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -32,12 +34,7 @@ impl Turn {
         let guard = TURN
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
-        let down = weft(&["lab", "down"]);
-        assert!(
-            down.status.success(),
-            "these tests need root: {}",
-            text(&down.stderr)
-        );
+        hide_other_labs();
         let turn = Self { _guard: guard };
         turn.assert_nothing_left();
         turn
@@ -55,7 +52,22 @@ impl Turn {
     }
 }
 
-/// The lab's namespaces. Other tests may have theirs at the same time.
+impl Drop for Turn {
+    /// No later command could find the routers of a failed test.
+    fn drop(&mut self) {
+        let _ = command(&["lab", "down"]).output();
+    }
+}
+
+/// Hides the machine's lab from this thread and the programs that it starts.
+fn hide_other_labs() {
+    unshare(CloneFlags::CLONE_NEWNS).expect("these tests need root");
+    let (none, flags) = (None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE);
+    mount(none, "/", none, flags, none).unwrap();
+    lab::replace_run().unwrap();
+}
+
+/// The lab's namespaces.
 fn namespaces() -> BTreeSet<String> {
     fs::read_dir("/run/netns")
         .into_iter()
@@ -68,21 +80,15 @@ fn namespaces() -> BTreeSet<String> {
 /// Command lines of the lab's routers. Each is that of two processes: the router and its
 /// supervisor.
 fn routers() -> BTreeSet<String> {
+    let own = fs::read_link("/proc/thread-self/ns/mnt").unwrap();
     fs::read_dir("/proc")
         .unwrap()
         .flatten()
+        .filter(|entry| fs::read_link(entry.path().join("ns/mnt")).is_ok_and(|of| of == own))
         .filter_map(|entry| fs::read(entry.path().join("cmdline")).ok())
         .map(|line| String::from_utf8_lossy(&line).replace('\0', " "))
         .filter(|line| line.contains(" run ") && line.contains("/run/weft-lab/"))
         .collect()
-}
-
-fn wait_for(what: &str, mut happened: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(10);
-    while !happened() {
-        assert!(Instant::now() < end, "timed out waiting for: {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn command(arguments: &[&str]) -> Command {
@@ -203,8 +209,8 @@ fn two_consecutive_labs_work_and_are_removed() {
 fn packets_take_the_wanted_path() {
     let turn = Turn::take();
     for (args, next_hop, len, layer) in [
-        (&["--datapath", "auto"][..], "direct", 98, "ICMP"),
-        (&["--datapath", "vxlan"], "vxlan", 148, "VXLAN"),
+        (&["--datapath", "direct"][..], "direct", 98, "ICMP"),
+        (&["--datapath", "auto"], "vxlan", 148, "VXLAN"),
         (&["--encrypt"], "null", 184, "sleeve"),
     ] {
         let output = weft(&[&["lab", "--json", "--nodes", "2", "--pods", "1"], args].concat());
@@ -243,7 +249,7 @@ fn page_has_all_sections() {
         "The network",
         "Everyone reaches everyone",
         "30 of 30 pairs",
-        "node2 - node3  direct",
+        "node2 - node3  kernel vxlan",
         "Gbit/s",
         "MTU of 1350: the underlay's 1400 less 50",
         "148 bytes on the wire",
@@ -269,7 +275,7 @@ fn remains_of_a_killed_lab_are_removed() {
             BTreeSet::new(),
             "killed at {step:?}, and it left nothing?"
         );
-        wait_for("the routers of a killed lab to end by themselves", || {
+        eventually("the routers of a killed lab end by themselves", || {
             routers().is_empty()
         });
         assert_small_lab_works();
@@ -305,7 +311,7 @@ fn running_lab_can_be_used_and_removed() {
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(status["nodes"][0]["router"], "running");
     assert_eq!(status["nodes"][0]["links"][0], "node2 up");
-    assert_eq!(status["nodes"][0]["paths"][0], "direct");
+    assert_eq!(status["nodes"][0]["paths"][0], "kernel vxlan");
     let address = status["pods"][1]["address"].as_str().unwrap();
     assert!(text(&weft(&["lab", "status"]).stdout).contains(address));
 
@@ -355,8 +361,21 @@ fn running_lab_can_be_used_and_removed() {
     let show = weft(&["lab", "show", "--json", "--no-throughput"]);
     assert!(show.status.success(), "{}", text(&show.stderr));
 
+    // As a test does beside a lab of the user.
+    std::thread::spawn(|| {
+        hide_other_labs();
+        assert!(text(&weft(&["lab", "down"]).stderr).contains("there is no lab"));
+    })
+    .join()
+    .unwrap();
+    assert!(weft(&["lab", "status"]).status.success());
+
     let down = weft(&["lab", "down"]);
-    assert!(down.status.success(), "{}", text(&down.stderr));
+    let said = text(&down.stderr);
+    assert!(
+        down.status.success() && said.contains("and 2 routers"),
+        "{said}"
+    );
     turn.assert_nothing_left();
     assert!(
         weft(&["lab", "down"]).status.success(),
@@ -456,7 +475,7 @@ fn dead_router_is_reported_with_its_log() {
         serde_json::from_slice(&fs::read("/run/weft-lab/lab.json").unwrap()).unwrap();
     let pid = state["routers"][1][1]["pid"].as_i64().unwrap();
     kill(Pid::from_raw(pid.try_into().unwrap()), Signal::SIGKILL).unwrap();
-    wait_for("the router to die", || routers().len() == 1);
+    eventually("the router dies", || routers().len() == 1);
 
     let status = weft(&["lab", "status"]);
     assert_eq!(status.status.code(), Some(1), "{}", text(&status.stdout));
@@ -477,6 +496,14 @@ fn dead_router_is_reported_with_its_log() {
         "{said}"
     );
     assert!(weft(&["lab", "down"]).status.success());
+    turn.assert_nothing_left();
+}
+
+#[test]
+fn endless_policy_file_is_refused() {
+    let turn = Turn::take();
+    let said = text(&weft(&["lab", "--policy", "/dev/zero"]).stderr);
+    assert!(said.contains("more than 16777216 bytes"), "{said}");
     turn.assert_nothing_left();
 }
 

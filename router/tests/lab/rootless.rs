@@ -4,11 +4,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::{Child, Command, Output, Stdio};
 
+use lab::probe::eventually;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use super::{SMALL, Turn, start_until, text, wait_for, weft as weft_as_root};
+use super::{SMALL, Turn, start_until, text, weft as weft_as_root};
 
 /// Runs a command as another user.
 const AS_USER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/as-user");
@@ -24,11 +25,7 @@ impl User {
     fn new(number: u32) -> Self {
         let bin = tempfile::tempdir().unwrap();
         fs::set_permissions(bin.path(), Permissions::from_mode(0o755)).unwrap();
-        // Not in this process: a file cannot be executed while a child of another test still has
-        // it open for writing.
-        let mut copy = Command::new("install");
-        let copy = copy.arg(env!("CARGO_BIN_EXE_weft")).arg(bin.path());
-        assert!(copy.status().unwrap().success());
+        fs::copy(env!("CARGO_BIN_EXE_weft"), bin.path().join("weft")).unwrap();
         Self {
             // Tests in other checkouts have other IDs.
             id: 1_000_000 + 10 * std::process::id() + number,
@@ -78,9 +75,7 @@ impl User {
 
     /// Without processes, there are no namespaces either.
     fn assert_nothing_left(&self) {
-        wait_for("the user's processes to end", || {
-            self.processes().is_empty()
-        });
+        eventually("the user's processes end", || self.processes().is_empty());
         for dir in ["/run", "/tmp", "/var/tmp", "/dev/shm"] {
             for entry in fs::read_dir(dir).unwrap().flatten() {
                 let is_left = entry.metadata().is_ok_and(|file| file.uid() == self.id);

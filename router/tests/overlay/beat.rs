@@ -1,5 +1,5 @@
 //! Sends a datagram from one pod to another and back every 10 ms. A run of lost datagrams is an
-//! interruption.
+//! interruption. Tests that use it belong in a filter of `.config/nextest.toml`.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

@@ -3,15 +3,12 @@
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use hostnet::netns::NetNs;
-use lab::probe::port;
 use lab::world::World;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::cluster::{WEFT, cluster, eventually, nft, v4};
+use crate::cluster::{WEFT, cluster, eventually, nft, udp, v4};
 use crate::encrypted::{MARK, Password};
 use crate::firewalls::shell;
 use crate::outside::delete_pod;
@@ -69,13 +66,6 @@ fn end(capture: Child) -> Vec<(IpAddr, IpAddr)> {
     packets
 }
 
-fn udp(netns: &NetNs, address: Ipv4Addr, port: u16) -> UdpSocket {
-    let socket = port::udp(netns, (address, port)).unwrap();
-    let patience = Some(Duration::from_secs(10));
-    socket.set_read_timeout(patience).unwrap();
-    socket
-}
-
 /// Sends a datagram to a server and an answer back. The client may know the server by another
 /// address.
 fn exchange(client: &UdpSocket, server: &UdpSocket, known_as: Ipv4Addr) {
@@ -114,8 +104,8 @@ fn each_packet_is_captured_once_with_the_addresses_that_the_pod_sees() {
                 v4(far)
             ),
         );
-        let [own, near, away] = [pod, neighbour, far].map(|pod| udp(&pod.netns, v4(pod), PORT));
-        let node = udp(&world.nodes[0].netns, Ipv4Addr::UNSPECIFIED, 0);
+        let [own, near, away] = [pod, neighbour, far].map(|pod| udp(&pod.netns, (v4(pod), PORT)));
+        let node = udp(&world.nodes[0].netns, (Ipv4Addr::UNSPECIFIED, 0));
         let mut capture = capture(&world, &["--port", &PORT.to_string()]);
         wait_for_header(&mut capture);
 
@@ -157,7 +147,7 @@ fn tcpdump_reads_what_is_encrypted_between_nodes() {
     let [pod, far] = &world.pods[..] else {
         panic!("{} pods", world.pods.len());
     };
-    let [own, away] = [pod, far].map(|pod| udp(&pod.netns, v4(pod), PORT));
+    let [own, away] = [pod, far].map(|pod| udp(&pod.netns, (v4(pod), PORT)));
     let mut capture = capture(&world, &["--count", "2", "--host", &v4(far).to_string()]);
     let mut tcpdump = Command::new("tcpdump")
         .args(["-n", "-A", "-r", "-"])
@@ -201,7 +191,7 @@ fn killed_capture_leaves_no_rule_and_others_go_on() {
     signal(&killed, Signal::SIGKILL);
     killed.wait().unwrap();
     eventually("its rules are gone", || count() == 3);
-    let [own, server] = [pod, other].map(|pod| udp(&pod.netns, v4(pod), PORT));
+    let [own, server] = [pod, other].map(|pod| udp(&pod.netns, (v4(pod), PORT)));
     exchange(&own, &server, v4(other));
     let (client, server) = (v4(pod).into(), v4(other).into());
     assert_eq!(end(all), [(client, server), (server, client)]);
@@ -269,7 +259,7 @@ fn ipv6_packets_are_captured_too() {
     let mut capture = capture(&world, &args);
     wait_for_header(&mut capture);
     let [client, server] = [(0, pod), (1, other)]
-        .map(|(number, address)| port::udp(&world.pods[number].netns, (address, PORT)).unwrap());
+        .map(|(number, address)| udp(&world.pods[number].netns, (address, PORT)));
     client.send_to(MARK, (other, PORT)).unwrap();
     server.send_to(MARK, (pod, PORT)).unwrap();
     let output = capture.wait_with_output().unwrap();

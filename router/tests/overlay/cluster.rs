@@ -1,7 +1,7 @@
 //! Clusters for tests. They use the world of `weft lab` with unique names.
 
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -15,13 +15,13 @@ use hostnet::packet::PacketSocket;
 use lab::interrupt::Interrupt;
 use lab::layout::{Families, IFNAME, Layout};
 use lab::probe::ping::{PAYLOAD, Pinger};
+use lab::probe::port;
+pub(crate) use lab::probe::{PATIENCE, eventually};
 use lab::progress::Progress;
 use lab::world::{Pod, World, WorldOptions};
 
 /// The router under test, which also serves as the plugin.
 pub(crate) const WEFT: &str = env!("CARGO_BIN_EXE_weft");
-/// Time limit for things that take milliseconds on an idle machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A cluster with this number of nodes and pods per node. Removed when dropped.
 pub(crate) fn cluster(nodes: u16, pods: u16, router_args: &[&str]) -> World {
@@ -46,6 +46,23 @@ pub(crate) fn cluster_over(
     underlay_mtu: u16,
     args: &[&str],
 ) -> World {
+    build(&options(underlay, (nodes, pods), underlay_mtu, args))
+}
+
+/// Like [`cluster`] with one pod per node, and each router has a supervisor.
+pub(crate) fn supervised(nodes: u16, args: &[&str]) -> World {
+    build(&WorldOptions {
+        supervised: true,
+        ..options(Families::Ipv4, (nodes, 1), 1500, args)
+    })
+}
+
+fn options(
+    underlay: Families,
+    (nodes, pods): (u16, u16),
+    underlay_mtu: u16,
+    args: &[&str],
+) -> WorldOptions {
     let name = unique("wt");
     let layout = Layout {
         name,
@@ -54,16 +71,20 @@ pub(crate) fn cluster_over(
         underlay_mtu,
         underlay,
     };
-    let options = WorldOptions {
+    WorldOptions {
         layout,
         weft: PathBuf::from(WEFT),
         cni: None,
         detached: false,
+        supervised: false,
         policies: None,
         encrypted: false,
         router_args: args.iter().map(OsString::from).collect(),
-    };
-    World::build(&options, &Interrupt::default(), &mut Progress::silent())
+    }
+}
+
+fn build(options: &WorldOptions) -> World {
+    World::build(options, &Interrupt::default(), &mut Progress::silent())
         .unwrap_or_else(|error| panic!("the cluster cannot be built (are you root?): {error:#}"))
 }
 
@@ -159,13 +180,12 @@ pub(crate) fn assert_all_reach(world: &World) {
     }
 }
 
-/// Repeats a check until it succeeds. Panics after a time limit.
-pub(crate) fn eventually(what: &str, mut answer: impl FnMut() -> bool) {
-    let end = Instant::now() + PATIENCE;
-    while !answer() {
-        assert!(Instant::now() < end, "not within {PATIENCE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+/// A UDP socket in a namespace, on which a datagram is expected soon.
+pub(crate) fn udp(netns: &NetNs, address: impl Into<SocketAddr>) -> UdpSocket {
+    let socket = port::udp(netns, address).unwrap();
+    let patience = Some(Duration::from_secs(10));
+    socket.set_read_timeout(patience).unwrap();
+    socket
 }
 
 /// A packet socket on an interface of a namespace.

@@ -135,12 +135,12 @@ fn unnoticed(damages: &[(&str, &str)], number: u8) -> Vec<String> {
     unnoticed
 }
 
-/// `WEFT_TEST_SEED` repeats an order.
+/// `WEFT_TEST_SEED` chooses another order.
 #[test]
 fn i8_status_is_never_good_while_pods_are_cut_off() {
     let seed = std::env::var("WEFT_TEST_SEED").ok();
     let seed = seed.and_then(|seed| seed.parse().ok());
-    let seed: u64 = seed.unwrap_or_else(|| u64::from(std::process::id()));
+    let seed: u64 = seed.unwrap_or(1);
     let mut damages = DAMAGES;
     let mut random = seed;
     for last in (1..damages.len()).rev() {

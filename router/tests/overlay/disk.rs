@@ -1,21 +1,32 @@
-//! Tests the plugin on a full disk. It returns an error, nothing remains half-done, and everything
-//! works again when there is space.
+//! A disk that is full, damaged or hangs. New pods get an error, nothing remains half-done, and
+//! everything works again when the disk does.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
+use lab::probe::ping::Pinger;
+use lab::world::Node;
+use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+use router::state::StateFile;
 use serde_json::json;
 use wire::Mac;
 
-use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, pings, v4};
+use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, pings, switched, v4};
 use crate::cni::held;
 use crate::encrypted::Password;
+use crate::network_policy::Policies;
 use crate::runtime::PodNs;
 
 #[test]
@@ -122,6 +133,78 @@ fn pod_is_refused_until_its_record_is_saved() {
     // In one step, because the router may be writing there.
     fs::rename(&state, state.with_extension("deleted")).unwrap();
     attach(2).unwrap();
+}
+
+/// A FIFO in place of each file's draft makes all writes hang, from the router's start on.
+#[test]
+fn i5_disk_that_hangs_only_affects_new_pods() {
+    let (policies, password) = (Policies::new(), Password::new("one password of tests\n"));
+    let mut world = switched(2, 1, &[policies.args(), password.args()].concat());
+    let state = world.nodes[0].layout.state_dir.clone();
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    for file in StateFile::ALL {
+        mkfifo(&file.draft(&state), Mode::S_IRWXU).unwrap();
+        // Otherwise the start has no reason to write it.
+        if !matches!(file, StateFile::Identity | StateFile::Attachments) {
+            let _ = fs::remove_file(file.path(&state));
+        }
+    }
+    world.start_router_again(0, &[]).unwrap();
+    let node = &world.nodes[0];
+    let reaches = || pings(&world.pods[1].netns, v4(&world.pods[0]), 56);
+    eventually("the router is back", || node.status().is_ok() && reaches());
+    let trouble = || {
+        let mut conditions = node.status().unwrap().conditions.into_iter();
+        conditions.find(|one| one.name == "state_full")
+    };
+
+    let config = json!({"type": "weft-cni", "socket": node.layout.socket});
+    let pod = PodNs::new();
+    thread::scope(|scope| {
+        let added = scope.spawn(|| pod.call(&node.netns, "ADD", &config, None));
+        while !added.is_finished() {
+            assert!(answers(node, "/healthz") && answers(node, "/metrics") && reaches());
+            thread::sleep(Duration::from_millis(100));
+        }
+        let refused = added.join().unwrap();
+        refused.expect_error(102, "cannot save the pod's record");
+        refused.expect_error(102, "the disk does not answer");
+    });
+    eventually("the disk is reported", || {
+        trouble().is_some_and(|found| found.message.contains("attachments.json, policies.json"))
+    });
+    policies.apply("closed", "{podSelector: {}}");
+    eventually("a policy is enforced", || {
+        let mut pinger = Pinger::open(&world.pods[1].netns, 78).unwrap();
+        let limit = Duration::from_millis(500);
+        matches!(pinger.ping(v4(&world.pods[0]), 56, limit), Ok(None))
+    });
+    policies.delete("closed");
+    eventually("the next change is enforced", reaches);
+
+    let mut options = OpenOptions::new();
+    options.read(true).custom_flags(OFlag::O_NONBLOCK.bits());
+    let _readers = StateFile::ALL.map(|file| options.open(file.draft(&state)).unwrap());
+    eventually("the trouble ends", || trouble().is_none());
+    pod.call(&node.netns, "ADD", &config, None).expect_json();
+    assert!(StateFile::Keys.path(&state).is_file());
+    pod.call(&node.netns, "DEL", &config, None).expect_ok();
+}
+
+/// Whether the router's metrics port returns 200 for this path.
+fn answers(node: &Node, path: &str) -> bool {
+    let ask = || -> std::io::Result<String> {
+        let mut stream = TcpStream::connect("127.0.0.1:6782")?;
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n\r\n"
+        )?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer)?;
+        Ok(answer)
+    };
+    let answer = node.netns.run(ask).unwrap().unwrap();
+    answer.starts_with("HTTP/1.1 200 ")
 }
 
 /// What is wrong with the disk when the router starts.
@@ -309,8 +392,6 @@ impl SmallDisk {
     }
 
     fn free(&self) {
-        // A file that is only removed keeps its space while a starting program has it open.
-        fs::write(self.ballast(), "").unwrap();
         fs::remove_file(self.ballast()).unwrap();
     }
 }

@@ -1,5 +1,6 @@
 //! Pods with both families: their paths, difficult hosts, and the change from one family to two.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,7 @@ use crate::cluster::{
 use crate::encrypted::Password;
 use crate::families::{machine, seen_as};
 use crate::firewalls::shell;
+use crate::multicast::wait_for_groups;
 use crate::network_policy::{Policies, connect, echo};
 use crate::runtime::{Call, PodNs};
 use crate::weft_test;
@@ -116,8 +118,8 @@ fn assert_carries(world: &World, mtu: usize) {
 
 fn all_paths_carry_both_families(underlay: Families, best: [Option<NextHop>; 2], mtu: usize) {
     for (path, hops) in [
-        ("auto", best),
-        ("vxlan", [VXLAN; 2]),
+        ("direct", best),
+        ("auto", [VXLAN; 2]),
         ("userspace", [None; 2]),
     ] {
         let args = [DUAL, ["--datapath", path]].concat();
@@ -164,9 +166,8 @@ fn underlay_with_an_mtu_of_1280() {
         (Families::Ipv4, ["--datapath", "vxlan"]),
     ] {
         let world = cluster_over(underlay, (2, 1), 1280, &[DUAL, args].concat());
-        if args[1] == "vxlan" {
-            settle(&world, [VXLAN; 2]);
-        }
+        // Only the router can split frames for a narrow link.
+        settle(&world, [None; 2]);
         assert_carries(&world, 1280);
         let tested = weft_test::run(&world.nodes[0], &[]);
         assert!(tested.status.success(), "{args:?}: {tested:?}");
@@ -233,7 +234,7 @@ fn ipv6_may_be_disabled_on_the_node_and_in_the_pod() {
         NewPod::attach_as(ns, &world, node)
     });
     assert_eq!(two.addresses().len(), 2);
-    settle(&world, [DIRECT, VXLAN]);
+    settle(&world, [VXLAN; 2]);
     assert!(one.reaches(two.addresses()));
     // The machine's settings are loaded again.
     shell(&world.nodes[0].netns, disable, "");
@@ -243,11 +244,23 @@ fn ipv6_may_be_disabled_on_the_node_and_in_the_pod() {
     assert!(one.reaches(two.addresses()));
 }
 
+/// The address of a gratuitous ARP request or of a neighbour advertisement.
+fn announced(frame: &[u8]) -> Option<IpAddr> {
+    match frame[12..14] {
+        [0x08, 0x06] if frame[28..32] == frame[38..42] => {
+            <[u8; 4]>::try_from(&frame[28..32]).ok().map(Into::into)
+        }
+        [0x86, 0xdd] if (frame[20], frame[54]) == (58, 136) => {
+            <[u8; 16]>::try_from(&frame[62..78]).ok().map(Into::into)
+        }
+        _ => None,
+    }
+}
+
 #[test]
-fn a_start_floods_three_frames_and_discovery_none() {
+fn a_start_floods_only_announcements_and_discovery_nothing() {
     let world = cluster(3, 1, &[&DUAL[..], &["--datapath", "userspace"]].concat());
-    // Until a node knows the groups of its pods, it gets their reports.
-    std::thread::sleep(Duration::from_secs(12));
+    wait_for_groups(&world.pods);
     let mut bystander = packets(&world.pods[2].netns, IFNAME);
     let pod = NewPod::attach(&world, 0);
     let mac: Mac = serde_json::from_value(pod.result["interfaces"][1]["mac"].clone()).unwrap();
@@ -261,7 +274,13 @@ fn a_start_floods_three_frames_and_discovery_none() {
         frames
     };
     let frames = flooded(5);
-    assert!((2..=3).contains(&frames.len()), "{frames:02x?}");
+    let announced = frames.iter().map(|frame| announced(frame));
+    let announced: Option<BTreeSet<_>> = announced.collect();
+    let mut announced = announced.unwrap_or_else(|| panic!("{frames:02x?}"));
+    announced.remove(&mac.ipv6_link_local().into());
+    assert_eq!(Vec::from_iter(announced), pod.addresses());
+    // The kernel announces the addresses again if it notices the interface's carrier late.
+    assert!(frames.len() <= 3 * 3, "{frames:02x?}");
 
     // The other pod's link-local address is found by its MAC address, which is known by then.
     let other = &world.pods[1];
@@ -319,7 +338,7 @@ fn a_running_cluster_becomes_dual_and_returns() {
     assert!(old.iter().all(|pod| first.reaches(pod.addresses())));
     restart(&mut world, 1, &DUAL);
     let second = NewPod::attach(&world, 1);
-    settle(&world, [DIRECT; 2]);
+    settle(&world, [VXLAN; 2]);
     assert!(first.reaches(second.addresses()));
     old.iter().for_each(|pod| pod.call(&world, "CHECK"));
     // The bridge's pods keep one MTU.

@@ -91,9 +91,10 @@ pub(crate) fn capture(
             }
             frames
         });
+        let stopping = crate::hostile::StopOnDrop(&stop);
         during(world);
         std::thread::sleep(Duration::from_millis(300));
-        stop.store(true, Relaxed);
+        drop(stopping);
         capturing.join().unwrap()
     })
 }
@@ -254,7 +255,8 @@ fn no_frame_is_lost_when_keys_are_replaced() {
 #[test]
 fn frames_of_a_burst_share_datagrams_and_arrive_in_order() {
     let password = Password::new("a long password for tests\n");
-    let world = cluster(2, 1, &password.args());
+    // A change of the worker could reorder a burst.
+    let world = cluster(2, 1, &[&password.args()[..], &["--queues", "1"]].concat());
     let (from, to) = (&world.pods[0], &world.pods[1]);
     assert!(pings(&from.netns, v4(to), 56));
     let sending = packets(&from.netns, IFNAME);
@@ -501,6 +503,17 @@ fn invalid_datagrams_change_nothing() {
         // A full receive buffer may lose some, which the counters show.
         socket.send_to(bytes, target).unwrap();
     };
+    let has_grown = |before: &Status, name: &str| {
+        eventually(name, || {
+            let now = counter(&status(&world, 1), name);
+            now >= before.counters[name] + sealed.len() as u64 / 2
+        });
+    };
+    // Before the flow moves the replay window on.
+    let before = status(&world, 1);
+    sealed.iter().for_each(|datagram| send(datagram));
+    has_grown(&before, "drop_seal_replayed");
+
     let peer = |world: &World| status(world, 1).peers[0].address;
     // If a peer is silent, an undecryptable datagram causes a new handshake.
     let flow = Flow::start(&world.pods[0], &world.pods[1]);
@@ -530,14 +543,7 @@ fn invalid_datagrams_change_nothing() {
         unknown[4] ^= 0xff;
         send(&unknown);
     }
-    let grown = |name: &str| {
-        eventually(name, || {
-            let now = counter(&status(&world, 1), name);
-            now >= before.counters[name] + sealed.len() as u64 / 2
-        });
-    };
     for name in [
-        "drop_seal_replayed",
         "drop_seal_bad_tag",
         "drop_seal_unknown_epoch",
         "drop_plain_refused",
@@ -546,7 +552,7 @@ fn invalid_datagrams_change_nothing() {
         "drop_seal_no_session",
         "drop_handshake_forged",
     ] {
-        grown(name);
+        has_grown(&before, name);
     }
     flow.assert_continues("all the same");
     flow.end();

@@ -10,12 +10,12 @@ use lab::probe::port;
 use lab::world::{Pod, World};
 use nix::sys::signal::Signal;
 
-use crate::cluster::{
-    PATIENCE, Stranger, WEFT, assert_all_reach, cluster_over, eventually, nft, pings,
-};
+use crate::cluster::{PATIENCE, Stranger, assert_all_reach, cluster_over, eventually, nft, pings};
 use crate::firewalls::shell;
+use crate::kernel_path;
 use crate::network_policy::{Policies, answers, connect, echo, why};
 use crate::outside::delete_pod;
+use crate::verbs::weft;
 
 macro_rules! for_each_family {
     ($($scenario:ident),* $(,)?) => {$(
@@ -75,15 +75,9 @@ pub(crate) fn seen_as(client: &NetNs, target: (IpAddr, u16), server: &NetNs) -> 
     listener.accept().unwrap().1.ip().to_canonical()
 }
 
-/// Runs `weft` on the first node.
-pub(crate) fn weft(world: &World, args: &str) -> String {
-    let node = &world.nodes[0];
-    let socket = node.layout.socket.display();
-    shell(
-        &node.netns,
-        &format!("WEFT_SOCKET={socket} {WEFT} {args}"),
-        "",
-    )
+/// The output of `weft ps` on the first node.
+fn ps(world: &World) -> String {
+    String::from_utf8(weft(&world.nodes[0], &["ps"]).stdout).unwrap()
 }
 
 fn pods_have_their_addresses(range: &str) {
@@ -97,7 +91,7 @@ fn pods_have_their_addresses(range: &str) {
         assert!(pod.addresses().eq(expected), "{pod:?}");
     }
     assert_all_reach(&world);
-    let listed = weft(&world, "ps");
+    let listed = ps(&world);
     for own in here.addresses() {
         assert!(listed.contains(&format!(" {own}/")), "{listed}");
         let other = like(there.addresses(), own);
@@ -266,19 +260,12 @@ fn i7_pods_survive_a_killed_router(range: &str) {
 }
 
 fn removal_leaves_nothing(range: &str) {
-    let mut world = cluster(
-        range,
-        (2, 1),
-        &["--datapath", "vxlan", "--spoof-guard", "on"],
-    );
-    let look = "nft list ruleset; ip route show proto 67; ip -6 route show proto 67";
+    let mut world = cluster(range, (2, 1), &["--spoof-guard", "on"]);
+    let look = "nft list ruleset";
     let node = NetNs::open(&NetNs::path(&world.nodes[0].layout.netns)).unwrap();
-    eventually("each family has its route", || {
-        let routes = shell(&node, look, "").matches("dev weft-vx").count();
-        routes == world.pods[0].addresses().count()
-    });
+    kernel_path::settle(&world, kernel_path::VXLAN);
     let has = |address: IpAddr| {
-        let all = shell(&node, look, "") + &weft(&world, "ps");
+        let all = shell(&node, look, "") + &ps(&world);
         let mut words = all.split([' ', ',', '/', '\n']);
         words.any(|word| word == address.to_string())
     };

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
 
 use control::{AttachRequest, Client, is_of_router};
 use hostnet::Netlink;
@@ -26,7 +25,7 @@ fn attach(world: &World, node: usize, container: &str) -> String {
 
 fn wait_ready(world: &World, node: usize) {
     let node = &world.nodes[node];
-    eventually("addresses can be handed out", || {
+    eventually("addresses can be allocated", || {
         node.status().is_ok_and(|status| status.ipam.ready)
     });
 }
@@ -67,12 +66,11 @@ fn i7_deleted_state_directory_is_restored() {
         held.retain(|held| !is_of_router(&held.container_id));
         (status.node.id, status.ipam.block, status.ipam.allocations)
     };
-    // The router copies the small files every 5 s.
     let before = known(&world);
-    std::thread::sleep(Duration::from_secs(6));
-    fs::remove_dir_all(&state).unwrap();
+    // In one step, because the router may be writing there.
+    fs::rename(&state, state.with_extension("deleted")).unwrap();
     eventually("all is there again", || {
-        ["identity.key", "ipam.redb"]
+        ["identity.key", "attachments.json", "ipam.redb"]
             .iter()
             .all(|file| state.join(file).exists())
     });

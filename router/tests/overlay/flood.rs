@@ -11,6 +11,7 @@ use mesh::noise::{
     MAX_DATAGRAM, Psk, Secrets, SessionConfig, SessionInput, SessionOutput, SessionTiming, Sessions,
 };
 use nix::sys::signal::Signal;
+use router::state::StateDir;
 use router::state::identity::Identity;
 use wire::sleeve::{Header, Kind};
 
@@ -36,7 +37,7 @@ fn initiation(to: &Identity, number: u8) -> Vec<u8> {
         public,
         private,
         id,
-    } = Identity::load_or_create(dir.path()).unwrap();
+    } = Identity::load_or_create(&StateDir::new(dir.path())).unwrap();
     let config = SessionConfig {
         id,
         secrets: Secrets {
@@ -46,7 +47,7 @@ fn initiation(to: &Identity, number: u8) -> Vec<u8> {
         },
         start: 1,
         ciphers: Vec::new(),
-        aggregates: true,
+        features: true,
         allowed: None,
         seed: [number; 32],
         timing: SessionTiming::default(),
@@ -92,7 +93,7 @@ fn members_can_connect_during_a_flood_of_handshakes() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(3, 1, &password.args());
     let layout = world.nodes[0].layout.clone();
-    let target = Identity::load_or_create(&layout.state_dir).unwrap();
+    let target = Identity::load_or_create(&StateDir::new(&layout.state_dir)).unwrap();
     let messages: Vec<_> = (0..MESSAGES).map(|n| initiation(&target, n)).collect();
     let (_stranger, sockets) = sources(&world);
     world.end_router(2, Signal::SIGTERM).unwrap();
@@ -130,8 +131,9 @@ fn members_can_connect_during_a_flood_of_handshakes() {
         flow.assert_continues("in the flood");
         stop.store(true, Relaxed);
     });
-    let (sent, elapsed) = (sent.load(Relaxed), began.elapsed());
+    // The node still works off its queue, so the time includes this.
     let after = status(&world, 0);
+    let (sent, elapsed) = (sent.load(Relaxed), began.elapsed());
     let grown = |name: &str| counter(&after, name) - before.counters[name];
     let computed = grown("handshake_other_password");
     let most = LOOKED_AT * (elapsed.as_secs() + 2);

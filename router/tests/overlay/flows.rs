@@ -12,15 +12,13 @@ use lab::world::World;
 use policy::{Cluster, Labels, Node, Pod};
 use router::flows::reader::FlowReader;
 use router::flows::{Table, merge};
-use router::policies::OwnPod;
-use router::policies::enforcement::Enforcement;
+use router::inventory::{Inventory, OwnPod};
+use router::reconcile::Tasks;
 use router::rules::PodInterface;
 use router::settings::{self, Options};
-use router::status::conditions::Conditions;
 use tokio::runtime::Runtime;
 
-use crate::cluster::{PATIENCE, Stranger, cluster, eventually, v4};
-use crate::outside::nft;
+use crate::cluster::{PATIENCE, Stranger, cluster, eventually, nft, v4};
 
 const REQUEST: usize = 1000;
 const ANSWER: usize = 500;
@@ -94,7 +92,7 @@ fn real_connections_are_reported_once_with_their_bytes() {
     let mut tables = [here, there].map(|node| Table::new(&node.layout.name));
     let mut read = |secs| {
         for (table, node) in tables.iter_mut().zip(&world.nodes) {
-            let mut reading = table.read(&cluster, Duration::from_secs(secs));
+            let mut reading = table.read(&cluster, Default::default(), Duration::from_secs(secs));
             let mut nft = Nft::open_in(&node.netns).unwrap();
             nft.connections(|connection| reading.add(connection))
                 .unwrap();
@@ -174,8 +172,11 @@ fn connections_are_read_while_somebody_asks() {
     // The threads of the runtime stay in the namespace where it starts them.
     let answer = || {
         let runtime = Runtime::new().unwrap();
-        let enforcement = Enforcement::new(&settings, pods.into_iter(), Conditions::default());
-        let reader = FlowReader::new(enforcement);
+        let (reader, _entered) = (FlowReader::new("here"), runtime.enter());
+        let mut tasks = Tasks::new(Default::default(), Default::default());
+        let tables = ("other", tokio::sync::watch::channel(()).1);
+        let inventory = Inventory::new(&settings, pods.into_iter());
+        reader.read(&mut tasks, tables, inventory, |_| None);
         let query = FlowQuery {
             port: Some(7001),
             ..FlowQuery::default()

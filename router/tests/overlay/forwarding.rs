@@ -25,8 +25,6 @@ use crate::cluster::{Stranger, WEFT, cluster, counter, eventually, nft, packets,
 use crate::firewalls::shell;
 use crate::outside::delete_pod;
 
-/// The router notices a new name of an interface within this time.
-const RENAMED: Duration = Duration::from_secs(2);
 const V4: &str = "net/ipv4/ip_forward";
 const V6: &str = "net/ipv6/conf/all/forwarding";
 
@@ -67,6 +65,27 @@ fn forwarding_is_restored_with_the_default_route() {
     shell(node, "ip link add late type veth", "");
     let late = sysctl::interface(sysctl::Family::V6, "late", "accept_ra");
     assert!(is(node, &late, "2"));
+
+    // The host's settings are applied again. weft leaves alone what it has not made a router.
+    shell(node, "ip link add own type veth peer name off", "");
+    let of = |name, setting| sysctl::interface(sysctl::Family::V6, name, setting);
+    let untouched = [("own", "1"), ("off", "0")].map(|(name, forwarding)| {
+        set(node, &of(name, "forwarding"), forwarding);
+        of(name, "accept_ra")
+    });
+    let restored = [&accept_ra, &late, &future];
+    for setting in untouched.iter().chain(restored) {
+        set(node, setting, "1");
+    }
+    eventually("advertisements are accepted again", || {
+        restored.iter().all(|setting| is(node, setting, "2"))
+    });
+    assert!(untouched.iter().all(|setting| is(node, setting, "1")));
+    shell(node, "ip -6 route flush default", "");
+    packets(&gateway.netns, IFNAME)
+        .send(&advertisement())
+        .unwrap();
+    eventually("the default route is learned again", has_default);
 
     delete_pod(&world, 0);
     world.end_router(0, Signal::SIGTERM).unwrap();
@@ -114,6 +133,7 @@ fn disabled_forwarding_is_reported() {
         weft,
         cni: Some(WEFT.into()),
         detached: false,
+        supervised: false,
         policies: None,
         encrypted: false,
         router_args: Vec::<OsString>::new(),
@@ -177,20 +197,20 @@ fn node_forwards_for_pods_only() {
             .add_route(&Route::default_via(gateway.into(), eth0))
             .unwrap();
     }
+    let dropped = |world: &World| {
+        let status = world.nodes[0].status().unwrap();
+        counter(&status, "drop_stranger_forwarded")
+    };
     let forwards_for_pods = |world: &World| {
         eventually("pods reach both networks", || {
             let reaches = |to| pings(&world.pods[0].netns, to, 56);
             reaches(left.address) && reaches(right)
         });
-        let dropped = || {
-            let status = world.nodes[0].status().unwrap();
-            counter(&status, "drop_stranger_forwarded")
-        };
-        let before = dropped();
+        let before = dropped(world);
         let mut stranger = Pinger::open(&left.netns, 78).unwrap();
         let answer = stranger.ping(right, 56, Duration::from_millis(100));
         assert!(!matches!(answer, Ok(Some(_))), "strangers are forwarded");
-        assert!(dropped() > before);
+        assert!(dropped(world) > before);
         // Docker looks at it.
         assert!(is(&node, V4, "0"));
     };
@@ -207,7 +227,13 @@ fn node_forwards_for_pods_only() {
         netlink.set_down(index).unwrap();
         netlink.rename(index, names[1]).unwrap();
         netlink.set_up(index).unwrap();
-        std::thread::sleep(RENAMED);
+        let before = dropped(&world);
+        let mut stranger = Pinger::open(&left.netns, 79).unwrap();
+        eventually("the rules have the new name", || {
+            // Until then, it may be answered.
+            let _ = stranger.ping(right, 56, Duration::from_millis(100));
+            dropped(&world) > before
+        });
         forwards_for_pods(&world);
     }
     world.end_router(0, Signal::SIGKILL).unwrap();

@@ -10,7 +10,7 @@ use lab::world::World;
 use mesh::noise::{Channel, Fingerprint, RecordOpener, RecordSealer, Secrets, Side};
 use mesh::{Config, ConnId, EncodedEntry, Entry, Hello, Input, Mesh, Output, Signer};
 use nix::sys::signal::Signal;
-use router::state::password;
+use router::password;
 use wire::{PeerId, Vni};
 
 use crate::cluster::{Stranger, assert_all_reach, cluster, counter, eventually};

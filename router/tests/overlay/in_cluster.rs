@@ -16,7 +16,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::runtime::{EnterGuard, Runtime};
 
-use crate::apiserver::ApiServer;
+use crate::apiserver::{ApiServer, Fault};
 use crate::cluster::{PATIENCE, Stranger, WEFT, cluster, eventually, pings};
 use crate::runtime::{Call, PodNs};
 
@@ -386,6 +386,36 @@ fn policies_of_the_cluster_apply() {
     let (other, other_address) = start(&member, "open", "other");
     assert!(reaches(&client, address), "{}", member.log());
     assert!(!reaches(&other, address), "a pod of another namespace");
+    let service = json!({
+        "metadata": {"name": "front", "namespace": "shop"},
+        "spec": {"clusterIP": "10.96.0.9", "selector": {"role": "server"}, "ports": [{"port": 8080, "targetPort": "web"}]},
+    });
+    server.set("services", service);
+    for to in ["shop/front", "10.96.0.9", "role=server"] {
+        let question = control::PolicyQuestion {
+            from: "open/other".to_owned(),
+            to: to.to_owned(),
+            port: if to.contains('=') { "80" } else { "8080" }.to_owned(),
+        };
+        eventually(&format!("{to} stands for the server"), || {
+            let answer = member.client().why(&question);
+            answer.is_ok_and(|answer| {
+                let control::JudgedConnection { server, port, .. } = answer.connection;
+                (server.address, &port[..], answer.allowed) == (address.into(), "TCP 80", false)
+            })
+        });
+    }
+    // As kube-proxy does without endpoints.
+    let reject = "table ip proxy { chain none {
+        type filter hook prerouting priority 0; ip daddr 10.96.0.9 reject
+    }; }";
+    crate::cluster::nft(&member.machine.netns, reject);
+    eventually("the Service is named", || {
+        assert!(!reaches(&client, [10, 96, 0, 9].into()));
+        let survey = member.client().survey(&Default::default()).unwrap();
+        let mut failures = survey.reports[0].failures.iter().flatten();
+        failures.any(|flow| flow.to.name == "front.shop.svc")
+    });
     // A changed label counts at once.
     describe("shop", "client", "stranger");
     eventually("the client is cut off", || !reaches(&client, address));
@@ -476,8 +506,8 @@ fn router_with_invalid_settings_uses_the_last_ones() {
         }
     };
     network_is("False", &|| member.log());
-    // An earlier release has not kept its settings.
-    std::fs::remove_file(member.dir.path().join("state/settings.toml")).unwrap();
+    // The copy of the last settings is unusable.
+    std::fs::write(member.dir.path().join("state/settings.toml"), "[").unwrap();
     std::fs::write(&settings, "mtu = 70000").unwrap();
     member.restart(kubeconfig);
     network_is("True", &|| member.log());
@@ -546,4 +576,49 @@ fn node_address_inside_the_range_is_reported() {
             .iter()
             .any(|told| told.name == "range_in_use" && told.message.contains("10.40.1.9"))
     });
+}
+
+#[test]
+fn admin_network_policies_are_named_if_they_can_be_read() {
+    const KINDS: [&str; 2] = ["adminnetworkpolicies", "baselineadminnetworkpolicies"];
+    let kube = Kubernetes::start();
+    let (server, kubeconfig) = (&kube.server, &kube.kubeconfig);
+    let machine = Stranger::join(&kube.world, 111);
+    server.set_node("n1", "uid-n1", &machine.address.to_string());
+    let create = |kind, name: &str| server.set(kind, json!({"metadata": {"name": name}}));
+    let messages = |member: &Member| {
+        let conditions = member.status().into_iter().flat_map(|all| all.conditions);
+        let conditions = conditions.filter(|one| one.name.starts_with("polic"));
+        conditions.map(|one| one.message).collect::<Vec<_>>()
+    };
+    create(KINDS[0], "tenants");
+    create(KINDS[1], "default");
+
+    // An older ClusterRole, and a cluster without the CustomResourceDefinition.
+    server.fail(KINDS[0], Fault::Status(403));
+    server.fail(KINDS[1], Fault::Status(404));
+    let mut member = Member::start("n1", machine, kubeconfig);
+    eventually("the router is ready and has asked", || {
+        member.conflist().is_file() && KINDS.iter().all(|kind| server.requests(kind) > 0)
+    });
+    assert_eq!(messages(&member), [""; 0]);
+    let log = member.log().to_lowercase();
+    assert!(!log.contains("adminnetworkpolic"), "{log}");
+
+    member.restart(kubeconfig);
+    eventually("both kinds are named", || {
+        matches!(&messages(&member)[..], [admin, baseline]
+            if admin.contains("AdminNetworkPolicy tenants: ")
+                && baseline.contains("BaselineAdminNetworkPolicy default: "))
+    });
+    server.delete(KINDS[1], "default");
+    let names: Vec<_> = (0..7).map(|number| format!("p{number}")).collect();
+    names.iter().for_each(|name| create(KINDS[0], name));
+    eventually(
+        "the condition follows",
+        || matches!(&messages(&member)[..], [admin] if admin.contains("p3, p4 and 3 more")),
+    );
+    names.iter().for_each(|name| server.delete(KINDS[0], name));
+    server.delete(KINDS[0], "tenants");
+    eventually("the condition ends", || messages(&member).is_empty());
 }

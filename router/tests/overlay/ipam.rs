@@ -80,7 +80,7 @@ fn pods_start_while_a_node_is_absent() {
         }
         world.start_router_again(other, &[]).unwrap();
         let client = Client::new(&world.nodes[other].layout.socket, PATIENCE);
-        eventually("addresses can be handed out", || {
+        eventually("addresses can be allocated", || {
             client.status().is_ok_and(|status| status.ipam.ready)
         });
         let request = control::AttachRequest {

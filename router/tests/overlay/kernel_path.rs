@@ -1,31 +1,31 @@
-//! Packets between pods of different nodes that the kernel forwards without the router.
+//! Frames between pods of different nodes that the kernel switches without the router.
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use control::{KernelPathStatus, NextHop};
-use hostnet::netlink::Netlink;
-use lab::layout::IFNAME;
-use lab::probe::port;
+use lab::layout::{Families, IFNAME};
 use lab::world::World;
 use nix::sys::signal::Signal;
-use wire::Mac;
+use wire::{Mac, Vni, ethernet, vxlan};
 
 use crate::beat::Beat;
 use crate::cluster::{
-    Stranger, assert_all_reach, cluster, counter, eventually, nft, packets, pings, v4,
+    PATIENCE, Stranger, assert_all_reach, cluster, cluster_over, counter, eventually, nft, packets,
+    pings, receive, v4,
 };
 use crate::encrypted::{MARK, Password, capture, holding, status};
 use crate::firewalls::shell;
 use crate::flow::Flow;
+use crate::verbs::try_weft;
 
-const DIRECT: Option<NextHop> = Some(NextHop::Direct);
-const VXLAN: Option<NextHop> = Some(NextHop::Vxlan);
-/// Weft's routes on a node.
-const ROUTES: &str = "ip route show proto 67";
+pub(crate) const VXLAN: Option<NextHop> = Some(NextHop::Vxlan);
+/// An ethertype for experiments (IEEE 802 §9.2) that weft does not use.
+const EXPERIMENT: u16 = 0x88b7;
+const FDB: &str = "bridge fdb show dev weft-vx";
 
 /// The path from one node to another.
-fn path(world: &World, from: usize, to: usize) -> Option<KernelPathStatus> {
+pub(crate) fn path(world: &World, from: usize, to: usize) -> Option<KernelPathStatus> {
     let status = world.nodes[from].status().ok()?;
     let name = &world.nodes[to].layout.name;
     let peer = status.peers.into_iter().find(|peer| peer.name == *name)?;
@@ -33,7 +33,7 @@ fn path(world: &World, from: usize, to: usize) -> Option<KernelPathStatus> {
 }
 
 /// Waits until pods' packets between the first two nodes take this next hop.
-fn settle(world: &World, hop: Option<NextHop>) {
+pub(crate) fn settle(world: &World, hop: Option<NextHop>) {
     let uses = |from, to| path(world, from, to).is_some_and(|path| path.next_hop == hop);
     eventually(&format!("the next hop is {hop:?}"), || {
         uses(0, 1) && uses(1, 0)
@@ -41,7 +41,7 @@ fn settle(world: &World, hop: Option<NextHop>) {
 }
 
 /// Sends datagrams with a mark from the first pod to the last.
-fn send_marks(world: &World) {
+pub(crate) fn send_marks(world: &World) {
     let (from, to) = (&world.pods[0], world.pods.last().unwrap());
     let socket = from.netns.run(|| UdpSocket::bind((v4(from), 0)));
     let socket = socket.unwrap().unwrap();
@@ -52,7 +52,7 @@ fn send_marks(world: &World) {
 }
 
 /// The UDP ports of captured packets with the mark.
-fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
+pub(crate) fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
     let marked = frames
         .iter()
         .filter(|frame| holding(&[(*frame).clone()], MARK) > 0);
@@ -64,86 +64,108 @@ fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
     carriers
 }
 
+fn reason(world: &World, from: usize, to: usize) -> String {
+    let reason = path(world, from, to).and_then(|path| path.reason);
+    reason.unwrap_or_default()
+}
+
+/// A frame that is no IP packet.
+fn frame(to: Mac, from: Mac, number: u8) -> Vec<u8> {
+    [&ethernet::header(to, from, EXPERIMENT)[..], &[number; 46]].concat()
+}
+
+fn is_experiment(frame: &[u8]) -> bool {
+    frame.get(12..14) == Some(&EXPERIMENT.to_be_bytes())
+}
+
+/// Asserts that each other pod gets each of the first pod's floods once (I3).
+#[track_caller]
+fn assert_floods_once(world: &World, receivers: &[usize], destinations: &[Mac]) {
+    let (from, sender) = (world.pods[0].mac, packets(&world.pods[0].netns, IFNAME));
+    let open = |pod: &usize| packets(&world.pods[*pod].netns, IFNAME);
+    let mut sockets: Vec<_> = receivers.iter().map(open).collect();
+    for (number, to) in (0..6).zip(destinations.iter().cycle()) {
+        sender.send(&frame(*to, from, number)).unwrap();
+        for socket in &mut sockets {
+            let arrived = receive(socket, PATIENCE, is_experiment);
+            assert_eq!(arrived, Some(frame(*to, from, number)));
+        }
+        // Long enough for the rules to forget the last flood.
+        let late = receive(&mut sockets[0], Duration::from_millis(100), is_experiment);
+        assert_eq!(late, None);
+    }
+}
+
+const GROUPS: [Mac; 2] = [Mac::BROADCAST, Mac([3, 0, 0, 0, 0, 7])];
+const FLOODED: [Mac; 3] = [GROUPS[0], GROUPS[1], Mac([2, 0, 0, 0, 0, 7])];
+
 #[test]
-fn packets_go_directly_and_the_router_sees_none() {
-    let mut world = cluster(2, 2, &[]);
-    settle(&world, DIRECT);
+fn the_kernel_switches_any_unicast_frame_and_the_router_sees_none() {
+    let mut world = cluster(2, 1, &[]);
+    settle(&world, VXLAN);
     assert_all_reach(&world);
     let before = status(&world, 0);
-    let mut tap = packets(&world.nodes[0].netns, "weft-tap");
-    let frames = capture(&mut world, 0, |world| send_marks(world));
-    // The datagram itself, to its own port.
-    assert_eq!(carriers(&frames), [9]);
-    let marked = |frame: &[u8]| holding(&[frame.to_vec()], MARK) > 0;
-    while let Some(packet) = tap.recv(Duration::ZERO).unwrap() {
-        assert!(!marked(packet.bytes), "the router saw a packet");
-    }
-    // The traffic of a link is that of all its paths (I8).
-    let sent = |status: &control::Status| status.peers[0].tx_frames;
-    eventually("the packets are counted", || {
-        sent(&status(&world, 0)) >= sent(&before) + 20
-    });
-}
-
-#[test]
-fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
-    let mut world = cluster(2, 2, &[]);
-    settle(&world, DIRECT);
-    let flow = Flow::start(&world.pods[0], &world.pods[2]);
-    for node in &world.nodes {
-        nft(
-            &node.netns,
-            "table netdev filter { chain in {
-                type filter hook ingress device eth0 priority 0
-                ip saddr 10.32.0.0/12 drop
-            }; }",
-        );
-    }
-    settle(&world, VXLAN);
-    flow.assert_continues("by VXLAN");
-    let reason = path(&world, 0, 1).unwrap().reason.unwrap();
-    assert!(reason.contains("the network may filter them"), "{reason}");
+    let mut taps = [0, 1].map(|node| packets(&world.nodes[node].netns, "weft-tap"));
     let frames = capture(&mut world, 0, |world| send_marks(world));
     assert_eq!(carriers(&frames), [6786]);
-    assert_all_reach(&world);
-    // Nodes reach pods, too, whatever address they have.
-    for pod in &world.pods {
-        assert!(pings(&world.nodes[0].netns, v4(pod), 1400));
+    let [from, to] = [0, 1].map(|pod| &world.pods[pod]);
+    let (mut socket, sent) = (packets(&to.netns, IFNAME), frame(to.mac, from.mac, 1));
+    packets(&from.netns, IFNAME).send(&sent).unwrap();
+    assert_eq!(receive(&mut socket, PATIENCE, is_experiment), Some(sent));
+    for tap in &mut taps {
+        while let Some(packet) = tap.recv(Duration::ZERO).unwrap() {
+            let is_marked = holding(&[packet.bytes.to_vec()], MARK) > 0;
+            assert!(!is_marked && !is_experiment(packet.bytes));
+        }
     }
-    // Also while no router runs, and with the next ones.
-    let beat = Beat::start(&world.pods[0], &world.pods[2]);
-    restart(&mut world);
-    let lost = beat.end();
-    assert!(
-        lost < Duration::from_millis(200),
-        "interrupted for {lost:?}"
-    );
-    settle(&world, VXLAN);
-    flow.assert_continues("after a restart");
-    flow.end();
-}
-
-/// Kills both routers, and starts them again.
-fn restart(world: &mut World) {
-    for node in [0, 1] {
-        world.end_router(node, Signal::SIGKILL).unwrap();
-    }
-    std::thread::sleep(Duration::from_secs(2));
-    for node in [0, 1] {
-        world.start_router_again(node, &[]).unwrap();
-    }
-    eventually("the routers answer", || {
-        world
-            .nodes
-            .iter()
-            .all(|node| node.status().is_ok_and(|status| status.ipam.ready))
+    // The traffic of a link is that of all its paths, and status knows the kernel's addresses (I8).
+    let sent = |status: &control::Status| status.peers[0].tx_frames;
+    eventually("the frames are counted", || {
+        sent(&status(&world, 0)) >= sent(&before) + 20
     });
+    let mut macs = status(&world, 0).macs.into_iter();
+    let learned = macs.find(|entry| entry.mac == to.mac).unwrap();
+    assert_eq!(learned.port, world.nodes[1].layout.name);
 }
 
 #[test]
-fn i7_nobody_notices_that_routers_restart() {
-    let mut world = cluster(2, 3, &[]);
-    settle(&world, DIRECT);
+fn i3_floods_arrive_once_with_and_without_routers() {
+    let mut world = cluster(3, 1, &[]);
+    world.end_router(2, Signal::SIGTERM).unwrap();
+    world
+        .start_router_again(2, &["--datapath", "userspace"])
+        .unwrap();
+    settle(&world, VXLAN);
+    for (from, to, expected) in [
+        (0, 2, "has --datapath userspace"),
+        (2, 0, "--datapath is userspace"),
+    ] {
+        eventually(expected, || reason(&world, from, to).contains(expected));
+    }
+    assert_all_reach(&world);
+    assert_floods_once(&world, &[1, 2], &FLOODED);
+    for (signal, flooded) in [(Signal::SIGKILL, &GROUPS[..]), (Signal::SIGTERM, &FLOODED)] {
+        world.end_router(0, signal).unwrap();
+        eventually("the kernel floods", || {
+            shell(&world.pods[0].netns, "ip neigh flush all", "");
+            pings(&world.pods[0].netns, v4(&world.pods[1]), 56)
+        });
+        assert_floods_once(&world, &[1], flooded);
+        world.start_router_again(0, &[]).unwrap();
+        settle(&world, VXLAN);
+        assert_all_reach(&world);
+        assert_floods_once(&world, &[1, 2], &FLOODED);
+    }
+}
+
+fn nobody_notices_that_routers_restart(underlay: Families, args: &[&str]) {
+    let mut world = cluster_over(
+        underlay,
+        (2, 3),
+        1500,
+        &[args, &["--range", "dual"]].concat(),
+    );
+    settle(&world, VXLAN);
     let flow = Flow::start(&world.pods[0], &world.pods[3]);
     let beat = Beat::start(&world.pods[1], &world.pods[4]);
     for node in [0, 1] {
@@ -151,62 +173,287 @@ fn i7_nobody_notices_that_routers_restart() {
     }
     // These have never talked to each other.
     let (from, to) = (&world.pods[2], &world.pods[5]);
-    let listener = to
-        .netns
-        .run(|| TcpListener::bind((v4(to), 0)))
-        .unwrap()
-        .unwrap();
-    let target = listener.local_addr().unwrap();
-    let connect = || TcpStream::connect_timeout(&target, Duration::from_secs(5));
-    from.netns
-        .run(connect)
-        .unwrap()
-        .expect("a new connection without a router");
+    for address in to.addresses() {
+        let listener = to.netns.run(|| TcpListener::bind((address, 0)));
+        let listener = listener.unwrap().unwrap();
+        let connect = || TcpStream::connect_timeout(&listener.local_addr()?, PATIENCE);
+        let connected = from.netns.run(connect).unwrap();
+        connected.expect("a new connection without a router");
+    }
     flow.assert_continues("without routers");
     for node in [0, 1] {
         world.start_router_again(node, &[]).unwrap();
     }
-    settle(&world, DIRECT);
+    settle(&world, VXLAN);
     for node in [0, 1] {
         // As an update does.
         world.end_router(node, Signal::SIGTERM).unwrap();
         world.start_router_again(node, &[]).unwrap();
+        settle(&world, VXLAN);
     }
-    settle(&world, DIRECT);
+    // A router that gets no CPU.
+    world.signal_router(1, Signal::SIGSTOP).unwrap();
+    eventually("the link is down", || {
+        !status(&world, 0).peers[0].state.is_open()
+    });
+    assert_eq!(path(&world, 0, 1).unwrap().next_hop, VXLAN);
+    world.signal_router(1, Signal::SIGCONT).unwrap();
+    eventually("the link is up", || {
+        status(&world, 0).peers[0].state.is_open()
+    });
     let lost = beat.end();
     assert!(
-        lost < Duration::from_millis(200),
+        lost < Duration::from_millis(100),
         "interrupted for {lost:?}"
     );
     flow.end();
 }
 
 #[test]
-fn a_deleted_route_loses_nothing_and_returns() {
+fn i7_nobody_notices_that_routers_restart() {
+    nobody_notices_that_routers_restart(Families::Ipv4, &[]);
+}
+
+#[test]
+fn i7_nobody_notices_a_restart_with_a_password_over_ipv6() {
+    let password = Password::new("a long password for tests\n");
+    let args = [&password.args()[..], &["--encryption", "off"]].concat();
+    nobody_notices_that_routers_restart(Families::Ipv6, &args);
+}
+
+#[test]
+fn the_router_carries_frames_while_the_devices_port_is_closed() {
     let world = cluster(2, 1, &[]);
-    settle(&world, DIRECT);
+    settle(&world, VXLAN);
+    let flow = Flow::start(&world.pods[0], &world.pods[1]);
+    let closed = "chain own { type filter hook input priority 0; udp dport 6786 drop; }";
+    nft(
+        &world.nodes[1].netns,
+        &format!("table inet own {{ {closed}; }}"),
+    );
+    settle(&world, None);
+    flow.assert_continues("by the router");
+    assert!(reason(&world, 0, 1).contains("UDP 6786"));
+    assert_floods_once(&world, &[1], &FLOODED);
     let beat = Beat::start(&world.pods[0], &world.pods[1]);
-    let node = &world.nodes[0].netns;
-    for _ in 0..3 {
-        shell(node, "ip route flush proto 67", "");
-        eventually("the route is back", || !shell(node, ROUTES, "").is_empty());
-    }
+    nft(&world.nodes[1].netns, "delete table inet own");
+    settle(&world, VXLAN);
     let lost = beat.end();
     assert!(
-        lost < Duration::from_millis(200),
+        lost < Duration::from_millis(100),
         "interrupted for {lost:?}"
     );
-    // All routes of an interface go when it goes down.
-    shell(node, "ip link set eth0 down && ip link set eth0 up", "");
-    settle(&world, DIRECT);
+    flow.end();
+}
+
+#[test]
+fn the_status_names_a_port_that_is_in_use() {
+    let mut world = cluster(2, 1, &[]);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    shell(&world.nodes[0].netns, "ip link delete weft-vx", "");
+    let other = world.nodes[0].netns.run(|| UdpSocket::bind("0.0.0.0:6786"));
+    let other = other.unwrap().unwrap();
+    world.start_router_again(0, &[]).unwrap();
+    let is_named = || {
+        let reason = path(&world, 0, 1).and_then(|path| path.reason);
+        reason.is_some_and(|reason| reason.contains("may use UDP port 6786"))
+    };
+    eventually("the reason names the port", is_named);
+    for _ in 0..30 {
+        assert!(is_named());
+        assert_all_reach(&world);
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    drop(other);
+    settle(&world, VXLAN);
+}
+
+/// As on a host that sends marked packets to a VPN.
+#[test]
+fn the_mark_of_a_packet_does_not_route_the_outer_one() {
+    let world = cluster(2, 1, &[]);
+    settle(&world, VXLAN);
+    let node = &world.nodes[0].netns;
+    let marking = "sysctl -qe net.bridge.bridge-nf-call-iptables=1
+        ip rule add fwmark 7 ipproto udp dport 6786 prohibit
+        nft 'table ip own { chain own { type filter hook postrouting priority 200
+            oifname weft meta mark set 7; }; }'";
+    shell(node, marking, "");
+    for from in [&world.pods[0].netns, node] {
+        assert!(pings(from, v4(&world.pods[1]), 56));
+    }
+    assert_eq!(path(&world, 0, 1).unwrap().next_hop, VXLAN);
+}
+
+/// The probes do not cross the bridge.
+#[test]
+fn a_firewall_on_the_bridge_that_knows_only_the_tap_ends_the_path() {
+    let world = cluster(2, 1, &[]);
+    settle(&world, VXLAN);
+    let rules = "type filter hook forward priority 0; policy drop
+        iifname \"weft-tap\" accept; iifname \"vw*\" accept";
+    let node = &world.nodes[0].netns;
+    nft(
+        node,
+        &format!("table bridge own {{ chain own {{ {rules}; }}; }}"),
+    );
+    settle(&world, None);
     assert_all_reach(&world);
+    let reason = reason(&world, 0, 1);
+    shell(node, reason.split_once("run: ").expect(&reason).1, "");
+    settle(&world, VXLAN);
+    assert_all_reach(&world);
+}
+
+#[test]
+fn a_damaged_device_is_repaired() {
+    let world = cluster(2, 1, &[]);
+    let node = &world.nodes[0].netns;
+    let describe = "ip -d link show weft-vx 2>&1 | grep -oE '(isolated|flood|learning) (on|off)|mtu [0-9]+|,UP|NOARP|nolearning'
+        ip -br address show weft-vx 2>&1 | grep -o '169.*'; bridge fdb show dev weft-vx 2>&1 | grep -c 'dst.*permanent'; true";
+    settle(&world, VXLAN);
+    let intact = shell(node, describe, "");
+    for damage in [
+        "ip link delete weft-vx",
+        "ip link set weft-vx down",
+        "ip link set weft-vx nomaster",
+        "ip link set weft-vx down && ip link set weft-vx name other",
+        "ip link set weft-vx mtu 1300",
+        "ip link set weft-vx arp off",
+        "ip link set weft-vx type vxlan nolearning",
+        "ip address flush dev weft-vx",
+        "bridge link set dev weft-vx isolated off flood on mcast_flood off learning off",
+        "bridge fdb delete 00:00:00:00:00:00 dev weft-vx self",
+    ] {
+        shell(node, damage, "");
+        eventually(damage, || shell(node, describe, "") == intact);
+        settle(&world, VXLAN);
+        assert_all_reach(&world);
+        assert_floods_once(&world, &[1], &FLOODED);
+    }
+}
+
+/// The router has last seen the address on its own node.
+#[test]
+fn an_address_that_has_moved_is_reached_after_the_bridge_forgets_it() {
+    let world = cluster(2, 2, &[]);
+    settle(&world, VXLAN);
+    let (moving, client) = (Mac([2, 0, 0, 0, 0, 9]), &world.pods[0]);
+    let mut sockets = [0, 1, 2].map(|pod| packets(&world.pods[pod].netns, IFNAME));
+    for round in 0..2 {
+        for (from, to, destination) in [(1, 2, Mac::BROADCAST), (2, 0, client.mac)] {
+            let sent = frame(destination, moving, round);
+            sockets[from].send(&sent).unwrap();
+            assert!(receive(&mut sockets[to], PATIENCE, |frame| frame == sent).is_some());
+        }
+        let forget = format!("bridge fdb delete {moving} dev weft-vx master");
+        shell(&world.nodes[0].netns, &forget, "");
+        let sent = frame(moving, client.mac, round);
+        eventually("the frame arrives", || {
+            sockets[0].send(&sent).unwrap();
+            receive(&mut sockets[2], Duration::from_millis(200), |frame| {
+                frame == sent
+            })
+            .is_some()
+        });
+    }
+}
+
+#[test]
+fn i6_a_pod_that_invents_addresses_cuts_nobody_off() {
+    const INVENTED: u32 = 70_000;
+    let world = cluster(2, 2, &[]);
+    settle(&world, VXLAN);
+    assert!(pings(&world.pods[0].netns, v4(&world.pods[2]), 56));
+    let (socket, to) = (packets(&world.pods[0].netns, IFNAME), world.pods[2].mac);
+    for number in 0..INVENTED {
+        let [a, b, c, d] = number.to_be_bytes();
+        // The kernel's queues may drop some.
+        let _ = socket.send(&frame(to, Mac([2, 0xee, a, b, c, d]), 0));
+    }
+    let limit = shell(&world.nodes[1].netns, "ip -d link show weft-vx", "");
+    assert!(limit.contains("maxaddr 65536"), "{limit}");
+    eventually("the router counts it", || {
+        let status = status(&world, 1);
+        counter(&status, "kernel_macs_refused") + counter(&status, "kernel_mac_overruns") > 0
+    });
+    assert_all_reach(&world);
+}
+
+#[test]
+fn only_peers_may_send_to_the_device() {
+    let mut world = cluster(2, 1, &[]);
+    settle(&world, VXLAN);
+    let stranger = Stranger::join(&world, 100);
+    let device = SocketAddr::from((world.nodes[0].layout.address, 6786));
+    let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
+    let senders = [&stranger.netns, &world.pods[0].netns, &world.pods[1].netns];
+    let senders = senders.map(|netns| netns.run(bind).unwrap().unwrap());
+    let forged = frame(Mac::BROADCAST, Mac([2, 0, 0, 0, 0, 9]), 0);
+    let forged = [&vxlan::header(Vni::DEFAULT)[..], &forged].concat();
+    let mut pod = packets(&world.pods[0].netns, IFNAME);
+    let mut arrives = |senders: &[UdpSocket]| {
+        for sender in senders {
+            sender.send_to(&forged, device).unwrap();
+        }
+        receive(&mut pod, Duration::from_millis(500), is_experiment).is_some()
+    };
+    assert!(!arrives(&senders));
+    world.end_router(0, Signal::SIGKILL).unwrap();
+    assert!(!arrives(&senders));
+    // Without rules nothing stops it. The next router forgets what the device has learned.
+    nft(&world.nodes[0].netns, "flush ruleset");
+    assert!(arrives(&senders[..1]));
+    let is_learned = |world: &World| {
+        shell(&world.nodes[0].netns, FDB, "").contains(&stranger.address.to_string())
+    };
+    assert!(is_learned(&world));
+    world.start_router_again(0, &[]).unwrap();
+    settle(&world, VXLAN);
+    assert!(!is_learned(&world) && !arrives(&senders));
+    assert_all_reach(&world);
+}
+
+/// Its kernel still answers.
+#[test]
+fn a_node_that_was_removed_is_no_longer_admitted() {
+    for signal in [Signal::SIGKILL, Signal::SIGTERM] {
+        removed_after(signal);
+    }
+}
+
+/// The other router restarts in between. Its mesh then knows no node that has stopped in order.
+fn removed_after(signal: Signal) {
+    let mut world = cluster(2, 1, &[]);
+    settle(&world, VXLAN);
+    world.end_router(1, signal).unwrap();
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    world.start_router_again(0, &[]).unwrap();
+    assert_all_reach(&world);
+    let name = world.nodes[1].layout.name.clone();
+    eventually("the node is removed", || {
+        try_weft(&world.nodes[0], &["rmpeer", &name])
+            .status
+            .success()
+    });
+    eventually("the device has no peer", || {
+        !shell(&world.nodes[0].netns, FDB, "").contains("dst")
+    });
+    let mut pod = packets(&world.pods[0].netns, IFNAME);
+    let sent = frame(Mac::BROADCAST, world.pods[1].mac, 0);
+    packets(&world.pods[1].netns, IFNAME).send(&sent).unwrap();
+    assert_eq!(
+        receive(&mut pod, Duration::from_millis(500), is_experiment),
+        None
+    );
 }
 
 /// What an earlier run has left carries nothing in the clear.
 #[test]
-fn i4_with_a_password_nothing_takes_the_kernels_routes() {
+fn i4_with_a_password_nothing_takes_the_device() {
     let mut world = cluster(2, 1, &[]);
-    settle(&world, DIRECT);
+    settle(&world, VXLAN);
+    assert_all_reach(&world);
     let password = Password::new("a long password for tests\n");
     for node in [0, 1] {
         world.end_router(node, Signal::SIGKILL).unwrap();
@@ -221,152 +468,13 @@ fn i4_with_a_password_nothing_takes_the_kernels_routes() {
             send_marks(world);
             pings(&world.pods[0].netns, v4(&world.pods[1]), 56)
         });
-        // Somebody adds a route by hand.
-        let block = ipnet::Ipv4Net::new_assert(v4(&world.pods[1]), 24).trunc();
-        let peer = world.nodes[1].layout.address;
-        let add = format!("ip route add {block} via {peer} proto 67");
-        shell(&world.nodes[0].netns, &add, "");
-        let node = &world.nodes[0].netns;
-        let socket = node.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
-        for _ in 0..20 {
-            // The packet rules may refuse it.
-            let _ = socket.send_to(MARK, (v4(&world.pods[1]), 9));
-            send_marks(world);
-        }
-        eventually("it is deleted", || shell(node, ROUTES, "").is_empty());
     });
     assert_eq!(holding(&frames, MARK), 0);
-    let reason = path(&world, 0, 1).unwrap().reason.unwrap();
-    assert_eq!(reason, "frames are encrypted");
-}
-
-/// A machine beside the nodes cannot send under the address of a pod.
-#[test]
-fn only_nodes_may_send_from_pods_addresses() {
-    let world = cluster(2, 1, &[]);
-    settle(&world, DIRECT);
-    let [one, two] = &world.pods[..] else {
-        panic!("two pods")
-    };
-    let stranger = Stranger::join(&world, 100);
-    let outside = packets(&stranger.netns, IFNAME);
-    let underlay = mac(&world, 0);
-    let listener = port::udp(&one.netns, (v4(one), 9)).unwrap();
-    listener
-        .set_read_timeout(Some(Duration::from_millis(500)))
-        .unwrap();
-    let forged = datagram(Mac::local([9; 6]), underlay, v4(two), v4(one));
-    let before = counter(&status(&world, 0), "drop_outside_pod_address");
-    outside.send(&forged).unwrap();
-    assert!(
-        listener.recv(&mut [0; 16]).is_err(),
-        "a forged packet arrived"
+    eventually("status has the reason", || {
+        reason(&world, 0, 1) == "frames are encrypted"
+    });
+    assert_eq!(
+        shell(&world.nodes[0].netns, "ip link show type vxlan", ""),
+        ""
     );
-    let after = counter(&status(&world, 0), "drop_outside_pod_address");
-    assert!(after > before);
-
-    // A node gets a new network card, and the old address is worth nothing any more.
-    let peer = &world.nodes[1].netns;
-    let old = mac(&world, 1);
-    shell(peer, "ip link set eth0 address 02:00:00:00:00:77", "");
-    eventually("pods reach each other again", || {
-        pings(&two.netns, v4(one), 56)
-    });
-    settle(&world, DIRECT);
-    eventually("the old card is a stranger", || {
-        let forged = datagram(old, underlay, v4(two), v4(one));
-        outside.send(&forged).unwrap();
-        listener.recv(&mut [0; 16]).is_err()
-    });
-}
-
-fn mac(world: &World, node: usize) -> Mac {
-    let mut netlink = Netlink::open_in(&world.nodes[node].netns).unwrap();
-    netlink.link(IFNAME).unwrap().unwrap().mac
-}
-
-fn datagram(from: Mac, to: Mac, source: Ipv4Addr, destination: Ipv4Addr) -> Vec<u8> {
-    let packet = etherparse::PacketBuilder::ethernet2(from.0, to.0)
-        .ipv4(source.octets(), destination.octets(), 64)
-        .udp(9, 9);
-    let mut frame = Vec::new();
-    packet.write(&mut frame, b"forged").unwrap();
-    frame
-}
-
-/// Linux distributions differ in whether a packet needs a route back.
-#[test]
-fn paths_work_with_any_reverse_path_filter() {
-    for [one, two] in [["1", "1"], ["1", "0"], ["2", "1"]] {
-        let world = cluster(2, 1, &[]);
-        let beat = Beat::start(&world.pods[0], &world.pods[1]);
-        for (node, value) in world.nodes.iter().zip([one, two]) {
-            let set = format!("sysctl -qw net.ipv4.conf.all.rp_filter={value}");
-            shell(&node.netns, &set, "");
-        }
-        settle(&world, DIRECT);
-        let lost = beat.end();
-        assert!(
-            lost < Duration::from_millis(200),
-            "interrupted for {lost:?}"
-        );
-    }
-}
-
-/// One node of the cluster may leave everything to its router.
-#[test]
-fn a_node_without_kernel_path_talks_to_the_others() {
-    let mut world = cluster(2, 1, &[]);
-    settle(&world, DIRECT);
-    world.end_router(1, Signal::SIGTERM).unwrap();
-    world
-        .start_router_again(1, &["--datapath", "userspace"])
-        .unwrap();
-    settle(&world, None);
-    assert_all_reach(&world);
-    for (from, to, expected) in [
-        (0, 1, "has --datapath userspace"),
-        (1, 0, "--datapath is userspace"),
-    ] {
-        eventually(expected, || {
-            let reason = path(&world, from, to).and_then(|path| path.reason);
-            reason.is_some_and(|reason| reason.contains(expected))
-        });
-    }
-    for node in &world.nodes {
-        eventually("the routes are gone", || {
-            shell(&node.netns, ROUTES, "").is_empty()
-        });
-    }
-}
-
-/// An address of a block may be on another node than the block's owner, which then forwards.
-#[test]
-fn an_address_of_a_block_may_be_on_another_node() {
-    let world = cluster(3, 1, &[]);
-    settle(&world, DIRECT);
-    let [a, b, c, d] = v4(&world.pods[1]).octets();
-    let target = Ipv4Addr::new(a, b, c, d ^ 0x80);
-    let add = format!("ip address add {target}/12 dev eth0");
-    shell(&world.pods[2].netns, &add, "");
-    eventually("all reach it", || {
-        let mut others = world.pods[..2].iter();
-        others.all(|pod| pings(&pod.netns, target, 56))
-    });
-    // Nobody has this one. Its requests do not circulate.
-    let unused = Ipv4Addr::new(a, b, c, d ^ 0x40);
-    assert!(!pings(&world.pods[0].netns, unused, 56));
-    let stray = counter(&status(&world, 1), "drop_stale_route");
-    assert_eq!(stray, 0);
-}
-
-/// Docker closes this chain. weft's exception holds for both interfaces of a route.
-#[test]
-fn closed_forward_chains_let_paths_through() {
-    let world = cluster(2, 1, &[]);
-    for node in &world.nodes {
-        shell(&node.netns, "iptables -P FORWARD DROP", "");
-    }
-    settle(&world, DIRECT);
-    assert_all_reach(&world);
 }

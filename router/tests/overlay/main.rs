@@ -5,8 +5,9 @@
 
 // Tests start in alphabetical order. Without this name, this long one would run last and alone.
 mod address_plan;
-#[path = "../../src/io/kube/tests/apiserver.rs"]
+#[path = "../../src/kubernetes/tests/apiserver.rs"]
 mod apiserver;
+mod away;
 mod beat;
 mod capture;
 mod chained;
@@ -15,6 +16,8 @@ mod cluster;
 mod cni;
 mod containerd;
 mod damage;
+mod diagnosis;
+mod direct;
 mod disk;
 mod dual;
 mod edges;
@@ -29,11 +32,13 @@ mod flow;
 mod flows;
 mod forwarding;
 mod frames;
+mod handover;
 mod hostile;
 mod impostor;
 mod in_cluster;
 mod ipam;
 mod kernel_path;
+mod lanes;
 mod lost_records;
 mod membership;
 mod multicast;
@@ -51,8 +56,10 @@ mod resolving;
 mod restart;
 mod router_ports;
 mod runtime;
+mod saved_rules;
 mod six;
 mod spoofing;
+mod starvation;
 mod stopped;
 mod stream;
 mod survey;

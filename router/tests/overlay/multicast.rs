@@ -90,6 +90,15 @@ impl<'a> Bench<'a> {
     }
 }
 
+/// Waits until the first of three nodes knows the groups of the third. Before that, it sends all
+/// multicast there, reports included.
+pub(crate) fn wait_for_groups(pods: &[Pod]) {
+    let (_member, mut bench) = (join(&pods[1]), Bench::new(pods));
+    eventually("the third node's groups are known", || {
+        bench.arrives(|pod, mark| to_v6(GROUP6, pod, mark)) == [true, false]
+    });
+}
+
 #[test]
 fn multicast_only_reaches_members() {
     joined_and_no_others(&[]);

@@ -10,7 +10,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use control::{Client, PolicyQuestion};
+use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
+use lab::layout::IFNAME;
 use lab::probe::port;
 use lab::world::{Node, Pod, World};
 use nix::sys::signal::Signal;
@@ -239,6 +241,48 @@ fn labels_are_known_on_all_nodes() {
             "a node does not reach its own pod"
         );
     }
+}
+
+/// A node's address in an `ipBlock` matches all its addresses, also that of its bridge. Replacing an
+/// address also breaks the node's control connections.
+#[test]
+fn new_address_of_a_node_reaches_the_policies() {
+    let policies = Policies::new();
+    let from = "[{ipBlock: {cidr: 10.99.0.200/32}}]";
+    policies.apply(
+        "all",
+        &format!("{{podSelector: {{}}, ingress: [{{from: {from}}}]}}"),
+    );
+    let world = cluster(2, 1, &policies.args());
+    let (server, moving) = (&world.pods[0], &world.nodes[1]);
+    let reaches = || pings(&moving.netns, v4(server), 56);
+    let is_known = |address: &str| {
+        let (from, to) = (address.to_owned(), server.identity.to_string());
+        let port = PORT.to_string();
+        let client = Client::new(&world.nodes[0].layout.socket, PATIENCE);
+        let answer = client.why(&PolicyQuestion { from, to, port }).unwrap();
+        answer.not_enforced.is_none() && answer.connection.client.name.is_some()
+    };
+    eventually("the first address is known", || is_known("10.99.0.2"));
+    eventually("the policy applies", || !reaches());
+
+    let mut netlink = Netlink::open_in(&moving.netns).unwrap();
+    let link = netlink.link(IFNAME).unwrap().unwrap().index;
+    let addresses = netlink.addresses(link).unwrap();
+    let first = addresses.iter().find(|net| net.addr().is_ipv4()).unwrap();
+    for (old, new) in [(Some(*first), "10.99.0.100"), (None, "10.99.0.200")] {
+        let changed = Instant::now();
+        if let Some(old) = old {
+            netlink.del_address(link, old).unwrap();
+        }
+        let net = format!("{new}/{}", first.prefix_len());
+        netlink.add_address(link, net.parse().unwrap()).unwrap();
+        eventually("the new address is known", || is_known(new));
+        let took = changed.elapsed();
+        assert!(took < Duration::from_secs(2), "{new}: {took:?}");
+    }
+    assert!(!is_known("10.99.0.2"));
+    eventually("the kernel allows the node", reaches);
 }
 
 /// Invalid files do not open anything.

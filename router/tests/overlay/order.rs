@@ -1,5 +1,5 @@
-//! Packets of a flow stay in order. Many flows with numbered packets run in both directions over
-//! several queues, workers and sockets.
+//! Packets of a flow stay in order, except when the flow changes its worker. Many flows with
+//! numbered packets run in both directions over several queues, workers and sockets.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,10 +12,14 @@ use lab::probe::port;
 use lab::world::{Pod, World};
 
 use crate::cluster::{counter, eventually, switched};
+use crate::encrypted::Password;
 
 /// Flows per pod and family.
 const FLOWS: usize = 12;
 const LOAD: Duration = Duration::from_secs(2);
+/// A flow can join the express worker and leave it. A worker that writes one of its frames just then
+/// can undo either for a moment.
+const MOST_MOVES: usize = 6;
 /// After this time without a packet, a receiver is done.
 const QUIET: Duration = Duration::from_millis(300);
 
@@ -23,9 +27,12 @@ const QUIET: Duration = Duration::from_millis(300);
 /// that moves reorders its packets even without an overlay.
 #[test]
 fn packets_of_a_flow_stay_in_order() {
+    let password = Password::new("a password for lanes");
+    let [flag, file] = password.args();
     for args in [
         &["--queues", "4", "--pin-workers", "on"][..],
         &["--queues", "4", "--pin-workers", "on", "--offloads", "off"],
+        &["--queues", "4", "--pin-workers", "on", flag, file],
     ] {
         let world = switched(2, 1, args);
         let families = [addresses(&world, v4), addresses(&world, v6)];
@@ -59,10 +66,11 @@ fn packets_of_a_flow_stay_in_order() {
             stop.store(true, Relaxed);
             for receiver in receiving {
                 for (flow, seen) in receiver.join().unwrap() {
-                    assert!(seen.packets > 100, "{args:?}: flow {flow} brought {seen:?}");
-                    assert_eq!(
-                        seen.overtaken, 0,
-                        "{args:?}: packets of flow {flow} were overtaken: {seen:?}"
+                    let (packets, moves) = (seen.len(), moves(&seen));
+                    assert!(packets > 100, "{args:?}: flow {flow} brought {packets}");
+                    assert!(
+                        moves <= MOST_MOVES,
+                        "{args:?}: flow {flow} moved {moves} times"
                     );
                 }
             }
@@ -73,13 +81,12 @@ fn packets_of_a_flow_stay_in_order() {
     }
 }
 
-/// Received packets of a flow.
-#[derive(Debug, Default)]
-struct Seen {
-    packets: u64,
-    /// Packets with a lower number than an earlier one.
-    overtaken: u64,
-    next: u64,
+/// How often a packet came before its predecessor. A move does that once: the last packet of the
+/// old worker may come after the first of the new one.
+fn moves(numbers: &[u64]) -> usize {
+    let mut places: Vec<_> = numbers.iter().zip(0..).collect();
+    places.sort_unstable();
+    places.windows(2).filter(|two| two[0].1 > two[1].1).count()
 }
 
 /// One side starts each conversation, and the other answers.
@@ -118,8 +125,9 @@ fn send(sockets: &[UdpSocket], to: IpAddr) {
     }
 }
 
-fn receive(sockets: &[UdpSocket], stop: &AtomicBool) -> BTreeMap<usize, Seen> {
-    let mut flows: BTreeMap<usize, Seen> = BTreeMap::new();
+/// The numbers of each flow in the order of their arrival.
+fn receive(sockets: &[UdpSocket], stop: &AtomicBool) -> BTreeMap<usize, Vec<u64>> {
+    let mut flows: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
     let mut buffer = [0; 256];
     while !stop.load(Relaxed) {
         let mut nothing = true;
@@ -130,9 +138,7 @@ fn receive(sockets: &[UdpSocket], stop: &AtomicBool) -> BTreeMap<usize, Seen> {
                 let number = u64::from_be_bytes(number.expect("packets are numbered"));
                 let seen = flows.entry(flow).or_default();
                 // Late greetings have no number.
-                seen.packets += u64::from(number > 0);
-                seen.overtaken += u64::from(number > 0 && number < seen.next);
-                seen.next = seen.next.max(number + 1);
+                seen.extend((number > 0).then_some(number));
             }
         }
         if nothing {

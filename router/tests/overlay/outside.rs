@@ -20,7 +20,9 @@ use nix::sys::signal::Signal;
 use wire::Mac;
 use wire::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 
-use crate::cluster::{Stranger, WEFT, cluster, counter, eventually, packets, pings, receive, v4};
+use crate::cluster::{
+    Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, receive, udp, v4,
+};
 use crate::encrypted::{Password, capture, holding};
 use crate::runtime::{Call, PodNs};
 use crate::verbs::weft;
@@ -33,15 +35,15 @@ fn only_what_leaves_the_range_is_masqueraded() {
     let [one, two] = &world.pods[..] else {
         panic!("two pods")
     };
-    let outside = udp(&stranger.netns, stranger.address);
-    let sender = udp(&one.netns, v4(one));
+    let outside = udp(&stranger.netns, (stranger.address, 0));
+    let sender = udp(&one.netns, (v4(one), 0));
     sender
         .send_to(b"out", outside.local_addr().unwrap())
         .unwrap();
     let from = source(&outside);
     assert_eq!(from, world.nodes[0].layout.address, "the node's address");
 
-    let other = udp(&two.netns, v4(two));
+    let other = udp(&two.netns, (v4(two), 0));
     sender.send_to(b"in", other.local_addr().unwrap()).unwrap();
     assert_eq!(source(&other), v4(one), "the pod's own");
     // Answers come back.
@@ -92,7 +94,7 @@ fn flows_that_began_without_rules_get_the_address_of_the_node() {
     let stranger = Stranger::join(&world, 100);
     let (node, pod) = (&world.nodes[0], &world.pods[0]);
     accept_any_source(&stranger.netns);
-    let outside = udp(&stranger.netns, stranger.address);
+    let outside = udp(&stranger.netns, (stranger.address, 0));
     let target = outside.local_addr().unwrap();
     // Another program's rules track connections.
     let firewall = "flush ruleset
@@ -101,7 +103,7 @@ fn flows_that_began_without_rules_get_the_address_of_the_node() {
             ct state established,related accept;
         }; }";
     let sender = loop {
-        let sender = udp(&pod.netns, v4(pod));
+        let sender = udp(&pod.netns, (v4(pod), 0));
         nft(&node.netns, firewall);
         sender.send_to(b"early", target).unwrap();
         // weft may have been quicker.
@@ -346,12 +348,17 @@ fn i4_nothing_is_sent_in_the_clear_without_a_router() {
             .unwrap();
         delete_pod(&world, 0);
         world.end_router(0, Signal::SIGTERM).unwrap();
-        let frames = capture(&mut world, 0, |world| {
-            let socket = udp(&world.nodes[0].netns, Ipv4Addr::UNSPECIFIED);
+        let mut frames = capture(&mut world, 0, |world| {
+            let socket = udp(&world.nodes[0].netns, (Ipv4Addr::UNSPECIFIED, 0));
             // An error is as good: there is no way to the pod.
             let _ = socket.send_to(SECRET, (v4(&world.pods[1]), 9));
         });
-        assert_eq!(holding(&frames, SECRET), 0, "in the clear");
+        if encryption == "--encryption=off" {
+            // The kernel path may be up already, and then carries the packet to the pod's node.
+            let pod = v4(&world.pods[1]).octets();
+            frames.retain(|frame| frame.get(30..34) == Some(&pod));
+        }
+        assert_eq!(holding(&frames, SECRET), 0, "in the clear, {encryption}");
         // It is adopted, and goes with the node.
         world.start_router_again(0, &[]).unwrap();
         eventually("the router is back", || {
@@ -451,28 +458,11 @@ fn answered(pod: &NetNs, client: &NetNs, target: (Ipv4Addr, u16)) -> Ipv4Addr {
     }
 }
 
-fn udp(netns: &NetNs, address: Ipv4Addr) -> UdpSocket {
-    let socket = netns
-        .run(|| UdpSocket::bind((address, 0)))
-        .unwrap()
-        .unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(5)))
-        .unwrap();
-    socket
-}
-
 fn source(socket: &UdpSocket) -> Ipv4Addr {
     match socket.recv_from(&mut [0; 16]).unwrap().1 {
         SocketAddr::V4(from) => *from.ip(),
         SocketAddr::V6(from) => panic!("{from}"),
     }
-}
-
-pub(crate) fn nft(netns: &NetNs, rules: &str) {
-    let run = || Command::new("nft").arg(rules).output().unwrap();
-    let output = netns.run(run).unwrap();
-    assert!(output.status.success(), "{output:?}");
 }
 
 fn ruleset(netns: &NetNs) -> String {

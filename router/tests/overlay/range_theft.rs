@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use control::{AttachRequest, Client, IpamStatus};
 use lab::world::World;
-use router::io::driver::start_bare;
+use router::driver::start_bare;
+use router::state::StateDir;
 use router::state::identity::Identity;
 
 use crate::cluster::{PATIENCE, Stranger, assert_all_reach, cluster, eventually};
@@ -49,7 +50,7 @@ fn theft(started: Option<u64>) -> Vec<u8> {
 /// Repeatedly sends a message about addresses to all nodes until `stop` is set.
 async fn take_part(target: SocketAddr, payload: Vec<u8>, stop: &AtomicBool) {
     let dir = tempfile::tempdir().unwrap();
-    let identity = Identity::load_or_create(dir.path()).unwrap();
+    let identity = Identity::load_or_create(&StateDir::new(dir.path())).unwrap();
     let me = mesh::Hello {
         id: identity.id,
         name: "evil".parse().unwrap(),

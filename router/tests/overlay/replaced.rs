@@ -19,8 +19,6 @@ use crate::runtime::{Call, PodNs};
 /// needs a tenth of it. It would take longer if the router derived its key from the password first,
 /// or waited until others dial it.
 const LONGEST: Duration = Duration::from_secs(1);
-/// Attempts until an interruption is short enough, because a busy machine prolongs some.
-const TRIES: usize = 15;
 
 /// The duration of the interruption while the router of one of the first two nodes is replaced.
 fn silence(world: &mut World, node: usize) -> Duration {
@@ -64,14 +62,10 @@ fn replacing_a_router_causes_a_short_interruption() {
         for node in [0, 1] {
             let over = Arc::new(AtomicBool::new(false));
             let asking = ask_status(&world, node, Arc::clone(&over));
-            let mut silences = vec![silence(&mut world, node)];
-            while silences.last() > Some(&LONGEST) && silences.len() < TRIES {
-                silences.push(silence(&mut world, node));
-            }
+            let silence = silence(&mut world, node);
             over.store(true, Relaxed);
             asking.join().unwrap();
-            let short = silences.last() <= Some(&LONGEST);
-            assert!(short, "node {node} {args:?}: {silences:?}");
+            assert!(silence <= LONGEST, "node {node} {args:?}: {silence:?}");
         }
     }
 }

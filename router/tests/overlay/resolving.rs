@@ -90,11 +90,12 @@ fn requests_only_reach_the_owner_of_an_address() {
         };
         let pod = packets(&asker.netns, IFNAME);
         let asks = question(asker, asked.address.addr());
+        // Padded, so that a late copy differs from the requests below.
+        let early = [&asks[..], &[0]].concat();
         eventually("the plan is known and the asker too", || {
-            pod.send(&asks).unwrap();
+            pod.send(&early).unwrap();
             count(&world.nodes[0], "asked_owner") > 0
         });
-        std::thread::sleep(QUIET);
         let mut taps = [1, 2].map(|n: usize| packets(&world.nodes[n].netns, "weft-tap"));
         let mut pod = packets(&asker.netns, IFNAME);
         for _ in 0..3 {

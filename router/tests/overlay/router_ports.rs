@@ -1,14 +1,14 @@
 //! Pods must not reach the ports between routers. Without a password, anybody who reaches them
 //! could join the network.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use hostnet::netns::NetNs;
 use lab::probe::port;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{cluster, counter, eventually, pings, v4};
+use crate::cluster::{cluster, counter, eventually, pings, udp, v4};
 use crate::encrypted::{MARK, capture, holding};
 use crate::firewalls::shell;
 
@@ -20,13 +20,6 @@ fn connects(from: &NetNs, to: IpAddr, port: u16) -> bool {
     let patience = Duration::from_secs(if port == MESH { 1 } else { 10 });
     let connect = || TcpStream::connect_timeout(&SocketAddr::new(to, port), patience);
     from.run(connect).unwrap().is_ok()
-}
-
-fn udp(netns: &NetNs, port: u16) -> UdpSocket {
-    let socket = port::udp(netns, (Ipv4Addr::UNSPECIFIED, port)).unwrap();
-    let patience = Some(Duration::from_secs(10));
-    socket.set_read_timeout(patience).unwrap();
-    socket
 }
 
 #[test]
@@ -47,7 +40,7 @@ fn pods_only_reach_router_ports_of_other_pods() {
     let frames = capture(&mut world, 1, |world| {
         for port in [MESH, VXLAN] {
             let target = (world.nodes[1].layout.address, port);
-            let socket = udp(&world.pods[0].netns, 0);
+            let socket = udp(&world.pods[0].netns, (Ipv4Addr::UNSPECIFIED, 0));
             socket.send_to(MARK, target).unwrap();
         }
     });
@@ -59,7 +52,7 @@ fn pods_only_reach_router_ports_of_other_pods() {
     let _listener = port::tcp(&two.netns, (Ipv4Addr::UNSPECIFIED, MESH)).unwrap();
     assert!(connects(&one.netns, v4(two).into(), MESH));
     for port in [MESH, VXLAN] {
-        let (from, to) = (udp(&one.netns, port), udp(&two.netns, port));
+        let [from, to] = [one, two].map(|pod| udp(&pod.netns, (Ipv4Addr::UNSPECIFIED, port)));
         from.send_to(MARK, (v4(two), port)).unwrap();
         let (_, source) = to.recv_from(&mut [0; 64]).unwrap();
         assert_eq!(source, SocketAddr::from((v4(one), port)));

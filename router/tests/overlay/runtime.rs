@@ -1,15 +1,13 @@
 //! A simulated container runtime: creates namespaces for pods and calls plugins (CNI specification
 //! §2).
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::OnceLock;
 
 use hostnet::netns::NetNs;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::cluster::{WEFT, unique};
 
@@ -82,7 +80,7 @@ impl PodNs {
         } else {
             Path::new(PLUGINS).join(kind)
         };
-        let path = std::env::join_paths([own_plugins(), Path::new(PLUGINS)]).unwrap();
+        let path = std::env::join_paths([own_plugins(), PLUGINS.into()]).unwrap();
         let mut command = Command::new(&program);
         command
             .arg0(kind)
@@ -156,12 +154,12 @@ impl Outcome {
 }
 
 /// A directory with `weft-cni`, for plugins that call others.
-fn own_plugins() -> &'static Path {
-    static DIR: OnceLock<TempDir> = OnceLock::new();
-    let dir = DIR.get_or_init(|| {
-        let dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(WEFT, dir.path().join("weft-cni")).unwrap();
-        dir
-    });
-    dir.path()
+fn own_plugins() -> PathBuf {
+    // Beside the executable, because all tests of one build share it.
+    let dir = Path::new(WEFT).with_file_name("test-plugins");
+    std::fs::create_dir_all(&dir).unwrap();
+    if let Err(error) = std::os::unix::fs::symlink("../weft", dir.join("weft-cni")) {
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+    }
+    dir
 }

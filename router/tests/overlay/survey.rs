@@ -13,7 +13,7 @@ use hostnet::netns::NetNs;
 use lab::probe::port;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
-use router::views::{self, Seen, TrafficQuery};
+use ui::views::{self, Seen, TrafficQuery};
 
 use crate::cluster::{PATIENCE, cluster, eventually, nft, v4};
 
@@ -119,6 +119,7 @@ fn traffic_of_known_size_is_found() {
         survey: &found,
         cluster: &ClusterView::default(),
         problems: &[],
+        drop_texts: &[],
     };
     let query = TrafficQuery::default();
     let page = views::traffic(&seen, &query, &FlowQuery::default(), &Survey::default());

@@ -126,7 +126,9 @@ fn node_that_leaves_stays_out_until_it_connects() {
     };
     // It keeps its block with the addresses of its bridge and its pod.
     eventually("its space is theirs", || owned(&world.nodes[0]) == 256);
-    assert!(!pings(&world.pods[0].netns, v4(&world.pods[2]), 56));
+    eventually("its kernel path has ended", || {
+        !pings(&world.pods[0].netns, v4(&world.pods[2]), 56)
+    });
     assert!(pings(&world.pods[0].netns, v4(&world.pods[1]), 56));
 
     world.end_router(2, Signal::SIGKILL).unwrap();

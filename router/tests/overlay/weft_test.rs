@@ -12,7 +12,7 @@ use mesh::noise::Fingerprint;
 use mesh::{Hello, Signer};
 use nix::sys::signal::Signal;
 use router::connectivity::message::{CHANNEL, Message};
-use router::io::driver::start_bare;
+use router::driver::start_bare;
 use wire::Vni;
 
 use crate::cluster::{Stranger, WEFT, cluster, eventually, nft};

@@ -223,13 +223,17 @@ impl Cluster {
             received: 0,
             verdict: FlowVerdict::Denied {
                 reason: denial("payments"),
+                policy: None,
                 ago_secs: 2,
             },
         });
         for talk in &mut self.talks {
             if self.pods[talk.to].node == self.nodes[silent] {
                 (talk.sent, talk.received) = (0, 0);
-                talk.verdict = FlowVerdict::Unanswered { for_secs: 180 };
+                talk.verdict = FlowVerdict::Unanswered {
+                    for_secs: 180,
+                    failure: control::Failure::Unanswered,
+                };
             }
         }
     }
@@ -369,12 +373,19 @@ impl Cluster {
             }),
             flows: Flows::default(),
             denied,
+            failures: Some(Vec::new()),
+            past_faults: Vec::new(),
+            late_ms: None,
+            is_cut: false,
+            mtu: 1450,
         }
     }
 
     fn denied(&self, node: &str) -> Vec<DeniedConnection> {
         let talks = self.talks.iter().filter_map(|talk| match &talk.verdict {
-            FlowVerdict::Denied { reason, ago_secs } => Some((talk, reason, ago_secs)),
+            FlowVerdict::Denied {
+                reason, ago_secs, ..
+            } => Some((talk, reason, ago_secs)),
             _ => None,
         });
         let here = talks.filter(|(talk, ..)| self.pods[talk.to].node == node);
@@ -383,7 +394,10 @@ impl Cluster {
             last: *ago,
             count: 12,
             reason: reason.clone(),
+            policy: None,
             audited: false,
+            for_secs: 60,
+            is_allowed_now: false,
         });
         denied.collect()
     }
@@ -391,6 +405,7 @@ impl Cluster {
     fn judged(&self, from: usize, to: usize, port: String) -> JudgedConnection {
         let [client, server] = [from, to].map(|pod| PolicyEnd {
             name: Some(self.pods[pod].name.clone()),
+            node: None,
             address: self.pods[pod].addresses[0],
         });
         JudgedConnection {
@@ -421,6 +436,8 @@ impl Cluster {
             encapsulation: Encapsulation::Vxlan,
             rtt_us: Some(rtt),
             loss_percent: Some(0),
+            steady_loss: None,
+            queued_us: None,
             mtu: 1450,
             sent: traffic[from * self.nodes.len() + to],
             received: traffic[to * self.nodes.len() + from],
@@ -451,6 +468,7 @@ impl Cluster {
                 .any(|asked| asked.as_str() == **name)
         }) {
             let path = |encapsulation, mtu| PathStatus {
+                cause: None,
                 encapsulation,
                 via: link
                     .via

@@ -192,11 +192,24 @@ fn views_fit_a_phone(browser: &Browser) {
     let ui = Ui::start(Cluster::new(100, 2000, true));
     browser.look(390, 800, "light");
     browser.open(&ui.address);
+    let mut verdicts = 0;
     for view in VIEWS {
         browser.show(&ui, view);
         let width = browser.run("return document.documentElement.scrollWidth");
         assert!(width.as_u64().unwrap() <= 390, "{view} is {width} wide");
+        let edges = browser.run(
+            "return [...document.querySelectorAll('td.verdict')] \
+               .map((cell) => cell.getBoundingClientRect().right)",
+        );
+        for edge in edges.as_array().unwrap() {
+            assert!(
+                edge.as_f64().unwrap() <= 390.0,
+                "{view}: a verdict at {edge}"
+            );
+            verdicts += 1;
+        }
     }
+    assert!(verdicts > 0);
 }
 
 fn loss_spans_and_links_are_visible(browser: &Browser) {

@@ -5,7 +5,8 @@ use control::{
     Survey, SurveyRequest, problems,
 };
 use libtest_mimic::Trial;
-use router::views::{self, FoundKind, ROWS, Seen, State, TraceQuery, TrafficQuery};
+use router::rules::{DropText, drop_texts};
+use ui::views::{self, FoundKind, ROWS, Seen, State, TraceQuery, TrafficQuery};
 
 use crate::cluster::{Cluster, HOSTILE};
 use crate::pure;
@@ -71,6 +72,7 @@ struct Asked {
     view: ClusterView,
     survey: Survey,
     problems: Vec<Problem>,
+    drop_texts: Vec<DropText>,
 }
 
 impl Asked {
@@ -79,6 +81,7 @@ impl Asked {
         Self {
             view: cluster.view(),
             problems: problems(&survey),
+            drop_texts: drop_texts().collect(),
             survey,
             cluster,
         }
@@ -89,6 +92,7 @@ impl Asked {
             survey: &self.survey,
             cluster: &self.view,
             problems: &self.problems,
+            drop_texts: &self.drop_texts,
         }
     }
 }
@@ -347,7 +351,10 @@ fn troubled_steps(change: impl FnOnce(&mut Survey)) -> Vec<String> {
 
 fn trace_marks_a_server_that_does_not_answer() {
     assert_eq!(troubled_steps(|_| {}), [""; 0]);
-    let unanswered = FlowVerdict::Unanswered { for_secs: 12 };
+    let unanswered = FlowVerdict::Unanswered {
+        for_secs: 12,
+        failure: control::Failure::Unanswered,
+    };
     let steps = troubled_steps(|survey| survey.flows.rows[0].verdict = unanswered.clone());
     let [step] = &steps[..] else {
         panic!("{steps:?}")
@@ -356,7 +363,8 @@ fn trace_marks_a_server_that_does_not_answer() {
         step.starts_with("Pod Down") && step.ends_with("no answer for 12 s"),
         "{step}"
     );
-    assert_eq!(changed_trace(|_| {}).checks, []);
+    let checks = changed_trace(|_| {}).checks;
+    assert!(matches!(&checks[..], [one] if one.text.contains("nothing wrong")));
     let trace = changed_trace(|survey| survey.flows.rows[0].verdict = unanswered.clone());
     let [capture, firewall] = &trace.checks[..] else {
         panic!("{trace:?}")

@@ -8,12 +8,12 @@ use std::process::Command;
 use control::{AttachmentRef, PodRef, PolicyQuestion};
 use ipnet::IpNet;
 use policy::{Block, Cluster, Connection, Peer, Protocol, Rule};
-use router::io::table_watch::TableWatch;
-use router::policies::enforcement::{Enforcement, SavedPolicies};
-use router::policies::{Name, OwnPod, Policies};
+use router::conditions::Conditions;
+use router::inventory::{Inventory, OwnPod};
+use router::policies::enforcement::Enforcement;
 use router::rules::policy_table_of;
+use router::rules::table_watch::TableWatch;
 use router::settings::{self, Options, Settings};
-use router::status::conditions::Conditions;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use wire::Trouble;
@@ -133,13 +133,15 @@ fn saved(directory: &Path, spec: &Value) -> Settings {
         format!("state_dir = {directory:?}\npolicies = {directory:?}\nbridge = {BRIDGE:?}\n");
     fs::write(&file, text).unwrap();
     let settings = settings::load(Options::default(), Some(&file), "node0").unwrap();
-    let mut policies = Policies::new(settings.name.clone(), settings.ranges, false);
     let manifest = json!({
         "kind": "NetworkPolicy", "metadata": {"name": "closed", "namespace": "x"}, "spec": spec,
     });
-    let name = Name::of(&manifest).unwrap();
-    assert!(policies.manifests_mut().apply(name, manifest));
-    fs::write(directory.join("policies.json"), policies.save()).unwrap();
+    let inventory = Inventory::new(&settings, std::iter::empty()).snapshot();
+    fs::write(
+        directory.join("policies.json"),
+        inventory.save(vec![manifest]),
+    )
+    .unwrap();
     settings
 }
 
@@ -173,7 +175,7 @@ fn saved_policies_apply_before_anything_else() {
     let pods = pods(&node, &cluster).into_iter();
     let runtime = Runtime::new().unwrap();
     node.netns
-        .run(|| runtime.block_on(SavedPolicies::enforce(&settings, pods)))
+        .run(|| runtime.block_on(Enforcement::resume(&settings, pods)))
         .unwrap();
     let forbidden = connection(&cluster);
     let allowed = Connection {
@@ -194,9 +196,14 @@ fn saved_policies_apply_again_whenever_rules_are_lost() {
     let pods = pods(&node, &cluster).into_iter();
     let enforcement = node
         .netns
-        .run(|| Enforcement::new(&settings, pods, Conditions::default()))
+        .run(|| {
+            Enforcement::new(
+                &settings,
+                Inventory::new(&settings, pods),
+                Conditions::default(),
+            )
+        })
         .unwrap();
-    SavedPolicies::load(&settings.state_dir, &enforcement);
     let runtime = Runtime::new().unwrap();
     for _ in 0..3 {
         flush(&node);
@@ -224,9 +231,14 @@ fn policy_that_is_too_large_is_closed_and_named() {
     let conditions = Conditions::default();
     let enforcement = node
         .netns
-        .run(|| Enforcement::new(&settings, pods, conditions.clone()))
+        .run(|| {
+            Enforcement::new(
+                &settings,
+                Inventory::new(&settings, pods),
+                conditions.clone(),
+            )
+        })
         .unwrap();
-    SavedPolicies::load(&settings.state_dir, &enforcement);
     let runtime = Runtime::new().unwrap();
     runtime.block_on(enforcement.enforce_saved());
     let message = conditions.message(Trouble::PolicyTooLarge).unwrap();
@@ -239,7 +251,7 @@ fn policy_that_is_too_large_is_closed_and_named() {
         port: "udp/80".to_owned(),
     };
     let answer = runtime
-        .block_on(enforcement.why(question, &settings))
+        .block_on(enforcement.why(question, &settings, &Default::default()))
         .unwrap();
     let reason = answer.ingress.unwrap().reason;
     assert!(!answer.allowed && reason.contains("too large"), "{reason}");

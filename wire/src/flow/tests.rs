@@ -175,7 +175,7 @@ fn both_directions_have_the_same_symmetric_hash() {
     assert_ne!(symmetric(&TCP4), symmetric(&with(TCP4.to_vec(), 37, 81)));
     let arp = [&[0xff; 6][..], &[2, 0, 0, 0, 0, 7], &[8, 6]].concat();
     let mut answer = arp.clone();
-    answer[..12].rotate_left(6);
+    answer[..12].fill(2);
     assert_eq!(symmetric(&arp), symmetric(&answer));
 }
 

@@ -36,11 +36,7 @@ const SOCKETS: &str = "/var/run/wireguard";
 impl Testbed {
     pub(super) fn wireguard(&mut self, peer: Peer, interrupt: &Interrupt) -> anyhow::Result<()> {
         std::fs::create_dir_all(SOCKETS).with_context(|| format!("make {SOCKETS}"))?;
-        let program = if peer == Peer::BoringTun {
-            "boringtun-cli"
-        } else {
-            "gotatun"
-        };
+        let program = peer.needs().0[0];
         for index in 0..2 {
             // Sockets of all namespaces are in the same directory.
             let number = self.sides[index].number;
@@ -49,7 +45,9 @@ impl Testbed {
                 &peer.name()[..2],
                 std::process::id() % 10_000
             );
-            let arguments = ["--foreground", "--disable-drop-privileges", &name];
+            let mut arguments = vec!["--foreground"];
+            arguments.extend((peer != Peer::WireGuardGo).then_some("--disable-drop-privileges"));
+            arguments.push(&name);
             self.daemon(index, program, &arguments, &[])?;
             let device = self.sides[index].device(&name, interrupt)?;
             let other = self.setup.address(3 - number);

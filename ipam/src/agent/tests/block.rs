@@ -432,7 +432,7 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
         text.starts_with("10.0.0.0/26 is full. c, unreachable for 2 hours, owns "),
         "{text}"
     );
-    assert_eq!(error.remedy(), "if it is gone for good: weft rmpeer c");
+    assert_eq!(error.remedy(), "if it is permanently gone: weft rmpeer c");
     world.remove("b", "c");
     world.crash("a");
     world.remove("b", "a");

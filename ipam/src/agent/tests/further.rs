@@ -274,7 +274,7 @@ impl Schedule {
         }
     }
 
-    /// Whether nobody else is known to the removed node alone: the condition of R6 in docs/ipam.md.
+    /// Whether nobody else is known to the removed node alone: the condition of R6 in docs/internals/ipam.md.
     fn may_remove(&self, at: usize, gone: usize) -> bool {
         let ring = self.world.agent(NAMES[at]).ring();
         let mut machines = self.machines.iter().zip(NAMES.map(name)).enumerate();

@@ -437,7 +437,7 @@ fn i1_and_i2_hold_with_further_blocks() {
     checker.assert_properties();
 }
 
-/// The condition of R6 in docs/ipam.md.
+/// The condition of R6 in docs/internals/ipam.md.
 #[test]
 fn i1_and_i2_hold_when_two_nodes_are_removed() {
     let checker = TWO_GONE.checker().threads(2).spawn_dfs().join();

@@ -182,9 +182,13 @@ impl Links {
             return sleeve;
         }
         let vxlan = why_not(peer, PathKind::Vxlan);
+        let is_silent = |path: &ProbedPath| {
+            let is_new = path.state() == LinkState::Connecting;
+            !path.candidates.is_empty() && (is_new || path.is_unanswered())
+        };
         if vxlan == sleeve {
             vxlan
-        } else if vxlan == lost(peer, PathKind::Vxlan) && sleeve == lost(peer, PathKind::Sleeve) {
+        } else if is_silent(&peer.vxlan) && is_silent(&peer.sleeve) {
             format!("{vxlan} and {}", peer.facts.sleeve_port)
         } else {
             format!("{vxlan}; {sleeve}")

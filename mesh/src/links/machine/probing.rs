@@ -30,6 +30,8 @@ const VERIFY: Duration = Duration::from_secs(2);
 const VERIFY_IDLE: u32 = 60;
 /// Interval between probes on a recovering path until it is considered reliable.
 const TRUST: Duration = Duration::from_millis(500);
+/// Interval between probes that find a few percent of loss within seconds.
+const EXAMINE: Duration = Duration::from_millis(100);
 
 impl Links {
     /// Sends the probes that are due for a peer. Returns when to call again.
@@ -62,7 +64,32 @@ impl Links {
         };
         let size = self.test_size(id, peer, kind, now);
         let better = self.ask_better(id, peer, kind, now);
-        [wait, size, better].into_iter().flatten().min()
+        let loss = self.test_loss(id, peer, kind, now);
+        [wait, size, better, loss].into_iter().flatten().min()
+    }
+
+    /// Probes a path with traffic more often while somebody looks. Returns when the next is due.
+    fn test_loss(
+        &mut self,
+        id: PeerId,
+        peer: &mut Peer,
+        kind: PathKind,
+        now: Duration,
+    ) -> Option<Duration> {
+        let is_looked_at = now < self.examined_until && peer.chosen == Some(kind);
+        if !is_looked_at || peer.traffic(now) == Traffic::None {
+            return None;
+        }
+        let endpoint = self.endpoint(peer, kind)?;
+        let path = peer.path_mut(kind).filter(|path| !path.is_suspect())?;
+        if now < path.examined + EXAMINE {
+            return Some(path.examined + EXAMINE);
+        }
+        path.examined = now;
+        if self.examining.take(now) {
+            self.ask(id, peer, kind, endpoint, Purpose::Loss, now);
+        }
+        Some(now + EXAMINE)
     }
 
     /// When the next probe of a path is due, and its priority.
@@ -303,7 +330,7 @@ impl Links {
         let header = u16::try_from(wire::ethernet::HEADER_LEN).unwrap_or(u16::MAX);
         let size = match purpose {
             Purpose::Size(size) => size.saturating_add(header).max(small),
-            Purpose::Alive | Purpose::Address => small,
+            Purpose::Alive | Purpose::Address | Purpose::Loss => small,
         };
         let expires = now + path.patience(&self.config.timing);
         path.send(Sent {

@@ -48,6 +48,7 @@ impl Links {
         }
         match sent.purpose {
             Purpose::Address => {}
+            Purpose::Loss => path.meter.overdue(false),
             Purpose::Size(size) if path.answers_what_is_sent_at(sent.at) => {
                 path.pmtu.unanswered(size, now);
             }

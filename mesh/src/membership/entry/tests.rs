@@ -70,6 +70,7 @@ pub(crate) fn entry(number: u8) -> Entry {
         version: 1,
         run: 1,
         left: false,
+        permanent: false,
         name: format!("n{number}").parse().unwrap(),
         public_key: public_key(number),
         addresses: vec![SocketAddr::from(([10, 0, 0, number], 6783))],
@@ -83,6 +84,7 @@ pub(crate) fn entry(number: u8) -> Entry {
         reach: Reach::default(),
         groups: Groups::All,
         blocks: None,
+        kernel_port: 0,
     }
 }
 
@@ -103,7 +105,7 @@ fn any_entry() -> impl Strategy<Value = Entry> {
         prop::option::of(prop::collection::vec(any::<[u8; 6]>().prop_map(Mac), 0..9)),
         prop::option::of(prop::collection::vec(any::<u8>(), 0..=MAX_BLOCKS)),
     );
-    let numbers = (any::<(u64, u64, bool)>(), any::<(u16, u16, u16)>());
+    let numbers = (any::<(u64, u64, bool, bool)>(), any::<(u16, u16, u16)>());
     let names = (
         any::<[u8; 8]>(),
         any::<[u8; 32]>(),
@@ -112,19 +114,21 @@ fn any_entry() -> impl Strategy<Value = Entry> {
     );
     (names, numbers, lists).prop_map(move |(names, numbers, lists)| {
         let (id, public_key, name, software) = names;
-        let ((version, run, left), (vxlan_port, sleeve_port, mtu)) = numbers;
+        let ((version, run, left, permanent), (vxlan_port, sleeve_port, mtu)) = numbers;
         let (addresses, interfaces, sleeve_seen, neighbours, reach, only, groups, blocks) = lists;
         Entry {
             id: PeerId(id),
             version,
             run,
             left,
+            permanent: left && permanent,
             name: name.parse().unwrap(),
             public_key,
             addresses,
             interfaces,
             vxlan_port,
             sleeve_port,
+            kernel_port: sleeve_port / 2,
             sleeve_seen,
             mtu,
             software,

@@ -110,10 +110,9 @@ impl Mesh {
             FrameError::Preamble(PreambleError::Version { .. }) => {
                 self.core.counters.refused += 1;
                 if let Some(remote) = self.core.neighbours.get(conn).and_then(|c| c.remote) {
-                    let message = format!("{remote}: {error}");
-                    let subject = remote.ip().to_string();
+                    let (who, reason) = (remote.to_string(), error.to_string());
                     self.core
-                        .raise(Trouble::OtherVersion, subject, message, now);
+                        .raise_refusal(Trouble::OtherVersion, remote.ip(), &who, &reason, now);
                 }
                 RefusalCode::Version
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use wire::{PeerId, Trouble};
 
-use super::Mesh;
+use super::{Mesh, Output};
 use crate::membership::condition::COPY_REMEDY;
 use crate::membership::config::KnownNode;
 use crate::membership::connection::ConnId;
@@ -104,6 +104,10 @@ impl Mesh {
         let id = entry.id;
         let known = self.core.roster.get(id);
         let before = known.map(|peer| Arc::clone(&peer.entry));
+        // Any member can write an unsigned entry for a node that is away.
+        if entry.permanent && entry.stamp().signed {
+            self.core.outputs.push_back(Output::Left(id));
+        }
         match &before {
             Some(before) if before.public_key != entry.public_key => {
                 // Two keys with one identity: the first one stays.

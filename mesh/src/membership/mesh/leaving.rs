@@ -14,14 +14,15 @@ use crate::stream::{Refusal, RefusalCode};
 use crate::timers::Timers;
 
 impl Mesh {
-    /// Announces that this node leaves the network, and closes all connections.
-    pub(super) fn leave(&mut self, now: Duration) {
+    /// Announces that this node leaves the network, and closes all connections. Unless that is
+    /// `permanent`, only the router stops.
+    pub(super) fn leave(&mut self, permanent: bool, now: Duration) {
         if self.core.has_left() {
             return;
         }
         let mut entry = Entry::clone(self.core.roster.own());
         entry.version = entry.version.saturating_add(1);
-        entry.left = true;
+        (entry.left, entry.permanent) = (true, permanent);
         let entry = EncodedEntry::sign(entry, self.core.config.signer.as_mut());
         let bytes = entry.bytes().to_vec();
         let last_entry = Message::Entries(vec![EntryUpdate { idle: 0, bytes }]);
@@ -62,7 +63,7 @@ impl Mesh {
         }
         let mut entry = Entry::clone(self.core.roster.own());
         entry.version = entry.version.saturating_add(1);
-        entry.left = false;
+        (entry.left, entry.permanent) = (false, false);
         entry.neighbours.clear();
         self.core.set_own(entry);
         Exchange::schedule_digest(&mut self.core, now);

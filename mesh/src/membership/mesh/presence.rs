@@ -244,6 +244,7 @@ impl Mesh {
             },
             since: now.saturating_sub(peer.since),
             mtu: Some(peer.entry.mtu),
+            kernel_port: peer.entry.kernel_port,
             rtt: connection.and_then(|connection| connection.rtt),
             version: Some(peer.entry.software.clone()),
         }

@@ -20,8 +20,8 @@ pub struct SessionConfig {
     pub start: u64,
     /// The ciphers that are fast on this machine. ChaCha20-Poly1305 is always offered too.
     pub ciphers: Vec<CipherChoice>,
-    /// Whether this node accepts several frames in one datagram.
-    pub aggregates: bool,
+    /// Whether this node accepts several frames in one datagram, and lanes.
+    pub features: bool,
     /// The allow list of keys; None allows all peers with the password.
     pub allowed: Option<BTreeSet<Fingerprint>>,
     /// Random bytes from the kernel.

@@ -14,7 +14,7 @@ use crate::noise::datagram::{
     CHOICE_LEN, INITIATION, INITIATION_LEN, Macs, OFFER_LEN, Offer, Parsed, RESPONSE, RESPONSE_LEN,
     head, parse,
 };
-use crate::noise::keys::{AGGREGATES, CipherChoice, DirectionKey};
+use crate::noise::keys::{AGGREGATES, CipherChoice, DirectionKey, FEATURES, LANES};
 use crate::noise::random::Entropy;
 use crate::noise::secret::{Psk, Secrets, identity};
 use crate::noise::slots::{Session, Slots};
@@ -243,7 +243,7 @@ impl Sessions {
         peer.pending = None;
         peer.epoch = free_epoch(peer.epoch, &peer.slots);
         let [high, low] = peer.epoch.to_be_bytes();
-        let choice = cipher.bit() | self.offered & AGGREGATES;
+        let choice = cipher.bit() | self.offered & FEATURES;
         let mut noise = [0; RESPONSE_LEN];
         let written = state
             .write_message(&[high, low, choice], &mut noise)
@@ -288,7 +288,7 @@ impl Sessions {
         };
         let [high, low, choice] = choice;
         let epoch = u16::from_be_bytes([high, low]);
-        let cipher = CipherChoice::of_bit(choice & self.offered & !AGGREGATES);
+        let cipher = CipherChoice::of_bit(choice & self.offered & !FEATURES);
         let (Some(CHOICE_LEN), Some(cipher), 1..) = (read, cipher, epoch) else {
             // Forged or corrupted. The real answer may still arrive.
             peer.pending = Some(pending);
@@ -341,18 +341,16 @@ struct Terms {
     opening: Direction,
 }
 
-/// The receiver's parameters for one direction: the epoch of the key, and whether it accepts
-/// several frames in one datagram.
+/// The receiver's parameters for one direction: the epoch of the key, and its [`FEATURES`].
 #[derive(Clone, Copy)]
 struct Direction {
     epoch: u16,
-    aggregates: bool,
+    flags: u8,
 }
 
 impl Direction {
     const fn new(epoch: u16, flags: u8) -> Self {
-        let aggregates = flags & AGGREGATES != 0;
-        Self { epoch, aggregates }
+        Self { epoch, flags }
     }
 }
 
@@ -370,7 +368,8 @@ fn session(
         Arc::new(DirectionKey {
             epoch: direction.epoch,
             cipher: terms.cipher,
-            aggregates: direction.aggregates,
+            aggregates: direction.flags & AGGREGATES != 0,
+            lanes: direction.flags & LANES != 0,
             key,
         })
     };

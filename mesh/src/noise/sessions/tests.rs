@@ -37,7 +37,7 @@ fn config(n: u8, start: u64, passwords: &[u8]) -> SessionConfig {
         },
         start,
         ciphers: vec![CipherChoice::Aes256Gcm],
-        aggregates: true,
+        features: true,
         allowed: None,
         seed: [n ^ u8::try_from(start % 256).unwrap(); 32],
         timing: SessionTiming::default(),
@@ -300,14 +300,14 @@ fn a_frame_establishes_a_session_in_one_round_trip() {
     assert!(world.works());
 }
 
-/// Each side gets aggregates if it announced support, whoever starts the handshake. Older releases
-/// announce nothing.
+/// Each side gets aggregates and lanes if it announced support, whoever starts the handshake. Older
+/// releases announce nothing.
 #[test]
-fn aggregates_are_sent_only_to_peers_that_accept_them() {
+fn aggregates_and_lanes_are_sent_only_to_peers_that_accept_them() {
     for takes in [[true, true], [true, false], [false, true], [false, false]] {
         let mut configs = [config(1, 1, &[1]), config(2, 1, &[1])];
         for (config, takes) in configs.iter_mut().zip(takes) {
-            config.aggregates = takes;
+            config.features = takes;
         }
         let mut world = World::new(configs, &[]);
         world.frame(0, 1);
@@ -315,7 +315,8 @@ fn aggregates_are_sent_only_to_peers_that_accept_them() {
         assert!(world.works());
         for (node, peer) in [(0, 1), (1, 0)] {
             let keys = &world.nodes[node].keys[&world.id(peer)];
-            assert_eq!(keys.sealing.as_ref().unwrap().aggregates, takes[peer]);
+            let key = keys.sealing.as_ref().unwrap();
+            assert_eq!([key.aggregates, key.lanes], [takes[peer]; 2]);
         }
     }
 }

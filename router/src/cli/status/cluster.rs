@@ -2,30 +2,51 @@
 
 use std::fmt::Write as _;
 
-use control::{Health, Problem, Survey, problems};
+use control::{Health, Problem, Survey, past_problems, problems};
 use lab::cleanup::counted;
 use serde::Serialize;
 
-use super::super::shown;
-use super::summary::{has_colour, paint};
-use super::{Format, span};
+use super::super::terminal::{PLAIN, has_colour, paint};
+use super::super::{print_error, shown};
+use super::{Format, period, span};
 
 /// The answer as JSON.
 #[derive(Debug, Serialize)]
 struct Report<'a> {
     problems: &'a [Problem],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    past: Option<&'a [Problem]>,
     #[serde(flatten)]
     survey: &'a Survey,
 }
 
-/// Formats the survey with its problems.
-pub(super) fn show(survey: &Survey, format: Format) -> Result<String, String> {
+/// Formats the survey with its problems, and those that have ended within `since_secs`.
+pub(super) fn show(
+    survey: &Survey,
+    since_secs: Option<u64>,
+    format: Format,
+) -> Result<String, String> {
     let problems = problems(survey);
+    let past = since_secs.map(|secs| past_problems(survey, secs));
+    let without = survey.reports.iter().filter(|one| one.failures.is_none());
+    let without: Vec<_> = without.map(|one| shown(&one.node)).collect();
+    if since_secs.is_some() && !without.is_empty() {
+        let nodes = control::first_few(without, 5);
+        print_error(format_args!(
+            "no history of connections from {nodes}: an earlier release, or no access to conntrack"
+        ));
+    }
     match format {
-        Format::Text => Ok(text(survey, &problems, has_colour())),
+        Format::Text => Ok(text(survey, &problems, has_colour())
+            + &match past.as_deref() {
+                None => String::new(),
+                Some([]) => "\nno problem has ended in that time\n".to_owned(),
+                Some(past) => format!("\nended:\n{}", list(past)),
+            }),
         Format::Json => {
             let report = Report {
                 problems: &problems,
+                past: past.as_deref(),
                 survey,
             };
             let json = serde_json::to_string_pretty(&report).map(|json| json + "\n");
@@ -40,12 +61,14 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
     let health = problems
         .first()
         .map_or(Health::Good, |problem| problem.health);
+    let (problems, denied) =
+        problems.split_at(problems.partition_point(|one| one.health > Health::Good));
     let found = match problems.len() {
         0 => String::new(),
         found => format!(": {}", counted(found, "problem")),
     };
     let (start, end) = match colour {
-        true => (paint(health), "\x1b[0m"),
+        true => (paint(health), PLAIN),
         false => ("", ""),
     };
     let mut out = format!(
@@ -55,10 +78,21 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
         counted(usize::try_from(pods).unwrap_or(usize::MAX), "pod"),
         survey.via
     );
+    out += &list(problems);
+    if !denied.is_empty() {
+        out += "\ndenied by policies:\n";
+    }
+    out + &list(denied)
+}
+
+fn list(problems: &[Problem]) -> String {
+    let mut out = String::new();
     for problem in problems {
-        let age = problem
-            .for_secs
-            .map_or_else(String::new, |secs| format!(", for {}", span(secs)));
+        let age = match (problem.for_secs, problem.ended_secs) {
+            (Some(secs), Some(ended)) => format!(", {}", period(ended, secs)),
+            (Some(secs @ 1..), None) => format!(", for {}", span(secs)),
+            _ => String::new(),
+        };
         // On one line, however long, so that a command in it can be copied.
         let _ = write!(
             out,

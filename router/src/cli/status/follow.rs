@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use control::{Client, ClientError, Status};
 
 use super::super::router::{DEADLINE, RouterArgs};
+use super::super::terminal::{escaped, has_colour};
 
 /// Interval between checks whether the node is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -47,7 +48,7 @@ pub(in crate::cli) fn refresh(interval: Duration, page: impl Fn() -> String) -> 
     let mut out = std::io::stdout();
     let terminal = out.is_terminal();
     loop {
-        let page = page();
+        let page = escaped(&page(), has_colour());
         let page = if terminal { overwrite(&page) } else { page };
         if out
             .write_all(page.as_bytes())

@@ -11,7 +11,9 @@ pub(super) fn show(names: &[NameStatus], format: Format) -> Result<String, Strin
         return json.map_err(|error| format!("cannot write the names as JSON: {error}"));
     }
     if names.is_empty() {
-        return Ok("no names: no container of Docker or Podman runs in this network\n".to_owned());
+        return Ok(
+            "no DNS records: no container of Docker or Podman runs in this network\n".to_owned(),
+        );
     }
     let titles = ["NAME", "ADDRESS", "NODE", "CONTAINER"].map(str::to_owned);
     let rows = names.iter().map(|one| {

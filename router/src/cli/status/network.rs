@@ -114,6 +114,7 @@ fn single_path(peer: &PeerStatus) -> PathStatus {
         address: peer.address,
         state: peer.state,
         reason: peer.reason.clone(),
+        cause: peer.reason.as_ref().map(|_| control::PathCause::Other),
         since_secs: peer.since_secs,
         mtu: (peer.mtu > 0).then_some(peer.mtu),
         rtt_us: peer.rtt_us,

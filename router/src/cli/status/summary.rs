@@ -1,11 +1,11 @@
 //! The first five lines of `weft status`, and the faults below them.
 
 use std::fmt::{self, Write as _};
-use std::io::IsTerminal as _;
 
 use control::{Fault, Health, PeerKind, PeerStatus, Status};
 
 use super::{network, span};
+use crate::cli::terminal::{PLAIN, paint};
 
 /// Columns of the smallest common terminal.
 const WIDTH: usize = 80;
@@ -15,13 +15,6 @@ const LABEL: usize = 11;
 const EXPLAINED: usize = 5;
 /// From this number on, free addresses of an IPv6 range are shown as "billions".
 const COUNTLESS: u64 = 1 << 32;
-
-/// Whether to colour the output (<https://no-color.org>).
-pub(super) fn has_colour() -> bool {
-    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-    std::io::stdout().is_terminal() && !is_set("NO_COLOR") && !dumb
-}
 
 /// Writes the summary. `now` is in seconds since 1970-01-01 UTC.
 pub(super) fn write(
@@ -53,7 +46,7 @@ pub(super) fn write(
     for (label, text, health) in lines {
         let text = fit(&text, WIDTH - LABEL);
         match health.filter(|_| colour) {
-            Some(health) => writeln!(out, "{label:<LABEL$}{}{text}\x1b[0m", paint(health))?,
+            Some(health) => writeln!(out, "{label:<LABEL$}{}{text}{PLAIN}", paint(health))?,
             None => writeln!(out, "{label:<LABEL$}{text}")?,
         }
     }
@@ -74,15 +67,6 @@ pub(super) fn write(
 
 fn warns(health: Health) -> Option<Health> {
     (health != Health::Good).then_some(health)
-}
-
-/// The escape sequence for bold green, yellow or red.
-pub(super) const fn paint(health: Health) -> &'static str {
-    match health {
-        Health::Good => "\x1b[1;32m",
-        Health::Starting | Health::Attention => "\x1b[1;33m",
-        Health::Bad => "\x1b[1;31m",
-    }
 }
 
 fn health_line(health: Health, faults: &[Fault]) -> String {
@@ -126,15 +110,17 @@ fn links(status: &Status) -> String {
 
 fn addresses(status: &Status) -> String {
     let ipam = &status.ipam;
-    let free = match (ipam.ready, ipam.free) {
-        (false, _) => "none for new pods".to_owned(),
-        (true, COUNTLESS..) => "billions free on this node".to_owned(),
-        (true, free) => format!("{free} free on this node"),
+    let line = |place: &str| {
+        let free = match (ipam.ready, ipam.free) {
+            (false, _) => "none for new pods".to_owned(),
+            (true, COUNTLESS..) => format!("billions free{place}"),
+            (true, free) => format!("{free} free{place}"),
+        };
+        format!("{}, {} in use, {free}", ipam.networks_text(), ipam.used)
     };
-    let line = format!("{}, {} in use, {free}", ipam.networks_text(), ipam.used);
-    match line.strip_suffix(" on this node") {
-        Some(short) if line.len() > WIDTH - LABEL => short.to_owned(),
-        _ => line,
+    match line(" on this node") {
+        all if all.len() <= WIDTH - LABEL => all,
+        _ => line(""),
     }
 }
 

@@ -32,7 +32,7 @@ fn target(n: u8) -> Target {
             // Endpoints also play the hosts.
             host: station(n + 100).ip,
             mtu: MTU,
-            kernel_path: false,
+            direct: false,
             counterparts: None,
         },
     }
@@ -248,4 +248,27 @@ fn only_requests_for_its_own_address_are_answered() {
     assert_eq!(machine.poll_frame(), None);
     machine.receive(&request(station(2), station(1).ip), at(0));
     assert_eq!(machine.poll_frame(), Some(answer(station(1), station(2))));
+}
+
+#[test]
+fn own_bridge_is_asked_by_broadcast_rarely_and_after_silence() {
+    let (mut machine, bridge) = (endpoint(1), station(101));
+    // The destinations of a turn's requests, until one is answered.
+    let mut turn = |secs: u64, lost: u64| {
+        machine.start(&[target(1)], at(secs * 1000));
+        let mut asked = Vec::new();
+        for round in 0..=lost {
+            machine.handle_timeout(at(secs * 1000 + round * 500));
+            asked.push(wire::ethernet::dst(&machine.poll_frame().unwrap()).unwrap());
+        }
+        machine.receive(&answer(bridge, station(1)), at(secs * 1000 + lost * 500));
+        assert!(machine.poll_frame().is_some(), "the ping");
+        asked
+    };
+    assert_eq!(turn(0, 0), [Mac::BROADCAST]);
+    for secs in [3, 6, 14] {
+        assert_eq!(turn(secs, 0), [bridge.mac]);
+    }
+    assert_eq!(turn(15, 0), [Mac::BROADCAST]);
+    assert_eq!(turn(18, 1), [bridge.mac, Mac::BROADCAST]);
 }

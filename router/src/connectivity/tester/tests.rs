@@ -17,7 +17,7 @@ fn ready(n: u8) -> Ready {
         address: IpAddr::from([10, 32, 0, n]),
         host: IpAddr::from([10, 32, 1, n]),
         mtu: 1450,
-        kernel_path: false,
+        direct: false,
         counterparts: None,
     }
 }

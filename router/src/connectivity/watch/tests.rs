@@ -23,7 +23,7 @@ fn ready(n: u16) -> Ready {
         address: [10, 32, a, b].into(),
         host: [10, 33, a, b].into(),
         mtu: 1450,
-        kernel_path: false,
+        direct: false,
         counterparts: None,
     }
 }
@@ -46,6 +46,8 @@ struct Network {
     unreached: BTreeSet<u16>,
     /// Whether hosts outside answer this node.
     hosts_answer: bool,
+    /// When all nodes told their endpoints to another task.
+    answered_others: Option<Duration>,
 }
 
 impl Network {
@@ -60,6 +62,7 @@ impl Network {
             accepts: true,
             unreached: BTreeSet::new(),
             hosts_answer: true,
+            answered_others: None,
         }
     }
 
@@ -78,8 +81,12 @@ impl Network {
         let asked = watch.begin(true, &linked, now);
         assert!(asked.len() <= NODES);
         for (n, tells) in &self.nodes {
+            // Answers to the questions of other tasks may be waiting still.
+            if let Some(earlier) = self.answered_others.filter(|earlier| *earlier < now) {
+                watch.found(id(*n), ready(*n), earlier);
+            }
             if *tells && asked.contains(&id(*n)) {
-                watch.found(id(*n), ready(*n));
+                watch.found(id(*n), ready(*n), now);
             }
         }
         let beyond = Station {
@@ -172,15 +179,18 @@ proptest! {
 
 #[test]
 fn a_node_that_does_not_confirm_its_endpoint_is_no_fault() {
-    let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
-    let mut network = Network::of(3);
-    network.run(&mut watch, &mut now, 10);
-    // Its router stops, and an older one starts.
-    network.cut_off = [2].into();
-    network.nodes.insert(2, false);
-    for _ in 0..20 {
-        now = network.turn(&mut watch, now).1;
-        assert_eq!(watch.faults(), Faults::default());
+    for answered_others in (0..=12).map(Duration::from_secs).map(Some).chain([None]) {
+        let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+        let mut network = Network::of(3);
+        network.run(&mut watch, &mut now, 10);
+        // Its router hangs, or an older one starts.
+        network.cut_off = [2].into();
+        network.nodes.insert(2, false);
+        network.answered_others = answered_others;
+        for _ in 0..20 {
+            now = network.turn(&mut watch, now).1;
+            assert_eq!(watch.faults(), Faults::default(), "{answered_others:?}");
+        }
     }
 }
 
@@ -236,6 +246,7 @@ fn without_masquerading_nothing_outside_is_checked() {
         endpoint: Some(([192, 0, 2, 1], 6784).into()),
         state: LinkState::Up,
         reason: None,
+        unanswered: false,
         since: Duration::ZERO,
         quality: Quality::default(),
     };

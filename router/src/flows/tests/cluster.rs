@@ -176,8 +176,8 @@ proptest! {
         let query = all(FlowsBy::Pod);
         let answers = lists.iter().enumerate().map(|(node, listed)| {
             let mut table = Table::new(&name(node));
-            table.read(&cluster, SECOND).end();
-            let mut reading = table.read(&cluster, 2 * SECOND);
+            table.read(&cluster, BTreeMap::new(), SECOND).end();
+            let mut reading = table.read(&cluster, BTreeMap::new(), 2 * SECOND);
             listed.iter().for_each(|one| reading.add(one));
             reading.end();
             table.sums().answer(&query, &[], 2 * SECOND)
@@ -211,14 +211,19 @@ fn row(from: &str, to: &str, sent: u64, verdict: FlowVerdict) -> Flow {
         opened: 1.0,
         verdict,
         ipv6: false,
+        span: None,
     }
 }
 
 #[test]
 fn merged_flows_keep_their_totals_and_the_best_explanation() {
-    let unanswered = FlowVerdict::Unanswered { for_secs: 9 };
+    let unanswered = FlowVerdict::Unanswered {
+        for_secs: 9,
+        failure: control::Failure::Unanswered,
+    };
     let denied = FlowVerdict::Denied {
         reason: "closed".to_owned(),
+        policy: None,
         ago_secs: 1,
     };
     let of_client = Flows {

@@ -30,7 +30,7 @@ const CHANGES: &[&str] = &[
     "ip address delete ADDRESS dev br",
     "ip FAMILY route flush dev br",
     "ip FAMILY route delete NETWORK dev br",
-    "echo 0 >/proc/sys/net/ipv4/conf/br/proxy_arp",
+    "echo 1 >/proc/sys/net/ipv4/conf/br/proxy_arp",
     "echo 1 >/proc/sys/net/ipv4/conf/br/proxy_arp_pvlan",
     "echo 2 >/proc/sys/net/ipv6/conf/br/accept_ra",
     "ip link set tap nomaster",
@@ -44,6 +44,7 @@ const CHANGES: &[&str] = &[
     "ip link set tap type bridge_slave hairpin on",
     "ip link set tap type bridge_slave learning off",
     "ip link set tap type bridge_slave flood off",
+    "ip link set tap type bridge_slave isolated off",
     "echo 0 >/proc/sys/net/ipv6/conf/tap/disable_ipv6",
     "ip link set port nomaster",
     "ip link set port master other",
@@ -61,13 +62,6 @@ const CHANGES: &[&str] = &[
     "ip link set port type bridge_slave neigh_suppress on",
     "ip link set port type bridge_slave locked on",
 ];
-
-fn shell(command: &str) -> String {
-    let output = Command::new("sh").args(["-c", command]).output().unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command}: {error}");
-    String::from_utf8(output.stdout).unwrap()
-}
 
 /// Whether a command succeeds.
 fn attempt(command: &str) -> bool {

@@ -4,31 +4,39 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::kernel_path::peer::{CUT, FILTERED};
+use crate::kernel_path::ENCRYPTED;
 
 const STEP: Duration = Duration::from_millis(50);
 
-/// What the network between the nodes does.
+/// What the network between the nodes does to routed packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Network {
-    /// Longest packet that passes by each next hop; 0 if none does.
-    passes: [u16; 2],
+    /// Longest packet that passes; 0 if none does.
+    passes: u16,
     /// Whether the kernels drop packets without a route back (`rp_filter` 1).
     strict: bool,
+    /// Whether a firewall drops new connections of this kind.
+    drops: Option<ProbeKind>,
+    /// The machine that masquerades its new connections.
+    masquerades: Option<usize>,
 }
 
 const GOOD: Network = Network {
-    passes: [1500, 1450],
+    passes: 1500,
     strict: false,
+    drops: None,
+    masquerades: None,
 };
 
 /// A machine: its kernel stays when the router ends.
 struct Machine {
     /// `None` while no router runs.
     paths: Option<Paths>,
-    routes: BTreeMap<IpNet, NextHop>,
+    routes: BTreeSet<IpNet>,
     selected: BTreeSet<IpNet>,
     is_sealed: bool,
+    /// Whether it has `--datapath direct`.
+    is_direct: bool,
     started: Duration,
 }
 
@@ -40,6 +48,8 @@ struct World {
     lost: Vec<Duration>,
     /// Until then, the second node has no endpoint, so neither learns that of the other one.
     attached: Duration,
+    /// Whether each machine's link leads to the other one's IPv6 address.
+    over_ipv6: [bool; 2],
 }
 
 fn octet(n: usize) -> u8 {
@@ -63,7 +73,7 @@ fn endpoint(n: usize) -> Ready {
         address: address(n, 9),
         host: address(n, 1),
         mtu: 1450,
-        kernel_path: true,
+        direct: true,
         counterparts: None,
     }
 }
@@ -79,9 +89,10 @@ impl World {
     fn new(network: Network) -> Self {
         let machine = |_| Machine {
             paths: None,
-            routes: BTreeMap::new(),
+            routes: BTreeSet::new(),
             selected: BTreeSet::new(),
             is_sealed: false,
+            is_direct: true,
             started: Duration::ZERO,
         };
         let mut world = Self {
@@ -90,6 +101,7 @@ impl World {
             machines: [0, 1].map(machine),
             lost: Vec::new(),
             attached: Duration::ZERO,
+            over_ipv6: [false; 2],
         };
         world.start(0);
         world.start(1);
@@ -100,8 +112,8 @@ impl World {
     fn start(&mut self, n: usize) {
         let machine = &mut self.machines[n];
         let left = machine.routes.iter();
-        let left = left.filter(|(net, _)| net.prefix_len() < 32);
-        let left = left.map(|(net, hop)| (*net, (*hop, machine.selected.contains(net))));
+        let left = left.filter(|net| net.prefix_len() < 32);
+        let left = left.map(|net| (*net, machine.selected.contains(net)));
         let mut paths = Paths::new(id(n), 7, left.collect());
         paths.set_mtu(1450);
         machine.paths = Some(paths);
@@ -112,44 +124,52 @@ impl World {
         self.machines[n].paths = None;
     }
 
-    /// By which next hop the kernel of `n` sends there; `None`: to its router.
-    fn hop(&self, n: usize, to: IpAddr) -> Option<NextHop> {
-        let routes = self.machines[n].routes.iter();
-        let fitting = routes.filter(|(net, _)| net.contains(&to));
-        let best = fitting.max_by_key(|(net, _)| net.prefix_len());
-        best.map(|(_, hop)| *hop)
+    /// Whether the kernel of `n` has a route to this address.
+    fn is_routed(&self, n: usize, to: IpAddr) -> bool {
+        self.machines[n].routes.iter().any(|net| net.contains(&to))
     }
 
     /// Whether a packet gets from one machine to the other.
-    fn passes(&self, n: usize, from: IpAddr, to: IpAddr, len: usize, hop: Option<NextHop>) -> bool {
-        match hop {
-            None => self.machines.iter().all(|machine| machine.paths.is_some()),
-            Some(hop) => {
-                let has_way_back = self.hop(1 - n, from) == Some(hop);
-                len <= self.network.passes[hop as usize].into()
-                    && (has_way_back || !self.network.strict)
-                    && to != from
-            }
+    fn passes(&self, n: usize, from: IpAddr, len: usize, is_routed: bool) -> bool {
+        let has_way_back = self.is_routed(1 - n, from) || !self.network.strict;
+        match is_routed {
+            true => len <= self.network.passes.into() && has_way_back,
+            false => self.machines.iter().all(|machine| machine.paths.is_some()),
         }
     }
 
-    fn probe(&mut self, n: usize, to: IpAddr, data: &[u8]) {
-        let (own, other) = (endpoint(n), 1 - n);
-        let len = data.len() + 28;
-        if !self.passes(n, own.address, to, len, self.hop(n, to)) {
+    fn probe(&mut self, n: usize, to: IpAddr, kind: ProbeKind, offer: Offer) {
+        let (own, other) = (endpoint(n).address, 1 - n);
+        let len = match kind {
+            ProbeKind::Ping(data) => data + 28,
+            ProbeKind::Udp | ProbeKind::Tcp => 60,
+        };
+        let is_routed = self.is_routed(n, to);
+        let is_dropped = is_routed && self.network.drops == Some(kind);
+        if is_dropped || !self.passes(n, own, len, is_routed) {
             return;
         }
-        let offer = Offer::decode(data).unwrap();
+        let is_translated = is_routed && self.network.masquerades == Some(n);
+        let translated = (is_translated && kind == ProbeKind::Udp).then_some(MASQUERADE);
         if to == endpoint(other).address {
             let Some(paths) = &mut self.machines[other].paths else {
                 return;
             };
-            paths.received(own.address, offer, self.now);
+            if matches!(kind, ProbeKind::Ping(_)) {
+                paths.received(own, offer, self.now);
+            }
         }
-        if self.passes(other, to, own.address, len, self.hop(other, own.address))
+        if self.passes(other, to, len, self.is_routed(other, own))
             && let Some(paths) = &mut self.machines[n].paths
         {
-            paths.answered(offer, self.now);
+            paths.answered(offer.nonce, translated, self.now);
+        }
+    }
+
+    fn ready(&self, n: usize) -> Ready {
+        Ready {
+            direct: self.machines[n].is_direct,
+            ..endpoint(n)
         }
     }
 
@@ -166,15 +186,21 @@ impl World {
             let is_sealed = self.machines.iter().any(|machine| machine.is_sealed);
             let is_known = both_run && self.now > self.machines[1 - n].started + STEP * 10;
             let is_known = is_known && (n == 0 || self.now >= self.attached);
+            let (is_direct, ready) = (self.machines[n].is_direct, self.ready(1 - n));
             let Some(paths) = &mut self.machines[n].paths else {
                 continue;
             };
             let facts = Facts {
                 name: format!("node{}", 2 - n).parse().unwrap(),
                 blocks: vec![block(1 - n)],
-                hops: match is_sealed {
-                    true => [HopState::Sealed, HopState::Sealed],
-                    false => [open(1 - n), open(1 - n)],
+                hop: match (is_sealed, is_direct) {
+                    (true, _) => HopState::Sealed,
+                    (false, true) if self.over_ipv6[n] => HopState::Open(Gateway {
+                        address: IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, octet(1 - n).into()]),
+                        interface: 2,
+                    }),
+                    (false, true) => open(1 - n),
+                    (false, false) => HopState::Closed("not wanted".to_owned()),
                 },
             };
             let known = is_known.then_some((id(1 - n), facts));
@@ -184,15 +210,15 @@ impl World {
             while let Some(output) = paths.poll_output() {
                 match output {
                     Output::Ask(_) if both_run && self.now >= self.attached => {
-                        paths.found(id(1 - n), endpoint(1 - n), self.now);
+                        paths.found(id(1 - n), ready, self.now);
                     }
                     Output::Ask(_) => {}
-                    Output::Probe { to, data } => probes.push((to, data)),
+                    Output::Probe { to, kind, offer } => probes.push((to, kind, offer)),
                 }
             }
             self.apply(n);
-            for (to, data) in probes {
-                self.probe(n, to, &data);
+            for (to, kind, offer) in probes {
+                self.probe(n, to, kind, offer);
             }
             self.apply(n);
             self.apply(1 - n);
@@ -206,19 +232,15 @@ impl World {
             return;
         };
         let Table { routes, selected } = paths.table();
-        let new = routes.iter().filter_map(|(net, route)| {
-            let kept = machine.routes.get(net).copied();
-            Some((*net, route.map(|route| route.hop).or(kept)?))
-        });
+        let new = routes.into_iter();
+        let new = new.filter(|(net, route)| route.is_some() || machine.routes.contains(net));
+        let new = new.map(|(net, _)| net);
         (machine.routes, machine.selected) = (new.collect(), selected);
     }
 
     /// Sends a packet from a pod to one on the other node.
     fn talk(&mut self, n: usize) {
-        let (from, to) = (address(n, 2), address(1 - n, 2));
-        let is_selected = self.machines[n].selected.contains(&block(1 - n));
-        let hop = self.hop(n, to).filter(|_| is_selected);
-        if !self.passes(n, from, to, 1450, hop) {
+        if !self.passes(n, address(n, 2), 1450, self.used()[n]) {
             self.lost.push(self.now);
         }
     }
@@ -230,11 +252,11 @@ impl World {
         }
     }
 
-    /// The next hops that pods' packets take.
-    fn used(&self) -> [Option<NextHop>; 2] {
+    /// Whether pods' packets take a route.
+    fn used(&self) -> [bool; 2] {
         [0, 1].map(|n| {
             let is_selected = self.machines[n].selected.contains(&block(1 - n));
-            self.hop(n, address(1 - n, 2)).filter(|_| is_selected)
+            is_selected && self.is_routed(n, address(1 - n, 2))
         })
     }
 
@@ -246,31 +268,144 @@ impl World {
 
 const S: fn(u64) -> Duration = Duration::from_secs;
 const NOTHING: &[Duration] = &[];
-const DIRECT: [Option<NextHop>; 2] = [Some(NextHop::Direct); 2];
-const VXLAN: [Option<NextHop>; 2] = [Some(NextHop::Vxlan); 2];
+const DIRECT: [bool; 2] = [true; 2];
+const NO_ROUTE: [bool; 2] = [false; 2];
+const MASQUERADE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
 #[test]
-fn the_best_next_hop_that_works_is_used_and_nothing_lost() {
+fn a_route_is_used_if_it_passes_packets_unchanged_and_nothing_is_lost() {
+    let dropping = |kind| Network {
+        drops: Some(kind),
+        ..GOOD
+    };
     for strict in [false, true] {
-        for (passes, used, reason) in [
-            ([1500, 1450], DIRECT, None),
-            ([0, 1450], VXLAN, Some(FILTERED[0])),
-            ([1000, 1450], VXLAN, Some(CUT)),
-            ([0, 0], [None; 2], Some(FILTERED[0])),
+        for (network, fault) in [
+            (GOOD, None),
+            (Network { passes: 0, ..GOOD }, Some(Fault::Filtered)),
+            (
+                Network {
+                    passes: 1000,
+                    ..GOOD
+                },
+                Some(Fault::Cut),
+            ),
+            (dropping(ProbeKind::Udp), Some(Fault::Blocked)),
+            (dropping(ProbeKind::Tcp), Some(Fault::Blocked)),
+            (
+                Network {
+                    masquerades: Some(0),
+                    ..GOOD
+                },
+                Some(Fault::Translated(MASQUERADE)),
+            ),
         ] {
-            let mut world = World::new(Network { passes, strict });
-            world.run(S(15));
-            assert_eq!(world.used(), used, "{passes:?} {strict}");
-            assert_eq!(world.lost, NOTHING, "{passes:?} {strict}");
-            let found = world.reason(0);
-            assert!(
-                found
-                    .as_deref()
-                    .unwrap_or_default()
-                    .starts_with(reason.unwrap_or_default())
-            );
-            assert_eq!(found.is_some(), reason.is_some());
+            let network = Network { strict, ..network };
+            let mut world = World::new(network);
+            for _ in 0..60 {
+                world.run(STEP * 5);
+                assert!(fault.is_none() || world.used() == NO_ROUTE, "{network:?}");
+            }
+            assert_eq!(world.used(), [fault.is_none(); 2], "{network:?}");
+            assert_eq!(world.lost, NOTHING, "{network:?}");
+            assert_eq!(world.reason(0), fault.map(|fault| fault.to_string()));
         }
+    }
+}
+
+/// Connection tracking would pass a probe that belongs to an old connection.
+#[test]
+fn a_new_firewall_ends_the_route() {
+    for drops in [ProbeKind::Udp, ProbeKind::Tcp].map(Some) {
+        let mut world = World::new(GOOD);
+        world.run(S(10));
+        world.network.drops = drops;
+        world.run(S(15));
+        assert_eq!(world.used(), NO_ROUTE);
+    }
+}
+
+#[test]
+fn a_failed_check_ends_the_route_on_both_sides() {
+    let mut world = World::new(GOOD);
+    world.run(S(10));
+    let paths = world.machines[0].paths.as_mut().unwrap();
+    paths.check_failed(id(1), world.now);
+    world.run(S(2));
+    assert_eq!(world.used(), NO_ROUTE);
+    assert_eq!(world.reason(0), Some(Fault::Check.to_string()));
+}
+
+/// That is also how an update from a release that always routes goes.
+#[test]
+fn routes_end_without_loss_if_the_next_run_wants_none() {
+    let mut world = World::new(GOOD);
+    world.run(S(10));
+    for is_direct in [false, true] {
+        world.stop(0);
+        world.machines[0].is_direct = is_direct;
+        world.start(0);
+        world.run(S(8));
+        assert_eq!(world.used(), [is_direct; 2]);
+        let paths = world.machines[0].paths.as_ref().unwrap();
+        assert_eq!(paths.is_idle(), !is_direct);
+        assert_eq!(world.machines[1].routes.is_empty(), !is_direct);
+        if !is_direct {
+            assert_eq!(world.lost, NOTHING);
+        }
+    }
+}
+
+#[test]
+fn a_route_outlasts_a_link_that_is_encrypted_for_a_moment() {
+    let facts = |hop| Facts {
+        name: "b".parse().unwrap(),
+        blocks: vec![block(1)],
+        hop,
+    };
+    let mut paths = Paths::new(id(0), 0, [(block(1), true)].into());
+    for (time, is_selected) in [(0, true), (9, true), (10, false)] {
+        paths.update([(id(1), facts(HopState::Doubtful))].into(), &[], S(time));
+        assert_eq!(paths.table().selected.contains(&block(1)), is_selected);
+    }
+}
+
+/// On a busy machine, a change of the rules takes longer than an answer may.
+#[test]
+fn probes_that_leave_late_get_their_time() {
+    for late in [1, 200, 400, 3000].map(Duration::from_millis) {
+        let mut world = World::new(GOOD);
+        world.run(S(5));
+        let (paths, now) = (world.machines[0].paths.as_mut().unwrap(), world.now + S(60));
+        paths.handle_timeout(now);
+        let patience = paths.poll_timeout().unwrap() - now;
+        paths.sent(now + late);
+        paths.sent(now + late + STEP);
+        assert_eq!(paths.poll_timeout(), Some(now + late + patience));
+    }
+}
+
+/// A node drops probes that arrive by a route, unless it has one back.
+#[test]
+fn routes_return_soon_after_a_run_without_them() {
+    for tenths in 0..40 {
+        let mut world = World::new(Network {
+            strict: true,
+            ..GOOD
+        });
+        world.run(S(10));
+        let routes = world.machines[1].routes.clone();
+        world.machines[1].is_direct = false;
+        world.start(1);
+        world.run(S(3) + S(tenths) / 10);
+        assert_eq!(world.used(), NO_ROUTE);
+        // It may have been stopped before it deleted its own.
+        if tenths % 2 == 0 {
+            world.machines[1].routes = routes;
+        }
+        world.machines[1].is_direct = true;
+        world.start(1);
+        world.run(S(8));
+        assert_eq!(world.used(), DIRECT, "{tenths}: {:?}", world.reason(1));
     }
 }
 
@@ -309,7 +444,7 @@ fn i7_nobody_notices_a_restart() {
 }
 
 #[test]
-fn a_path_that_fails_is_left_soon_and_tried_again() {
+fn a_route_that_fails_is_left_soon_and_tried_again() {
     let mut world = World::new(GOOD);
     world.run(S(10));
     for n in 0..2 {
@@ -317,9 +452,9 @@ fn a_path_that_fails_is_left_soon_and_tried_again() {
         paths.busy(id(1 - n), world.now);
     }
     let failed = world.now;
-    world.network.passes[0] = 0;
+    world.network.passes = 0;
     world.run(S(12));
-    assert_eq!(world.used(), VXLAN);
+    assert_eq!(world.used(), NO_ROUTE);
     let last = world.lost.last().unwrap();
     assert!(*last < failed + S(4), "{last:?} after {failed:?}");
     world.lost.clear();
@@ -342,7 +477,7 @@ fn i4_routes_end_at_once_when_frames_are_encrypted() {
             .iter()
             .all(|machine| machine.routes.is_empty())
     );
-    assert_eq!(world.reason(0).unwrap(), "frames are encrypted");
+    assert_eq!(world.reason(0).unwrap(), ENCRYPTED);
 }
 
 #[test]
@@ -350,11 +485,11 @@ fn routes_to_a_machine_that_is_gone_are_deleted() {
     let mut world = World::new(GOOD);
     world.run(S(10));
     world.stop(1);
-    world.network.passes = [0, 0];
+    world.network.passes = 0;
     world.run(S(30));
     assert!(world.machines[0].routes.is_empty());
     // Nobody claims the routes of the last run.
-    let left = [(block(1), (NextHop::Direct, true))];
+    let left = [(block(1), true)];
     let mut paths = Paths::new(id(0), 0, left.into());
     assert_eq!(paths.table().routes, [(block(1), None)].into());
     paths.update(BTreeMap::new(), &[], UNCLAIMED);
@@ -364,11 +499,11 @@ fn routes_to_a_machine_that_is_gone_are_deleted() {
 /// The link to a peer may be known before its blocks.
 #[test]
 fn i4_a_route_of_the_last_run_ends_with_an_encrypted_link() {
-    let left = [(block(1), (NextHop::Direct, true))];
-    let facts = |blocks, hop: HopState| Facts {
+    let left = [(block(1), true)];
+    let facts = |blocks, hop| Facts {
         name: "b".parse().unwrap(),
         blocks,
-        hops: [hop.clone(), hop],
+        hop,
     };
     for before in [HopState::Unknown, open(1)] {
         let mut paths = Paths::new(id(0), 0, left.into());
@@ -386,14 +521,13 @@ fn thousands_of_peers_cause_no_burst() {
         let [.., a, b] = n.to_be_bytes();
         let block = IpNet::new([10, 32 + a, b, 0].into(), 24).unwrap();
         let name = format!("n{n}").parse().unwrap();
-        let hops = [open(1), open(1)];
         let id = PeerId([1, 1, 1, 1, 1, 1, a, b]);
         (
             id,
             Facts {
                 name,
                 blocks: vec![block],
-                hops,
+                hop: open(1),
             },
         )
     });
@@ -418,10 +552,24 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let passes = prop_oneof![Just(0_u16), Just(1000), Just(1500)];
+    let passes = prop_oneof![Just(0_u16), Just(1000), Just(1500), Just(1500)];
+    let drops =
+        prop::option::weighted(0.2, prop_oneof![Just(ProbeKind::Udp), Just(ProbeKind::Tcp)]);
     prop_oneof![
-        ([passes.clone(), passes], any::<bool>())
-            .prop_map(|(passes, strict)| Event::Network(Network { passes, strict })),
+        (
+            passes,
+            any::<bool>(),
+            drops,
+            prop::option::weighted(0.2, 0..2_usize)
+        )
+            .prop_map(
+                |(passes, strict, drops, masquerades)| Event::Network(Network {
+                    passes,
+                    strict,
+                    drops,
+                    masquerades
+                })
+            ),
         (0..2_usize, 0..20_u64).prop_map(|(n, time)| Event::Restart(n, time)),
         (0..2_usize, any::<bool>()).prop_map(|(n, sealed)| Event::Seal(n, sealed)),
     ]
@@ -434,10 +582,30 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Whatever happens: once the network is quiet, pods reach each other by the best next hop, and
+    #[test]
+    fn a_route_stays_while_its_link_changes_between_the_families(
+        changes in prop::collection::vec((0..2_usize, any::<bool>(), 1..25_u64), 1..5),
+    ) {
+        let mut world = World::new(GOOD);
+        world.run(S(10));
+        for (n, restarts, seconds) in changes {
+            if restarts {
+                world.stop(n);
+                world.start(n);
+                world.run(S(2));
+            }
+            world.over_ipv6[n] ^= true;
+            for _ in 0..seconds * 4 {
+                world.run(STEP * 5);
+                prop_assert_eq!(world.used(), DIRECT);
+            }
+        }
+    }
+
+    /// Whatever happens: once the network is quiet, pods take the route if it works, and
     /// nothing leaves unencrypted that must not.
     #[test]
-    fn the_best_next_hop_is_found_after_any_trouble(
+    fn a_working_route_is_found_after_any_trouble(
         events in prop::collection::vec((event(), 0..30_u64), 0..8),
     ) {
         let mut world = World::new(GOOD);
@@ -461,8 +629,8 @@ proptest! {
         world.lost.clear();
         world.run(S(700));
         let is_sealed = world.machines.iter().any(|machine| machine.is_sealed);
-        let best = NextHop::ALL.into_iter().find(|hop| world.network.passes[*hop as usize] >= 1450);
-        prop_assert_eq!(world.used(), [best.filter(|_| !is_sealed); 2]);
+        let works = Network { strict: false, ..world.network } == GOOD;
+        prop_assert_eq!(world.used(), [works && !is_sealed; 2]);
         prop_assert_eq!(&world.lost[..], NOTHING);
     }
 }

@@ -4,16 +4,18 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use control::{
-    ApiError, ClusterView, DeniedConnections, PolicyAnswer, PolicyQuestion, PolicyTrial,
-    PolicyTrialResult,
+    ApiError, ClusterView, DenialCount, DeniedConnections, FailedFlow, Failure, FlowQuery, Named,
+    PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult,
 };
-use hostnet::nft::{Nft, TrackedConnection};
-use policy::{Connection, Protocol};
+use hostnet::nft::{Nft, Phase, TrackedConnection};
+use policy::{Cluster, Connection, Protocol};
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use super::{Enforcement, Progress};
-use crate::policies::view::view;
+use crate::inventory::{Service, may_be_service, pods_named};
+use crate::kube::Services;
+use crate::policies::view::{pod_view, view};
 use crate::policies::{Policies, parse, question, trial};
 use crate::settings::Settings;
 
@@ -29,8 +31,13 @@ impl Enforcement {
         &self,
         asked: PolicyQuestion,
         settings: &Settings,
+        services: &Services,
     ) -> Result<PolicyAnswer, ApiError> {
         let mut cluster = self.read(|policies| policies.cluster());
+        let services = [
+            service(&cluster, services, &asked.from).await,
+            service(&cluster, services, &asked.to).await,
+        ];
         let closed = self.closed.lock().clone();
         closed.apply(&mut cluster);
         let guarded = [
@@ -38,8 +45,11 @@ impl Enforcement {
             (Protocol::Udp, settings.sleeve_port),
             (Protocol::Udp, settings.vxlan_port),
         ];
-        let answered =
-            in_background(move || question::answer(&cluster, &asked, &guarded, &closed)).await?;
+        let answered = in_background(move || {
+            let asked = question::about_pods(&cluster, &services, &asked)?;
+            question::answer(&cluster, &asked, &guarded, &closed)
+        });
+        let answered = answered.await?;
         let mut answer = answered.map_err(|error| ApiError::bad_request(error, ""))?;
         answer.not_enforced = self.not_enforced();
         Ok(answer)
@@ -81,6 +91,40 @@ impl Enforcement {
         Ok(result)
     }
 
+    /// Leaves out the flows that get no answer because policies deny them. The denying node may
+    /// have too many to report.
+    ///
+    /// # Errors
+    /// The router stops.
+    pub async fn without_denied(
+        &self,
+        mut flows: Vec<FailedFlow>,
+    ) -> Result<Vec<FailedFlow>, ApiError> {
+        let is_silent = |flow: &FailedFlow| flow.failure == Failure::Unanswered && flow.matters();
+        if !self.is_on() || !flows.iter().any(is_silent) {
+            return Ok(flows);
+        }
+        let own = self.clone();
+        in_background(move || {
+            let cluster = own.judging(false);
+            flows.retain(|flow| {
+                let connection = Connection {
+                    client: flow.from.address,
+                    server: flow.to.address,
+                    protocol: flow
+                        .protocol
+                        .to_uppercase()
+                        .parse()
+                        .unwrap_or(Protocol::Other),
+                    port: flow.port,
+                };
+                !is_silent(flow) || cluster.judge(&connection).allowed()
+            });
+            flows
+        })
+        .await
+    }
+
     /// The connections that policies have denied on this node.
     ///
     /// # Errors
@@ -88,15 +132,40 @@ impl Enforcement {
     pub async fn denied(&self) -> Result<DeniedConnections, ApiError> {
         let own = self.clone();
         in_background(move || {
-            let mut clusters =
-                own.read(|policies| [policies.cluster(), policies.cluster_with_audited()]);
-            let closed = own.closed.lock().clone();
-            clusters
-                .iter_mut()
-                .for_each(|cluster| closed.apply(cluster));
+            // The cluster takes time, and most nodes deny nothing.
+            if own.denied.lock().is_empty() {
+                return DeniedConnections::default();
+            }
+            let clusters = [false, true].map(|audited| own.judging(audited));
             own.denied.lock().list(&clusters)
         })
         .await
+    }
+
+    /// How many packets they have denied.
+    pub fn denials(&self) -> Vec<DenialCount> {
+        self.denied.lock().counts()
+    }
+
+    /// The cluster as the kernel judges it, or with the audited policies.
+    pub(super) fn judging(&self, audited: bool) -> Cluster {
+        let mut cluster = self.read(match audited {
+            true => Policies::cluster_with_audited,
+            false => Policies::cluster,
+        });
+        self.closed.lock().clone().apply(&mut cluster);
+        cluster
+    }
+
+    /// The pods that a name stands for.
+    pub async fn named(&self, text: &str, services: &Services) -> Named {
+        let cluster = self.inventory.snapshot().cluster();
+        let service = service(&cluster, services, text).await;
+        let pods = pods_named(&cluster, service.as_ref(), text).into_iter();
+        Named {
+            pods: pods.take(FlowQuery::MOST_ALIASES).map(pod_view).collect(),
+            service: service.as_ref().map(Service::to_string),
+        }
     }
 
     /// The nodes, pods and policies of the cluster.
@@ -118,11 +187,18 @@ impl Enforcement {
     }
 }
 
+async fn service(cluster: &Cluster, services: &Services, text: &str) -> Option<Service> {
+    match may_be_service(cluster, text) {
+        true => services.find(text).await,
+        false => None,
+    }
+}
+
 /// The connections that this node tracks.
 fn open_connections() -> BTreeSet<Connection> {
     let mut open = BTreeSet::new();
     let add = |tracked: &TrackedConnection| {
-        if !tracked.is_closed {
+        if tracked.phase != Phase::Closed {
             open.insert(Connection {
                 client: tracked.client,
                 server: tracked.server,

@@ -1,103 +1,196 @@
-//! The last connections that policies have denied.
+//! The last connections that policies have denied, with the names and reasons of that time.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io;
-use std::net::IpAddr;
+use std::time::Duration;
+use std::{io, thread};
 
-use control::{DeniedConnection, DeniedConnections};
-use etherparse::{LaxNetSlice, LaxSlicedPacket};
+use control::{DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, share_fairly};
 use hostnet::nft::{NftError, PacketLog};
 use nix::libc::ENOBUFS;
-use policy::{Cluster, Connection, Protocol};
-use tokio::sync::watch;
+use policy::{Cluster, Connection, Owner, Protocol};
 use tokio::task::spawn_blocking;
 use wire::Mac;
 
 use super::Enforcement;
 use super::strangers::Places;
-use crate::policies::Policies;
+use crate::conditions::unix_now;
 use crate::policies::question::{describe, reason};
 use crate::policies::rules::{AUDITED, LOG_GROUP, LOGGED};
-use crate::status::conditions::unix_now;
+use crate::rules::refusals::ip_packet;
+use crate::shared::clock::thread_time;
 
-/// Most connections that are remembered. A new one replaces the oldest.
+/// Most connections that are remembered. Then the oldest of the clients with most are forgotten,
+/// until there is room for [`SPARE`] more.
 const CAPACITY: usize = 256;
+const SPARE: usize = 32;
+/// Most pairs of namespace and policy that are counted. Further ones count as [`OTHERS`].
+const COUNTED: usize = 100;
+const OTHERS: &str = "others";
+/// Most log lines in a minute.
+const LINES: u32 = 60;
+/// The pause after a batch of packets is this many times as long as the batch, up to a limit.
+const PAUSE_FACTOR: u32 = 100;
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct DeniedLog(BTreeMap<Key, Seen>);
+pub(super) struct DeniedLog {
+    /// By the connection, and whether only audited policies deny it.
+    seen: BTreeMap<(JudgedConnection, bool), Seen>,
+    /// By namespace and policy.
+    counts: BTreeMap<[String; 2], u64>,
+    /// The minute of the last log line, and the lines in it.
+    lines: (u64, u32),
+}
 
-/// A connection, and whether only audited policies deny it.
-type Key = ((IpAddr, IpAddr, Protocol, u16), bool);
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Seen {
+    connection: Connection,
+    first: u64,
     last: u64,
     count: u64,
+    reason: String,
+    policy: Option<String>,
     /// The MAC addresses of client and server in the last packet.
     macs: Option<[Mac; 2]>,
 }
 
 impl DeniedLog {
-    fn add(&mut self, connection: &Connection, header: &[u8], audited: bool, now: u64) {
-        let Connection {
-            client,
-            server,
-            protocol,
-            port,
-        } = *connection;
-        let key = ((client, server, protocol, port), audited);
-        if self.0.len() >= CAPACITY && !self.0.contains_key(&key) {
-            let oldest = self.0.iter().min_by_key(|(_, seen)| seen.last);
-            if let Some(oldest) = oldest.map(|(key, _)| *key) {
-                self.0.remove(&oldest);
-            }
+    /// Adds a packet of a connection. `cluster` has the audited policies if `audited` is set.
+    fn add(
+        &mut self,
+        cluster: &Cluster,
+        connection: Connection,
+        header: &[u8],
+        audited: bool,
+        now: u64,
+    ) {
+        let judgement = cluster.judge(&connection);
+        let sides = [
+            (&judgement.egress, connection.client),
+            (&judgement.ingress, connection.server),
+        ];
+        let denial = sides.into_iter().find_map(|(decision, address)| {
+            Some((decision.as_ref().filter(|one| !one.allowed)?, address))
+        });
+        // The kernel logs all new connections of pods with audited policies.
+        if audited && denial.is_none() {
+            return;
         }
-        let seen = self.0.entry(key).or_default();
-        (seen.last, seen.count) = (now, seen.count + 1);
-        seen.macs = macs(header);
+        let key = (describe(cluster, &connection), audited);
+        let before = self.seen.remove(&key);
+        let count = before.as_ref().map_or(0, |seen| seen.count) + 1;
+        let before = before.filter(|seen| now <= seen.last + DeniedConnection::LASTS);
+        let first = before.as_ref().map(|seen| seen.first);
+        let (reason, policy) = match (denial, before) {
+            (Some((denial, _)), _) => (reason(&judgement), denial.reason.policies()),
+            // The policies have changed since the kernel logged the packet.
+            (None, Some(seen)) => (seen.reason, seen.policy),
+            (None, None) => (
+                "the rules of an earlier moment were still in place".to_owned(),
+                None,
+            ),
+        };
+        let seen = Seen {
+            connection,
+            first: first.unwrap_or(now),
+            last: now,
+            count,
+            reason,
+            policy,
+            macs: macs(header),
+        };
+        if first.is_none() {
+            self.write_line(&key, &seen);
+        }
+        if let Some((_, address)) = denial.filter(|_| !audited)
+            && let (Owner::Pod(pod), Some(policy)) = (cluster.owner(address), &seen.policy)
+        {
+            self.count([pod.namespace.clone(), policy.clone()]);
+        }
+        self.make_room();
+        self.seen.insert(key, seen);
+    }
+
+    fn write_line(&mut self, (connection, audited): &(JudgedConnection, bool), seen: &Seen) {
+        let (minute, lines) = (seen.last / 60, &mut self.lines);
+        *lines = (minute, if lines.0 == minute { lines.1 + 1 } else { 1 });
+        match lines.1 {
+            ..=LINES => tracing::info!(
+                client = connection.client.to_string(),
+                server = connection.server.to_string(),
+                port = connection.port,
+                reason = seen.reason,
+                audited,
+                "connection denied"
+            ),
+            over if over == LINES + 1 => {
+                tracing::info!("more connections are denied in this minute: weft policy denied");
+            }
+            _ => {}
+        }
+    }
+
+    fn count(&mut self, mut labels: [String; 2]) {
+        if self.counts.len() >= COUNTED && !self.counts.contains_key(&labels) {
+            labels = [OTHERS; 2].map(str::to_owned);
+        }
+        *self.counts.entry(labels).or_default() += 1;
+    }
+
+    fn make_room(&mut self) {
+        if self.seen.len() >= CAPACITY {
+            let mut all: Vec<_> = std::mem::take(&mut self.seen).into_iter().collect();
+            all.sort_by_key(|(_, seen)| Reverse(seen.last));
+            share_fairly(&mut all, CAPACITY - SPARE, |(_, seen)| {
+                seen.connection.client
+            });
+            self.seen = all.into_iter().collect();
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.seen.is_empty()
     }
 
     /// The addresses of connections that were denied since then.
     pub(super) fn since(&self, time: u64) -> Places {
         let mut addresses = Places::new();
-        for (((client, server, ..), _), seen) in &self.0 {
-            let Some(macs) = seen.macs.filter(|_| seen.last >= time) else {
-                continue;
-            };
-            addresses.extend([*client, *server].into_iter().zip(macs));
+        for seen in self.seen.values().filter(|seen| seen.last >= time) {
+            let ends = [seen.connection.client, seen.connection.server];
+            addresses.extend(ends.into_iter().zip(seen.macs.into_iter().flatten()));
         }
         addresses
     }
 
-    /// The latest first. `clusters` are those without and with audited policies.
+    /// The latest first. `clusters` are the present ones, without and with audited policies.
     pub(super) fn list(&self, clusters: &[Cluster; 2]) -> DeniedConnections {
-        let mut connections: Vec<_> = self
-            .0
-            .iter()
-            .map(|(((client, server, protocol, port), audited), seen)| {
-                let connection = Connection {
-                    client: *client,
-                    server: *server,
-                    protocol: *protocol,
-                    port: *port,
-                };
-                let cluster = &clusters[usize::from(*audited)];
-                let judgement = cluster.judge(&connection);
-                DeniedConnection {
-                    connection: describe(cluster, &connection),
-                    last: seen.last,
-                    count: seen.count,
-                    reason: match judgement.allowed() {
-                        true => "by earlier policies. The present ones allow it".to_owned(),
-                        false => reason(&judgement),
-                    },
-                    audited: *audited,
-                }
-            })
-            .collect();
-        connections.sort_by_key(|denied| std::cmp::Reverse(denied.last));
+        let denied = self.seen.iter().map(|((connection, audited), seen)| {
+            let present = clusters[usize::from(*audited)].judge(&seen.connection);
+            DeniedConnection {
+                connection: connection.clone(),
+                last: seen.last,
+                for_secs: seen.last.saturating_sub(seen.first),
+                is_allowed_now: present.allowed(),
+                count: seen.count,
+                reason: seen.reason.clone(),
+                policy: seen.policy.clone(),
+                audited: *audited,
+            }
+        });
+        let mut connections: Vec<_> = denied.collect();
+        connections.sort_by_key(|denied| Reverse(denied.last));
         DeniedConnections { connections }
+    }
+
+    pub(super) fn counts(&self) -> Vec<DenialCount> {
+        let count = |([namespace, policy], packets): (&[String; 2], &u64)| DenialCount {
+            namespace: namespace.clone(),
+            policy: policy.clone(),
+            packets: *packets,
+        };
+        self.counts.iter().map(count).collect()
     }
 }
 
@@ -119,54 +212,31 @@ pub async fn follow(enforcement: Enforcement) -> &'static str {
 
 fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
     let mut log = PacketLog::bind(LOG_GROUP, LOGGED)?;
-    let mut audited = Audited {
-        changes: enforcement.changes(),
-        cluster: None,
-    };
     loop {
-        match log.recv() {
-            Ok(packets) => {
-                for packet in packets {
-                    let Some(connection) = connection(&packet.bytes) else {
-                        continue;
-                    };
-                    let is_audited = packet.prefix == AUDITED;
-                    // The kernel logs all new connections of pods with audited policies.
-                    if is_audited && audited.allows(enforcement, &connection) {
-                        continue;
-                    }
-                    let mut denied = enforcement.denied.lock();
-                    denied.add(&connection, &packet.header, is_audited, unix_now());
-                }
-            }
+        let mut packets = match log.recv() {
+            Ok(packets) => packets,
             // Some were lost, because there are too many.
-            Err(error) if error.raw_os_error() == Some(ENOBUFS) => {}
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.raw_os_error() == Some(ENOBUFS) => continue,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
                 tracing::warn!(%error, "cannot read the denied connections any more");
                 return Ok(());
             }
+        };
+        let began = thread_time();
+        packets.extend(log.waiting(4 * CAPACITY));
+        let mut clusters = [None, None];
+        for packet in packets {
+            let Some(connection) = connection(&packet.bytes) else {
+                continue;
+            };
+            let audited = packet.prefix == AUDITED;
+            let cluster = &mut clusters[usize::from(audited)];
+            let cluster = cluster.get_or_insert_with(|| enforcement.judging(audited));
+            let mut denied = enforcement.denied.lock();
+            denied.add(cluster, connection, &packet.header, audited, unix_now());
         }
-    }
-}
-
-/// The policies, including those that are only audited.
-struct Audited {
-    changes: watch::Receiver<u64>,
-    /// As of the last change.
-    cluster: Option<Cluster>,
-}
-
-impl Audited {
-    fn allows(&mut self, enforcement: &Enforcement, connection: &Connection) -> bool {
-        // Without the sender, the router stops.
-        if self.changes.has_changed().unwrap_or(false) {
-            self.changes.mark_unchanged();
-            self.cluster = None;
-        }
-        let read = || enforcement.read(Policies::cluster_with_audited);
-        let cluster = self.cluster.get_or_insert_with(read);
-        cluster.judge(connection).allowed()
+        thread::sleep((thread_time().saturating_sub(began) * PAUSE_FACTOR).min(LONGEST_PAUSE));
     }
 }
 
@@ -178,28 +248,10 @@ fn macs(header: &[u8]) -> Option<[Mac; 2]> {
 
 /// The connection that a client's packet belongs to. The packet may be truncated.
 fn connection(packet: &[u8]) -> Option<Connection> {
-    let packet = LaxSlicedPacket::from_ip(packet).ok()?;
-    let (client, server): (IpAddr, IpAddr) = match packet.net.as_ref()? {
-        LaxNetSlice::Ipv4(ip) => {
-            let header = ip.header();
-            (
-                header.source_addr().into(),
-                header.destination_addr().into(),
-            )
-        }
-        LaxNetSlice::Ipv6(ip) => {
-            let header = ip.header();
-            (
-                header.source_addr().into(),
-                header.destination_addr().into(),
-            )
-        }
-        _ => return None,
-    };
-    let payload = packet.net.as_ref()?.ip_payload_ref()?;
-    let protocol = Protocol::of_number(payload.ip_number.0);
+    let ([client, server], protocol, payload) = ip_packet(packet)?;
+    let protocol = Protocol::of_number(protocol);
     // All protocols with ports have the receiver's in the second place.
-    let port = match (protocol, payload.payload) {
+    let port = match (protocol, payload) {
         (Protocol::Other, _) => 0,
         (_, &[_, _, high, low, ..]) => u16::from_be_bytes([high, low]),
         _ => return None,
@@ -214,21 +266,82 @@ fn connection(packet: &[u8]) -> Option<Connection> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use policy::{NetworkPolicy, Pod, Selector};
+
     use super::*;
 
-    /// `weft policy denied` writes "denied: " before the reason.
-    #[test]
-    fn connection_that_is_allowed_by_now_has_a_reason() {
-        let connection = Connection {
-            client: "10.32.0.2".parse().unwrap(),
-            server: "10.32.0.3".parse().unwrap(),
-            protocol: Protocol::Tcp,
-            port: 80,
+    /// These pods have the addresses from 10.32.0.1 on, and nobody may connect to them.
+    fn cluster(namespace: &str, names: &[&str]) -> Cluster {
+        let pod = |(number, name): (u8, &&str)| {
+            Arc::new(Pod {
+                namespace: namespace.to_owned(),
+                name: (*name).to_owned(),
+                node: "node-1".to_owned(),
+                addresses: vec![[10, 32, 0, number].into()],
+                labels: policy::Labels::new(),
+                ports: Vec::new(),
+            })
         };
+        Cluster {
+            pods: (1..).zip(names).map(pod).collect(),
+            network_policies: vec![NetworkPolicy {
+                namespace: namespace.to_owned(),
+                name: "closed".to_owned(),
+                pods: Selector::default(),
+                ingress: Some(Vec::new()),
+                egress: None,
+            }],
+            ..Cluster::default()
+        }
+    }
+
+    fn to_first(client: u8, port: u16) -> Connection {
+        Connection {
+            client: [10, 32, 0, client].into(),
+            server: [10, 32, 0, 1].into(),
+            protocol: Protocol::Tcp,
+            port,
+        }
+    }
+
+    #[test]
+    fn denial_keeps_its_names_and_outlasts_a_scan() {
         let mut log = DeniedLog::default();
-        log.add(&connection, &[], false, 1);
-        let listed = log.list(&<[Cluster; 2]>::default());
-        let expected = "by earlier policies. The present ones allow it";
-        assert_eq!(listed.connections[0].reason, expected);
+        let then = cluster("shop", &["db", "job", "scanner"]);
+        log.add(&then, to_first(2, 5432), &[], false, 1);
+        for port in 1..2000 {
+            log.add(&then, to_first(3, port), &[], false, 2);
+        }
+        let mut now = cluster("shop", &["db", "api"]);
+        now.network_policies.clear();
+        let listed = log.list(&[now.clone(), now]).connections;
+        let first = listed.last().unwrap();
+        assert_eq!(first.connection.client.name.as_deref(), Some("shop/job"));
+        assert_eq!(first.policy.as_deref(), Some("NetworkPolicy shop/closed"));
+        assert!(first.is_allowed_now && listed.len() <= CAPACITY);
+    }
+
+    #[test]
+    fn packet_that_is_read_after_a_change_keeps_the_policy() {
+        let (mut log, mut cluster) = (DeniedLog::default(), cluster("shop", &["db", "job"]));
+        log.add(&cluster, to_first(2, 80), &[], false, 1);
+        cluster.network_policies.clear();
+        log.add(&cluster, to_first(2, 80), &[], false, 2);
+        let listed = log.list(&[cluster.clone(), cluster]).connections;
+        assert!(listed[0].policy.is_some() && listed[0].count == 2);
+    }
+
+    #[test]
+    fn i6_counts_are_bounded_and_complete() {
+        let mut log = DeniedLog::default();
+        for number in 0..3 * COUNTED {
+            let cluster = cluster(&format!("team-{number}"), &["db", "job"]);
+            log.add(&cluster, to_first(2, 80), &[], false, 1);
+        }
+        let counts = log.counts();
+        let packets: u64 = counts.iter().map(|count| count.packets).sum();
+        assert_eq!((counts.len(), packets), (COUNTED + 1, 3 * COUNTED as u64));
     }
 }

@@ -12,7 +12,7 @@ use fastpath::{MacEntry, Port};
 use wire::{LinkKey, Mac};
 
 use super::Enforcement;
-use crate::status::conditions::unix_now;
+use crate::conditions::unix_now;
 
 /// How long a denied connection counts, in seconds.
 const RECENT: u64 = 5;
@@ -22,24 +22,39 @@ const CAPACITY: usize = 4096;
 /// Addresses, each with its MAC address.
 pub(super) type Places = BTreeMap<IpAddr, Mac>;
 
+/// Addresses of the range that belong to no pod.
+#[derive(Debug, Default)]
+pub(super) struct Strangers {
+    places: Places,
+    /// The change of the inventory that they were last compared with.
+    checked: u64,
+}
+
 impl Enforcement {
     /// Whether there is something to do for [`find_strangers`](Self::find_strangers).
     pub fn may_have_strangers(&self) -> bool {
-        !self.strangers.lock().is_empty() || !self.recently_denied().is_empty()
+        !self.strangers.lock().places.is_empty() || !self.recently_denied().is_empty()
     }
 
     /// Looks for machines without weft among the denied connections. `macs` are the learned MAC
     /// addresses with their links.
     pub fn find_strangers(&self, macs: &[(MacEntry, Option<LinkKey>)]) {
         let mut strangers = self.strangers.lock();
-        let may_be_stranger = |address| self.read(|policies| policies.may_be_stranger(address));
-        update(
-            &mut strangers,
-            self.recently_denied(),
-            macs,
-            may_be_stranger,
-        );
-        let addresses: BTreeSet<_> = strangers.keys().copied().collect();
+        let Strangers { places, checked } = &mut *strangers;
+        let change = *self.changes().borrow();
+        let has_news = update(places, self.recently_denied(), macs);
+        // This reads all pods.
+        if (std::mem::replace(checked, change) != change || has_news) && !places.is_empty() {
+            let unused = self
+                .inventory
+                .snapshot()
+                .unused(places.keys().copied().collect());
+            places.retain(|address, _| unused.contains(address));
+        }
+        while places.len() > CAPACITY {
+            places.pop_last();
+        }
+        let addresses = places.keys().copied().collect();
         self.update(|policies| policies.set_strangers(addresses));
     }
 
@@ -49,12 +64,8 @@ impl Enforcement {
     }
 }
 
-fn update(
-    strangers: &mut Places,
-    denied: Places,
-    macs: &[(MacEntry, Option<LinkKey>)],
-    may_be_stranger: impl Fn(IpAddr) -> bool,
-) {
+/// Returns whether there are new addresses.
+fn update(strangers: &mut Places, denied: Places, macs: &[(MacEntry, Option<LinkKey>)]) -> bool {
     let has_no_unknown_pod = |(entry, link): &&(MacEntry, Option<LinkKey>)| {
         matches!(
             (entry.port, link),
@@ -63,11 +74,10 @@ fn update(
     };
     let macs = macs.iter().filter(has_no_unknown_pod);
     let macs: BTreeSet<_> = macs.map(|(entry, _)| entry.mac).collect();
+    strangers.retain(|_, mac| macs.contains(mac));
+    let before = strangers.len();
     strangers.extend(denied.into_iter().filter(|(_, mac)| macs.contains(mac)));
-    strangers.retain(|address, mac| macs.contains(mac) && may_be_stranger(*address));
-    while strangers.len() > CAPACITY {
-        strangers.pop_last();
-    }
+    strangers.len() > before
 }
 
 #[cfg(test)]
@@ -95,15 +105,15 @@ mod tests {
         });
         let learned: Vec<_> = learned.collect();
         let denied: Places = (0..6).map(|last| (address(last), mac(last))).collect();
-        let is_no_pod = |other| other != address(1);
         let mut strangers = Places::new();
-        update(&mut strangers, denied, &learned, is_no_pod);
+        assert!(update(&mut strangers, denied.clone(), &learned));
+        assert!(!update(&mut strangers, denied, &learned));
         assert_eq!(
             strangers,
-            [0, 2].map(|last| (address(last), mac(last))).into()
+            [0, 1, 2].map(|last| (address(last), mac(last))).into()
         );
-        // The first one moved, or was silent for long.
-        update(&mut strangers, Places::new(), &learned[1..], is_no_pod);
+        // The first two moved, or were silent for long.
+        assert!(!update(&mut strangers, Places::new(), &learned[2..]));
         assert_eq!(strangers, [(address(2), mac(2))].into());
     }
 }

@@ -33,9 +33,16 @@ impl PolicyRules {
             hook,
             rules,
         };
-        let of_port = |side, set: &str, chain: &str| {
-            rule([Expr::Meta(side), lookup(set, false), jump(chain)])
-        };
+        // Every frame passes these, so a rule that cannot match is left out.
+        let directions = [
+            (Meta::OutName, &receivers[0], "to_pod"),
+            (Meta::InName, &senders[0], "from_pod"),
+        ];
+        let of_ports = directions
+            .into_iter()
+            .filter(|(_, ports, _)| !ports.elements.is_empty())
+            .map(|(side, ports, to)| rule([Expr::Meta(side), lookup(&ports.name, false), jump(to)]))
+            .collect();
         Table {
             family: Family::Bridge,
             name: self.table(),
@@ -51,10 +58,7 @@ impl PolicyRules {
                         at: HookPoint::Forward,
                         priority: BRIDGE_FILTER,
                     }),
-                    vec![
-                        of_port(Meta::OutName, RECEIVERS, "to_pod"),
-                        of_port(Meta::InName, SENDERS, "from_pod"),
-                    ],
+                    of_ports,
                 ),
             ],
         }
@@ -93,36 +97,36 @@ fn pass(condition: Vec<Expr>) -> Rule {
 /// Passes ARP and neighbour discovery.
 fn discovery() -> Vec<Rule> {
     let ndp = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT]
-        .map(|kind| pass([of_type(ETHERTYPE_IPV6), is_ipv6(), is_icmpv6(kind)].concat()));
+        .map(|kind| pass([is_ipv6(), is_icmpv6(kind), of_type(ETHERTYPE_IPV6)].concat()));
     [&[pass(of_type(ETHERTYPE_ARP))][..], &ndp].concat()
 }
 
 /// Only packets to the pod's own address: no multicast, broadcast or link-local ones.
 fn sent_to_pod() -> Vec<Rule> {
-    let mut rules = discovery();
-    rules.push(link_local(Side::Source));
-    rules.extend(own_addresses(
-        Meta::OutName,
-        Side::Destination,
-        RECEIVER_ADDRESSES,
-    ));
-    rules.push(rule(drop_as(DENIED_FRAME)));
-    rules
+    let [v4, v6] = own_addresses(Meta::OutName, Side::Destination, RECEIVER_ADDRESSES);
+    let rest = [
+        link_local(Side::Source),
+        pass(v6),
+        rule(drop_as(DENIED_FRAME)),
+    ];
+    [&[pass(v4)][..], &discovery(), &rest].concat()
 }
 
 /// Only packets from the pod's own address, and no multicast, broadcast or link-local ones.
 fn sent_by_pod() -> Vec<Rule> {
-    let mut rules = discovery();
-    let to_group = vec![load(Base::Link, 0, 1), Expr::Mask(vec![1]), is(&[1])];
-    rules.push(rule([to_group, drop_as(DENIED_FRAME)].concat()));
-    rules.push(link_local(Side::Destination));
-    rules.extend(own_addresses(Meta::InName, Side::Source, SENDER_ADDRESSES));
-    rules.push(rule(drop_as(DENIED_FRAME)));
-    rules
+    let own = own_addresses(Meta::InName, Side::Source, SENDER_ADDRESSES);
+    let unicast = vec![load(Base::Link, 0, 1), Expr::Mask(vec![1]), is(&[0])];
+    let [v4, v6] = own.map(|own| pass([own, unicast.clone()].concat()));
+    let rest = [
+        link_local(Side::Destination),
+        v6,
+        rule(drop_as(DENIED_FRAME)),
+    ];
+    [&[v4][..], &discovery(), &rest].concat()
 }
 
-/// Passes packets if their family's set has the pod with this address.
-fn own_addresses(pod: Meta, side: Side, set: &str) -> [Rule; 2] {
+/// Matches packets if their family's set has the pod with this address.
+fn own_addresses(pod: Meta, side: Side, set: &str) -> [Vec<Expr>; 2] {
     let types = [
         (IpFamily::V4, ETHERTYPE_IPV4),
         (IpFamily::V6, ETHERTYPE_IPV6),
@@ -136,7 +140,7 @@ fn own_addresses(pod: Meta, side: Side, set: &str) -> [Rule; 2] {
             to: SECOND,
         };
         let is_own = vec![Expr::Meta(pod), address, lookup(&family.name(set), false)];
-        pass([of_type(ethertype), is_own].concat())
+        [of_type(ethertype), is_own].concat()
     })
 }
 

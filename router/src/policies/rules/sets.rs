@@ -6,7 +6,8 @@ use hostnet::nft::{Element, Field, Set};
 use policy::{PortSet, PortSetId, Protocol, Tables};
 
 use super::{
-    AUDIT, EGRESS, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, PEERS, PORTS,
+    AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, PEERS,
+    PORTS,
 };
 use crate::rules::{IpFamily, SCTP, TCP, UDP, octets, set};
 
@@ -26,6 +27,9 @@ pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
         sets.push(map(direction.verdicts, &WIDE, allowed.collect()));
         for family in IpFamily::ALL {
             let pods = tables.pods.iter().filter(|(pod, _)| family.has(**pod));
+            let isolated = pods.clone().map(|(pod, _)| octets(*pod).into());
+            let name = family.name(direction.isolated);
+            sets.push(set(&name, &[family.field()], isolated.collect()));
             let pods = pods.map(|(pod, profile)| element(octets(*pod), profile.0));
             let name = family.name(direction.pods);
             sets.push(map(&name, &[family.field()], pods.collect()));
@@ -38,10 +42,12 @@ pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
     );
     let ports = verdicts.port_sets.iter();
     let ports = ports.flat_map(|(id, ports)| port_ranges(*id, ports));
+    // The values mean nothing. `nft` would list a look-up in a set, and could not read it back.
     sets.push(Set {
         ranges: true,
-        ..set(PORTS, &WIDE, ports.collect())
+        ..map(PORTS, &WIDE, ports.collect())
     });
+    sets.push(map(EMPTY, &WIDE, BTreeSet::new()));
     // No rule uses it. The next router reads it.
     let current = Element::from(generation.0.to_be_bytes().to_vec());
     sets.push(set(GENERATION, &[Field::Ipv4], BTreeSet::from([current])));
@@ -112,10 +118,9 @@ fn port_ranges(id: PortSetId, ports: &PortSet) -> Vec<Element> {
         words.concat()
     };
     let range = |protocols: (u8, u8), ports: (u16, u16)| Element {
-        key: key(protocols.0, ports.0, 0),
         // Larger than the key of the last port, and smaller than the next one.
         end: Some(key(protocols.1, ports.1, 1)),
-        value: Vec::new(),
+        ..element(key(protocols.0, ports.0, 0), 0)
     };
     let elements = ports.ranges().flat_map(|(protocol, ports)| {
         let ports = (*ports.start(), *ports.end());

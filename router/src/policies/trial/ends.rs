@@ -5,6 +5,7 @@ use std::iter::successors;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use control::first_few;
 use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use policy::{
     Cluster, Labels, NamedPort, Namespaces, Node, Peer, Pod, Port, Protocol, Rule, Selector, areas,
@@ -257,7 +258,7 @@ fn name_of_pods(members: &[Member<'_>], is_whole: bool) -> String {
     let names: Vec<_> = pods.map(ToString::to_string).collect();
     match (&names[..], is_whole) {
         ([first, _, ..], true) => format!("{first} and {} like it", names.len() - 1),
-        _ => listed(&names),
+        _ => first_few(&names, SHOWN),
     }
 }
 
@@ -277,16 +278,7 @@ fn name_of_nodes(members: &[Member<'_>], is_whole: bool) -> String {
         false => format!("node {} ({})", member.place(), member.address()),
     });
     let names: BTreeSet<_> = names.collect();
-    listed(&names.into_iter().collect::<Vec<_>>())
-}
-
-fn listed(names: &[String]) -> String {
-    let shown = names.iter().take(SHOWN).map(String::as_str);
-    let shown = shown.collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(SHOWN) {
-        0 => shown,
-        more => format!("{shown} and {more} more"),
-    }
+    first_few(names, SHOWN)
 }
 
 /// The selectors of all policies.
@@ -426,7 +418,10 @@ impl Zones {
             })?;
             let name = match zones.contains(&largest) {
                 true if rest.is_empty() => "the outside".to_owned(),
-                true => format!("the outside, except {}", listed(&self.names(&rest))),
+                true => format!(
+                    "the outside, except {}",
+                    first_few(self.names(&rest), SHOWN)
+                ),
                 false => {
                     let has_owned = |zone: &usize| {
                         let mut inside = owned.range(self.starts[*zone]..=self.end(*zone));
@@ -436,7 +431,7 @@ impl Zones {
                         true => "other addresses of ",
                         false => "",
                     };
-                    format!("{start}{}", listed(&self.names(zones)))
+                    format!("{start}{}", first_few(self.names(zones), SHOWN))
                 }
             };
             Some((name, free))

@@ -35,6 +35,7 @@ impl Cluster {
                 opened: 0.0,
                 verdict: talk.verdict.clone(),
                 ipv6: false,
+                span: None,
             });
             flow.sent += talk.sent;
             flow.received += talk.received;
@@ -102,12 +103,14 @@ impl Cluster {
             egress: None,
             ingress: is_database.then(|| PolicyDecision {
                 allowed,
+                no_policy: false,
                 reason: match allowed {
                     true => format!("rule 1 of NetworkPolicy {server}/database-clients allows it"),
                     false => denial(&server),
                 },
             }),
             remedies: if allowed { Vec::new() } else { vec![rule] },
+            rules: Vec::new(),
             not_enforced: None,
             other_family: None,
         })

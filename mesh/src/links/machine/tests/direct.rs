@@ -64,11 +64,17 @@ fn i8_a_resolved_error_is_no_longer_reported() {
     net.join();
     net.run(S(20));
     assert_eq!(net.path(0, 1), "down: No route to host");
+    let unanswered = |net: &Net| {
+        let view = net.nodes[0].links.view(net.nodes[1].id, net.now).unwrap();
+        [view.paths[0].unanswered, view.paths[1].unanswered]
+    };
+    assert_eq!(unanswered(&net), [false, false], "no probe leaves");
     net.rule(0, 1, |rule| rule.unroutable = false);
     net.until(S(60), Net::is_whole).unwrap();
     net.run(S(60));
     assert!(net.path(0, 1).starts_with("sleeve"), "{}", net.path(0, 1));
     assert_eq!(net.reason(0, 1).unwrap(), "no reply on UDP 6784");
+    assert_eq!(unanswered(&net), [true, false]);
 }
 
 #[test]

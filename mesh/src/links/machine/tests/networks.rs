@@ -206,3 +206,24 @@ fn the_idle_probe_rate_does_not_depend_on_the_number_of_addresses() {
         assert!(counts[2] * 10 <= counts[0] * 11, "{counts:?}");
     }
 }
+
+/// A peer that stops is silent at all addresses, whichever of them answered a moment ago.
+#[test]
+fn link_to_a_stopped_peer_tries_each_address_once_and_goes_down() {
+    for seed in 0..60 {
+        let networks = 2 + u8::try_from(seed % 3).unwrap();
+        let mut net = pair(networks, seed);
+        net.flow(0, 1);
+        net.run(S(1) + MS(seed * 177));
+        let moved = |net: &Net| net.nodes[0].links.counters.moved;
+        let (start, before) = (net.now, moved(&net));
+        net.run_node(1, false);
+        net.run(S(5) + S(networks.into()));
+        let changes = net.changes(0, 1, start);
+        let is_down = changes.last().is_some_and(|last| last.starts_with("down"));
+        assert!(is_down, "{seed}: {changes:?}");
+        // VXLAN and sleeve move by themselves.
+        let moves = moved(&net) - before;
+        assert!(moves <= 2 * u64::from(networks - 1), "{seed}: {moves}");
+    }
+}

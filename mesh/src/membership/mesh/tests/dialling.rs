@@ -72,6 +72,8 @@ fn a_node_without_targets_dials_back_after_a_password_mismatch() {
             bench.input(Input::Unproven { remote, error });
         }
         assert_eq!(bench.mesh.password_refusal(), None, "anyone can connect");
+        let conditions = bench.mesh.conditions(bench.now);
+        assert_eq!(conditions[0].reason, other().to_string());
         let (conn, target) = bench.next_dial(S(5))?;
         assert_eq!(target.to_string(), address(9).to_string());
         let error = DialError::OtherPassword(other().to_string());
@@ -250,4 +252,31 @@ fn removed_targets_are_not_dialled() {
     let mut bench = Bench::new(&["seed"]);
     bench.input(Input::Forget("seed".parse().unwrap()));
     assert_eq!(bench.next_dial(S(100)), None);
+}
+
+/// The address is deleted some time before the node gets a new one. The first node of a cluster has
+/// no targets.
+#[test]
+fn node_dials_at_once_from_a_new_address() {
+    let cases = [0, 5, 12, 30, 100, 600].map(|tenths| [(tenths, &[][..]), (tenths, &["seed"])]);
+    for (tenths, targets) in cases.into_iter().flatten() {
+        let mut bench = Bench::new(targets);
+        if let Some((conn, _)) = bench.next_dial(S(2)) {
+            let error = DialError::Failed("no route".into());
+            bench.input(Input::DialFailed { conn, error });
+        }
+        bench.input(Input::Addresses(vec![address(5).ip()]));
+        let conn = bench.peer(&node(2, 1));
+        bench.wait(S(1));
+        let reason = "this node's address has changed".into();
+        bench.input(Input::Closed { conn, reason });
+        let end = bench.now + S(tenths) / 10;
+        while let Some((conn, _)) = bench.next_dial(end - bench.now) {
+            let error = DialError::Failed("no route".into());
+            bench.input(Input::DialFailed { conn, error });
+        }
+        bench.wait(end - bench.now);
+        bench.input(Input::Addresses(vec![address(50).ip()]));
+        assert!(bench.next_dial(S(1) / 10).is_some(), "{tenths}");
+    }
 }

@@ -146,6 +146,7 @@ fn a_node_announces_that_it_leaves_and_may_rejoin() {
     };
     let last_entry = EncodedEntry::read(&last[0].bytes).unwrap();
     assert!(last_entry.left && last_entry.id == id(5) && why.code == RefusalCode::Leaving);
+    assert!(last_entry.permanent);
     assert_eq!(
         refusal(&bench.messages(stranger)),
         Some(RefusalCode::Leaving)

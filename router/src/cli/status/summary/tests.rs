@@ -61,7 +61,7 @@ fn unanswered_target_is_bad_only_if_no_node_answers() {
     assert_eq!(fault.health, Health::Attention);
     assert_eq!(
         fault.detail,
-        "Connection refused (os error 111). If the node is gone for good: weft forget 192.0.2.9:6783"
+        "Connection refused (os error 111). If the node is permanently gone: weft forget 192.0.2.9:6783"
     );
     assert!(links(&status).starts_with("1 of 1 up"), "it is no link");
     status.peers.remove(0);
@@ -99,16 +99,16 @@ fn no_addresses() {
     let mut status = healthy();
     status.ipam.ready = false;
     status.not_ready =
-        vec!["no address can be handed out: the range is not divided among nodes yet".to_owned()];
+        vec!["no address can be allocated: the range is not divided among nodes yet".to_owned()];
     status.overlay.bridge_addresses.clear();
     let expected = "\
-health     bad: no address can be handed out
+health     bad: no address can be allocated
 node       node-1 at 192.0.2.1, weft 0.1.0, up 1m30s
 links      1 of 1 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, none for new pods
 pods       1 attached, MTU 1450, conntrack 0 % full
 
-  no address can be handed out: the range is not divided among nodes yet
+  no address can be allocated: the range is not divided among nodes yet
 ";
     assert_page(&status, NOW, expected);
 
@@ -116,13 +116,13 @@ pods       1 attached, MTU 1450, conntrack 0 % full
     status.peers[0].state = PeerState::Connecting;
     status.peers[0].since_secs = 2;
     let expected = "\
-health     starting: no address can be handed out, and 1 more
+health     starting: no address can be allocated, and 1 more
 node       node-1 at 192.0.2.1, weft 0.1.0, up 2s
 links      0 of 1 up, not encrypted, no password required
 addresses  10.32.0.0/12, 2 in use, none for new pods
 pods       1 attached, MTU 1450, conntrack 0 % full
 
-  no address can be handed out: the range is not divided among nodes yet
+  no address can be allocated: the range is not divided among nodes yet
   node-2, for 2s: no answer yet
 ";
     assert_page(&status, 1_000_002, expected);

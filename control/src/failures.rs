@@ -1,0 +1,192 @@
+//! Flows that fail, as a node has seen them.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::EndKind;
+
+/// How connections fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Failure {
+    /// The server's pod has ended.
+    Gone,
+    /// The client gets a reset, or an ICMP error for a closed port.
+    Refused,
+    /// The server does not acknowledge what the client sends again and again.
+    ServerStalled,
+    /// The client does not acknowledge what the server sends again and again.
+    ClientStalled,
+    /// The server acknowledges data, but does not read it, or neither answers nor closes.
+    Hung,
+    /// No answer, although the packets reach the server and its listen queue has room.
+    Filtered,
+    /// No answer, because the server's listen queue is full.
+    QueueFull,
+    /// No answer. Also a failure that this version does not know.
+    #[default]
+    #[serde(other)]
+    Unanswered,
+}
+
+impl Failure {
+    /// The words for a row of a table.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Gone => "pod gone",
+            Self::Refused => "refused",
+            Self::ServerStalled => "server stalled",
+            Self::ClientStalled => "client stalled",
+            Self::Hung => "kept waiting",
+            Self::QueueFull => "listen queue full",
+            Self::Filtered | Self::Unanswered => "no answer",
+        }
+    }
+
+    /// The one of two that says more. The server's node knows more than the client's.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Unanswered, known) | (known, Self::Unanswered) => known,
+            _ => self.max(other),
+        }
+    }
+}
+
+/// The connections from one address to one port of another, for as long as they have failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedFlow {
+    /// Who opens them.
+    pub from: FailedEnd,
+    /// Who should answer.
+    pub to: FailedEnd,
+    /// As [`Flow::protocol`](crate::Flow::protocol).
+    pub protocol: String,
+    /// The server's port; 0 without ports.
+    pub port: u16,
+    /// How they fail.
+    pub failure: Failure,
+    /// When they have failed.
+    #[serde(flatten)]
+    pub span: Span,
+}
+
+impl FailedFlow {
+    /// Whether it can be a problem. Many datagrams expect no answer, and kubelet reports its own
+    /// probes.
+    pub fn matters(&self) -> bool {
+        let expects_answer = self.protocol == "tcp" || (self.protocol == "udp" && self.port == 53);
+        let is_probe = self.from.kind == EndKind::Node && self.from.node == self.to.node;
+        !is_probe && (expects_answer || matches!(self.failure, Failure::Refused | Failure::Gone))
+    }
+}
+
+/// An end of a failed flow, with the names that it had then.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FailedEnd {
+    /// The pod or node, the Service as `name.namespace.svc`, or else the address.
+    pub name: String,
+    /// What has this name.
+    pub kind: EndKind,
+    /// Its address.
+    pub address: IpAddr,
+    /// The workload of a pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<String>,
+    /// The node; `None` outside the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// The namespace and the name of a Service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<(String, String)>,
+}
+
+/// When something happened, as ages in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Span {
+    /// Its start.
+    pub began_secs: u64,
+    /// The last time that it happened.
+    pub last_secs: u64,
+    /// Its end; `None` while it goes on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended_secs: Option<u64>,
+}
+
+impl Span {
+    /// Nodes notice one event at different times.
+    const SLACK: u64 = 15;
+
+    /// Its duration.
+    pub fn secs(&self) -> u64 {
+        self.began_secs.saturating_sub(self.ended_secs.unwrap_or(0))
+    }
+
+    /// Whether it goes on, or has ended within this many seconds.
+    pub fn is_within(&self, secs: Option<u64>) -> bool {
+        self.ended_secs.is_none_or(|ended| Some(ended) <= secs)
+    }
+
+    /// Whether both may be one event.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let end = self.ended_secs.max(other.ended_secs).unwrap_or(0);
+        end <= self.began_secs.min(other.began_secs) + Self::SLACK
+    }
+
+    /// Whether it has lasted at the middle of the other one.
+    pub fn covers(&self, other: &Self) -> bool {
+        let middle = other.began_secs.midpoint(other.ended_secs.unwrap_or(0));
+        (self.ended_secs.unwrap_or(0)..=self.began_secs).contains(&middle)
+    }
+
+    /// The time of both.
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self {
+            began_secs: self.began_secs.max(other.began_secs),
+            last_secs: self.last_secs.min(other.last_secs),
+            ended_secs: self.ended_secs.min(other.ended_secs),
+        }
+    }
+}
+
+/// Shortens a list so that no owner pushes out the others: all keep their first item, then their
+/// second, and so on. The order stays.
+pub fn share_fairly<T, K: Ord>(items: &mut Vec<T>, most: usize, owner: impl Fn(&T) -> K) {
+    if items.len() <= most {
+        return;
+    }
+    let mut counts = std::collections::BTreeMap::new();
+    let rank = |item| {
+        *counts
+            .entry(owner(item))
+            .and_modify(|n| *n += 1)
+            .or_insert(0_usize)
+    };
+    let ranks: Vec<_> = items.iter().map(rank).zip(0_usize..).collect();
+    let first_cut = *ranks.clone().select_nth_unstable(most).1;
+    let mut ranks = ranks.into_iter();
+    items.retain(|_| ranks.next() < Some(first_cut));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_owner_pushes_out_the_others() {
+        for most in 0..12 {
+            let mut items: Vec<_> = "aaaaaabbac".chars().collect();
+            share_fairly(&mut items, most, |owner| *owner);
+            assert_eq!(items.len(), most.min(10));
+            assert_eq!(items.contains(&'c'), most >= 3);
+        }
+    }
+
+    #[test]
+    fn failure_of_a_later_version_is_understood() {
+        let failure: Failure = serde_json::from_str("\"later\"").unwrap();
+        assert_eq!(failure, Failure::Unanswered);
+    }
+}

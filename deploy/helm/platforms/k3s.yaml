@@ -1,0 +1,4 @@
+# For k3s: see docs/platforms.md.
+settings:
+  # k3s's cluster-cidr. weft's default range contains its Services, 10.43.0.0/16.
+  WEFT_RANGE: 10.42.0.0/16

@@ -1,0 +1,226 @@
+//! Finds out why packets of the endpoint get lost, and what to do.
+
+use std::net::IpAddr;
+
+use hostnet::Netlink;
+use hostnet::nft::{DroppedPacket, Nft, NftError, Trace};
+use ipnet::IpNet;
+use wire::Trouble;
+
+use super::Handles;
+use crate::connectivity::watch::Own;
+use crate::host::forwarding_off;
+use crate::rules::firewall::{Blocked, Effect, dropped_by};
+use crate::rules::keeper::firewalls;
+use crate::rules::probes::beyond;
+use crate::rules::{IpFamily, table_of};
+
+/// Where the packets get lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Path {
+    /// From the node to pods, and their answers.
+    FromNode,
+    /// From pods to their node.
+    ToNode,
+    /// Between pods.
+    Pods,
+    /// Between pods, but only large ones.
+    Large,
+    /// Between pods and machines outside of the overlay.
+    Outside,
+}
+
+impl Path {
+    /// Conditions that already name a cause of such losses.
+    const fn known(self) -> &'static [Trouble] {
+        match self {
+            Self::FromNode | Self::ToNode => &[Trouble::BridgeLost, Trouble::RouteTaken],
+            Self::Pods | Self::Large => &[Trouble::BridgeLost, Trouble::ForwardingBlocked],
+            Self::Outside => &[
+                Trouble::BridgeLost,
+                Trouble::ForwardingBlocked,
+                Trouble::ForwardingOff,
+                Trouble::PacketRules,
+            ],
+        }
+    }
+
+    /// Whether a packet of the endpoint took this path.
+    fn has(self, packet: &DroppedPacket, own: Own, range: IpNet) -> bool {
+        let other = match packet.from == own.ready.address {
+            true => packet.to,
+            false => packet.from,
+        };
+        match self {
+            Self::FromNode | Self::ToNode => other == own.ready.host,
+            Self::Pods | Self::Large => range.contains(&other) && other != own.ready.host,
+            Self::Outside => !range.contains(&other),
+        }
+    }
+}
+
+/// The tables of a trace.
+fn table(handles: &Handles, family: IpFamily) -> String {
+    family.name(&format!("{}_trace", table_of(&handles.settings.bridge)))
+}
+
+/// Removes what a killed router has left.
+pub(super) async fn clear_trace(handles: &Handles, family: IpFamily) {
+    let table = table(handles, family);
+    // Without nftables there is none.
+    let _ = tokio::task::spawn_blocking(move || Trace::clear(&table)).await;
+}
+
+/// Asks the kernel which rules drop packets of the endpoint. The trace ends when it is dropped.
+pub(super) async fn trace(handles: &Handles, own: Own) -> Option<Trace> {
+    let table = table(handles, IpFamily::of(own.ready.address));
+    let start = move || Trace::start(&table, own.ready.address);
+    match tokio::task::spawn_blocking(start).await.ok()? {
+        Ok(trace) => Some(trace),
+        Err(error) => {
+            tracing::debug!(%error, "cannot trace packets");
+            None
+        }
+    }
+}
+
+/// The packets that were dropped during a trace.
+pub(super) async fn traced(handles: &Handles, trace: Option<Trace>) -> Vec<DroppedPacket> {
+    let Some(mut trace) = trace else {
+        return Vec::new();
+    };
+    let read = move || trace.dropped().unwrap_or_default();
+    let dropped = tokio::task::spawn_blocking(read).await;
+    let own = table_of(&handles.settings.bridge);
+    let dropped = dropped.unwrap_or_default().into_iter();
+    // weft's rules drop only what they should, such as the packet that shows the way out.
+    dropped.filter(|packet| packet.chain.table != own).collect()
+}
+
+/// The cause of lost packets, with a remedy. `None` if another condition tells it.
+pub(super) async fn cause(
+    handles: &Handles,
+    range: IpNet,
+    own: Own,
+    path: Path,
+    dropped: &[DroppedPacket],
+) -> Option<String> {
+    let raised = handles.conditions.kinds();
+    if path.known().iter().any(|known| raised.contains(known)) {
+        return None;
+    }
+    let settings = &handles.settings;
+    let (bridge, tap) = (settings.bridge.clone(), settings.tap.clone());
+    let mut dropped = dropped.iter();
+    let dropped = dropped.find(|packet| path.has(packet, own, range));
+    let rule = dropped.map(|packet| dropped_by(packet, &bridge, &tap, range));
+    let look = move || {
+        let firewall = |Blocked { by, command, .. }| {
+            format!("a firewall of this machine ({by}) drops their packets, run: {command}")
+        };
+        rule.map(firewall)
+            .or_else(|| match path {
+                Path::FromNode => taken_route(own.ready.address, &bridge, range),
+                Path::ToNode | Path::Pods => None,
+                Path::Large => Some(format!(
+                    "check the MTU of the switch ports and routers on the way, or set WEFT_MTU below \
+                    {} on all nodes",
+                    own.ready.mtu
+                )),
+                Path::Outside => forwarding_off(&bridge, range)
+                    .map(|setting| format!("{setting} is 0, run: sysctl -w {setting}=1"))
+                    .or_else(|| refused_route(own.ready.address, &bridge)),
+            })
+            .or_else(|| {
+                // The rules of iptables-legacy cannot be traced.
+                let blocked = blocking(path, &bridge, &tap, range).ok()?;
+                blocked.into_iter().next().map(firewall)
+            })
+    };
+    let found = tokio::task::spawn_blocking(look).await.ok().flatten();
+    Some(found.unwrap_or_else(|| {
+        "no route and no firewall rule of this machine explains it, look for IPsec policies (ip \
+        xfrm policy) and run weft doctor here and on other nodes"
+            .to_owned()
+    }))
+}
+
+/// What is wrong with the route to the endpoint, if it does not lead to the bridge.
+fn taken_route(address: IpAddr, bridge: &str, range: IpNet) -> Option<String> {
+    let mut netlink = Netlink::open().ok()?;
+    let index = netlink.link(bridge).ok()??.index;
+    let route = netlink.route_to(address).ok()?;
+    if route.is_some_and(|route| route.oif == index) {
+        return None;
+    }
+    let own = netlink.routes(Some(index)).ok()?;
+    if !own.iter().any(|route| route.dst == range.trunc()) {
+        return Some(format!(
+            "this machine has no route to them, run: ip route replace {} dev {bridge}",
+            range.trunc()
+        ));
+    }
+    // A smaller network comes first, whatever the routing rules are.
+    let mut main = netlink.routes(None).ok()?.into_iter();
+    let part = main.find(|route| {
+        let is_part = route.dst.prefix_len() > range.prefix_len();
+        route.oif != Some(index) && is_part && route.dst.contains(&address)
+    });
+    if let Some(part) = part {
+        return Some(format!(
+            "the route to {0} takes their packets, run: ip route del {0}, or choose a --range \
+            without that network",
+            part.dst
+        ));
+    }
+    let links = netlink.links().ok()?;
+    let other = links
+        .into_iter()
+        .find(|link| Some(link.index) == route.map(|route| route.oif));
+    let harm = match other {
+        Some(other) => format!("sends their packets to {} instead of {bridge}", other.name),
+        None => "stops their packets".to_owned(),
+    };
+    // Before the rules of all other programs.
+    Some(format!(
+        "another routing table or rule of this machine {harm}, run: {} rule add to {} lookup main \
+        priority 1",
+        ip(address),
+        range.trunc()
+    ))
+}
+
+/// The routing rule that keeps pods from other networks, if this machine itself has a route there.
+fn refused_route(address: IpAddr, bridge: &str) -> Option<String> {
+    let mut netlink = Netlink::open().ok()?;
+    let index = netlink.link(bridge).ok()??.index;
+    let beyond = beyond(address.is_ipv4());
+    netlink.route_to(beyond).ok()??;
+    let forwards = netlink.forwards(index, address, beyond).ok()?;
+    (!forwards).then(|| {
+        format!(
+            "a routing rule of this machine has no route for them, see: {} rule; ip route get \
+            {beyond} from {address} iif {bridge}",
+            ip(address)
+        )
+    })
+}
+
+/// The command for the routing rules of an address's family.
+const fn ip(address: IpAddr) -> &'static str {
+    match address {
+        IpAddr::V4(_) => "ip",
+        IpAddr::V6(_) => "ip -6",
+    }
+}
+
+/// The firewalls that drop such packets.
+fn blocking(path: Path, bridge: &str, tap: &str, range: IpNet) -> Result<Vec<Blocked>, NftError> {
+    let (_, mut blocked) = firewalls(&mut Nft::open()?, bridge, tap, [range])?;
+    let effect = match path {
+        Path::FromNode | Path::ToNode => Effect::DropsToMachine,
+        Path::Pods | Path::Large | Path::Outside => Effect::Drops,
+    };
+    blocked.retain(|one| one.effect == effect);
+    Ok(blocked)
+}

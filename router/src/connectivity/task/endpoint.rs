@@ -1,0 +1,439 @@
+//! The node's endpoint: two TAPs on the bridge that behave like pods.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use control::{ApiError, AttachRequest, AttachmentRef, IpamStatus, TestCheck, TestResult};
+use hostnet::nft::{Nft, NftError};
+use ipnet::IpNet;
+use mesh::links::LinkState;
+use tokio::sync::{mpsc, oneshot, watch as latest};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use wire::{Mac, NextHop, PeerName, ethernet};
+
+use super::{Command, Handles};
+use crate::connectivity::Endpoint;
+use crate::connectivity::message::{Ready, Target};
+use crate::connectivity::offer::Ping;
+use crate::connectivity::packet::{Packet, Station, Transport};
+use crate::connectivity::tap::EndpointTap;
+use crate::connectivity::tester::{GATHERING, Input};
+use crate::connectivity::watch::Own;
+use crate::driver::{refusal, reports};
+use crate::rules::PodInterface;
+use crate::rules::firewall::Effect;
+use crate::rules::keeper::firewalls;
+
+/// Owner of the endpoint's address. The colon distinguishes it from containers.
+const HOLDER: &str = "weft:test";
+/// Interface name of the second port, which has the same address.
+const TWIN: &str = "twin";
+/// Time limit for attaching the endpoint. Shorter than [`GATHERING`], so that the node that asked
+/// gets the reason.
+const ATTACH: Duration = Duration::from_millis(2500);
+const _: () = assert!(ATTACH.as_millis() < GATHERING.as_millis());
+/// Pause after a failed attempt to attach the endpoint.
+const RETRY: Duration = Duration::from_secs(2);
+/// Interval between checks whether pods need the endpoint's address.
+const YIELD: Duration = Duration::from_secs(2);
+
+/// Why the endpoint is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum End {
+    /// The router stops.
+    Stopped,
+    /// The ports have to be created again, with the same address.
+    Renewed,
+    /// A pod may need its address, or another node owns it now.
+    Yielded,
+}
+
+/// The endpoint's ports.
+#[derive(Debug)]
+struct Ports {
+    own: Own,
+    main: (Mac, EndpointTap),
+    twin: (Mac, EndpointTap),
+}
+
+/// The endpoint's stack of one family.
+#[derive(Debug)]
+struct Stack {
+    main: Endpoint,
+    twin: Endpoint,
+    /// Receives the results of the permanent checks.
+    watching: Option<oneshot::Sender<Vec<TestResult>>>,
+    /// The results of a test, until those of all families are there.
+    results: Option<Vec<TestResult>>,
+}
+
+impl Stack {
+    fn new(ready: Ready, macs: [Mac; 2], name: &PeerName) -> Self {
+        let ip = ready.address;
+        let [main, twin] =
+            macs.map(|mac| Endpoint::new(Station { mac, ip }, ready.mtu, name.clone()));
+        Self {
+            main,
+            twin,
+            watching: None,
+            results: None,
+        }
+    }
+
+    /// Sends the endpoint's frames, pings and results.
+    fn flush(&mut self, [tap, twin_tap]: [&mut EndpointTap; 2], pings: &mpsc::Sender<Ping>) {
+        while let Some(frame) = self.main.poll_frame() {
+            tap.send(&frame);
+        }
+        while let Some(frame) = self.twin.poll_frame() {
+            twin_tap.send(&frame);
+        }
+        while let Some(ping) = self.main.poll_ping() {
+            // If there are too many, the next ones count.
+            let _ = pings.try_send(ping);
+        }
+        if let Some(results) = self.main.take_watched()
+            && let Some(reply) = self.watching.take()
+        {
+            // Fails only when the router stops.
+            let _ = reply.send(results);
+        }
+        self.results = self.main.take_results().or(self.results.take());
+    }
+
+    fn start(&mut self, targets: &[Target], now: Duration) {
+        self.results = None;
+        self.main.start(targets, now);
+    }
+}
+
+fn stack_for(stacks: &mut [Stack], address: IpAddr) -> Option<&mut Stack> {
+    stacks.iter_mut().find(|stack| stack.main.serves(address))
+}
+
+/// Keeps the endpoint attached. `attached` has its address for others.
+pub(super) async fn keep_endpoint(
+    handles: &Handles,
+    mut commands: mpsc::Receiver<Command>,
+    events: mpsc::Sender<Input>,
+    (attached, pings): (latest::Sender<Option<Own>>, mpsc::Sender<Ping>),
+) {
+    // The test that needs the endpoint.
+    let mut run = None;
+    loop {
+        match attach(handles, run.is_some()).await {
+            Ok(ports) => {
+                attached.send_replace(Some(ports.own));
+                if let Some(run) = run {
+                    let result = Ok(ports.own.ready);
+                    // Fails only when the router stops.
+                    let _ = events.send(Input::Attached { run, result }).await;
+                }
+                let end = serve(handles, ports, &mut run, &mut commands, (&events, &pings)).await;
+                attached.send_replace(None);
+                match end {
+                    End::Stopped => return,
+                    End::Renewed => continue,
+                    End::Yielded => detach(handles).await,
+                }
+            }
+            Err(error) => {
+                let error = format!("{error:#}");
+                tracing::debug!(error, "no test endpoint");
+                if let Some(run) = run.take() {
+                    let result = Err(error);
+                    let _ = events.send(Input::Attached { run, result }).await;
+                }
+            }
+        }
+        let retry = Instant::now() + RETRY;
+        while run.is_none() {
+            let left = retry.saturating_duration_since(Instant::now());
+            match timeout(left, commands.recv()).await {
+                Ok(Some(Command::Attach(needed))) => run = Some(needed),
+                // It is for an endpoint that does not exist any more.
+                Ok(Some(_)) => {}
+                Ok(None) => return,
+                Err(_) => break,
+            }
+        }
+    }
+}
+
+/// The attachment of this node's endpoint. It is unique in the cluster, and so is its MAC address.
+fn attachment(handles: &Handles) -> AttachmentRef {
+    AttachmentRef::new(holder(handles), &handles.settings.bridge)
+}
+
+fn twin(handles: &Handles) -> AttachmentRef {
+    AttachmentRef::new(holder(handles), TWIN)
+}
+
+fn holder(handles: &Handles) -> String {
+    format!("{HOLDER}:{}", handles.id)
+}
+
+/// Attaches the endpoint. Without a test, it only takes an address that no pod needs soon.
+async fn attach(handles: &Handles, for_test: bool) -> anyhow::Result<Ports> {
+    let (attachment, twin) = (attachment(handles), twin(handles));
+    if !for_test {
+        let ipam = reports::allocations(&handles.node).await?;
+        if is_lost(handles, &ipam) {
+            detach(handles).await;
+        }
+        let held = ipam.allocations.iter();
+        let holds = held
+            .into_iter()
+            .any(|held| held.container_id == attachment.container_id);
+        if !holds && ipam.free < 2 {
+            bail!("the node needs its last addresses for pods");
+        }
+    }
+    let request = AttachRequest {
+        mac: Some(attachment.mac()),
+        container_id: attachment.container_id.clone(),
+        ifname: attachment.ifname.clone(),
+        ..AttachRequest::default()
+    };
+    let attached = async {
+        match handles.endpoints.attach(request).await {
+            Err(error) => Err(refusal::with_cause(&handles.node, &handles.conditions, error).await),
+            attached => attached,
+        }
+    };
+    let attached = timeout(ATTACH, attached).await.unwrap_or_else(|_| {
+        let message = format!("no address for the test endpoint after {ATTACH:?}");
+        Err(ApiError::deadline(
+            message,
+            "run weft status ipam for the reason",
+        ))
+    })?;
+    let of_family = |v4: bool| {
+        let mut addresses = attached.addresses.iter().map(IpNet::addr);
+        let mut gateways = attached.gateways.iter().copied();
+        let is_it = |address: &IpAddr| address.is_ipv4() == v4;
+        Some([addresses.find(is_it)?, gateways.find(is_it)?])
+    };
+    let mut families = [true, false].into_iter().filter_map(of_family);
+    let [address, host] = families
+        .next()
+        .context("the endpoint or the bridge has no address")?;
+    let ready = Ready {
+        address,
+        host,
+        mtu: attached.mtu,
+        direct: handles.settings.datapath == Some(NextHop::Direct),
+        counterparts: families.next(),
+    };
+    let guarded = PodInterface::new(&twin, twin.mac(), &attached.addresses);
+    handles.rules.add(twin.clone(), guarded).await;
+    let open = |attachment: &AttachmentRef| {
+        let tap = EndpointTap::open(attachment, &attached.bridge, ready.mtu)?;
+        Ok::<_, anyhow::Error>((attachment.mac(), tap))
+    };
+    Ok(Ports {
+        own: Own {
+            ready,
+            twin: twin.mac(),
+        },
+        main: open(&attachment)?,
+        twin: open(&twin)?,
+    })
+}
+
+/// Releases the endpoint's address.
+async fn detach(handles: &Handles) {
+    handles.rules.remove(twin(handles)).await;
+    if let Err(error) = handles.endpoints.detach(attachment(handles).into()).await {
+        tracing::warn!(%error, "cannot release the address of the test endpoint");
+    }
+}
+
+/// Whether another node owns the endpoint's address now.
+fn is_lost(handles: &Handles, ipam: &IpamStatus) -> bool {
+    let holder = holder(handles);
+    let mut lost = ipam.owned_elsewhere.iter();
+    lost.any(|held| held.holder.contains(&holder))
+}
+
+/// Moves frames between the TAPs and the endpoint until it is removed.
+async fn serve(
+    handles: &Handles,
+    ports: Ports,
+    run: &mut Option<u64>,
+    commands: &mut mpsc::Receiver<Command>,
+    (events, pings): (&mpsc::Sender<Input>, &mpsc::Sender<Ping>),
+) -> End {
+    let started = Instant::now();
+    let Ports {
+        own,
+        main: (mac, mut tap),
+        twin: (twin, mut twin_tap),
+    } = ports;
+    let name = &handles.settings.name;
+    let families = own.ready.families();
+    let mut stacks: Vec<_> = families
+        .map(|ready| Stack::new(ready, [mac, twin], name))
+        .collect();
+    // Teaches the bridge where the second port is.
+    let ip = own.ready.address;
+    let greeting = Packet {
+        from: Station { mac: twin, ip },
+        to: Station { mac, ip },
+        transport: Transport::Echo {
+            reply: true,
+            identifier: 0,
+            sequence: 0,
+        },
+        data: &[],
+    };
+    twin_tap.send(&greeting.frame());
+    let mut needed = interval(YIELD);
+    needed.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        for stack in &mut stacks {
+            stack.flush([&mut tap, &mut twin_tap], pings);
+        }
+        if stacks.iter().all(|stack| stack.results.is_some()) {
+            let all = stacks.iter_mut().filter_map(|stack| stack.results.take());
+            let mut results: Vec<_> = all.flatten().collect();
+            if let Some(run) = *run {
+                explain(handles, &mut results).await;
+                if events.send(Input::Checked { run, results }).await.is_err() {
+                    return End::Stopped;
+                }
+            }
+        }
+        let due = stacks
+            .iter()
+            .filter_map(|stack| stack.main.poll_timeout())
+            .min();
+        let due = due.map(|due| due.saturating_sub(started.elapsed()));
+        tokio::select! {
+            command = commands.recv() => match command {
+                Some(Command::Attach(needed)) => {
+                    *run = Some(needed);
+                    let (run, result) = (needed, Ok(own.ready));
+                    if events.send(Input::Attached { run, result }).await.is_err() {
+                        return End::Stopped;
+                    }
+                }
+                Some(Command::Check(targets)) => {
+                    stacks.iter_mut().for_each(|stack| stack.start(&targets, started.elapsed()));
+                }
+                Some(Command::Detach) => {
+                    *run = None;
+                    stacks.iter_mut().for_each(|stack| stack.start(&[], started.elapsed()));
+                }
+                Some(Command::Watch(from, turn, reply)) => {
+                    if let Some(stack) = stack_for(&mut stacks, from) {
+                        stack.watching = Some(reply);
+                        if let Some(beyond) = turn.beyond {
+                            stack.main.leave(beyond);
+                        }
+                        stack.main.watch(turn.probes, started.elapsed());
+                    }
+                }
+                Some(Command::Probe { to, via, kind, offer }) => {
+                    if let Some(stack) = stack_for(&mut stacks, to) {
+                        stack.main.probe(Station { mac: via, ip: to }, kind, offer);
+                    }
+                }
+                Some(Command::Renew) if run.is_none() => return End::Renewed,
+                Some(Command::Renew) => {}
+                None => return End::Stopped,
+            },
+            frame = tap.receive() => match frame {
+                Some(frame) => {
+                    stacks.iter_mut().for_each(|stack| stack.main.receive(frame, started.elapsed()));
+                }
+                None => return End::Renewed,
+            },
+            frame = twin_tap.receive() => match frame {
+                // The first port answers requests for their address.
+                Some(frame) if ethernet::dst(frame) == Some(twin) => {
+                    stacks.iter_mut().for_each(|stack| stack.twin.receive(frame, started.elapsed()));
+                }
+                Some(_) => {}
+                None => return End::Renewed,
+            },
+            () = sleep(due.unwrap_or_default()), if due.is_some() => {
+                stacks.iter_mut().for_each(|stack| stack.main.handle_timeout(started.elapsed()));
+            }
+            _ = needed.tick(), if run.is_none() => {
+                let ipam = reports::ipam(&handles.node).await;
+                if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(handles, &ipam)) {
+                    return End::Yielded;
+                }
+                let gateways = handles.endpoints.gateways();
+                let mut others = gateways.iter().map(IpNet::addr);
+                if !gateways.is_empty() && others.all(|gateway| gateway != own.ready.host) {
+                    return End::Renewed;
+                }
+            }
+        }
+    }
+}
+
+/// Adds the causes that this node knows to failed checks.
+async fn explain(handles: &Handles, results: &mut [TestResult]) {
+    if results.iter().all(|result| result.error.is_none()) {
+        return;
+    }
+    // The networks in which no other endpoint answers.
+    let is_cut_off = |range: &IpNet| {
+        let own = results.iter();
+        let own = own.filter(|result| result.ipv6 == range.addr().is_ipv6());
+        let mut pods = own.filter(|result| result.check == TestCheck::Pod);
+        pods.all(|result| result.error.is_some())
+    };
+    let networks = handles.settings.ranges.networks();
+    let cut_off: Vec<_> = networks.filter(is_cut_off).collect();
+    let drops = if !cut_off.is_empty() {
+        // Without nftables there are no drops to read.
+        let settings = &handles.settings;
+        let (bridge, tap) = (settings.bridge.clone(), settings.tap.clone());
+        let look = move || {
+            let (_, blocked) = firewalls(&mut Nft::open()?, &bridge, &tap, cut_off)?;
+            Ok::<_, NftError>(blocked)
+        };
+        let found = tokio::task::spawn_blocking(look).await;
+        let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
+        found.retain(|firewall| firewall.effect == Effect::Drops);
+        found
+    } else {
+        Vec::new()
+    };
+    let Some(view) = handles.node.view().await else {
+        return;
+    };
+    let unreached = view
+        .peers
+        .iter()
+        .filter(|peer| peer.state != mesh::PeerState::Up);
+    let mut down: HashMap<_, _> = unreached.map(|peer| (&peer.name, &peer.reason)).collect();
+    for link in &view.links {
+        match link.state {
+            LinkState::Up => down.remove(&link.name),
+            _ => down.insert(&link.name, &link.reason),
+        };
+    }
+    for result in results {
+        let Some(error) = &mut result.error else {
+            continue;
+        };
+        if let Some(reason) = down.get(&result.to) {
+            let reason = reason.as_deref().unwrap_or("not connected yet");
+            *error = format!("the link is down: {reason}");
+        } else if result.check != TestCheck::Host && !drops.is_empty() {
+            let chains: Vec<_> = drops.iter().map(|drop| &drop.by[..]).collect();
+            let chains = chains.join(", ");
+            *error = format!(
+                "{error}; {} drops forwarded packets in chain {chains}",
+                result.from
+            );
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Follows Docker while it runs: keeps weft's network there, and its containers among the pods.
+
+mod addresses;
+mod members;
+mod network;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, sleep_until};
+use wire::Trouble;
+
+use super::api::{Docker, DockerError, Dockerd, SOCKET};
+use super::state::DockerState;
+use crate::conditions::Conditions;
+use crate::dns::rules::HostAskers;
+use crate::driver::NodeHandle;
+use crate::endpoints::Endpoints;
+use crate::host::Host;
+use crate::reconcile::liveness::Loops;
+use crate::rules::packet_rules::PacketRules;
+use crate::settings::{DockerChoice, Settings};
+use crate::shared::Shared;
+use crate::state::StateDir;
+
+/// Interval at which the router looks for Docker.
+const SEARCH: Duration = Duration::from_millis(500);
+/// Interval between readings without an event, and while something is expected.
+const REFRESH: Duration = Duration::from_secs(5);
+const SOON: Duration = Duration::from_millis(200);
+/// Shortest interval between two readings.
+const GATHER: Duration = Duration::from_millis(20);
+/// A daemon that has closed its connections is stopping, and may need this long for its containers.
+const STOPPING: Duration = Duration::from_secs(120);
+/// Most daemons have stopped after this time.
+const USUAL_STOP: Duration = Duration::from_secs(20);
+
+/// What the task needs.
+pub(crate) struct Handles {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) state: StateDir,
+    pub(crate) conditions: Conditions,
+    pub(crate) node: NodeHandle,
+    pub(crate) host: Shared<Host>,
+    pub(crate) rules: PacketRules,
+    pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) loops: Loops,
+    /// Whether Docker runs and has yet to get its first network from this router.
+    pub(crate) awaits_docker: Arc<AtomicBool>,
+    /// The pods' MTU.
+    pub(crate) mtu: u16,
+    /// Whether the machine was no node before this start.
+    pub(crate) is_new: bool,
+}
+
+/// The task's state.
+struct Follower {
+    handles: Handles,
+    state: DockerState,
+    /// For the rules of names; [`HostAskers::Nobody`] while Docker has no network.
+    askers: watch::Sender<HostAskers>,
+    dockerd: Option<Dockerd>,
+    presence: addresses::Presence,
+    /// Whether Docker has refused to create the network at the last attempt.
+    is_refused: bool,
+    aliases: members::Aliases,
+    /// A running container without a port, and since when.
+    portless: Option<(String, Instant)>,
+}
+
+/// Returns the task, and what it finds out for the rules of names.
+pub(crate) fn follow(
+    handles: Handles,
+    state: DockerState,
+) -> (
+    watch::Receiver<HostAskers>,
+    impl Future<Output = &'static str>,
+) {
+    let (askers, latest) = watch::channel(HostAskers::Nobody);
+    let follower = Follower {
+        dockerd: (handles.settings.docker != DockerChoice::Off)
+            .then(Dockerd::find)
+            .flatten(),
+        presence: addresses::Presence::new(handles.is_new),
+        handles,
+        state,
+        askers,
+        is_refused: false,
+        portless: None,
+        aliases: members::Aliases::default(),
+    };
+    if follower.dockerd.is_some() {
+        follower.tell_askers();
+        let awaits = follower.state.addresses.is_none();
+        follower.handles.awaits_docker.store(awaits, Relaxed);
+    }
+    (latest, run(follower))
+}
+
+async fn run(mut follower: Follower) -> &'static str {
+    let (socket, needs_process) = match &follower.handles.settings.docker {
+        DockerChoice::Auto => (PathBuf::from(SOCKET), true),
+        // The router may be in a container, and not see the host's processes.
+        DockerChoice::Socket(socket) => (socket.clone(), false),
+        DockerChoice::Off => {
+            if let Err(error) = follower.retire().await {
+                tracing::warn!(%error, "cannot release Docker's addresses");
+            }
+            return std::future::pending().await;
+        }
+    };
+    let mut stopping: Option<(Dockerd, Instant)> = None;
+    let mut has_containers = true;
+    loop {
+        let path = socket.clone();
+        // `/run` is in memory, so a host without Docker needs no thread for this.
+        let found = match needs_process && !socket.exists() {
+            true => None,
+            false => {
+                let find = move || path.exists().then(Dockerd::find);
+                spawn_blocking(find).await.unwrap_or_default()
+            }
+        };
+        follower.dockerd = found.flatten();
+        let is_stopping = stopping.is_some_and(|(last, since)| {
+            follower.dockerd == Some(last) && since.elapsed() < STOPPING
+        });
+        if found.is_some() && (follower.dockerd.is_some() || !needs_process) && !is_stopping {
+            // Docker starts containers before it answers.
+            follower.tell_askers();
+            let Err((error, has_answered)) = follower.session(&socket).await;
+            has_containers = true;
+            let is_closed = matches!(error, DockerError::Closed(_));
+            stopping = follower
+                .dockerd
+                .filter(|_| is_closed && has_answered)
+                .zip(Some(Instant::now()));
+            if !is_closed || !needs_process {
+                let message = format!(
+                    "Docker on {}: {error}. See its log, or set --docker off",
+                    socket.display()
+                );
+                follower
+                    .handles
+                    .conditions
+                    .raise(Trouble::DockerApi, message);
+            }
+        } else if is_stopping && stopping.is_some_and(|(_, since)| since.elapsed() > USUAL_STOP) {
+            let message = "Docker has closed its connections but has not ended, so its new containers are unknown. See its log";
+            follower
+                .handles
+                .conditions
+                .raise(Trouble::DockerApi, message.to_owned());
+        } else {
+            follower.without_docker(&socket, needs_process);
+        }
+        follower.handles.awaits_docker.store(false, Relaxed);
+        has_containers = has_containers && follower.forget_ended().await;
+        sleep_until(follower.handles.loops.next(SEARCH)).await;
+    }
+}
+
+impl Follower {
+    /// Follows one run of Docker. The error comes with whether Docker has answered at all.
+    async fn session(
+        &mut self,
+        socket: &Path,
+    ) -> Result<std::convert::Infallible, (DockerError, bool)> {
+        // Events first, so that none is missed between them and the first reading.
+        let opened = async {
+            Ok((
+                Docker::connect(socket).await?.events().await?,
+                Docker::connect(socket).await?,
+            ))
+        };
+        let (mut events, mut docker) = opened.await.map_err(|error| (error, false))?;
+        self.handles.conditions.clear(Trouble::DockerApi);
+        let mut blocks = self.handles.node.owned_blocks();
+        let ended = |error| (error, true);
+        loop {
+            let is_settled = self.update(&mut docker).await.map_err(ended)?;
+            self.handles.awaits_docker.fetch_and(!is_settled, Relaxed);
+            sleep(GATHER).await;
+            tokio::select! {
+                event = events.next() => event.map_err(ended)?,
+                Ok(()) = blocks.changed() => {}
+                () = sleep(if is_settled { REFRESH } else { SOON }) => {}
+            }
+            while let Some(event) = events.next().now_or_never() {
+                event.map_err(ended)?;
+            }
+        }
+    }
+
+    /// Reads Docker's lists, and corrects what differs. Returns false if more is expected soon.
+    async fn update(&mut self, docker: &mut Docker) -> Result<bool, DockerError> {
+        let name = self.handles.settings.network.to_string();
+        let result = async {
+            let found = docker.network(&name).await?;
+            let listed = docker.members(&name).await?;
+            let own = found
+                .as_ref()
+                .filter(|found| found.is_of(&self.handles.settings.bridge));
+            let has_all = self.follow_members(docker, own, &listed).await?;
+            anyhow::Ok(self.keep_network(docker, found.as_ref(), &listed).await? && has_all)
+        };
+        let error = match result.await {
+            Ok(is_settled) => {
+                self.handles.conditions.clear(Trouble::DockerNetwork);
+                return Ok(is_settled);
+            }
+            Err(error) => error,
+        };
+        let message = format!("cannot keep the network {name} in Docker: {error:#}");
+        match error.downcast() {
+            Ok(lost @ (DockerError::Closed(_) | DockerError::Silent)) => Err(lost),
+            _ => {
+                self.handles
+                    .conditions
+                    .raise(Trouble::DockerNetwork, message);
+                Ok(true)
+            }
+        }
+    }
+
+    /// With `--docker off`. Docker keeps its addresses until somebody removes its network.
+    async fn retire(&mut self) -> anyhow::Result<()> {
+        self.handles
+            .endpoints
+            .set_docker(Vec::new(), BTreeMap::new())
+            .await;
+        let settings = self.handles.settings.clone();
+        let has_network = async || {
+            spawn_blocking(Dockerd::find).await.ok()??;
+            let mut docker = Docker::connect(Path::new(SOCKET)).await.ok()?;
+            let found = docker.network(settings.network.as_str()).await.ok()?;
+            Some(found.is_some_and(|found| found.is_of(&settings.bridge)))
+        };
+        let may_have_network = self.state.addresses.is_some() && !settings.kubernetes;
+        while may_have_network && has_network().await != Some(false) {
+            sleep(REFRESH).await;
+        }
+        self.note(None).await?;
+        self.release().await
+    }
+
+    /// A Docker that does not run is no fault, unless the settings name it.
+    fn without_docker(&self, socket: &Path, is_optional: bool) {
+        let conditions = &self.handles.conditions;
+        for trouble in [
+            Trouble::DockerNetwork,
+            Trouble::DockerOutdated,
+            Trouble::DockerFull,
+            Trouble::DockerAddress,
+        ] {
+            conditions.clear(trouble);
+        }
+        match is_optional {
+            true => conditions.clear(Trouble::DockerApi),
+            false => {
+                let message = format!(
+                    "Docker does not run on {}: start it, or correct --docker",
+                    socket.display()
+                );
+                conditions.raise(Trouble::DockerApi, message);
+            }
+        }
+    }
+
+    fn tell_askers(&self) {
+        let askers = self.dockerd.map_or(HostAskers::All, Dockerd::askers);
+        let askers = self.state.addresses.map_or(HostAskers::Nobody, |_| askers);
+        self.askers
+            .send_if_modified(|last| std::mem::replace(last, askers) != askers);
+    }
+
+    /// Stores the state if it differs from this.
+    fn save(&mut self, state: DockerState) {
+        if state != self.state {
+            state.store(&self.handles.state);
+            self.state = state;
+        }
+    }
+}

@@ -1,0 +1,457 @@
+//! The handle of the running node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use control::{ApiError, IpamStatus, Left, RemoveRequest, Removed, Targets};
+use ipam::{AllocationKey, HandedOver, NodeBlock, RangeId};
+use ipnet::IpNet;
+use mesh::links::{Activity, LinkInput, LinkView};
+use mesh::noise::{Psk, SessionCounters, SessionView};
+use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
+use node::JoinRequest;
+use node::addresses::{AddressView, Addresses};
+use node::links::LinkTable;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use wire::{Encapsulation, Owner, PeerId, PeerName};
+
+use super::connections::ConnectionCounters;
+use super::pool_status::{count, pool_status};
+use super::requests::{Content, Dialled, Reply, api_error};
+use crate::handover::Signs;
+
+/// How much longer than its deadline a caller waits, to get the reason from the pool.
+const GRACE: Duration = Duration::from_millis(500);
+/// Time limit for requests without one of their own. A sync takes milliseconds; a disk that needs
+/// longer than this has failed.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+/// Blocks of addresses with their owners.
+pub type OwnedBlocks = Vec<(Owner, IpNet)>;
+
+/// [`Addresses::view`], or [`Addresses::summary`], which is cheaper with many pods.
+pub(super) type PoolReader = fn(&Addresses) -> AddressView;
+
+/// A message is too large.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("gossip of {len} bytes on channel {channel} exceeds the limit of {MAX_GOSSIP}: split it")]
+pub struct GossipTooLarge {
+    /// The channel.
+    pub channel: u8,
+    /// The length in bytes.
+    pub len: usize,
+}
+
+/// The handle of the running node. The node stops with its last handle.
+#[derive(Debug, Clone)]
+pub struct NodeHandle {
+    pub(super) requests: mpsc::Sender<Request>,
+    pub(super) address: SocketAddr,
+    /// Zero of the node's clock.
+    pub(super) started: Instant,
+    pub(super) owned_blocks: watch::Receiver<OwnedBlocks>,
+    pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
+    /// The address pool was reset, and the cluster's record does not say so yet.
+    pub(super) pool_reset: Arc<AtomicBool>,
+}
+
+/// A request to the driver.
+#[derive(Debug)]
+pub(super) enum Request {
+    View(oneshot::Sender<NodeView>),
+    Addresses(oneshot::Sender<Vec<SocketAddr>>),
+    PoolReport(PoolReader, oneshot::Sender<AddressView>),
+    Input(node::Input),
+    /// A request to the address pool.
+    Pool(node::Request, Reply),
+    /// A request to join or leave the network.
+    Join(JoinRequest, Reply),
+    /// Changes the passwords.
+    Passwords(Vec<Psk>),
+    /// This machine was restored from a snapshot.
+    Restored {
+        start: u64,
+        seed: [u8; 32],
+        signs: Signs,
+    },
+    /// Answered when all peers are notified or the time limit is over.
+    Leave(oneshot::Sender<()>),
+    /// Closes the file of the address pool.
+    Close(oneshot::Sender<()>),
+}
+
+/// The state of mesh and sessions at one moment.
+#[derive(Debug, Clone)]
+pub struct NodeView {
+    /// All peers, ordered by ID.
+    pub peers: Vec<PeerView>,
+    /// The same, for the next start.
+    pub known: Vec<mesh::KnownNode>,
+    /// All targets.
+    pub targets: Vec<TargetView>,
+    /// The links that are probed.
+    pub links: Vec<LinkView>,
+    /// The links that frames take.
+    pub link_table: LinkTable,
+    /// The node's clock.
+    pub now: Duration,
+    /// Where the settings and the operator let this node look for others.
+    pub named: node::Targets,
+    /// The longest recent delay of the router, if it is late again and again.
+    pub late: Option<Duration>,
+    /// Whether this node has left the network.
+    pub left: bool,
+    /// Whether another node answers on its mesh port, even if it refuses this node.
+    pub answered: bool,
+    /// Reachable nodes whose announcements are not known yet.
+    pub unannounced: Vec<PeerName>,
+    /// Nodes whose announcements were dropped because too many nodes were away.
+    pub announcements_evicted: u64,
+    /// Counters of the mesh.
+    pub counters: Counters,
+    /// The error of a dialled node with another password, if there is no control connection.
+    pub password_refusal: Option<String>,
+    /// Counters of the control connections.
+    pub connections: ConnectionCounters,
+    /// Gossip dropped because its receiver in this router was busy.
+    pub gossip_dropped: u64,
+    /// The session with each peer.
+    pub sessions: BTreeMap<PeerId, SessionView>,
+    /// Counters of the sessions, if this node has a password.
+    pub session_counters: Option<SessionCounters>,
+}
+
+impl NodeHandle {
+    /// The address of the mesh port, with the actual port.
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The state of the node; `None` if it has stopped.
+    pub async fn view(&self) -> Option<NodeView> {
+        let (reply, answer) = oneshot::channel();
+        self.requests.send(Request::View(reply)).await.ok()?;
+        answer.await.ok()
+    }
+
+    /// All peers, ordered by ID; none if the node has stopped.
+    pub async fn peers(&self) -> Vec<PeerView> {
+        self.view().await.map(|view| view.peers).unwrap_or_default()
+    }
+
+    /// Addresses where a later start can find the network; `None` if the node has stopped.
+    pub async fn peer_addresses(&self) -> Option<Vec<SocketAddr>> {
+        let (reply, answer) = oneshot::channel();
+        self.requests.send(Request::Addresses(reply)).await.ok()?;
+        answer.await.ok()
+    }
+
+    /// The blocks of addresses of all nodes that are known.
+    pub fn owned_blocks(&self) -> watch::Receiver<OwnedBlocks> {
+        self.owned_blocks.clone()
+    }
+
+    /// This node's blocks of addresses, once they are known and on disk.
+    pub fn blocks(&self) -> watch::Receiver<Vec<NodeBlock>> {
+        self.blocks.clone()
+    }
+
+    /// Reports a change of the underlay: its MTU in bytes, this node's addresses on it, and all
+    /// addresses of this machine.
+    pub async fn underlay(&self, mtu: u16, addresses: Vec<IpAddr>, own: Vec<IpAddr>) {
+        let own = node::Input::OwnAddresses(own);
+        self.send(Request::Input(own)).await;
+        self.tell_links(LinkInput::UnderlayMtu(mtu)).await;
+        self.tell_links(LinkInput::Addresses(addresses)).await;
+    }
+
+    /// Measures the loss of links with traffic more closely for this time.
+    pub async fn examine_links(&self, span: Duration) {
+        self.tell_links(LinkInput::Examine(span)).await;
+    }
+
+    /// Adds a target.
+    pub async fn connect_target(&self, target: Target) {
+        self.tell(Input::Connect(target)).await;
+    }
+
+    /// Removes a target. Its connection stays.
+    pub async fn forget_target(&self, target: Target) {
+        self.tell(Input::Forget(target)).await;
+    }
+
+    /// Sends gossip to one peer, or to all reachable ones.
+    ///
+    /// # Errors
+    /// The message is too large.
+    pub async fn gossip(
+        &self,
+        to: Option<PeerId>,
+        channel: u8,
+        payload: Vec<u8>,
+    ) -> Result<(), GossipTooLarge> {
+        if payload.len() > MAX_GOSSIP {
+            return Err(GossipTooLarge {
+                channel,
+                len: payload.len(),
+            });
+        }
+        self.tell(Input::SendGossip {
+            to,
+            channel,
+            payload,
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Announces these records to all other nodes, instead of the last ones.
+    pub async fn announce(&self, records: BTreeSet<Vec<u8>>) {
+        self.send(Request::Input(node::Input::Announce(records)))
+            .await;
+    }
+
+    /// Passes on IGMP and MLD messages of pods.
+    pub async fn group_messages(&self, frames: Vec<Vec<u8>>) {
+        self.send(Request::Input(node::Input::GroupMessages(frames)))
+            .await;
+    }
+
+    /// Reports the address of a VTEP, or why it is unknown.
+    pub async fn vtep_resolved(&self, name: String, resolved: Result<SocketAddr, String>) {
+        self.send(Request::Input(node::Input::Vtep { name, resolved }))
+            .await;
+    }
+
+    /// Reports traffic on the links, and those on which a datagram was refused as too long.
+    pub async fn traffic(&self, activity: Vec<Activity>, too_big: Vec<(PeerId, Encapsulation)>) {
+        if !activity.is_empty() {
+            self.tell_links(LinkInput::Activity(activity)).await;
+        }
+        for (id, encapsulation) in too_big {
+            self.tell_links(LinkInput::TooBig { id, encapsulation })
+                .await;
+        }
+    }
+
+    /// Changes the passwords. The first is used, and all are accepted. Connections and sessions
+    /// with other passwords end.
+    pub async fn set_passwords(&self, passwords: Vec<Psk>) {
+        self.send(Request::Passwords(passwords)).await;
+    }
+
+    /// Ends all encrypted connections and sessions, because this machine was restored from a
+    /// snapshot and would reuse their counters. `start` and `seed` are as in
+    /// [`mesh::noise::SessionInput::Restored`].
+    pub(crate) async fn restored(&self, start: u64, seed: [u8; 32], signs: Signs) {
+        self.send(Request::Restored { start, seed, signs }).await;
+    }
+
+    /// Notifies all peers that this node stops. Returns when they know or the time limit is over.
+    pub async fn leave(&self) {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Leave(reply)).await;
+        // An error means that the node has already stopped.
+        let _ = answer.await;
+    }
+
+    /// Allocates an address for `key`: the lowest free one of `subnet` or the whole range, or
+    /// exactly `address`. It is on disk when this returns. Repeated calls for a key return the same
+    /// address.
+    ///
+    /// # Errors
+    /// There is none, or not within the deadline. After a deadline, the address may be allocated
+    /// anyway: repeat the call, or release the key.
+    pub async fn allocate(
+        &self,
+        key: AllocationKey,
+        subnet: Option<IpNet>,
+        address: Option<IpAddr>,
+        deadline: Duration,
+    ) -> Result<IpNet, ApiError> {
+        let request = node::Request::Allocate {
+            key,
+            subnet,
+            address,
+            until: self.started.elapsed() + deadline,
+        };
+        self.ask(|reply| Request::Pool(request, reply), deadline)
+            .await
+    }
+
+    /// Releases and returns all addresses of `key`. Returns none for an unknown key.
+    ///
+    /// # Errors
+    /// The disk fails, or does not answer within 10 s.
+    pub async fn release(&self, key: AllocationKey) -> Result<Vec<IpNet>, ApiError> {
+        self.ask_pool(node::Request::Release(key)).await
+    }
+
+    /// The first address of `key`.
+    ///
+    /// # Errors
+    /// The pool does not answer within 10 s, or has ended.
+    pub async fn lookup(&self, key: AllocationKey) -> Result<Option<IpNet>, ApiError> {
+        self.ask_pool(node::Request::Lookup(key)).await
+    }
+
+    /// The range, this node's part of it, and the addresses in use, without conditions.
+    ///
+    /// # Errors
+    /// The pool does not answer within 10 s, or has ended.
+    pub async fn pool_status(&self) -> Result<IpamStatus, ApiError> {
+        self.pool_view().await.map(pool_status)
+    }
+
+    /// Like [`pool_status`](Self::pool_status), but does not wait for the disk. So it may show
+    /// changes that are not stored yet.
+    ///
+    /// # Errors
+    /// The pool has ended.
+    pub(super) async fn pool_report(&self, read: PoolReader) -> Result<IpamStatus, ApiError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::PoolReport(read, reply)).await;
+        answer.await.map(pool_status).map_err(|_| stopped())
+    }
+
+    /// The state of the address pool.
+    ///
+    /// # Errors
+    /// The pool does not answer within 10 s, or has ended.
+    pub async fn pool_view(&self) -> Result<AddressView, ApiError> {
+        let view: Box<AddressView> = self.ask_pool(node::Request::View).await?;
+        Ok(*view)
+    }
+
+    /// Starts a range with this ID, unless this node is already in one.
+    pub async fn start_range(&self, id: RangeId) {
+        // The caller looks at the pool afterwards, and tries again.
+        let _: Result<(), _> = self.ask_pool(node::Request::StartRange(id)).await;
+    }
+
+    /// See [`ipam::Agent::freed_up_to`].
+    pub async fn freed_up_to(&self, number: Option<u32>) {
+        // The caller looks at the pool afterwards, and tries again.
+        let _: Result<(), _> = self.ask_pool(node::Request::FreedUpTo(number)).await;
+    }
+
+    /// Returns whether the address pool was reset since the last call.
+    pub fn take_pool_reset(&self) -> bool {
+        self.pool_reset.swap(false, Relaxed)
+    }
+
+    /// Removes a node that is gone: this one takes over its part of the pool, and more if the
+    /// request says so.
+    ///
+    /// # Errors
+    /// The node is connected or unknown, or the disk fails.
+    pub async fn remove(&self, request: RemoveRequest) -> Result<Removed, ApiError> {
+        let (name, forget, resets) = (request.name, request.forget, request.reset_pool);
+        let request = match resets {
+            true => node::Request::ResetPool(name),
+            false => node::Request::Remove { name, forget },
+        };
+        let removed: node::addresses::Removed = self.ask_pool(request).await?;
+        self.pool_reset.fetch_or(resets, Relaxed);
+        let reserved = removed.reserved.iter().map(ToString::to_string);
+        let reserved_blocks: Vec<String> = reserved.collect();
+        Ok(Removed {
+            taken: count(removed.taken),
+            reserved: reserved_blocks.first().cloned(),
+            reserved_blocks,
+            waiting: removed.waiting,
+            unheard: removed.unheard,
+        })
+    }
+
+    /// Changes where this node looks for others. The result has the targets that it dials now.
+    ///
+    /// # Errors
+    /// There are too many targets, or the disk fails.
+    pub async fn change_targets(&self, request: JoinRequest) -> Result<Targets, ApiError> {
+        let asked = self.ask(|reply| Request::Join(request, reply), DEADLINE);
+        let Dialled { all, unknown } = asked.await?;
+        let text = |targets: BTreeSet<Target>| targets.iter().map(ToString::to_string).collect();
+        Ok(Targets {
+            targets: text(all),
+            unknown: text(unknown),
+        })
+    }
+
+    /// Gives away all free addresses and takes this node out of the network.
+    ///
+    /// # Errors
+    /// The disk fails, or does not answer within 10 s.
+    pub async fn leave_network(&self) -> Result<Left, ApiError> {
+        let asked = self.ask(|reply| Request::Join(JoinRequest::Leave, reply), DEADLINE);
+        let handed: HandedOver = asked.await?;
+        Ok(Left {
+            given: count(handed.given),
+            kept: count(handed.kept),
+        })
+    }
+
+    /// Closes the file of the address pool. Later requests are refused.
+    ///
+    /// # Errors
+    /// The disk does not answer within 10 s.
+    pub async fn close_pool(&self) -> Result<(), ApiError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Close(reply)).await;
+        let closed = timeout(DEADLINE, answer).await;
+        // The pool may be closed already.
+        closed.map(drop).map_err(|_| no_answer(DEADLINE))
+    }
+
+    async fn tell(&self, input: Input) {
+        self.send(Request::Input(node::Input::Mesh(input))).await;
+    }
+
+    async fn tell_links(&self, input: LinkInput) {
+        self.send(Request::Input(node::Input::Link(input))).await;
+    }
+
+    async fn send(&self, request: Request) {
+        // A stopped node needs no input.
+        let _ = self.requests.send(request).await;
+    }
+
+    async fn ask_pool<T: Content>(&self, request: node::Request) -> Result<T, ApiError> {
+        self.ask(|reply| Request::Pool(request, reply), DEADLINE)
+            .await
+    }
+
+    /// Waits for an answer a little longer than the deadline, to get the reason from the node.
+    async fn ask<T: Content>(
+        &self,
+        request: impl FnOnce(Reply) -> Request,
+        deadline: Duration,
+    ) -> Result<T, ApiError> {
+        let (reply, answer) = oneshot::channel();
+        let asked = async {
+            let sent = self.requests.send(request(reply)).await;
+            sent.map_err(|_| stopped())?;
+            answer.await.map_err(|_| stopped())?.map_err(api_error)
+        };
+        let answered = timeout(deadline + GRACE, asked).await;
+        let answer = answered.unwrap_or_else(|_| Err(no_answer(deadline)))?;
+        T::of(answer).map_err(|other| {
+            ApiError::internal(format!("unexpected answer: {other:?}"), "report this bug")
+        })
+    }
+}
+
+fn no_answer(deadline: Duration) -> ApiError {
+    ApiError::deadline(
+        format!("no answer from the address pool within {deadline:?}"),
+        "try again; if it happens again, check the disk",
+    )
+}
+
+fn stopped() -> ApiError {
+    ApiError::not_ready("the address pool has stopped", "restart the router")
+}

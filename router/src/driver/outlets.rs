@@ -1,0 +1,133 @@
+//! The parts of the router that the node's decisions go to.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use control::Ranges;
+use fastpath::OwnerMap;
+use ipam::Notice;
+use mesh::ConditionChange;
+use mesh::links::LinkChange;
+
+use wire::{OwnedRange, PeerId, PeerName, Protection};
+
+use super::forwarder::Forwarder;
+use super::questions::{SurveyQueue, TestQueue};
+use crate::conditions::Conditions;
+use crate::inventory::Inventory;
+use crate::reconcile::liveness::Loops;
+
+/// See the module.
+#[derive(Debug, Clone)]
+pub struct Outlets {
+    /// The ranges of the pods, if there is a data path.
+    pub ranges: Option<Ranges>,
+    /// Gets the links, the groups, and who owns which addresses.
+    pub forwarder: Forwarder,
+    /// Gets the conditions.
+    pub conditions: Conditions,
+    /// Gets the messages of `weft test`.
+    pub tests: TestQueue,
+    /// Gets the messages of surveys.
+    pub surveys: SurveyQueue,
+    /// Gets what other nodes announce, if this node enforces policies.
+    pub inventory: Option<Inventory>,
+    /// Knows that the driver runs.
+    pub loops: Loops,
+}
+
+impl Outlets {
+    /// Sends queries to this node's pods. A lost one does not matter, because they are repeated.
+    pub(super) fn send_to_pods(&self, frames: &[Vec<u8>]) {
+        self.forwarder.with(|datapath| {
+            for frame in frames {
+                if let Err(error) = datapath.send_to_pods(frame) {
+                    tracing::debug!(%error, "cannot send a frame to the pods");
+                }
+            }
+        });
+    }
+
+    /// Returns false if the message is dropped, because its task is busy.
+    pub(super) fn gossip(&self, from: PeerId, name: PeerName, channel: u8, bytes: Vec<u8>) -> bool {
+        match channel {
+            super::questions::SURVEYS => self.surveys.gossip(from, name, channel, bytes),
+            _ => self.tests.gossip(from, name, channel, bytes),
+        }
+    }
+
+    pub(super) fn set_owners(&self, owners: &[OwnedRange]) {
+        let counterparts = owners.iter().filter_map(|range| {
+            let of = |ring: IpAddr| Some(self.ranges?.counterpart(ring.into())?.addr());
+            Some(OwnedRange {
+                first: of(range.first)?,
+                last: of(range.last)?,
+                ..*range
+            })
+        });
+        let owners = Arc::new(OwnerMap::new(owners.iter().copied().chain(counterparts)));
+        self.forwarder.with(|datapath| datapath.set_owners(owners));
+    }
+
+    /// Raises the address pool's notices as conditions, and clears those that are over.
+    pub(super) fn update_notices(&self, notices: Vec<Notice>) {
+        for kind in self.conditions.kinds() {
+            if kind.is_of_pool() && !notices.iter().any(|notice| notice.kind == kind) {
+                self.conditions.clear(kind);
+            }
+        }
+        for notice in notices {
+            self.conditions.raise(notice.kind, notice.message);
+        }
+    }
+
+    pub(super) fn change_condition(&self, change: ConditionChange) {
+        match change {
+            ConditionChange::Raised(condition) => {
+                self.conditions.raise_with_reason(
+                    condition.kind,
+                    &condition.subject,
+                    condition.message,
+                    condition.reason,
+                );
+            }
+            ConditionChange::Over(condition) => {
+                self.conditions
+                    .clear_for(condition.kind, &condition.subject);
+            }
+        }
+    }
+}
+
+/// Logs a change of a link.
+pub(super) fn log_link(change: &LinkChange) {
+    match change {
+        LinkChange::Up {
+            id,
+            name,
+            link,
+            hops,
+            reason,
+        } => {
+            let plain = match link.protection {
+                Protection::Trusted(address) => Some(address),
+                Protection::Clear | Protection::Sealed => None,
+            };
+            tracing::info!(
+                peer = %name,
+                %id,
+                encapsulation = %link.encapsulation,
+                endpoint = %link.endpoint,
+                hops,
+                mtu = link.mtu,
+                reason,
+                plain = plain.map(tracing::field::display),
+                "link up"
+            );
+        }
+        LinkChange::Down { id, name, reason } => {
+            tracing::warn!(peer = %name, %id, reason, "link down");
+        }
+        LinkChange::Left { id, name } => tracing::info!(peer = %name, %id, "peer left"),
+    }
+}

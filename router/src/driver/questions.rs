@@ -1,0 +1,82 @@
+//! The queue of a task that asks other nodes on behalf of callers: `weft test` and surveys.
+
+use control::{ApiError, Survey, SurveyRequest, TestReport, TestRequest};
+use tokio::sync::{mpsc, oneshot};
+use wire::{PeerId, PeerName};
+
+/// The mesh channel of surveys.
+pub const SURVEYS: u8 = 4;
+/// Length of the queue. Further messages are dropped.
+const QUEUE: usize = 256;
+
+/// Tells the caller the answer.
+pub type Reply<A> = oneshot::Sender<Result<A, ApiError>>;
+
+/// An event for the task.
+#[derive(Debug)]
+pub enum Event<Q, A> {
+    /// A question.
+    Ask(Q, Reply<A>),
+    /// A message from another node.
+    Gossip {
+        /// ID of the sender.
+        from: PeerId,
+        /// Name of the sender.
+        name: PeerName,
+        /// The mesh channel.
+        channel: u8,
+        /// The message.
+        payload: Vec<u8>,
+    },
+}
+
+/// The queue of `connectivity`.
+pub type TestQueue = Questions<TestRequest, TestReport>;
+/// An event in it.
+pub type TestEvent = Event<TestRequest, TestReport>;
+/// The queue of `survey`.
+pub type SurveyQueue = Questions<SurveyRequest, Survey>;
+/// An event in it.
+pub type SurveyEvent = Event<SurveyRequest, Survey>;
+
+/// The sending side of the queue.
+#[derive(Debug)]
+pub struct Questions<Q, A>(mpsc::Sender<Event<Q, A>>);
+
+impl<Q, A> Clone for Questions<Q, A> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<Q, A> Questions<Q, A> {
+    /// Creates the queue.
+    pub fn new() -> (Self, mpsc::Receiver<Event<Q, A>>) {
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        (Self(sender), receiver)
+    }
+
+    /// Asks a question and returns the answer.
+    ///
+    /// # Errors
+    /// It cannot be answered, or the router stops.
+    pub async fn ask(&self, question: Q) -> Result<A, ApiError> {
+        let (reply, answer) = oneshot::channel();
+        let stopping = |_| ApiError::not_ready("the router is shutting down", "");
+        let asked = self.0.send(Event::Ask(question, reply)).await;
+        asked.map_err(|_| stopping(()))?;
+        answer.await.map_err(|_| stopping(()))?
+    }
+
+    /// Queues a message from another node. Returns false if it is dropped, because the task is
+    /// busy.
+    pub fn gossip(&self, from: PeerId, name: PeerName, channel: u8, payload: Vec<u8>) -> bool {
+        let event = Event::Gossip {
+            from,
+            name,
+            channel,
+            payload,
+        };
+        self.0.try_send(event).is_ok()
+    }
+}

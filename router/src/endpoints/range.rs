@@ -1,0 +1,75 @@
+//! Checks that this machine does not use addresses of the overlay's range otherwise.
+
+use std::net::IpAddr;
+
+use control::Ranges;
+use tokio::time::timeout;
+use wire::Trouble;
+
+use crate::driver::NodeHandle;
+use crate::driver::names::STARTUP_TIMEOUT;
+use crate::host::Host;
+use crate::kube::Cluster;
+use crate::reconcile::{Findings, Reconciler, found};
+use crate::settings::Settings;
+use crate::shared::Shared;
+
+/// Refuses a range that this machine uses otherwise. On a machine that was a node before, its pods
+/// come first: the router starts, and [`RangeCheck`] raises a condition.
+pub(crate) async fn check_start(
+    settings: &Settings,
+    host: &Shared<Host>,
+    is_new: bool,
+    peers: &[IpAddr],
+    cluster: Option<&Cluster>,
+) -> anyhow::Result<()> {
+    let mut nodes = peers.to_vec();
+    if let (true, Some(cluster)) = (is_new, cluster) {
+        match timeout(STARTUP_TIMEOUT, cluster.node_addresses()).await {
+            Ok(Ok(addresses)) => nodes.extend(addresses),
+            // `RangeCheck` does it again later.
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot compare the range with the nodes' addresses");
+            }
+            Err(_) => tracing::warn!("comparing the range with the nodes' addresses timed out"),
+        }
+    }
+    let network = host.lock().network(&nodes)?;
+    if let (true, Some(refusal)) = (is_new, network.refusal(settings.ranges.networks())) {
+        anyhow::bail!(refusal);
+    }
+    for range in settings.ranges.networks() {
+        for wider in network.wider(range) {
+            tracing::warn!(
+                %range, route = wider,
+                "the range overlaps a larger network: machines there with addresses of the range \
+                are unreachable"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Finds another network of the machine that has addresses of the range.
+#[derive(Debug)]
+pub(crate) struct RangeCheck {
+    pub(crate) ranges: Ranges,
+    /// The addresses of the nodes in the settings.
+    pub(crate) peers: Vec<IpAddr>,
+    pub(crate) node: NodeHandle,
+    pub(crate) host: Shared<Host>,
+}
+
+impl Reconciler for RangeCheck {
+    const NAME: &str = "the check of the range";
+
+    async fn run(&mut self) -> Findings {
+        let mut nodes = self.peers.clone();
+        let targets = self.node.view().await.map(|mesh| mesh.targets);
+        let targets = targets.into_iter().flatten();
+        nodes.extend(targets.filter_map(|view| Some(view.target.literal()?.ip())));
+        let network = self.host.blocking(move |host| host.network(&nodes));
+        let refusal = network.await??.refusal(self.ranges.networks());
+        Ok(found([(Trouble::RangeInUse, refusal)]))
+    }
+}

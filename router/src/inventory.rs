@@ -1,0 +1,270 @@
+//! The cluster's pods and nodes, with their labels and names.
+//!
+//! This node's pods come from `endpoints` and the API server, and all others from their nodes'
+//! announcements. [`Inventory`] publishes them as a [`Snapshot`]. All else is pure.
+
+mod announcement;
+mod handle;
+mod lookup;
+mod names;
+mod nodes;
+mod peers;
+mod ports;
+mod saved;
+#[cfg(test)]
+pub(crate) mod tests;
+mod workload;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use control::{AttachmentRef, PodRef, Ranges};
+use policy::{Cluster, Labels, NamedPort, Pod};
+use wire::{PeerId, PeerName};
+
+use crate::rules::PodInterface;
+use announcement::Announcement;
+pub use handle::Inventory;
+pub use lookup::{Service, is_named, may_be_service, pods_named};
+pub use names::{LONGEST_NAME, NodeNames, valid_names};
+pub use nodes::{NodeAddress, NodeFacts, Nodes};
+pub use peers::{News, Peer};
+pub use ports::protocol_and_port;
+pub use workload::workload;
+
+/// The label of a pod whose labels are not known. If its namespace is not known either, that is
+/// empty.
+pub const UNKNOWN: &str = "weft/unknown";
+
+/// The pods and nodes at one moment. A clone shares all of them with its original.
+#[derive(Debug, Clone)]
+pub struct Snapshot {
+    node: PeerName,
+    /// The pods' addresses.
+    ranges: Ranges,
+    /// Whether the API server describes the pods.
+    kubernetes: bool,
+    /// The cluster's nodes, from the API server.
+    nodes: Arc<Nodes>,
+    /// This node's addresses outside the overlay, and on it.
+    addresses: [BTreeSet<IpAddr>; 2],
+    /// The pods on this node.
+    pods: BTreeMap<AttachmentRef, Arc<OwnPod>>,
+    /// What the API server says of them, by namespace and name.
+    descriptions: BTreeMap<(String, String), Arc<PodDescription>>,
+    /// Whether the API server has listed them since the start.
+    is_listed: bool,
+    peers: BTreeMap<PeerId, Arc<Peer>>,
+    /// The number of announcements so far.
+    announced: u64,
+}
+
+/// A pod on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnPod {
+    /// Its name and namespace.
+    pub pod: PodRef,
+    /// Its interface and its addresses.
+    pub interface: PodInterface,
+    /// The labels that the container runtime has given.
+    pub labels: Labels,
+    /// The names by which other containers find it.
+    pub names: Vec<String>,
+}
+
+/// What the API server says of a pod.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PodDescription {
+    /// Distinguishes the pod from earlier ones with the same name.
+    pub uid: Option<String>,
+    /// The labels.
+    pub labels: Labels,
+    /// The ports that its containers name.
+    pub ports: Vec<NamedPort>,
+    /// Whether all its containers have ended for good.
+    pub has_finished: bool,
+}
+
+impl Snapshot {
+    /// Nothing is known yet.
+    pub fn new(node: PeerName, ranges: Ranges, kubernetes: bool) -> Self {
+        Self {
+            node,
+            ranges,
+            kubernetes,
+            nodes: Arc::default(),
+            addresses: <[_; 2]>::default(),
+            pods: BTreeMap::new(),
+            descriptions: BTreeMap::new(),
+            is_listed: false,
+            peers: BTreeMap::new(),
+            announced: 0,
+        }
+    }
+
+    /// The name of this node.
+    pub const fn node(&self) -> &PeerName {
+        &self.node
+    }
+
+    /// The pods' addresses.
+    pub const fn ranges(&self) -> Ranges {
+        self.ranges
+    }
+
+    /// Replaces the nodes of the Kubernetes cluster. Returns whether they have changed.
+    pub fn set_nodes(&mut self, nodes: &Nodes) -> bool {
+        let changed = *self.nodes != *nodes;
+        if changed {
+            self.nodes = Arc::new(nodes.clone());
+        }
+        changed
+    }
+
+    /// Replaces this node's addresses, outside the overlay and on it. Returns whether they have
+    /// changed.
+    pub fn set_addresses(&mut self, addresses: [BTreeSet<IpAddr>; 2]) -> bool {
+        let changed = self.addresses != addresses;
+        self.addresses = addresses;
+        if changed {
+            self.drop_stale(self.announced);
+        }
+        changed
+    }
+
+    /// Adds a pod to this node. Returns true, for [`Inventory::update`].
+    pub fn add_pod(&mut self, attachment: AttachmentRef, pod: OwnPod) -> bool {
+        self.pods.insert(attachment, Arc::new(pod));
+        self.drop_stale(self.announced);
+        true
+    }
+
+    /// Removes a pod from this node. Returns whether it was there.
+    pub fn remove_pod(&mut self, attachment: &AttachmentRef) -> bool {
+        self.pods.remove(attachment).is_some()
+    }
+
+    /// Stores what the API server says of a pod on this node; `None` if it has none. Returns
+    /// whether that is new.
+    pub fn describe(&mut self, namespace: &str, name: &str, pod: Option<PodDescription>) -> bool {
+        let key = (namespace.to_owned(), name.to_owned());
+        match pod.map(Arc::new) {
+            Some(pod) => self.descriptions.insert(key, Arc::clone(&pod)) != Some(pod),
+            None => self.descriptions.remove(&key).is_some(),
+        }
+    }
+
+    /// The API server has listed these pods: forgets the descriptions of all others. Returns
+    /// whether that is new.
+    pub fn keep_descriptions(&mut self, of: &BTreeSet<(String, String)>) -> bool {
+        let before = self.descriptions.len();
+        self.descriptions.retain(|name, _| of.contains(name));
+        let was_listed = std::mem::replace(&mut self.is_listed, true);
+        self.descriptions.len() < before || !was_listed
+    }
+
+    /// Whether the labels of this node's pods are missing or from the last run.
+    pub fn awaits_labels(&self) -> bool {
+        self.kubernetes && !self.is_listed && !self.pods.is_empty()
+    }
+
+    /// Whether the labels of a pod on this node are known.
+    pub fn is_known(&self, pod: &PodRef) -> bool {
+        !self.kubernetes || self.described(pod).is_some()
+    }
+
+    /// The pods on this node whose labels are not known.
+    pub fn undescribed(&self) -> impl Iterator<Item = &PodRef> {
+        let pods = self.pods.values().map(|pod| &pod.pod);
+        pods.filter(|pod| !self.is_known(pod))
+    }
+
+    fn described(&self, pod: &PodRef) -> Option<&PodDescription> {
+        let name = (pod.namespace.clone(), pod.name.clone());
+        let description = self.descriptions.get(&name)?;
+        let is_earlier = match (&pod.uid, &description.uid) {
+            (Some(uid), Some(described)) => uid != described,
+            _ => false,
+        };
+        (!is_earlier).then_some(&**description)
+    }
+
+    /// What this node announces to all others.
+    pub fn announcements(&self) -> BTreeSet<Vec<u8>> {
+        let [addresses, overlay_addresses] = self.addresses.clone();
+        let node = Announcement::node(addresses, overlay_addresses);
+        let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
+        let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
+        let pods = pods.map(|(pod, names)| Announcement::pod(&pod, names.clone()));
+        pods.chain([node]).map(|record| record.encode()).collect()
+    }
+
+    /// The names of the containers on this node.
+    pub fn own_names(&self) -> NodeNames {
+        let named = self.pods.values().filter(|own| !own.names.is_empty());
+        let own: Vec<_> = named
+            .map(|own| (Arc::new(self.pod(own)), &own.names[..]))
+            .collect();
+        NodeNames::new(own.iter().map(|(pod, names)| (pod, *names)))
+    }
+
+    /// The pods on this node, each with the host's end of its interface.
+    pub fn own_pods(&self) -> Vec<(Pod, String)> {
+        let pods = self.pods.values();
+        pods.map(|own| (self.pod(own), own.interface.veth.clone()))
+            .collect()
+    }
+
+    /// The interfaces of the pods on this node.
+    pub fn interfaces(&self) -> impl ExactSizeIterator<Item = &PodInterface> {
+        self.pods.values().map(|pod| &pod.interface)
+    }
+
+    /// All pods and nodes, without policies. This node's pods come first.
+    pub fn cluster(&self) -> Cluster {
+        let own = self.pods.values().map(|pod| Arc::new(self.pod(pod)));
+        // Of two nodes that announce an address, the later one has it.
+        let peers = self.peers_by_age().into_iter().rev();
+        let others = peers.flat_map(|(_, peer)| &peer.pods);
+        // A hostile node could cut pods off from this one.
+        let is_own = |address| self.addresses.iter().any(|own| own.contains(address));
+        let others = others.filter(|pod| !pod.addresses.iter().any(is_own));
+        Cluster {
+            pods: own.chain(others.cloned()).collect(),
+            nodes: self.nodes(),
+            ..Cluster::default()
+        }
+    }
+
+    /// Those of these addresses that are in the range, and that no known pod has.
+    pub fn unused(&self, mut addresses: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+        addresses.retain(|address| self.ranges.contains(*address));
+        let own = self.interfaces().flat_map(|pod| &pod.addresses);
+        let others = self.peers.values().flat_map(|peer| &peer.pods);
+        for used in own.chain(others.flat_map(|pod| &pod.addresses)) {
+            addresses.remove(used);
+        }
+        addresses
+    }
+
+    /// A pod on this node. One that has finished is closed until its interface is gone, as if it
+    /// were unknown.
+    fn pod(&self, pod: &OwnPod) -> Pod {
+        let (labels, ports) = match self.described(&pod.pod) {
+            _ if !self.kubernetes => (pod.labels.clone(), ports::named_ports(&pod.labels)),
+            Some(description) if !description.has_finished => {
+                (description.labels.clone(), description.ports.clone())
+            }
+            _ => ([(UNKNOWN.to_owned(), String::new())].into(), Vec::new()),
+        };
+        Pod {
+            namespace: pod.pod.namespace.clone(),
+            name: pod.pod.name.clone(),
+            node: self.node.to_string(),
+            addresses: pod.interface.addresses.clone(),
+            labels,
+            ports,
+        }
+    }
+}

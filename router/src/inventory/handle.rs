@@ -1,0 +1,106 @@
+//! Publishes the inventory.
+
+use std::net::IpAddr;
+use std::sync::{Arc, MutexGuard};
+
+use control::AttachmentRef;
+use node::Record;
+use tokio::sync::watch;
+use wire::{PeerId, PeerName};
+
+use super::{News, OwnPod, Snapshot};
+use crate::settings::Settings;
+use crate::shared::Shared;
+
+/// The current [`Snapshot`]. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Inventory {
+    current: Shared<Arc<Snapshot>>,
+    /// Events that `current` lacks. The next caller decodes them, so the driver never does.
+    news: Shared<Vec<(PeerId, News)>>,
+    /// Grows with each change.
+    changes: watch::Sender<u64>,
+}
+
+impl From<Snapshot> for Inventory {
+    fn from(snapshot: Snapshot) -> Self {
+        Self {
+            current: Shared::new(Arc::new(snapshot)),
+            news: Shared::default(),
+            changes: watch::Sender::new(0),
+        }
+    }
+}
+
+impl Inventory {
+    /// Starts with the pods that exist already.
+    pub fn new(settings: &Settings, pods: impl Iterator<Item = (AttachmentRef, OwnPod)>) -> Self {
+        let mut first = Snapshot::new(settings.name.clone(), settings.ranges, settings.kubernetes);
+        first
+            .pods
+            .extend(pods.map(|(attachment, pod)| (attachment, Arc::new(pod))));
+        first.into()
+    }
+
+    /// The pods and nodes as they are now. A reader that keeps it delays no writer.
+    pub fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.lock())
+    }
+
+    /// Grows after each change.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+
+    /// Changes the inventory in one step. `change` returns whether it changed anything, and so
+    /// does this.
+    pub fn update(&self, change: impl FnOnce(&mut Snapshot) -> bool) -> bool {
+        let changed = change(Arc::make_mut(&mut self.lock()));
+        if changed {
+            self.notify();
+        }
+        changed
+    }
+
+    /// Counts a change. A reader with further inputs calls it to have one signal for all.
+    pub fn notify(&self) {
+        self.changes.send_modify(|number| *number += 1);
+    }
+
+    /// Replaces this node's addresses, outside the overlay and on its bridge. Wakes nobody if they
+    /// are the same.
+    pub fn set_addresses(
+        &self,
+        underlay: impl IntoIterator<Item = IpAddr>,
+        gateways: impl IntoIterator<Item = IpAddr>,
+    ) {
+        let addresses = [
+            underlay.into_iter().collect(),
+            gateways.into_iter().collect(),
+        ];
+        self.update(|snapshot| snapshot.set_addresses(addresses));
+    }
+
+    /// Another node has announced its pods. Returns at once: the caller drives the links, too.
+    pub fn announced(&self, id: PeerId, name: PeerName, records: Vec<Record>) {
+        let mut news = self.news.lock();
+        news.retain(|(earlier, _)| *earlier != id);
+        news.push((id, News::Announced(name, records)));
+        self.notify();
+    }
+
+    /// The router of another node is away. Returns at once, too.
+    pub fn away(&self, id: PeerId) {
+        self.news.lock().push((id, News::Away));
+        self.notify();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Arc<Snapshot>> {
+        let mut current = self.current.lock();
+        let news = std::mem::take(&mut *self.news.lock());
+        if !news.is_empty() {
+            Arc::make_mut(&mut current).update_peers(news);
+        }
+        current
+    }
+}

@@ -1,0 +1,95 @@
+//! The names by which containers find each other.
+
+use std::sync::Arc;
+
+use policy::Pod;
+
+/// Longest name in bytes (RFC 1035 §2.3.4).
+pub const LONGEST_NAME: u8 = 63;
+/// Most names of a container.
+const MOST_NAMES: usize = 16;
+/// Clients trust whoever has these names.
+const RESERVED: [&str; 3] = ["localhost", "wpad", "isatap"];
+
+/// The first names that are valid, each once, in lower case.
+pub fn valid_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let mut valid = Vec::new();
+    for name in names {
+        let name = name.as_ref().to_ascii_lowercase();
+        let is_label =
+            (1..=LONGEST_NAME.into()).contains(&name.len()) && name.bytes().all(is_letter);
+        let is_new = !RESERVED.contains(&&*name) && !valid.contains(&name);
+        if is_label && is_new && valid.len() < MOST_NAMES {
+            valid.push(name);
+        }
+    }
+    valid
+}
+
+/// The names of one node's containers. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct NodeNames(Arc<[(Box<str>, Arc<Pod>)]>);
+
+impl NodeNames {
+    /// Takes the valid names of these containers.
+    pub fn new<'a>(pods: impl IntoIterator<Item = (&'a Arc<Pod>, &'a [String])>) -> Self {
+        let named = pods.into_iter().flat_map(|(pod, names)| {
+            let names = valid_names(names).into_iter();
+            names.map(|name| (name.into_boxed_str(), Arc::clone(pod)))
+        });
+        let mut named: Vec<_> = named.collect();
+        named.sort_by(|a, b| a.0.cmp(&b.0));
+        Self(named.into())
+    }
+
+    /// Each name with its container.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Arc<Pod>)> {
+        self.0.iter().map(|(name, pod)| (&**name, pod))
+    }
+
+    /// The names of the containers for which `keep` is true.
+    pub(super) fn only(&self, keep: impl Fn(&Pod) -> bool) -> Self {
+        Self(
+            self.0
+                .iter()
+                .filter(|(_, pod)| keep(pod))
+                .cloned()
+                .collect(),
+        )
+    }
+
+    /// The containers with this name.
+    pub fn find<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Pod> {
+        let first = self.0.partition_point(|(other, _)| &**other < name);
+        let found = self.0[first..].iter();
+        let found = found.take_while(move |(other, _)| &**other == name);
+        found.map(|(_, pod)| &**pod)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn some_names_are_never_given() {
+        let long = "a".repeat(64);
+        let names = [
+            "DB",
+            "db",
+            "my.db",
+            "",
+            "WPAD",
+            "localhost",
+            &long,
+            "d\u{e4}",
+            "a_1",
+        ];
+        assert_eq!(valid_names(names), ["db", "a_1"]);
+        assert_eq!(
+            valid_names((0..99).map(|n| n.to_string())).len(),
+            MOST_NAMES
+        );
+    }
+}

@@ -1,0 +1,542 @@
+//! Keeps the kernel's VXLAN devices: carries out what `kernel_path::Switch` decides.
+
+mod access;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use datapath::{Datapath, Prober};
+use fastpath::LinkTotals;
+use hostnet::Netlink;
+use hostnet::fdb::{FdbChange, FdbMonitor};
+use hostnet::nft::Counted;
+use tokio::sync::{broadcast, mpsc, watch};
+use tokio::time::sleep_until;
+use wire::kernel_probe::{self, KernelProbe};
+use wire::{Encapsulation, Link, LinkKey, Mac, NextHop, PeerId, Protection, Trouble};
+
+use super::Handles;
+use crate::connectivity::task::CutOff;
+use crate::driver::forwarder::Forwarder;
+use crate::host::Host;
+use crate::host::devices;
+use crate::host::preflight::listen_address;
+use crate::kernel_path::device::{Devices, Kept};
+use crate::kernel_path::fdb::{Mirror, Plan};
+use crate::kernel_path::switch::Members;
+use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, log_changes};
+use crate::reconcile::liveness::Loops;
+use crate::rules::firewall::Blocked;
+use crate::rules::{IpFamily, SwitchedPeers};
+use crate::settings::Settings;
+use crate::shared::Shared;
+
+/// Shortest interval between changes of the kernel. Many peers change at once when nodes start.
+const STEP: Duration = Duration::from_millis(20);
+/// Interval for comparing links, devices and traffic, and the shortest one.
+const TURN: Duration = Duration::from_secs(1);
+const QUICK_TURN: Duration = Duration::from_millis(200);
+/// Turns after which firewalls are read, and the router's table is told again what the kernel knows,
+/// so that it does not expire.
+const REFRESH: u32 = 5;
+/// Shortest interval between two complete reads of the devices' tables.
+const RELOAD: Duration = Duration::from_secs(15);
+/// Batches of notifications that wait for the task. Further ones wait in the kernel.
+const NOTIFICATIONS: usize = 8;
+/// How long routers of earlier releases may send to the device after an update. They stop when
+/// `direct` has told them.
+const UPDATE: Duration = Duration::from_secs(15);
+
+/// The devices and their peers.
+pub(crate) struct KernelSwitch {
+    /// `None` if the settings allow no device.
+    devices: Option<Shared<Devices>>,
+    kept: Kept,
+    /// The changes of all FDBs; `None` if some were lost.
+    changes: mpsc::Receiver<Option<Vec<FdbChange>>>,
+    mirror: Mirror,
+    switch: Switch,
+    /// What the kernel and the data path have.
+    members: Members,
+    by_source: BTreeMap<IpAddr, PeerId>,
+    /// The addresses of routers that route to the device, until [`UPDATE`] is over.
+    routing: BTreeSet<IpAddr>,
+    /// The MTU and the UDP port of the devices.
+    mtu: u16,
+    port: u16,
+    prober: Prober,
+    started: Instant,
+}
+
+/// Takes over the devices of the last run before the TAP joins the bridge, so that no frame notices
+/// the start. Ends the paths that the settings do not allow. `left` is what the packet rules knew.
+pub(crate) fn adopt(
+    settings: &Settings,
+    (me, has_password): (PeerId, bool),
+    mtu: u16,
+    left: &SwitchedPeers,
+    datapath: &Datapath,
+) -> anyhow::Result<KernelSwitch> {
+    let (sender, changes) = mpsc::channel(NOTIFICATIONS);
+    let allows = |address: &IpAddr| settings.allows_clear(*address, has_password);
+    let (mut kept, mut mirror) = (Kept::default(), Mirror::default());
+    let mut routing = BTreeSet::new();
+    let mut devices = None;
+    if settings.has_kernel_path(has_password) {
+        monitor(sender).context("follow the kernel's MAC addresses")?;
+        let listen = listen_address(settings);
+        let devices = devices.insert(Devices::open(settings, me, listen, mtu)?);
+        if devices.has_routed_device()? {
+            routing = left.admitted.iter().copied().filter(allows).collect();
+        }
+        kept = devices.keep(None);
+        mirror.load(kept.indices, devices.entries(kept.indices)?);
+    } else {
+        devices::delete(&mut Netlink::open()?, &settings.bridge)?;
+    }
+    let mut recorded = left.used.clone();
+    recorded.retain(|address, _| allows(address));
+    let port = settings.kernel_vxlan_port();
+    let switch = Switch::new(me, port, mirror.left(&recorded));
+    let members = switch.members();
+    if let Some(devices) = &mut devices {
+        devices.apply(&mirror.plan(&members, &routing))?;
+    }
+    if !members.used.is_empty() {
+        tracing::info!(peers = members.used.len(), "kernel paths adopted");
+    }
+    let adopted = KernelSwitch {
+        devices: devices.map(Shared::new),
+        kept,
+        changes,
+        mirror,
+        switch,
+        by_source: members.by_source(),
+        members,
+        routing,
+        mtu,
+        port,
+        prober: datapath.prober(),
+        started: Instant::now(),
+    };
+    datapath.set_kernel_links(adopted.links());
+    Ok(adopted)
+}
+
+/// Starts the thread that waits for the kernel's notifications.
+fn monitor(changes: mpsc::Sender<Option<Vec<FdbChange>>>) -> std::io::Result<()> {
+    let mut monitor = FdbMonitor::open()?;
+    let thread = std::thread::Builder::new().name("fdb".to_owned());
+    let pass_on = move || loop {
+        match monitor.receive().map(|batch| changes.blocking_send(batch)) {
+            Ok(Ok(())) => {}
+            // The router stops.
+            Ok(Err(_)) => return,
+            Err(error) => {
+                return tracing::error!(%error, "reading the kernel's MAC addresses failed");
+            }
+        }
+    };
+    thread.spawn(pass_on).map(drop)
+}
+
+impl KernelSwitch {
+    /// What the packet rules have to know.
+    pub(crate) fn for_rules(&self) -> SwitchedPeers {
+        let mut used = self.by_source.clone();
+        used.retain(|_, id| self.members.used.contains(id));
+        let admitted = self.by_source.keys().chain(&self.routing);
+        let admitted = admitted.copied().collect();
+        SwitchedPeers { admitted, used }
+    }
+
+    /// The links on which the router reaches the devices of peers.
+    fn links(&self) -> Vec<Link> {
+        let links = self.members.in_use().map(|(id, place)| {
+            let address = place.router.ip();
+            Link {
+                protection: Protection::Trusted(address),
+                ..Link::vxlan(Some(id), SocketAddr::new(address, self.port), self.mtu)
+            }
+        });
+        links.collect()
+    }
+
+    /// Where the router's table should have a MAC address that the kernel has seen.
+    fn locate(&self, mac: Mac, remote: Option<IpAddr>) -> (Mac, Option<PeerId>) {
+        let peer = remote.and_then(|remote| self.by_source.get(&remote).copied());
+        (mac, peer.filter(|id| kernel_probe::device_mac(*id) != mac))
+    }
+
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+}
+
+/// What the task gets from others.
+pub(crate) struct Channels {
+    pub(crate) probes: mpsc::Receiver<(IpAddr, KernelProbe)>,
+    pub(crate) failed: broadcast::Receiver<CutOff>,
+    pub(crate) report: watch::Sender<Arc<Report>>,
+    pub(crate) forwarder: Forwarder,
+    pub(crate) host: Shared<Host>,
+    pub(crate) loops: Loops,
+}
+
+/// Keeps the devices for as long as the router runs.
+pub(crate) async fn keep(
+    handles: Handles,
+    kernel: KernelSwitch,
+    channels: Channels,
+) -> &'static str {
+    let Channels {
+        mut probes,
+        mut failed,
+        report,
+        forwarder,
+        host,
+        loops,
+    } = channels;
+    let ticker = loops.register("the kernel path");
+    let now = Instant::now();
+    let mut keeper = Keeper {
+        handles,
+        forwarder,
+        host,
+        kernel,
+        report,
+        blocked: [None, None],
+        owners: BTreeMap::new(),
+        carried: Carried::new(),
+        sent: BTreeMap::new(),
+        joined: BTreeSet::new(),
+        is_dirty: true,
+        is_stale: false,
+        loaded: now,
+        turn: 0,
+    };
+    let (mut last_turn, mut next_turn, mut next_step) = (now, now, now);
+    // `None`: something has happened since the last step.
+    let mut due = None;
+    loop {
+        if Instant::now() >= next_turn {
+            ticker.tick();
+            last_turn = Instant::now();
+            next_turn = loops.next(TURN).into_std();
+            keeper.take_turn().await;
+            due = None;
+        }
+        if Instant::now() >= due.unwrap_or(next_step) {
+            // Answers that wait count, however busy this machine is.
+            while let Ok(probe) = probes.try_recv() {
+                keeper.received(probe);
+            }
+            keeper.step().await;
+            next_step = Instant::now() + STEP;
+            let timeout = keeper.kernel.switch.poll_timeout();
+            let timeout = timeout.map_or(next_turn, |at| keeper.kernel.started + at);
+            due = Some(timeout.max(next_step));
+        }
+        tokio::select! {
+            () = sleep_until(next_turn.min(due.unwrap_or(next_step)).into()) => {}
+            Some(probe) = probes.recv() => {
+                if !keeper.received(probe) {
+                    // The peer has its link already.
+                    next_turn = next_turn.min(last_turn + QUICK_TURN);
+                }
+                due = None;
+            }
+            Ok(lost) = failed.recv() => {
+                let now = keeper.kernel.now();
+                for peer in keeper.report.borrow().failed(&lost, NextHop::Vxlan) {
+                    keeper.kernel.switch.check_failed(peer, now);
+                }
+                due = None;
+            }
+            Some(changes) = keeper.kernel.changes.recv() => {
+                keeper.follow(changes);
+                due = due.filter(|_| !keeper.is_dirty);
+            }
+        }
+    }
+}
+
+struct Keeper {
+    handles: Handles,
+    forwarder: Forwarder,
+    host: Shared<Host>,
+    kernel: KernelSwitch,
+    report: watch::Sender<Arc<Report>>,
+    /// The firewall that drops the frames of each device.
+    blocked: [Option<Blocked>; 2],
+    /// The peer of each address at the last turn.
+    owners: BTreeMap<IpAddr, PeerId>,
+    carried: Carried,
+    /// The frames that the router had sent to each peer at the last turn.
+    sent: BTreeMap<PeerId, u64>,
+    /// The peers that have come into use since the last turn.
+    joined: BTreeSet<PeerId>,
+    /// Whether the devices may have entries that they should not have, or lack some.
+    is_dirty: bool,
+    /// Whether the mirror may differ from the kernel, and when it was last read.
+    is_stale: bool,
+    loaded: Instant,
+    turn: u32,
+}
+
+impl Keeper {
+    /// Returns false if the sender is not admitted.
+    fn received(&mut self, (source, probe): (IpAddr, KernelProbe)) -> bool {
+        let (kernel, now) = (&mut self.kernel, Instant::now());
+        let id = kernel.by_source.get(&source);
+        id.is_some_and(|id| {
+            kernel
+                .switch
+                .received(*id, source, probe, now - kernel.started)
+        })
+    }
+
+    /// Follows the kernel's tables. The router does not see the frames that teach them.
+    fn follow(&mut self, changes: Option<Vec<FdbChange>>) {
+        let kernel = &mut self.kernel;
+        let Some(changes) = changes else {
+            kernel.mirror.counters.overruns += 1;
+            self.is_stale = true;
+            return;
+        };
+        let mut seen = Vec::new();
+        for change in changes {
+            let found = kernel.mirror.follow(change);
+            seen.extend(found.map(|(mac, remote)| kernel.locate(mac, remote)));
+            self.is_dirty |= kernel.mirror.needs_plan(change, |remote| {
+                let peer = kernel.by_source.get(&remote);
+                peer.is_some_and(|id| kernel.members.used.contains(id))
+            });
+        }
+        self.forwarder.with(|datapath| datapath.learn(seen));
+    }
+
+    /// Follows links, devices and traffic.
+    async fn take_turn(&mut self) {
+        self.turn = self.turn.wrapping_add(1);
+        let Some(view) = self.handles.node.view().await else {
+            return;
+        };
+        let is_refresh = self.turn % REFRESH == 1;
+        if is_refresh && self.kernel.devices.is_some() {
+            self.blocked = self.handles.rules.blocking_devices().await;
+        }
+        let kernel = &self.kernel;
+        let faults = IpFamily::ALL.map(|underlay| {
+            let blocked = self.blocked[underlay as usize].as_ref().map(|Blocked { by, command, .. }| {
+                format!("a firewall of this machine ({by}) drops the device's frames, run: {command}")
+            });
+            kernel.kept.faults[underlay as usize].clone().or(blocked)
+        });
+        let device = kernel.devices.is_some().then_some((&faults, kernel.mtu));
+        let mut known = access::of_peers(&self.handles, &view, device);
+        if is_refresh {
+            let unlinked = access::named(&self.handles, kernel.switch.unlinked());
+            known.extend(access::of_unlinked(&self.handles, unlinked, &known).await);
+        }
+        let now = self.kernel.now();
+        self.kernel.switch.update(known, now);
+        if view.left {
+            self.kernel.switch.close_all("this node has left", now);
+        }
+        if now >= UPDATE && !self.kernel.routing.is_empty() {
+            self.kernel.routing.clear();
+            self.handles
+                .rules
+                .set_switched(self.kernel.for_rules())
+                .await;
+        }
+        if is_refresh || !self.kernel.members.admitted.is_empty() {
+            self.keep_devices().await;
+        }
+        if is_refresh {
+            self.refresh();
+        }
+        // The peer's last frames through the router may have moved addresses back.
+        let joined = std::mem::take(&mut self.joined);
+        self.hand_over(&joined).await;
+        self.count(now).await;
+        self.publish();
+    }
+
+    /// Does what is due, and gives the kernel and the data path what follows from it.
+    async fn step(&mut self) {
+        let now = self.kernel.now();
+        self.kernel.switch.handle_timeout(now);
+        if !self.kernel.switch.has(&self.kernel.members) {
+            self.change_members().await;
+        } else if self.is_dirty {
+            self.change_entries().await;
+        }
+        let kernel = &mut self.kernel;
+        while let Some(round) = kernel.switch.poll_round() {
+            let send = |to, frame: &[u8]| {
+                // A frame that the kernel refuses counts as lost.
+                let _ = kernel
+                    .prober
+                    .send(Encapsulation::Vxlan, round.to, to, frame);
+            };
+            send(round.router, &round.offer.frame());
+            if let Some(address) = round.asks {
+                let device = SocketAddr::new(address, kernel.port);
+                send(device, &kernel_probe::request(round.offer.from, kernel.mtu));
+            }
+        }
+        kernel.switch.sent(now, kernel.now());
+    }
+
+    /// The rules come first, because a device must not be up without them.
+    async fn change_members(&mut self) {
+        let kernel = &mut self.kernel;
+        let before = std::mem::replace(&mut kernel.members, kernel.switch.members());
+        kernel.by_source = kernel.members.by_source();
+        if !self.handles.rules.set_switched(kernel.for_rules()).await {
+            (kernel.members, kernel.by_source) = Default::default();
+            kernel.routing.clear();
+            kernel.switch.close_all(NO_RULES, kernel.now());
+        }
+        self.keep_devices().await;
+        let links = self.kernel.links();
+        let forwarder = &self.forwarder;
+        forwarder.with(|datapath| datapath.set_kernel_links(links));
+        self.change_entries().await;
+        let joined = self.kernel.members.used.difference(&before.used);
+        let joined: BTreeSet<_> = joined.copied().collect();
+        self.hand_over(&joined).await;
+        self.joined.extend(joined);
+        self.publish();
+    }
+
+    /// Repairs the devices, and reads their tables if the mirror may differ.
+    async fn keep_devices(&mut self) {
+        let kernel = &mut self.kernel;
+        let Some(devices) = &kernel.devices else {
+            return;
+        };
+        let has_rules = !self.handles.conditions.has(Trouble::PacketRules, "");
+        let admitted = || kernel.by_source.keys().chain(&kernel.routing);
+        // A fault admits nobody, and only another attempt shows that it is over.
+        let has_fault = |underlay| kernel.kept.faults[underlay as usize].is_some();
+        let is_needed = |underlay: IpFamily| admitted().any(|at| underlay.has(*at));
+        let up = IpFamily::ALL.map(|family| has_rules && (is_needed(family) || has_fault(family)));
+        let Ok(mut kept) = devices.blocking(move |all| all.keep(Some(up))).await else {
+            return;
+        };
+        if std::mem::take(&mut kept.has_lost_tap) {
+            tracing::info!("VXLAN device restored");
+            // If that fails, the upkeep reports it.
+            let _ = self.host.blocking(Host::restore_bridge).await;
+        }
+        let indices = kept.indices;
+        let is_due = self.is_stale && self.loaded.elapsed() >= RELOAD;
+        if is_due || indices != kernel.mirror.devices() {
+            match devices.blocking(move |all| all.entries(indices)).await {
+                Ok(Ok(entries)) => {
+                    kernel.mirror.load(indices, entries);
+                    (self.is_stale, self.is_dirty, self.loaded) = (false, true, Instant::now());
+                }
+                _ => self.is_stale = true,
+            }
+        }
+        kernel.kept = kept;
+    }
+
+    async fn change_entries(&mut self) {
+        self.is_dirty = false;
+        let kernel = &mut self.kernel;
+        let plan = kernel.mirror.plan(&kernel.members, &kernel.routing);
+        self.apply(plan).await;
+    }
+
+    async fn apply(&mut self, plan: Plan) {
+        let devices = self.kernel.devices.as_ref();
+        let Some(devices) = devices.filter(|_| plan != Plan::default()) else {
+            return;
+        };
+        if let Ok(Err(error)) = devices.blocking(move |all| all.apply(&plan)).await {
+            let error = format!("{error:#}");
+            tracing::debug!(error, "changing the VXLAN device's table failed");
+            self.is_stale = true;
+        }
+    }
+
+    /// Moves the MAC addresses of these peers from the TAP to the device.
+    async fn hand_over(&mut self, peers: &BTreeSet<PeerId>) {
+        let kernel = &self.kernel;
+        let Some(devices) = kernel.devices.as_ref().filter(|_| !peers.is_empty()) else {
+            return;
+        };
+        let Ok(Ok(behind_tap)) = devices.blocking(Devices::behind_tap).await else {
+            return;
+        };
+        let mut plan = Plan::default();
+        let macs = self.forwarder.with(Datapath::macs);
+        for (entry, link) in macs.into_iter().flatten() {
+            if let Some(LinkKey::Peer(id)) = link
+                && peers.contains(&id)
+                && kernel.members.used.contains(&id)
+                && behind_tap.contains(&entry.mac)
+                && let Some(place) = kernel.members.admitted.get(&id)
+            {
+                let changes = kernel.mirror.hand_over(entry.mac, place.router.ip());
+                plan.changes.extend(changes);
+            }
+        }
+        self.apply(plan).await;
+    }
+
+    fn refresh(&self) {
+        let current = self.kernel.mirror.current();
+        let seen = current.map(|(mac, remote)| self.kernel.locate(mac, Some(remote)));
+        self.forwarder.with(|datapath| datapath.learn(seen));
+    }
+
+    /// Reads what the devices have carried. Tells the paths which are busy.
+    async fn count(&mut self, now: Duration) {
+        let kernel = &mut self.kernel;
+        self.carried.retain(|id, _| kernel.switch.knows(*id));
+        let last_owners = std::mem::replace(&mut self.owners, kernel.by_source.clone());
+        if kernel.members.used.is_empty() {
+            return;
+        }
+        for (network, counted) in self.handles.rules.carried(NextHop::Vxlan).await {
+            let address = network.addr();
+            let owner = self.owners.get(&address).or(last_owners.get(&address));
+            if let Some(id) = owner.filter(|_| counted != <[Counted; 2]>::default()) {
+                let outer = Encapsulation::Vxlan.overhead(address, false);
+                let extra = i64::from(outer) - wire::ethernet::HEADER_LEN as i64;
+                add_frames(self.carried.entry(*id).or_default(), &counted, extra);
+                kernel.switch.busy(*id, now);
+            }
+        }
+        // The kernel's counters leave out ARP and floods.
+        let links = self.forwarder.with(Datapath::links).into_iter();
+        let sent = |(link, totals): (Link, LinkTotals)| Some((link.peer?, totals.tx_frames));
+        let sent: BTreeMap<_, _> = links.flatten().filter_map(sent).collect();
+        for id in &kernel.members.used {
+            if sent.get(id) != self.sent.get(id) {
+                kernel.switch.busy(*id, now);
+            }
+        }
+        self.sent = sent;
+    }
+
+    fn publish(&self) {
+        let views = self.kernel.switch.views(self.kernel.now());
+        self.report.send_modify(|report| {
+            let report = Arc::make_mut(report);
+            log_changes(NextHop::Vxlan, &report.switched, &views);
+            report.switched = views;
+            report.carried[NextHop::Vxlan as usize].clone_from(&self.carried);
+            report.counters = self.kernel.mirror.counters;
+        });
+    }
+}

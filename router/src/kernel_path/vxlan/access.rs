@@ -1,0 +1,117 @@
+//! What the settings, the mesh and the links say about each peer's VXLAN device.
+
+use std::collections::BTreeMap;
+
+use mesh::PeerView;
+use wire::{Encapsulation, Link, PeerId, PeerName, Trouble};
+
+use crate::driver::{NodeView, reports};
+use crate::kernel_path::Handles;
+use crate::kernel_path::switch::{Access, Place};
+use crate::kernel_path::{ENCRYPTED, NO_RULES};
+use crate::rules::IpFamily;
+
+type Known = BTreeMap<PeerId, (PeerName, Access)>;
+/// Why this node's devices cannot be used, by the family of the underlay, and their MTU.
+type Devices<'a> = (&'a [Option<String>; 2], u16);
+
+/// The access to each peer of the mesh.
+pub(super) fn of_peers(handles: &Handles, view: &NodeView, device: Option<Devices<'_>>) -> Known {
+    let has_rules = handles.conditions.message(Trouble::PacketRules).is_none();
+    let known = view.peers.iter().map(|peer| {
+        let link = view.link_table.peers().get(&peer.id);
+        let access = match (device, link.map(|(_, link)| link)) {
+            (None, _) if handles.settings.datapath.is_none() => {
+                Access::Closed("--datapath is userspace".to_owned())
+            }
+            (None, _) => Access::Closed(ENCRYPTED.to_owned()),
+            _ if !has_rules => Access::Closed(NO_RULES.to_owned()),
+            (Some(device), link) => of_peer(handles, peer, link, device),
+        };
+        (peer.id, (peer.name.clone(), access))
+    });
+    known.collect()
+}
+
+fn of_peer(
+    handles: &Handles,
+    peer: &PeerView,
+    link: Option<&Link>,
+    (faults, mtu): Devices<'_>,
+) -> Access {
+    let (name, port) = (&peer.name, handles.settings.kernel_vxlan_port());
+    let is_sealed = link.is_some_and(|link| !link.protection.allows_clear(link.endpoint.ip()));
+    // The entry of a peer that is away may be older than its device.
+    if peer.kernel_port != port && (peer.hops.is_some() || link.is_some()) {
+        return Access::Closed(match peer.kernel_port {
+            0 if is_sealed => ENCRYPTED.to_owned(),
+            0 => format!("{name} has --datapath userspace, or an earlier release"),
+            other => format!("{name} has UDP port {other} for it, and this node {port}"),
+        });
+    }
+    let Some(link) = link else {
+        return Access::Unknown;
+    };
+    let address = link.endpoint.ip();
+    if let Some(fault) = &faults[IpFamily::of(address) as usize] {
+        return Access::Closed(fault.clone());
+    }
+    Access::Doubtful(match link.encapsulation {
+        _ if link.relay.is_some() => format!("{name} is only reached through a relay"),
+        _ if is_sealed => ENCRYPTED.to_owned(),
+        Encapsulation::Sleeve => format!("VXLAN does not reach the router of {name}"),
+        // The router fragments larger packets, or answers them with an ICMP error.
+        Encapsulation::Vxlan if link.mtu < mtu => {
+            format!("the link's MTU is {}, and that of pods {mtu}", link.mtu)
+        }
+        Encapsulation::Vxlan => {
+            let sources = link.sources.iter().map(|source| source.to_canonical());
+            let sources = sources.filter(|source| link.protection.allows_clear(*source));
+            return Access::Open(Place {
+                router: link.endpoint,
+                sources: sources.chain([address]).collect(),
+            });
+        }
+    })
+}
+
+/// Names the peers. After a start, the mesh does not know those whose router is stopped.
+pub(super) fn named<'a>(
+    handles: &Handles,
+    peers: impl Iterator<Item = (PeerId, Option<&'a PeerName>)>,
+) -> Vec<(PeerId, PeerName)> {
+    let announced = |id| {
+        let inventory = handles.inventory.snapshot();
+        Some((id, inventory.peer(id)?.name.clone()))
+    };
+    let named = |(id, name): (_, Option<&PeerName>)| match name {
+        Some(name) => Some((id, name.clone())),
+        None => announced(id),
+    };
+    peers.filter_map(named).collect()
+}
+
+/// The access to peers in use without a link, as far as it adds to what is `known`.
+pub(super) async fn of_unlinked(
+    handles: &Handles,
+    unlinked: Vec<(PeerId, PeerName)>,
+    known: &Known,
+) -> Known {
+    if unlinked.is_empty() {
+        return Known::new();
+    }
+    let Ok(pool) = reports::ipam(&handles.node).await else {
+        return Known::new();
+    };
+    let access = |(id, name): (PeerId, PeerName)| {
+        let listed = pool.peers.iter().filter(|peer| peer.name == name);
+        // A pool that is not ready may not know all nodes yet.
+        let access = match listed.map(|peer| peer.gone).min().unwrap_or(pool.ready) {
+            true => Access::Closed("it is no member of the network".to_owned()),
+            false if known.contains_key(&id) => return None,
+            false => Access::Unknown,
+        };
+        Some((id, (name, access)))
+    };
+    unlinked.into_iter().filter_map(access).collect()
+}

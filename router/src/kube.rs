@@ -1,0 +1,39 @@
+//! The Kubernetes API server: which nodes exist, who starts the range, and who takes over the
+//! addresses of a deleted node.
+//!
+//! Running routers do not depend on it. While it is down, links stay and pods are attached. Only a
+//! node without pods waits for it when it starts.
+//!
+//! The cluster's record is one ConfigMap, [`RECORD`], in the router's own namespace:
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `range` | the overlay's range |
+//! | `id` | ID of the range ([`ipam::RangeId`]) |
+//! | `seeds` | the node that started the range; only for releases before node blocks |
+//! | `node.NAME` | UID of the Node with that name whose router registered last |
+//! | `heir.UID` | name of the successor: the node that takes over the addresses of the node with this UID |
+//! | `deleted.NAME` | time of the takeover, in seconds since 1970; the node's block is still reserved |
+//! | `freed.NAME` | number of that node's block, which is being freed |
+//! | `password` | `yes` if the cluster has a password |
+
+pub(crate) mod api;
+mod connection;
+mod events;
+mod own_pods;
+mod secret;
+mod services;
+mod watch;
+
+use std::time::Duration;
+
+pub use api::{ApiFailure, Cluster};
+pub use events::Notice;
+pub use secret::{ClusterPassword, PasswordSearch};
+pub use services::Services;
+pub(crate) use watch::{Watched, watched};
+
+/// Name of the ConfigMap.
+pub const RECORD: &str = "weft";
+/// Time limit for a request. A watch may be silent for longer.
+const REQUEST: Duration = Duration::from_secs(10);

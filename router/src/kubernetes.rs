@@ -1,0 +1,276 @@
+//! Connects the Kubernetes watcher to the router: implements [`RouterActions`].
+
+pub mod cluster;
+mod events;
+mod range;
+mod reconciler;
+#[cfg(test)]
+mod tests;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::RemoveRequest;
+use hostnet::netlink::Netlink;
+use ipam::RangeId;
+use ipnet::IpNet;
+use mesh::Target;
+use tokio::time::{sleep, timeout};
+use wire::{PeerName, Trouble};
+
+use crate::conditions::{Conditions, unix_now};
+use crate::driver::names::STARTUP_TIMEOUT;
+use crate::driver::targets::Targets;
+use crate::driver::{NodeHandle, refusal};
+use crate::inventory::Nodes;
+use crate::kube::{ApiFailure, Cluster};
+use crate::kubernetes::cluster::{GRACE, wrong_network};
+use crate::kubernetes::events::Events;
+use crate::policies::enforcement::Enforcement;
+use crate::policies::watch::follow_policies;
+use crate::settings::{NodeAddressChoice, Settings};
+use crate::shared::Shared;
+use crate::status::Reporter;
+pub use range::RangeView;
+pub use reconciler::{ReconcilerOptions, Report, RouterActions, keep};
+
+/// How long the API server may be unavailable before the condition is raised. A rolling update
+/// takes that long.
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// Duration of a watch, in seconds.
+const WATCH_SECS: u32 = 60;
+/// First and longest pause between attempts to watch.
+const PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
+/// Interval between checks for new events.
+const EVENTS: Duration = Duration::from_secs(15);
+/// Interval of the reconciler's checks.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between reads of the cluster's record while nothing changes.
+const RECORD_INTERVAL: Duration = Duration::from_secs(600);
+
+/// What the watcher needs.
+pub(crate) struct Handles {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) conditions: Conditions,
+    pub(crate) node: NodeHandle,
+    pub(crate) targets: Arc<Targets>,
+    pub(crate) enforcement: Enforcement,
+    pub(crate) reporter: Arc<Reporter>,
+}
+
+pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
+    let settings = &handles.settings;
+    let options = ReconcilerOptions {
+        me: settings.name.clone(),
+        range: settings.ranges.ring(),
+        starts_range: settings.cluster_starts,
+        within: settings.node_address.as_ref().and_then(network),
+        watch_secs: WATCH_SECS,
+        pauses: PAUSES,
+        turn: INTERVAL,
+        look: RECORD_INTERVAL,
+        grace: GRACE,
+    };
+    let fabric = NodeActions {
+        handles: &handles,
+        within: options.within,
+        trouble: Shared::default(),
+    };
+    let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
+    let policies = follow_policies(cluster.clone(), node, &handles.enforcement, conditions);
+    let events = publish_events(node, &handles.reporter, &cluster);
+    tokio::join!(keep(cluster.clone(), options, &fabric), policies, events);
+    "the Kubernetes watcher"
+}
+
+/// Publishes this node's lasting faults as Kubernetes Events.
+async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
+    let started = Instant::now();
+    let publisher = cluster.events(node);
+    let mut events = Events::default();
+    let mut has_warned = false;
+    loop {
+        sleep(EVENTS).await;
+        let Ok(status) = reporter.status().await else {
+            continue;
+        };
+        let is_peer = |subject: &str| status.peers.iter().any(|peer| peer.name == subject);
+        let faults = status.faults(unix_now());
+        for notice in events.due(node, faults, is_peer, started.elapsed()) {
+            match publisher.publish(&notice).await {
+                Ok(()) => events.published(&notice.reason, started.elapsed()),
+                // The manifest of an earlier release does not allow it. The error has the remedy.
+                Err(error @ ApiFailure::Forbidden { .. }) if !has_warned => {
+                    has_warned = true;
+                    tracing::warn!(%error, "Kubernetes Event refused");
+                }
+                Err(error) => tracing::debug!(%error, "no Kubernetes Event"),
+            }
+        }
+    }
+}
+
+/// Tells Kubernetes that this node's router cannot start, so that no new pods come. The next router
+/// that can attach pods takes it back.
+pub fn report_failed_start(node: &str, why: &str) {
+    let told = async {
+        let cluster = Cluster::infer().await?;
+        let reason = "WeftCannotStart";
+        cluster.set_network_unavailable(node, reason, why).await
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let Ok(runtime) = runtime else { return };
+    match runtime.block_on(async { timeout(STARTUP_TIMEOUT, told).await }) {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "cannot report the failed start to Kubernetes"),
+        Err(_) => tracing::warn!("reporting the failed start to Kubernetes timed out"),
+    }
+}
+
+/// The network in which nodes' addresses must lie.
+fn network(choice: &NodeAddressChoice) -> Option<IpNet> {
+    let name = match choice {
+        NodeAddressChoice::Within(net) => return Some(*net),
+        NodeAddressChoice::Interface(name) => name,
+    };
+    let found = Netlink::open().and_then(|mut netlink| {
+        let link = netlink.link(name)?;
+        link.map_or(Ok(Vec::new()), |link| netlink.addresses(link.index))
+    });
+    let link_local = |net: &IpNet| match net {
+        IpNet::V4(v4) => v4.addr().is_link_local(),
+        IpNet::V6(v6) => v6.addr().is_unicast_link_local(),
+    };
+    match found.map(|all| all.into_iter().find(|net| !link_local(net))) {
+        Ok(Some(net)) => Some(net.trunc()),
+        Ok(None) => {
+            tracing::warn!(
+                interface = name,
+                "--node-address names an interface without an address"
+            );
+            None
+        }
+        Err(error) => {
+            tracing::warn!(interface = name, %error, "cannot read the interface of --node-address");
+            None
+        }
+    }
+}
+
+struct NodeActions<'a> {
+    handles: &'a Handles,
+    /// The network in which nodes' addresses must lie.
+    within: Option<IpNet>,
+    /// Since when the API server is unavailable, and the reason once the condition is raised.
+    trouble: Shared<Option<(Instant, Option<String>)>>,
+}
+
+impl NodeActions<'_> {
+    fn target(&self, address: IpAddr) -> Option<Target> {
+        let port = self.handles.settings.control_port;
+        SocketAddr::new(address, port).to_string().parse().ok()
+    }
+
+    async fn take_over(&self, name: PeerName, forget: bool) -> Result<(), String> {
+        let request = RemoveRequest {
+            name,
+            forget,
+            reset_pool: false,
+        };
+        let removed = self.handles.node.remove(request).await;
+        removed.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+impl RouterActions for NodeActions<'_> {
+    async fn connect(&self, address: IpAddr) {
+        // What the operator removed stays removed.
+        if let Some(target) = self.target(address)
+            && !self.handles.targets.has_left().await
+        {
+            self.handles.node.connect_target(target).await;
+        }
+    }
+
+    async fn forget(&self, address: IpAddr) {
+        if let Some(target) = self.target(address) {
+            self.handles.node.forget_target(target).await;
+        }
+    }
+
+    async fn members(&self) -> Option<Vec<PeerName>> {
+        let status = self.handles.node.pool_status().await.ok()?;
+        let me = &self.handles.settings.name;
+        let peers = status.peers.into_iter();
+        let members =
+            peers.filter(|peer| peer.name != *me && !(peer.gone && peer.owned == peer.reserved));
+        Some(members.map(|peer| peer.name).collect())
+    }
+
+    async fn remove(&self, name: PeerName) -> Result<(), String> {
+        self.take_over(name, false).await
+    }
+
+    async fn forget_block(&self, name: PeerName) -> Result<(), String> {
+        self.take_over(name, true).await
+    }
+
+    async fn range(&self) -> RangeView {
+        let view = self.handles.node.pool_view().await;
+        view.map(RangeView::from).unwrap_or_default()
+    }
+
+    fn take_pool_reset(&self) -> bool {
+        self.handles.node.take_pool_reset()
+    }
+
+    async fn start_range(&self, id: RangeId) {
+        self.handles.node.start_range(id).await;
+    }
+
+    async fn freed_up_to(&self, number: Option<u32>) {
+        self.handles.node.freed_up_to(number).await;
+    }
+
+    async fn is_ready(&self) -> bool {
+        self.handles.reporter.can_attach().await
+    }
+
+    fn refusal(&self) -> Option<String> {
+        refusal::by_password(&self.handles.conditions)
+    }
+
+    fn nodes(&self, nodes: &Nodes) {
+        let enforcement = &self.handles.enforcement;
+        enforcement.inventory().update(|all| all.set_nodes(nodes));
+        let handles = self.handles;
+        let me = handles.settings.name.as_str();
+        match self.within.and_then(|net| wrong_network(me, nodes, net)) {
+            Some(message) => handles.conditions.raise(Trouble::NodeAddress, message),
+            None => handles.conditions.clear(Trouble::NodeAddress),
+        }
+    }
+
+    fn report(&self, report: Report) {
+        let mut trouble = self.trouble.lock();
+        match report {
+            Report::Well => {
+                if let Some((_, Some(_))) = trouble.take() {
+                    self.handles.conditions.clear(Trouble::KubernetesApi);
+                }
+            }
+            Report::Trouble(why) => {
+                let (since, told) = trouble.get_or_insert((Instant::now(), None));
+                if since.elapsed() > GRACE_PERIOD && told.as_ref() != Some(&why) {
+                    self.handles
+                        .conditions
+                        .raise(Trouble::KubernetesApi, why.clone());
+                    *told = Some(why);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! The range and the blocks of deleted nodes in the cluster's record.
+//!
+//! The node that creates the record starts the range, and the API server lets only one create it.
+//! If the record is missing later, a node with a range writes it again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use ipam::RangeId;
+use node::addresses::AddressView;
+use wire::PeerName;
+
+use super::cluster::{BlockTask, Search, block_task, deleted_key, freed_key, node_key, taken_over};
+use super::reconciler::{Reconciler, RouterActions};
+use crate::inventory::Nodes;
+use crate::kube::RECORD;
+use crate::kube::api::{ApiFailure, Record};
+use crate::shared::clock::since_1970;
+use crate::shared::random;
+
+/// The state of ranges and blocks that the cluster's record is about.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RangeView {
+    /// The range that this node is in, if any.
+    pub range: Option<RangeId>,
+    /// Reachable nodes without a range.
+    pub without: BTreeSet<PeerName>,
+    /// The number of each node's block.
+    pub blocks: BTreeMap<PeerName, u32>,
+    /// Whether this node may not use its block before [`RouterActions::freed_up_to`] is called.
+    pub awaits_record: bool,
+}
+
+impl From<AddressView> for RangeView {
+    fn from(view: AddressView) -> Self {
+        Self {
+            range: view.range,
+            without: view.without_range,
+            blocks: view.block_numbers,
+            awaits_record: view.awaits_record,
+        }
+    }
+}
+
+/// The reconciler's state of the range.
+#[derive(Debug, Default)]
+pub(crate) struct RangeState {
+    /// Whether the router knows which of its blocks were freed while it was away.
+    reported_freed: bool,
+    /// Whether this node may register in the record.
+    pub(crate) is_read: bool,
+    /// When the record was last found to be correct.
+    settled: Option<Instant>,
+}
+
+impl<F: RouterActions> Reconciler<'_, F> {
+    /// Makes sure that there is one range, and that the record names it.
+    pub(crate) async fn settle_range(&mut self, nodes: &Nodes) -> Result<(), ApiFailure> {
+        if self.actions.take_pool_reset() {
+            // The record still names the range before the reset.
+            self.range.settled = None;
+        }
+        let settled = self.range.settled;
+        if settled.is_some_and(|at| at.elapsed() < self.options.look) {
+            return Ok(());
+        }
+        let mut record = self.cluster.record().await?;
+        // On a full disk, the router could not store this yet.
+        if !self.range.reported_freed || self.actions.range().await.awaits_record {
+            record = self.report_freed(nodes, record).await?;
+        }
+        if let Some(started) = record.as_ref().and_then(|record| record.data.get("range"))
+            && *started != self.options.range.to_string()
+        {
+            return Err(ApiFailure::Unusable(format!(
+                "the cluster's range is {started}, and this node's --range is {}: set the same \
+                --range on all nodes",
+                self.options.range
+            )));
+        }
+        let view = self.actions.range().await;
+        let Some(id) = view.range else {
+            return self.start_range(nodes, &view, record.as_ref()).await;
+        };
+        let written = record.as_ref().and_then(|record| record.data.get("id"));
+        let written: Option<RangeId> = written.and_then(|id| id.parse().ok());
+        // Of two ranges that meet, the greater ID wins.
+        if written.is_none_or(|written| written < id) {
+            self.write_range(record.as_ref(), id).await?;
+        }
+        let me = self.options.me.as_str();
+        let record = record.unwrap_or_default();
+        // Somebody may have deleted the record since.
+        if record.data.get(&node_key(me)) != self.registered.as_ref() {
+            self.registered = None;
+        }
+        // An earlier run of this router may have stopped before it removed their entries.
+        self.taken_over.extend(taken_over(&record.data, me, nodes));
+        if nodes.keys().next().is_some_and(|first| first == me) {
+            self.free_blocks(nodes, &view, &record).await?;
+        }
+        self.range.settled = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Tells the router which of its blocks were freed. Returns the resulting record.
+    async fn report_freed(
+        &mut self,
+        nodes: &Nodes,
+        record: Option<Record>,
+    ) -> Result<Option<Record>, ApiFailure> {
+        let me = self.options.me.as_str().to_owned();
+        let has = |key| {
+            record
+                .as_ref()
+                .is_some_and(|record| record.data.contains_key(&key))
+        };
+        let known = has(node_key(&me)) || has(deleted_key(&me));
+        if !known {
+            self.actions.freed_up_to(None).await;
+            // A restarted router must not skip this.
+            if self.actions.range().await.awaits_record {
+                return Ok(record);
+            }
+        }
+        self.range.is_read = true;
+        // After registration, no node frees the block.
+        self.register(nodes).await?;
+        let record = self.cluster.record().await?;
+        if known {
+            let freed = record
+                .as_ref()
+                .and_then(|record| record.data.get(&freed_key(&me)));
+            let freed = freed.and_then(|number| number.parse().ok());
+            self.actions.freed_up_to(Some(freed.unwrap_or(0))).await;
+        }
+        self.range.reported_freed = true;
+        Ok(record)
+    }
+
+    async fn start_range(
+        &self,
+        nodes: &Nodes,
+        view: &RangeView,
+        record: Option<&Record>,
+    ) -> Result<(), ApiFailure> {
+        let me = self.options.me.as_str();
+        let lacks = |name: &str| view.without.iter().any(|without| without.as_str() == name);
+        let search = Search {
+            time: self.started.elapsed(),
+            none_has: nodes.keys().all(|name| name == me || lacks(name)),
+            is_lowest: nodes.keys().next().is_some_and(|first| first == me),
+            recorded: record.is_some(),
+        };
+        if !search.is_over() {
+            return Ok(());
+        }
+        // The time alone distinguishes almost all ranges.
+        let random = u32::from_ne_bytes(random::bytes().unwrap_or_default());
+        let now = u64::try_from(since_1970().as_millis()).unwrap_or(u64::MAX);
+        let id = RangeId::new(now, random);
+        match self.write_range(record, id).await {
+            Ok(()) => self.actions.start_range(id).await,
+            // Another node was faster: join its range.
+            Err(ApiFailure::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn write_range(&self, record: Option<&Record>, id: RangeId) -> Result<(), ApiFailure> {
+        let (range, id) = (self.options.range.to_string(), id.to_string());
+        let me = self.options.me.as_str();
+        match record {
+            None => {
+                let data = [("range", range), ("id", id), ("seeds", me.to_owned())];
+                let data = data.map(|(key, value)| (key.to_owned(), value));
+                self.cluster.create_record(BTreeMap::from(data)).await?;
+                tracing::info!(record = RECORD, "cluster's record written");
+            }
+            Some(record) => {
+                let changes = [("id".to_owned(), Some(id.as_str()))];
+                let version = record.version.as_deref();
+                self.cluster.change_record(version, &changes).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the blocks of nodes that were deleted a day ago to the pool. The node with the
+    /// lowest name does this. It is harmless if two nodes do.
+    async fn free_blocks(
+        &self,
+        nodes: &Nodes,
+        view: &RangeView,
+        record: &Record,
+    ) -> Result<(), ApiFailure> {
+        let mut record = record.clone();
+        while let Some(task) = block_task(&record.data, nodes, &view.blocks, since_1970().as_secs())
+        {
+            let (name, number) = match task {
+                BlockTask::Free(name, number) => (name, Some(number)),
+                BlockTask::Forget(name) => (name, None),
+                BlockTask::FreeAgain(name) => return self.forget(&name).await,
+            };
+            // The record comes first, because a returning node reads it before it uses its block.
+            let text = number.map(|number| number.to_string());
+            let changes = [
+                (deleted_key(&name), None),
+                (freed_key(&name), text.as_deref()),
+            ];
+            let version = record.version.as_deref();
+            self.cluster.change_record(version, &changes).await?;
+            if number.is_some() {
+                return self.forget(&name).await;
+            }
+            let Some(now) = self.cluster.record().await? else {
+                return Ok(());
+            };
+            record = now;
+        }
+        Ok(())
+    }
+
+    async fn forget(&self, name: &str) -> Result<(), ApiFailure> {
+        if let Ok(parsed) = name.parse()
+            && let Err(reason) = self.actions.forget_block(parsed).await
+        {
+            tracing::warn!(
+                node = name,
+                reason,
+                "cannot free the block of a deleted node yet"
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,741 @@
+mod apiserver;
+mod secret;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use ipam::RangeId;
+use tokio::task::JoinHandle;
+use wire::PeerName;
+
+use super::{RangeView, ReconcilerOptions, Report, RouterActions, keep};
+use crate::kube::*;
+use apiserver::{ApiServer, Fault};
+
+/// Time limit for things that take milliseconds on an idle machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const GRACE: Duration = Duration::from_millis(300);
+
+/// A router that records its calls.
+#[derive(Default)]
+struct Recorder {
+    connected: Mutex<BTreeSet<IpAddr>>,
+    members: Mutex<BTreeSet<PeerName>>,
+    removed: Mutex<Vec<PeerName>>,
+    /// Whether other nodes have not confirmed removals yet.
+    unconfirmed: AtomicBool,
+    ready: AtomicBool,
+    refusal: Mutex<Option<String>>,
+    range: Mutex<RangeView>,
+    pool_reset: AtomicBool,
+    /// The last report of freed blocks.
+    freed: Mutex<Option<Option<u32>>>,
+    /// Whether the router cannot store that report.
+    disk_full: AtomicBool,
+    forgotten: Mutex<Vec<PeerName>>,
+    report: Mutex<Option<Report>>,
+}
+
+impl RouterActions for Arc<Recorder> {
+    async fn connect(&self, address: IpAddr) {
+        assert!(self.connected.lock().unwrap().insert(address));
+    }
+
+    async fn forget(&self, address: IpAddr) {
+        assert!(self.connected.lock().unwrap().remove(&address));
+    }
+
+    async fn members(&self) -> Option<Vec<PeerName>> {
+        Some(self.members.lock().unwrap().iter().cloned().collect())
+    }
+
+    async fn remove(&self, name: PeerName) -> Result<(), String> {
+        if !self.unconfirmed.load(Relaxed) {
+            self.members.lock().unwrap().remove(&name);
+        }
+        self.removed.lock().unwrap().push(name);
+        Ok(())
+    }
+
+    async fn forget_block(&self, name: PeerName) -> Result<(), String> {
+        self.range.lock().unwrap().blocks.remove(&name);
+        self.forgotten.lock().unwrap().push(name);
+        Ok(())
+    }
+
+    async fn range(&self) -> RangeView {
+        self.range.lock().unwrap().clone()
+    }
+
+    fn take_pool_reset(&self) -> bool {
+        self.pool_reset.swap(false, Relaxed)
+    }
+
+    async fn start_range(&self, id: RangeId) {
+        self.range.lock().unwrap().range = Some(id);
+    }
+
+    async fn freed_up_to(&self, number: Option<u32>) {
+        *self.freed.lock().unwrap() = Some(number);
+        self.range.lock().unwrap().awaits_record &= self.disk_full.load(Relaxed);
+    }
+
+    async fn is_ready(&self) -> bool {
+        self.ready.load(Relaxed)
+    }
+
+    fn refusal(&self) -> Option<String> {
+        self.refusal.lock().unwrap().clone()
+    }
+
+    fn nodes(&self, _nodes: &crate::inventory::Nodes) {}
+
+    fn report(&self, report: Report) {
+        *self.report.lock().unwrap() = Some(report);
+    }
+}
+
+/// A reconciler that runs until it is dropped.
+struct Running {
+    actions: Arc<Recorder>,
+    task: JoinHandle<()>,
+}
+
+impl Running {
+    /// Starts with a router that is already in a range.
+    fn start(server: &ApiServer, me: &str, members: &[&str]) -> Self {
+        let view = RangeView {
+            range: Some(RangeId::new(1, 1)),
+            ..RangeView::default()
+        };
+        Self::start_with(server, me, members, view)
+    }
+
+    fn start_with(server: &ApiServer, me: &str, members: &[&str], view: RangeView) -> Self {
+        let look = Duration::from_millis(100);
+        Self::start_looking(server, me, members, view, look)
+    }
+
+    /// Sets the interval of reading the record.
+    fn start_looking(
+        server: &ApiServer,
+        me: &str,
+        members: &[&str],
+        view: RangeView,
+        look: Duration,
+    ) -> Self {
+        let actions = Arc::new(Recorder::default());
+        *actions.range.lock().unwrap() = view;
+        *actions.members.lock().unwrap() = members.iter().map(|n| n.parse().unwrap()).collect();
+        let options = ReconcilerOptions {
+            me: me.parse().unwrap(),
+            range: "10.32.0.0/12".parse().unwrap(),
+            starts_range: true,
+            within: None,
+            watch_secs: 1,
+            pauses: [20, 200].map(Duration::from_millis),
+            turn: Duration::from_millis(20),
+            look,
+            grace: GRACE,
+        };
+        let (cluster, told) = (client(server), Arc::clone(&actions));
+        let task = tokio::spawn(async move { keep(cluster, options, &told).await });
+        Self { actions, task }
+    }
+
+    fn connected(&self) -> Vec<String> {
+        let connected = self.actions.connected.lock().unwrap();
+        connected.iter().map(ToString::to_string).collect()
+    }
+
+    fn removed(&self) -> Vec<String> {
+        let removed = self.actions.removed.lock().unwrap();
+        removed.iter().map(ToString::to_string).collect()
+    }
+
+    async fn until_connected(&self, wanted: &[&str]) {
+        eventually("the peers are as they should be", || {
+            self.connected() == wanted
+        })
+        .await;
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn eventually(what: &str, mut answer: impl FnMut() -> bool) {
+    let end = Instant::now() + TIMEOUT;
+    while !answer() {
+        assert!(Instant::now() < end, "not within {TIMEOUT:?}: {what}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn three_nodes() -> ApiServer {
+    let server = ApiServer::start();
+    for (number, name) in (1..).zip(["a", "b", "c"]) {
+        server.set_node(name, &format!("uid-{name}"), &format!("192.0.2.{number}"));
+    }
+    server
+}
+
+fn client(server: &ApiServer) -> Cluster {
+    let uri = format!("http://{}", server.address).parse().unwrap();
+    let mut config = kube::Config::new(uri);
+    config.default_namespace = "kube-system".to_owned();
+    Cluster::of(&config)
+}
+
+/// A cluster with a range.
+async fn three_nodes_with_record() -> ApiServer {
+    let server = three_nodes();
+    let data = [("range".to_owned(), "10.32.0.0/12".to_owned())];
+    client(&server).create_record(data.into()).await.unwrap();
+    server
+}
+
+fn without(names: &[&str]) -> RangeView {
+    RangeView {
+        without: names.iter().map(|name| name.parse().unwrap()).collect(),
+        ..RangeView::default()
+    }
+}
+
+#[tokio::test]
+async fn targets_follow_the_nodes_of_the_cluster() {
+    let server = three_nodes();
+    let running = Running::start(&server, "a", &[]);
+    running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
+    server.set_node("d", "uid-d", "192.0.2.4");
+    running
+        .until_connected(&["192.0.2.2", "192.0.2.3", "192.0.2.4"])
+        .await;
+    server.delete_node("c");
+    running.until_connected(&["192.0.2.2", "192.0.2.4"]).await;
+    // A node whose address changes.
+    server.set_node("b", "uid-b", "192.0.2.20");
+    running.until_connected(&["192.0.2.4", "192.0.2.20"]).await;
+    // A renamed machine has two Nodes for a while.
+    server.set_node("b2", "uid-b2", "192.0.2.20");
+    server.delete_node("b");
+    server.delete_node("d");
+    running.until_connected(&["192.0.2.20"]).await;
+}
+
+/// weft does not run there, so nodes would connect and wait for it forever.
+#[test]
+fn windows_node_is_not_a_peer() {
+    for (os, counts) in [("linux", true), ("windows", false)] {
+        let node = serde_json::json!({"metadata": {
+            "name": "a", "labels": {"kubernetes.io/os": os},
+        }});
+        let node = serde_json::from_value(node).unwrap();
+        assert_eq!(api::facts(&node).is_some(), counts, "{os}");
+    }
+}
+
+#[tokio::test]
+async fn i5_api_server_errors_remove_no_peer() {
+    let server = three_nodes();
+    for status in [401, 403, 429, 500] {
+        server.fail("list", Fault::Status(status));
+    }
+    let running = Running::start(&server, "a", &[]);
+    running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
+    // The watch's version is too old and events are lost, so a new list is needed.
+    for fault in [
+        Fault::Gone,
+        Fault::Status(410),
+        Fault::Status(500),
+        Fault::Status(403),
+    ] {
+        server.fail("watch", fault);
+    }
+    server.delete_node("c");
+    server.compact();
+    eventually("all faults came", || server.requests("watch") > 4).await;
+    running.until_connected(&["192.0.2.2"]).await;
+    eventually("it says that all is well again", || {
+        *running.actions.report.lock().unwrap() == Some(Report::Well)
+    })
+    .await;
+}
+
+/// Without RBAC. The watcher reports the start of each attempt, which does not mean success.
+#[tokio::test]
+async fn refused_list_is_reported_until_one_succeeds() {
+    let server = three_nodes();
+    server.fail("list", Fault::Status(403));
+    server.fail("list", Fault::Hang);
+    let running = Running::start(&server, "a", &[]);
+    eventually("it is tried again", || server.requests("list") == 2).await;
+    // Several turns of the reconciler.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    let report = running.actions.report.lock().unwrap().clone();
+    assert!(
+        matches!(&report, Some(Report::Trouble(why)) if why.contains("watch the nodes (status 403)")),
+        "{report:?}"
+    );
+}
+
+/// A restarted API server answers so. The list that follows may take a while.
+#[tokio::test]
+async fn too_old_version_is_not_reported() {
+    let server = three_nodes();
+    server.fail("watch", Fault::Gone);
+    // Lets the first list pass, because only watches have this fault.
+    server.fail("list", Fault::Gone);
+    server.fail("list", Fault::Hang);
+    let running = Running::start(&server, "a", &[]);
+    eventually("it lists again", || server.requests("list") == 2).await;
+    let report = || running.actions.report.lock().unwrap().take();
+    report();
+    eventually("it reports no trouble", || {
+        report()
+            .inspect(|report| assert_eq!(*report, Report::Well))
+            .is_some()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn hanging_watch_is_replaced() {
+    let server = three_nodes();
+    server.fail("watch", Fault::Hang);
+    let running = Running::start(&server, "a", &[]);
+    running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
+    server.set_node("d", "uid-d", "192.0.2.4");
+    running
+        .until_connected(&["192.0.2.2", "192.0.2.3", "192.0.2.4"])
+        .await;
+    assert!(server.requests("watch") > 1);
+}
+
+#[tokio::test]
+async fn i5_peers_stay_without_an_api_server() {
+    let mut server = three_nodes();
+    let running = Running::start(&server, "a", &["b", "c", "x"]);
+    running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
+    server.stop();
+    eventually("it is noticed", || {
+        matches!(
+            *running.actions.report.lock().unwrap(),
+            Some(Report::Trouble(_))
+        )
+    })
+    .await;
+    tokio::time::sleep(2 * GRACE).await;
+    assert_eq!(running.connected(), ["192.0.2.2", "192.0.2.3"]);
+    assert!(running.removed().is_empty());
+    server.set_node("d", "uid-d", "192.0.2.4");
+    server.listen().await;
+    running
+        .until_connected(&["192.0.2.2", "192.0.2.3", "192.0.2.4"])
+        .await;
+}
+
+/// Such a list must be wrong.
+#[tokio::test]
+async fn list_without_this_node_is_ignored() {
+    let server = three_nodes();
+    let running = Running::start(&server, "a", &["b", "c"]);
+    running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
+    for name in ["a", "b", "c"] {
+        server.delete_node(name);
+    }
+    tokio::time::sleep(3 * GRACE).await;
+    assert_eq!(running.connected(), ["192.0.2.2", "192.0.2.3"]);
+    assert!(running.removed().is_empty());
+}
+
+#[tokio::test]
+async fn node_is_registered_and_accepts_pods() {
+    let server = three_nodes();
+    for status in [500, 409] {
+        server.fail("patch", Fault::Status(status));
+        server.fail("patch status", Fault::Status(status));
+    }
+    let running = Running::start(&server, "a", &[]);
+    eventually("it is written down", || {
+        server
+            .record()
+            .get("node.a")
+            .is_some_and(|uid| uid == "uid-a")
+    })
+    .await;
+    assert!(
+        server.node("a")["status"]["conditions"].is_null(),
+        "it is not ready"
+    );
+    running.actions.ready.store(true, Relaxed);
+    eventually("pods are let in", || {
+        let condition = &server.node("a")["status"]["conditions"][0];
+        condition["type"] == "NetworkUnavailable" && condition["status"] == "False"
+    })
+    .await;
+    // A new Node with the same name.
+    server.set_node("a", "uid-a2", "192.0.2.1");
+    eventually("it is written down anew", || {
+        server
+            .record()
+            .get("node.a")
+            .is_some_and(|uid| uid == "uid-a2")
+    })
+    .await;
+}
+
+/// The scheduler keeps new pods away, and the Node shows the reason.
+#[tokio::test]
+async fn refused_node_accepts_no_pods() {
+    let server = three_nodes();
+    let running = Running::start(&server, "a", &[]);
+    running.actions.ready.store(true, Relaxed);
+    let condition = || server.node("a")["status"]["conditions"][0].clone();
+    for _ in 0..2 {
+        eventually("pods are let in", || condition()["status"] == "False").await;
+        *running.actions.refusal.lock().unwrap() = Some("the password differs".to_owned());
+        eventually("they are kept away", || condition()["status"] == "True").await;
+        assert_eq!(condition()["message"], "the password differs");
+        *running.actions.refusal.lock().unwrap() = None;
+    }
+}
+
+#[tokio::test]
+async fn deleted_node_has_exactly_one_successor() {
+    let server = three_nodes();
+    let mut running = Vec::new();
+    for name in ["a", "b", "c"] {
+        let members: Vec<_> = ["a", "b", "c"].into_iter().filter(|n| *n != name).collect();
+        running.push(Running::start(&server, name, &members));
+    }
+    let written = |name: &&str| server.record().contains_key(&format!("node.{name}"));
+    eventually("all are written down", || {
+        ["a", "b", "c"].iter().all(written)
+    })
+    .await;
+    for running in &running {
+        running.actions.unconfirmed.store(true, Relaxed);
+    }
+    drop(running.pop());
+    for status in [409, 500, 429] {
+        server.fail("patch", Fault::Status(status));
+    }
+    server.delete_node("c");
+    let total = |running: &[Running]| running.iter().filter(|r| !r.removed().is_empty()).count();
+    eventually("somebody takes over", || total(&running) > 0).await;
+    tokio::time::sleep(2 * GRACE).await;
+    assert_eq!(total(&running), 1, "exactly one");
+    assert!(server.record().contains_key("heir.uid-c"));
+    // After the other nodes confirm, the entries are removed.
+    for running in &running {
+        running.actions.members.lock().unwrap().clear();
+    }
+    eventually("it is signed off", || {
+        !server.record().contains_key("node.c") && !server.record().contains_key("heir.uid-c")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn deleted_successor_is_replaced() {
+    let server = three_nodes_with_record().await;
+    server.set_node("d", "uid-d", "192.0.2.4");
+    let cluster = client(&server);
+    let write = [
+        ("node.c".to_owned(), Some("uid-c")),
+        ("heir.uid-c".to_owned(), Some("d")),
+    ];
+    cluster.change_record(None, &write).await.unwrap();
+    let running = Running::start(&server, "a", &["c"]);
+    server.delete_node("c");
+    tokio::time::sleep(3 * GRACE).await;
+    assert!(running.removed().is_empty(), "that is node d's");
+    server.delete_node("d");
+    eventually("a takes it upon itself", || running.removed() == ["c"]).await;
+}
+
+#[tokio::test]
+async fn returning_node_keeps_its_addresses() {
+    let server = three_nodes_with_record().await;
+    let running = Running::start(&server, "a", &["b", "c"]);
+    let cluster = client(&server);
+    let write = [("node.c".to_owned(), Some("uid-c"))];
+    cluster.change_record(None, &write).await.unwrap();
+    // Within the grace period, as a new Node with the same name.
+    server.delete_node("c");
+    tokio::time::sleep(GRACE / 2).await;
+    server.set_node("c", "uid-c2", "192.0.2.3");
+    tokio::time::sleep(2 * GRACE).await;
+    assert!(running.removed().is_empty());
+    // A member that was never a Node is not removed.
+    running
+        .actions
+        .members
+        .lock()
+        .unwrap()
+        .insert("outsider".parse().unwrap());
+    tokio::time::sleep(2 * GRACE).await;
+    assert!(running.removed().is_empty());
+    assert!(!server.record().keys().any(|key| key.starts_with("heir.")));
+}
+
+/// The watch hangs, so the node seems deleted, but the server still has it.
+#[tokio::test]
+async fn removal_first_checks_that_the_node_is_absent() {
+    let server = three_nodes_with_record().await;
+    let cluster = client(&server);
+    let write = [("node.c".to_owned(), Some("uid-c"))];
+    cluster.change_record(None, &write).await.unwrap();
+    server.delete_node("c");
+    for _ in 0..2 {
+        server.fail("watch", Fault::Hang);
+    }
+    let running = Running::start(&server, "a", &["c"]);
+    running.until_connected(&["192.0.2.2"]).await;
+    server.set_node("c", "uid-c2", "192.0.2.3");
+    eventually("it looked", || server.requests("get node") > 0).await;
+    tokio::time::sleep(GRACE).await;
+    assert!(running.removed().is_empty());
+}
+
+/// All routers of a new cluster start at once, and requests sometimes fail.
+#[tokio::test]
+async fn exactly_one_node_starts_the_range() {
+    let server = three_nodes();
+    for kind in ["get", "create", "get"] {
+        server.fail(kind, Fault::Status(500));
+    }
+    let names = ["a", "b", "c"];
+    let running = names.map(|name| {
+        let others: Vec<_> = names.into_iter().filter(|other| *other != name).collect();
+        Running::start_with(&server, name, &[], without(&others))
+    });
+    let started = || {
+        running
+            .iter()
+            .filter_map(|r| r.actions.range.lock().unwrap().range)
+    };
+    eventually("the range is started", || started().next().is_some()).await;
+    tokio::time::sleep(GRACE).await;
+    assert_eq!(started().count(), 1);
+    let record = server.record();
+    assert_eq!(record["range"], "10.32.0.0/12");
+    assert_eq!(record["id"], started().next().unwrap().to_string());
+}
+
+/// Without its entry in the record, a deleted node would have no successor.
+#[tokio::test]
+async fn nodes_register_again_after_the_record_was_deleted() {
+    let server = three_nodes();
+    let _running = ["a", "b"].map(|name| Running::start(&server, name, &[]));
+    let written = || {
+        let record = server.record();
+        ["node.a", "node.b"]
+            .iter()
+            .all(|key| record.contains_key(*key))
+    };
+    eventually("both are written down", written).await;
+    server.delete_record();
+    eventually("both are again", written).await;
+}
+
+/// The router was killed after it had taken over a deleted node's addresses.
+#[tokio::test]
+async fn restarted_successor_removes_finished_entries() {
+    let server = three_nodes_with_record().await;
+    server.write_record("node.x", "uid-x");
+    server.write_record("heir.uid-x", "a");
+    let _running = Running::start(&server, "a", &["b", "c"]);
+    eventually("it is signed off", || {
+        let record = server.record();
+        record.contains_key("deleted.x") && !record.contains_key("heir.uid-x")
+    })
+    .await;
+}
+
+/// The record was deleted, or names the range that lost when two met.
+#[tokio::test]
+async fn missing_or_outdated_record_is_written_again() {
+    let server = three_nodes();
+    let running = Running::start(&server, "a", &[]);
+    eventually("there is a record", || server.record().contains_key("id")).await;
+    drop(running);
+    let older = RangeId::new(0, 1);
+    let view = RangeView {
+        range: Some(older),
+        ..RangeView::default()
+    };
+    let _running = Running::start_with(&server, "b", &[], view);
+    eventually("it names the older range", || {
+        server.record()["id"] == older.to_string()
+    })
+    .await;
+}
+
+/// `weft rmpeer --reset-pool`
+#[tokio::test]
+async fn record_follows_a_pool_reset() {
+    let server = three_nodes();
+    let old = RangeId::new(1, 1);
+    let view = RangeView {
+        range: Some(old),
+        ..RangeView::default()
+    };
+    let rarely = Duration::from_secs(3600);
+    let running = Running::start_looking(&server, "a", &[], view, rarely);
+    let id = || server.record().get("id").cloned();
+    eventually("it names the range", || id() == Some(old.to_string())).await;
+    let new = RangeId { reset: 7, ..old };
+    running.actions.range.lock().unwrap().range = Some(new);
+    running.actions.pool_reset.store(true, Relaxed);
+    eventually("it names the new one", || id() == Some(new.to_string())).await;
+}
+
+/// The result of a search for the password.
+async fn search(server: &ApiServer, own: Option<&str>, new: &str) -> ClusterPassword {
+    search_in(server, own, new, false).await
+}
+
+async fn search_in(
+    server: &ApiServer,
+    own: Option<&str>,
+    new: &str,
+    transition: bool,
+) -> ClusterPassword {
+    let search = PasswordSearch {
+        secret: "weft-password",
+        own,
+        new,
+        transition,
+        has_pods: false,
+    };
+    client(server).password(search).await.unwrap()
+}
+
+fn known(text: &str) -> ClusterPassword {
+    ClusterPassword::Known(text.to_owned().into())
+}
+
+#[tokio::test]
+async fn password_is_generated_once_and_restored_only_by_its_owners() {
+    let server = three_nodes();
+    server.empty_secret();
+    let (a, b, c) = tokio::join!(
+        search(&server, None, "a"),
+        search(&server, None, "b"),
+        search(&server, None, "c"),
+    );
+    assert!(a == b && b == c && server.password().is_some());
+    let ClusterPassword::Known(first) = a else {
+        panic!("{a:?}");
+    };
+
+    let running = Running::start(&server, "a", &[]);
+    eventually("the record exists", || server.record().contains_key("id")).await;
+    drop(running);
+    assert_eq!(search(&server, None, "d").await, known(&first));
+    assert_eq!(server.record()["password"], "yes");
+    server.empty_secret();
+    for transition in [false, true] {
+        let found = search_in(&server, None, "e", transition).await;
+        assert_eq!(found, ClusterPassword::Lost);
+    }
+    assert_eq!(search(&server, Some(&first), "f").await, known(&first));
+    assert_eq!(search(&server, None, "e").await, known(&first));
+}
+
+#[tokio::test]
+async fn first_password_of_a_running_cluster_needs_the_transition() {
+    let server = three_nodes_with_record().await;
+    server.empty_secret();
+    assert_eq!(search(&server, None, "a").await, ClusterPassword::None);
+    assert_eq!(server.password(), None);
+    assert_eq!(search_in(&server, None, "b", true).await, known("b"));
+    assert_eq!(search(&server, None, "c").await, known("b"));
+}
+
+#[tokio::test]
+async fn different_range_is_refused() {
+    let server = three_nodes();
+    let client = client(&server);
+    let data = [("range", "10.64.0.0/12"), ("seeds", "b")];
+    let data = data.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    client.create_record(data.into()).await.unwrap();
+    let running = Running::start_with(&server, "a", &[], without(&["b", "c"]));
+    eventually("it says why", || {
+        let report = running.actions.report.lock().unwrap().clone();
+        matches!(report, Some(Report::Trouble(text))
+            if text.contains("10.64.0.0/12") && text.contains("--range is 10.32.0.0/12"))
+    })
+    .await;
+    assert_eq!(running.actions.range.lock().unwrap().range, None);
+}
+
+/// A deleted node's block returns to the pool after a day, and a node that returns later learns
+/// that.
+#[tokio::test]
+async fn block_of_a_deleted_node_is_freed_after_a_day() {
+    let server = three_nodes();
+    let client = client(&server);
+    let data = [("range", "10.32.0.0/12"), ("deleted.x", "1000")];
+    let data = data.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    client.create_record(data.into()).await.unwrap();
+    let view = RangeView {
+        range: Some(RangeId::new(1, 1)),
+        blocks: [("x".parse().unwrap(), 3)].into(),
+        ..RangeView::default()
+    };
+    let a = Running::start_with(&server, "a", &[], view);
+    let x = ["x".parse().unwrap()];
+    eventually("it is freed", || *a.actions.forgotten.lock().unwrap() == x).await;
+    // The record does not grow with every node that ever existed.
+    eventually("the record forgets x", || {
+        let record = server.record();
+        !record.keys().any(|key| key.ends_with(".x"))
+    })
+    .await;
+
+    server.set_node("x", "uid-x", "192.0.2.9");
+    let x = Running::start_with(&server, "x", &[], RangeView::default());
+    let told = || *x.actions.freed.lock().unwrap();
+    eventually("x asks the others", || told() == Some(None)).await;
+}
+
+/// The block was freed shortly before.
+#[tokio::test]
+async fn returning_node_learns_that_its_block_was_freed() {
+    let server = three_nodes_with_record().await;
+    server.write_record("deleted.a", "1000");
+    server.write_record("freed.a", "3");
+    let a = Running::start_with(&server, "a", &[], without(&["b", "c"]));
+    let told = || *a.actions.freed.lock().unwrap();
+    eventually("a is told", || told() == Some(Some(3))).await;
+}
+
+/// Until the record shows that the node is back, another node may free its block.
+#[tokio::test]
+async fn returning_node_registers_before_it_uses_its_block() {
+    let server = three_nodes_with_record().await;
+    server.write_record("deleted.a", "1000");
+    for _ in 0..3 {
+        server.fail("patch", Fault::Status(500));
+    }
+    let view = RangeView {
+        awaits_record: true,
+        ..without(&["b", "c"])
+    };
+    let a = Running::start_with(&server, "a", &[], view);
+    a.actions.disk_full.store(true, Relaxed);
+    let told = || a.actions.freed.lock().unwrap().take() == Some(Some(0));
+    eventually("it may use its block", told).await;
+    let record = server.record();
+    assert!(record.contains_key("node.a") && !record.contains_key("deleted.a"));
+    eventually("it is told again", told).await;
+}

@@ -1,0 +1,506 @@
+//! An API server for tests: the paths that weft uses, over real HTTP, with conflicts, watches and
+//! faults on demand. The tests of whole routers include this file as well.
+
+#![allow(dead_code, reason = "each user needs only a part")]
+#![allow(clippy::unwrap_used, reason = "a failed setup fails the test")]
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, RawQuery, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{MethodRouter, get};
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+/// A fault for the next request of a kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// An error with this status.
+    Status(u16),
+    /// For a watch: its version is too old.
+    Gone,
+    /// For a list or a watch: no answer at all.
+    Hang,
+}
+
+#[derive(Default)]
+struct Data {
+    version: u64,
+    /// The objects of each collection, by their name and namespace.
+    objects: BTreeMap<&'static str, BTreeMap<String, Value>>,
+    record: Option<Value>,
+    secret: Option<Value>,
+    /// Events of watches, each with its version and collection.
+    history: Vec<(u64, &'static str, Value)>,
+    faults: Vec<(&'static str, Fault)>,
+    /// The kinds of requests received.
+    requests: Vec<&'static str>,
+}
+
+/// The handle of a server, which stops when dropped.
+pub(crate) struct ApiServer {
+    data: Arc<Mutex<Data>>,
+    /// The version of the newest event.
+    news: watch::Sender<u64>,
+    pub(crate) address: SocketAddr,
+    task: Option<JoinHandle<()>>,
+}
+
+#[derive(Clone)]
+struct Shared {
+    data: Arc<Mutex<Data>>,
+    news: watch::Receiver<u64>,
+}
+
+impl ApiServer {
+    pub(crate) fn start() -> Self {
+        Self::on(std::net::TcpListener::bind("127.0.0.1:0").unwrap())
+    }
+
+    /// Moves the server with its data to another machine. Connections stay open.
+    pub(crate) fn move_to(&mut self, listener: std::net::TcpListener) {
+        self.stop();
+        listener.set_nonblocking(true).unwrap();
+        self.serve(TcpListener::from_std(listener).unwrap());
+    }
+
+    /// Serves requests on this listener.
+    pub(crate) fn on(listener: std::net::TcpListener) -> Self {
+        let mut server = Self {
+            data: Arc::default(),
+            news: watch::Sender::new(0),
+            address: listener.local_addr().unwrap(),
+            task: None,
+        };
+        listener.set_nonblocking(true).unwrap();
+        server.serve(TcpListener::from_std(listener).unwrap());
+        server
+    }
+
+    /// Listens on the previous address again, with the same data.
+    pub(crate) async fn listen(&mut self) {
+        let listener = loop {
+            // Closed connections may hold the port for a moment.
+            match TcpListener::bind(self.address).await {
+                Ok(listener) => break listener,
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
+        };
+        self.serve(listener);
+    }
+
+    fn serve(&mut self, listener: TcpListener) {
+        let shared = Shared {
+            data: Arc::clone(&self.data),
+            news: self.news.subscribe(),
+        };
+        let app = Router::new()
+            .route("/api/v1/nodes", collection("nodes"))
+            .route("/api/v1/pods", collection("pods"))
+            .route("/api/v1/services", collection("services"))
+            .route("/api/v1/namespaces", collection("namespaces"))
+            .route(
+                "/apis/networking.k8s.io/v1/networkpolicies",
+                collection("networkpolicies"),
+            )
+            .route(
+                "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies",
+                collection("clusternetworkpolicies"),
+            )
+            .route(
+                "/apis/policy.networking.k8s.io/v1alpha1/adminnetworkpolicies",
+                collection("adminnetworkpolicies"),
+            )
+            .route(
+                "/apis/policy.networking.k8s.io/v1alpha1/baselineadminnetworkpolicies",
+                collection("baselineadminnetworkpolicies"),
+            )
+            .route("/api/v1/nodes/{name}", get(node))
+            .route("/api/v1/nodes/{name}/status", axum::routing::patch(status))
+            .route(
+                "/api/v1/namespaces/kube-system/configmaps",
+                axum::routing::post(create),
+            )
+            .route(
+                "/api/v1/namespaces/kube-system/configmaps/weft",
+                get(record).patch(change),
+            )
+            .route(
+                "/api/v1/namespaces/kube-system/secrets/weft-password",
+                get(secret).patch(fill),
+            )
+            .with_state(shared);
+        self.task = Some(tokio::spawn(async move {
+            axum::serve(listener, app).await.unwrap();
+        }));
+    }
+
+    /// Stops the server.
+    pub(crate) fn stop(&mut self) {
+        if let Some(task) = self.task.take() {
+            task.abort();
+        }
+    }
+
+    /// Adds or changes a node.
+    pub(crate) fn set_node(&self, name: &str, uid: &str, address: &str) {
+        let node = json!({
+            "apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "uid": uid},
+            "status": {"addresses": [
+                {"type": "Hostname", "address": name}, {"type": "InternalIP", "address": address},
+            ]},
+        });
+        self.set("nodes", node);
+    }
+
+    pub(crate) fn delete_node(&self, name: &str) {
+        self.delete("nodes", name);
+    }
+
+    /// Adds or changes an object.
+    pub(crate) fn set(&self, collection: &'static str, mut object: Value) {
+        let mut data = self.data.lock().unwrap();
+        data.version += 1;
+        let version = data.version;
+        object["metadata"]["resourceVersion"] = json!(version.to_string());
+        let metadata = &object["metadata"];
+        let name = metadata["name"].as_str().unwrap();
+        let name = match metadata["namespace"].as_str() {
+            Some(namespace) => format!("{namespace}/{name}"),
+            None => name.to_owned(),
+        };
+        let known = data
+            .objects
+            .entry(collection)
+            .or_default()
+            .insert(name, object.clone());
+        let kind = if known.is_some() { "MODIFIED" } else { "ADDED" };
+        let event = json!({"type": kind, "object": object});
+        data.history.push((version, collection, event));
+        self.news.send_replace(version);
+    }
+
+    /// Deletes an object, named as `namespace/name` if it has a namespace.
+    pub(crate) fn delete(&self, collection: &'static str, name: &str) {
+        let mut data = self.data.lock().unwrap();
+        data.version += 1;
+        let version = data.version;
+        let object = data
+            .objects
+            .get_mut(collection)
+            .unwrap()
+            .remove(name)
+            .unwrap();
+        let event = json!({"type": "DELETED", "object": object});
+        data.history.push((version, collection, event));
+        self.news.send_replace(version);
+    }
+
+    /// Injects a fault into the next request of this kind. Faults of a kind are used in order.
+    pub(crate) fn fail(&self, kind: &'static str, fault: Fault) {
+        self.data.lock().unwrap().faults.push((kind, fault));
+    }
+
+    /// The number of requests of this kind.
+    pub(crate) fn requests(&self, kind: &str) -> usize {
+        let data = self.data.lock().unwrap();
+        data.requests
+            .iter()
+            .filter(|requests| **requests == kind)
+            .count()
+    }
+
+    /// The record's keys.
+    pub(crate) fn record(&self) -> BTreeMap<String, String> {
+        let data = self.data.lock().unwrap();
+        let record = data.record.clone().unwrap_or_default();
+        serde_json::from_value(record["data"].clone()).unwrap_or_default()
+    }
+
+    /// Writes an entry of the record, like another node would.
+    pub(crate) fn write_record(&self, key: &str, value: &str) {
+        let mut data = self.data.lock().unwrap();
+        data.record.as_mut().unwrap()["data"][key] = json!(value);
+    }
+
+    /// Applies the manifest's Secret, which has no data, or empties it.
+    pub(crate) fn empty_secret(&self) {
+        let mut data = self.data.lock().unwrap();
+        data.version += 1;
+        data.secret = Some(json!({
+            "apiVersion": "v1", "kind": "Secret",
+            "metadata": {"name": "weft-password", "resourceVersion": data.version.to_string()},
+        }));
+    }
+
+    /// The password in the Secret, in Base64.
+    pub(crate) fn password(&self) -> Option<String> {
+        let data = self.data.lock().unwrap();
+        let secret = data.secret.as_ref()?;
+        secret["data"]["password"].as_str().map(str::to_owned)
+    }
+
+    pub(crate) fn delete_record(&self) {
+        self.data.lock().unwrap().record = None;
+    }
+
+    pub(crate) fn node(&self, name: &str) -> Value {
+        self.data.lock().unwrap().objects["nodes"][name].clone()
+    }
+
+    /// Ends all watches and deletes their events, so that old versions are refused.
+    pub(crate) fn compact(&self) {
+        self.data.lock().unwrap().history.clear();
+    }
+}
+
+impl Drop for ApiServer {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Shared {
+    /// Records a request, and returns the fault for it, if any.
+    fn note(&self, kind: &'static str) -> Option<Fault> {
+        let mut data = self.data.lock().unwrap();
+        data.requests.push(kind);
+        let place = data.faults.iter().position(|(of, _)| *of == kind)?;
+        Some(data.faults.remove(place).1)
+    }
+}
+
+fn refusal(code: u16, reason: &str) -> Response {
+    let status = json!({
+        "apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "reason": reason,
+        "message": format!("injected status {code}"),
+    });
+    (StatusCode::from_u16(code).unwrap(), status.to_string()).into_response()
+}
+
+fn faulty(fault: Option<Fault>) -> Option<Response> {
+    match fault {
+        Some(Fault::Status(code)) => Some(refusal(code, "Test")),
+        _ => None,
+    }
+}
+
+/// Lists and watches a collection.
+fn collection(name: &'static str) -> MethodRouter<Shared> {
+    get(move |state, query| objects(name, state, query))
+}
+
+async fn objects(
+    collection: &'static str,
+    State(shared): State<Shared>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let query = query.unwrap_or_default();
+    let parameter = |name: &str| {
+        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        pairs
+            .clone()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| value.to_owned())
+    };
+    // Faults are for the nodes.
+    let kind = |kind| {
+        if collection == "nodes" {
+            kind
+        } else {
+            collection
+        }
+    };
+    let node = parameter("fieldSelector").map(|selector| selector.replace("spec.nodeName%3D", ""));
+    let is_wanted = move |object: &Value| match &node {
+        Some(node) => object["spec"]["nodeName"] == **node,
+        None => true,
+    };
+    if parameter("watch").is_none() {
+        let fault = shared.note(kind("list"));
+        if fault == Some(Fault::Hang) {
+            std::future::pending::<()>().await;
+        }
+        if let Some(response) = faulty(fault) {
+            return response;
+        }
+        let data = shared.data.lock().unwrap();
+        let items = data.objects.get(collection).into_iter().flatten();
+        let items = items
+            .map(|(_, object)| object)
+            .filter(|object| is_wanted(object));
+        let list = json!({
+            "apiVersion": "v1", "kind": "List", "items": items.collect::<Vec<_>>(),
+            "metadata": {"resourceVersion": data.version.to_string()},
+        });
+        return list.to_string().into_response();
+    }
+    let from: u64 = parameter("resourceVersion").map_or(0, |version| version.parse().unwrap());
+    let fault = shared.note(kind("watch"));
+    if let Some(response) = faulty(fault) {
+        return response;
+    }
+    match fault {
+        Some(Fault::Gone) => {
+            let gone = json!({"type": "ERROR", "object": {
+                "apiVersion": "v1", "kind": "Status", "status": "Failure", "code": 410,
+                "reason": "Expired", "message": "too old resource version",
+            }});
+            format!("{gone}\n").into_response()
+        }
+        Some(Fault::Hang) => {
+            let silence = futures::stream::pending::<Result<Bytes, Infallible>>();
+            Body::from_stream(silence).into_response()
+        }
+        _ => {
+            let seconds = parameter("timeoutSeconds").map_or(60, |text| text.parse().unwrap());
+            let events = events(shared, from, collection, is_wanted)
+                .take_until(Box::pin(tokio::time::sleep(Duration::from_secs(seconds))));
+            Body::from_stream(events).into_response()
+        }
+    }
+}
+
+/// The events after a version, as they arrive.
+fn events(
+    shared: Shared,
+    from: u64,
+    collection: &'static str,
+    is_wanted: impl Fn(&Value) -> bool + Send,
+) -> impl futures::Stream<Item = Result<Bytes, Infallible>> + Send {
+    let state = (shared, from, is_wanted);
+    futures::stream::unfold(state, move |(mut shared, from, is_wanted)| async move {
+        loop {
+            let next = {
+                let data = shared.data.lock().unwrap();
+                let mut events = data.history.iter();
+                let next = events.find(|(version, of, event)| {
+                    *version > from && *of == collection && is_wanted(&event["object"])
+                });
+                next.cloned()
+            };
+            if let Some((version, _, event)) = next {
+                let line = format!("{event}\n").into();
+                return Some((Ok(line), (shared, version, is_wanted)));
+            }
+            shared.news.changed().await.ok()?;
+        }
+    })
+}
+
+async fn node(State(shared): State<Shared>, Path(name): Path<String>) -> Response {
+    if let Some(response) = faulty(shared.note("get node")) {
+        return response;
+    }
+    match shared.data.lock().unwrap().objects["nodes"].get(&name) {
+        Some(node) => {
+            let partial = json!({
+                "apiVersion": "meta.k8s.io/v1", "kind": "PartialObjectMetadata",
+                "metadata": node["metadata"],
+            });
+            partial.to_string().into_response()
+        }
+        None => refusal(404, "NotFound"),
+    }
+}
+
+async fn status(State(shared): State<Shared>, Path(name): Path<String>, body: String) -> Response {
+    if let Some(response) = faulty(shared.note("patch status")) {
+        return response;
+    }
+    let mut data = shared.data.lock().unwrap();
+    let patch: Value = serde_json::from_str(&body).unwrap();
+    let nodes = data.objects.get_mut("nodes").unwrap();
+    let node = nodes.get_mut(&name).unwrap();
+    node["status"]["conditions"] = patch["status"]["conditions"].clone();
+    node.to_string().into_response()
+}
+
+async fn create(State(shared): State<Shared>, body: String) -> Response {
+    if let Some(response) = faulty(shared.note("create")) {
+        return response;
+    }
+    let mut data = shared.data.lock().unwrap();
+    if data.record.is_some() {
+        return refusal(409, "AlreadyExists");
+    }
+    let mut record: Value = serde_json::from_str(&body).unwrap();
+    data.version += 1;
+    record["metadata"]["resourceVersion"] = json!(data.version.to_string());
+    data.record = Some(record.clone());
+    (StatusCode::CREATED, record.to_string()).into_response()
+}
+
+async fn record(State(shared): State<Shared>) -> Response {
+    if let Some(response) = faulty(shared.note("get")) {
+        return response;
+    }
+    match &shared.data.lock().unwrap().record {
+        Some(record) => record.to_string().into_response(),
+        None => refusal(404, "NotFound"),
+    }
+}
+
+async fn secret(State(shared): State<Shared>) -> Response {
+    if let Some(response) = faulty(shared.note("get secret")) {
+        return response;
+    }
+    match &shared.data.lock().unwrap().secret {
+        Some(secret) => secret.to_string().into_response(),
+        None => refusal(404, "NotFound"),
+    }
+}
+
+async fn fill(State(shared): State<Shared>, body: String) -> Response {
+    if let Some(response) = faulty(shared.note("patch secret")) {
+        return response;
+    }
+    let mut data = shared.data.lock().unwrap();
+    data.version += 1;
+    let version = data.version.to_string();
+    let Some(secret) = &mut data.secret else {
+        return refusal(404, "NotFound");
+    };
+    patched(secret, &body, &version)
+}
+
+async fn change(State(shared): State<Shared>, body: String) -> Response {
+    if let Some(response) = faulty(shared.note("patch")) {
+        return response;
+    }
+    let mut data = shared.data.lock().unwrap();
+    data.version += 1;
+    let version = data.version.to_string();
+    let Some(record) = &mut data.record else {
+        return refusal(404, "NotFound");
+    };
+    patched(record, &body, &version)
+}
+
+/// Applies a JSON merge patch (RFC 7386) to the data. Refuses one that names an old version.
+fn patched(object: &mut Value, body: &str, version: &str) -> Response {
+    let patch: Value = serde_json::from_str(body).unwrap();
+    let wanted = &patch["metadata"]["resourceVersion"];
+    if !wanted.is_null() && *wanted != object["metadata"]["resourceVersion"] {
+        return refusal(409, "Conflict");
+    }
+    for (key, value) in patch["data"].as_object().unwrap() {
+        if value.is_null() {
+            object["data"].as_object_mut().unwrap().remove(key);
+        } else {
+            object["data"][key] = value.clone();
+        }
+    }
+    object["metadata"]["resourceVersion"] = json!(version);
+    object.to_string().into_response()
+}

@@ -1,0 +1,346 @@
+//! The cluster's password: its sources, and the key derived from it for handshakes.
+//!
+//! It comes from a file with one password per line, or from the variable `WEFT_PASSWORD`. The first
+//! password is used. A second one is accepted from other nodes, so that a cluster can change its
+//! password without an outage. The key is derived with Argon2id (RFC 9106), which makes guessing
+//! expensive for an attacker who has recorded a handshake.
+//!
+//! The keys are stored in the state directory, so that a restarted router has them at once.
+
+pub(crate) mod follow;
+pub(crate) mod secret;
+pub(crate) mod sessions;
+pub(crate) mod snapshots;
+
+use std::fmt;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use mesh::noise::Psk;
+use zeroize::{Zeroize as _, Zeroizing};
+
+use crate::state::identity::{hex, unhex};
+use crate::state::{StateDir, StateFile, named_file};
+
+/// The environment variable with the password.
+pub const VARIABLE: &str = "WEFT_PASSWORD";
+
+/// The second recommended option of RFC 9106 §4, but with one thread: 64 MiB, three passes.
+const MEMORY_KIB: u32 = 64 << 10;
+const PASSES: u32 = 3;
+/// All clusters use the same salt, so that nodes only need the password. Attackers can therefore
+/// precompute guesses for all clusters at once, so passwords should be long.
+const SALT: &[u8] = b"weft cluster password, version 1";
+/// Most passwords at a time: the current one, and the previous or next one.
+const MOST: usize = 2;
+/// Longest password in bytes.
+const LONGEST: usize = 1024;
+/// Largest password file in bytes.
+const MAX_FILE: usize = 16 << 10;
+/// Passwords with fewer bytes cause a warning, because they can be guessed.
+const SHORT: usize = 16;
+
+const HEADER: &str = "weft password keys 1";
+
+/// Reads the keys that an earlier start has derived. The passwords may have changed since. `None`
+/// if this node had no password.
+///
+/// # Errors
+/// The file cannot be read or is damaged.
+pub fn stored_keys(state_dir: &Path) -> Result<Option<Vec<Psk>>, PasswordError> {
+    let path = StateFile::Keys.path(state_dir);
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => Zeroizing::new(text),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(PasswordError::Read { path, error }),
+    };
+    let keys = text.strip_prefix(HEADER).and_then(|lines| {
+        let lines = lines.trim().lines();
+        lines
+            .map(|line| unhex(line).map(Psk::new))
+            .collect::<Option<Vec<_>>>()
+    });
+    let keys = keys.filter(|keys| (1..=MOST).contains(&keys.len()));
+    keys.map(Some).ok_or(PasswordError::Damaged(path))
+}
+
+/// Stores the derived keys for the next start, or removes them if there is no password.
+pub fn store_keys(state: &StateDir, keys: &[Psk]) {
+    if keys.is_empty() {
+        return state.remove(StateFile::Keys);
+    }
+    let mut text = Zeroizing::new(HEADER.to_owned());
+    for key in keys {
+        text.push('\n');
+        text.push_str(&Zeroizing::new(hex(key.bytes())));
+    }
+    state.store(StateFile::Keys, text.as_bytes().into());
+}
+
+/// The passwords that this node last read from the cluster's Secret, so that it can restore them
+/// there.
+pub fn stored_text(state_dir: &Path) -> Option<Passwords> {
+    let text = Zeroizing::new(fs::read_to_string(StateFile::Secret.path(state_dir)).ok()?);
+    Passwords::parse(&text, StateFile::Secret.name()).ok()
+}
+
+/// Stores these passwords, or removes them if the password has another source.
+pub fn store_text(state: &StateDir, passwords: Option<&Passwords>) {
+    match passwords {
+        Some(passwords) => state.store(StateFile::Secret, passwords.text().as_bytes().into()),
+        None => state.remove(StateFile::Secret),
+    }
+}
+
+/// Removes everything that is stored. Otherwise the next installation would keep to this password.
+///
+/// # Errors
+/// A file cannot be removed.
+pub fn forget(state_dir: &Path) -> Result<(), PasswordError> {
+    for path in [StateFile::Keys, StateFile::Secret].map(|file| file.path(state_dir)) {
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(PasswordError::Forget { path, error });
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Why there is no valid password.
+#[derive(Debug, thiserror::Error)]
+pub enum PasswordError {
+    /// The file cannot be read.
+    #[error("cannot read the password file {}: {error}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// A stored file cannot be removed.
+    #[error("cannot remove the stored password {}: {error}: remove it by hand", path.display())]
+    Forget {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// The stored keys are damaged.
+    #[error("the stored password keys {} are damaged", .0.display())]
+    Damaged(PathBuf),
+    /// It contains no password.
+    #[error("{0} contains no password: write one on the first line")]
+    Empty(String),
+    /// It contains too many passwords.
+    #[error("{0} contains more than {MOST} passwords: keep the current one and at most one other")]
+    TooMany(String),
+    /// A password is too long.
+    #[error("{0} contains a password of more than {LONGEST} bytes")]
+    TooLong(String),
+    /// There are two sources.
+    #[error("{VARIABLE} and --password-file are both set: use only one")]
+    Twice,
+    /// There is not enough memory.
+    #[error("cannot derive the password's key: {0}")]
+    Stretch(String),
+}
+
+/// The passwords. The first is used, and a second one is accepted from other nodes.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Passwords(Vec<Zeroizing<String>>);
+
+impl fmt::Debug for Passwords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Passwords").finish_non_exhaustive()
+    }
+}
+
+impl Passwords {
+    /// Reads a file with one password per line.
+    ///
+    /// # Errors
+    /// There are no passwords, or too many.
+    pub fn read(path: &Path) -> Result<Self, PasswordError> {
+        let failed = |error| PasswordError::Read {
+            path: path.to_owned(),
+            error,
+        };
+        let text = named_file::read(path, MAX_FILE).map_err(failed)?;
+        Self::parse(&text, &format!("the password file {}", path.display()))
+    }
+
+    /// Parses a text with one password per line. `place` names its source in errors.
+    ///
+    /// Blanks around a password and a byte order mark do not count. Earlier releases took them for
+    /// a part of it, so a single password is also accepted with them.
+    ///
+    /// # Errors
+    /// There are no passwords, or too many.
+    pub fn parse(text: &str, place: &str) -> Result<Self, PasswordError> {
+        let mut passwords: Vec<Zeroizing<String>> = Vec::new();
+        let mut as_written = Vec::new();
+        for line in text.lines().map(|line| line.trim_end_matches('\r')) {
+            let password = named_file::without_mark(line).trim();
+            if password.is_empty() {
+                continue;
+            }
+            if !passwords.iter().any(|known| **known == password) {
+                passwords.push(Zeroizing::new(password.to_owned()));
+            }
+            if password != line {
+                as_written.push(Zeroizing::new(line.to_owned()));
+            }
+        }
+        if passwords.is_empty() {
+            return Err(PasswordError::Empty(place.to_owned()));
+        }
+        if passwords.len() > MOST {
+            return Err(PasswordError::TooMany(place.to_owned()));
+        }
+        if passwords.iter().any(|password| password.len() > LONGEST) {
+            return Err(PasswordError::TooLong(place.to_owned()));
+        }
+        if !as_written.is_empty() {
+            tracing::warn!(
+                place,
+                "ignoring spaces or a byte order mark around the password"
+            );
+        }
+        let room = MOST - passwords.len();
+        passwords.extend(as_written.into_iter().take(room));
+        Ok(Self(passwords))
+    }
+
+    /// The passwords, one per line.
+    pub fn text(&self) -> Zeroizing<String> {
+        let mut text = Zeroizing::new(String::new());
+        for password in &self.0 {
+            text.push_str(password);
+            text.push('\n');
+        }
+        text
+    }
+
+    /// Logs warnings about weak protection. `file` is the passwords' source, if that is a file.
+    pub fn warn(&self, file: Option<&Path>) {
+        let readable = |path: &&Path| fs::metadata(path).is_ok_and(|file| file.mode() & 0o004 != 0);
+        if let Some(path) = file.filter(readable) {
+            tracing::warn!(path = %path.display(), "the password file is readable by all users: run chmod 600");
+        }
+        if self.0.iter().any(|password| password.len() < SHORT) {
+            tracing::warn!(
+                "the password is short and may be guessed: use at least 16 random letters"
+            );
+        }
+    }
+
+    /// Derives the key of each password. Takes a second on a slow processor.
+    ///
+    /// # Errors
+    /// There is not enough memory.
+    pub fn stretch(&self) -> Result<Vec<Psk>, PasswordError> {
+        self.0.iter().map(|password| stretch(password)).collect()
+    }
+}
+
+fn stretch(password: &str) -> Result<Psk, PasswordError> {
+    let failed = |error: argon2::Error| PasswordError::Stretch(error.to_string());
+    let params = Params::new(MEMORY_KIB, PASSES, 1, Some(32)).map_err(failed)?;
+    let mut key = [0; 32];
+    Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+        .hash_password_into(password.as_bytes(), SALT, &mut key)
+        .map_err(failed)?;
+    let psk = Psk::new(key);
+    key.zeroize();
+    Ok(psk)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(text: &str) -> (tempfile::TempDir, PathBuf) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("password");
+        fs::write(&path, text).unwrap();
+        (dir, path)
+    }
+
+    #[test]
+    fn one_password_or_two() {
+        let (_dir, path) = write("correct horse battery\n");
+        let one = Passwords::read(&path).unwrap().stretch().unwrap();
+        assert_eq!(one.len(), 1);
+        let (_dir, path) = write("another long password\r\n\ncorrect horse battery");
+        let two = Passwords::read(&path).unwrap().stretch().unwrap();
+        assert_eq!(two.len(), 2);
+        assert_eq!(two[1], one[0]);
+        assert_ne!(two[0], two[1]);
+    }
+
+    /// A file as editors save it has the same password, and nodes of earlier releases are accepted.
+    #[test]
+    fn password_in_a_file_as_people_save_it() {
+        let clean = Passwords::parse("correct horse", "").unwrap();
+        assert_eq!(clean.0.len(), 1);
+        for text in [
+            "correct horse \n",
+            "\u{feff}correct horse\r\n",
+            "\n\tcorrect horse\t\r\n\r\n",
+        ] {
+            let saved = Passwords::parse(text, "").unwrap();
+            assert_eq!(saved.0[0], clean.0[0], "{text:?}");
+            assert_eq!(saved.0.len(), 2, "{text:?}");
+            let restored = Passwords::parse(&saved.text(), "").unwrap();
+            assert_eq!(restored, saved, "{text:?}");
+        }
+        let two = Passwords::parse("new one \nold one \n", "").unwrap();
+        assert_eq!(two.text().as_str(), "new one\nold one\n");
+    }
+
+    #[test]
+    fn derived_keys_are_readable_only_by_their_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(stored_keys(dir.path()).unwrap(), None);
+        let keys = vec![Psk::new([7; 32]), Psk::new([0xfe; 32])];
+        let state = StateDir::new(dir.path());
+        store_keys(&state, &keys);
+        state.settle();
+        assert_eq!(stored_keys(dir.path()).unwrap().as_ref(), Some(&keys));
+        let file = StateFile::Keys.path(dir.path());
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
+        for damaged in ["", HEADER, "weft password keys 1\nxy"] {
+            fs::write(&file, damaged).unwrap();
+            let error = stored_keys(dir.path()).unwrap_err().to_string();
+            assert!(error.contains("password.keys"), "{damaged}: {error}");
+        }
+        store_keys(&state, &[]);
+        state.settle();
+        store_keys(&state, &[]);
+        state.settle();
+        assert!(!file.exists());
+    }
+
+    #[test]
+    fn errors_name_the_file_and_the_fault() {
+        for (text, fault) in [
+            ("\n \n", "contains no password"),
+            ("a\nb\nc\n", "more than 2"),
+            (&"x".repeat(1025), "1024 bytes"),
+        ] {
+            let (_dir, path) = write(text);
+            let error = Passwords::read(&path).unwrap_err().to_string();
+            assert!(
+                error.contains("/password") && error.contains(fault),
+                "{error}"
+            );
+        }
+        let missing = Passwords::read(Path::new("/nonexistent/password")).unwrap_err();
+        assert!(missing.to_string().contains("/nonexistent/password"));
+    }
+}

@@ -1,0 +1,147 @@
+//! Liveness and readiness. They are separate, because restarting a router that only waits for other
+//! nodes does not help.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A loop counts as stuck after this time: ten times the longest normal turn.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The router's loops, each with the time of its last turn.
+#[derive(Debug, Clone)]
+pub struct Loops {
+    started: Instant,
+    loops: Arc<Mutex<Vec<Ticking>>>,
+}
+
+/// A loop's name and the time of its last turn, in milliseconds since the start.
+type Ticking = (&'static str, Arc<AtomicU64>);
+
+/// The handle with which a loop reports each turn.
+#[derive(Debug, Clone)]
+pub struct Ticker {
+    started: Instant,
+    last: Arc<AtomicU64>,
+}
+
+impl Default for Loops {
+    fn default() -> Self {
+        Self {
+            started: Instant::now(),
+            loops: Arc::default(),
+        }
+    }
+}
+
+impl Loops {
+    /// Registers a loop. It has to call [`Ticker::tick`] every few seconds.
+    pub fn register(&self, name: &'static str) -> Ticker {
+        let ticker = Ticker {
+            started: self.started,
+            last: Arc::default(),
+        };
+        ticker.tick();
+        // A panic cannot leave the list half-changed.
+        let mut loops = self.loops.lock().unwrap_or_else(PoisonError::into_inner);
+        loops.push((name, Arc::clone(&ticker.last)));
+        ticker
+    }
+
+    /// The next multiple of `interval` since the start. Loops that wait for it share their wake-ups,
+    /// which are most of the cost of an idle router.
+    pub fn next(&self, interval: Duration) -> Instant {
+        let now = Instant::now();
+        let passed = (now - self.started).as_nanos() % interval.as_nanos();
+        now + interval - Duration::from_nanos_u128(passed)
+    }
+
+    /// Loops without a turn for longer than `patience`, with the time since their last one.
+    pub fn stalled(&self, patience: Duration) -> Vec<(&'static str, Duration)> {
+        let now = self.started.elapsed();
+        let loops = self.loops.lock().unwrap_or_else(PoisonError::into_inner);
+        loops
+            .iter()
+            .map(|(name, last)| {
+                (
+                    *name,
+                    now.saturating_sub(Duration::from_millis(last.load(Relaxed))),
+                )
+            })
+            .filter(|(_, silence)| *silence > patience)
+            .collect()
+    }
+}
+
+impl Ticker {
+    /// Reports a turn.
+    pub fn tick(&self) {
+        self.tick_in(Duration::ZERO);
+    }
+
+    /// Reports a turn, after which the loop may wait this long.
+    pub fn tick_in(&self, wait: Duration) {
+        let time = self.started.elapsed().saturating_add(wait).as_millis();
+        self.last
+            .store(time.try_into().unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Reports that the loop waits for work. That may take any time.
+    pub fn rest(&self) {
+        self.tick_in(Duration::MAX);
+    }
+}
+
+/// The answer to a probe.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Health {
+    /// What is wrong; empty if healthy.
+    pub reasons: Vec<String>,
+}
+
+impl Health {
+    /// Whether there is nothing wrong.
+    pub fn is_healthy(&self) -> bool {
+        self.reasons.is_empty()
+    }
+
+    /// The body of the answer: one reason per line.
+    pub fn text(&self) -> String {
+        if self.is_healthy() {
+            "ok\n".to_owned()
+        } else {
+            self.reasons.join("\n") + "\n"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stalled_loop_is_named() {
+        let loops = Loops::default();
+        let (a, _b) = (loops.register("a"), loops.register("b"));
+        assert_eq!(loops.stalled(STALL_TIMEOUT), []);
+        std::thread::sleep(Duration::from_millis(30));
+        a.tick();
+        let names: Vec<_> = loops
+            .stalled(Duration::from_millis(20))
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
+        assert_eq!(names, ["b"]);
+    }
+
+    #[test]
+    fn one_line_per_reason() {
+        assert_eq!(Health::default().text(), "ok\n");
+        let ill = Health {
+            reasons: vec!["a".to_owned(), "b".to_owned()],
+        };
+        assert_eq!(ill.text(), "a\nb\n");
+    }
+}

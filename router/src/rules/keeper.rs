@@ -1,0 +1,511 @@
+//! Installs, restores and removes the node's packet rules.
+//!
+//! The complete rules are kept here, so that a flushed table can be restored. Calls block for one
+//! nftables transaction. It takes less than a millisecond, unless other programs change many rules
+//! at the same time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use control::AttachmentRef;
+use hostnet::netlink::Netlink;
+use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table, TableRef};
+use hostnet::{iptables, sysctl};
+use ipnet::IpNet;
+use wire::NextHop;
+
+use super::capture::log;
+use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
+use super::installed_tables::InstalledTables;
+use super::route_counters::{RouteCounters, Totals};
+use crate::rules::switch::{ADMITTED, SWITCHED, USED};
+use crate::rules::{
+    ContainerRules, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces, PeerRoutes,
+    PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, VETH_PREFIX, containers_table_of,
+    names_table_of, network_of_table, peer_routes, policy_table_of, refusals, table_of,
+};
+
+/// The packet rules of a node.
+#[derive(Debug)]
+pub struct RulesKeeper {
+    settings: RuleSettings,
+    installed: InstalledTables,
+    pods: BTreeMap<AttachmentRef, PodInterface>,
+    outer: OuterInterfaces,
+    routes: PeerRoutes,
+    containers: ContainerRules,
+    /// By [`NextHop`].
+    carried: [RouteCounters; 2],
+    /// See [`RuleSettings::tables`].
+    knows_way_back: bool,
+    /// Whether this run has installed the rules.
+    is_installed: bool,
+    firewalls: Scan<(u32, Vec<LegacyIptables>), Vec<Blocked>>,
+    blocking: Scan<u32, [Option<Blocked>; 2]>,
+}
+
+/// The result of reading all rules of the host, with what it depends on.
+type Scan<K, T> = Option<(K, T)>;
+
+/// Removes the rules of the router with this bridge.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn withdraw(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
+    log::clear(nft)?;
+    withdraw_policies(nft, bridge)?;
+    refusals::withdraw(nft, bridge)?;
+    for table in [table_of, containers_table_of, names_table_of] {
+        let delete = |family| Step::Delete(family, table(bridge));
+        nft.apply(&[Family::Bridge, Family::Inet].map(delete))?;
+    }
+    for step in nft.remove_accept_rules(bridge)? {
+        // Separately, because another program may have deleted one of them.
+        if let Err(error) = nft.apply(&[step]) {
+            tracing::debug!(%error, "cannot delete an exception from the host's firewall");
+        }
+    }
+    Ok(())
+}
+
+/// Removes the rules that enforce network policies.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn withdraw_policies(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
+    let delete = |family| Step::Delete(family, policy_table_of(bridge));
+    nft.apply(&[Family::Bridge, Family::Inet].map(delete))
+}
+
+/// What the rules of the last run with this bridge knew of kernel paths.
+///
+/// # Errors
+/// The kernel does not answer.
+pub fn left(bridge: &str) -> Result<PeerRoutes, NftError> {
+    let (mut nft, table) = (Nft::open()?, table_of(bridge));
+    let [frames, packets] =
+        [Family::Bridge, Family::Inet].map(|family| nft.observe(family, &table));
+    let (frames, packets) = (frames?, packets?);
+    let elements = |table: &Option<Observed>, name| {
+        let sets = IpFamily::ALL.map(|family| table.as_ref()?.sets.get(&family.name(name)));
+        let sets = sets.into_iter().flatten();
+        sets.flat_map(|set| set.elements.iter().cloned()).collect()
+    };
+    // The routes of a saved copy may be those of an earlier boot. Its peers only count if the VXLAN
+    // device has them too.
+    let frames = frames.filter(|table| !table.is_copy());
+    Ok(PeerRoutes {
+        networks: peer_routes::networks(&elements(&frames, NETWORKS)),
+        selected: peer_routes::networks(&elements(&frames, SELECTED)),
+        own: peer_routes::networks(&elements(&frames, OWN)),
+        switched: SwitchedPeers::read(&elements(&packets, ADMITTED), &elements(&packets, USED)),
+        ..PeerRoutes::default()
+    })
+}
+
+/// The elements of the sets that count a path's traffic.
+fn counted_networks(paths: &PeerRoutes, hop: NextHop) -> BTreeSet<IpNet> {
+    match hop {
+        NextHop::Direct => paths.networks.clone(),
+        NextHop::Vxlan => paths
+            .switched
+            .used
+            .keys()
+            .copied()
+            .map(IpNet::from)
+            .collect(),
+    }
+}
+
+impl RulesKeeper {
+    /// Opens a netlink socket in the calling thread's network namespace. Changes nothing yet.
+    ///
+    /// # Errors
+    /// The kernel does not open a socket.
+    pub fn open(
+        settings: RuleSettings,
+        pods: BTreeMap<AttachmentRef, PodInterface>,
+    ) -> Result<Self, NftError> {
+        Ok(Self {
+            settings,
+            installed: InstalledTables::open()?,
+            pods,
+            outer: OuterInterfaces::default(),
+            routes: PeerRoutes::default(),
+            containers: ContainerRules::default(),
+            carried: Default::default(),
+            knows_way_back: true,
+            is_installed: false,
+            firewalls: None,
+            blocking: None,
+        })
+    }
+
+    /// Installs the rules if the kernel's differ. Returns whether another program had changed them.
+    /// Without `outer`, the last interfaces count.
+    ///
+    /// # Errors
+    /// The kernel refuses. Then its rules are unchanged.
+    pub fn assert(&mut self, outer: Option<OuterInterfaces>) -> Result<bool, NftError> {
+        let outer = outer.unwrap_or_else(|| self.outer.clone());
+        let is_intact = outer == self.outer && self.installed.is_intact()?;
+        self.outer = outer;
+        let restored = match is_intact {
+            true => Ok(false),
+            false => self.installed.restore(&self.tables()),
+        };
+        let is_restored = match restored {
+            Err(error) if error.is_unsupported() && self.knows_way_back => {
+                self.knows_way_back = false;
+                let restored = self.installed.restore(&self.tables());
+                // Otherwise the kernel lacks something else.
+                self.knows_way_back = restored.is_err();
+                restored?
+            }
+            restored => restored?,
+        };
+        self.route_loopback();
+        if let Err(error) = log::clear(&mut self.installed.nft) {
+            let error = format!("{error:#}");
+            tracing::debug!(error, "cannot look for the rules of killed captures");
+        }
+        if is_restored || !self.is_installed {
+            self.is_installed = true;
+            if let Err(error) = self.delete_unowned_copies() {
+                let error = format!("{error:#}");
+                tracing::debug!(error, "cannot look for saved rules of other networks");
+            }
+            if let Err(error) = self.forget_untranslated() {
+                let error = format!("{error:#}");
+                tracing::debug!(error, "cannot check the connections that have no answer");
+            }
+        }
+        Ok(is_restored)
+    }
+
+    fn tables(&self) -> [Table; 4] {
+        self.settings.tables(
+            self.pods.values(),
+            &self.outer,
+            &self.routes,
+            self.containers,
+            self.knows_way_back,
+        )
+    }
+
+    /// Deletes the saved copies of tables that no router replaces: those of traces, and those of
+    /// networks without a bridge on this machine.
+    fn delete_unowned_copies(&mut self) -> anyhow::Result<()> {
+        let mut netlink = Netlink::open()?;
+        for table in self.installed.nft.tables(Family::Inet)?.into_keys() {
+            let Some((bridge, kind)) = network_of_table(&table) else {
+                continue;
+            };
+            let is_unowned = kind.starts_with("trace") || netlink.link(bridge)?.is_none();
+            if is_unowned && self.installed.delete_copies(&table)? {
+                tracing::info!(table, "saved copy of nftables rules deleted");
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets connections that began without the rules. They would keep their client's address as
+    /// long as they send, and get no answer.
+    fn forget_untranslated(&mut self) -> anyhow::Result<()> {
+        let (settings, nft) = (&self.settings, &mut self.installed.nft);
+        let found = nft.unanswered(|client, server| settings.translates(client, server))?;
+        if found.is_empty() {
+            return Ok(());
+        }
+        let mut netlink = Netlink::open()?;
+        let Some(bridge) = netlink.link(&settings.bridge)? else {
+            return Ok(());
+        };
+        let mut routes = BTreeMap::new();
+        let mut leads_to = |address| {
+            *routes.entry(address).or_insert_with(|| {
+                let route = netlink.route_to(address).ok().flatten();
+                route.map(|route| route.oif)
+            })
+        };
+        let mut forgotten = 0u32;
+        for connection in found {
+            let (to_client, to_server) = (leads_to(connection.client), leads_to(connection.server));
+            let is_of_pod = settings.ranges.contains(connection.client);
+            let is_wrong = match is_of_pod {
+                true => to_server.is_some_and(|to| to != bridge.index && to != LOOPBACK_INDEX),
+                false => to_client == Some(LOOPBACK_INDEX) && to_server == Some(bridge.index),
+            };
+            if is_wrong {
+                nft.forget(&connection)?;
+                forgotten += 1;
+            }
+        }
+        if forgotten > 0 {
+            tracing::info!(
+                connections = forgotten,
+                "masquerading the connections that began without nftables rules"
+            );
+        }
+        Ok(())
+    }
+
+    /// Adds exceptions for pods to chains of the host's firewall that drop by default. Returns the
+    /// firewalls that only the operator can change. Docker and others may rewrite their rules at
+    /// any time.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn pass_firewalls(&mut self, tap: &str) -> Result<Vec<Blocked>, NftError> {
+        let RuleSettings { bridge, ranges, .. } = &self.settings;
+        let legacy = ranges
+            .networks()
+            .map(|range| legacy_iptables(range, bridge));
+        let now = (self.installed.nft.generation()?, legacy.collect());
+        if let Some((_, blocked)) = self.firewalls.as_ref().filter(|(then, _)| *then == now) {
+            return Ok(blocked.clone());
+        }
+        let (closed, blocked) = firewalls(&mut self.installed.nft, bridge, tap, ranges.networks())?;
+        for chain in closed.iter().filter(|chain| chain.is_iptables()) {
+            let steps = chain.accept(bridge);
+            if !steps.is_empty() {
+                self.installed.nft.apply(&steps)?;
+                tracing::info!(chain = %chain.name, bridge, "added an exception for pods to the host's firewall");
+            }
+        }
+        self.firewalls = Some((now, blocked.clone()));
+        Ok(blocked)
+    }
+
+    /// The firewall that drops the frames of each VXLAN device, by the family of its underlay.
+    /// Probes pass no rules of the bridge.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn blocking_devices(&mut self) -> Result<[Option<Blocked>; 2], NftError> {
+        let now = self.installed.nft.generation()?;
+        if let Some((_, blocking)) = self.blocking.as_ref().filter(|(then, _)| *then == now) {
+            return Ok(blocking.clone());
+        }
+        let mut blocking = [None, None];
+        for (blocked, device) in blocking.iter_mut().zip(self.settings.devices()) {
+            let chains = self.installed.nft.chains_dropping_port(&device)?;
+            let bridge = &self.settings.bridge;
+            *blocked = chains.first().map(|chain| dropped(chain, bridge, &device));
+        }
+        self.blocking = Some((now, blocking.clone()));
+        Ok(blocking)
+    }
+
+    /// Adds the rules of a pod before it gets its interface.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn add(&mut self, attachment: AttachmentRef, pod: PodInterface) -> Result<(), NftError> {
+        if self.pods.get(&attachment) == Some(&pod) {
+            return Ok(());
+        }
+        let needs_rules = self.needs_rules(&pod);
+        let before = self.pods.insert(attachment, pod);
+        match needs_rules || before.is_some() {
+            true => self.apply_pods(),
+            false => Ok(()),
+        }
+    }
+
+    /// Removes the rules of a pod.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn remove(&mut self, attachment: &AttachmentRef) -> Result<(), NftError> {
+        match self.pods.remove(attachment) {
+            Some(pod) if self.needs_rules(&pod) => self.apply_pods(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Changes what the rules know of kernel paths. Before [`RulesKeeper::assert`], that is only
+    /// noted.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn change_paths(&mut self, change: impl FnOnce(&mut PeerRoutes)) -> Result<(), NftError> {
+        let mut paths = self.routes.clone();
+        change(&mut paths);
+        if self.routes == paths || !self.is_installed {
+            self.routes = paths;
+            return Ok(());
+        }
+        // Elements that are removed lose their counters.
+        for hop in [NextHop::Direct, NextHop::Vxlan] {
+            if !counted_networks(&self.routes, hop).is_subset(&counted_networks(&paths, hop)) {
+                self.read_counters(hop)?;
+            }
+        }
+        let before = std::mem::replace(&mut self.routes, paths);
+        self.apply().inspect_err(|_| self.routes = before)
+    }
+
+    /// What a kernel path has sent to each network and received from it, since the router started.
+    /// For the VXLAN devices, these are addresses on the underlay, and it is the traffic since the
+    /// last call: nodes come and go.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn carried(&mut self, hop: NextHop) -> Result<Totals, NftError> {
+        self.read_counters(hop)?;
+        let totals = &mut self.carried[hop as usize].totals;
+        Ok(match hop {
+            NextHop::Direct => totals.clone(),
+            NextHop::Vxlan => std::mem::take(totals),
+        })
+    }
+
+    fn read_counters(&mut self, hop: NextHop) -> Result<(), NftError> {
+        let (table, networks) = (self.settings.table(), counted_networks(&self.routes, hop));
+        let sets = match hop {
+            NextHop::Direct => ROUTED,
+            NextHop::Vxlan => SWITCHED,
+        };
+        let is_used = |family: &IpFamily| networks.iter().any(|net| family.has(net.addr()));
+        let mut now = [BTreeMap::new(), BTreeMap::new()];
+        for family in IpFamily::ALL.into_iter().filter(is_used) {
+            for (counted, set) in now.iter_mut().zip(sets) {
+                let nft = &mut self.installed.nft;
+                counted.extend(nft.counted_by_element(Family::Inet, &table, &family.name(set))?);
+            }
+        }
+        self.carried[hop as usize].add(&networks, &now);
+        Ok(())
+    }
+
+    /// Changes the rules for the containers of Docker and Podman. Before [`RulesKeeper::assert`],
+    /// they are only noted.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn change_containers(
+        &mut self,
+        change: impl FnOnce(&mut ContainerRules),
+    ) -> Result<(), NftError> {
+        let before = self.containers;
+        change(&mut self.containers);
+        match self.containers != before && self.is_installed {
+            true => self.apply(),
+            false => Ok(()),
+        }
+    }
+
+    fn needs_rules(&self, pod: &PodInterface) -> bool {
+        self.settings.spoof_guard || !pod.ports.is_empty() || !pod.veth.starts_with(VETH_PREFIX)
+    }
+
+    /// Applies a change of the pods.
+    fn apply_pods(&mut self) -> Result<(), NftError> {
+        self.apply()?;
+        self.route_loopback();
+        Ok(())
+    }
+
+    /// Lets connections to 127.0.0.1 reach published ports, as long as there are any. weft writes 2,
+    /// so it leaves the setting of other programs alone.
+    fn route_loopback(&self) {
+        const BY_WEFT: &str = "2";
+        let name = sysctl::interface(sysctl::Family::V4, &self.settings.bridge, "route_localnet");
+        let is_needed = self.pods.values().any(|pod| !pod.ports.is_empty());
+        let wanted = match (sysctl::read(&name).as_deref(), is_needed) {
+            (Ok("0"), true) => BY_WEFT,
+            (Ok(BY_WEFT), false) => "0",
+            _ => return,
+        };
+        if let Err(error) = sysctl::write(&name, wanted) {
+            tracing::warn!(%error, "cannot open published ports on 127.0.0.1");
+        }
+    }
+
+    /// Applies a change without reading the kernel's rules first.
+    fn apply(&mut self) -> Result<(), NftError> {
+        let tables = self.tables();
+        self.installed.change(&tables)
+    }
+
+    /// Packets that the rules have dropped since the router started, by counter.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn dropped(&mut self) -> Result<BTreeMap<String, u64>, NftError> {
+        let names = [
+            self.settings.table(),
+            policy_table_of(&self.settings.bridge),
+            containers_table_of(&self.settings.bridge),
+            names_table_of(&self.settings.bridge),
+        ];
+        let tables = names.into_iter().flat_map(|name| {
+            [Family::Bridge, Family::Inet].map(|family| TableRef {
+                family,
+                name: name.clone(),
+            })
+        });
+        let mut counted = self.installed.counted(tables)?;
+        counted.retain(|name, _| !name.starts_with(LEFT));
+        Ok(counted)
+    }
+
+    /// Packets of the node's endpoint that would have left the node. `None` without the rule.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::dropped`].
+    pub fn endpoint_left(&mut self, family: IpFamily) -> Result<Option<u64>, NftError> {
+        let counters = self
+            .installed
+            .nft
+            .counters(Family::Inet, &self.settings.table())?;
+        Ok(counters
+            .get(&family.name(LEFT))
+            .map(|counted| counted.packets))
+    }
+
+    /// Removes the rules.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn withdraw(&mut self) -> Result<(), NftError> {
+        withdraw(&mut self.installed.nft, &self.settings.bridge)
+    }
+}
+
+/// The chains that drop by default, and the firewalls that only the operator can change.
+///
+/// # Errors
+/// The kernel does not answer.
+pub fn firewalls(
+    nft: &mut Nft,
+    bridge: &str,
+    tap: &str,
+    networks: impl IntoIterator<Item = IpNet>,
+) -> Result<(Vec<ClosedChain>, Vec<Blocked>), NftError> {
+    let (mut all_closed, mut all) = (Vec::new(), Vec::new());
+    for range in networks {
+        let closed = nft.closed_chains(bridge, range)?;
+        let dropping = nft.dropping_chains(bridge, tap, VETH_PREFIX, range)?;
+        let mut found = blocked(&closed, legacy_iptables(range, bridge), bridge);
+        found.extend(dropping.iter().map(|chain| dropped(chain, bridge, tap)));
+        // Some tables serve both families.
+        found.retain(|firewall| !all.contains(firewall));
+        all.extend(found);
+        all_closed.extend(closed);
+    }
+    Ok((all_closed, all))
+}
+
+/// The rules of iptables-legacy that affect pods.
+fn legacy_iptables(range: IpNet, bridge: &str) -> LegacyIptables {
+    let program = match range {
+        IpNet::V4(_) => "iptables-legacy",
+        IpNet::V6(_) => "ip6tables-legacy",
+    };
+    let pods = iptables::forward(bridge, range).unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot read the rules of iptables-legacy");
+        Passage::Open
+    });
+    LegacyIptables { program, pods }
+}

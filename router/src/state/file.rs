@@ -1,0 +1,109 @@
+//! The small files of the state directory. They are read when the router starts.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::de::DeserializeOwned;
+
+/// A small file of the state directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateFile {
+    /// The node's key pair.
+    Identity,
+    /// The machine that the directory belongs to.
+    Machine,
+    /// The boot ID of the last run.
+    Boot,
+    /// The number of the last start.
+    Starts,
+    /// The settings of the last start in Kubernetes.
+    Settings,
+    /// The keys derived from the passwords.
+    Keys,
+    /// The passwords from the cluster's Secret.
+    Secret,
+    /// The pods' records.
+    Attachments,
+    /// The last known policies and pods.
+    Policies,
+    /// The operator's changes of the targets.
+    Targets,
+    /// The addresses of other nodes.
+    Peers,
+    /// The entries of other nodes.
+    Nodes,
+    /// The router's changes in Docker.
+    Docker,
+}
+
+impl StateFile {
+    /// All files.
+    pub const ALL: [Self; 13] = [
+        Self::Identity,
+        Self::Machine,
+        Self::Boot,
+        Self::Starts,
+        Self::Settings,
+        Self::Keys,
+        Self::Secret,
+        Self::Attachments,
+        Self::Policies,
+        Self::Targets,
+        Self::Peers,
+        Self::Nodes,
+        Self::Docker,
+    ];
+
+    /// The file's name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Identity => "identity.key",
+            Self::Machine => "machine",
+            Self::Boot => "boot",
+            Self::Starts => "starts",
+            Self::Settings => "settings.toml",
+            Self::Keys => "password.keys",
+            Self::Secret => "password.secret",
+            Self::Attachments => "attachments.json",
+            Self::Policies => "policies.json",
+            Self::Targets => "targets.json",
+            Self::Peers => "peers.json",
+            Self::Nodes => "nodes",
+            Self::Docker => "docker.json",
+        }
+    }
+
+    /// The file's path in a state directory.
+    pub fn path(self, dir: &Path) -> PathBuf {
+        dir.join(self.name())
+    }
+
+    /// Where the next content is written before it replaces the file. No two files share a draft.
+    pub fn draft(self, dir: &Path) -> PathBuf {
+        let extension = match self {
+            Self::Secret => "secret.new",
+            _ => "new",
+        };
+        self.path(dir).with_extension(extension)
+    }
+
+    /// Reads the file. Logs a warning if it exists but cannot be read.
+    pub fn read(self, dir: &Path) -> Option<Vec<u8>> {
+        let read = fs::read(self.path(dir));
+        read.inspect_err(|error| self.warn(dir, error)).ok()
+    }
+
+    /// Reads a JSON file. If it is missing or damaged, returns the default.
+    pub fn load<T: DeserializeOwned + Default>(self, dir: &Path) -> T {
+        let read = fs::read(self.path(dir)).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        read.inspect_err(|error| self.warn(dir, error))
+            .unwrap_or_default()
+    }
+
+    fn warn(self, dir: &Path, error: &io::Error) {
+        if error.kind() != io::ErrorKind::NotFound {
+            let file = self.path(dir);
+            tracing::warn!(file = %file.display(), %error, "cannot read a state file: continuing without it");
+        }
+    }
+}

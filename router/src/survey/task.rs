@@ -1,0 +1,352 @@
+//! Answers what other nodes ask in surveys, and asks them for callers of the API.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use control::{ApiError, FlowQuery, Flows, NodeReport, Survey, SurveyRequest};
+use hostnet::netlink::Netlink;
+use tokio::sync::mpsc;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
+use wire::{PeerId, PeerName};
+
+use crate::conditions::unix_now;
+use crate::connectivity::task::{forget_removed, nodes};
+use crate::driver::NodeHandle;
+use crate::driver::questions::{SURVEYS, SurveyEvent};
+use crate::flows::reader::{COLD, FlowReader};
+use crate::inventory::workload;
+use crate::kube::Services;
+use crate::policies::enforcement::Enforcement;
+use crate::shared::Shared;
+use crate::shared::random;
+use crate::status::Reporter;
+use crate::survey::services::{add_aliases, name_servers};
+use crate::survey::{
+    FaultHistory, Gathering, Inputs, MOST_FLOWS, Message, Meter, PodCounters, Sample, report,
+};
+
+/// How long the asking node waits for reports.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// The nodes of a large cluster answer within this time, not all at once.
+const SPREAD: Duration = Duration::from_millis(300);
+/// Part of [`SPREAD`] for each node.
+const SPREAD_OF_NODE: Duration = Duration::from_millis(3);
+/// The run of a question that needs no answer: with it, nodes begin to measure.
+const MEASURE: u64 = 0;
+/// Pause until the next question.
+const MEASURING: Duration = Duration::from_millis(1100);
+/// Most questions in preparation: of the API or of one other node, and of all other nodes. Further
+/// ones are refused.
+const MOST_AT_ONCE: usize = 16;
+const MOST_OF_PEERS: usize = 4 * MOST_AT_ONCE;
+/// Interval between two looks at the node's faults, and their number in a minute.
+const LOOK: Duration = Duration::from_secs(10);
+const LOOKS: u32 = 6;
+
+/// What the task needs.
+#[derive(Debug)]
+pub(crate) struct Handles {
+    pub(crate) id: PeerId,
+    pub(crate) name: PeerName,
+    pub(crate) node: NodeHandle,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) enforcement: Enforcement,
+    pub(crate) flows: FlowReader,
+    pub(crate) services: Services,
+}
+
+/// Takes part for as long as the router runs.
+pub(crate) async fn take_part(
+    handles: Handles,
+    mut events: mpsc::Receiver<SurveyEvent>,
+) -> &'static str {
+    let surveys = Surveys {
+        handles: Arc::new(handles),
+        started: Instant::now(),
+        meter: Shared::default(),
+        faults: Shared::default(),
+        running: Shared::default(),
+        asked: Shared::default(),
+    };
+    let (mut tasks, mut answers) = (JoinSet::new(), JoinSet::new());
+    // Who has asked for each of the answers.
+    let mut askers = HashMap::new();
+    let refused = || {
+        surveys
+            .handles
+            .reporter
+            .surveys_refused
+            .fetch_add(1, Relaxed)
+    };
+    let (mut looks, mut numbers) = (interval(LOOK), (0..LOOKS).cycle());
+    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = looks.tick() => surveys.look(numbers.next() == Some(0)).await,
+            Some(_) = tasks.join_next() => {}
+            Some(ended) = answers.join_next_with_id() => {
+                askers.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+            }
+            event = events.recv() => match event {
+                Some(SurveyEvent::Ask(_, reply)) if tasks.len() >= MOST_AT_ONCE => {
+                    refused();
+                    let error = ApiError::conflict(
+                        format!("this node is already asked {MOST_AT_ONCE} times"),
+                        "try again in a few seconds",
+                    );
+                    // The caller may have gone.
+                    let _ = reply.send(Err(error));
+                }
+                Some(SurveyEvent::Ask(request, mut reply)) => {
+                    let surveys = surveys.clone();
+                    tasks.spawn(async move {
+                        tokio::select! {
+                            // The caller may have gone.
+                            survey = surveys.survey(&request) => drop(reply.send(survey)),
+                            () = reply.closed() => {}
+                        }
+                    });
+                }
+                Some(SurveyEvent::Gossip { from, name, payload, .. }) => {
+                    let has_room = askers.len() < MOST_OF_PEERS
+                        && askers.values().filter(|id| **id == from).count() < MOST_AT_ONCE;
+                    match Message::decode(&payload) {
+                        Some(Message::Ask { run, request }) if has_room => {
+                            let surveys = surveys.clone();
+                            let answer = async move { surveys.answer(from, run, &request).await };
+                            askers.insert(answers.spawn(answer).id(), from);
+                        }
+                        Some(Message::Report { run, report }) => surveys.take(from, run, *report),
+                        Some(Message::Ask { .. }) | None => {
+                            refused();
+                            tracing::debug!(peer = %name, "survey message refused");
+                        }
+                    }
+                }
+                None => return "the surveys",
+            }
+        }
+    }
+}
+
+/// A report, with the node that has sent it.
+type Received = (PeerId, NodeReport);
+
+#[derive(Debug, Clone)]
+struct Surveys {
+    handles: Arc<Handles>,
+    /// Zero of the meter's clock.
+    started: Instant,
+    meter: Shared<Meter>,
+    faults: Shared<FaultHistory>,
+    /// The surveys that wait for reports.
+    running: Shared<BTreeMap<u64, mpsc::Sender<Received>>>,
+    /// When nodes were last asked for the rates of their counters, and for flows.
+    asked: Shared<[Option<Instant>; 2]>,
+}
+
+impl Surveys {
+    /// Asks all nodes. The first time, they only begin to measure.
+    async fn survey(&self, request: &SurveyRequest) -> Result<Survey, ApiError> {
+        request.check()?;
+        let (handles, mut request) = (&self.handles, request.clone());
+        if let Some(query) = request
+            .flows
+            .as_mut()
+            .filter(|query| query.names().count() > 0)
+        {
+            let cluster = handles.enforcement.inventory().snapshot().cluster();
+            add_aliases(query, &cluster, &handles.services).await;
+        }
+        let request = &request;
+        if self.is_cold(request) {
+            self.ask(MEASURE, request).await;
+            self.report(request).await?;
+            sleep(MEASURING).await;
+        }
+        let run = random::number().map_err(|error| ApiError::internal(error.to_string(), ""))?;
+        let mut nodes = nodes(&handles.node, handles.id, &handles.name).await;
+        forget_removed(&handles.node, &mut nodes).await?;
+        nodes.remove(&handles.name);
+        let (sender, mut reports) = mpsc::channel(nodes.len().max(1));
+        self.running.lock().insert(run, sender);
+        let _running = Running(self, run);
+        let until = tokio::time::Instant::now() + PATIENCE;
+        self.ask(run, request).await;
+        let mut gathering = Gathering::new(self.report(request).await?, nodes.into_values());
+        while !gathering.is_complete() {
+            match timeout_at(until, reports.recv()).await {
+                Ok(Some((from, report))) => gathering.add(from, report),
+                Ok(None) | Err(_) => break,
+            }
+        }
+        let mut survey = gathering.finish(env!("CARGO_PKG_VERSION"), request.flows.as_ref());
+        name_servers(&mut survey, &handles.services).await;
+        Ok(survey)
+    }
+
+    /// Whether the nodes have to begin to measure. From now on, they do.
+    fn is_cold(&self, request: &SurveyRequest) -> bool {
+        let mut asked = self.asked.lock();
+        let parts = asked
+            .iter_mut()
+            .zip([!request.only_flows, request.flows.is_some()]);
+        let last =
+            parts.filter_map(|(last, is_asked)| is_asked.then(|| last.replace(Instant::now())));
+        let cold = last.filter(|last| last.is_none_or(|last| last.elapsed() > COLD));
+        cold.count() > 0
+    }
+
+    async fn ask(&self, run: u64, request: &SurveyRequest) {
+        let request = Box::new(request.clone());
+        let message = Message::Ask { run, request }.encode();
+        // A request is limited by the API, and smaller than a message.
+        let _ = self.handles.node.gossip(None, SURVEYS, message).await;
+    }
+
+    /// Answers another node.
+    async fn answer(&self, from: PeerId, run: u64, request: &SurveyRequest) {
+        let asked = tokio::time::Instant::now();
+        let mut report = match self.report(request).await {
+            Ok(report) => report,
+            Err(error) => return tracing::debug!(%error, "cannot answer a survey"),
+        };
+        if run == MEASURE {
+            return;
+        }
+        let node = &self.handles.node;
+        let count = u32::try_from(node.peers().await.len()).unwrap_or(u32::MAX);
+        let spread = SPREAD_OF_NODE.saturating_mul(count).min(SPREAD);
+        let part = random::number().unwrap_or_default() as f64 / u64::MAX as f64;
+        sleep_until(asked + spread.mul_f64(part)).await;
+        loop {
+            let message = Message::Report {
+                run,
+                report: Box::new(report.clone()),
+            };
+            let sent = node.gossip(Some(from), SURVEYS, message.encode()).await;
+            let rows = &mut report.flows.rows;
+            match sent {
+                Err(_) if !rows.is_empty() => rows.truncate(rows.len() / 2),
+                Err(error) => return tracing::warn!(%error, "cannot answer a survey"),
+                Ok(()) => return,
+            }
+        }
+    }
+
+    /// Passes on another node's report, unless its survey is over.
+    fn take(&self, from: PeerId, run: u64, report: NodeReport) {
+        if let Some(survey) = self.running.lock().get(&run) {
+            // There is room for one report of each node.
+            let _ = survey.try_send((from, report));
+        }
+    }
+
+    /// What this node sees.
+    async fn report(&self, request: &SurveyRequest) -> Result<NodeReport, ApiError> {
+        let handles = &self.handles;
+        let mut denied = handles.enforcement.denied().await?.connections;
+        for one in &mut denied {
+            one.last = unix_now().saturating_sub(one.last);
+        }
+        let flows = async {
+            let Some(query) = &request.flows else {
+                return Flows::default();
+            };
+            // A workload that is small here may be large in all.
+            let limit = query.limit.max(FlowQuery::MOST).saturating_mul(4);
+            let query = FlowQuery {
+                limit: limit.min(MOST_FLOWS),
+                ..query.clone()
+            };
+            handles.flows.answer(query, denied.clone()).await
+        };
+        if request.only_flows {
+            return Ok(NodeReport {
+                node: handles.name.to_string(),
+                flows: flows.await,
+                ..NodeReport::default()
+            });
+        }
+        handles.node.examine_links(COLD).await;
+        // Both may wait for a reading.
+        let (flows, mut failures) = tokio::join!(flows, handles.flows.failures(request.since_secs));
+        if let Some(all) = failures.take() {
+            failures = Some(handles.enforcement.without_denied(all).await?);
+        }
+        let now = self.started.elapsed();
+        let status = self.handles.reporter.status().await?;
+        self.faults.lock().look(&status, unix_now(), now);
+        let pods = self.pods().await;
+        {
+            let mut meter = self.meter.lock();
+            if meter.is_due(now) {
+                meter.add(Sample::new(now, &status, &pods));
+            }
+        }
+        Ok(report(Inputs {
+            request,
+            status: &status,
+            meter: &self.meter.lock(),
+            pods: &pods,
+            flows,
+            denied,
+            failures,
+            past_faults: self.faults.lock().past(request.since_secs, now),
+            now: unix_now(),
+        }))
+    }
+
+    /// Adds the present to the history.
+    async fn look(&self, ends_minute: bool) {
+        let status = match self.handles.reporter.status().await {
+            Ok(status) => status,
+            Err(error) => return tracing::debug!(%error, "no history of this moment"),
+        };
+        let now = self.started.elapsed();
+        self.faults.lock().look(&status, unix_now(), now);
+        if ends_minute {
+            self.meter.lock().end_minute(Sample::new(now, &status, &[]));
+        }
+    }
+
+    /// This node's pods, with the counters of their interfaces.
+    async fn pods(&self) -> Vec<PodCounters> {
+        let own = self.handles.enforcement.inventory().snapshot().own_pods();
+        let links = spawn_blocking(|| Netlink::open()?.links()).await;
+        let links = match links {
+            Ok(Ok(links)) => links,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot read the traffic of pods");
+                return Vec::new();
+            }
+            Err(_) => return Vec::new(),
+        };
+        let links: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link.stats)).collect();
+        let pods = own.into_iter().filter_map(|(pod, interface)| {
+            let stats = links.get(&interface)?;
+            Some(PodCounters {
+                pod: pod.to_string(),
+                workload: workload(&pod).map(|name| pod.qualified(name)),
+                address: pod.addresses.first().copied(),
+                // What the node receives, the pod has sent.
+                sent: stats.rx_bytes,
+                received: stats.tx_bytes,
+                interface,
+            })
+        });
+        pods.collect()
+    }
+}
+
+/// Forgets a survey when it ends, whatever the reason.
+struct Running<'a>(&'a Surveys, u64);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.running.lock().remove(&self.1);
+    }
+}

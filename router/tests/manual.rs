@@ -1,0 +1,166 @@
+//! The manual is complete, its links resolve, and it uses the field's terms.
+#![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use router::rules::drop_texts;
+use wire::Trouble;
+
+/// Paraphrases that nobody searches for, each with the standard term.
+const PARAPHRASES: [(&str, &str); 11] = [
+    ("packet rule", "nftables rule"),
+    ("tracked connection", "conntrack entry"),
+    ("control group", "cgroup"),
+    ("processor", "CPU"),
+    ("both families", "dual-stack"),
+    ("take turns", "round robin"),
+    ("further network", "additional network"),
+    ("super-frame", "GSO frame"),
+    ("look-up", "lookup"),
+    ("makes it up", "generates it"),
+    (" mend", "fix"),
+];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+fn read(file: impl AsRef<Path>) -> String {
+    fs::read_to_string(root().join(file)).unwrap()
+}
+
+/// Every page, with its lines outside of code blocks.
+fn pages() -> Vec<(PathBuf, Vec<String>)> {
+    let folders = ["", "docs", "docs/internals"].map(|folder| root().join(folder));
+    let files = folders.iter().flat_map(|dir| fs::read_dir(dir).unwrap());
+    let files = files.map(|entry| entry.unwrap().path());
+    let pages = files.filter(|file| file.extension().is_some_and(|kind| kind == "md"));
+    pages.map(|page| (page.clone(), prose(&page))).collect()
+}
+
+fn prose(page: &Path) -> Vec<String> {
+    let mut is_code = false;
+    let text = read(page);
+    let lines = text.lines().filter(|line| {
+        is_code ^= line.trim_start().starts_with("```");
+        !is_code
+    });
+    lines.map(str::to_owned).collect()
+}
+
+/// The anchor that GitHub gives to a heading.
+fn anchor(line: &str) -> Option<String> {
+    let title = line.strip_prefix('#')?.trim_start_matches('#').trim();
+    let title = title.to_lowercase().replace(' ', "-");
+    Some(title.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), ""))
+}
+
+#[test]
+fn links_resolve() {
+    let (mut links, mut broken) = (0, Vec::new());
+    for (page, lines) in pages() {
+        let targets = lines.iter().flat_map(|line| line.split("](").skip(1));
+        let targets = targets.filter_map(|rest| rest.split(')').next());
+        for target in targets.filter(|target| !target.contains("://")) {
+            let (file, wanted) = target.split_once('#').unwrap_or((target, ""));
+            let file = match file {
+                "" => page.clone(),
+                _ => page.with_file_name(file),
+            };
+            let is_wanted = |line: &String| anchor(line).is_some_and(|found| found == wanted);
+            if !file.exists() || !(wanted.is_empty() || prose(&file).iter().any(is_wanted)) {
+                broken.push(format!("{}: {target}", page.display()));
+            }
+            links += 1;
+        }
+    }
+    assert!(links > 0 && broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn columns_have_titles() {
+    for (page, lines) in pages() {
+        let headers = lines.windows(2).filter(|two| two[1].starts_with("| ---"));
+        for two in headers {
+            assert!(!two[0].contains("| |"), "{}: {}", page.display(), two[0]);
+        }
+    }
+}
+
+#[test]
+fn pages_and_help_use_standard_terms() {
+    let manual = tempfile::tempdir().unwrap();
+    let mut install = Command::new(env!("CARGO_BIN_EXE_weft"));
+    let installed = install.arg("install-manual").arg(manual.path()).output();
+    assert!(installed.unwrap().status.success());
+    let help = fs::read_dir(manual.path().join("man/man1")).unwrap();
+    let help = help.map(|entry| entry.unwrap().path());
+    for file in pages().into_iter().map(|(page, _)| page).chain(help) {
+        let text = read(&file).to_lowercase().replace("\\-", "-");
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        for (paraphrase, term) in PARAPHRASES {
+            let file = file.display();
+            assert!(
+                !text.contains(paraphrase),
+                "{file}: {paraphrase:?} is called {term:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn api_reference_has_every_route() {
+    let routes = |text: &str, start: &str, end: char| -> BTreeSet<String> {
+        let rests = text.split(start).skip(1);
+        rests
+            .filter_map(|rest| Some(rest.split_once(end)?.0.to_owned()))
+            .collect()
+    };
+    let served = routes(&read("control/src/lib.rs"), "= \"/v1/", '"');
+    let page = read("docs/api.md");
+    let documented = ["| `GET /v1/", "| `POST /v1/"].map(|start| routes(&page, start, '`'));
+    assert!(served.contains("status"));
+    assert_eq!(&documented[0] | &documented[1], served);
+}
+
+/// The tables are generated. The rest of the page is written by hand.
+#[test]
+fn every_condition_and_drop_reason_is_listed() {
+    let text = read("docs/troubleshooting.md");
+
+    let mut drops: Vec<_> = drop_texts().map(|one| (one.reason, one.meaning)).collect();
+    drops.sort_unstable();
+    let conditions = Trouble::ALL.iter().map(|one| (one.name(), one.meaning()));
+    let page = with_table(&text, "| reason |", drops);
+    let page = with_table(&page, "| condition |", conditions);
+
+    if text != page {
+        let new = std::env::temp_dir().join("weft-troubleshooting.md");
+        fs::write(&new, page).unwrap();
+        panic!(
+            "docs/troubleshooting.md is out of date: copy {} over it",
+            new.display()
+        );
+    }
+}
+
+/// Replaces the rows of the last table whose header begins with `header`.
+fn with_table<'a>(
+    page: &str,
+    header: &str,
+    rows: impl IntoIterator<Item = (&'a str, &'a str)>,
+) -> String {
+    let (before, table) = page
+        .rsplit_once(&format!("\n{header}"))
+        .expect("the page has this table");
+    let (head, rest) = table.split_once("\n| --- | --- |\n").expect("a header");
+    let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
+    let rows: String = rows
+        .into_iter()
+        .map(|(name, meaning)| format!("| `{name}` | {} |\n", meaning.trim()))
+        .collect();
+    format!("{before}\n{header}{head}\n| --- | --- |\n{rows}\n{after}")
+}

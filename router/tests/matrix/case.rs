@@ -1,0 +1,252 @@
+//! Runs a case and compares it with the oracle.
+
+use std::fmt;
+use std::iter::zip;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use control::{Client, Failure, FlowQuery, FlowVerdict, Health, SurveyRequest};
+
+use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, shell, wait};
+use crate::flow;
+use crate::probe::{Direction, Header, Probe, Seen, bridge_of};
+use crate::traffic::{TRAFFIC, Traffic, check_carrier};
+use crate::values::{Carrier, EVENTS, Event, HOSTS, Host, PATHS, Path, SETTINGS, Settings};
+
+/// One value of each dimension, with all traffic.
+#[derive(Clone, Copy)]
+pub(crate) struct Case {
+    pub(crate) path: &'static Path,
+    pub(crate) settings: &'static Settings,
+    pub(crate) host: &'static Host,
+    pub(crate) event: &'static Event,
+}
+
+/// What has arrived of one kind of traffic in one family.
+struct Outcome {
+    traffic: &'static Traffic,
+    family: usize,
+    seen: Vec<Seen>,
+}
+
+impl Case {
+    /// The number of values of each dimension.
+    pub(crate) const SIZES: [usize; 4] = [PATHS.len(), SETTINGS.len(), HOSTS.len(), EVENTS.len()];
+
+    /// The case with these indexes.
+    pub(crate) fn of(row: &[usize]) -> Self {
+        Self {
+            path: &PATHS[row[0]],
+            settings: &SETTINGS[row[1]],
+            host: &HOSTS[row[2]],
+            event: &EVENTS[row[3]],
+        }
+    }
+
+    pub(crate) fn run(self) -> Result<()> {
+        let oracle = oracle(self.settings)?;
+        let mut cluster = Cluster::build(self)?;
+        let before = cluster.settle().context("before the event");
+        let event = before.and_then(|()| flow::through_event(&mut cluster));
+        // The traffic is judged in any case, because it shows what a fault means for pods.
+        let traffic = judge(&cluster, oracle);
+        let results = match (event, traffic) {
+            (Ok(()), Ok(())) => vec![
+                check_carrier(&cluster).context("at the end"),
+                check_refusals(&cluster),
+            ],
+            (event, traffic) => vec![event, traffic],
+        };
+        let errors = results.into_iter().filter_map(Result::err);
+        let errors: Vec<_> = errors.map(|error| format!("{error:#}\n")).collect();
+        let logs = cluster.world.log_tails();
+        ensure!(errors.is_empty(), "{}{logs}", errors.concat());
+        Ok(())
+    }
+
+    /// Direct routes fall back to the kernel's VXLAN where routed packets do not pass unchanged.
+    /// [`routed`] has their other differences from a switch.
+    pub(crate) fn carrier(self) -> Carrier {
+        match self.path.carrier {
+            Carrier::Routes if !self.host.routes => Carrier::Vxlan,
+            carrier => carrier,
+        }
+    }
+}
+
+/// How direct routes change a packet between addresses of two nodes' blocks. Both nodes route it. So
+/// it arrives with a TTL of 64 - 2, from the bridge of the node that owns the destination's block.
+/// That also holds if the address has moved to a third node, to which the owner then forwards it.
+fn routed(seen: &Seen) -> Seen {
+    let owner = match seen.direction {
+        Direction::There => SERVERS,
+        Direction::Back => CLIENTS,
+    };
+    let headers = seen.headers.iter().map(|header| Header {
+        ttl: Some(62),
+        source_mac: bridge_of(owner),
+        ..header.clone()
+    });
+    let mut routed = seen.clone();
+    routed.headers = headers.collect();
+    routed
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (path, settings) = (self.path.name, self.settings.name);
+        let (host, event) = (self.host.name, self.event.name);
+        write!(f, "{path}::{settings}::{host}::{event}")
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let family = ["IPv4", "IPv6"][self.family];
+        write!(f, "{} over {family}", self.traffic.name)
+    }
+}
+
+/// Sends all traffic in all families.
+fn measure(cluster: &Cluster) -> Result<Vec<Outcome>> {
+    let mut probe = Probe::new(cluster)?;
+    let mut outcomes = Vec::new();
+    for traffic in TRAFFIC {
+        for family in cluster.families() {
+            let passes = traffic.passes(cluster.case.settings);
+            let seen = probe.run(family, passes, traffic.send);
+            outcomes.push(Outcome {
+                traffic,
+                family,
+                seen: seen.context(traffic.name)?,
+            });
+        }
+    }
+    Ok(outcomes)
+}
+
+/// What arrives on the userspace path of a clean host. It is measured once for each of the settings.
+fn oracle(settings: &Settings) -> Result<&'static [Outcome]> {
+    static ORACLES: [OnceLock<Result<Vec<Outcome>>>; SETTINGS.len()] =
+        [const { OnceLock::new() }; SETTINGS.len()];
+    let index = SETTINGS.iter().position(|one| one.name == settings.name);
+    let index = index.context("unknown settings")?;
+    let oracle = ORACLES[index].get_or_init(|| {
+        let cluster = Cluster::build(Case::of(&[0, index, 0, 0]))?;
+        cluster.settle()?;
+        let outcomes = measure(&cluster)?;
+        for outcome in &outcomes {
+            let (passes, seen) = (outcome.traffic.passes(settings), &outcome.seen);
+            let is_sane = |seen: &Seen| match passes {
+                true => seen.is_whole() && seen.headers.len() == 1,
+                false => seen.is_nothing(),
+            };
+            ensure!(
+                !seen.is_empty() && seen.iter().all(is_sane),
+                "{outcome}: {seen:?}"
+            );
+        }
+        check_carrier(&cluster)?;
+        Ok(outcomes)
+    });
+    oracle
+        .as_deref()
+        .map_err(|error| anyhow!("the oracle is wrong: {error:#}"))
+}
+
+/// Compares the traffic with the oracle's. If some is lost, the status has to say so.
+fn judge(cluster: &Cluster, oracle: &[Outcome]) -> Result<()> {
+    let (mut report, mut is_lost) = (String::new(), false);
+    for (outcome, oracle) in measure(cluster)?.iter().zip(oracle) {
+        let expected = match cluster.carrier() {
+            Carrier::Routes if outcome.traffic.in_blocks => {
+                oracle.seen.iter().map(routed).collect()
+            }
+            _ => oracle.seen.clone(),
+        };
+        if outcome.seen != expected {
+            let same = zip(&expected, &outcome.seen).take_while(|(a, b)| a == b);
+            let first = same.count();
+            let [expected, seen] = [&expected, &outcome.seen].map(|all| all.get(first));
+            report += &format!("{outcome}\n  expected {expected:?}\n  seen     {seen:?}\n");
+            is_lost |= outcome.traffic.passes(cluster.case.settings)
+                && !outcome.seen.iter().all(Seen::is_whole);
+        }
+    }
+    if is_lost {
+        report += &match cluster.faults().as_deref() {
+            Ok([]) => "traffic is lost, but weft status says \"good\" on all nodes".to_owned(),
+            Ok(faults) => format!("weft status says: {faults:?}"),
+            Err(error) => format!("weft status fails: {error:#}"),
+        };
+    }
+    ensure!(report.is_empty(), "unlike the oracle:\n{}", report.trim());
+    Ok(())
+}
+
+/// `weft flows --failed` lists a refused connection of each family.
+fn check_refusals(cluster: &Cluster) -> Result<()> {
+    if cluster.executables[CLIENTS] != cluster.tested {
+        return Ok(());
+    }
+    let router = Client::new(&cluster.world.nodes[CLIENTS].layout.socket, PATIENCE);
+    let request = SurveyRequest {
+        flows: Some(FlowQuery {
+            failed: true,
+            ..FlowQuery::default()
+        }),
+        only_flows: true,
+        ..SurveyRequest::default()
+    };
+    let closed =
+        zip(cluster.families(), 9..).map(|(family, port)| (address(cluster.open(), family), port));
+    let closed: Vec<_> = closed.map(SocketAddr::from).collect();
+    wait(|| {
+        for to in &closed {
+            let connect = || TcpStream::connect_timeout(to, Duration::from_secs(1));
+            drop(cluster.client().netns.run(connect)?);
+        }
+        let rows = router.survey(&request)?.flows.rows;
+        let is_listed = |to: &SocketAddr| {
+            let mut rows = rows.iter().filter(|row| row.port == to.port());
+            rows.any(|row| {
+                matches!(
+                    row.verdict,
+                    FlowVerdict::Unanswered {
+                        failure: Failure::Refused,
+                        ..
+                    }
+                )
+            })
+        };
+        ensure!(
+            closed.iter().all(is_listed),
+            "not all of {closed:?} are refused: {rows:?}"
+        );
+        Ok(())
+    })
+}
+
+/// If a firewall cuts pods off, the comparison fails and the status is not good.
+pub(crate) fn lost_traffic_is_noticed() -> Result<()> {
+    let case = Case::of(&[1, 1, 0, 0]);
+    let oracle = oracle(case.settings)?;
+    let cluster = Cluster::build(case)?;
+    let closed = "nft 'table inet closed { chain forward {
+        type filter hook forward priority 0; policy drop
+    }; }'";
+    shell(&cluster.world.nodes[SERVERS].netns, closed)?;
+    wait(|| {
+        let faults = cluster.faults()?;
+        let is_bad = faults.iter().any(|fault| fault.health == Health::Bad);
+        ensure!(is_bad, "weft status only says {faults:?}");
+        Ok(())
+    })?;
+    let report = judge(&cluster, oracle).err();
+    let report = report.context("nothing differs")?.to_string();
+    let is_complete = report.contains("tcp over IPv4") && report.contains("weft status says: ");
+    ensure!(is_complete, "{report}");
+    Ok(())
+}

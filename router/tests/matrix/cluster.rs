@@ -1,0 +1,296 @@
+//! The cluster of a case: three nodes with two pods each.
+
+use std::ffi::OsString;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::{self, Command};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::{Duration, Instant, SystemTime};
+use std::{env, fs, thread};
+
+use anyhow::{Context as _, Result, ensure};
+use control::{Client, Encapsulation, Fault, NextHop, PeerStatus, Status};
+use hostnet::netns::NetNs;
+use lab::interrupt::Interrupt;
+use lab::layout::{Families, Layout};
+use lab::policies::PolicyFile;
+use lab::progress::Progress;
+use lab::world::{Node, Pod, World, WorldOptions};
+use nix::sys::signal::{Signal, kill, killpg};
+use nix::unistd::Pid;
+
+use crate::case::Case;
+use crate::values::{Carrier, Keeps, LAST_RELEASE, OLD_PEER, UPDATE};
+
+/// The nodes, as indexes. The third one is also the relay.
+pub(crate) const THIRD: usize = 0;
+pub(crate) const CLIENTS: usize = 1;
+pub(crate) const SERVERS: usize = 2;
+
+/// Time limit for everything that has to happen. Only a failing case waits that long.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
+const POLL: Duration = Duration::from_millis(200);
+
+/// Only the client reaches the server.
+const POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: server, namespace: lab}
+spec:
+  podSelector: {matchLabels: {name: node3-pod1}}
+  ingress: [{from: [{podSelector: {matchLabels: {name: node2-pod1}}}]}]
+";
+
+/// A new namespace inherits these from the machine, or has br_netfilter on.
+const CLEAN: &str = "sysctl -qe net.ipv4.ip_forward=0 \
+    net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0 \
+    net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
+
+pub(crate) struct Cluster {
+    pub(crate) case: Case,
+    pub(crate) world: World,
+    /// The executable with which each node's router starts.
+    pub(crate) executables: [PathBuf; 3],
+    /// The executable under test.
+    pub(crate) tested: PathBuf,
+}
+
+impl Cluster {
+    pub(crate) fn build(case: Case) -> Result<Self> {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let weft = env::var_os("WEFT_TEST_EXECUTABLE");
+        let tested = PathBuf::from(weft.unwrap_or_else(|| env!("CARGO_BIN_EXE_weft").into()));
+        let weft = match case.event.name == UPDATE.name {
+            true => env::var(LAST_RELEASE)?.into(),
+            false => tested.clone(),
+        };
+        let options = WorldOptions {
+            layout: Layout {
+                name: format!("wm{}x{}", process::id(), NEXT.fetch_add(1, Relaxed)),
+                nodes: 3,
+                pods: 2,
+                underlay_mtu: 1500,
+                underlay: match case.settings.dual {
+                    true => Families::Dual,
+                    false => Families::Ipv4,
+                },
+            },
+            weft: weft.clone(),
+            cni: None,
+            detached: false,
+            supervised: matches!(case.event.keeps, Keeps::Forwarded(_)),
+            policies: case.settings.guarded.then(policy).transpose()?,
+            encrypted: has_password(case),
+            router_args: arguments(case, &weft)?,
+        };
+        let prepare = |world: &World| {
+            let network = [case.path.network, case.host.network].join("\n");
+            shell(&underlay(world)?, &network)?;
+            let script = [CLEAN, case.host.nodes].join("\n");
+            let mut nodes = world.nodes.iter();
+            nodes.try_for_each(|node| shell(&node.netns, &script).map(drop))
+        };
+        let (interrupt, mut progress) = (Interrupt::default(), Progress::silent());
+        let mut cluster = Self {
+            case,
+            world: World::build_on(&options, prepare, &interrupt, &mut progress)?,
+            executables: [weft.clone(), weft.clone(), weft],
+            tested,
+        };
+        if case.event.name == OLD_PEER.name {
+            cluster.executables[SERVERS] = env::var(LAST_RELEASE)?.into();
+            cluster.restart(SERVERS, Signal::SIGTERM, Duration::ZERO)?;
+        }
+        Ok(cluster)
+    }
+
+    /// The pod that the policy allows.
+    pub(crate) fn client(&self) -> &Pod {
+        &self.world.pods[2 * CLIENTS]
+    }
+
+    /// The pod beside the client that the policy denies.
+    pub(crate) fn stranger(&self) -> &Pod {
+        &self.world.pods[2 * CLIENTS + 1]
+    }
+
+    /// The pod that the policy isolates.
+    pub(crate) fn server(&self) -> &Pod {
+        &self.world.pods[2 * SERVERS]
+    }
+
+    /// The pod beside the server that no policy isolates.
+    pub(crate) fn open(&self) -> &Pod {
+        &self.world.pods[2 * SERVERS + 1]
+    }
+
+    /// A pod on the third node.
+    pub(crate) fn standby(&self) -> &Pod {
+        &self.world.pods[2 * THIRD]
+    }
+
+    /// The pods' families, as indexes into [`Pod::addresses`].
+    pub(crate) fn families(&self) -> std::ops::Range<usize> {
+        0..1 + usize::from(self.case.settings.dual)
+    }
+
+    /// What has to carry packets between clients and servers.
+    pub(crate) fn carrier(&self) -> Carrier {
+        let is_old = |node| self.executables[node] != self.tested;
+        match self.case.carrier() {
+            Carrier::Vxlan | Carrier::Routes if is_old(CLIENTS) != is_old(SERVERS) => {
+                Carrier::Router
+            }
+            Carrier::Vxlan if is_old(CLIENTS) && self.case.path.datapath == "auto" => {
+                Carrier::Routes
+            }
+            carrier => carrier,
+        }
+    }
+
+    /// Ends a router, starts it again after `away`, and waits for the path.
+    pub(crate) fn restart(&mut self, node: usize, signal: Signal, away: Duration) -> Result<()> {
+        self.world.end_router(node, signal)?;
+        thread::sleep(away);
+        let weft = &self.executables[node];
+        self.world
+            .start_router_as(node, weft, arguments(self.case, weft)?)?;
+        self.settle()
+    }
+
+    /// Signals a router or its supervisor, and waits for the next router and the path.
+    pub(crate) fn hand_over(
+        &self,
+        node: usize,
+        of: fn(&Node) -> Option<u32>,
+        signal: Signal,
+    ) -> Result<()> {
+        let node = &self.world.nodes[node];
+        let (before, pid) = (node.supervised_pid(), of(node).context("no router")?);
+        kill(Pid::from_raw(pid.try_into()?), signal)?;
+        wait(|| {
+            let is_new = node.supervised_pid().is_some_and(|now| Some(now) != before);
+            ensure!(is_new, "{} has no new router", node.layout.name);
+            self.check_status()
+        })
+    }
+
+    /// Signals a router and its supervisor.
+    pub(crate) fn signal(&self, node: usize, signal: Signal) -> Result<()> {
+        let group = self.world.nodes[node].router_pid().context("no router")?;
+        Ok(killpg(Pid::from_raw(group.try_into()?), signal)?)
+    }
+
+    /// Waits until [`Self::check_status`] passes.
+    pub(crate) fn settle(&self) -> Result<()> {
+        wait(|| self.check_status())
+    }
+
+    /// Checks that all nodes have all links, and that clients' and servers' nodes report the carrier.
+    fn check_status(&self) -> Result<()> {
+        let nodes = &self.world.nodes;
+        for (index, node) in nodes.iter().enumerate() {
+            let (name, status) = (&node.layout.name, status(node)?);
+            ensure!(status.ipam.ready, "{name} is not ready");
+            let open = status.peers.iter().filter(|peer| peer.state.is_open());
+            ensure!(open.count() == 2, "{name} lacks a link: {:?}", status.peers);
+            let is_far_end = |peer: &&PeerStatus| peer.name != nodes[THIRD].layout.name;
+            let Some(peer) = status.peers.iter().find(is_far_end) else {
+                continue;
+            };
+            let paths = [&peer.kernel, &peer.kernel_ipv6];
+            for kernel in self.families().map(|family| paths[family].as_ref()) {
+                let carrier = match kernel.and_then(|kernel| kernel.next_hop) {
+                    Some(NextHop::Direct) => Carrier::Routes,
+                    Some(NextHop::Vxlan) => Carrier::Vxlan,
+                    None if peer.via.is_some() => Carrier::Relay,
+                    None if status.overlay.encrypted => Carrier::Encrypted,
+                    None => Carrier::Router,
+                };
+                let is_best =
+                    carrier != Carrier::Router || peer.encapsulation == Encapsulation::Vxlan;
+                ensure!(
+                    index == THIRD || carrier == self.carrier() && is_best,
+                    "{name} reports {carrier:?} instead of {:?}: {kernel:?}, link {:?}",
+                    self.carrier(),
+                    peer.encapsulation
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// What `weft status` shows on all nodes. Empty if their health is good.
+    pub(crate) fn faults(&self) -> Result<Vec<Fault>> {
+        let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+        let mut faults = Vec::new();
+        for node in &self.world.nodes {
+            faults.extend(status(node)?.faults(now));
+        }
+        Ok(faults)
+    }
+}
+
+fn policy() -> Result<PolicyFile> {
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, POLICY)?;
+    PolicyFile::read(file.path())
+}
+
+fn has_password(case: Case) -> bool {
+    case.settings.password || case.path.carrier == Carrier::Encrypted
+}
+
+/// The router's arguments. The world adds the password and the policies, which turn the guard on.
+fn arguments(case: Case, weft: &Path) -> Result<Vec<OsString>> {
+    // A release without `--datapath direct` takes direct routes with `auto`.
+    let help = Command::new(weft).args(["run", "--help"]).output();
+    let help = help.with_context(|| format!("cannot execute {}", weft.display()))?;
+    let has_direct = !String::from_utf8(help.stdout)?.contains("<auto|vxlan|userspace>");
+    let datapath = match case.path.datapath {
+        "direct" if !has_direct => "auto",
+        datapath => datapath,
+    };
+    let mut arguments = vec!["--docker", "off", "--datapath", datapath];
+    if case.settings.dual {
+        arguments.extend(["--range", "dual"]);
+    }
+    if has_password(case) && case.path.carrier != Carrier::Encrypted {
+        arguments.extend(["--encryption", "off"]);
+    }
+    Ok(arguments.into_iter().map(OsString::from).collect())
+}
+
+/// A router's status. [`Node::status`] gives up too soon for a busy machine.
+pub(crate) fn status(node: &Node) -> Result<Status> {
+    Ok(Client::new(&node.layout.socket, PATIENCE).status()?)
+}
+
+/// The namespace of the bridge between the nodes.
+pub(crate) fn underlay(world: &World) -> Result<NetNs> {
+    Ok(NetNs::open(&NetNs::path(&world.layout().underlay_netns()))?)
+}
+
+/// A pod's address of a family.
+pub(crate) fn address(pod: &Pod, family: usize) -> IpAddr {
+    pod.addresses().nth(family).expect("the pod has the family")
+}
+
+/// Runs a script in a namespace, and returns its output.
+pub(crate) fn shell(netns: &NetNs, script: &str) -> Result<String> {
+    let output = netns.run(|| Command::new("bash").args(["-ec", script]).output())??;
+    let [out, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    ensure!(output.status.success(), "{script}\nfailed: {out}{errors}");
+    Ok(out.into_owned())
+}
+
+/// Waits until a check passes. Returns its last error after [`PATIENCE`].
+pub(crate) fn wait(mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match check() {
+            Err(_) if Instant::now() < end => thread::sleep(POLL),
+            result => return result.with_context(|| format!("after {PATIENCE:?}")),
+        }
+    }
+}

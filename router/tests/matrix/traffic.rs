@@ -1,0 +1,227 @@
+//! The kinds of traffic, one line each. Every case sends all of them, in each of its families.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, ensure};
+use hostnet::netns::NetNs;
+use lab::layout::IFNAME;
+use lab::probe::neighbours::mtu;
+use lab::world::Pod;
+use serde_json::json;
+
+use crate::cluster::{CLIENTS, Cluster, SERVERS, address, shell, underlay};
+use crate::probe::{Direction, Ends, Probe, capture, marked};
+use crate::values::{Carrier, Settings};
+
+#[rustfmt::skip]
+pub(crate) const TRAFFIC: &[Traffic] = &[
+    Traffic { name: "tcp",            send: tcp,            passes: Passes::Always,    in_blocks: true },
+    Traffic { name: "udp",            send: udp,            passes: Passes::Always,    in_blocks: true },
+    Traffic { name: "full_size",      send: full_size,      passes: Passes::Always,    in_blocks: true },
+    Traffic { name: "multicast",      send: multicast,      passes: Passes::Always,    in_blocks: false },
+    Traffic { name: "ethertype",      send: ethertype,      passes: Passes::Always,    in_blocks: false },
+    Traffic { name: "fixed_address",  send: fixed_address,  passes: Passes::Always,    in_blocks: false },
+    Traffic { name: "moving_address", send: moving_address, passes: Passes::Unguarded, in_blocks: true },
+    Traffic { name: "forged_source",  send: forged_source,  passes: Passes::Unguarded, in_blocks: true },
+    Traffic { name: "forged_outside", send: forged_outside, passes: Passes::Never,     in_blocks: true },
+    Traffic { name: "denied_client",  send: denied_client,  passes: Passes::Unguarded, in_blocks: true },
+    Traffic { name: "service",        send: service,        passes: Passes::Always,    in_blocks: true },
+];
+
+/// Bytes of a small datagram.
+const SMALL: usize = 64;
+
+pub(crate) struct Traffic {
+    pub(crate) name: &'static str,
+    pub(crate) send: fn(&mut Probe<'_>) -> Result<()>,
+    passes: Passes,
+    /// Whether it is IP between addresses of the nodes' blocks, which direct routes carry.
+    pub(crate) in_blocks: bool,
+}
+
+/// When traffic arrives in a sane oracle.
+enum Passes {
+    Always,
+    /// Without the spoof guard and the policy.
+    Unguarded,
+    Never,
+}
+
+impl Traffic {
+    pub(crate) const fn passes(&self, settings: &Settings) -> bool {
+        match self.passes {
+            Passes::Always => true,
+            Passes::Unguarded => !settings.guarded,
+            Passes::Never => false,
+        }
+    }
+}
+
+/// From the client to the server.
+fn usual<'a>(probe: &Probe<'a>) -> Ends<'a> {
+    Ends::of(probe.cluster.client(), probe.cluster.server(), probe.family)
+}
+
+fn tcp(probe: &mut Probe<'_>) -> Result<()> {
+    probe.exchange_tcp(usual(probe))
+}
+
+fn udp(probe: &mut Probe<'_>) -> Result<()> {
+    probe.exchange_udp(usual(probe), SMALL)
+}
+
+fn full_size(probe: &mut Probe<'_>) -> Result<()> {
+    let headers = [20 + 8, 40 + 8][probe.family];
+    let size = mtu(probe.cluster.client())? - headers;
+    probe.exchange_udp(usual(probe), size.into())
+}
+
+/// Isolated pods get no multicast, so the receiver is the open one.
+fn multicast(probe: &mut Probe<'_>) -> Result<()> {
+    let group = ["239.1.2.3", "ff15::123"][probe.family].parse()?;
+    let ends = usual(probe).with_receiver(&probe.cluster.open().netns, group);
+    probe.send_udp(ends, SMALL)
+}
+
+fn ethertype(probe: &mut Probe<'_>) -> Result<()> {
+    let (client, open) = (probe.cluster.client(), probe.cluster.open());
+    probe.send_frames(Direction::There, client, open)?;
+    probe.send_frames(Direction::Back, open, client)
+}
+
+/// A new pod on the servers' node asks for an address outside of all blocks.
+fn fixed_address(probe: &mut Probe<'_>) -> Result<()> {
+    const FIXED: [&str; 2] = ["10.32.0.50", "fd32::10.32.0.50"];
+    let cluster = probe.cluster;
+    let node = &cluster.world.nodes[SERVERS];
+    let name = cluster.world.layout().pod(node.layout.number, 3).netns;
+    let path = NetNs::path(&name);
+    if !path.exists() {
+        NetNs::create(&name)?;
+        let config = json!({
+            "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": node.layout.socket,
+            "runtimeConfig": { "ips": [FIXED[0]], "mac": "02:00:00:00:00:50" },
+        });
+        let add = format!(
+            "export CNI_COMMAND=ADD CNI_CONTAINERID=fixed CNI_NETNS={path:?} CNI_IFNAME={IFNAME}
+            CNI_PATH=/opt/cni/bin exec -a weft-cni {:?} <<<'{config}'",
+            cluster.executables[SERVERS]
+        );
+        shell(&node.netns, &add)?;
+    }
+    let netns = NetNs::open(&path)?;
+    let ends = usual(probe).with_receiver(&netns, FIXED[probe.family].parse()?);
+    probe.exchange_udp(ends, SMALL)?;
+    probe.exchange_tcp(ends)
+}
+
+/// A virtual address in the block of the servers' node fails over to the third node.
+fn moving_address(probe: &mut Probe<'_>) -> Result<()> {
+    let cluster = probe.cluster;
+    let mut shared = address(cluster.open(), probe.family);
+    match &mut shared {
+        IpAddr::V4(address) => *address = (address.to_bits() ^ 0x80).into(),
+        IpAddr::V6(address) => *address = (address.to_bits() ^ 0x80).into(),
+    }
+    probe.names.insert(shared.to_string(), "shared".to_owned());
+    let take = |pod: &Pod| {
+        // Setting the MAC address makes the kernel announce all addresses.
+        format!(
+            "sysctl -qe net.ipv4.conf.eth0.arp_notify=1 net.ipv6.conf.eth0.ndisc_notify=1
+            ip address add {shared} dev eth0 {}
+            ip link set eth0 address {}",
+            ["", "nodad"][usize::from(shared.is_ipv6())],
+            pod.mac
+        )
+    };
+    for pod in [cluster.open(), cluster.standby()] {
+        shell(&pod.netns, &take(pod))?;
+        probe.send_udp(usual(probe).with_receiver(&pod.netns, shared), SMALL)?;
+        shell(
+            &pod.netns,
+            &format!("ip address flush dev eth0 to {shared}"),
+        )?;
+    }
+    Ok(())
+}
+
+/// The denied pod sends from the address of the allowed one.
+fn forged_source(probe: &mut Probe<'_>) -> Result<()> {
+    let from = &probe.cluster.stranger().netns;
+    probe.send_udp(
+        Ends {
+            from,
+            ..usual(probe)
+        },
+        SMALL,
+    )
+}
+
+/// A machine on the nodes' network does the same, with the servers' node as its gateway.
+fn forged_outside(probe: &mut Probe<'_>) -> Result<()> {
+    let (world, ends) = (&probe.cluster.world, usual(probe));
+    let on_underlay = |number| world.layout().underlay_addresses(number)[probe.family];
+    let from = &underlay(world)?;
+    let join = format!(
+        "ip address add {} dev underlay {}
+        ip route add {} via {}",
+        on_underlay(100),
+        ["", "nodad"][probe.family],
+        ends.destination,
+        on_underlay(world.nodes[SERVERS].layout.number).addr()
+    );
+    shell(from, &join)?;
+    probe.send_udp(Ends { from, ..ends }, SMALL)
+}
+
+fn denied_client(probe: &mut Probe<'_>) -> Result<()> {
+    let cluster = probe.cluster;
+    let ends = Ends::of(cluster.stranger(), cluster.server(), probe.family);
+    probe.exchange_udp(ends, SMALL)?;
+    probe.exchange_tcp(ends)
+}
+
+/// The clients' node translates a Service's address to the server's, as kube-proxy does.
+fn service(probe: &mut Probe<'_>) -> Result<()> {
+    let (ip, service) = [("ip", "10.96.0.10"), ("ip6", "fd96::10")][probe.family];
+    let ends = Ends {
+        destination: service.parse()?,
+        ..usual(probe)
+    };
+    let proxy = format!(
+        "nft 'table {ip} proxy {{ chain services {{
+            type nat hook prerouting priority -100
+            {ip} daddr {service} dnat to {}
+        }}; }}'",
+        ends.listens
+    );
+    shell(&probe.cluster.world.nodes[CLIENTS].netns, &proxy)?;
+    probe.exchange_udp(ends, SMALL)?;
+    probe.exchange_tcp(ends)
+}
+
+/// Checks that the status names the expected carrier, and that packets really take it: routers see
+/// none that the kernel carries, and the underlay cannot read encrypted ones.
+pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
+    cluster.settle()?;
+    let (carrier, node) = (cluster.carrier(), &cluster.world.nodes[SERVERS].netns);
+    let mut probe = Probe::new(cluster)?;
+    for family in cluster.families() {
+        let (mut tap, mut wire) = (capture(node, "weft-tap")?, capture(node, IFNAME)?);
+        let seen = probe.run(family, true, udp)?;
+        ensure!(seen.iter().all(|seen| seen.is_whole()), "UDP: {seen:?}");
+        let (by_router, readable) = (marked(&mut tap)?.len(), marked(&mut wire)?.len());
+        ensure!(
+            (by_router == 0) == carrier.is_kernel(),
+            "the status says {carrier:?}, but the router carries {by_router} packets"
+        );
+        // With a password, relayed frames are always encrypted.
+        let is_sealed = carrier == Carrier::Encrypted
+            || carrier == Carrier::Relay && cluster.case.settings.password;
+        ensure!(
+            (readable == 0) == is_sealed,
+            "the status says {carrier:?}, but {readable} packets are readable on the underlay"
+        );
+    }
+    Ok(())
+}

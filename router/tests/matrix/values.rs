@@ -1,0 +1,250 @@
+//! The values of four dimensions, one line each. Those of the fifth are in [`crate::traffic`].
+
+use std::env;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::Result;
+use lab::world::Node;
+use nix::sys::signal::Signal;
+
+use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, shell, wait};
+
+/// The first path, host and event are those of the oracle.
+#[rustfmt::skip]
+pub(crate) const PATHS: &[Path] = &[
+    Path { name: "userspace", datapath: "userspace", carrier: Carrier::Router,    network: "" },
+    Path { name: "kernel",    datapath: "auto",      carrier: Carrier::Vxlan,     network: "" },
+    Path { name: "encrypted", datapath: "auto",      carrier: Carrier::Encrypted, network: "" },
+    Path { name: "relayed",   datapath: "auto",      carrier: Carrier::Relay,     network: PARTED },
+    Path { name: "direct",    datapath: "direct",    carrier: Carrier::Routes,    network: "" },
+];
+
+#[rustfmt::skip]
+pub(crate) const SETTINGS: &[Settings] = &[
+    Settings { name: "host",          password: false, guarded: false, dual: false },
+    Settings { name: "manifest",      password: true,  guarded: true,  dual: false },
+    Settings { name: "dual",          password: false, guarded: false, dual: true },
+    Settings { name: "dual_manifest", password: true,  guarded: true,  dual: true },
+];
+
+#[rustfmt::skip]
+pub(crate) const HOSTS: &[Host] = &[
+    Host { name: "clean",      nodes: "",         network: "",         routes: true },
+    Host { name: "docker",     nodes: DOCKER,     network: "",         routes: true },
+    Host { name: "firewalld",  nodes: FIREWALLD,  network: "",         routes: false },
+    Host { name: "ufw",        nodes: UFW,        network: "",         routes: true },
+    Host { name: "masquerade", nodes: MASQUERADE, network: "",         routes: false },
+    Host { name: "rp_filter",  nodes: RP_FILTER,  network: "",         routes: true },
+    Host { name: "only_ports", nodes: "",         network: ONLY_PORTS, routes: false },
+];
+
+#[rustfmt::skip]
+pub(crate) const EVENTS: &[Event] = &[
+    Event { name: "none",         happen: none,         keeps: Keeps::Packets,     needs: None },
+    Event { name: "restart",      happen: restart,      keeps: Keeps::Packets,     needs: None },
+    Event { name: "kill",         happen: kill,         keeps: Keeps::Packets,     needs: None },
+    Event { name: "pause",        happen: pause,        keeps: Keeps::Packets,     needs: None },
+    Event { name: "flush",        happen: flush,        keeps: Keeps::Connections, needs: None },
+    Event { name: "last_release", happen: last_release, keeps: Keeps::Policies,    needs: Some(LAST_RELEASE) },
+];
+
+/// The cluster begins with the last release and its routes, and is updated. It runs on clean hosts
+/// only, because those routes fail on others.
+#[rustfmt::skip]
+pub(crate) const UPDATE: Event =
+    Event { name: "update", happen: update, keeps: Keeps::Policies, needs: Some(LAST_RELEASE) };
+#[rustfmt::skip]
+pub(crate) const UPDATED: &[Path] = &[
+    Path { name: "kernel", datapath: "auto",   carrier: Carrier::Vxlan,  network: "" },
+    Path { name: "vxlan",  datapath: "vxlan",  carrier: Carrier::Vxlan,  network: "" },
+    Path { name: "direct", datapath: "direct", carrier: Carrier::Routes, network: "" },
+];
+
+/// Events of routers with a supervisor. Each has one case for each path.
+#[rustfmt::skip]
+pub(crate) const HANDOVERS: &[Event] = &[
+    Event { name: "reload", happen: reload, keeps: Keeps::Forwarded(0), needs: None },
+    Event { name: "crash",  happen: crash,  keeps: Keeps::Forwarded(4), needs: None },
+];
+
+/// The servers' node has the last release, and the clients' router is reloaded.
+#[rustfmt::skip]
+pub(crate) const OLD_PEER: Event =
+    Event { name: "old_peer", happen: reload_clients, keeps: Keeps::Forwarded(0), needs: Some(LAST_RELEASE) };
+
+/// A path between the clients' and the servers' node.
+pub(crate) struct Path {
+    pub(crate) name: &'static str,
+    /// The value of `--datapath`.
+    pub(crate) datapath: &'static str,
+    pub(crate) carrier: Carrier,
+    /// A script for the namespace of the underlay's bridge.
+    pub(crate) network: &'static str,
+}
+
+/// What carries pods' packets between two nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Carrier {
+    /// The routers, in the clear.
+    Router,
+    /// The routers, encrypted.
+    Encrypted,
+    /// The routers, through a third one.
+    Relay,
+    /// The kernel's VXLAN device.
+    Vxlan,
+    /// Direct routes.
+    Routes,
+}
+
+impl Carrier {
+    pub(crate) const fn is_kernel(self) -> bool {
+        matches!(self, Self::Vxlan | Self::Routes)
+    }
+}
+
+/// The settings of all routers.
+pub(crate) struct Settings {
+    pub(crate) name: &'static str,
+    /// Whether there is a password. Only the path decides whether frames are encrypted.
+    pub(crate) password: bool,
+    /// Whether the spoof guard is on, and a policy by labels protects the server.
+    pub(crate) guarded: bool,
+    /// Whether pods and nodes have both families.
+    pub(crate) dual: bool,
+}
+
+/// The machines and their network before weft starts.
+pub(crate) struct Host {
+    pub(crate) name: &'static str,
+    /// A script for each node. It runs again after the rules are flushed.
+    pub(crate) nodes: &'static str,
+    /// A script for the namespace of the underlay's bridge.
+    pub(crate) network: &'static str,
+    /// Whether routed packets of pods pass unchanged.
+    pub(crate) routes: bool,
+}
+
+/// Something that happens to a running cluster.
+pub(crate) struct Event {
+    pub(crate) name: &'static str,
+    pub(crate) happen: fn(&mut Cluster) -> Result<()>,
+    pub(crate) keeps: Keeps,
+    /// The environment variable without which the event's cases are ignored.
+    pub(crate) needs: Option<&'static str>,
+}
+
+/// What holds during an event. Each level includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Keeps {
+    /// Open connections survive.
+    Connections,
+    /// A denied client stays denied.
+    Policies,
+    /// No packet that the kernel carries is lost.
+    Packets,
+    /// Of the datagrams that routers carry, at most this many are lost.
+    Forwarded(usize),
+}
+
+const PARTED: &str = "nft 'table bridge parted { chain forward {
+    type filter hook forward priority 0
+    iifname { node2, node3 } oifname { node2, node3 } drop
+}; }'";
+
+const DOCKER: &str = include_str!("hosts/docker.sh");
+const FIREWALLD: &str = include_str!("hosts/firewalld.sh");
+const UFW: &str = include_str!("hosts/ufw.sh");
+const MASQUERADE: &str = "iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE
+    ip6tables -t nat -A POSTROUTING -o eth0 -j MASQUERADE";
+const RP_FILTER: &str = "sysctl -q net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1";
+const ONLY_PORTS: &str = "nft 'table bridge only_ports { chain forward {
+    type filter hook forward priority 0; policy drop
+    ether type arp accept
+    meta l4proto { icmp, ipv6-icmp } accept
+    tcp dport 6783 accept
+    tcp sport 6783 accept
+    udp dport { 6783, 6784, 6786 } accept
+}; }'";
+
+/// The variable with the path that `.ci/last-release` prints.
+pub(crate) const LAST_RELEASE: &str = "WEFT_TEST_LAST_RELEASE";
+
+fn none(_: &mut Cluster) -> Result<()> {
+    sleep(Duration::from_secs(1));
+    Ok(())
+}
+
+/// A rolling restart.
+fn restart(cluster: &mut Cluster) -> Result<()> {
+    let mut nodes = [CLIENTS, SERVERS, THIRD].into_iter();
+    nodes.try_for_each(|node| cluster.restart(node, Signal::SIGTERM, Duration::from_secs(1)))
+}
+
+/// Each router stays away until its peer has missed several probes.
+fn kill(cluster: &mut Cluster) -> Result<()> {
+    let mut nodes = [CLIENTS, SERVERS].into_iter();
+    nodes.try_for_each(|node| cluster.restart(node, Signal::SIGKILL, Duration::from_secs(4)))
+}
+
+fn reload(cluster: &mut Cluster) -> Result<()> {
+    let mut nodes = [CLIENTS, SERVERS, THIRD].into_iter();
+    nodes.try_for_each(|node| cluster.hand_over(node, Node::router_pid, Signal::SIGUSR2))
+}
+
+fn reload_clients(cluster: &mut Cluster) -> Result<()> {
+    cluster.hand_over(CLIENTS, Node::router_pid, Signal::SIGUSR2)
+}
+
+fn crash(cluster: &mut Cluster) -> Result<()> {
+    let mut nodes = [CLIENTS, SERVERS, THIRD].into_iter();
+    nodes.try_for_each(|node| cluster.hand_over(node, Node::supervised_pid, Signal::SIGKILL))
+}
+
+fn pause(cluster: &mut Cluster) -> Result<()> {
+    for node in [CLIENTS, SERVERS] {
+        cluster.signal(node, Signal::SIGSTOP)?;
+        sleep(Duration::from_secs(5));
+        cluster.signal(node, Signal::SIGCONT)?;
+        cluster.settle()?;
+    }
+    Ok(())
+}
+
+/// A reload of the firewall, which deletes all rules and then loads the host's own.
+fn flush(cluster: &mut Cluster) -> Result<()> {
+    let reload = format!("nft flush ruleset\n{}", cluster.case.host.nodes);
+    for node in &cluster.world.nodes {
+        let before = shell(&node.netns, "nft list tables")?;
+        shell(&node.netns, &reload)?;
+        wait(|| {
+            let after = shell(&node.netns, "nft list tables")?;
+            let mut ours = before.lines().filter(|table| table.contains("weft"));
+            match ours.find(|table| !after.lines().any(|line| line == *table)) {
+                Some(table) => anyhow::bail!("{table} is not restored"),
+                None => Ok(()),
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// The servers' node is rolled back to the last release, updated, and rolled back again.
+fn last_release(cluster: &mut Cluster) -> Result<()> {
+    let old = PathBuf::from(env::var(LAST_RELEASE)?);
+    for weft in [old.clone(), cluster.executables[SERVERS].clone(), old] {
+        cluster.executables[SERVERS] = weft;
+        cluster.restart(SERVERS, Signal::SIGTERM, Duration::ZERO)?;
+    }
+    Ok(())
+}
+
+fn update(cluster: &mut Cluster) -> Result<()> {
+    for node in [SERVERS, CLIENTS, THIRD] {
+        cluster.executables[node].clone_from(&cluster.tested);
+        cluster.restart(node, Signal::SIGTERM, Duration::ZERO)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,369 @@
+//! Injects faults into a running application, one at a time. Each has to become the right problem,
+//! and the only one.
+
+mod shop;
+
+use std::process::Command;
+use std::sync::Mutex;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use control::{
+    Client, FlowQuery, FlowVerdict, Health, Problem, Survey, SurveyRequest, past_problems, problems,
+};
+use hostnet::netns::NetNs;
+use lab::probe::port;
+use lab::world::World;
+use nix::sys::signal::Signal;
+use serde_json::json;
+
+use crate::cluster::{PATIENCE, WEFT, nft, v4};
+use crate::runtime::PodNs;
+use shop::{API, BULK, CACHE, DB, DNS, Mode, SERVICE, SPARE, Shop, WEB};
+
+/// Time to find a fault.
+const FOUND: Duration = Duration::from_secs(30);
+/// Time for a problem to end. TCP repeats ever later, and a scan has no end but silence.
+const ENDED: Duration = Duration::from_secs(90);
+const LOOK: Duration = Duration::from_secs(1);
+const BUSY: &str = "busy router";
+
+fn run(netns: &NetNs, line: &str) {
+    let run = netns.run(|| Command::new("sh").args(["-c", line]).output());
+    let output = run.unwrap().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+fn text(problem: &Problem) -> String {
+    format!("{}: {}", problem.summary(), problem.detail)
+}
+
+impl Shop {
+    fn survey(&self, flows: Option<FlowQuery>) -> Survey {
+        let request = SurveyRequest {
+            flows,
+            since_secs: Some(SurveyRequest::HISTORY),
+            ..SurveyRequest::default()
+        };
+        let client = Client::new(&self.world.nodes[0].layout.socket, PATIENCE);
+        client.survey(&request).unwrap()
+    }
+
+    /// Waits until there is one problem for each list of words, and no other. Other tests may keep
+    /// the routers busy.
+    #[track_caller]
+    fn expect_all(&self, expected: &[&[&str]], within: Duration) -> Vec<Problem> {
+        let began = Instant::now();
+        loop {
+            let is_last = began.elapsed() >= within;
+            let mut found = problems(&self.survey(None));
+            found.retain(|problem| !problem.text.contains(BUSY));
+            let texts: Vec<_> = found.iter().map(text).collect();
+            let is_found = |words: &&[&str]| {
+                let mut texts = texts.iter();
+                texts.any(|text| words.iter().all(|word| text.contains(word)))
+            };
+            if texts.len() == expected.len() && expected.iter().all(is_found) {
+                println!("after {:.0?}: {texts:?}", began.elapsed());
+                return found;
+            }
+            assert!(
+                !is_last,
+                "{expected:?} is not {texts:#?}{}",
+                self.world.log_tails()
+            );
+            sleep(LOOK);
+        }
+    }
+
+    /// Expects a problem with these words, and its end after `mend`.
+    #[track_caller]
+    fn expect(&self, words: &[&str], mend: impl FnOnce()) -> Problem {
+        let problem = self.expect_all(&[words], FOUND).remove(0);
+        mend();
+        self.expect_all(&[], ENDED);
+        problem
+    }
+
+    #[track_caller]
+    fn expect_of(&self, server: &Mutex<Mode>, mode: Mode, words: &[&str]) {
+        *server.lock().unwrap() = mode;
+        self.expect(words, || *server.lock().unwrap() = Mode::Answers);
+    }
+
+    /// Expects a problem while a namespace has this rule.
+    #[track_caller]
+    fn expect_with(&self, netns: &NetNs, (hook, rule): (&str, &str), words: &[&str]) -> Problem {
+        let chain = format!("type filter hook {hook} priority -10; {rule}");
+        nft(
+            netns,
+            &format!("table inet fault {{ chain it {{ {chain}; }}; }}"),
+        );
+        self.expect(words, || nft(netns, "delete table inet fault"))
+    }
+
+    fn name(&self, pod: usize) -> String {
+        format!("lab/{}", self.world.pods[pod].layout.name)
+    }
+
+    /// The output of a command on the first node.
+    fn weft(&self, line: &str) -> String {
+        let mut command = Command::new(WEFT);
+        command.args(line.split(' '));
+        command.env("WEFT_SOCKET", &self.world.nodes[0].layout.socket);
+        let output = command.output().unwrap();
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    }
+
+    fn close_database(&self) {
+        let name = &self.world.pods[DB].layout.name;
+        let spec = format!("{{podSelector: {{matchLabels: {{name: {name}}}}}}}");
+        self.policies.apply("db", &spec);
+    }
+}
+
+#[test]
+fn faults_of_the_database_are_found_and_remembered() {
+    let shop = Shop::open();
+    let (api, db) = (shop.name(API[0]), format!("{} on port 5432", shop.name(DB)));
+    shop.expect_of(
+        &shop.db,
+        Mode::Closed,
+        &[&format!("{api} is refused by {db}")],
+    );
+    let rule = ("input", "tcp dport 5432 drop");
+    let silent = format!("{api} gets no answer from {db}");
+    let filtered = [&silent[..], "the packets reach", "firewall in that pod"];
+    shop.expect_with(&shop.world.pods[DB].netns, rule, &filtered);
+    shop.expect_of(
+        &shop.db,
+        Mode::Mute,
+        &[&format!("{api} is kept waiting by {db}")],
+    );
+    shop.expect_of(
+        &shop.db,
+        Mode::AcceptsNothing,
+        &[&silent, "whose listen queue is full"],
+    );
+
+    shop.close_database();
+    let blocked = format!("{api} is blocked from {db}");
+    let denial = shop.expect(&[&blocked, "lab/db"], || shop.policies.delete("db"));
+    assert_eq!(denial.health, Health::Good);
+
+    let past = past_problems(&shop.survey(None), SurveyRequest::HISTORY);
+    let past: Vec<_> = past.iter().map(text).collect();
+    for words in [&blocked[..], "no listen queue is full", "is refused by"] {
+        assert!(
+            past.iter().any(|text| text.contains(words)),
+            "{words}: {past:#?}"
+        );
+    }
+    for (line, words) in [
+        ("status --all --since 10m", "is refused by"),
+        ("flows --since 10m --port 5432", "refused, from "),
+        ("flows --failed --port 5432", "no failed flows"),
+        ("policy denied --all", "NetworkPolicy lab/db"),
+        (
+            &format!("policy why {api} {}:5432", shop.name(DB)),
+            "allowed: ",
+        ),
+        ("flows -n shop", "weft flows shop"),
+    ] {
+        // The last attempts may be too short for a problem, and fail until the next reading.
+        crate::cluster::eventually(line, || {
+            let output = shop.weft(line);
+            println!("{output}");
+            output.contains(words)
+        });
+    }
+}
+
+#[test]
+fn faults_of_dns_the_cache_and_the_service_are_found() {
+    let shop = Shop::open();
+    let World { nodes, pods, .. } = &shop.world;
+    let dns = format!("{} on port 53/udp", shop.name(DNS));
+    shop.expect_of(
+        &shop.dns,
+        Mode::Mute,
+        &["no answer from", &dns, "the packets reach"],
+    );
+    shop.expect_of(&shop.dns, Mode::Closed, &["is refused by", &dns]);
+    let replica = format!("gets no answer from {} on port 8080", shop.name(API[1]));
+    shop.expect_with(
+        &pods[API[1]].netns,
+        ("input", "tcp dport 8080 drop"),
+        &[&replica],
+    );
+    let cache = format!("{} on port 6379", shop.name(CACHE));
+    shop.expect_of(&shop.cache, Mode::Mute, &["is kept waiting by", &cache]);
+    let stalled = ["has a stalled connection to", &cache, "reach node1"];
+    shop.expect_with(
+        &nodes[0].netns,
+        ("forward", "tcp dport 6379 drop"),
+        &stalled,
+    );
+
+    // As kube-proxy does for a Service without endpoints.
+    let empty = format!(
+        "delete table ip proxy; table ip proxy {{ chain none {{
+            type filter hook forward priority 0; ip daddr {SERVICE} reject
+        }}; }}"
+    );
+    nft(&nodes[0].netns, &empty);
+    let refused = format!("{} is refused by {SERVICE} on port 8080", shop.name(WEB));
+    shop.expect_all(&[&[&refused, "Service without endpoints"]], FOUND);
+}
+
+#[test]
+fn faults_of_links_and_nodes_are_found() {
+    let mut shop = Shop::open();
+    let World { nodes, pods, .. } = &shop.world;
+    let lossy =
+        "type filter hook prerouting priority -400; meta l4proto udp numgen random mod 100 < 3";
+    for (node, peer) in [(1, 2), (2, 1)] {
+        let rule = format!("{lossy} ip saddr {} drop", nodes[peer].layout.address);
+        nft(
+            &nodes[node].netns,
+            &format!("table ip fault {{ chain it {{ {rule}; }}; }}"),
+        );
+    }
+    let mend = || (1..3).for_each(|node| nft(&nodes[node].netns, "delete table ip fault"));
+    shop.expect(
+        &["node2 loses", "% of round trips on the link to node3"],
+        mend,
+    );
+
+    run(
+        &nodes[1].netns,
+        "tc qdisc add dev eth0 root tbf rate 4mbit burst 16k latency 50ms",
+    );
+    let _sink = port::udp(&pods[DB].netns, (v4(&pods[DB]), 9000)).unwrap();
+    let sender = shop::sender(&pods[BULK], v4(&pods[DB]));
+    shop.expect(&["node2", &format!("{} sends", shop.name(BULK))], || {
+        drop(sender);
+        run(&nodes[1].netns, "tc qdisc del dev eth0 root");
+    });
+
+    let underlay = NetNs::open(&NetNs::path(&shop.world.layout().underlay_netns())).unwrap();
+    run(&underlay, "ip link set node3 mtu 1400");
+    // A port also takes the four bytes of a VLAN tag.
+    let narrow = [
+        "node3 has an MTU of only 135",
+        "on 2 of 2 links",
+        "WEFT_MTU=135",
+    ];
+    let problem = shop.expect(&narrow, || run(&underlay, "ip link set node3 mtu 1500"));
+    assert_eq!(problem.health, Health::Attention);
+
+    shop.world.signal_router(1, Signal::SIGSTOP).unwrap();
+    let resume = || shop.world.signal_router(1, Signal::SIGCONT).unwrap();
+    shop.expect(&["node2 ", "does not answer"], resume);
+
+    shop.world.end_router(2, Signal::SIGKILL).unwrap();
+    run(&underlay, "ip link set node3 down");
+    shop.expect_all(&[&["node3 does not answer any of 2 nodes"]], FOUND);
+}
+
+#[test]
+fn scans_and_ended_pods_are_found_and_slow_answers_are_not_judged() {
+    let shop = Shop::open();
+    let World { nodes, pods, .. } = &shop.world;
+    let set = |mode| [&shop.db, &shop.dns].map(|server| *server.lock().unwrap() = mode);
+    set(Mode::Slow);
+    for _ in 0..15 {
+        sleep(LOOK);
+        let survey = shop.survey(Some(FlowQuery::default()));
+        let found = problems(&survey);
+        assert!(found.iter().all(|one| one.pod.is_none()), "{found:#?}");
+    }
+    set(Mode::Answers);
+
+    let config = json!({"type": "weft-cni", "socket": nodes[1].layout.socket});
+    let server = PodNs::new();
+    let added = server
+        .call(&nodes[1].netns, "ADD", &config, None)
+        .expect_json();
+    let address: ipnet::IpNet = added["ips"][0]["address"]
+        .as_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    let _listener = port::tcp(&server.netns, (address.addr(), 80)).unwrap();
+    let _client = shop::caller(&pods[WEB], (address.addr(), 80).into());
+    crate::cluster::eventually("the client's node knows the server", || {
+        let rows = shop.survey(Some(FlowQuery::default())).flows.rows;
+        let mut rows = rows
+            .iter()
+            .filter(|row| row.verdict == FlowVerdict::Forwarded);
+        rows.any(|row| row.to.name.contains(&server.name))
+    });
+    server
+        .call(&nodes[1].netns, "DEL", &config, None)
+        .expect_ok();
+    let gone = [&shop.name(WEB)[..], &server.name, "which is gone"];
+    shop.expect_all(&[&gone], FOUND);
+
+    let scan = |pod| {
+        [
+            format!("{} fails to connect to", shop.name(pod)),
+            "port scan".to_owned(),
+        ]
+    };
+    let [first, second] = [SPARE, BULK].map(scan);
+    let [first, second] = [&first, &second].map(|words| words.each_ref().map(String::as_str));
+    let _open = shop::scanner(&pods[SPARE], v4(&pods[DNS]));
+    shop.expect_all(&[&gone, &first], FOUND);
+    shop.close_database();
+    let _closed = shop::scanner(&pods[BULK], v4(&pods[DB]));
+    shop.expect_all(&[&gone, &first, &second, &["is blocked from"]], FOUND);
+}
+
+/// Pods come, call and go for five minutes, and for one of them a router gets little CPU time.
+#[test]
+fn churn_is_no_problem_and_a_busy_router_is_only_busy() {
+    let shop = Shop::open();
+    let (nodes, db) = (&shop.world.nodes, (v4(&shop.world.pods[DB]), 5432).into());
+    let (began, mut pods, mut was_busy) = (Instant::now(), Vec::new(), false);
+    for node in nodes
+        .iter()
+        .cycle()
+        .take_while(|_| began.elapsed().as_secs() < 300)
+    {
+        let config = json!({"type": "weft-cni", "socket": node.layout.socket});
+        let pod = PodNs::new();
+        pod.call(&node.netns, "ADD", &config, None).expect_ok();
+        // Its connection ends without a word.
+        let connect = || std::net::TcpStream::connect_timeout(&db, LOOK);
+        pods.push((pod.netns.run(connect).unwrap(), pod, node, config));
+        if pods.len() > 5 {
+            let (_connection, pod, node, config) = pods.remove(0);
+            pod.call(&node.netns, "DEL", &config, None).expect_ok();
+        }
+        let is_starved = (120..180).contains(&began.elapsed().as_secs());
+        if is_starved {
+            shop.world.signal_router(2, Signal::SIGSTOP).unwrap();
+        }
+        sleep(LOOK * 3 / 2);
+        shop.world.signal_router(2, Signal::SIGCONT).unwrap();
+        sleep(LOOK / 2);
+        let survey = shop.survey(None);
+        for problem in problems(&survey) {
+            was_busy |= problem.text.contains(BUSY);
+            // A busy router can also miss a survey.
+            let is_late = survey
+                .missing
+                .iter()
+                .any(|node| problem.detail == node.reason)
+                || problem.text.starts_with("gets no report");
+            assert!(problem.text.contains(BUSY) || is_late, "{}", text(&problem));
+        }
+    }
+    assert!(was_busy);
+    let past = past_problems(&shop.survey(None), SurveyRequest::HISTORY);
+    assert!(
+        past.iter().all(|problem| problem.pod.is_none()),
+        "{past:#?}"
+    );
+}

@@ -1,0 +1,371 @@
+//! Encrypted traffic while routers are reloaded, replaced and killed.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::net::UdpSocket;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use lab::world::World;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use wire::sleeve::{self, Kind};
+
+use crate::beat::Beat;
+use crate::cluster::{Stranger, WEFT, assert_all_reach, counter, eventually, supervised};
+use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
+use crate::relay::{move_behind_nat, part, relayed_by, way};
+
+/// The most that a crash may cost.
+const CRASH: Duration = Duration::from_millis(100);
+const PASSWORD: &str = "a long password for tests\n";
+const RESUMED: &str = "forwarding with the links of the last router";
+
+fn log(world: &World, node: usize) -> String {
+    fs::read_to_string(&world.nodes[node].layout.log).unwrap()
+}
+
+fn signal(pid: Option<u32>, signal: Signal) {
+    kill(Pid::from_raw(pid.unwrap().cast_signed()), signal).unwrap();
+}
+
+/// Does what starts another router, and waits until that has its links.
+fn succeed<T>(world: &World, node: usize, start: impl FnOnce() -> T) -> T {
+    let starts = || log(world, node).matches("router started").count();
+    let (before, result) = (starts(), start());
+    eventually("the next router has its links", || {
+        let mut others = (0..world.nodes.len()).filter(|other| *other != node);
+        starts() > before && others.all(|other| is_up(world, node, other))
+    });
+    result
+}
+
+fn reload(world: &World, node: usize) {
+    let supervisor = world.nodes[node].router_pid();
+    succeed(world, node, || signal(supervisor, Signal::SIGUSR2));
+}
+
+fn crash(world: &World, node: usize) {
+    let router = world.nodes[node].supervised_pid();
+    succeed(world, node, || signal(router, Signal::SIGKILL));
+}
+
+/// The longest interruption between the first and the last pod.
+fn interruption(world: &World, during: impl FnOnce()) -> Duration {
+    let beat = Beat::start(&world.pods[0], world.pods.last().unwrap());
+    during();
+    send_marks(world);
+    beat.end()
+}
+
+/// The sealed datagrams in frames of the underlay.
+fn sealed(frames: &[Vec<u8>]) -> impl Iterator<Item = (sleeve::Header, &[u8])> {
+    let udp = frames
+        .iter()
+        .filter(|frame| frame.len() > 70 && frame[12..14] == [8, 0] && frame[23] == 17);
+    let parsed = udp.filter_map(|frame| Some((sleeve::parse(&frame[42..]).ok()?.0, &frame[42..])));
+    parsed.filter(|(header, _)| [Kind::SEALED, Kind::AGGREGATE].contains(&header.kind))
+}
+
+/// Reloads and kills the routers of these nodes in turn, `WEFT_TEST_HANDOVERS` times each. The first
+/// node's underlay is captured.
+fn hand_over(mut world: World, nodes: &[usize], rounds: usize) {
+    let given = std::env::var("WEFT_TEST_HANDOVERS").ok();
+    let rounds = given.map_or(rounds, |rounds| rounds.parse().unwrap());
+    assert_all_reach(&world);
+    let frames = capture(&mut world, 0, |world| {
+        for &node in nodes.iter().cycle().take(rounds * nodes.len()) {
+            let lost = interruption(world, || reload(world, node));
+            assert!(
+                lost.is_zero(),
+                "{lost:?} in an update of {node}{}",
+                world.log_tails()
+            );
+            let lost = interruption(world, || crash(world, node));
+            assert!(
+                lost < CRASH,
+                "{lost:?} in a crash of {node}{}",
+                world.log_tails()
+            );
+        }
+    });
+    assert_eq!(holding(&frames, MARK), 0);
+    let mut nonces = BTreeSet::new();
+    for (header, datagram) in sealed(&frames) {
+        let nonce = (
+            header.source,
+            header.destination,
+            header.epoch,
+            &datagram[20..28],
+        );
+        assert!(nonces.insert(nonce), "{nonce:?} is used twice");
+    }
+    assert!(nonces.len() > 100 * rounds, "{}", nonces.len());
+    for &node in nodes {
+        assert_eq!(log(&world, node).matches(RESUMED).count(), 2 * rounds);
+    }
+}
+
+#[test]
+fn i4_direct_traffic_survives_updates_and_crashes() {
+    let password = Password::new(PASSWORD);
+    hand_over(supervised(2, &password.args()), &[0, 1], 2);
+}
+
+#[test]
+fn i4_relayed_traffic_survives_updates_and_crashes() {
+    let password = Password::new(PASSWORD);
+    let world = supervised(3, &password.args());
+    part(&world, 0, 2, "");
+    eventually("both relay through the second", || {
+        send_marks(&world);
+        let through = relayed_by(&world, 1);
+        way(&world, 0, 2) == through && way(&world, 2, 0) == through
+    });
+    hand_over(world, &[0, 1], 1);
+}
+
+#[test]
+fn i4_traffic_behind_a_nat_survives_updates_and_crashes() {
+    let password = Password::new(PASSWORD);
+    let mut world = supervised(2, &password.args());
+    world.end_router(1, Signal::SIGKILL).unwrap();
+    let _gateway = move_behind_nat(&world, 1, 77);
+    world.start_router_again(1, &[]).unwrap();
+    eventually("the link is up", || {
+        is_up(&world, 0, 1) && is_up(&world, 1, 0)
+    });
+    hand_over(world, &[0, 1], 1);
+}
+
+#[test]
+fn i4_recorded_datagrams_are_refused_after_a_crash() {
+    let password = Password::new(PASSWORD);
+    let mut world = supervised(2, &password.args());
+    let frames = capture(&mut world, 1, |world| {
+        interruption(world, || ());
+    });
+    let id = status(&world, 1).node.id;
+    let recorded = sealed(&frames).filter(|(header, _)| header.destination == id);
+    let recorded: Vec<_> = recorded.collect();
+    assert!(recorded.len() > 10, "{}", recorded.len());
+    crash(&world, 1);
+
+    let stranger = Stranger::join(&world, 200);
+    let socket = stranger.netns.run(|| UdpSocket::bind("0.0.0.0:0"));
+    let (socket, to) = (socket.unwrap().unwrap(), world.nodes[1].layout.address);
+    for (_, datagram) in &recorded {
+        socket.send_to(datagram, (to, 6783)).unwrap();
+    }
+    // So the new router has the old key, and its window.
+    eventually("all are known as replays", || {
+        counter(&status(&world, 1), "drop_seal_replayed") == recorded.len() as u64
+    });
+}
+
+/// `weft run --replace` with the other arguments of a node's router. It logs to the same file.
+struct Successor(Child);
+
+impl Successor {
+    fn start(world: &World, node: usize, further: &[&str]) -> Self {
+        let node = &world.nodes[node];
+        let line = fs::read(format!("/proc/{}/cmdline", node.router_pid().unwrap())).unwrap();
+        let line = line.split(|byte| *byte == 0).skip(1).map(OsStr::from_bytes);
+        let mut command = Command::new(WEFT);
+        command.args(line.filter(|word| !word.is_empty() && *word != "--exit-with-stdin"));
+        let log = File::options().append(true).open(&node.layout.log).unwrap();
+        command.arg("--replace").args(further).stderr(log);
+        Self(node.netns.run(|| command.spawn()).unwrap().unwrap())
+    }
+
+    fn fails(mut self) {
+        eventually("it ends", || self.0.try_wait().unwrap().is_some());
+        assert!(!self.0.wait().unwrap().success());
+    }
+}
+
+impl Drop for Successor {
+    fn drop(&mut self) {
+        // It may have ended.
+        let _ = self.0.kill();
+        self.0.wait().unwrap();
+    }
+}
+
+#[test]
+fn replaced_router_returns_unless_it_is_stopped() {
+    let password = Password::new(PASSWORD);
+    let mut world = supervised(2, &password.args());
+    assert_all_reach(&world);
+    let replace = |further: &[&str]| Successor::start(&world, 1, further);
+    let lost = interruption(&world, || {
+        // One fails before it takes over, and one afterwards.
+        replace(&["--mtu", "none"]).fails();
+        succeed(&world, 1, || {
+            replace(&["--metrics-address", "192.0.2.77:1"]).fails()
+        });
+    });
+    assert!(lost.is_zero(), "{lost:?}{}", world.log_tails());
+
+    let lost = interruption(&world, || {
+        let killed = succeed(&world, 1, || replace(&[]));
+        succeed(&world, 1, || drop(killed));
+    });
+    assert!(lost < CRASH, "{lost:?}{}", world.log_tails());
+
+    let beat = Beat::start(&world.pods[0], &world.pods[1]);
+    let _last = succeed(&world, 1, || replace(&[]));
+    world.end_router(1, Signal::SIGTERM).unwrap();
+    let lost = beat.end();
+    assert!(
+        lost.is_zero() && is_up(&world, 1, 0),
+        "{lost:?}{}",
+        world.log_tails()
+    );
+}
+
+#[test]
+fn replaced_router_returns_if_the_new_one_is_not_ready() {
+    let password = Password::new(PASSWORD);
+    let world = supervised(2, &password.args());
+    assert_all_reach(&world);
+    let mut ready = succeed(&world, 0, || Successor::start(&world, 0, &[]));
+    let mut unready = Successor::start(&world, 1, &["--mtu", "9000"]);
+    std::thread::sleep(Duration::from_secs(15));
+    assert!(unready.0.try_wait().unwrap().is_none());
+    succeed(&world, 1, || unready.fails());
+    assert!(log(&world, 1).contains("is not ready after 20s"));
+    assert!(ready.0.try_wait().unwrap().is_none());
+    assert_all_reach(&world);
+}
+
+#[test]
+fn reloads_in_quick_succession_are_no_crash() {
+    let password = Password::new(PASSWORD);
+    let world = supervised(2, &password.args());
+    assert_all_reach(&world);
+    succeed(&world, 0, || {
+        for pause in (0..200).step_by(10).map(Duration::from_millis) {
+            signal(world.nodes[0].router_pid(), Signal::SIGUSR2);
+            std::thread::sleep(pause);
+        }
+    });
+    let log = log(&world, 0);
+    assert!(
+        !log.contains("crashed") && !log.contains("no reload"),
+        "{log}"
+    );
+    assert_all_reach(&world);
+}
+
+#[test]
+fn reload_with_another_decisive_setting_stops_the_router_first() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let world = supervised(2, &["--config", config.path().to_str().unwrap()]);
+    assert_all_reach(&world);
+    fs::write(&config, "offloads = false").unwrap();
+    reload(&world, 0);
+    let log = log(&world, 0);
+    assert!(log.contains("stopping") && !log.contains(RESUMED), "{log}");
+    assert_all_reach(&world);
+}
+
+#[test]
+fn old_executable_returns_if_a_reload_fails() {
+    // A hard link needs the same file system.
+    let dir = tempfile::tempdir_in(Path::new(WEFT).parent().unwrap()).unwrap();
+    let (weft, config) = (dir.path().join("weft"), dir.path().join("weft.toml"));
+    fs::hard_link(WEFT, &weft).unwrap();
+    fs::write(&config, "").unwrap();
+    let password = Password::new(PASSWORD);
+    let args = [
+        &password.args()[..],
+        &["--config", config.to_str().unwrap()],
+    ]
+    .concat();
+    let mut world = supervised(2, &args);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    let args = args.into_iter().map(Into::into).collect();
+    world.start_router_as(0, &weft, args).unwrap();
+    eventually("the link is up", || {
+        is_up(&world, 0, 1) && is_up(&world, 1, 0)
+    });
+    // As a package does, the update deletes the old file.
+    fs::remove_file(&weft).unwrap();
+    symlink(WEFT, &weft).unwrap();
+    let process = Path::new("/proc").join(world.nodes[0].router_pid().unwrap().to_string());
+    let is_old = || fs::read_link(process.join("exe")).unwrap() != Path::new(WEFT);
+    let failure = || {
+        let mut conditions = status(&world, 0).conditions.into_iter();
+        conditions.find(|one| one.name == "settings_invalid")
+    };
+
+    for (key, address) in [
+        ("metrics_address", "192.0.2.77:1"),
+        ("health_address", "192.0.2.78:1"),
+    ] {
+        fs::write(&config, format!("{key} = '{address}'")).unwrap();
+        let lost = interruption(&world, || reload(&world, 0));
+        assert!(lost.is_zero() && is_old(), "{lost:?}{}", world.log_tails());
+        let message = failure().unwrap().message;
+        assert!(message.contains(address), "{message}");
+        assert_eq!(fs::read_to_string(process.join("comm")).unwrap(), "weft\n");
+    }
+
+    fs::write(&config, "").unwrap();
+    reload(&world, 0);
+    assert!(failure().is_none() && !is_old(), "{}", world.log_tails());
+
+    crash(&world, 0);
+    crash(&world, 0);
+    let message = failure().unwrap().message;
+    assert!(message.contains("SIGKILL") && is_old(), "{message}");
+    assert_all_reach(&world);
+}
+
+#[test]
+fn i4_new_password_means_a_cold_start() {
+    let mut world = supervised(2, &["--datapath", "userspace"]);
+    assert_all_reach(&world);
+    let password = Password::new(PASSWORD);
+    let _successor = Successor::start(&world, 0, &password.args());
+    eventually("it refuses the links", || {
+        log(&world, 0).contains("its password_file was different")
+    });
+    let frames = capture(&mut world, 0, |world| {
+        eventually("it has started", || {
+            send_marks(world);
+            log(world, 0).matches("router started").count() == 2
+        });
+        send_marks(world);
+    });
+    assert_eq!(holding(&frames, MARK), 0);
+    assert!(!log(&world, 0).contains(RESUMED));
+}
+
+#[test]
+fn router_goes_on_if_no_other_can_take_over() {
+    let password = Password::new(PASSWORD);
+    let world = supervised(1, &password.args());
+    let router = world.nodes[0].supervised_pid();
+    fs::remove_file(password.args()[1]).unwrap();
+    signal(world.nodes[0].router_pid(), Signal::SIGUSR2);
+    eventually("the reload is refused", || {
+        log(&world, 0).contains("no reload")
+    });
+    assert_eq!(world.nodes[0].supervised_pid(), router);
+
+    // As with a release without handover, nobody listens.
+    let world = crate::cluster::cluster(1, 1, &[]);
+    Successor::start(&world, 0, &[]).fails();
+    assert!(
+        log(&world, 0).contains("cannot hand over"),
+        "{}",
+        log(&world, 0)
+    );
+    assert!(world.nodes[0].status().is_ok());
+}
