@@ -74,7 +74,10 @@ fn broken_loopback_of_another_program_is_a_fault() {
     };
     eventually("the plugin is named", is_raised);
     let said = doctor(&place);
-    assert!(said.contains("BAD  the plugin loopback"), "{said}");
+    // The level of the first line depends on whether this machine has containerd.
+    for line in ["the plugin loopback is not", "BAD  cni_install"] {
+        assert!(said.contains(line), "{said}");
+    }
     fs::remove_file(&loopback).unwrap();
     eventually("weft's is installed", || loopback.is_file() && !is_raised());
 }
