@@ -208,16 +208,32 @@ impl Client {
         method: Method<'_>,
         target: &str,
     ) -> Result<T, ClientError> {
+        self.patiently(|| self.call_once(method, target))
+    }
+
+    /// A connection without a request.
+    pub fn connection(&self) -> Result<UnixStream, ClientError> {
+        self.patiently(|| Ok(self.connect()?.stream))
+    }
+
+    fn patiently<T>(&self, attempt: impl Fn() -> Result<T, ClientError>) -> Result<T, ClientError> {
         let end = Instant::now() + self.patience;
-        let mut answer = self.call_once(method, target);
-        let is_left = matches!(&answer, Err(ClientError::Connect { reason, .. })
-            if reason.kind() == io::ErrorKind::ConnectionRefused || is_unread(reason));
-        while is_left && matches!(answer, Err(ClientError::Connect { .. })) && Instant::now() < end
-        {
+        let mut was_missing = false;
+        loop {
+            let result = attempt();
+            let Err(ClientError::Connect { reason, .. }) = &result else {
+                return result;
+            };
+            let is_left = match reason.kind() {
+                // The next router removes the socket just before it creates its own.
+                io::ErrorKind::NotFound => !std::mem::replace(&mut was_missing, true),
+                kind => kind == io::ErrorKind::ConnectionRefused || is_unread(reason),
+            };
+            if !is_left || Instant::now() >= end {
+                return result;
+            }
             std::thread::sleep(LOOK);
-            answer = self.call_once(method, target);
         }
-        answer
     }
 
     fn call_once<T: DeserializeOwned>(

@@ -232,7 +232,10 @@ async fn serve(
         // Nobody listens on it any more.
         let _ = durable::unless_hanging(&settings.state_dir, remove);
     }
-    remove_socket(&settings.socket);
+    // A socket that is left tells commands to wait for the next router.
+    if matches!(result, Ok(()) | Err(Failure::Start(_))) {
+        remove_socket(&settings.socket);
+    }
     if let Err(error) = state.flush(state::PATIENCE).await {
         tracing::warn!(%error, "cannot write to the state directory");
     }

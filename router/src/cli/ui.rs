@@ -44,7 +44,8 @@ pub(super) fn run(args: &Args) -> ExitCode {
 fn serve(args: &Args) -> Result<(), String> {
     let client = Client::new(args.router.socket(), DEADLINE);
     // Better here than in the browser.
-    client.cluster().map_err(|error| error.to_string())?;
+    let cluster = client.clone().patient().cluster();
+    cluster.map_err(|error| error.to_string())?;
     let listener = listen(args.port)?;
     let failed = |error: io::Error| format!("cannot serve the page: {error}");
     let port = listener.local_addr().map_err(failed)?.port();

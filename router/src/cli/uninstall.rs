@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -65,11 +64,11 @@ fn uninstall(args: &Args) -> anyhow::Result<()> {
     let own = settings.network.unit();
     let unit = &format!("{own}.service");
 
-    let client = Client::new(&settings.socket, DEADLINE);
+    let client = Client::new(&settings.socket, DEADLINE).patient();
     match client.status() {
         Ok(status) => {
             check(&status, args.force)?;
-            if !is_run_by_systemd(&settings.socket, unit).context("find the router's process")? {
+            if !is_run_by_systemd(&client, unit).context("find the router's process")? {
                 let first = if status.node.left {
                     ""
                 } else {
@@ -255,9 +254,14 @@ fn disable(unit: &str) -> anyhow::Result<()> {
 }
 
 /// systemd names a service's control group after its unit.
-fn is_run_by_systemd(socket: &Path, unit: &str) -> io::Result<bool> {
-    let router = getsockopt(&UnixStream::connect(socket)?, sockopt::PeerCredentials)?;
-    let groups = fs::read_to_string(format!("/proc/{}/cgroup", router.pid()))?;
+fn is_run_by_systemd(client: &Client, unit: &str) -> anyhow::Result<bool> {
+    let groups = || {
+        let router = getsockopt(&client.connection()?, sockopt::PeerCredentials)?;
+        let path = format!("/proc/{}/cgroup", router.pid());
+        anyhow::Ok(fs::read_to_string(path)?)
+    };
+    // The router may just have handed over to the next one.
+    let groups = groups().or_else(|_| groups())?;
     let unit = format!("/{unit}");
     Ok(groups.lines().any(|group| group.ends_with(&unit)))
 }

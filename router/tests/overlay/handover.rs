@@ -19,6 +19,7 @@ use crate::beat::Beat;
 use crate::cluster::{Stranger, WEFT, assert_all_reach, counter, eventually, supervised};
 use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
 use crate::relay::{move_behind_nat, part, relayed_by, way};
+use crate::verbs::try_weft;
 
 /// The most that a crash may cost.
 const CRASH: Duration = Duration::from_millis(100);
@@ -241,6 +242,26 @@ fn replaced_router_returns_if_the_new_one_is_not_ready() {
     assert!(log(&world, 1).contains("is not ready after 20s"));
     assert!(ready.0.try_wait().unwrap().is_none());
     assert_all_reach(&world);
+}
+
+#[test]
+fn commands_wait_for_the_next_router() {
+    let world = supervised(2, &[]);
+    assert_all_reach(&world);
+    let node = &world.nodes[0];
+    let starts = || log(&world, 0).matches("router started").count();
+    let commands: [&[&str]; 3] = [&["status"], &["ps"], &["status", "ipam"]];
+    for round in 0..6 {
+        let before = starts();
+        match round % 3 {
+            0 | 1 => signal(node.router_pid(), Signal::SIGUSR2),
+            _ => signal(node.supervised_pid(), Signal::SIGKILL),
+        }
+        for command in commands.iter().cycle().take_while(|_| starts() == before) {
+            let errors = String::from_utf8(try_weft(node, command).stderr).unwrap();
+            assert!(!errors.contains("cannot reach"), "{command:?}: {errors}");
+        }
+    }
 }
 
 #[test]
