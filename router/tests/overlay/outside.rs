@@ -23,7 +23,7 @@ use wire::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 use crate::cluster::{
     Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, receive, udp, v4,
 };
-use crate::encrypted::{Password, capture, holding};
+use crate::encrypted::{Password, capture, holding, is_up};
 use crate::runtime::{Call, PodNs};
 use crate::verbs::weft;
 
@@ -362,7 +362,11 @@ fn i4_nothing_is_sent_in_the_clear_without_a_router() {
         // It is adopted, and goes with the node.
         world.start_router_again(0, &[]).unwrap();
         eventually("the router is back", || {
-            pings(&world.nodes[0].netns, v4(&world.pods[1]), 56)
+            let node = &world.nodes[0];
+            // The kernel path answers without a router.
+            node.status().is_ok_and(|status| status.ipam.ready)
+                && is_up(&world, 0, 1)
+                && pings(&node.netns, v4(&world.pods[1]), 56)
         });
         weft(&world.nodes[0], &["leave"]);
         world.end_router(0, Signal::SIGTERM).unwrap();
