@@ -11,7 +11,9 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use control::{AttachmentRef, Client, Network, PodRef, PublishedPorts};
+use control::{
+    AttachmentRef, COMPOSE_PROJECT, COMPOSE_SERVICE, Client, Network, PodRef, PublishedPorts,
+};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -197,12 +199,35 @@ impl Container {
         })
     }
 
+    /// The project and the service. Compose calls a container `PROJECT-SERVICE-1`, or the same with
+    /// underscores, and makes the service an alias.
+    fn compose(&self) -> Option<(&str, &str)> {
+        let separators = ['-', '_'];
+        let (stem, number) = self.container_name.rsplit_once(separators)?;
+        number.parse::<u32>().ok()?;
+        let aliases = self.network_options.aliases.iter().flatten();
+        let found = aliases.filter_map(|service| {
+            let project = stem.strip_suffix(service)?.strip_suffix(separators)?;
+            let project = project.trim_end_matches(separators);
+            let is_label = |text: &str| text.len() <= 63 && !text.ends_with(['-', '_', '.']);
+            (is_label(project) && is_label(service)).then_some((project, &**service))
+        });
+        found.max_by_key(|(_, service)| service.len())
+    }
+
     /// Podman does not pass a container's labels, so options of its network stand for them.
     fn config(&self) -> Result<Config, String> {
         let text = json!({ "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni" }).to_string();
         let config = Document::parse(text.as_bytes()).and_then(Config::read);
         let mut labels = self.network_options.options.clone().unwrap_or_default();
         labels.remove(NAMESPACE);
+        if let Some((project, service)) = self.compose() {
+            for (key, value) in [(COMPOSE_PROJECT, project), (COMPOSE_SERVICE, service)] {
+                labels
+                    .entry(key.to_owned())
+                    .or_insert_with(|| value.to_owned());
+            }
+        }
         Ok(Config {
             name: CNI_NETWORK.to_owned(),
             labels,
@@ -269,6 +294,28 @@ mod tests {
         assert_eq!(ports.collect::<Vec<_>>(), [(6, 5353, 2), (17, 5353, 2)]);
         let labels = container.config().unwrap().labels;
         assert_eq!(labels, [("app".to_owned(), "db".to_owned())].into());
+    }
+
+    #[test]
+    fn compose_containers_are_known_by_their_names() {
+        for (name, aliases, found) in [
+            ("shop-db-1", ["db", "4aed"], Some(("shop", "db"))),
+            (
+                "my_shop_old_db_12",
+                ["db", "old_db"],
+                Some(("my_shop", "old_db")),
+            ),
+            ("production-redis-1", ["cache", "4aed"], None),
+            ("shop-db", ["db", "shop"], None),
+            ("db-1", ["db", "4aed"], None),
+        ] {
+            let input = json!({
+                "container_id": "4aed", "container_name": name, "network": { "name": "weft" },
+                "network_options": { "aliases": aliases, "interface_name": "eth0" },
+            });
+            let container: Container = serde_json::from_value(input).unwrap();
+            assert_eq!(container.compose(), found, "{name}");
+        }
     }
 
     #[test]

@@ -198,6 +198,11 @@ impl Client {
         self.call(Method::Get, path::NAMES)
     }
 
+    /// Asks what a DNS name means to a client.
+    pub fn look_up(&self, request: &crate::LookupRequest) -> Result<crate::Lookup, ClientError> {
+        self.call(Method::Post(&self.encode(request)?), path::LOOKUP)
+    }
+
     /// Tests the network between nodes.
     pub fn test(&self, request: &TestRequest) -> Result<TestReport, ClientError> {
         self.call(Method::Post(&self.encode(request)?), path::TEST)

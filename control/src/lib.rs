@@ -22,6 +22,7 @@
 //! | `GET /v1/cluster` | | [`ClusterView`] |
 //! | `GET /v1/pods?name=..` | | [`Named`] |
 //! | `GET /v1/names` | | a list of [`NameStatus`] |
+//! | `POST /v1/lookup` | [`LookupRequest`] | [`Lookup`] |
 //! | `POST /v1/test` | [`TestRequest`] | [`TestReport`]; `conflict` while another test runs |
 //!
 //! An error is an [`ApiError`] in the body, with the HTTP status of its code. Both sides ignore
@@ -35,6 +36,7 @@ mod failures;
 mod health;
 mod http;
 mod legacy;
+mod lookup;
 mod network;
 pub mod pending;
 mod policy;
@@ -56,6 +58,7 @@ pub use error::{ApiError, ErrorCode};
 pub use failures::{FailedEnd, FailedFlow, Failure, Span, share_fairly};
 pub use health::{Fault, Health};
 pub use http::percent_encoded;
+pub use lookup::{Asker, COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, LookupRequest};
 pub use network::{Network, ParseNetworkError};
 pub use policy::{
     AllowingRule, DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL,
@@ -124,6 +127,8 @@ pub mod path {
     pub const PODS: &str = "/v1/pods";
     /// `GET`, a list of [`NameStatus`](crate::NameStatus).
     pub const NAMES: &str = "/v1/names";
+    /// `POST`, [`LookupRequest`](crate::LookupRequest).
+    pub const LOOKUP: &str = "/v1/lookup";
     /// `POST`, [`TestRequest`](crate::TestRequest).
     pub const TEST: &str = "/v1/test";
 }

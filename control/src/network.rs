@@ -81,6 +81,18 @@ impl fmt::Display for Network {
 }
 
 impl Network {
+    /// The networks whose routers have run on this host since its boot, by name.
+    pub fn on_this_host() -> impl Iterator<Item = Self> {
+        let entries = std::fs::read_dir("/run").into_iter().flatten().flatten();
+        let networks = entries.filter_map(|entry| match entry.file_name().to_str()? {
+            DEFAULT => Some(Self::default()),
+            unit => unit.strip_prefix("weft@")?.parse().ok(),
+        });
+        let mut networks: Vec<Self> = networks.collect();
+        networks.sort_by(|a, b| a.0.cmp(&b.0));
+        networks.into_iter()
+    }
+
     /// The name.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -27,6 +27,9 @@ fn main() {
         fs::create_dir_all(&dir).expect("the directory can be made");
         fs::write(dir.join(name), bytes).expect("the file can be written");
     };
+    let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\x01\x02db\x04weft\x08internal\0\0\x01\0\x01";
+    let edns = b"\0\0\x29\x04\xd0\0\0\x80\0\0\x14\0\x0a\0\x10clientidserverid";
+    write("dns", "cookie", &[&query[..], edns].concat());
     for (name, frame) in frames() {
         write("wire", name, &frame);
         let read = [&[0; 10][..], &frame].concat();

@@ -52,6 +52,28 @@ impl Netlink {
         }
     }
 
+    /// The global addresses of all interfaces in the namespace of a veth's peer, without entering
+    /// it. Returns an empty list if the peer is in this namespace, or gone.
+    pub fn namespace_addresses(&mut self, link: &Link) -> Result<Vec<IpNet>, NetlinkError> {
+        let Some(netns) = link.peer_netns else {
+            return Ok(Vec::new());
+        };
+        let mut message = AddressMessage::default();
+        let target = AddressAttribute::TargetNetNsId(netns);
+        message.attributes.push(target);
+        let message = RouteNetlinkMessage::GetAddress(message);
+        let operation = format_args!("list the addresses behind interface {}", link.name);
+        let global = |answer: &Answer<'_>| {
+            let index = field(answer.payload, 4).map_or(0, u32::from_ne_bytes);
+            let is_global = answer.payload.get(3) == Some(&libc::RT_SCOPE_UNIVERSE);
+            Ok(read(answer, index)?.filter(|_| is_global))
+        };
+        match self.dump(operation, &message, global) {
+            Err(e) if e.is_missing() || e.errno() == Some(Errno::EINVAL) => Ok(Vec::new()),
+            result => result,
+        }
+    }
+
     /// Adds an address to an interface. IPv4 addresses get the network's broadcast address. IPv6
     /// addresses can be used at once, without duplicate address detection. Succeeds if the address
     /// exists.

@@ -6,7 +6,7 @@ pub mod routes;
 use std::sync::Arc;
 
 use crate::conditions::Conditions;
-use crate::dns::server::Names;
+use crate::dns::resolver::Names;
 use crate::driver::NodeHandle;
 use crate::driver::questions::{SurveyQueue, TestQueue};
 use crate::driver::targets::Targets;

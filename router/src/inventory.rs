@@ -221,6 +221,12 @@ impl Snapshot {
         self.pods.values().map(|pod| &pod.interface)
     }
 
+    /// The interfaces of those that have names.
+    pub fn named_interfaces(&self) -> impl Iterator<Item = &PodInterface> {
+        let named = self.pods.values().filter(|pod| !pod.names.is_empty());
+        named.map(|pod| &pod.interface)
+    }
+
     /// All pods and nodes, without policies. This node's pods come first.
     pub fn cluster(&self) -> Cluster {
         let own = self.pods.values().map(|pod| Arc::new(self.pod(pod)));

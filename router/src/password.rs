@@ -8,6 +8,7 @@
 //! The keys are stored in the state directory, so that a restarted router has them at once.
 
 pub(crate) mod follow;
+pub(crate) mod host;
 pub(crate) mod secret;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;
@@ -100,7 +101,9 @@ pub fn store_text(state: &StateDir, passwords: Option<&Passwords>) {
 /// # Errors
 /// A file cannot be removed.
 pub fn forget(state_dir: &Path) -> Result<(), PasswordError> {
-    for path in [StateFile::Keys, StateFile::Secret].map(|file| file.path(state_dir)) {
+    for path in
+        [StateFile::Keys, StateFile::Secret, StateFile::Inherited].map(|file| file.path(state_dir))
+    {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(PasswordError::Forget { path, error });

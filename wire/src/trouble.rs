@@ -52,7 +52,7 @@ troubles! {
     ForwardingBlocked, "forwarding_blocked", "the host's firewall blocks pods",
         "a firewall of the host drops what pods send: run the command in the text";
     InputBlocked, "input_blocked", "",
-        "a firewall of the host drops what pods send to their own node. If they need its services, run the command in the text";
+        "a firewall of the host drops what pods send to their own node, such as DNS queries for containers. If they need its services, run the command in the text";
     ForwardingOff, "forwarding_off", "this machine does not forward packets of pods",
         "the machine, or one of its interfaces, does not forward packets: pods reach each other, and nothing outside. Run the command in the text";
     BridgeLost, "bridge_lost", "pods are cut off from the bridge",
@@ -123,6 +123,10 @@ troubles! {
         "a container of Docker has lost its interface, or has an address from `--ip` that other hosts may use. The text has the remedy";
     Names, "names", "containers do not find each other by name",
         "the router cannot answer DNS queries: its port is taken, or the kernel refuses the rules. The text says which";
+    NameAmbiguous, "name_ambiguous", "",
+        "a DNS name stands for containers of two Compose projects. A lookup has failed in the last two minutes, or Docker itself gives the other project's container. The text has both, and the remedy ([docker.md](docker.md#several-projects))";
+    ContainerTwice, "container_twice", "",
+        "a Compose container runs on two hosts, often because of `depends_on`. Each host uses its own ([docker.md](docker.md#compose))";
     MtuTooLarge, "mtu_too_large", "",
         "the pods' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface's MTU fell while the router ran. Pods are told by ICMP or their packets fragmented. With `WEFT_MTU` set, the node is not ready";
     SettingsInvalid, "settings_invalid", "",
@@ -169,6 +173,8 @@ troubles! {
         "new nodes cannot read the password: the Secret `weft-password` is gone or damaged, or RBAC is that of an older manifest. Apply `deploy/weft.yaml` again";
     PasswordRefused, "password_refused", "other nodes refuse this node's password",
         "a node refuses this one for its password, and no node accepts it: give it the one that the others have, and restart it. Its addresses need no help, so leave `weft rmpeer` alone";
+    NetworkOpen, "network_open", "",
+        "this additional network has no password, although the host has one. Anyone who reaches the host can join it ([docker.md](docker.md#several-networks))";
     PasswordTransition, "password_transition", "",
         "`--password-transition` is on: frames are not encrypted, and nodes without the password are accepted. Switch it off once all have it";
     NameInUse, "name_in_use", "another node has this node's name",

@@ -1,7 +1,7 @@
 //! Lists, changes and forgets the connections that the kernel tracks
 //! (linux/netfilter/nfnetlink_conntrack.h).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::NLM_F_ACK;
 use nix::errno::Errno;
@@ -120,6 +120,44 @@ impl Nft {
             }
         })?;
         Ok(found)
+    }
+
+    /// The address to which a client has sent, before its connection was translated to `server`.
+    /// `None` if the kernel tracks no such connection.
+    ///
+    /// # Errors
+    /// As [`Nft::connections`].
+    pub fn asked(
+        &mut self,
+        protocol: u8,
+        client: SocketAddr,
+        server: SocketAddr,
+    ) -> Result<Option<IpAddr>, NftError> {
+        let get = |messages: &mut Messages| {
+            let family = family_of(client.ip());
+            messages.add(Kind::GetConnection, NLM_F_ACK, family, |a| {
+                // See `Tuple::read` for the numbers.
+                a.nest(REPLY, |tuple| {
+                    tuple.nest(1, |addresses| {
+                        for (kind, end) in [(1, server), (2, client)] {
+                            match end.ip() {
+                                IpAddr::V4(v4) => addresses.bytes(kind, &v4.octets()),
+                                IpAddr::V6(v6) => addresses.bytes(kind + 2, &v6.octets()),
+                            }
+                        }
+                    });
+                    tuple.nest(2, |ports| {
+                        ports.bytes(1, &[protocol]);
+                        ports.bytes(2, &server.port().to_be_bytes());
+                        ports.bytes(3, &client.port().to_be_bytes());
+                    });
+                });
+            });
+        };
+        let mut original = None;
+        let each = |answer: &Answer<'_>| original = Tuple::read(Entry::read(answer).original);
+        self.request("find a connection", get, each)?;
+        Ok(original.map(|original| original.destination))
     }
 
     /// Calls `each` for the entries of both families.

@@ -9,9 +9,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, ClusterView, Collected, ConnectRequest,
-    DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, NameStatus, Named,
-    PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult, RemoveRequest, Removed, Status,
-    Survey, SurveyRequest, Targets, TestReport, TestRequest, path,
+    DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, Lookup,
+    LookupRequest, NameStatus, Named, PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult,
+    RemoveRequest, Removed, Status, Survey, SurveyRequest, Targets, TestReport, TestRequest, path,
 };
 
 use super::Api;
@@ -43,6 +43,7 @@ pub fn router(api: Arc<Api>, own_uid: u32, limit: Duration) -> Router {
         .route(path::CLUSTER, get(cluster))
         .route(path::PODS, get(pods))
         .route(path::NAMES, get(names))
+        .route(path::LOOKUP, post(look_up))
         .route(path::TEST, post(test));
     json::guard(routes, own_uid, limit).with_state(api)
 }
@@ -153,6 +154,13 @@ async fn pods(
         |error: QueryRejection| ApiError::bad_request(error.body_text(), "pass name in the query");
     let Query(Name { name }) = query.map_err(invalid)?;
     Ok(Json(api.enforcement.named(&name, &api.services).await))
+}
+
+async fn look_up(State(api): State<Arc<Api>>, Body(request): Body<LookupRequest>) -> Json<Lookup> {
+    let name = request.name.trim_end_matches('.').to_ascii_lowercase();
+    let look_up = move || api.names.look_up(&name, request.asker);
+    let lookup = tokio::task::spawn_blocking(look_up).await;
+    Json(lookup.unwrap_or(Lookup::Unknown))
 }
 
 async fn names(State(api): State<Arc<Api>>) -> Json<Vec<NameStatus>> {

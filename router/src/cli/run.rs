@@ -9,6 +9,7 @@ use zeroize::Zeroizing;
 
 use super::{EXIT_USAGE, print_error};
 use crate::daemon::{self, CRASHED, Failure, LastError, Origin, RESTARTS, Role, Stop};
+use crate::password::host::{self, HostPassword};
 use crate::password::{self, PasswordError, Passwords};
 use crate::settings::{self, Options, Settings};
 
@@ -80,6 +81,13 @@ pub(super) fn run(args: Args) -> ExitCode {
     let password = password.map(|text| Zeroizing::new(text.to_string_lossy().into_owned()));
     if password.is_some() && settings.password_file.is_some() {
         print_error(PasswordError::Twice);
+        return ExitCode::from(EXIT_USAGE);
+    }
+    if password.is_none()
+        && host::is_undecided(&settings)
+        && let Err(error) = host::inherit(&mut settings, HostPassword::read())
+    {
+        print_error(error);
         return ExitCode::from(EXIT_USAGE);
     }
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());

@@ -58,6 +58,8 @@ impl Resources {
                 settings.state_dir.display()
             )
         })?;
+        // Before the identity, with which the network is not new any more.
+        crate::password::host::record(settings, state);
         let identity = Identity::load_or_create(state)?;
         let listeners = Listeners {
             metrics: listen(metrics_address(settings), "--metrics-address")?,

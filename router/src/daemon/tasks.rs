@@ -200,7 +200,7 @@ fn reporter(
         kernel_paths,
         rules: router.rules.clone(),
         enforcement: router.enforcement.clone(),
-        names: dns::server::Names::default(),
+        names: dns::resolver::Names::default(),
         endpoints: Arc::clone(&router.endpoints),
         awaits_docker: Arc::default(),
         http_dropped: Arc::default(),
@@ -370,18 +370,19 @@ fn keep_containers(
         endpoints: Arc::clone(&router.endpoints),
         loops: router.loops.clone(),
         awaits_docker: Arc::clone(&reporter.awaits_docker),
+        askers: reporter.names.docker.clone(),
         mtu: router.facts.mtu,
         is_new,
     };
-    let (askers, follower) = docker::follow::follow(handles, state);
-    tasks.spawn(follower);
+    tasks.spawn(docker::follow::follow(handles, state));
     tasks.keep(NameService::new(dns::follow::Handles {
         settings: Arc::clone(settings),
         inventory: router.inventory.clone(),
         names: reporter.names.clone(),
         rules: router.rules.clone(),
         gateways: router.endpoints.follow_gateways(),
-        askers,
+        host: router.host.clone(),
+        enforcement: router.enforcement.clone(),
         lost_tables,
     }));
     // The plugin finds the router by the network's name, so it serves no router with another

@@ -1,25 +1,41 @@
-//! Keeps the names of containers up to date: in the router's answers, and in the packet rules that
-//! send it the questions.
+//! Keeps the names of containers up to date: in the router's answers, and in the nftables rules that
+//! send it the queries.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use hostnet::nft::Nft;
 use ipnet::IpNet;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use wire::Trouble;
 
 use super::Directory;
+use super::askers::DockerAskers;
+use super::conflicts::Conflicts;
+use super::firewall::Losses;
 use super::keeper::NamesKeeper;
-use super::rules::{HostAskers, NameRules};
-use super::server::{Names, Server};
+use super::resolver::{Names, OtherAddresses};
+use super::rules::{HOST_TCP, HostAskers, NameRules};
+use super::server::{Server, Service};
+use crate::host::Host;
 use crate::inventory::Inventory;
-use crate::reconcile::{Findings, Reconciler, changed, found};
+use crate::policies::enforcement::Enforcement;
+use crate::reconcile::{Finding, Findings, Reconciler, changed, found};
+use crate::rules::firewall::Effect;
+use crate::rules::keeper::firewalls;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::Shared;
+
+/// A new container may get further networks during this time.
+const STARTING: Duration = Duration::from_secs(2);
 
 /// What the service needs.
 #[derive(Debug)]
@@ -28,8 +44,9 @@ pub(crate) struct Handles {
     pub(crate) inventory: Inventory,
     pub(crate) names: Names,
     pub(crate) rules: PacketRules,
+    pub(crate) host: Shared<Host>,
+    pub(crate) enforcement: Enforcement,
     pub(crate) gateways: watch::Receiver<Vec<IpNet>>,
-    pub(crate) askers: watch::Receiver<HostAskers>,
     pub(crate) lost_tables: watch::Receiver<()>,
 }
 
@@ -38,10 +55,19 @@ pub(crate) struct Handles {
 pub(crate) struct NameService {
     handles: Handles,
     changes: watch::Receiver<u64>,
+    docker: watch::Receiver<Arc<DockerAskers>>,
     /// The change of the inventory that the names are from.
     change: Option<u64>,
+    /// The host's end of each named container's interface, with the container's addresses.
+    ports: BTreeMap<String, Vec<IpAddr>>,
+    /// Until when one of them is new.
+    settled: Instant,
     keeper: Shared<NamesKeeper>,
-    servers: BTreeMap<IpAddr, Server>,
+    service: Arc<Service>,
+    /// By address, and whether they are for TCP.
+    servers: BTreeMap<(IpAddr, bool), Server>,
+    conflicts: Conflicts,
+    losses: Losses,
     /// Whether a server or the rules are missing.
     is_incomplete: bool,
 }
@@ -52,99 +78,190 @@ impl Reconciler for NameService {
     const WAITS: Duration = SLOW_COMMIT;
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(if self.is_incomplete { 500 } else { 5000 })
+        match Instant::now() < self.settled {
+            true => Self::PAUSE,
+            false => Duration::from_millis(if self.is_incomplete { 500 } else { 5000 }),
+        }
     }
 
     async fn woken(&mut self) {
         tokio::select! {
             () = changed(&mut self.changes) => {}
+            () = changed(&mut self.docker) => {}
             () = changed(&mut self.handles.gateways) => {}
-            () = changed(&mut self.handles.askers) => {}
             () = changed(&mut self.handles.lost_tables) => {}
         }
     }
 
     async fn run(&mut self) -> Findings {
-        let handles = &mut self.handles;
-        let change = Some(*self.changes.borrow_and_update());
-        let has_changed = std::mem::replace(&mut self.change, change) != change;
-        if has_changed {
-            let domain = handles.settings.network.domain();
-            handles
-                .names
-                .set(Directory::new(domain, &handles.inventory.snapshot()));
-        }
-        let directory = handles.names.directory();
-        let is_used = directory.names().next().is_some();
-        handles.rules.set_containers_used(is_used).await;
-        let askers = *handles.askers.borrow_and_update();
-        let is_served = is_used || askers != HostAskers::Nobody;
-        let listening = listen(handles, &mut self.servers, is_served);
-        let rules = (is_served && listening.is_ok()).then(|| rules(&handles.settings, askers));
-        let keep = move |keeper: &mut NamesKeeper| keeper.keep(rules, &directory, has_changed);
-        let kept = self.keeper.blocking(keep).await?;
+        let has_changed = self.read_inventory();
+        let directory = self.handles.names.directory();
+        let is_used = !directory.is_empty();
+        self.handles.rules.set_containers_used(is_used).await;
+        let docker = Arc::clone(&self.docker.borrow_and_update());
+        let is_served = is_used || docker.host != HostAskers::Nobody;
+        let members = self.read_members().await?;
+        let listening = self.listen(is_served);
+        let rules = (is_served && listening.is_ok()).then(|| self.rules(docker.host, members));
+        let names = Arc::clone(&directory);
+        let keep = move |keeper: &mut NamesKeeper| {
+            (keeper.keep(rules, &names, has_changed), keeper.queries())
+        };
+        let (kept, queries) = self.keeper.blocking(keep).await?;
         let kept = kept.context("the kernel refuses the nftables rules for DNS");
         let served = listening.and_then(|has_all| kept.map(|()| has_all));
         self.is_incomplete = is_served && !matches!(served, Ok(true));
         let error = served.err().filter(|_| is_served);
-        Ok(found([(
-            Trouble::Names,
-            error.map(|error| format!("{error:#}")),
-        )]))
+        let mut findings = found([(Trouble::Names, error.map(|error| format!("{error:#}")))]);
+
+        let now = Instant::now().into_std();
+        let is_blocked = queries.is_some_and(|queries| self.losses.record(queries, now));
+        let wants_tcp = !is_blocked && !self.ports.is_empty();
+        self.service.wants_tcp.store(wants_tcp, Relaxed);
+        if is_blocked {
+            let settings = Arc::clone(&self.handles.settings);
+            findings.push(spawn_blocking(move || blocked(&settings)).await?);
+        }
+        let clients = docker.containers.iter().flatten();
+        let of_docker = clients.filter_map(|one| Some(one.member.as_ref()?.0));
+        findings.extend(self.conflicts.find(&directory, &of_docker.collect()));
+        findings.extend(self.handles.names.failures());
+        Ok(findings)
     }
 }
 
 impl NameService {
     pub(crate) fn new(handles: Handles) -> Self {
+        let settings = &handles.settings;
+        let service = Service {
+            names: handles.names.clone(),
+            enforcement: handles.enforcement.clone(),
+            port: settings.names_port(),
+            has_siblings: settings.socket == settings.network.socket(),
+            wants_tcp: false.into(),
+        };
         Self {
             changes: handles.inventory.changes(),
+            docker: handles.names.docker.subscribe(),
             change: None,
-            keeper: Shared::new(NamesKeeper::new(&handles.settings.bridge)),
+            ports: BTreeMap::new(),
+            settled: Instant::now(),
+            keeper: Shared::new(NamesKeeper::new(&settings.bridge)),
+            service: Arc::new(service),
             servers: BTreeMap::new(),
+            conflicts: Conflicts::default(),
+            losses: Losses::default(),
             is_incomplete: false,
             handles,
         }
     }
-}
 
-fn rules(settings: &Settings, askers: HostAskers) -> NameRules {
-    NameRules {
-        bridge: settings.bridge.clone(),
-        ranges: settings.ranges,
-        domain: settings.network.domain(),
-        port: settings.names_port(),
-        askers,
+    /// Returns whether the names may have changed.
+    fn read_inventory(&mut self) -> bool {
+        let change = Some(*self.changes.borrow_and_update());
+        if std::mem::replace(&mut self.change, change) == change {
+            return false;
+        }
+        let (handles, inventory) = (&self.handles, self.handles.inventory.snapshot());
+        let network = handles.settings.network.clone();
+        handles.names.set(Directory::new(network, &inventory));
+        let ports = inventory.named_interfaces();
+        let ports = ports.map(|port| (port.veth.clone(), port.addresses.clone()));
+        let before = std::mem::replace(&mut self.ports, ports.collect());
+        if self.ports.keys().any(|port| !before.contains_key(port)) {
+            self.settled = Instant::now() + STARTING;
+        }
+        true
+    }
+
+    /// All addresses of this host's containers. Their queries leave by the default route, which
+    /// another network may have.
+    async fn read_members(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
+        let mut others = OtherAddresses::new();
+        if !self.ports.is_empty() {
+            let ports = self.ports.keys().cloned().collect();
+            let read = move |host: &mut Host| host.addresses_behind(&ports);
+            for (port, subnet) in self.handles.host.blocking(read).await?? {
+                let own = self.ports.get(&port).and_then(|own| own.first());
+                if !self.handles.settings.ranges.contains(subnet.addr()) {
+                    others.extend(own.map(|own| (subnet.addr(), (subnet, *own))));
+                }
+            }
+        }
+        let members = self.ports.values().flatten().chain(others.keys());
+        let members = members.copied().collect();
+        *self.handles.names.others.lock() = others;
+        Ok(members)
+    }
+
+    fn rules(&self, askers: HostAskers, members: BTreeSet<IpAddr>) -> NameRules {
+        let settings = &self.handles.settings;
+        let served = self.servers.keys().filter(|(_, is_tcp)| !is_tcp);
+        let gateways = served.map(|(address, _)| *address);
+        NameRules {
+            bridge: settings.bridge.clone(),
+            ranges: settings.ranges,
+            domain: settings.network.domain(),
+            port: settings.names_port(),
+            askers,
+            gateways: gateways.filter(|one| !one.is_loopback()).collect(),
+            members,
+        }
+    }
+
+    /// Listens where the rules send queries: on the bridge, and on loopback. Returns whether all
+    /// these addresses exist.
+    fn listen(&mut self, is_served: bool) -> anyhow::Result<bool> {
+        let gateways = self.handles.gateways.borrow().clone();
+        let gateways = gateways.iter().map(IpNet::addr);
+        let loopback = [
+            (Ipv4Addr::LOCALHOST.into(), false),
+            (Ipv6Addr::LOCALHOST.into(), false),
+            (HOST_TCP.into(), true),
+        ];
+        let wanted = gateways.flat_map(|one| [(one, false), (one, true)]);
+        let wanted: Vec<_> = wanted.chain(loopback).filter(|_| is_served).collect();
+        let servers = &mut self.servers;
+        servers.retain(|place, server| wanted.contains(place) && !server.has_ended());
+        for &(address, is_tcp) in &wanted {
+            if servers.contains_key(&(address, is_tcp)) {
+                continue;
+            }
+            match Server::start(&self.service, address, is_tcp) {
+                Ok(server) => drop(servers.insert((address, is_tcp), server)),
+                Err(error) if error.kind() == ErrorKind::AddrInUse && !is_tcp => anyhow::bail!(
+                    "UDP port {} of {address}, that of the DNS server, is in use: stop the program \
+                    that has it (`ss -lunp`)",
+                    self.service.port
+                ),
+                // Without the address, no query comes there. Nor does TCP without its server.
+                Err(_) => {}
+            }
+        }
+        Ok(servers.len() == wanted.len())
     }
 }
 
-/// Listens where the rules send questions: on the bridge, and on loopback. Returns whether all these
-/// addresses exist.
-fn listen(
-    handles: &Handles,
-    servers: &mut BTreeMap<IpAddr, Server>,
-    is_served: bool,
-) -> anyhow::Result<bool> {
-    let gateways = handles.gateways.borrow().clone();
-    let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-    let wanted = gateways.iter().map(IpNet::addr).chain(loopback);
-    let wanted: Vec<_> = wanted.filter(|_| is_served).collect();
-    servers.retain(|address, server| wanted.contains(address) && !server.has_ended());
-    for &address in &wanted {
-        if servers.contains_key(&address) {
-            continue;
-        }
-        let port = SocketAddr::new(address, handles.settings.names_port());
-        match handles.names.serve(port) {
-            Ok(server) => drop(servers.insert(address, server)),
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => anyhow::bail!(
-                "UDP {port}, the port of the DNS server, is in use: stop the program that has it \
-                (`ss -lunp`)"
-            ),
-            // Without the address, no question comes there.
-            Err(_) => {}
-        }
+/// Names the firewall that drops queries, if its rules can be read.
+fn blocked(settings: &Settings) -> Finding {
+    let (bridge, ranges) = (&settings.bridge, settings.ranges.networks());
+    let found = Nft::open().and_then(|mut nft| firewalls(&mut nft, bridge, &settings.tap, ranges));
+    let mut found = found.into_iter().flat_map(|(_, blocked)| blocked);
+    let remedy = match found.find(|one| one.effect == Effect::DropsToMachine) {
+        Some(found) => format!("run: {}", found.command),
+        None => format!(
+            "let all of their bridges reach UDP and TCP port {} of this host",
+            settings.names_port()
+        ),
+    };
+    Finding {
+        kind: Trouble::InputBlocked,
+        subject: "DNS".to_owned(),
+        message: format!(
+            "a firewall of this machine drops DNS queries of containers, so they do not find each \
+            other by name, {remedy}"
+        ),
     }
-    Ok(servers.len() == wanted.len())
 }
 
 #[cfg(test)]
@@ -157,14 +274,22 @@ mod tests {
     fn names_are_served_while_somebody_asks_and_the_port_is_free() {
         on_machine("names", &[], async |mut machine| {
             let settings = machine.settings;
-            let askers = watch::Sender::new(HostAskers::Nobody);
+            let names = Names::default();
+            let ask = |host| {
+                let containers = None;
+                names
+                    .docker
+                    .send_replace(Arc::new(DockerAskers { host, containers }));
+            };
+            let inventory = Inventory::new(&settings, std::iter::empty());
             machine.bench.tasks.keep(NameService::new(Handles {
-                inventory: Inventory::new(&settings, std::iter::empty()),
+                enforcement: Enforcement::new(&settings, inventory.clone(), <_>::default()),
+                inventory,
+                host: machine.host,
                 settings: Arc::clone(&settings),
-                names: Names::default(),
+                names: names.clone(),
                 rules: machine.rules,
                 gateways: watch::channel(Vec::new()).1,
-                askers: askers.subscribe(),
                 lost_tables: machine.lost_tables,
             }));
             let after = async |milliseconds| {
@@ -174,13 +299,13 @@ mod tests {
             };
             let other = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, settings.names_port()));
             assert_eq!(after(50).await, (false, vec![]));
-            askers.send_replace(HostAskers::All);
+            ask(HostAskers::All);
             assert_eq!(after(50).await, (false, vec![Trouble::Names]));
             drop(other.unwrap());
             assert_eq!(after(800).await, (true, vec![]));
             shell("nft flush ruleset");
             assert_eq!(after(300).await, (true, vec![]));
-            askers.send_replace(HostAskers::Nobody);
+            ask(HostAskers::Nobody);
             assert_eq!(after(50).await, (false, vec![]));
         });
     }

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use hostnet::nft::{Elements, Family, Nft, NftError, Step, plan};
 
+use super::Directory;
+use super::firewall::Queries;
 use super::rules::{HostAskers, NameRules, name_hashes};
-use crate::dns::Directory;
-use crate::rules::names_table_of;
+use crate::rules::{QUERIES, names_table_of};
 
 /// A change also fails if another program deletes the table at that moment.
 const ATTEMPTS: u32 = 3;
@@ -71,10 +72,22 @@ impl NamesKeeper {
         self.install(rules, names, has_changed)?;
         if !std::mem::replace(&mut self.lacks_groups, true) {
             tracing::warn!(
-                "the kernel cannot tell Docker's DNS queries from others: this host resolves the short names of containers, too"
+                "the kernel cannot tell Docker's DNS queries from others: the host's lookups of containers' short names are delayed"
             );
         }
         Ok(())
+    }
+
+    /// Reads the counters; `None` without the table.
+    pub(super) fn queries(&mut self) -> Option<Queries> {
+        self.installed.as_ref()?.rules.as_ref()?;
+        let counters = self
+            .nft
+            .as_mut()?
+            .counters(Family::Inet, &self.table)
+            .ok()?;
+        let [arrived, admitted] = QUERIES.map(|name| counters.get(name));
+        Some([arrived?.packets, admitted?.packets])
     }
 
     fn install(
@@ -94,7 +107,8 @@ impl NamesKeeper {
             self.installed = last;
             return Ok(());
         }
-        let hashes: BTreeSet<_> = names.names().flat_map(name_hashes).collect();
+        let hashes = names.spellings().flat_map(|name| name_hashes(&name));
+        let hashes: BTreeSet<_> = hashes.collect();
         let steps = match (&rules, last) {
             (None, Some(_)) => Vec::new(),
             (None, None) => {

@@ -1,32 +1,51 @@
-//! The table that sends questions for containers' names to the router (`dns`), whichever resolver
-//! they are for.
+//! The table that sends queries for containers' names to the router, whichever resolver they are
+//! for.
 //!
-//! A set has hashes of each name. So the router gets only the questions that it has an answer for,
-//! and those for its domain. All others go on, even if the router is stopped or hangs.
+//! A set has hashes of each name. So the router gets only datagrams for these names and for its
+//! domain. All others go on, even if the router is stopped or hangs.
 //!
 //! The kernel translates addresses by the first packet from a port, and resolvers use a port again
-//! for other names. So these questions are tracked in a zone of their own.
+//! for other names. So these datagrams are tracked in a conntrack zone of their own.
+//!
+//! The first packet of a TCP connection has no name. Those are redirected only during a [`Lease`].
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
+use std::time::Duration;
 
 use control::Ranges;
 use hostnet::nft::{
-    Base, ChainKind, Elements, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Table,
-    TableRef, Tracked, hash, padded,
+    Base, Chain, ChainKind, Elements, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule,
+    Set, Table, TableRef, Tracked, Verdict, hash, padded,
 };
 
 use crate::inventory::LONGEST_NAME;
 use crate::rules::{
-    DST_NAT, ROUTER_PORT, Side, UDP, accept, chain, constant, drop_as, flags, is, is_not, jump,
-    load, lookup, names_table_of, rule, set,
+    DST_NAT, IpFamily, QUERIES, ROUTER_PORT, SECOND, Side, TCP, UDP, accept, chain, constant,
+    drop_as, flags, is, is_not, jump, load, lookup, names_table_of, octets, rule, set,
 };
 
-/// The set of names, and the chains that look there and at the domain.
+/// The mark of the router's own packets. Kubernetes, Calico, Cilium and Tailscale use other bits.
+pub(super) const OWN_MARK: u32 = 0x60;
+/// Where the host's TCP connections go. The health port has the same number on 127.0.0.1.
+pub(super) const HOST_TCP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+/// The sets of names, and of all addresses of this host's containers.
 const NAMES: &str = "names";
+const MEMBERS: &str = "members";
+/// The chains that look at the name of a query.
 const KNOWN: &str = "known";
 const IN_DOMAIN: &str = "in_domain";
-/// Where the first label's length is: after the headers of UDP and DNS (RFC 1035 §4.1).
-const FIRST_LABEL: u32 = 8 + 12;
+/// The chains for the queries of containers and Docker, before and after conntrack.
+const ASKED: &str = "asked";
+const TO_BRIDGE: &str = "to_bridge";
+/// Where the name is: after the headers of UDP and DNS (RFC 1035 §4.1).
+const NAME: usize = 8 + 12;
+/// Longest encoded name that a rule can read: the offset of a payload has eight bits.
+const LONGEST_READ: usize = 256 - NAME;
+/// Longest encoded name in the set. It ends with the network's.
+const LONGEST_KNOWN: usize = LONGEST_NAME + 35;
 /// Most bytes that an expression can change or compare.
 const REGISTER: usize = 16;
 /// Clears the bit in which upper and lower case differ.
@@ -34,10 +53,60 @@ const ANY_CASE: u8 = !0x20;
 /// Before connection tracking, and before other programs translate destinations.
 const RAW: i32 = -299;
 const DSTNAT: i32 = -101;
+/// Between the network policies and the host's firewall, and after that.
+const AROUND_FIREWALL: [i32; 2] = [-5, 1000];
 /// Deepest control group of Docker. Older kernels count from the machine's root, also in a container.
 const LEVELS: u32 = 8;
 
-/// Whose questions on the host itself are a container's. Docker asks from there if the host's
+/// Lets the rules redirect new TCP connections for a moment. The router renews it by a datagram to
+/// its own port, so it ends when the router stops or hangs.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Lease {
+    /// Those of containers and Docker.
+    Containers = 1,
+    /// Those of other pods and the host's programs, after a truncated reply.
+    Truncated = 2,
+}
+
+impl Lease {
+    pub(super) const RENEWAL: Duration = Duration::from_millis(500);
+    const DURATION: Duration = Duration::from_millis(1500);
+
+    fn name(self) -> String {
+        match self {
+            Self::Containers => "serving",
+            Self::Truncated => "truncated",
+        }
+        .to_owned()
+    }
+
+    /// The key is the same for all unicast packets.
+    fn set(self) -> Set {
+        Set {
+            timeout: Some(Self::DURATION),
+            ..set(&self.name(), &[Field::PacketType], BTreeSet::new())
+        }
+    }
+
+    fn renewed(self, port: u16) -> Rule {
+        let renew = vec![
+            load(Base::Transport, 8, 1),
+            is(&[self as u8]),
+            Expr::Meta(Meta::PacketType),
+            Expr::Remember(self.name()),
+            Expr::Verdict(Verdict::Drop),
+        ];
+        rule([is_own(), to_port(UDP, port), renew].concat())
+    }
+
+    /// Matches new DNS connections while it lasts.
+    fn connections(self) -> Vec<Expr> {
+        let lasts = vec![Expr::Meta(Meta::PacketType), lookup(&self.name(), false)];
+        [to_port(TCP, 53), lasts].concat()
+    }
+}
+
+/// Whose queries on the host itself are a container's. Docker asks from there if the host's
 /// resolver is on loopback, and always since release 28.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HostAskers {
@@ -59,10 +128,14 @@ pub struct NameRules {
     pub ranges: Ranges,
     /// What may follow a name.
     pub domain: String,
-    /// The router's UDP port for questions. It is also the number of the zone.
+    /// The router's port for queries. It is also the number of the zone.
     pub port: u16,
     /// See [`HostAskers`].
     pub askers: HostAskers,
+    /// The addresses of the bridge on which the router listens.
+    pub gateways: Vec<IpAddr>,
+    /// The addresses of this host's named containers, in all their networks.
+    pub members: BTreeSet<IpAddr>,
 }
 
 impl NameRules {
@@ -81,109 +154,110 @@ impl NameRules {
 
     /// The table for these values of [`name_hashes`].
     pub fn table(&self, hashes: impl Iterator<Item = u32>) -> Table {
-        let hook = |kind, at, priority| Some(Hook { kind, at, priority });
-        // If Docker asks for a name that several networks have, the first one answers.
-        let raw = |at| {
-            hook(
+        let hooked =
+            |name, kind, at, priority, rules| chain(name, Some(Hook { kind, at, priority }), rules);
+        // The domain of an additional network is below that of the default one, so it comes first.
+        let priority = RAW + i32::from(self.bridge == "weft");
+        let raw = |name, at, rules| hooked(name, ChainKind::Filter, at, priority, rules);
+        let nat = |name, at, rules| hooked(name, ChainKind::Nat, at, DSTNAT, rules);
+        let known = (3..=LONGEST_KNOWN).map(|len| self.known(len));
+        let domain = encoded(&self.domain);
+        let in_domain = (0..=LONGEST_READ - domain.len()).map(|at| self.in_domain(at, &domain));
+        let asked = [KNOWN, IN_DOMAIN].map(|chain| rule([jump(chain)]));
+        let mut chains = vec![
+            chain(KNOWN, None, known.collect()),
+            chain(IN_DOMAIN, None, in_domain.collect()),
+            chain(ASKED, None, asked.into()),
+            chain(TO_BRIDGE, None, self.to_bridge()),
+            raw("of_pods", HookPoint::PreRouting, self.of_pods()),
+            raw("of_host", HookPoint::Output, self.of_host()),
+            nat("prerouting", HookPoint::PreRouting, self.prerouting()),
+            nat("output", HookPoint::Output, self.output()),
+            hooked(
+                "input",
                 ChainKind::Filter,
-                at,
-                RAW + i32::from(self.bridge != "weft"),
-            )
-        };
-        let nat = |at| hook(ChainKind::Nat, at, DSTNAT);
-        let lengths = || 1..=LONGEST_NAME;
+                HookPoint::Input,
+                0,
+                self.closed(),
+            ),
+        ];
+        chains.extend(self.counting());
+        let members = IpFamily::ALL.map(|family| {
+            let members = self.members.iter().filter(|one| family.has(**one));
+            let members = members.map(|one| octets(*one).into()).collect();
+            set(&family.name(MEMBERS), &[family.field()], members)
+        });
+        let mut sets = vec![set(NAMES, &[Field::Hash], self.elements(hashes).elements)];
+        sets.extend(members);
+        sets.extend([Lease::Containers, Lease::Truncated].map(Lease::set));
         Table {
             family: Family::Inet,
             name: names_table_of(&self.bridge),
-            counters: vec![ROUTER_PORT.to_owned()],
-            sets: vec![set(NAMES, &[Field::Hash], self.elements(hashes).elements)],
-            chains: vec![
-                chain(KNOWN, None, lengths().map(|len| self.known(len)).collect()),
-                chain(
-                    IN_DOMAIN,
-                    None,
-                    lengths().map(|len| self.in_domain(len)).collect(),
-                ),
-                chain("of_pods", raw(HookPoint::PreRouting), self.of_pods()),
-                chain("of_host", raw(HookPoint::Output), self.of_host()),
-                chain(
-                    "prerouting",
-                    nat(HookPoint::PreRouting),
-                    vec![self.redirect()],
-                ),
-                chain("output", nat(HookPoint::Output), vec![self.redirect()]),
-                chain(
-                    "input",
-                    hook(ChainKind::Filter, HookPoint::Input, 0),
-                    vec![self.closed()],
-                ),
-            ],
+            counters: [ROUTER_PORT]
+                .iter()
+                .chain(&QUERIES)
+                .map(|&one| one.to_owned())
+                .collect(),
+            sets,
+            chains,
         }
     }
 
-    /// Questions to a resolver in a container are left alone.
+    /// Matches packets that leave the network, for each family. A resolver that is a container is
+    /// left alone.
+    fn leaving(&self) -> impl Iterator<Item = (IpFamily, Vec<Expr>)> {
+        let ranges = self.ranges.networks();
+        ranges.map(|range| (range.into(), Side::Destination.within(range, is_not)))
+    }
+
+    fn by_bridge(&self) -> Vec<Expr> {
+        vec![Expr::Meta(Meta::InName), is(&padded(&self.bridge))]
+    }
+
     fn of_pods(&self) -> Vec<Rule> {
-        let rules = self.ranges.networks().flat_map(|range| {
-            let mut leaves = vec![Expr::Meta(Meta::InName), is(&padded(&self.bridge))];
-            leaves.extend(Side::Destination.within(range, is_not));
-            [KNOWN, IN_DOMAIN].map(|chain| asks(&leaves, chain))
+        let rules = self.leaving().flat_map(|(family, leaving)| {
+            let from = [self.by_bridge(), is_member(family)];
+            from.map(|from| asks(&[leaving.clone(), from].concat(), ASKED))
         });
         rules.collect()
     }
 
-    fn of_host(&self) -> Vec<Rule> {
-        let in_group = |id: u64, level| {
-            let hashed = hash(&id.to_ne_bytes()).to_ne_bytes();
-            vec![Expr::ControlGroup(level), Expr::Hash(8), is(&hashed)]
+    /// Matches Docker's packets, if it has a control group.
+    fn of_docker(&self) -> impl Iterator<Item = Vec<Expr>> {
+        let id = match self.askers {
+            HostAskers::ControlGroup(id) => Some(hash(&id.to_ne_bytes()).to_ne_bytes()),
+            HostAskers::Nobody | HostAskers::All => None,
         };
-        let askers = match self.askers {
-            HostAskers::Nobody => Vec::new(),
-            HostAskers::ControlGroup(id) => (1..=LEVELS).map(|level| in_group(id, level)).collect(),
-            HostAskers::All => vec![Vec::new()],
-        };
-        let known = askers.iter().map(|asker| asks(asker, KNOWN));
-        known.chain([asks(&[], IN_DOMAIN)]).collect()
+        let in_group = move |level| Some(vec![Expr::ControlGroup(level), Expr::Hash(8), is(&id?)]);
+        (1..=LEVELS).filter_map(in_group)
     }
 
-    /// For a name of one label.
-    fn known(&self, len: u8) -> Rule {
-        let mut name = vec![
-            load(Base::Transport, FIRST_LABEL, 1),
-            is(&[len]),
-            load(Base::Transport, FIRST_LABEL + 1 + u32::from(len), 1),
-            is(&[0]),
-        ];
-        for part in parts(len.into()) {
-            name.extend([
-                load(
-                    Base::Transport,
-                    FIRST_LABEL + 1 + length(part.start),
-                    length(part.len()),
-                ),
-                Expr::Mask(vec![ANY_CASE; part.len()]),
-                Expr::Hash(length(part.len())),
-                lookup(NAMES, false),
-            ]);
+    fn of_host(&self) -> Vec<Rule> {
+        let leases = [Lease::Containers, Lease::Truncated];
+        let mut rules = Vec::from(leases.map(|lease| lease.renewed(self.port)));
+        rules.push(rule([is_own(), vec![accept()]].concat()));
+        let all = (self.askers == HostAskers::All).then(Vec::new);
+        rules.extend(self.of_docker().chain(all).map(|asker| asks(&asker, KNOWN)));
+        rules.push(asks(&[], IN_DOMAIN));
+        rules
+    }
+
+    /// For an encoded name of this length.
+    fn known(&self, len: usize) -> Rule {
+        let mut name = vec![load(Base::Transport, length(NAME + len - 1), 1), is(&[0])];
+        for part in parts(len) {
+            name.extend(any_case(part.clone()));
+            name.extend([Expr::Hash(length(part.len())), lookup(NAMES, false)]);
         }
         rule([name, self.take()].concat())
     }
 
-    /// For one label and the domain.
-    fn in_domain(&self, len: u8) -> Rule {
-        let labels = self.domain.split('.').chain([""]);
-        let encoded = labels.flat_map(|label| {
-            let len = u8::try_from(label.len()).unwrap_or(LONGEST_NAME);
-            [len].into_iter().chain(label.bytes())
-        });
-        let encoded: Vec<_> = encoded.map(|byte| byte & ANY_CASE).collect();
-        let mut exprs = vec![load(Base::Transport, FIRST_LABEL, 1), is(&[len])];
-        let offsets = (FIRST_LABEL + 1 + u32::from(len)..).step_by(REGISTER);
-        for (offset, part) in offsets.zip(encoded.chunks(REGISTER)) {
-            exprs.extend([
-                load(Base::Transport, offset, length(part.len())),
-                Expr::Mask(vec![ANY_CASE; part.len()]),
-                is(part),
-            ]);
+    /// For a name whose domain begins at this offset.
+    fn in_domain(&self, at: usize, domain: &[u8]) -> Rule {
+        let mut exprs = Vec::new();
+        for (start, part) in (at..).step_by(REGISTER).zip(domain.chunks(REGISTER)) {
+            exprs.extend(any_case(start..start + part.len()));
+            exprs.push(is(part));
         }
         rule([exprs, self.take()].concat())
     }
@@ -192,48 +266,138 @@ impl NameRules {
         vec![constant(&self.port.to_ne_bytes()), Expr::SetZone, accept()]
     }
 
-    fn redirect(&self) -> Rule {
-        rule([
-            Expr::Meta(Meta::L4Proto),
-            is(&[UDP]),
-            tracked(Tracked::Zone),
-            is(&self.port.to_ne_bytes()),
-            constant(&self.port.to_be_bytes()),
-            Expr::Redirect,
-        ])
+    fn is_taken(&self) -> Vec<Expr> {
+        let protocol = [Expr::Meta(Meta::L4Proto), is(&[UDP])];
+        [
+            protocol,
+            [tracked(Tracked::Zone), is(&self.port.to_ne_bytes())],
+        ]
+        .concat()
     }
 
-    /// Other networks and machines must not learn the names.
-    fn closed(&self) -> Rule {
-        let direct = [
-            Expr::Meta(Meta::L4Proto),
-            is(&[UDP]),
-            load(Base::Transport, 2, 2),
-            is(&self.port.to_be_bytes()),
+    fn prerouting(&self) -> Vec<Rule> {
+        let connections = self.leaving().flat_map(|(family, leaving)| {
+            let from = [
+                (is_member(family), Lease::Containers),
+                (self.by_bridge(), Lease::Truncated),
+            ];
+            from.map(|(from, lease)| [leaving.clone(), from, lease.connections()].concat())
+        });
+        let rules = [self.is_taken()].into_iter().chain(connections);
+        rules.map(to_bridge).collect()
+    }
+
+    /// Docker's queries go to the bridge's address, so that the router can tell them from the host's.
+    fn output(&self) -> Vec<Rule> {
+        let mut rules = vec![rule([is_own(), vec![accept()]].concat())];
+        for asker in self.of_docker() {
+            let queries = [self.is_taken(), Lease::Containers.connections()];
+            rules.extend(queries.map(|query| to_bridge([query, asker.clone()].concat())));
+        }
+        let redirect = vec![constant(&self.port.to_be_bytes()), Expr::Redirect];
+        rules.push(rule([self.is_taken(), redirect].concat()));
+        let connection = [
+            Lease::Truncated.connections(),
+            self.translate(HOST_TCP.into()),
+        ];
+        rules.push(rule(connection.concat()));
+        rules
+    }
+
+    fn to_bridge(&self) -> Vec<Rule> {
+        let rules = self.gateways.iter().flat_map(|gateway| {
+            let protocols = [UDP, TCP].map(|one| vec![Expr::Meta(Meta::L4Proto), is(&[one])]);
+            protocols.map(|protocol| rule([protocol, self.translate(*gateway)].concat()))
+        });
+        rules.collect()
+    }
+
+    fn translate(&self, to: IpAddr) -> Vec<Expr> {
+        let family = IpFamily::of(to);
+        let translate = vec![
+            constant(&octets(to)),
+            Expr::Constant {
+                value: self.port.to_be_bytes().to_vec(),
+                to: SECOND,
+            },
+            Expr::Translate {
+                family: family.field(),
+                port: Some(SECOND),
+            },
+        ];
+        [family.packets(), translate].concat()
+    }
+
+    /// Matches what others send to the router's port, with or without translation.
+    fn arriving(&self, protocol: u8, translated: fn(&[u8]) -> Expr) -> Vec<Expr> {
+        let from_others = vec![
             Expr::Meta(Meta::InName),
             is_not(&padded("lo")),
             tracked(Tracked::IsReply),
             is(&[0]),
         ];
-        rule(
-            [
-                &direct[..],
-                &flags(Tracked::Status, DST_NAT, is),
-                &drop_as(ROUTER_PORT),
-            ]
-            .concat(),
-        )
+        let translated = flags(Tracked::Status, DST_NAT, translated).into();
+        [to_port(protocol, self.port), from_others, translated].concat()
+    }
+
+    /// Other networks and machines must not learn the names.
+    fn closed(&self) -> Vec<Rule> {
+        let connections = self.gateways.iter().map(|gateway| {
+            let to_bridge = Side::Destination.within((*gateway).into(), is);
+            [to_bridge, self.arriving(TCP, is)].concat()
+        });
+        let direct = [self.arriving(UDP, is)].into_iter().chain(connections);
+        direct
+            .map(|direct| rule([direct, drop_as(ROUTER_PORT)].concat()))
+            .collect()
+    }
+
+    fn counting(&self) -> impl Iterator<Item = Chain> {
+        QUERIES
+            .into_iter()
+            .zip(AROUND_FIREWALL)
+            .map(|(name, priority)| {
+                let count = vec![Expr::Count(name.to_owned())];
+                let rules =
+                    [UDP, TCP].map(|one| [self.arriving(one, is_not), count.clone()].concat());
+                let (kind, at) = (ChainKind::Filter, HookPoint::Input);
+                chain(
+                    name,
+                    Some(Hook { kind, at, priority }),
+                    rules.map(rule).into(),
+                )
+            })
     }
 }
 
-/// Leads a question to a chain. Resolvers that ask the root servers themselves do not set the flag
+fn to_port(protocol: u8, port: u16) -> Vec<Expr> {
+    vec![
+        Expr::Meta(Meta::L4Proto),
+        is(&[protocol]),
+        load(Base::Transport, 2, 2),
+        is(&port.to_be_bytes()),
+    ]
+}
+
+fn is_own() -> Vec<Expr> {
+    vec![Expr::Meta(Meta::Mark), is(&OWN_MARK.to_ne_bytes())]
+}
+
+fn is_member(family: IpFamily) -> Vec<Expr> {
+    vec![
+        family.load(Side::Source),
+        lookup(&family.name(MEMBERS), false),
+    ]
+}
+
+fn to_bridge(condition: Vec<Expr>) -> Rule {
+    rule([condition, vec![jump(TO_BRIDGE)]].concat())
+}
+
+/// Leads a query to a chain. Resolvers that ask the root servers themselves do not set the flag
 /// "recursion desired".
 fn asks(condition: &[Expr], chain: &str) -> Rule {
-    let question = [
-        Expr::Meta(Meta::L4Proto),
-        is(&[UDP]),
-        load(Base::Transport, 2, 2),
-        is(&53_u16.to_be_bytes()),
+    let query = [
         // A standard query (RFC 1035 §4.1.1).
         load(Base::Transport, 8 + 2, 1),
         Expr::Mask(vec![0xf8]),
@@ -242,21 +406,39 @@ fn asks(condition: &[Expr], chain: &str) -> Rule {
         Expr::Mask(vec![1]),
         is(&[1]),
     ];
-    rule([&question, condition, &[jump(chain)]].concat())
+    rule([&to_port(UDP, 53), &query[..], condition, &[jump(chain)]].concat())
+}
+
+/// Loads a part of the name, without its case.
+fn any_case(part: Range<usize>) -> [Expr; 2] {
+    let loaded = load(
+        Base::Transport,
+        length(NAME + part.start),
+        length(part.len()),
+    );
+    [loaded, Expr::Mask(vec![ANY_CASE; part.len()])]
+}
+
+/// A name as rules see it.
+fn encoded(name: &str) -> Vec<u8> {
+    let bytes = name.split('.').chain([""]).flat_map(|label| {
+        let len = u8::try_from(label.len()).unwrap_or(u8::MAX);
+        [len].into_iter().chain(label.bytes())
+    });
+    bytes.map(|byte| byte & ANY_CASE).collect()
 }
 
 /// What the set has of a name.
 pub fn name_hashes(name: &str) -> impl Iterator<Item = u32> + use<> {
-    let name: Vec<_> = name.bytes().map(|byte| byte & ANY_CASE).collect();
+    let name = encoded(name);
     parts(name.len()).map(move |part| hash(&name[part]))
 }
 
-/// The parts of a name that are hashed. The last one overlaps, so that it is no short name.
+/// The parts of an encoded name that are hashed: the first bytes, with the first label's length, and
+/// the last ones, with the end. The router passes on a query that matches by chance.
 fn parts(len: usize) -> impl Iterator<Item = Range<usize>> {
-    (0..len).step_by(REGISTER).map(move |start| {
-        let end = len.min(start + REGISTER);
-        end.saturating_sub(REGISTER)..end
-    })
+    let last = (len > REGISTER).then(|| len - REGISTER..len);
+    std::iter::once(0..len.min(REGISTER)).chain(last)
 }
 
 fn length(len: usize) -> u32 {

@@ -1,96 +1,88 @@
-//! Serves the names of containers. Each address has a thread, so no answer waits for another task.
+//! Serves DNS over UDP and TCP. Each socket has a thread, so no answer waits for another task. So
+//! has each query that needs to wait.
 
-use std::io;
-use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::io::{self, Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
-use socket2::SockRef;
+use control::{Asker, Client, Lookup, LookupRequest, Network};
+use hostnet::nft::Nft;
+use socket2::{Domain, Socket, Type};
+use tokio::sync::Semaphore;
 
-use crate::dns::Directory;
-use crate::shared::Shared;
+use super::message::{self, LONGEST, Query, Reply};
+use super::resolver::{Counted, Names};
+use super::rules::{HostAskers, Lease, OWN_MARK};
+use crate::policies::enforcement::Enforcement;
+use crate::rules::{TCP, UDP};
 use crate::shared::random;
 
-/// Longer datagrams are no questions for a container.
-const LONGEST: usize = 1232;
+/// Most queries that wait, and most TCP connections, for each socket.
+const MOST_WAITING: usize = 128;
+/// Time limit for another server or router.
+const DEADLINE: Duration = Duration::from_secs(2);
+/// A TCP connection is closed after this time without a message (RFC 7766 §6.2.3).
+const IDLE: Duration = Duration::from_secs(10);
 
-/// The names, and what was asked. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub struct Names {
-    directory: Shared<Arc<Directory>>,
-    /// See [`Names::counters`].
-    counts: Arc<[AtomicU64; 3]>,
+/// What the servers share.
+#[derive(Debug)]
+pub(super) struct Service {
+    pub(super) names: Names,
+    pub(super) enforcement: Enforcement,
+    pub(super) port: u16,
+    /// Whether other routers of this host are found by their networks' names.
+    pub(super) has_siblings: bool,
+    /// Whether the rules should send TCP connections here.
+    pub(super) wants_tcp: AtomicBool,
 }
 
-impl Names {
-    /// The latest names.
-    pub fn directory(&self) -> Arc<Directory> {
-        Arc::clone(&self.directory.lock())
-    }
+/// The ends of a query, after the rules have redirected it.
+#[derive(Debug, Clone, Copy)]
+struct Flow {
+    client: SocketAddr,
+    server: SocketAddr,
+    is_tcp: bool,
+}
 
-    /// Replaces the names.
-    pub fn set(&self, directory: Directory) {
-        *self.directory.lock() = Arc::new(directory);
-    }
+/// A socket with its thread.
+#[derive(Debug)]
+pub(super) struct Server {
+    socket: Socket,
+    is_stopped: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
 
-    /// The numbers of questions, by their result.
-    pub fn counters(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let counts = self.counts.iter().map(|count| count.load(Relaxed));
-        ["names_found", "names_unknown", "names_invalid"]
-            .into_iter()
-            .zip(counts)
-    }
-
-    /// Answers on this address until the result is dropped.
-    ///
-    /// # Errors
-    /// The address is in use, or not this machine's.
-    pub fn serve(&self, address: SocketAddr) -> io::Result<Server> {
-        let socket = Arc::new(UdpSocket::bind(address)?);
+impl Server {
+    /// Answers on this address until it is dropped.
+    pub(super) fn start(service: &Arc<Service>, address: IpAddr, is_tcp: bool) -> io::Result<Self> {
+        let address = SocketAddr::new(address, service.port);
+        let socket = open(address, is_tcp)?;
+        socket.set_reuse_address(is_tcp)?;
+        socket.bind(&address.into())?;
+        if is_tcp {
+            socket.listen(MOST_WAITING.try_into().unwrap_or(i32::MAX))?;
+            socket.set_read_timeout((!address.ip().is_loopback()).then_some(Lease::RENEWAL))?;
+        }
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let (names, served, stopped) = (self.clone(), Arc::clone(&socket), Arc::clone(&is_stopped));
+        let (service, served) = (Arc::clone(service), socket.try_clone()?);
+        let stopped = Arc::clone(&is_stopped);
         let thread = thread::Builder::new().name("names".to_owned());
-        let thread = thread.spawn(move || names.answer_all(&served, &stopped))?;
-        Ok(Server {
+        let thread = thread.spawn(move || match is_tcp {
+            true => service.accept_all(&served, address, &stopped),
+            false => service.answer_all(&Arc::new(served.into()), address, &stopped),
+        })?;
+        Ok(Self {
             socket,
             is_stopped,
             thread: Some(thread),
         })
     }
 
-    fn answer_all(&self, socket: &UdpSocket, is_stopped: &AtomicBool) {
-        let [found, unknown, invalid] = &*self.counts;
-        let mut turns = mesh::SplitMix64::new(random::number().unwrap_or_default());
-        let mut buffer = [0; LONGEST];
-        while !is_stopped.load(Relaxed) {
-            let Ok((len, asker)) = socket.recv_from(&mut buffer) else {
-                continue;
-            };
-            // Clients ask for both families, so a counter would always give them the same turn.
-            let turn = usize::try_from(turns.next_u64() >> 32).unwrap_or(0);
-            let Some(answer) = self.directory().answer(&buffer[..len], asker.ip(), turn) else {
-                invalid.fetch_add(1, Relaxed);
-                continue;
-            };
-            // The asker tries again.
-            let _ = socket.send_to(&answer.message, asker);
-            if answer.is_found { found } else { unknown }.fetch_add(1, Relaxed);
-        }
-    }
-}
-
-/// A socket with its thread.
-#[derive(Debug)]
-pub struct Server {
-    socket: Arc<UdpSocket>,
-    is_stopped: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl Server {
     /// Whether its thread has panicked.
-    pub fn has_ended(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 }
@@ -100,8 +92,279 @@ impl Drop for Server {
         self.is_stopped.store(true, Relaxed);
         // This wakes the thread, although it fails for a socket that is not connected
         // (`inet_shutdown`, net/ipv4/af_inet.c).
-        let _ = SockRef::from(&*self.socket).shutdown(std::net::Shutdown::Read);
+        let _ = self.socket.shutdown(Shutdown::Read);
         // A panic is in the log already.
         drop(self.thread.take().map(JoinHandle::join));
     }
+}
+
+impl Service {
+    fn answer_all(self: &Arc<Self>, socket: &Arc<UdpSocket>, server: SocketAddr, end: &AtomicBool) {
+        let places = Arc::new(Semaphore::new(MOST_WAITING));
+        let mut buffer = [0; LONGEST as usize];
+        while !end.load(Relaxed) {
+            let Ok((len, client)) = socket.recv_from(&mut buffer) else {
+                continue;
+            };
+            let Some(query) = Query::parse(&buffer[..len]) else {
+                self.names.count(Counted::Invalid);
+                continue;
+            };
+            let flow = Flow {
+                client,
+                server,
+                is_tcp: false,
+            };
+            let found = self.names.attempt(&query.name, self.asker(flow, &query));
+            if let Ok(lookup @ (Lookup::Addresses(_) | Lookup::Name(_))) = found
+                && !self.names.others.lock().contains_key(&client.ip())
+            {
+                self.send(socket, flow, self.encode(&query, lookup, flow));
+                continue;
+            }
+            let (socket, datagram) = (Arc::clone(socket), buffer[..len].to_vec());
+            self.aside(&places, move |service| {
+                let reply = Query::parse(&datagram).and_then(|query| {
+                    let reply = service.answer(&query, &datagram, flow);
+                    reply.or_else(|| service.pass_on(&query, &datagram, flow))
+                });
+                service.send(&socket, flow, reply);
+            });
+        }
+    }
+
+    fn send(&self, socket: &UdpSocket, flow: Flow, reply: Option<Vec<u8>>) {
+        let Some(reply) = reply else { return };
+        if message::is_truncated(&reply) {
+            self.renew(Lease::Truncated);
+        }
+        // The client tries again.
+        let _ = socket.send_to(&reply, flow.client);
+    }
+
+    fn accept_all(self: &Arc<Self>, listener: &Socket, server: SocketAddr, end: &AtomicBool) {
+        let places = Arc::new(Semaphore::new(MOST_WAITING));
+        while !end.load(Relaxed) {
+            // While there is no place, connections go to the resolver.
+            let is_wanted = self.wants_tcp.load(Relaxed) && places.available_permits() > 0;
+            if is_wanted && !server.ip().is_loopback() {
+                self.renew(Lease::Containers);
+            }
+            match listener.accept() {
+                Ok((stream, _)) => self.aside(&places, move |service| {
+                    let _ = service.converse(&stream.into(), server);
+                }),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // Such as a lack of descriptors.
+                Err(_) => thread::sleep(Duration::from_millis(10)),
+            }
+        }
+    }
+
+    /// Answers the queries of a connection, and relays those that are not for weft.
+    fn converse(&self, client: &TcpStream, server: SocketAddr) -> io::Result<()> {
+        let flow = Flow {
+            client: client.peer_addr()?,
+            server,
+            is_tcp: true,
+        };
+        client.set_read_timeout(Some(IDLE))?;
+        client.set_write_timeout(Some(IDLE))?;
+        let writer = Mutex::new(client);
+        let write = |message: &[u8]| write_framed(*writer.lock().ok()?, message);
+        thread::scope(|scope| {
+            let relay = || {
+                let resolver = connect(self.resolver(flow)?, true).ok()?;
+                resolver.set_read_timeout(Some(IDLE)).ok()?;
+                let replies = TcpStream::from(resolver.try_clone().ok()?);
+                let copy = move || {
+                    while read_framed(&replies)
+                        .and_then(|reply| write(&reply))
+                        .is_some()
+                    {}
+                    let _ = client.shutdown(Shutdown::Read);
+                };
+                thread::Builder::new().spawn_scoped(scope, copy).ok()?;
+                Some(TcpStream::from(resolver))
+            };
+            let mut resolver = None;
+            while let Some(message) = read_framed(client) {
+                let query = Query::parse(&message);
+                let sent = match query.and_then(|query| self.answer(&query, &message, flow)) {
+                    Some(reply) => write(&reply),
+                    None => {
+                        self.names.count(Counted::PassedOn);
+                        resolver = resolver.or_else(relay);
+                        let resolver = resolver.as_ref();
+                        resolver.and_then(|resolver| write_framed(resolver, &message))
+                    }
+                };
+                if sent.is_none() {
+                    break;
+                }
+            }
+            resolver.map_or(Ok(()), |resolver| resolver.shutdown(Shutdown::Write))
+        })
+    }
+
+    /// Runs a job that waits in a thread, if there is a place for it.
+    fn aside(self: &Arc<Self>, places: &Arc<Semaphore>, job: impl FnOnce(&Self) + Send + 'static) {
+        let service = Arc::clone(self);
+        let started = Arc::clone(places)
+            .try_acquire_owned()
+            .ok()
+            .and_then(|place| {
+                let job = move || {
+                    job(&service);
+                    drop(place);
+                };
+                thread::Builder::new().spawn(job).ok()
+            });
+        if started.is_none() {
+            self.names.count(Counted::Overflow);
+        }
+    }
+
+    /// The rules send Docker's queries to the bridge's address if they can, and the host's to
+    /// loopback.
+    fn asker(&self, flow: Flow, query: &Query<'_>) -> Asker {
+        let (client, names) = (flow.client.ip(), self.names.directory());
+        let is_pod = names.is_in_range(client) && client != flow.server.ip();
+        if flow.server.ip().is_loopback() {
+            let has_docker = self.names.docker.borrow().host != HostAskers::Nobody;
+            if !has_docker || names.is_in_domain(&query.name) {
+                return Asker::Host;
+            }
+        } else if is_pod || self.names.others.lock().contains_key(&client) {
+            return Asker::Container(client);
+        }
+        Asker::Docker { tcp: flow.is_tcp }
+    }
+
+    /// The reply; `None` if the query is the resolver's.
+    fn answer(&self, query: &Query<'_>, message: &[u8], flow: Flow) -> Option<Vec<u8>> {
+        let asker = self.asker(flow, query);
+        let mut lookup = self.names.look_up(&query.name, asker);
+        if lookup == Lookup::Unknown && self.has_siblings {
+            lookup = self.ask_siblings(&query.name, asker);
+        }
+        // Every network's domain is below that of the default one.
+        let is_own = super::directory::is_within(&query.name, &Network::default().domain());
+        match lookup {
+            Lookup::Unknown if !is_own => None,
+            lookup => self
+                .of_private_network(message, flow)
+                .or_else(|| self.encode(query, lookup, flow)),
+        }
+    }
+
+    fn ask_siblings(&self, name: &str, asker: Asker) -> Lookup {
+        let (own, name) = (self.names.directory().network.clone(), name.to_owned());
+        let request = LookupRequest { name, asker };
+        let others = Network::on_this_host().filter(|network| *network != own);
+        let mut found =
+            others.filter_map(|other| Client::new(other.socket(), DEADLINE).look_up(&request).ok());
+        let found = found.find(|lookup| *lookup != Lookup::Unknown);
+        found.unwrap_or(Lookup::Unknown)
+    }
+
+    /// Podman has a resolver in each of its own networks, whose names come first.
+    fn of_private_network(&self, message: &[u8], flow: Flow) -> Option<Vec<u8>> {
+        let (subnet, _) = *self.names.others.lock().get(&flow.client.ip())?;
+        let resolver = self.resolver(flow).filter(|to| subnet.contains(&to.ip()))?;
+        let reply = exchange(resolver, message, DEADLINE / 4).ok()?;
+        let is_private = message::addresses(&reply)
+            .iter()
+            .any(|one| subnet.contains(one));
+        is_private.then_some(reply)
+    }
+
+    fn encode(&self, query: &Query<'_>, mut lookup: Lookup, flow: Flow) -> Option<Vec<u8>> {
+        self.names.note(&query.name, &lookup, flow.is_tcp);
+        let is_docker = || matches!(self.asker(flow, query), Asker::Docker { .. });
+        let (reply, counted) = match &mut lookup {
+            Lookup::Addresses(addresses) => {
+                // Clients ask for both families, so a counter would always give them the same turn.
+                if let count @ 2.. = addresses.len() {
+                    let turn = usize::from(random::bytes().map_or(0, u16::from_ne_bytes));
+                    addresses.rotate_left(turn % count);
+                }
+                (Reply::Addresses(addresses), Counted::Found)
+            }
+            Lookup::Name(name) => (Reply::Name(name), Counted::Found),
+            Lookup::Unknown => (Reply::Missing, Counted::Unknown),
+            // Few containers have a TCP connection to Docker's server at the same time.
+            Lookup::Ambiguous(_) if !flow.is_tcp && is_docker() => {
+                (Reply::UseTcp, Counted::Ambiguous)
+            }
+            Lookup::Ambiguous(_) => (Reply::Failed, Counted::Ambiguous),
+        };
+        self.names.count(counted);
+        query.reply(reply, &self.names.directory().domain, flow.is_tcp)
+    }
+
+    fn pass_on(&self, query: &Query<'_>, datagram: &[u8], flow: Flow) -> Option<Vec<u8>> {
+        self.names.count(Counted::PassedOn);
+        let resolver = self.resolver(flow);
+        let reply = resolver.and_then(|to| exchange(to, datagram, DEADLINE).ok());
+        // The client goes on to its next resolver.
+        reply.or_else(|| query.reply(Reply::Failed, &self.names.directory().domain, false))
+    }
+
+    /// The server to which the client has sent its query, if the policies let it reach that.
+    fn resolver(&self, flow: Flow) -> Option<SocketAddr> {
+        let protocol = if flow.is_tcp { TCP } else { UDP };
+        let asked = Nft::open().ok()?.asked(protocol, flow.client, flow.server);
+        let asked = asked.ok()?.filter(|asked| *asked != flow.server.ip())?;
+        let is_pod = self.names.directory().views.contains_key(&flow.client.ip());
+        let is_allowed = !is_pod
+            || self
+                .enforcement
+                .allows_dns(flow.client.ip(), asked, flow.is_tcp);
+        is_allowed.then(|| SocketAddr::new(asked, 53))
+    }
+
+    fn renew(&self, lease: Lease) {
+        let rules = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
+        // The rule drops the datagram, which is an error for the sender.
+        let _ = connect(rules, false).map(|socket| socket.send(&[lease as u8]));
+    }
+}
+
+fn exchange(to: SocketAddr, query: &[u8], limit: Duration) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::from(connect(to, false)?);
+    socket.set_read_timeout(Some(limit))?;
+    socket.send(query)?;
+    let mut reply = vec![0; u16::MAX.into()];
+    let len = socket.recv(&mut reply)?;
+    reply.truncate(len);
+    Ok(reply)
+}
+
+/// A socket whose packets the rules leave alone.
+fn connect(to: SocketAddr, is_tcp: bool) -> io::Result<Socket> {
+    let socket = open(to, is_tcp)?;
+    socket.set_mark(OWN_MARK)?;
+    socket.set_write_timeout(Some(DEADLINE))?;
+    socket.connect(&to.into())?;
+    Ok(socket)
+}
+
+fn open(address: SocketAddr, is_tcp: bool) -> io::Result<Socket> {
+    let kind = if is_tcp { Type::STREAM } else { Type::DGRAM };
+    Socket::new(Domain::for_address(address), kind, None)
+}
+
+/// Over TCP, each message follows its length (RFC 1035 §4.2.2).
+fn read_framed(mut stream: &TcpStream) -> Option<Vec<u8>> {
+    let mut len = [0; 2];
+    stream.read_exact(&mut len).ok()?;
+    let mut message = vec![0; u16::from_be_bytes(len).into()];
+    stream.read_exact(&mut message).ok()?;
+    Some(message)
+}
+
+fn write_framed(mut stream: &TcpStream, message: &[u8]) -> Option<()> {
+    let len = u16::try_from(message.len()).ok()?.to_be_bytes();
+    stream.write_all(&[&len, message].concat()).ok()
 }

@@ -22,6 +22,8 @@ pub use process::Dockerd;
 
 /// Docker's socket, unless it is told otherwise.
 pub const SOCKET: &str = "/run/docker.sock";
+/// The newest version of the API that weft was tested with, that of Docker 28.5.
+const NEWEST: (u32, u32) = (1, 51);
 /// Time limit for an answer. Docker writes its firewall rules before some of them.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Largest answer in bytes.
@@ -46,7 +48,7 @@ pub enum DockerError {
 #[derive(Debug)]
 pub struct Docker {
     requests: SendRequest<Full<Bytes>>,
-    /// The version of the API.
+    /// The version of the API: Docker's newest, or weft's if that is lower.
     pub api: (u32, u32),
 }
 
@@ -78,10 +80,12 @@ impl Docker {
         let version = version.and_then(|(major, minor)| major.parse().ok().zip(minor.parse().ok()));
         let status = ping.status();
         read(ping).await?;
-        docker.api = version.ok_or(DockerError::Refused(
-            status,
-            "this is no socket of Docker".to_owned(),
-        ))?;
+        docker.api = version
+            .map(|own| NEWEST.min(own))
+            .ok_or(DockerError::Refused(
+                status,
+                "this is no socket of Docker".to_owned(),
+            ))?;
         Ok(docker)
     }
 
@@ -165,6 +169,14 @@ impl Docker {
         let mut listed: Vec<Listed> = listed.unwrap_or_default();
         listed.retain(|container| container.network_id(network).is_some());
         Ok(listed)
+    }
+
+    /// The running containers in all networks.
+    ///
+    /// # Errors
+    /// Docker refuses, or does not answer.
+    pub async fn running(&mut self) -> Result<Vec<Listed>, DockerError> {
+        Ok(self.get("/containers/json").await?.unwrap_or_default())
     }
 
     /// The details of a container, if it still exists.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use control::PodRef;
+use control::{COMPOSE_PROJECT, PodRef};
 use ipnet::IpNet;
 use policy::Labels;
 use serde::Deserialize;
@@ -13,7 +13,6 @@ use super::nullable;
 use crate::endpoints::Container;
 use crate::inventory::valid_names;
 
-const PROJECT: &str = "com.docker.compose.project";
 /// The label that names the namespace of a container without a Compose project.
 const NAMESPACE: &str = "weft/namespace";
 /// The settings of an endpoint that users choose, besides its address.
@@ -56,6 +55,8 @@ pub struct Listed {
 pub struct Details {
     #[serde(deserialize_with = "nullable")]
     config: Config,
+    #[serde(deserialize_with = "nullable")]
+    state: State,
     /// The settings that it keeps for good.
     #[serde(deserialize_with = "nullable")]
     pub host_config: HostConfig,
@@ -86,6 +87,12 @@ struct Config {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+struct State {
+    pid: u32,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Networks {
     #[serde(deserialize_with = "nullable")]
     networks: BTreeMap<String, Value>,
@@ -110,9 +117,16 @@ impl Listed {
         Some(endpoint["NetworkID"].as_str().unwrap_or_default())
     }
 
+    /// The IDs of its endpoints in all networks.
+    pub fn endpoints(&self) -> Vec<String> {
+        let endpoints = self.network_settings.networks.values();
+        let ids = endpoints.filter_map(|endpoint| endpoint["EndpointID"].as_str());
+        ids.map(str::to_owned).collect()
+    }
+
     /// The container with this endpoint and these further names.
     pub fn container(&self, endpoint: &Endpoint, aliases: &[String]) -> Option<Container> {
-        let namespace = [NAMESPACE, PROJECT]
+        let namespace = [NAMESPACE, COMPOSE_PROJECT]
             .iter()
             .find_map(|key| self.labels.get(*key));
         let namespace = namespace.map(|name| policy::nearest_namespace(name));
@@ -121,6 +135,13 @@ impl Listed {
             true => value.len() <= "sctp/65535".len(),
             false => policy::is_label(name, value),
         });
+        // Names stay within a project, also if its name is no valid value of a label.
+        if let Some(project) = self.labels.get(COMPOSE_PROJECT) {
+            let valid = || policy::nearest_namespace(project);
+            labels
+                .entry(COMPOSE_PROJECT.to_owned())
+                .or_insert_with(valid);
+        }
         Some(Container {
             id: self.id.clone(),
             pod: PodRef {
@@ -143,6 +164,11 @@ impl Listed {
 }
 
 impl Details {
+    /// The ID of its first process; 0 if it has ended.
+    pub const fn pid(&self) -> u32 {
+        self.state.pid
+    }
+
     /// The names that Docker answers on the container's own host.
     pub fn aliases(&self, network: &str) -> Vec<String> {
         let endpoint = self.network_settings.networks.get(network);

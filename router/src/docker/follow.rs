@@ -19,6 +19,7 @@ use wire::Trouble;
 use super::api::{Docker, DockerError, Dockerd, SOCKET};
 use super::state::DockerState;
 use crate::conditions::Conditions;
+use crate::dns::askers::{Client, DockerAskers};
 use crate::dns::rules::HostAskers;
 use crate::driver::NodeHandle;
 use crate::endpoints::Endpoints;
@@ -53,6 +54,8 @@ pub(crate) struct Handles {
     pub(crate) loops: Loops,
     /// Whether Docker runs and has yet to get its first network from this router.
     pub(crate) awaits_docker: Arc<AtomicBool>,
+    /// For the DNS server.
+    pub(crate) askers: watch::Sender<Arc<DockerAskers>>,
     /// The pods' MTU.
     pub(crate) mtu: u16,
     /// Whether the machine was no node before this start.
@@ -63,8 +66,8 @@ pub(crate) struct Handles {
 struct Follower {
     handles: Handles,
     state: DockerState,
-    /// For the rules of names; [`HostAskers::Nobody`] while Docker has no network.
-    askers: watch::Sender<HostAskers>,
+    /// The running containers in all networks; `None` until Docker has listed them.
+    clients: Option<Vec<Client>>,
     dockerd: Option<Dockerd>,
     presence: addresses::Presence,
     /// Whether Docker has refused to create the network at the last attempt.
@@ -74,15 +77,8 @@ struct Follower {
     portless: Option<(String, Instant)>,
 }
 
-/// Returns the task, and what it finds out for the rules of names.
-pub(crate) fn follow(
-    handles: Handles,
-    state: DockerState,
-) -> (
-    watch::Receiver<HostAskers>,
-    impl Future<Output = &'static str>,
-) {
-    let (askers, latest) = watch::channel(HostAskers::Nobody);
+/// Returns the task.
+pub(crate) fn follow(handles: Handles, state: DockerState) -> impl Future<Output = &'static str> {
     let follower = Follower {
         dockerd: (handles.settings.docker != DockerChoice::Off)
             .then(Dockerd::find)
@@ -90,7 +86,7 @@ pub(crate) fn follow(
         presence: addresses::Presence::new(handles.is_new),
         handles,
         state,
-        askers,
+        clients: None,
         is_refused: false,
         portless: None,
         aliases: members::Aliases::default(),
@@ -100,7 +96,7 @@ pub(crate) fn follow(
         let awaits = follower.state.addresses.is_none();
         follower.handles.awaits_docker.store(awaits, Relaxed);
     }
-    (latest, run(follower))
+    run(follower)
 }
 
 async fn run(mut follower: Follower) -> &'static str {
@@ -136,6 +132,10 @@ async fn run(mut follower: Follower) -> &'static str {
             follower.tell_askers();
             let Err((error, has_answered)) = follower.session(&socket).await;
             has_containers = true;
+            follower
+                .clients
+                .take_if(|_| matches!(error, DockerError::Closed(_)));
+            follower.tell_askers();
             let is_closed = matches!(error, DockerError::Closed(_));
             stopping = follower
                 .dockerd
@@ -274,10 +274,13 @@ impl Follower {
     }
 
     fn tell_askers(&self) {
-        let askers = self.dockerd.map_or(HostAskers::All, Dockerd::askers);
-        let askers = self.state.addresses.map_or(HostAskers::Nobody, |_| askers);
-        self.askers
-            .send_if_modified(|last| std::mem::replace(last, askers) != askers);
+        let host = self.dockerd.map_or(HostAskers::All, Dockerd::askers);
+        let askers = Arc::new(DockerAskers {
+            host: self.state.addresses.map_or(HostAskers::Nobody, |_| host),
+            containers: self.clients.clone(),
+        });
+        let replace = |last: &mut Arc<_>| std::mem::replace(last, askers) != *last;
+        self.handles.askers.send_if_modified(replace);
     }
 
     /// Stores the state if it differs from this.

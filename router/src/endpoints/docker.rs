@@ -73,11 +73,11 @@ impl Endpoints {
         self.replace_docker(entries).await;
     }
 
-    /// The name of a container of Docker that has no port.
-    pub fn docker_without_port(&self) -> Option<String> {
-        let mut entries = self.attachments.lock().of_docker().into_values();
-        let found = entries.find(|entry| entry.docker_port.as_deref() == Some(""))?;
-        found.pod.map(|pod| pod.name)
+    /// The names of Docker's containers that have no port.
+    pub fn docker_without_port(&self) -> Vec<String> {
+        let entries = self.attachments.lock().of_docker().into_values();
+        let found = entries.filter(|entry| entry.docker_port.as_deref() == Some(""));
+        found.filter_map(|entry| Some(entry.pod?.name)).collect()
     }
 
     /// The ports of Docker's containers.

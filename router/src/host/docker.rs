@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hostnet::link::LinkKind;
 use hostnet::netlink::NetlinkError;
+use ipnet::IpNet;
 use wire::Mac;
 
 use super::Host;
@@ -55,6 +56,26 @@ impl Host {
             }
         }
         Ok(ports)
+    }
+
+    /// The addresses of the containers behind these ports, in all their networks.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn addresses_behind(
+        &mut self,
+        ports: &BTreeSet<String>,
+    ) -> Result<Vec<(String, IpNet)>, NetlinkError> {
+        let mut all = Vec::new();
+        for port in self
+            .links()?
+            .iter()
+            .filter(|link| ports.contains(&link.name))
+        {
+            let addresses = self.netlink.namespace_addresses(port)?.into_iter();
+            all.extend(addresses.map(|address| (port.name.clone(), address)));
+        }
+        Ok(all)
     }
 
     /// Puts these ports of Docker back on the bridge. Returns the changes.

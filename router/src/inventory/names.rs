@@ -4,23 +4,28 @@ use std::sync::Arc;
 
 use policy::Pod;
 
-/// Longest name in bytes (RFC 1035 §2.3.4).
-pub const LONGEST_NAME: u8 = 63;
+/// Longest name in bytes. The nftables rules have to read it with its domain.
+pub const LONGEST_NAME: usize = 128;
+/// RFC 1035 §2.3.4.
+const LONGEST_LABEL: usize = 63;
 /// Most names of a container.
 const MOST_NAMES: usize = 16;
-/// Clients trust whoever has these names.
+/// Clients trust whoever has these names, also in a search domain.
 const RESERVED: [&str; 3] = ["localhost", "wpad", "isatap"];
 
 /// The first names that are valid, each once, in lower case.
 pub fn valid_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
     let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_label =
+        |label: &str| (1..=LONGEST_LABEL).contains(&label.len()) && label.bytes().all(is_letter);
     let mut valid = Vec::new();
     for name in names {
         let name = name.as_ref().to_ascii_lowercase();
-        let is_label =
-            (1..=LONGEST_NAME.into()).contains(&name.len()) && name.bytes().all(is_letter);
-        let is_new = !RESERVED.contains(&&*name) && !valid.contains(&name);
-        if is_label && is_new && valid.len() < MOST_NAMES {
+        let is_valid = name.len() <= LONGEST_NAME && name.split('.').all(is_label);
+        let is_reserved = RESERVED
+            .iter()
+            .any(|one| name.split('.').next() == Some(one));
+        if is_valid && !is_reserved && !valid.contains(&name) && valid.len() < MOST_NAMES {
             valid.push(name);
         }
     }
@@ -79,6 +84,9 @@ mod tests {
             "DB",
             "db",
             "my.db",
+            "my..db",
+            "wpad.lan",
+            &["a"; 65].join("."),
             "",
             "WPAD",
             "localhost",
@@ -86,7 +94,7 @@ mod tests {
             "d\u{e4}",
             "a_1",
         ];
-        assert_eq!(valid_names(names), ["db", "a_1"]);
+        assert_eq!(valid_names(names), ["db", "my.db", "a_1"]);
         assert_eq!(
             valid_names((0..99).map(|n| n.to_string())).len(),
             MOST_NAMES

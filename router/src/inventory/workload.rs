@@ -2,8 +2,6 @@
 
 use policy::Pod;
 
-/// Containers of Docker Compose have the name of their service in this label.
-const COMPOSE: &str = "com.docker.compose.service";
 /// The labels that have the hash in the names of a Deployment's pods (`NAME-HASH-xxxxx`).
 const TEMPLATES: [&str; 2] = ["pod-template-hash", "rollouts-pod-template-hash"];
 /// StatefulSets give this label to their pods (`NAME-0`).
@@ -15,7 +13,7 @@ const REVISION: &str = "controller-revision-hash";
 /// controller has created it.
 pub fn workload(pod: &Pod) -> Option<&str> {
     let label = |name| pod.labels.get(name).map(String::as_str);
-    if let Some(service) = label(COMPOSE) {
+    if let Some(service) = label(control::COMPOSE_SERVICE) {
         return Some(service);
     }
     let (name, last) = pod.name.rsplit_once('-')?;
@@ -47,7 +45,11 @@ mod tests {
             ),
             ("proxy-x2x4z", Some((REVISION, "5f8")), Some("proxy")),
             ("db-12", Some((STATEFUL, "db-12")), Some("db")),
-            ("shop-web-1", Some((COMPOSE, "web")), Some("web")),
+            (
+                "shop-web-1",
+                Some((control::COMPOSE_SERVICE, "web")),
+                Some("web"),
+            ),
             ("web-7d9f8-x2x4z", Some((TEMPLATES[0], "other")), None),
             ("db-12", None, None),
             ("db", Some((REVISION, "5f8")), None),

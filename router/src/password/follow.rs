@@ -11,8 +11,7 @@ use zeroize::Zeroizing;
 
 use wire::Trouble;
 
-use super::secret;
-use super::{PasswordError, Passwords};
+use super::{PasswordError, Passwords, host, secret};
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::kube::Cluster;
@@ -133,6 +132,9 @@ pub(crate) fn follow(
             let message = "--encryption is on, but the cluster has no password: create one first, \
             see docs/install.md";
             conditions.raise(Trouble::NotEncrypted, message.to_owned());
+        }
+        if host::is_undecided(settings) {
+            tasks.keep(host::Open(settings.network.file()));
         }
         if let Some(cluster) = cluster.filter(|_| start.unanswered) {
             tasks.spawn(secret::appears(Arc::clone(settings), cluster));

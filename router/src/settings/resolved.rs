@@ -60,6 +60,8 @@ pub struct Settings {
     pub cluster_starts: bool,
     /// File with the password, if any.
     pub password_file: Option<PathBuf>,
+    /// Whether that is the file of the host's default network.
+    pub inherits_password: bool,
     /// Name of the cluster's Secret with the password, if any.
     pub password_secret: Option<String>,
     /// Whether nodes without a password are accepted although this one has one.

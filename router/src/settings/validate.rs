@@ -97,6 +97,7 @@ pub(super) fn validate(
         conn_limit: v.read("conn_limit", conn_limit),
         log_level: v.read("log_level", log_level),
         refused: None,
+        inherits_password: false,
         file: String::new(),
     };
     // Host names ignore case.

@@ -22,6 +22,8 @@ pub enum StateFile {
     Keys,
     /// The passwords from the cluster's Secret.
     Secret,
+    /// Empty. The network has the password of the host's default network.
+    Inherited,
     /// The pods' records.
     Attachments,
     /// The last known policies and pods.
@@ -38,7 +40,7 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -46,6 +48,7 @@ impl StateFile {
         Self::Settings,
         Self::Keys,
         Self::Secret,
+        Self::Inherited,
         Self::Attachments,
         Self::Policies,
         Self::Targets,
@@ -64,6 +67,7 @@ impl StateFile {
             Self::Settings => "settings.toml",
             Self::Keys => "password.keys",
             Self::Secret => "password.secret",
+            Self::Inherited => "inherited-password",
             Self::Attachments => "attachments.json",
             Self::Policies => "policies.json",
             Self::Targets => "targets.json",

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use wire::{Mac, PeerId, Trouble};
 
 use crate::conditions::Conditions;
-use crate::dns::server::Names;
+use crate::dns::resolver::Names;
 use crate::driver::forwarder::Forwarder;
 use crate::driver::{NodeHandle, NodeView, refusal, reports};
 use crate::endpoints::Endpoints;

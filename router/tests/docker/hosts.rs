@@ -1,7 +1,7 @@
 //! Hosts with systemd, Docker and Podman on a LAN with a resolver. All are namespaces.
 
-use std::io::{BufRead as _, BufReader};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use simple_dns::{CLASS, Packet, PacketFlag, RCODE, ResourceRecord, TYPE};
 use tempfile::TempDir;
 
 /// Time limit for things that take a second on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 const HERE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Files that each host has. No controller of control groups is delegated to it.
@@ -85,6 +85,13 @@ impl Lan {
             .unwrap()
             .unwrap();
         thread::spawn(move || resolve(&socket));
+        let listener = netns.run(|| TcpListener::bind("192.0.2.254:53"));
+        let listener = listener.unwrap().unwrap();
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                thread::spawn(move || converse(stream));
+            }
+        });
         Self {
             root: root.to_owned(),
             pid,
@@ -113,34 +120,50 @@ impl Lan {
 fn resolve(socket: &UdpSocket) {
     let mut buffer = [0; 1500];
     while let Ok((len, asker)) = socket.recv_from(&mut buffer) {
-        let asked = Packet::parse(&buffer[..len]).unwrap();
-        let question = &asked.questions[0];
-        let last = match &*question.qname.to_string().to_lowercase() {
-            "nas" | "example.test" => Some(99),
-            name => name
-                .strip_prefix("host")
-                .and_then(|number| number.parse().ok()),
-        };
-        let mut reply = Packet::new_reply(asked.id());
-        reply.set_flags(PacketFlag::RECURSION_AVAILABLE | PacketFlag::RECURSION_DESIRED);
-        reply.questions.push(question.clone());
-        *reply.opt_mut() = asked.opt().cloned();
-        match last {
-            None => *reply.rcode_mut() = RCODE::NameError,
-            Some(last) if question.qtype == TYPE::A.into() => {
-                let address = RData::A(Ipv4Addr::new(192, 0, 2, last).into());
-                reply.answers.push(ResourceRecord::new(
-                    question.qname.clone(),
-                    CLASS::IN,
-                    0,
-                    address,
-                ));
-            }
-            Some(_) => {}
-        }
         // The host may be gone.
-        let _ = socket.send_to(&reply.build_bytes_vec().unwrap(), asker);
+        let _ = socket.send_to(&answer(&buffer[..len]), asker);
     }
+}
+
+fn converse(mut stream: TcpStream) -> std::io::Result<()> {
+    loop {
+        let mut len = [0; 2];
+        stream.read_exact(&mut len)?;
+        let mut query = vec![0; u16::from_be_bytes(len).into()];
+        stream.read_exact(&mut query)?;
+        let reply = answer(&query);
+        let len = u16::try_from(reply.len()).unwrap().to_be_bytes();
+        stream.write_all(&[&len, &reply[..]].concat())?;
+    }
+}
+
+fn answer(query: &[u8]) -> Vec<u8> {
+    let asked = Packet::parse(query).unwrap();
+    let question = &asked.questions[0];
+    let last = match &*question.qname.to_string().to_lowercase() {
+        "nas" | "example.test" => Some(99),
+        name => name
+            .strip_prefix("host")
+            .and_then(|number| number.parse().ok()),
+    };
+    let mut reply = Packet::new_reply(asked.id());
+    reply.set_flags(PacketFlag::RECURSION_AVAILABLE | PacketFlag::RECURSION_DESIRED);
+    reply.questions.push(question.clone());
+    *reply.opt_mut() = asked.opt().cloned();
+    match last {
+        None => *reply.rcode_mut() = RCODE::NameError,
+        Some(last) if question.qtype == TYPE::A.into() => {
+            let address = RData::A(Ipv4Addr::new(192, 0, 2, last).into());
+            reply.answers.push(ResourceRecord::new(
+                question.qname.clone(),
+                CLASS::IN,
+                0,
+                address,
+            ));
+        }
+        Some(_) => {}
+    }
+    reply.build_bytes_vec().unwrap()
 }
 
 /// A host. Its resolver is on 127.0.0.53.
@@ -274,6 +297,15 @@ impl<'a> Host<'a> {
     /// Makes Docker ask the LAN's resolver from its containers.
     pub(crate) fn use_resolver_of_lan(&self) {
         self.run("rm /etc/resolv.conf; echo nameserver 192.0.2.254 >/etc/resolv.conf");
+    }
+
+    /// The network namespace of one of Docker's containers.
+    pub(crate) fn netns(&self, container: &str) -> NetNs {
+        let pid = self.run(&format!(
+            "docker inspect -f '{{{{.State.Pid}}}}' {container}"
+        ));
+        let path = format!("/proc/{}/root/proc/{pid}/ns/net", self.pid());
+        NetNs::open(Path::new(&path)).unwrap()
     }
 
     /// The address of one of Docker's containers.

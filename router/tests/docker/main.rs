@@ -3,8 +3,11 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
+#[path = "../common/dns.rs"]
+mod dns;
 mod firewalls;
 mod hosts;
+mod names;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,6 +16,11 @@ use libtest_mimic::{Arguments, Completion, Trial};
 
 use firewalls::{advice_for_firewalld_works_with_docker, advice_for_ufw_works_with_docker};
 use hosts::{Host, Lan};
+use names::{
+    additional_network_has_the_password_of_its_host, lookups_equal_those_of_one_docker_host,
+    names_are_found_through_other_networks_and_firewalls,
+    projects_and_outsiders_get_their_own_answers,
+};
 
 macro_rules! tests {
     ($($test:ident),* $(,)?) => { [$((stringify!($test), $test as fn(&Lan))),*] };
@@ -23,6 +31,10 @@ fn main() -> ExitCode {
         containers_return_in_any_order_of_start,
         documentation_is_followed,
         names_are_found_and_other_look_ups_need_no_router,
+        lookups_equal_those_of_one_docker_host,
+        projects_and_outsiders_get_their_own_answers,
+        names_are_found_through_other_networks_and_firewalls,
+        additional_network_has_the_password_of_its_host,
         network_is_kept_right,
         i1_no_container_takes_the_address_of_another,
         i1_forgotten_host_gives_up_its_addresses,

@@ -169,6 +169,8 @@ impl Sample {
             domain: self.pick(&["weft.internal", "shop.weft.internal"]).into(),
             port,
             askers: self.pick(&[HostAskers::Nobody, HostAskers::All, groups[0], groups[1]]),
+            gateways: self.some(ranges.networks().map(|range| range.addr())),
+            members: self.some(["172.17.0.2", "fd00:17::2"].map(|one| one.parse().unwrap())),
         };
         let names: Vec<_> = self.some(["db", "shop-api-1", "a-name-of-more-than-sixteen-letters"]);
         rules.table(names.into_iter().flat_map(name_hashes))

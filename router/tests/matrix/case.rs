@@ -7,9 +7,12 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use control::{Client, Failure, FlowQuery, FlowVerdict, Health, SurveyRequest};
+use control::{
+    AttachRequest, AttachmentRef, Client, Failure, FlowQuery, FlowVerdict, Health, SurveyRequest,
+};
 
 use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, shell, wait};
+use crate::dns::look_up;
 use crate::flow;
 use crate::probe::{Direction, Header, Probe, Seen, bridge_of};
 use crate::traffic::{TRAFFIC, Traffic, check_carrier};
@@ -56,6 +59,7 @@ impl Case {
             (Ok(()), Ok(())) => vec![
                 check_carrier(&cluster).context("at the end"),
                 check_refusals(&cluster),
+                check_names(&cluster).context("DNS"),
             ],
             (event, traffic) => vec![event, traffic],
         };
@@ -225,6 +229,29 @@ fn check_refusals(cluster: &Cluster) -> Result<()> {
             closed.iter().all(is_listed),
             "not all of {closed:?} are refused: {rows:?}"
         );
+        Ok(())
+    })
+}
+
+/// The client finds a container of the servers' node by name, over each family. This comes last,
+/// because named containers close the range to other machines.
+fn check_names(cluster: &Cluster) -> Result<()> {
+    let router = Client::new(&cluster.world.nodes[SERVERS].layout.socket, PATIENCE);
+    let attachment = AttachmentRef::new("named", "eth0");
+    let request = AttachRequest {
+        mac: Some(attachment.mac()),
+        container_id: attachment.container_id,
+        ifname: attachment.ifname,
+        names: vec!["db".to_owned()],
+        ..AttachRequest::default()
+    };
+    let expected = router.attach(&request)?.addresses[0].addr();
+    let resolvers = ["198.51.100.53", "2001:db8:53::53"];
+    wait(|| {
+        for resolver in cluster.families().map(|family| resolvers[family]) {
+            let found = look_up(&cluster.client().netns, resolver.parse()?, "db", false)?;
+            ensure!(found == [expected], "{found:?} from {resolver}");
+        }
         Ok(())
     })
 }

@@ -3,6 +3,8 @@
 
 mod case;
 mod cluster;
+#[path = "../common/dns.rs"]
+mod dns;
 mod flow;
 mod probe;
 mod sample;

@@ -19,6 +19,8 @@ mod damage;
 mod diagnosis;
 mod direct;
 mod disk;
+#[path = "../common/dns.rs"]
+mod dns;
 mod dual;
 mod edges;
 mod encrypted;

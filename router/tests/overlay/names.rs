@@ -1,6 +1,6 @@
 //! The packet rules send the router the questions for containers' names, and no others.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
@@ -10,6 +10,7 @@ use mesh::SplitMix64;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 
 use crate::cluster::{PATIENCE, Stranger, cluster, eventually};
+use crate::dns::look_up;
 
 /// Who has answered.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,6 +53,19 @@ fn bind(netns: &NetNs, port: u16) -> UdpSocket {
     socket
 }
 
+/// Gives a node a container without an interface.
+fn attach(router: &Client, number: usize, names: Vec<String>) -> IpAddr {
+    let attachment = AttachmentRef::new(format!("named{number}"), "eth0");
+    let request = AttachRequest {
+        mac: Some(attachment.mac()),
+        container_id: attachment.container_id,
+        ifname: attachment.ifname,
+        names,
+        ..AttachRequest::default()
+    };
+    router.attach(&request).unwrap().addresses[0].addr()
+}
+
 /// All questions come from one port, as those of a resolver that keeps its socket.
 #[test]
 fn names_of_every_length_are_answered_and_others_go_on() {
@@ -75,15 +89,7 @@ fn names_of_every_length_are_answered_and_others_go_on() {
         .collect();
     let router = Client::new(&world.nodes[1].layout.socket, PATIENCE);
     for (number, names) in names.chunks(16).enumerate() {
-        let attachment = AttachmentRef::new(format!("named{number}"), "eth0");
-        let request = AttachRequest {
-            mac: Some(attachment.mac()),
-            container_id: attachment.container_id,
-            ifname: attachment.ifname,
-            names: names.to_vec(),
-            ..AttachRequest::default()
-        };
-        router.attach(&request).unwrap();
+        attach(&router, number, names.to_vec());
     }
     let (pod, node) = (
         bind(&world.pods[0].netns, 0),
@@ -95,7 +101,7 @@ fn names_of_every_length_are_answered_and_others_go_on() {
     });
     for name in &names {
         let (long, unknown) = (format!("{name}.Weft.INTERNAL"), format!("z{}", &name[1..]));
-        for asked in [name, &name.to_uppercase(), &long] {
+        for asked in [name, &name.to_uppercase(), &long, &format!("{name}.weft")] {
             assert_eq!(ask(&pod, resolver, asked), found, "{asked}");
         }
         let alike = format!("{}z", &name[..name.len() - 1]);
@@ -103,12 +109,15 @@ fn names_of_every_length_are_answered_and_others_go_on() {
             &unknown,
             &alike,
             &format!("{name}.example"),
-            &format!("a.{long}"),
+            &format!("{name}.{name}"),
+            &format!("{name}z")[1..].to_owned(),
         ] {
             assert_eq!(ask(&pod, resolver, asked), By::Resolver, "{asked}");
         }
-        let missing = ask(&pod, resolver, &format!("{unknown}.weft.internal"));
-        assert_eq!(missing, By::Router { addresses: 0 }, "{unknown}");
+        for missing in [format!("{unknown}.weft.internal"), format!("z.{long}")] {
+            let by = ask(&pod, resolver, &missing);
+            assert_eq!(by, By::Router { addresses: 0 }, "{missing}");
+        }
         assert_eq!(ask(&node, resolver, name), By::Resolver, "{name}");
         assert_eq!(ask(&node, resolver, &long), found, "{name}");
     }
@@ -119,4 +128,20 @@ fn names_of_every_length_are_answered_and_others_go_on() {
         ask(&pod, resolver, &names[62]) == By::Resolver
     });
     assert_eq!(ask(&pod, resolver, &names[0]), found);
+}
+
+#[test]
+fn many_addresses_come_over_tcp() {
+    let world = cluster(2, 1, &[]);
+    let resolver = Stranger::join(&world, 53);
+    let router = Client::new(&world.nodes[1].layout.socket, PATIENCE);
+    let all = (0..40).map(|number| attach(&router, number, vec!["web".to_owned()]));
+    let mut all: Vec<_> = all.collect();
+    all.sort_unstable();
+    for from in [&world.pods[0].netns, &world.nodes[0].netns] {
+        eventually("all addresses are found", || {
+            let found = look_up(from, resolver.address.into(), "web.weft.internal", false);
+            found.is_ok_and(|found| found == all)
+        });
+    }
 }

@@ -50,6 +50,8 @@ impl RuleSettings {
             domain: "weft.local".to_owned(),
             port: self.control_port,
             askers: HostAskers::All,
+            gateways: addresses.iter().copied().collect(),
+            members: addresses.clone(),
         };
         let captured = CapturedPackets {
             addresses: addresses.clone(),

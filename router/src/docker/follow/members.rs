@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use wire::Trouble;
 
 use super::Follower;
-use crate::docker::api::Docker;
+use crate::dns::View;
+use crate::dns::askers::{Client, Process};
+use crate::docker::api::{Docker, Dockerd};
 use crate::docker::{Listed, Network};
 use crate::endpoints::Container;
 use crate::host::Host;
 
-/// A container that starts or stops may lack its port for this long.
+/// A container that stops may lack its port for this long.
 const PORTLESS: Duration = Duration::from_secs(8);
 
 /// The further names of running containers, by endpoint and name.
@@ -52,9 +54,56 @@ impl Follower {
         let (containers, strays): (Vec<_>, Vec<_>) = containers.partition(is_allowed);
         let ports = self.handles.host.blocking(Host::docker_ports).await??;
         let is_complete = self.aliases.len() == network.containers.len();
+        self.follow_clients(docker, &containers).await?;
         self.handles.endpoints.set_docker(containers, ports).await;
-        self.report(&strays, network);
+        self.report(&strays, network, listed);
         Ok(is_complete)
+    }
+
+    /// Tells the DNS server for whom Docker may ask.
+    async fn follow_clients(
+        &mut self,
+        docker: &mut Docker,
+        members: &[Container],
+    ) -> anyhow::Result<()> {
+        let member = |one: &Container| {
+            let address = one.address.addr();
+            (
+                address,
+                View::new(&one.pod.namespace, &one.labels, &[address]),
+            )
+        };
+        let mut running = docker.running().await?;
+        // One that shares another's namespace has no endpoints, and counts as that one.
+        running.retain(|one| one.has_started() && !one.endpoints().is_empty());
+        let sees_processes = self.dockerd.is_some_and(Dockerd::shares_process_ids);
+        let mut clients = Vec::new();
+        for one in &running {
+            let endpoints = one.endpoints();
+            let mut known = self.clients.iter().flatten();
+            let process = match known.find(|known| known.endpoints == endpoints) {
+                _ if !sees_processes => Process::Hidden,
+                Some(known) if known.process != Process::Known(0) => known.process,
+                _ => Process::Known(docker.inspect(&one.id).await?.unwrap_or_default().pid()),
+            };
+            clients.push(Client {
+                name: one.name().to_owned(),
+                member: members.iter().find(|own| own.id == one.id).map(member),
+                process,
+                endpoints,
+            });
+        }
+        let starting = members.iter();
+        let starting = starting.filter(|own| running.iter().all(|one| one.id != own.id));
+        clients.extend(starting.map(|one| Client {
+            name: one.pod.name.clone(),
+            member: Some(member(one)),
+            process: Process::Starting,
+            endpoints: Vec::new(),
+        }));
+        self.clients = Some(clients);
+        self.tell_askers();
+        Ok(())
     }
 
     /// While Docker does not answer, a container has ended if its port is gone. Returns whether there
@@ -70,8 +119,14 @@ impl Follower {
     }
 
     /// Names a container that reaches nobody.
-    fn report(&mut self, strays: &[Container], network: &Network) {
+    fn report(&mut self, strays: &[Container], network: &Network, listed: &[Listed]) {
+        let runs = |name: &String| {
+            listed
+                .iter()
+                .any(|one| one.name() == name && one.has_started())
+        };
         let portless = self.handles.endpoints.docker_without_port();
+        let portless = portless.into_iter().find(runs);
         let last = self
             .portless
             .take()

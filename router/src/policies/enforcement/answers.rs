@@ -1,6 +1,7 @@
 //! Answers questions about policies.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use control::{
@@ -53,6 +54,22 @@ impl Enforcement {
         let mut answer = answered.map_err(|error| ApiError::bad_request(error, ""))?;
         answer.not_enforced = self.not_enforced();
         Ok(answer)
+    }
+
+    /// Whether policies let a pod send DNS queries to this server. Blocks while they are evaluated.
+    pub fn allows_dns(&self, pod: IpAddr, server: IpAddr, is_tcp: bool) -> bool {
+        if self.policies().unwrap_or(0) == 0 {
+            return true;
+        }
+        let mut cluster = self.read(|policies| policies.cluster());
+        let closed = self.closed.lock().clone();
+        closed.apply(&mut cluster);
+        let asked = PolicyQuestion {
+            from: pod.to_string(),
+            to: server.to_string(),
+            port: if is_tcp { "tcp/53" } else { "udp/53" }.to_owned(),
+        };
+        question::answer(&cluster, &asked, &[], &closed).is_ok_and(|answer| answer.allowed)
     }
 
     /// Says which connections policies would allow or forbid, before they are applied.
