@@ -17,6 +17,9 @@ pub struct LookupRequest {
     pub name: String,
     /// Who asks.
     pub asker: Asker,
+    /// How long ago the query has arrived.
+    #[serde(default)]
+    pub age_ms: u16,
 }
 
 /// Where a DNS query comes from.

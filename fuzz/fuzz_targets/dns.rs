@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use message::{LONGEST, Query, Reply};
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    drop(message::addresses(bytes));
+    drop((message::addresses(bytes), message::is_error(bytes)));
     let Some(query) = Query::parse(bytes) else {
         return;
     };

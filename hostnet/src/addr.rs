@@ -52,17 +52,14 @@ impl Netlink {
         }
     }
 
-    /// The global addresses of all interfaces in the namespace of a veth's peer, without entering
-    /// it. Returns an empty list if the peer is in this namespace, or gone.
-    pub fn namespace_addresses(&mut self, link: &Link) -> Result<Vec<IpNet>, NetlinkError> {
-        let Some(netns) = link.peer_netns else {
-            return Ok(Vec::new());
-        };
+    /// The global addresses of all interfaces, in this namespace or in a [`Link::peer_netns`]. This
+    /// does not enter it. Returns an empty list if it is gone.
+    pub fn global_addresses(&mut self, netns: Option<i32>) -> Result<Vec<IpNet>, NetlinkError> {
         let mut message = AddressMessage::default();
-        let target = AddressAttribute::TargetNetNsId(netns);
-        message.attributes.push(target);
+        let target = netns.map(AddressAttribute::TargetNetNsId);
+        message.attributes.extend(target);
         let message = RouteNetlinkMessage::GetAddress(message);
-        let operation = format_args!("list the addresses behind interface {}", link.name);
+        let operation = format_args!("list the addresses of a namespace");
         let global = |answer: &Answer<'_>| {
             let index = field(answer.payload, 4).map_or(0, u32::from_ne_bytes);
             let is_global = answer.payload.get(3) == Some(&libc::RT_SCOPE_UNIVERSE);

@@ -199,8 +199,8 @@ impl RuleSettings {
     }
 }
 
-/// The counters of DNS queries before and after the host's firewall. They count no drops.
-pub(crate) const QUERIES: [&str; 2] = ["queries_arrived", "queries_admitted"];
+/// Prefix of the counters of DNS queries, which count no drops.
+pub(crate) const QUERIES: &str = "queries";
 /// The register after an interface's name.
 pub(crate) const SECOND: Register = Register(4);
 /// Index of every namespace's loopback interface (`LOOPBACK_IFINDEX`, include/net/flow.h).

@@ -164,7 +164,15 @@ fn check(settings: &Settings, has_variable: bool) -> ExitCode {
         print_error(error);
         return ExitCode::from(EXIT_USAGE);
     }
-    match io::stdout().write_all(settings.to_toml().as_bytes()) {
+    let mut text = settings.to_toml().to_owned();
+    if let Some(file) = settings
+        .password_file
+        .as_ref()
+        .filter(|_| settings.inherits_password)
+    {
+        text.insert_str(0, &format!("# Uses the host's password_file, {file:?}.\n"));
+    }
+    match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             print_error(format_args!("cannot write the settings: {error}"));
             ExitCode::FAILURE

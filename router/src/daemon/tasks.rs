@@ -37,6 +37,7 @@ use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
 use crate::rules::DockerShare;
 use crate::rules::table_watch::LostTables;
+use crate::settings::DockerChoice;
 use crate::shared::Shared;
 use crate::state::durable;
 use crate::status::Reporter;
@@ -385,6 +386,9 @@ fn keep_containers(
         enforcement: router.enforcement.clone(),
         lost_tables,
     }));
+    if settings.docker != DockerChoice::Off {
+        tasks.keep(dns::activity::Sampler::new(reporter.names.clone()));
+    }
     // The plugin finds the router by the network's name, so it serves no router with another
     // socket, such as those of the lab.
     if settings.socket == settings.network.socket() {

@@ -48,9 +48,8 @@ impl Conflicts {
                         kind: Trouble::NameAmbiguous,
                         subject: format!("{owner}/{name}"),
                         message: format!(
-                            "Docker gives {client} the container {} for {name}, which is also a \
-                            name in the project {owner}: use {}, or give each project its own \
-                            network",
+                            "if {client} looks up {name}, it may get {}, because Docker mixes the \
+                            projects on one host: use {}, or give each project its own network",
                             foreign.name,
                             names.full_name(name, owner)
                         ),

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use control::{COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, NameStatus, Network, Ranges};
+use control::{COMPOSE_PROJECT, Lookup, NameStatus, Network, Ranges};
 use policy::{Labels, Pod};
 
 use crate::inventory::{NodeNames, Snapshot};
 
+/// The label between a project and the domain. Without it, the project would read as a network.
+const SERVICES: &str = "svc";
 /// Number of hexadecimal digits in the short ID of a container, which is one of its names.
 const SHORT_ID: usize = 12;
 
@@ -16,13 +18,13 @@ const SHORT_ID: usize = 12;
 #[derive(Debug, Clone, Default)]
 pub struct Directory {
     pub(super) network: Network,
-    /// That of the network.
+    /// The network's DNS domain.
     pub(super) domain: String,
     /// `None` until there are names.
     ranges: Option<Ranges>,
-    /// Those of this node.
+    /// The names on this node.
     pub(super) own: NodeNames,
-    /// Those of other nodes.
+    /// The names on each other node.
     pub(super) others: Vec<NodeNames>,
     /// The nodes whose routers are away.
     pub(super) away: BTreeSet<String>,
@@ -31,7 +33,7 @@ pub struct Directory {
 }
 
 /// What an answer depends on, besides the name.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct View {
     /// The client's Compose project.
     pub(super) project: Option<String>,
@@ -41,14 +43,14 @@ pub struct View {
 }
 
 impl View {
-    /// That of the host.
+    /// The view of the host's programs.
     pub(super) const HOST: Self = Self {
         project: None,
         namespace: String::new(),
         families: [true; 2],
     };
 
-    /// That of a container.
+    /// The view of a container.
     pub fn new(namespace: &str, labels: &Labels, addresses: &[IpAddr]) -> Self {
         Self {
             project: labels.get(COMPOSE_PROJECT).cloned(),
@@ -136,14 +138,15 @@ impl Directory {
 
     /// The name of a service that is the same for all clients.
     pub(super) fn full_name(&self, name: &str, project: &str) -> String {
-        format!("{name}.{project}.{}", self.domain)
+        format!("{name}.{project}.{SERVICES}.{}", self.domain)
     }
 
     /// What a name means to a client. If it is unknown to [`View::HOST`], it is unknown to all.
     pub(super) fn look_up(&self, name: &str, view: &View) -> Lookup {
         if let Some(address) = reverse_address(name) {
-            let named = |name| Lookup::Name(format!("{name}.{}", self.network));
-            return self.owner(address).map_or(Lookup::Unknown, named);
+            return self
+                .reverse(address, view)
+                .map_or(Lookup::Unknown, Lookup::Name);
         }
         let in_domain = without(name, &self.domain);
         // Docker tries the whole name first, too.
@@ -153,7 +156,7 @@ impl Directory {
             (stem, pods)
         });
         let of_project = || {
-            let (service, wanted) = in_domain?.rsplit_once('.')?;
+            let (service, wanted) = without(in_domain?, SERVICES)?.rsplit_once('.')?;
             let pods = self
                 .find(service)
                 .filter(|pod| project(pod) == Some(wanted));
@@ -169,11 +172,11 @@ impl Directory {
 
     /// Whether a client's project decides what it gets for this name.
     pub(super) fn depends_on_project(&self, name: &str) -> bool {
-        let stranger = View {
+        let other_project = View {
             project: Some(String::new()),
             ..View::HOST
         };
-        self.look_up(name, &stranger) != self.look_up(name, &View::HOST)
+        self.look_up(name, &other_project) != self.look_up(name, &View::HOST)
     }
 
     fn addresses(&self, name: &str, mut pods: Vec<&Pod>, view: &View) -> Lookup {
@@ -195,26 +198,36 @@ impl Directory {
         Lookup::Addresses(reached)
     }
 
-    /// The name of the container with this address.
-    pub(super) fn owner(&self, address: IpAddr) -> Option<&str> {
+    /// The container with this address, and its name.
+    pub(super) fn owner(&self, address: IpAddr) -> Option<(&str, &Pod)> {
         let all = self.nodes().flat_map(NodeNames::iter);
         let names = all.filter(|(_, pod)| pod.addresses.contains(&address));
         let own = names.min_by_key(|(name, pod)| !pod.name.eq_ignore_ascii_case(name));
-        own.map(|(name, _)| name)
+        own.map(|(name, pod)| (name, &**pod))
+    }
+
+    /// The name that Docker gives to an address, unless that leads the client elsewhere.
+    fn reverse(&self, address: IpAddr, view: &View) -> Option<String> {
+        let (name, pod) = self.owner(address)?;
+        let hidden = project(pod).filter(|_| visible(vec![pod], name, view).is_empty());
+        Some(match hidden {
+            Some(project) => self.full_name(name, project),
+            None => format!("{name}.{}", self.network),
+        })
     }
 }
 
-/// Those of the containers with a name that it means to a client.
+/// Selects the containers that a name means to a client, from all that have it.
 fn visible<'a>(mut pods: Vec<&'a Pod>, name: &str, view: &View) -> Vec<&'a Pod> {
     let own = view.project.as_deref();
-    // Many projects have a service `db`. A container's name and ID are its own.
-    let is_personal = |pod: &Pod| {
-        let service = pod.labels.get(COMPOSE_SERVICE);
+    // Many projects have a `db`. Only IDs and names that begin with the project are unique.
+    let is_unique = |pod: &Pod| {
         let is_id = name.len() == SHORT_ID && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-        (is_id || pod.name.eq_ignore_ascii_case(name))
-            && !service.is_some_and(|service| service.eq_ignore_ascii_case(name))
+        let rest = project(pod).and_then(|project| name.strip_prefix(project));
+        let has_project = rest.is_some_and(|rest| rest.starts_with(['-', '_']));
+        is_id || has_project && pod.name.eq_ignore_ascii_case(name)
     };
-    pods.retain(|pod| own.is_none() || [None, own].contains(&project(pod)) || is_personal(pod));
+    pods.retain(|pod| own.is_none() || [None, own].contains(&project(pod)) || is_unique(pod));
     prefer(&mut pods, |pod| project(pod) == own);
     prefer(&mut pods, |pod| project(pod).is_none());
     if own.is_none() || pods.iter().all(|pod| project(pod) != own) {

@@ -5,10 +5,14 @@ use std::time::{Duration, Instant};
 /// Without further queries, the loss is forgotten after this time.
 const REMEMBERED: Duration = Duration::from_secs(600);
 
-/// The numbers of queries that have arrived at the host's firewall, and that it has admitted.
-pub(super) type Queries = [u64; 2];
+/// The counters of one protocol.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Queries {
+    pub(super) arrived: u64,
+    pub(super) admitted: u64,
+}
 
-/// Follows the two counters.
+/// Follows the counters of one protocol.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     last: Option<Queries>,
@@ -19,21 +23,30 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// Takes a reading. Returns whether queries are dropped.
-    pub(super) fn record(&mut self, queries: Queries, now: Instant) -> bool {
-        let difference = |[arrived, admitted]: Queries| arrived.saturating_sub(admitted);
+    /// Takes a reading.
+    pub(super) fn record(&mut self, queries: Queries, now: Instant) {
+        let difference = |one: Queries| one.arrived.saturating_sub(one.admitted);
         match self.last.replace(queries) {
-            Some(last) if last[0] <= queries[0] => {
+            Some(last) if last.arrived <= queries.arrived => {
                 let lost = difference(last).min(difference(queries));
                 if lost > self.lost {
                     (self.lost, self.since) = (lost, Some(now));
-                } else if queries[1] > last[1] && difference(queries) <= self.lost {
-                    self.since = None;
+                } else if queries.admitted > last.admitted && difference(queries) <= self.lost {
+                    self.forget();
                 }
             }
             // The counters are those of the last router, or new.
             _ => self.lost = difference(queries),
         }
+    }
+
+    /// The firewall has changed.
+    pub(super) const fn forget(&mut self) {
+        self.since = None;
+    }
+
+    /// Whether queries are dropped.
+    pub(super) fn is_dropping(&self, now: Instant) -> bool {
         self.since.is_some_and(|since| now < since + REMEMBERED)
     }
 }
@@ -45,7 +58,7 @@ mod tests {
     #[test]
     fn loss_lasts_until_queries_pass_again() {
         let (mut losses, now) = (Losses::default(), Instant::now());
-        for (queries, is_dropping) in [
+        for ([arrived, admitted], is_dropping) in [
             ([9, 2], false),
             ([20, 12], false),
             ([30, 23], false),
@@ -57,8 +70,9 @@ mod tests {
             ([4, 0], false),
             ([4, 0], true),
         ] {
-            assert_eq!(losses.record(queries, now), is_dropping, "{queries:?}");
+            losses.record(Queries { arrived, admitted }, now);
+            assert_eq!(losses.is_dropping(now), is_dropping, "{losses:?}");
         }
-        assert!(!losses.record([4, 0], now + REMEMBERED));
+        assert!(!losses.is_dropping(now + REMEMBERED));
     }
 }

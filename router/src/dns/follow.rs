@@ -19,7 +19,7 @@ use wire::Trouble;
 use super::Directory;
 use super::askers::DockerAskers;
 use super::conflicts::Conflicts;
-use super::firewall::Losses;
+use super::firewall::{Losses, Queries};
 use super::keeper::NamesKeeper;
 use super::resolver::{Names, OtherAddresses};
 use super::rules::{HOST_TCP, HostAskers, NameRules};
@@ -67,19 +67,19 @@ pub(crate) struct NameService {
     /// By address, and whether they are for TCP.
     servers: BTreeMap<(IpAddr, bool), Server>,
     conflicts: Conflicts,
-    losses: Losses,
+    /// Those of UDP and TCP.
+    losses: [Losses; 2],
     /// Whether a server or the rules are missing.
     is_incomplete: bool,
 }
 
 impl Reconciler for NameService {
     const NAME: &str = "the names of containers";
-    const PAUSE: Duration = Duration::from_millis(50);
     const WAITS: Duration = SLOW_COMMIT;
 
     fn interval(&self) -> Duration {
         match Instant::now() < self.settled {
-            true => Self::PAUSE,
+            true => Duration::from_millis(50),
             false => Duration::from_millis(if self.is_incomplete { 500 } else { 5000 }),
         }
     }
@@ -100,7 +100,7 @@ impl Reconciler for NameService {
         self.handles.rules.set_containers_used(is_used).await;
         let docker = Arc::clone(&self.docker.borrow_and_update());
         let is_served = is_used || docker.host != HostAskers::Nobody;
-        let members = self.read_members().await?;
+        let members = self.read_members(&docker).await?;
         let listening = self.listen(is_served);
         let rules = (is_served && listening.is_ok()).then(|| self.rules(docker.host, members));
         let names = Arc::clone(&directory);
@@ -114,8 +114,7 @@ impl Reconciler for NameService {
         let error = served.err().filter(|_| is_served);
         let mut findings = found([(Trouble::Names, error.map(|error| format!("{error:#}")))]);
 
-        let now = Instant::now().into_std();
-        let is_blocked = queries.is_some_and(|queries| self.losses.record(queries, now));
+        let is_blocked = self.is_blocked(queries);
         let wants_tcp = !is_blocked && !self.ports.is_empty();
         self.service.wants_tcp.store(wants_tcp, Relaxed);
         if is_blocked {
@@ -138,6 +137,7 @@ impl NameService {
             enforcement: handles.enforcement.clone(),
             port: settings.names_port(),
             has_siblings: settings.socket == settings.network.socket(),
+            silent: Shared::default(),
             wants_tcp: false.into(),
         };
         Self {
@@ -150,7 +150,7 @@ impl NameService {
             service: Arc::new(service),
             servers: BTreeMap::new(),
             conflicts: Conflicts::default(),
-            losses: Losses::default(),
+            losses: <_>::default(),
             is_incomplete: false,
             handles,
         }
@@ -174,10 +174,31 @@ impl NameService {
         true
     }
 
+    /// Whether a firewall drops queries.
+    fn is_blocked(&mut self, queries: Option<[Queries; 2]>) -> bool {
+        let (Some(queries), [udp, tcp]) = (queries, &mut self.losses) else {
+            return false;
+        };
+        let now = Instant::now().into_std();
+        let was_dropping = udp.is_dropping(now);
+        udp.record(queries[0], now);
+        tcp.record(queries[1], now);
+        // No connection comes while queries are dropped, so none can show that they pass again.
+        if was_dropping && !udp.is_dropping(now) {
+            tcp.forget();
+        }
+        udp.is_dropping(now) || tcp.is_dropping(now)
+    }
+
     /// All addresses of this host's containers. Their queries leave by the default route, which
     /// another network may have.
-    async fn read_members(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
+    async fn read_members(&self, docker: &DockerAskers) -> anyhow::Result<BTreeSet<IpAddr>> {
         let mut others = OtherAddresses::new();
+        for client in docker.containers.iter().flatten() {
+            for (subnet, (own, _)) in client.further.iter().zip(client.member.iter().cycle()) {
+                others.insert(subnet.addr(), (*subnet, *own));
+            }
+        }
         if !self.ports.is_empty() {
             let ports = self.ports.keys().cloned().collect();
             let read = move |host: &mut Host| host.addresses_behind(&ports);
@@ -196,15 +217,13 @@ impl NameService {
 
     fn rules(&self, askers: HostAskers, members: BTreeSet<IpAddr>) -> NameRules {
         let settings = &self.handles.settings;
-        let served = self.servers.keys().filter(|(_, is_tcp)| !is_tcp);
-        let gateways = served.map(|(address, _)| *address);
         NameRules {
             bridge: settings.bridge.clone(),
             ranges: settings.ranges,
             domain: settings.network.domain(),
             port: settings.names_port(),
             askers,
-            gateways: gateways.filter(|one| !one.is_loopback()).collect(),
+            servers: self.servers.keys().copied().collect(),
             members,
         }
     }
@@ -221,7 +240,7 @@ impl NameService {
         ];
         let wanted = gateways.flat_map(|one| [(one, false), (one, true)]);
         let wanted: Vec<_> = wanted.chain(loopback).filter(|_| is_served).collect();
-        let servers = &mut self.servers;
+        let (servers, mut has_all) = (&mut self.servers, true);
         servers.retain(|place, server| wanted.contains(place) && !server.has_ended());
         for &(address, is_tcp) in &wanted {
             if servers.contains_key(&(address, is_tcp)) {
@@ -234,11 +253,13 @@ impl NameService {
                     that has it (`ss -lunp`)",
                     self.service.port
                 ),
-                // Without the address, no query comes there. Nor does TCP without its server.
-                Err(_) => {}
+                // `--health-address` may have the TCP port on all addresses.
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {}
+                // Without the address, no query comes there.
+                Err(_) => has_all = false,
             }
         }
-        Ok(servers.len() == wanted.len())
+        Ok(has_all)
     }
 }
 
@@ -250,7 +271,7 @@ fn blocked(settings: &Settings) -> Finding {
     let remedy = match found.find(|one| one.effect == Effect::DropsToMachine) {
         Some(found) => format!("run: {}", found.command),
         None => format!(
-            "let all of their bridges reach UDP and TCP port {} of this host",
+            "admit UDP and TCP to port {} of this host from all bridges of containers",
             settings.names_port()
         ),
     };
@@ -259,7 +280,7 @@ fn blocked(settings: &Settings) -> Finding {
         subject: "DNS".to_owned(),
         message: format!(
             "a firewall of this machine drops DNS queries of containers, so they do not find each \
-            other by name, {remedy}"
+            other by name: {remedy}"
         ),
     }
 }

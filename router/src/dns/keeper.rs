@@ -9,8 +9,8 @@ use hostnet::nft::{Elements, Family, Nft, NftError, Step, plan};
 
 use super::Directory;
 use super::firewall::Queries;
-use super::rules::{HostAskers, NameRules, name_hashes};
-use crate::rules::{QUERIES, names_table_of};
+use super::rules::{AROUND_FIREWALL, HostAskers, NameRules, counter, name_hashes};
+use crate::rules::{TCP, UDP, names_table_of};
 
 /// A change also fails if another program deletes the table at that moment.
 const ATTEMPTS: u32 = 3;
@@ -72,22 +72,24 @@ impl NamesKeeper {
         self.install(rules, names, has_changed)?;
         if !std::mem::replace(&mut self.lacks_groups, true) {
             tracing::warn!(
-                "the kernel cannot tell Docker's DNS queries from others: the host's lookups of containers' short names are delayed"
+                "the kernel cannot tell Docker's DNS queries from others: this host may resolve the short names of containers, too"
             );
         }
         Ok(())
     }
 
-    /// Reads the counters; `None` without the table.
-    pub(super) fn queries(&mut self) -> Option<Queries> {
+    /// Reads the counters of UDP and TCP; `None` without the table.
+    pub(super) fn queries(&mut self) -> Option<[Queries; 2]> {
         self.installed.as_ref()?.rules.as_ref()?;
-        let counters = self
-            .nft
-            .as_mut()?
-            .counters(Family::Inet, &self.table)
-            .ok()?;
-        let [arrived, admitted] = QUERIES.map(|name| counters.get(name));
-        Some([arrived?.packets, admitted?.packets])
+        let counters = self.nft.as_mut()?.counters(Family::Inet, &self.table);
+        let counters = counters.ok()?;
+        Some([UDP, TCP].map(|protocol| {
+            let [arrived, admitted] = AROUND_FIREWALL.map(|(place, _)| {
+                let counted = counters.get(&counter(place, protocol));
+                counted.map_or(0, |counted| counted.packets)
+            });
+            Queries { arrived, admitted }
+        }))
     }
 
     fn install(

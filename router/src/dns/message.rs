@@ -150,6 +150,11 @@ pub(crate) fn is_truncated(reply: &[u8]) -> bool {
     Message::from_slice(reply).is_ok_and(|reply| reply.header().tc())
 }
 
+/// Whether a reply says that the name does not exist, or that the server has failed.
+pub(crate) fn is_error(reply: &[u8]) -> bool {
+    Message::from_slice(reply).is_ok_and(Message::is_error)
+}
+
 /// The addresses in another server's reply.
 pub(crate) fn addresses(reply: &[u8]) -> Vec<IpAddr> {
     let records = || Message::from_slice(reply).ok()?.answer().ok();

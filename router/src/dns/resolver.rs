@@ -1,5 +1,6 @@
 //! Decides what a query means. If it is not clear who asks, all possible clients have to agree.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use wire::Trouble;
 
+use super::activity::Activity;
 use super::askers::{Client, DockerAskers, Process, Waits};
 use super::conflicts::SHOWN;
 use super::rules::HostAskers;
@@ -21,11 +23,15 @@ use crate::shared::{Shared, random};
 /// Time limit for learning about a container that has just started. Resolvers wait longer.
 const STARTING: Duration = Duration::from_secs(1);
 /// Interval between two looks at the possible clients.
-const LOOK: Duration = Duration::from_millis(10);
+const LOOK: Duration = Duration::from_millis(5);
 /// A query waits for a random number of looks, so that two which block each other end apart.
 const MOST_LOOKS: u64 = 8;
-/// A failed lookup is a condition between these ages. Before, it may succeed over TCP.
-const REPORTED: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(120)];
+/// Time that one client gets to itself over TCP.
+const TURN: Duration = Duration::from_millis(40);
+/// Time for a client to ask again over TCP, before its lookup counts as failed.
+const RETRY: Duration = Duration::from_secs(2);
+/// A failed lookup is a condition for this long.
+const REPORTED: Duration = Duration::from_secs(120);
 /// Most names of other projects that are remembered as logged.
 const MOST_LOGGED: usize = 256;
 
@@ -61,16 +67,29 @@ pub struct Names {
     /// Written by the task that follows Docker.
     pub docker: watch::Sender<Arc<DockerAskers>>,
     pub(super) others: Shared<OtherAddresses>,
-    /// The ambiguous names, with the reason, and the first and the last time.
-    failed: Shared<BTreeMap<String, (String, [Instant; 2])>>,
+    pub(super) activity: Shared<Activity>,
+    /// When a client was last told to ask again over TCP.
+    truncated: Shared<Option<Instant>>,
+    /// By name, and by whether the client was told to ask again over TCP.
+    failed: Shared<BTreeMap<(String, bool), Failure>>,
     logged: Shared<BTreeSet<(String, String)>>,
     counts: Arc<[AtomicU64; COUNTERS.len()]>,
 }
 
+/// Lookups of an ambiguous name.
+#[derive(Debug)]
+struct Failure {
+    reason: String,
+    first: Instant,
+    last: Instant,
+}
+
 /// A result that may be wrong. It holds if nothing else is learnt in time.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Doubt {
+pub(super) struct Tentative {
     pub(super) lookup: Lookup,
+    /// The result for the clients in the network, if only others disagree.
+    pub(super) of_members: Option<Lookup>,
     /// Whether it waits for news of a container, not for the end of another query.
     is_starting: bool,
 }
@@ -96,21 +115,54 @@ impl Names {
         self.counts[counted as usize].fetch_add(1, Relaxed);
     }
 
-    /// What a name means to a client. Blocks for up to a second while that is in doubt.
-    pub fn look_up(&self, name: &str, asker: Asker) -> Lookup {
+    /// What a name means to a client whose query has arrived at `asked`. Blocks for up to a second
+    /// while that is unclear.
+    pub fn look_up(&self, name: &str, asker: Asker, asked: Instant) -> Lookup {
+        self.look_up_unless(name, asker, asked, || false)
+    }
+
+    /// The same. If `is_nowhere_else`, a client outside the network loses nothing by a member's result.
+    pub(super) fn look_up_unless(
+        &self,
+        name: &str,
+        asker: Asker,
+        asked: Instant,
+        is_nowhere_else: impl FnOnce() -> bool,
+    ) -> Lookup {
+        let is_nowhere_else = LazyCell::new(is_nowhere_else);
         let started = Instant::now();
-        let mut looks = 2 + random::number().unwrap_or_default() % MOST_LOOKS;
+        let mut looks = 1 + random::number().unwrap_or_default() % MOST_LOOKS;
         loop {
-            match self.attempt(name, asker) {
+            let tentative = match self.attempt(name, asker, asked) {
                 Ok(lookup) => return lookup,
-                Err(doubt) if looks == 0 || started.elapsed() > STARTING => return doubt.lookup,
-                Err(doubt) => looks -= u64::from(!doubt.is_starting),
+                Err(tentative) => tentative,
+            };
+            if let Some(lookup) = tentative.of_members.filter(|_| *is_nowhere_else) {
+                return lookup;
+            }
+            looks = looks.saturating_sub((!tentative.is_starting).into());
+            let may_fail = || asker != Asker::Docker { tcp: false } || self.take_turn();
+            if looks == 0 && may_fail() || started.elapsed() > STARTING {
+                return tentative.lookup;
             }
             std::thread::sleep(LOOK);
         }
     }
 
-    pub(super) fn attempt(&self, name: &str, asker: Asker) -> Result<Lookup, Doubt> {
+    /// Whether a client may be sent to TCP now, where it must not meet another.
+    fn take_turn(&self) -> bool {
+        let mut last = self.truncated.lock();
+        let is_free = last.is_none_or(|last| last.elapsed() > TURN);
+        *last = is_free.then(Instant::now).or(*last);
+        is_free
+    }
+
+    pub(super) fn attempt(
+        &self,
+        name: &str,
+        asker: Asker,
+        asked: Instant,
+    ) -> Result<Lookup, Tentative> {
         let names = self.directory();
         match asker {
             Asker::Host => Ok(names.look_up(name, &View::HOST)),
@@ -126,15 +178,10 @@ impl Names {
                 let docker = Arc::clone(&self.docker.borrow());
                 match &docker.containers {
                     _ if docker.host == HostAskers::Nobody => Ok(Lookup::Unknown),
-                    Some(clients) => for_docker(&names, name, clients, |one| one.waits(tcp)),
-                    None => for_anybody(&names, name).map_err(|doubt| Doubt {
-                        lookup: Lookup::Ambiguous(format!(
-                            "a lookup of {name} has failed, because Docker has not listed its \
-                            containers yet: {}",
-                            remedy(&names)
-                        )),
-                        ..doubt
+                    Some(clients) => for_docker(&names, name, clients, |one| {
+                        one.waits(tcp, &self.activity, asked)
                     }),
+                    None => for_anybody(&names, name),
                 }
             }
         }
@@ -155,49 +202,57 @@ impl Names {
         lookup
     }
 
-    /// Records whether a lookup was ambiguous.
-    pub(super) fn note(&self, name: &str, lookup: &Lookup, is_tcp: bool) {
-        let now = Instant::now;
-        match lookup {
-            Lookup::Ambiguous(reason) => {
-                let mut failed = self.failed.lock();
-                let first = failed
-                    .remove(name)
-                    .map_or_else(now, |(_, [first, _])| first);
-                if failed.len() < SHOWN {
-                    failed.insert(name.to_owned(), (reason.clone(), [first, now()]));
-                }
-            }
-            _ if is_tcp => drop(self.failed.lock().remove(name)),
-            _ => {}
+    /// Records an ambiguous lookup. `may_retry`: its client is told to use TCP.
+    pub(super) fn fail(&self, name: &str, reason: &str, may_retry: bool) {
+        let (mut failed, last) = (self.failed.lock(), Instant::now());
+        let key = (name.to_owned(), may_retry);
+        let first = failed.remove(&key).map_or(last, |known| known.first);
+        if failed.len() < SHOWN {
+            let reason = reason.to_owned();
+            failed.insert(
+                key,
+                Failure {
+                    reason,
+                    first,
+                    last,
+                },
+            );
         }
+    }
+
+    /// A client has asked over TCP.
+    pub(super) fn retried(&self, name: &str) {
+        self.failed.lock().remove(&(name.to_owned(), true));
     }
 
     /// The lookups that have failed lately.
     pub(super) fn failures(&self) -> Vec<Finding> {
         let mut failed = self.failed.lock();
-        failed.retain(|_, (_, [_, last])| last.elapsed() < REPORTED[1]);
-        let due = failed.iter();
-        let due = due.filter(|(_, (_, [first, _]))| first.elapsed() > REPORTED[0]);
-        let finding = |(name, (message, _)): (&String, &(String, _))| Finding {
+        failed.retain(|_, failure| failure.last.elapsed() < REPORTED);
+        let due = failed.iter().filter(|(_, one)| one.first.elapsed() > RETRY);
+        let due: BTreeMap<_, _> = due.map(|((name, _), one)| (name, &one.reason)).collect();
+        let finding = |(name, reason): (&String, &String)| Finding {
             kind: Trouble::NameAmbiguous,
             subject: name.clone(),
-            message: message.clone(),
+            message: reason.clone(),
         };
-        due.map(finding).collect()
+        due.into_iter().map(finding).collect()
     }
 }
 
 /// For a client in the network that the router does not know yet.
-fn for_anybody(names: &Directory, name: &str) -> Result<Lookup, Doubt> {
-    let lookup = names.look_up(name, &View::HOST);
-    match names.depends_on_project(name) {
-        true => Err(Doubt {
-            lookup,
-            is_starting: true,
-        }),
-        false => Ok(lookup),
+fn for_anybody(names: &Directory, name: &str) -> Result<Lookup, Tentative> {
+    if !names.depends_on_project(name) {
+        return Ok(names.look_up(name, &View::HOST));
     }
+    Err(Tentative {
+        lookup: Lookup::Ambiguous(format!(
+            "a lookup of {name} has failed, because Docker has not listed its container yet: use {}",
+            names.full_name("SERVICE", "PROJECT")
+        )),
+        of_members: None,
+        is_starting: true,
+    })
 }
 
 /// For whichever of Docker's containers waits.
@@ -206,65 +261,73 @@ pub(super) fn for_docker(
     name: &str,
     clients: &[Client],
     waits: impl Fn(&Client) -> Waits,
-) -> Result<Lookup, Doubt> {
+) -> Result<Lookup, Tentative> {
     let of_host = names.look_up(name, &View::HOST);
     if of_host == Lookup::Unknown {
         return Ok(of_host);
     }
-    let mut meanings: Vec<(Lookup, &str)> = Vec::new();
-    let (mut is_sure, mut is_starting) = (false, false);
-    for client in clients {
+    // Each with whether its client is in the network.
+    let mut meanings: Vec<(Lookup, bool, &str)> = Vec::new();
+    let (mut is_sure, mut lookups) = (false, BTreeMap::new());
+    // Otherwise it would make every lookup ambiguous.
+    let is_hidden = |one: &Client| one.member.is_none() && one.process == Process::Hidden;
+    for client in clients.iter().filter(|one| !is_hidden(one)) {
         let view = client.member.as_ref().map(|(_, view)| view);
-        let lookup = view.map_or(Lookup::Unknown, |view| names.look_up(name, view));
-        let is_new = meanings.iter().all(|(known, _)| *known != lookup);
+        let look_up = || view.map_or(Lookup::Unknown, |view| names.look_up(name, view));
+        let lookup = lookups.entry(view).or_insert_with(look_up);
+        let is_new = meanings
+            .iter()
+            .all(|known| (&known.0, known.1) != (lookup, view.is_some()));
         // Reading its sockets takes the most time.
-        let waits = if is_new || !is_sure {
-            waits(client)
-        } else {
-            Waits::No
-        };
-        is_sure |= waits == Waits::Yes;
-        if waits != Waits::No && is_new {
-            is_starting |= client.process == Process::Starting;
-            meanings.push((lookup, &client.name));
+        if is_new || !is_sure {
+            let waits = waits(client);
+            is_sure |= waits == Waits::Yes;
+            if waits != Waits::No && is_new {
+                meanings.push((lookup.clone(), view.is_some(), &client.name));
+            }
         }
     }
     // Docker may pull an image from a registry in the network.
     if names.is_in_domain(name) && !is_sure {
         match &meanings[..] {
-            [] => return for_anybody(names, name),
-            [(Lookup::Unknown, _)] => meanings.push((of_host, "Docker itself")),
+            [] => {
+                let lookup = of_host;
+                return for_anybody(names, name).map_err(|wait| Tentative { lookup, ..wait });
+            }
+            [(Lookup::Unknown, ..)] => meanings.push((of_host, false, "Docker itself")),
             _ => {}
         }
     }
+    let of_members = meanings.iter().filter(|(_, is_member, _)| *is_member);
+    let of_members = match of_members.collect::<Vec<_>>()[..] {
+        [(lookup, ..)] if *lookup != Lookup::Unknown => Some(lookup.clone()),
+        _ => None,
+    };
+    meanings.sort_by_key(|(lookup, ..)| *lookup == Lookup::Unknown);
+    meanings.dedup_by(|one, other| one.0 == other.0);
     let lookup = match &meanings[..] {
-        [(lookup, _)] => return Ok(lookup.clone()),
+        [(lookup, ..)] => return Ok(lookup.clone()),
         [] => Lookup::Unknown,
         [one, other, ..] => {
-            let [one, other] = [one, other].map(|(lookup, client)| match lookup {
+            let [one, other] = [one, other].map(|(lookup, _, client)| match lookup {
                 Lookup::Addresses(addresses) => {
-                    let containers = addresses.iter().filter_map(|one| names.owner(*one));
+                    let containers = addresses
+                        .iter()
+                        .filter_map(|one| Some(names.owner(*one)?.0));
                     format!("{client}, which means {}", first_few(containers, 2))
                 }
                 _ => format!("{client}, which means no container here"),
             });
             Lookup::Ambiguous(format!(
                 "a lookup of {name} has failed, because Docker may have asked for {one}, or for \
-                {other}: {}",
-                remedy(names)
+                {other}. Start these containers with --dns (Compose: dns) and your resolver's \
+                address, so that Docker asks from there"
             ))
         }
     };
-    Err(Doubt {
+    Err(Tentative {
         lookup,
-        is_starting: is_starting || meanings.is_empty(),
+        of_members,
+        is_starting: meanings.is_empty(),
     })
-}
-
-/// With `--dns`, Docker sends a container's queries from that container.
-fn remedy(names: &Directory) -> String {
-    format!(
-        "start the containers with --dns (Compose: dns) and your resolver's address, or use {}",
-        names.full_name("SERVICE", "PROJECT")
-    )
 }

@@ -54,7 +54,7 @@ const ANY_CASE: u8 = !0x20;
 const RAW: i32 = -299;
 const DSTNAT: i32 = -101;
 /// Between the network policies and the host's firewall, and after that.
-const AROUND_FIREWALL: [i32; 2] = [-5, 1000];
+pub(super) const AROUND_FIREWALL: [(&str, i32); 2] = [("arrived", -5), ("admitted", 1000)];
 /// Deepest control group of Docker. Older kernels count from the machine's root, also in a container.
 const LEVELS: u32 = 8;
 
@@ -132,8 +132,8 @@ pub struct NameRules {
     pub port: u16,
     /// See [`HostAskers`].
     pub askers: HostAskers,
-    /// The addresses of the bridge on which the router listens.
-    pub gateways: Vec<IpAddr>,
+    /// Where the router listens, and whether for TCP.
+    pub servers: Vec<(IpAddr, bool)>,
     /// The addresses of this host's named containers, in all their networks.
     pub members: BTreeSet<IpAddr>,
 }
@@ -190,14 +190,12 @@ impl NameRules {
         let mut sets = vec![set(NAMES, &[Field::Hash], self.elements(hashes).elements)];
         sets.extend(members);
         sets.extend([Lease::Containers, Lease::Truncated].map(Lease::set));
+        let counters = AROUND_FIREWALL.into_iter();
+        let counters = counters.flat_map(|(place, _)| [UDP, TCP].map(|one| counter(place, one)));
         Table {
             family: Family::Inet,
             name: names_table_of(&self.bridge),
-            counters: [ROUTER_PORT]
-                .iter()
-                .chain(&QUERIES)
-                .map(|&one| one.to_owned())
-                .collect(),
+            counters: counters.chain([ROUTER_PORT.to_owned()]).collect(),
             sets,
             chains,
         }
@@ -276,9 +274,13 @@ impl NameRules {
     }
 
     fn prerouting(&self) -> Vec<Rule> {
+        // The router of another network takes the connections on its bridge, and has its policies.
+        let by_others = vec![Expr::Meta(Meta::InName), is_not(b"weft")];
         let connections = self.leaving().flat_map(|(family, leaving)| {
+            let member_by = |bridge| [bridge, is_member(family)].concat();
             let from = [
-                (is_member(family), Lease::Containers),
+                (member_by(self.by_bridge()), Lease::Containers),
+                (member_by(by_others.clone()), Lease::Containers),
                 (self.by_bridge(), Lease::Truncated),
             ];
             from.map(|(from, lease)| [leaving.clone(), from, lease.connections()].concat())
@@ -291,23 +293,30 @@ impl NameRules {
     fn output(&self) -> Vec<Rule> {
         let mut rules = vec![rule([is_own(), vec![accept()]].concat())];
         for asker in self.of_docker() {
-            let queries = [self.is_taken(), Lease::Containers.connections()];
+            let [serving, truncated] =
+                [Lease::Containers, Lease::Truncated].map(Lease::connections);
+            let queries = [self.is_taken(), serving, truncated];
             rules.extend(queries.map(|query| to_bridge([query, asker.clone()].concat())));
         }
         let redirect = vec![constant(&self.port.to_be_bytes()), Expr::Redirect];
         rules.push(rule([self.is_taken(), redirect].concat()));
-        let connection = [
-            Lease::Truncated.connections(),
-            self.translate(HOST_TCP.into()),
-        ];
-        rules.push(rule(connection.concat()));
+        if self.servers.contains(&(HOST_TCP.into(), true)) {
+            let to_host = self.translate(HOST_TCP.into());
+            rules.push(rule([Lease::Truncated.connections(), to_host].concat()));
+        }
         rules
     }
 
+    /// The servers on the bridge, with their protocols.
+    fn on_bridge(&self) -> impl Iterator<Item = (IpAddr, u8)> {
+        let servers = self.servers.iter().filter(|(one, _)| !one.is_loopback());
+        servers.map(|&(address, is_tcp)| (address, if is_tcp { TCP } else { UDP }))
+    }
+
     fn to_bridge(&self) -> Vec<Rule> {
-        let rules = self.gateways.iter().flat_map(|gateway| {
-            let protocols = [UDP, TCP].map(|one| vec![Expr::Meta(Meta::L4Proto), is(&[one])]);
-            protocols.map(|protocol| rule([protocol, self.translate(*gateway)].concat()))
+        let rules = self.on_bridge().map(|(address, protocol)| {
+            let protocol = vec![Expr::Meta(Meta::L4Proto), is(&[protocol])];
+            rule([protocol, self.translate(address)].concat())
         });
         rules.collect()
     }
@@ -342,8 +351,9 @@ impl NameRules {
 
     /// Other networks and machines must not learn the names.
     fn closed(&self) -> Vec<Rule> {
-        let connections = self.gateways.iter().map(|gateway| {
-            let to_bridge = Side::Destination.within((*gateway).into(), is);
+        let listeners = self.on_bridge().filter(|(_, protocol)| *protocol == TCP);
+        let connections = listeners.map(|(address, _)| {
+            let to_bridge = Side::Destination.within(address.into(), is);
             [to_bridge, self.arriving(TCP, is)].concat()
         });
         let direct = [self.arriving(UDP, is)].into_iter().chain(connections);
@@ -352,22 +362,22 @@ impl NameRules {
             .collect()
     }
 
-    fn counting(&self) -> impl Iterator<Item = Chain> {
-        QUERIES
-            .into_iter()
-            .zip(AROUND_FIREWALL)
-            .map(|(name, priority)| {
-                let count = vec![Expr::Count(name.to_owned())];
-                let rules =
-                    [UDP, TCP].map(|one| [self.arriving(one, is_not), count.clone()].concat());
-                let (kind, at) = (ChainKind::Filter, HookPoint::Input);
-                chain(
-                    name,
-                    Some(Hook { kind, at, priority }),
-                    rules.map(rule).into(),
-                )
-            })
+    fn counting(&self) -> [Chain; 2] {
+        AROUND_FIREWALL.map(|(place, priority)| {
+            let rules = [UDP, TCP].map(|protocol| {
+                let count = vec![Expr::Count(counter(place, protocol))];
+                rule([self.arriving(protocol, is_not), count].concat())
+            });
+            let (kind, at) = (ChainKind::Filter, HookPoint::Input);
+            chain(place, Some(Hook { kind, at, priority }), rules.into())
+        })
     }
+}
+
+/// The name of the counter at a place of [`AROUND_FIREWALL`].
+pub(super) fn counter(place: &str, protocol: u8) -> String {
+    let protocol = if protocol == TCP { "tcp" } else { "udp" };
+    format!("{QUERIES}_{place}_{protocol}")
 }
 
 fn to_port(protocol: u8, port: u16) -> Vec<Expr> {

@@ -1,31 +1,43 @@
-//! Serves DNS over UDP and TCP. Each socket has a thread, so no answer waits for another task. So
-//! has each query that needs to wait.
+//! Serves DNS over UDP and TCP. Each socket has a thread, so no answer waits for another task. A
+//! query that has to wait gets a thread too.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use control::{Asker, Client, Lookup, LookupRequest, Network};
+use control::{Asker, Client, ClientError, Lookup, LookupRequest, Network};
+use hostnet::Netlink;
 use hostnet::nft::Nft;
-use socket2::{Domain, Socket, Type};
+use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, SockRef, Socket, Type};
 use tokio::sync::Semaphore;
 
+use super::directory::is_within;
 use super::message::{self, LONGEST, Query, Reply};
 use super::resolver::{Counted, Names};
 use super::rules::{HostAskers, Lease, OWN_MARK};
 use crate::policies::enforcement::Enforcement;
 use crate::rules::{TCP, UDP};
-use crate::shared::random;
+use crate::shared::{Shared, random};
 
 /// Most queries that wait, and most TCP connections, for each socket.
 const MOST_WAITING: usize = 128;
+/// Bytes for a burst of queries. Docker forwards up to 1,024 at once for each container.
+const BUFFER: usize = 1 << 20;
 /// Time limit for another server or router.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// A TCP connection is closed after this time without a message (RFC 7766 §6.2.3).
 const IDLE: Duration = Duration::from_secs(10);
+
+/// A router that has not answered is left out for this time.
+const SILENT: Duration = Duration::from_secs(10);
+/// How the names of containers' bridges begin. Their runtimes isolate them from each other.
+const BRIDGES: [&str; 4] = ["weft", "docker", "br-", "podman"];
 
 /// What the servers share.
 #[derive(Debug)]
@@ -35,6 +47,8 @@ pub(super) struct Service {
     pub(super) port: u16,
     /// Whether other routers of this host are found by their networks' names.
     pub(super) has_siblings: bool,
+    /// The routers that have not answered, and until when they are not asked.
+    pub(super) silent: Shared<BTreeMap<String, Instant>>,
     /// Whether the rules should send TCP connections here.
     pub(super) wants_tcp: AtomicBool,
 }
@@ -45,6 +59,8 @@ struct Flow {
     client: SocketAddr,
     server: SocketAddr,
     is_tcp: bool,
+    /// The query has not arrived before.
+    asked: Instant,
 }
 
 /// A socket with its thread.
@@ -62,6 +78,8 @@ impl Server {
         let socket = open(address, is_tcp)?;
         socket.set_reuse_address(is_tcp)?;
         socket.bind(&address.into())?;
+        // Without the privilege, the default size has to do.
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);
         if is_tcp {
             socket.listen(MOST_WAITING.try_into().unwrap_or(i32::MAX))?;
             socket.set_read_timeout((!address.ip().is_loopback()).then_some(Lease::RENEWAL))?;
@@ -100,12 +118,20 @@ impl Drop for Server {
 
 impl Service {
     fn answer_all(self: &Arc<Self>, socket: &Arc<UdpSocket>, server: SocketAddr, end: &AtomicBool) {
-        let places = Arc::new(Semaphore::new(MOST_WAITING));
+        let permits = Arc::new(Semaphore::new(MOST_WAITING));
         let mut buffer = [0; LONGEST as usize];
+        let mut asked = Instant::now();
         while !end.load(Relaxed) {
+            let peek = libc::MSG_PEEK | libc::MSG_DONTWAIT;
+            let is_empty = SockRef::from(&**socket)
+                .recv_with_flags(&mut [], peek)
+                .is_err();
             let Ok((len, client)) = socket.recv_from(&mut buffer) else {
                 continue;
             };
+            if is_empty {
+                asked = Instant::now();
+            }
             let Some(query) = Query::parse(&buffer[..len]) else {
                 self.names.count(Counted::Invalid);
                 continue;
@@ -114,8 +140,11 @@ impl Service {
                 client,
                 server,
                 is_tcp: false,
+                asked,
             };
-            let found = self.names.attempt(&query.name, self.asker(flow, &query));
+            let found = self
+                .names
+                .attempt(&query.name, self.asker(flow, &query), asked);
             if let Ok(lookup @ (Lookup::Addresses(_) | Lookup::Name(_))) = found
                 && !self.names.others.lock().contains_key(&client.ip())
             {
@@ -123,7 +152,7 @@ impl Service {
                 continue;
             }
             let (socket, datagram) = (Arc::clone(socket), buffer[..len].to_vec());
-            self.aside(&places, move |service| {
+            self.spawn_bounded(&permits, move |service| {
                 let reply = Query::parse(&datagram).and_then(|query| {
                     let reply = service.answer(&query, &datagram, flow);
                     reply.or_else(|| service.pass_on(&query, &datagram, flow))
@@ -143,16 +172,16 @@ impl Service {
     }
 
     fn accept_all(self: &Arc<Self>, listener: &Socket, server: SocketAddr, end: &AtomicBool) {
-        let places = Arc::new(Semaphore::new(MOST_WAITING));
+        let permits = Arc::new(Semaphore::new(MOST_WAITING));
         while !end.load(Relaxed) {
-            // While there is no place, connections go to the resolver.
-            let is_wanted = self.wants_tcp.load(Relaxed) && places.available_permits() > 0;
+            // While all threads are busy, connections go to the resolver.
+            let is_wanted = self.wants_tcp.load(Relaxed) && permits.available_permits() > 0;
             if is_wanted && !server.ip().is_loopback() {
                 self.renew(Lease::Containers);
             }
             match listener.accept() {
-                Ok((stream, _)) => self.aside(&places, move |service| {
-                    let _ = service.converse(&stream.into(), server);
+                Ok((stream, _)) => self.spawn_bounded(&permits, move |service| {
+                    let _ = service.serve_connection(&stream.into(), server);
                 }),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // Such as a lack of descriptors.
@@ -162,11 +191,12 @@ impl Service {
     }
 
     /// Answers the queries of a connection, and relays those that are not for weft.
-    fn converse(&self, client: &TcpStream, server: SocketAddr) -> io::Result<()> {
+    fn serve_connection(&self, client: &TcpStream, server: SocketAddr) -> io::Result<()> {
         let flow = Flow {
             client: client.peer_addr()?,
             server,
             is_tcp: true,
+            asked: Instant::now(),
         };
         client.set_read_timeout(Some(IDLE))?;
         client.set_write_timeout(Some(IDLE))?;
@@ -207,16 +237,20 @@ impl Service {
         })
     }
 
-    /// Runs a job that waits in a thread, if there is a place for it.
-    fn aside(self: &Arc<Self>, places: &Arc<Semaphore>, job: impl FnOnce(&Self) + Send + 'static) {
+    /// Runs a job that waits in a thread, unless too many wait already.
+    fn spawn_bounded(
+        self: &Arc<Self>,
+        permits: &Arc<Semaphore>,
+        job: impl FnOnce(&Self) + Send + 'static,
+    ) {
         let service = Arc::clone(self);
-        let started = Arc::clone(places)
+        let started = Arc::clone(permits)
             .try_acquire_owned()
             .ok()
-            .and_then(|place| {
+            .and_then(|permit| {
                 let job = move || {
                     job(&service);
-                    drop(place);
+                    drop(permit);
                 };
                 thread::Builder::new().spawn(job).ok()
             });
@@ -229,13 +263,16 @@ impl Service {
     /// loopback.
     fn asker(&self, flow: Flow, query: &Query<'_>) -> Asker {
         let (client, names) = (flow.client.ip(), self.names.directory());
-        let is_pod = names.is_in_range(client) && client != flow.server.ip();
         if flow.server.ip().is_loopback() {
-            let has_docker = self.names.docker.borrow().host != HostAskers::Nobody;
-            if !has_docker || names.is_in_domain(&query.name) {
+            let may_be_docker = match self.names.docker.borrow().host {
+                HostAskers::Nobody => false,
+                HostAskers::ControlGroup(_) => flow.server.is_ipv6(),
+                HostAskers::All => true,
+            };
+            if !may_be_docker || names.is_in_domain(&query.name) {
                 return Asker::Host;
             }
-        } else if is_pod || self.names.others.lock().contains_key(&client) {
+        } else if self.is_pod(flow) || self.names.others.lock().contains_key(&client) {
             return Asker::Container(client);
         }
         Asker::Docker { tcp: flow.is_tcp }
@@ -244,28 +281,73 @@ impl Service {
     /// The reply; `None` if the query is the resolver's.
     fn answer(&self, query: &Query<'_>, message: &[u8], flow: Flow) -> Option<Vec<u8>> {
         let asker = self.asker(flow, query);
-        let mut lookup = self.names.look_up(&query.name, asker);
-        if lookup == Lookup::Unknown && self.has_siblings {
-            lookup = self.ask_siblings(&query.name, asker);
-        }
         // Every network's domain is below that of the default one.
-        let is_own = super::directory::is_within(&query.name, &Network::default().domain());
+        let is_in_domain = is_within(&query.name, &Network::default().domain());
+        if flow.is_tcp {
+            self.names.retried(&query.name);
+        }
+        let lookup = match asker {
+            Asker::Host if !is_in_domain => return None,
+            _ => {
+                let is_nowhere_else = || is_in_domain || self.is_nowhere_else(query, message, flow);
+                self.names
+                    .look_up_unless(&query.name, asker, flow.asked, is_nowhere_else)
+            }
+        };
+        let lookup = match lookup {
+            Lookup::Unknown if self.has_siblings => {
+                self.ask_siblings(&query.name, asker, flow.asked)
+            }
+            lookup => Some(lookup),
+        };
         match lookup {
-            Lookup::Unknown if !is_own => None,
-            lookup => self
+            Some(Lookup::Unknown) if !is_in_domain => None,
+            Some(lookup) => self
                 .of_private_network(message, flow)
                 .or_else(|| self.encode(query, lookup, flow)),
+            None => self.failure(query, flow),
         }
     }
 
-    fn ask_siblings(&self, name: &str, asker: Asker) -> Lookup {
-        let (own, name) = (self.names.directory().network.clone(), name.to_owned());
-        let request = LookupRequest { name, asker };
-        let others = Network::on_this_host().filter(|network| *network != own);
-        let mut found =
-            others.filter_map(|other| Client::new(other.socket(), DEADLINE).look_up(&request).ok());
-        let found = found.find(|lookup| *lookup != Lookup::Unknown);
-        found.unwrap_or(Lookup::Unknown)
+    /// Whether neither another network nor the client's resolver has the name.
+    fn is_nowhere_else(&self, query: &Query<'_>, message: &[u8], flow: Flow) -> bool {
+        let of_siblings = || self.ask_siblings(&query.name, self.asker(flow, query), flow.asked);
+        let reply = || exchange(self.resolver(flow)?, message, DEADLINE / 8).ok();
+        (!self.has_siblings || of_siblings() == Some(Lookup::Unknown))
+            && reply().is_some_and(|reply| message::is_error(&reply))
+    }
+
+    /// Asks the routers of this host's other networks. `None` if the name is in the domain of one that
+    /// does not answer.
+    fn ask_siblings(&self, name: &str, asker: Asker, asked: Instant) -> Option<Lookup> {
+        let own = self.names.directory().network.clone();
+        let request = || LookupRequest {
+            name: name.to_owned(),
+            asker,
+            age_ms: asked.elapsed().as_millis().try_into().unwrap_or(u16::MAX),
+        };
+        let mut result = Some(Lookup::Unknown);
+        self.silent.lock().retain(|_, end| Instant::now() < *end);
+        for other in Network::on_this_host().filter(|network| *network != own) {
+            let is_asked = !self.silent.lock().contains_key(other.as_str());
+            match is_asked.then(|| Client::new(other.socket(), DEADLINE).look_up(&request())) {
+                Some(Ok(Lookup::Unknown)) => continue,
+                Some(Ok(lookup)) => return Some(lookup),
+                Some(Err(ClientError::Deadline { .. })) => {
+                    let end = Instant::now() + SILENT;
+                    self.silent.lock().insert(other.to_string(), end);
+                }
+                _ => {}
+            }
+            if !other.is_default() && is_within(name, &other.domain()) {
+                result = None;
+            }
+        }
+        result
+    }
+
+    fn failure(&self, query: &Query<'_>, flow: Flow) -> Option<Vec<u8>> {
+        query.reply(Reply::Failed, &self.names.directory().domain, flow.is_tcp)
     }
 
     /// Podman has a resolver in each of its own networks, whose names come first.
@@ -280,8 +362,6 @@ impl Service {
     }
 
     fn encode(&self, query: &Query<'_>, mut lookup: Lookup, flow: Flow) -> Option<Vec<u8>> {
-        self.names.note(&query.name, &lookup, flow.is_tcp);
-        let is_docker = || matches!(self.asker(flow, query), Asker::Docker { .. });
         let (reply, counted) = match &mut lookup {
             Lookup::Addresses(addresses) => {
                 // Clients ask for both families, so a counter would always give them the same turn.
@@ -293,11 +373,17 @@ impl Service {
             }
             Lookup::Name(name) => (Reply::Name(name), Counted::Found),
             Lookup::Unknown => (Reply::Missing, Counted::Unknown),
-            // Few containers have a TCP connection to Docker's server at the same time.
-            Lookup::Ambiguous(_) if !flow.is_tcp && is_docker() => {
-                (Reply::UseTcp, Counted::Ambiguous)
+            Lookup::Ambiguous(reason) => {
+                // Few containers have a TCP connection to Docker's server at the same time.
+                let may_retry = self.asker(flow, query) == Asker::Docker { tcp: false };
+                self.names.fail(&query.name, reason, may_retry);
+                let reply = if may_retry {
+                    Reply::UseTcp
+                } else {
+                    Reply::Failed
+                };
+                (reply, Counted::Ambiguous)
             }
-            Lookup::Ambiguous(_) => (Reply::Failed, Counted::Ambiguous),
         };
         self.names.count(counted);
         query.reply(reply, &self.names.directory().domain, flow.is_tcp)
@@ -308,20 +394,33 @@ impl Service {
         let resolver = self.resolver(flow);
         let reply = resolver.and_then(|to| exchange(to, datagram, DEADLINE).ok());
         // The client goes on to its next resolver.
-        reply.or_else(|| query.reply(Reply::Failed, &self.names.directory().domain, false))
+        reply.or_else(|| self.failure(query, flow))
     }
 
-    /// The server to which the client has sent its query, if the policies let it reach that.
+    /// The server to which the client has sent its query, if the client itself may reach that.
     fn resolver(&self, flow: Flow) -> Option<SocketAddr> {
-        let protocol = if flow.is_tcp { TCP } else { UDP };
+        let (protocol, client) = (if flow.is_tcp { TCP } else { UDP }, flow.client.ip());
         let asked = Nft::open().ok()?.asked(protocol, flow.client, flow.server);
         let asked = asked.ok()?.filter(|asked| *asked != flow.server.ip())?;
-        let is_pod = self.names.directory().views.contains_key(&flow.client.ip());
-        let is_allowed = !is_pod
-            || self
-                .enforcement
-                .allows_dns(flow.client.ip(), asked, flow.is_tcp);
+        let subnet = self
+            .names
+            .others
+            .lock()
+            .get(&client)
+            .map(|(subnet, _)| *subnet);
+        let is_allowed = match subnet {
+            Some(subnet) => subnet.contains(&asked) || !is_isolated(asked)?,
+            None if self.is_pod(flow) => {
+                !is_isolated(asked)? && self.enforcement.allows_dns(client, asked, flow.is_tcp)
+            }
+            None => true,
+        };
         is_allowed.then(|| SocketAddr::new(asked, 53))
+    }
+
+    fn is_pod(&self, flow: Flow) -> bool {
+        let (client, server) = (flow.client.ip(), flow.server.ip());
+        self.names.directory().is_in_range(client) && client != server && !server.is_loopback()
     }
 
     fn renew(&self, lease: Lease) {
@@ -329,6 +428,15 @@ impl Service {
         // The rule drops the datagram, which is an error for the sender.
         let _ = connect(rules, false).map(|socket| socket.send(&[lease as u8]));
     }
+}
+
+/// Whether an address is closed to the containers of other networks.
+fn is_isolated(address: IpAddr) -> Option<bool> {
+    let mut netlink = Netlink::open().ok()?;
+    let route = netlink.route_to(address).ok()?;
+    let link = route.and_then(|route| netlink.link_by_index(route.oif).ok()?);
+    let is_bridge = |name: &str| BRIDGES.iter().any(|start| name.starts_with(start));
+    Some(address.is_loopback() || link.is_some_and(|link| is_bridge(&link.name)))
 }
 
 fn exchange(to: SocketAddr, query: &[u8], limit: Duration) -> io::Result<Vec<u8>> {

@@ -12,7 +12,7 @@ use simple_dns::rdata::{OPT, OPTCode, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use wire::Trouble;
 
-use super::askers::{Client, Process, Waits, waits};
+use super::askers::{Client, Process, Waits, sockets};
 use super::conflicts::Conflicts;
 use super::directory::{project, reverse_name};
 use super::message::{Query, Reply};
@@ -57,9 +57,11 @@ impl Container {
 
     fn client(&self) -> Client {
         Client {
+            id: String::new(),
             name: self.pod.name.clone(),
             member: Some((self.pod.addresses[0], self.view())),
-            process: Process::Hidden,
+            further: Vec::new(),
+            process: Process::Starting,
             endpoints: Vec::new(),
         }
     }
@@ -122,18 +124,31 @@ fn a_project_never_gets_the_service_of_another() {
         container(Some("shop"), "db", "b", 3),
     ];
     let (shop, names) = (all[0].view(), directory("a", &all));
-    for name in ["db", "db.weft", "db.weft.internal", "db.shop.weft.internal"] {
+    for name in [
+        "db",
+        "db.weft",
+        "db.weft.internal",
+        "db.shop.svc.weft.internal",
+    ] {
         assert_eq!(names.look_up(name, &shop), addresses([&all[2]]), "{name}");
         let stopped = directory("a", &all[..2]).look_up(name, &shop);
         assert_eq!(stopped, Lookup::Unknown, "{name}");
     }
-    for name in ["blog-db-2", "db.blog.weft.internal"] {
+    for name in ["blog-db-2", "db.blog.svc.weft.internal"] {
         assert_eq!(names.look_up(name, &shop), addresses([&all[1]]), "{name}");
     }
+    // As with `container_name`.
+    let mut named = container(Some("blog"), "sql", "b", 4);
+    (Arc::make_mut(&mut named.pod).name, named.names[0]) = ("db".to_owned(), "db".to_owned());
+    let reverse = reverse_name(named.pod.addresses[0]);
+    let other = directory("a", &[named]);
+    assert_eq!(other.look_up("db", &shop), Lookup::Unknown);
+    let full_name = Lookup::Name("db.blog.svc.weft.internal".to_owned());
+    assert_eq!(other.look_up(&reverse, &shop), full_name);
     let Lookup::Ambiguous(reason) = names.look_up("db.weft.internal", &View::HOST) else {
         panic!("the host gets one of them")
     };
-    assert!(reason.contains("db.blog.weft.internal or db.shop.weft.internal"));
+    assert!(reason.contains("db.blog.svc.weft.internal or db.shop.svc.weft.internal"));
 }
 
 #[test]
@@ -193,7 +208,7 @@ fn a_waiting_container_is_known_by_its_sockets() {
     let closed = format!("2: 0100007F:B002 {embedded}:0035 06 0\n");
     let [unconnected, service] =
         ["B002", "007B"].map(|port| format!("3: 00000000:{port} 00000000:0000 07 0\n"));
-    for (sockets, is_tcp, expected) in [
+    for (rows, is_tcp, expected) in [
         (&[&server, &connected][..], false, Waits::Yes),
         (&[&server, &mapped], true, Waits::Yes),
         (&[&server, &unconnected], false, Waits::Maybe),
@@ -201,9 +216,12 @@ fn a_waiting_container_is_known_by_its_sockets() {
         (&[&server, &service], false, Waits::No),
         (&[&unconnected], false, Waits::No),
     ] {
-        let table: String = sockets.iter().map(|line| line.as_str()).collect();
+        let table: String = rows
+            .iter()
+            .map(|row| row.replace("\n", " 0 0 0 0 77\n"))
+            .collect();
         let table = format!("sl local_address rem_address st\n{table}");
-        assert_eq!(waits(&table, is_tcp), expected, "{table}");
+        assert_eq!(sockets(&table, is_tcp).waits, expected, "{table}");
     }
 }
 
@@ -334,7 +352,10 @@ proptest! {
             prop_assert_eq!(ask(0), Ok(own.clone()));
             match ask(others) {
                 Ok(found) => prop_assert_eq!(found, own),
-                Err(doubt) => prop_assert!(matches!(doubt.lookup, Lookup::Ambiguous(_))),
+                Err(last) => {
+                    prop_assert!(matches!(last.lookup, Lookup::Ambiguous(_)));
+                    prop_assert!(view.is_none() || last.of_members.is_none_or(|found| found == own));
+                }
             }
         }
     }

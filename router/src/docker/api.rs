@@ -117,7 +117,9 @@ impl Docker {
     /// # Errors
     /// Docker refuses, or does not answer.
     pub async fn network(&mut self, name: &str) -> Result<Option<Network>, DockerError> {
-        let found: Option<Network> = self.get(&format!("/networks/{name}")).await?;
+        let found: Option<Network> = self
+            .get(&format!("/networks/{}", percent_encoded(name)))
+            .await?;
         // The name may be the start of another network's ID.
         Ok(found.filter(|network| network.name == name))
     }

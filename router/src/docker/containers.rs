@@ -31,6 +31,13 @@ pub struct Endpoint {
     address: String,
 }
 
+impl Endpoint {
+    /// Its address, with the length of its subnet.
+    pub fn address(&self) -> Option<IpNet> {
+        self.address.parse().ok()
+    }
+}
+
 /// A container in Docker's list.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -55,8 +62,6 @@ pub struct Listed {
 pub struct Details {
     #[serde(deserialize_with = "nullable")]
     config: Config,
-    #[serde(deserialize_with = "nullable")]
-    state: State,
     /// The settings that it keeps for good.
     #[serde(deserialize_with = "nullable")]
     pub host_config: HostConfig,
@@ -87,12 +92,6 @@ struct Config {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct State {
-    pid: u32,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
 struct Networks {
     #[serde(deserialize_with = "nullable")]
     networks: BTreeMap<String, Value>,
@@ -117,10 +116,17 @@ impl Listed {
         Some(endpoint["NetworkID"].as_str().unwrap_or_default())
     }
 
-    /// The IDs of its endpoints in all networks.
+    /// The names of its networks.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
+        self.network_settings.networks.keys().map(String::as_str)
+    }
+
+    /// The IDs of its endpoints in the networks that have Docker's embedded DNS server. A container
+    /// that shares another's namespace has none, and counts as that one.
     pub fn endpoints(&self) -> Vec<String> {
-        let endpoints = self.network_settings.networks.values();
-        let ids = endpoints.filter_map(|endpoint| endpoint["EndpointID"].as_str());
+        let all = self.network_settings.networks.iter();
+        let served = all.filter(|(name, _)| !["bridge", "host", "none"].contains(&name.as_str()));
+        let ids = served.filter_map(|(_, endpoint)| endpoint["EndpointID"].as_str());
         ids.map(str::to_owned).collect()
     }
 
@@ -158,17 +164,12 @@ impl Listed {
                     .chain(aliases.iter().map(String::as_str)),
             ),
             mac: endpoint.mac_address.parse().ok()?,
-            address: endpoint.address.parse().ok()?,
+            address: endpoint.address()?,
         })
     }
 }
 
 impl Details {
-    /// The ID of its first process; 0 if it has ended.
-    pub const fn pid(&self) -> u32 {
-        self.state.pid
-    }
-
     /// The names that Docker answers on the container's own host.
     pub fn aliases(&self, network: &str) -> Vec<String> {
         let endpoint = self.network_settings.networks.get(network);

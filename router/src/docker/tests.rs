@@ -117,3 +117,17 @@ proptest! {
         }
     }
 }
+
+#[tokio::test]
+async fn a_newer_docker_is_asked_for_the_tested_api() {
+    let dir = tempfile::tempdir().unwrap();
+    for (offered, used) in [("1.41", (1, 41)), ("1.100", (1, 51)), ("2.0", (1, 51))] {
+        let socket = dir.path().join(offered);
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let ping = axum::routing::get(async move || [("api-version", offered)]);
+        tokio::spawn(
+            axum::serve(listener, axum::Router::new().route("/_ping", ping)).into_future(),
+        );
+        assert_eq!(api::Docker::connect(&socket).await.unwrap().api, used);
+    }
+}

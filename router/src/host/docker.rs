@@ -58,7 +58,8 @@ impl Host {
         Ok(ports)
     }
 
-    /// The addresses of the containers behind these ports, in all their networks.
+    /// The addresses of the containers behind these ports, in all networks that this host is in too.
+    /// An address counts only if nothing else here has it: a container may run a VPN, or Docker.
     ///
     /// # Errors
     /// The kernel does not answer.
@@ -66,16 +67,23 @@ impl Host {
         &mut self,
         ports: &BTreeSet<String>,
     ) -> Result<Vec<(String, IpNet)>, NetlinkError> {
-        let mut all = Vec::new();
-        for port in self
-            .links()?
-            .iter()
-            .filter(|link| ports.contains(&link.name))
-        {
-            let addresses = self.netlink.namespace_addresses(port)?.into_iter();
-            all.extend(addresses.map(|address| (port.name.clone(), address)));
+        let own = self.netlink.global_addresses(None)?;
+        let is_beside_host =
+            |one: &IpNet| own.iter().any(|own| own.trunc() == one.trunc()) && !own.contains(one);
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for port in self.links()?.iter() {
+            if ports.contains(&port.name) && port.peer_netns.is_some() {
+                let addresses = self.netlink.global_addresses(port.peer_netns)?;
+                for address in addresses.into_iter().filter(is_beside_host) {
+                    all.entry(address).or_default().push(port.name.clone());
+                }
+            }
         }
-        Ok(all)
+        all.retain(|_, ports| ports.len() == 1);
+        Ok(all
+            .into_iter()
+            .map(|(one, ports)| (ports.concat(), one))
+            .collect())
     }
 
     /// Puts these ports of Docker back on the bridge. Returns the changes.

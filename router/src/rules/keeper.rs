@@ -446,7 +446,7 @@ impl RulesKeeper {
             })
         });
         let mut counted = self.installed.counted(tables)?;
-        counted.retain(|name, _| !name.starts_with(LEFT) && !super::QUERIES.contains(&&**name));
+        counted.retain(|name, _| !name.starts_with(LEFT) && !name.starts_with(super::QUERIES));
         Ok(counted)
     }
 

@@ -132,7 +132,7 @@ fn converse(mut stream: TcpStream) -> std::io::Result<()> {
         let mut query = vec![0; u16::from_be_bytes(len).into()];
         stream.read_exact(&mut query)?;
         let reply = answer(&query);
-        let len = u16::try_from(reply.len()).unwrap().to_be_bytes();
+        let len = u16::try_from(reply.len()).unwrap_or(0).to_be_bytes();
         stream.write_all(&[&len, &reply[..]].concat())?;
     }
 }

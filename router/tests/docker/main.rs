@@ -18,8 +18,8 @@ use firewalls::{advice_for_firewalld_works_with_docker, advice_for_ufw_works_wit
 use hosts::{Host, Lan};
 use names::{
     additional_network_has_the_password_of_its_host, lookups_equal_those_of_one_docker_host,
-    names_are_found_through_other_networks_and_firewalls,
-    projects_and_outsiders_get_their_own_answers,
+    names_are_found_through_other_networks_and_firewalls, policies_apply_to_relayed_queries,
+    projects_and_outsiders_get_their_own_answers, slow_start_is_no_fault,
 };
 
 macro_rules! tests {
@@ -35,6 +35,8 @@ fn main() -> ExitCode {
         projects_and_outsiders_get_their_own_answers,
         names_are_found_through_other_networks_and_firewalls,
         additional_network_has_the_password_of_its_host,
+        policies_apply_to_relayed_queries,
+        slow_start_is_no_fault,
         network_is_kept_right,
         i1_no_container_takes_the_address_of_another,
         i1_forgotten_host_gives_up_its_addresses,

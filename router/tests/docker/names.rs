@@ -66,27 +66,49 @@ pub(crate) fn projects_and_outsiders_get_their_own_answers(lan: &Lan) {
         let [shop, blog, outsider] =
             ["shop-web-1", "blog-web-1", "outsider"].map(|name| here.netns(name));
         let [shop_db, blog_db, nas] = ["shop-db-1", "blog-db-1", "nas"].map(address);
-        // It always seems to wait.
-        let _unconnected = blog.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+        // As a client of statsd has, and nginx.
+        let [_unconnected, connected] = [&blog, &outsider]
+            .map(|netns| netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap());
+        connected.connect((EMBEDDED, 53)).unwrap();
         for tcp in [false, true] {
             for (from, name, address) in [
                 (&shop, "nas", nas),
                 (&outsider, "nas", NAS),
                 (&shop, "db", shop_db),
                 (&blog, "db", blog_db),
-                (&shop, "db.blog.weft.internal", blog_db),
+                (&shop, "db.blog.svc.weft.internal", blog_db),
                 (&shop, "example.test", NAS),
             ] {
                 finds(from, EMBEDDED, name, tcp, &[address]);
             }
             finds(&outsider, EMBEDDED, "nas.weft.internal", tcp, &[]);
         }
+        // This client does not use TCP.
+        here.until(&format!(
+            "docker exec shop-web-1 nslookup -type=a db | grep -w {shop_db}"
+        ));
+        // All at once. A lookup may fail then, but not lead elsewhere.
+        std::thread::scope(|scope| {
+            let askers = [
+                (&shop, "db", shop_db),
+                (&blog, "db", blog_db),
+                (&shop, "nas", nas),
+                (&outsider, "nas", NAS),
+            ];
+            for (from, name, address) in askers {
+                scope.spawn(move || {
+                    for found in (0..10).filter_map(|_| look_up(from, EMBEDDED, name, false).ok()) {
+                        assert!(found.iter().all(|one| *one == address), "{name}: {found:?}");
+                    }
+                });
+            }
+        });
         here.run(&format!(
             "docker exec shop-web-1 nslookup {shop_db} | grep 'name = shop-db-1.weft$'"
         ));
-        here.run(&format!("not getent hosts db.weft.internal; getent hosts db.shop.weft.internal | grep -w {shop_db}"));
+        here.run(&format!("not getent hosts db.weft.internal; getent hosts db.shop.svc.weft.internal | grep -w {shop_db}"));
         here.until(
-            "weft status | grep 'name_ambiguous.*db.blog.weft.internal or db.shop.weft.internal'",
+            "weft status | grep 'name_ambiguous.*db.blog.svc.weft.internal or db.shop.svc.weft.internal'",
         );
 
         there.run("docker stop shop-db-1");
@@ -94,7 +116,7 @@ pub(crate) fn projects_and_outsiders_get_their_own_answers(lan: &Lan) {
         here.run(&run("blog", "db"));
         here.until("weft status | grep 'container_twice.*blog-db-1 runs on host. and on host.'");
         there.run("docker start shop-db-1");
-        here.until("weft status | grep 'Docker gives shop-web-1 the container blog-db-1 for db'");
+        here.until("weft status | grep 'if shop-web-1 looks up db, it may get blog-db-1'");
 
         here.run("systemctl kill -s STOP weft");
         finds(&shop, EMBEDDED, "example.test", true, &[NAS]);
@@ -111,17 +133,19 @@ pub(crate) fn names_are_found_through_other_networks_and_firewalls(lan: &Lan) {
     hosts.iter().for_each(|host| host.start_weft(""));
     let [one, two] = &hosts;
     two.use_resolver_of_lan();
-    one.run("docker run -d --network weft --name db alpine");
+    one.run("docker run -d --network weft --name db --network-alias twin alpine");
     two.run(
         "docker run -d --name cache alpine; docker network connect weft cache
         podman network create --subnet 172.30.0.0/24 --opt metric=1 back
+        podman run -d --network back --name twin alpine
         podman run -d --network back --network weft --name app alpine",
     );
     let db = one.address("db");
     let asks = format!(
-        "docker exec cache nslookup -type=a db | grep -w {db}; podman exec app nslookup -type=a db | grep -w {db}"
+        "docker exec cache nslookup -type=a db | grep -w {db}; podman exec app nslookup -type=a db. | grep -w {db}"
     );
     two.until(&asks);
+    two.run("podman exec app nslookup -type=a twin. | grep 'Address: 172.30.0.2$'");
     two.run("iptables -A INPUT -p udp --dport 6785 ! -i lo -j DROP");
     two.until("docker exec cache timeout 1 nslookup db || :; weft status | grep 'input_blocked.*DNS queries'");
     two.run("iptables -D INPUT -p udp --dport 6785 ! -i lo -j DROP");
@@ -145,6 +169,38 @@ pub(crate) fn additional_network_has_the_password_of_its_host(lan: &Lan) {
     host.run(&format!("{}; not grep ', encrypted' status", start("old")));
     host.until("weft status --network old | grep network_open");
     host.run("echo >/etc/weft/weft.toml; not weft run --network third --check 2>error; grep password_file error");
+}
+
+/// The router relays DNS over TCP, and a policy allows all traffic to a container's own host.
+pub(crate) fn policies_apply_to_relayed_queries(lan: &Lan) {
+    let [host] = lan.hosts("docker");
+    let policy =
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, spec: {
+        podSelector: {matchLabels: {app: closed}}, policyTypes: [Egress]}}";
+    host.run(&format!(
+        "mkdir /srv/policies; echo '{policy}' >/srv/policies/closed.yaml"
+    ));
+    host.start_weft("policies = \"/srv/policies\"");
+    host.run("for name in open closed; do docker run -d --network weft --name $name -l app=$name alpine; done");
+    let (resolver, address) = (
+        [192, 0, 2, 254].into(),
+        host.address("open").parse().unwrap(),
+    );
+    let [open, closed] = ["open", "closed"].map(|name| host.netns(name));
+    finds(&closed, resolver, "open", true, &[address]);
+    finds(&open, resolver, "example.test", true, &[NAS]);
+    assert!(look_up(&closed, resolver, "example.test", true).is_err());
+}
+
+pub(crate) fn slow_start_is_no_fault(lan: &Lan) {
+    let [host] = lan.hosts("docker");
+    host.run(
+        r#"printf '#!/bin/sh\ncase " $* " in *" create "*) sleep 10;; esac; exec runc "$@"\n' >/usr/local/bin/slow
+        chmod +x /usr/local/bin/slow; mkdir -p /etc/docker
+        echo '{"runtimes": {"slow": {"path": "/usr/local/bin/slow"}}}' >/etc/docker/daemon.json; systemctl restart docker"#,
+    );
+    host.start_weft("");
+    host.run("docker run -d --network weft --runtime slow alpine; journalctl -u weft >log; not grep 'lost its' log");
 }
 
 /// A generated container.

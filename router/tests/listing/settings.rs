@@ -163,13 +163,15 @@ impl Sample {
         // A control group that exists, and one that does not.
         let root = std::fs::metadata("/sys/fs/cgroup").map_or(1, |root| root.ino());
         let groups = [root, 0x1_0000_1234].map(HostAskers::ControlGroup);
+        let servers = ranges.networks().map(|range| range.addr());
+        let servers = servers.chain([[127, 0, 0, 2].into()]);
         let rules = NameRules {
             bridge: self.bridge.to_owned(),
             ranges,
             domain: self.pick(&["weft.internal", "shop.weft.internal"]).into(),
             port,
             askers: self.pick(&[HostAskers::Nobody, HostAskers::All, groups[0], groups[1]]),
-            gateways: self.some(ranges.networks().map(|range| range.addr())),
+            servers: self.some(servers.flat_map(|one| [(one, false), (one, true)])),
             members: self.some(["172.17.0.2", "fd00:17::2"].map(|one| one.parse().unwrap())),
         };
         let names: Vec<_> = self.some(["db", "shop-api-1", "a-name-of-more-than-sixteen-letters"]);

@@ -50,7 +50,7 @@ impl RuleSettings {
             domain: "weft.local".to_owned(),
             port: self.control_port,
             askers: HostAskers::All,
-            gateways: addresses.iter().copied().collect(),
+            servers: addresses.iter().map(|one| (*one, true)).collect(),
             members: addresses.clone(),
         };
         let captured = CapturedPackets {

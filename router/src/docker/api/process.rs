@@ -38,13 +38,6 @@ impl Dockerd {
             .map_or(HostAskers::All, HostAskers::ControlGroup)
     }
 
-    /// Whether the router sees containers' processes under the IDs that Docker tells.
-    pub fn shares_process_ids(self) -> bool {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
-        let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
-        ids.is_some_and(|ids| ids.split_whitespace().count() == 1)
-    }
-
     /// The ID of a control group is the inode of its directory.
     fn control_group(self) -> Option<u64> {
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).ok()?;

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use super::Follower;
 use crate::dns::View;
-use crate::dns::askers::{Client, Process};
-use crate::docker::api::{Docker, Dockerd};
-use crate::docker::{Listed, Network};
+use crate::dns::askers::{Client, Process, first_processes};
+use crate::docker::api::Docker;
+use crate::docker::{Endpoint, Listed, Network};
 use crate::endpoints::Container;
 use crate::host::Host;
 
@@ -54,7 +55,7 @@ impl Follower {
         let (containers, strays): (Vec<_>, Vec<_>) = containers.partition(is_allowed);
         let ports = self.handles.host.blocking(Host::docker_ports).await??;
         let is_complete = self.aliases.len() == network.containers.len();
-        self.follow_clients(docker, &containers).await?;
+        self.follow_clients(docker, &containers, listed).await?;
         self.handles.endpoints.set_docker(containers, ports).await;
         self.report(&strays, network, listed);
         Ok(is_complete)
@@ -65,6 +66,7 @@ impl Follower {
         &mut self,
         docker: &mut Docker,
         members: &[Container],
+        listed: &[Listed],
     ) -> anyhow::Result<()> {
         let member = |one: &Container| {
             let address = one.address.addr();
@@ -74,33 +76,45 @@ impl Follower {
             )
         };
         let mut running = docker.running().await?;
-        // One that shares another's namespace has no endpoints, and counts as that one.
         running.retain(|one| one.has_started() && !one.endpoints().is_empty());
-        let sees_processes = self.dockerd.is_some_and(Dockerd::shares_process_ids);
-        let mut clients = Vec::new();
-        for one in &running {
-            let endpoints = one.endpoints();
+        let known = |one: &Listed| {
             let mut known = self.clients.iter().flatten();
-            let process = match known.find(|known| known.endpoints == endpoints) {
-                _ if !sees_processes => Process::Hidden,
-                Some(known) if known.process != Process::Known(0) => known.process,
-                _ => Process::Known(docker.inspect(&one.id).await?.unwrap_or_default().pid()),
-            };
+            let known = known.find(|known| known.endpoints == one.endpoints());
+            known.map(|known| known.process)
+        };
+        let processes = match running.iter().all(|one| known(one).is_some()) {
+            true => BTreeMap::new(),
+            false => spawn_blocking(first_processes).await?,
+        };
+        let found = |one: &Listed| processes.get(&one.id).copied().map(Process::Known);
+        let clients = running.iter().map(|one| Client {
+            id: one.id.clone(),
+            name: one.name().to_owned(),
+            member: members.iter().find(|own| own.id == one.id).map(member),
+            further: Vec::new(),
+            process: known(one).or_else(|| found(one)).unwrap_or(Process::Hidden),
+            endpoints: one.endpoints(),
+        });
+        let mut clients: Vec<_> = clients.collect();
+        let is_starting = |own: &&Container| running.iter().all(|one| one.id != own.id);
+        for one in members.iter().filter(is_starting) {
+            let mut further = Vec::new();
+            let own = listed.iter().filter(|own| own.id == one.id);
+            for name in own.flat_map(Listed::networks) {
+                if name != self.handles.settings.network.as_str() {
+                    let network = docker.network(name).await?.unwrap_or_default();
+                    further.extend(network.containers.get(&one.id).and_then(Endpoint::address));
+                }
+            }
             clients.push(Client {
-                name: one.name().to_owned(),
-                member: members.iter().find(|own| own.id == one.id).map(member),
-                process,
-                endpoints,
+                id: one.id.clone(),
+                name: one.pod.name.clone(),
+                member: Some(member(one)),
+                further,
+                process: self.dockerd.map_or(Process::Hidden, |_| Process::Starting),
+                endpoints: Vec::new(),
             });
         }
-        let starting = members.iter();
-        let starting = starting.filter(|own| running.iter().all(|one| one.id != own.id));
-        clients.extend(starting.map(|one| Client {
-            name: one.pod.name.clone(),
-            member: Some(member(one)),
-            process: Process::Starting,
-            endpoints: Vec::new(),
-        }));
         self.clients = Some(clients);
         self.tell_askers();
         Ok(())
