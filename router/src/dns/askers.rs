@@ -115,7 +115,7 @@ pub fn first_processes() -> BTreeMap<String, u32> {
         let Some(id) = groups.split(['/', '-', '.', '\n']).find(is_id) else {
             continue;
         };
-        // The start time is the 22nd field, and the name before it may have blanks (proc_pid_stat(5)).
+        // The start time is the 22nd field, after a name that may have blanks (proc_pid_stat(5)).
         let stat = read("stat");
         let fields = stat.rsplit(')').next().unwrap_or_default();
         let start = fields.split_whitespace().nth(19).map(str::parse::<u64>);

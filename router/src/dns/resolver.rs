@@ -121,7 +121,8 @@ impl Names {
         self.look_up_unless(name, asker, asked, || false)
     }
 
-    /// The same. If `is_nowhere_else`, a client outside the network loses nothing by a member's result.
+    /// Like [`Self::look_up`]. If the name `is_nowhere_else`, a client outside the network loses
+    /// nothing by a member's result.
     pub(super) fn look_up_unless(
         &self,
         name: &str,

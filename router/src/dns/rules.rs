@@ -7,7 +7,7 @@
 //! The kernel translates addresses by the first packet from a port, and resolvers use a port again
 //! for other names. So these datagrams are tracked in a conntrack zone of their own.
 //!
-//! The first packet of a TCP connection has no name. Those are redirected only during a [`Lease`].
+//! The first packet of a TCP connection has no name. Those are redirected only during a `Lease`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

@@ -36,8 +36,6 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// A router that has not answered is left out for this time.
 const SILENT: Duration = Duration::from_secs(10);
-/// How the names of containers' bridges begin. Their runtimes isolate them from each other.
-const BRIDGES: [&str; 4] = ["weft", "docker", "br-", "podman"];
 
 /// What the servers share.
 #[derive(Debug)]
@@ -317,8 +315,8 @@ impl Service {
             && reply().is_some_and(|reply| message::is_error(&reply))
     }
 
-    /// Asks the routers of this host's other networks. `None` if the name is in the domain of one that
-    /// does not answer.
+    /// Asks the routers of this host's other networks. `None` if the name is in the domain of one
+    /// that does not answer.
     fn ask_siblings(&self, name: &str, asker: Asker, asked: Instant) -> Option<Lookup> {
         let own = self.names.directory().network.clone();
         let request = || LookupRequest {
@@ -435,8 +433,16 @@ fn is_isolated(address: IpAddr) -> Option<bool> {
     let mut netlink = Netlink::open().ok()?;
     let route = netlink.route_to(address).ok()?;
     let link = route.and_then(|route| netlink.link_by_index(route.oif).ok()?);
-    let is_bridge = |name: &str| BRIDGES.iter().any(|start| name.starts_with(start));
-    Some(address.is_loopback() || link.is_some_and(|link| is_bridge(&link.name)))
+    Some(address.is_loopback() || link.is_some_and(|link| is_of_containers(&link.name)))
+}
+
+/// Whether an interface has the name of a bridge of weft, Docker or Podman.
+fn is_of_containers(interface: &str) -> bool {
+    let id = interface.strip_prefix("br-").filter(|id| id.len() == 12);
+    id.is_some_and(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        || ["weft", "docker", "podman"]
+            .iter()
+            .any(|start| interface.starts_with(start))
 }
 
 fn exchange(to: SocketAddr, query: &[u8], limit: Duration) -> io::Result<Vec<u8>> {
