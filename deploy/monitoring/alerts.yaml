@@ -123,7 +123,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: input blocked'
-            description: 'a firewall of the host drops what pods send to their own node. If they need its services, run the command in the text. `weft status` on the node shows the text.'
+            description: 'a firewall of the host drops what pods send to their own node, such as DNS queries for containers. If they need its services, run the command in the text. `weft status` on the node shows the text.'
         - alert: WeftForwardingOff
           expr: weft_conditions{condition="forwarding_off"} > 0
           for: 5m
@@ -404,6 +404,22 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: containers do not find each other by name'
             description: 'the router cannot answer DNS queries: its port is taken, or the kernel refuses the rules. The text says which. `weft status` on the node shows the text.'
+        - alert: WeftNameAmbiguous
+          expr: weft_conditions{condition="name_ambiguous"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: name ambiguous'
+            description: 'a DNS name stands for containers of two Compose projects. A lookup has failed in the last two minutes, or Docker itself gives the other project''s container. The text has both, and the remedy (docs/docker.md#several-projects). `weft status` on the node shows the text.'
+        - alert: WeftContainerTwice
+          expr: weft_conditions{condition="container_twice"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: container twice'
+            description: 'a Compose container runs on two hosts, often because of `depends_on`. Each host uses its own (docs/docker.md#compose). `weft status` on the node shows the text.'
         - alert: WeftMtuTooLarge
           expr: weft_conditions{condition="mtu_too_large"} > 0
           for: 5m
@@ -588,6 +604,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: other nodes refuse this node''s password'
             description: 'a node refuses this one for its password, and no node accepts it: give it the one that the others have, and restart it. Its addresses need no help, so leave `weft rmpeer` alone. `weft status` on the node shows the text.'
+        - alert: WeftNetworkOpen
+          expr: weft_conditions{condition="network_open"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: network open'
+            description: 'this additional network has no password, although the host has one. Anyone who reaches the host can join it (docs/docker.md#several-networks). `weft status` on the node shows the text.'
         - alert: WeftPasswordTransition
           expr: weft_conditions{condition="password_transition"} > 0
           for: 5m
