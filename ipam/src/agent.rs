@@ -57,11 +57,11 @@ use self::removal::Round;
 pub use self::removal::{RemoveError, Removed};
 pub use self::view::{AgentView, Notice, PeerSpace};
 use crate::allocator::{AllocateError, Allocation, AllocationKey, Allocator, Change};
-use crate::node_block::NodeBlock;
+use crate::node_block::{NodeBlock, fixed_subnet};
 use crate::range::Range;
 use crate::range_id::RangeId;
 use crate::range_set::RangeSet;
-use crate::ring::{Delta, Ring};
+use crate::ring::{Claim, Delta, Ring};
 
 /// Interval between retries of unanswered requests.
 const REPEAT: Duration = Duration::from_secs(1);
@@ -296,7 +296,8 @@ impl Agent {
         }
         self.now = now;
         let subnet = subnet.unwrap_or(self.default_net());
-        let allocated = self.allocator.allocate(key, Some(subnet), now);
+        let last = fixed_subnet(self.default_net());
+        let allocated = self.allocator.allocate_sparing(key, subnet, last, now);
         match &allocated {
             Ok(_) => {
                 if self.needs_block() {
@@ -345,7 +346,14 @@ impl Agent {
         }
         self.now = now;
         let claimed = self.allocator.claim(key, subnet, address, now);
-        if let (Err(AllocateError::AddressOfPeer { .. }), Some(at)) = (&claimed, at) {
+        if let (Err(AllocateError::AddressOfPeer { owner, .. }), Some(at)) = (&claimed, at) {
+            if self.plan().claim(at).is_some_and(Claim::is_node_block) {
+                return Err(AllocateError::AddressInBlock {
+                    address,
+                    owner: owner.clone(),
+                    fixed: fixed_subnet(self.default_net()),
+                });
+            }
             self.want(Range::single(at), now);
         }
         claimed.map_err(|error| self.explained(error))

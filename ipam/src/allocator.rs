@@ -269,7 +269,18 @@ impl Allocator {
         subnet: Option<IpNet>,
         now: Duration,
     ) -> Result<IpNet, AllocateError> {
-        let subnet = self.subnet(subnet)?;
+        self.allocate_sparing(key, subnet.unwrap_or(self.universe().net()), None, now)
+    }
+
+    /// Like [`Self::allocate`], but prefers free addresses above the network `spared`.
+    pub(crate) fn allocate_sparing(
+        &mut self,
+        key: &AllocationKey,
+        subnet: IpNet,
+        spared: Option<IpNet>,
+        now: Duration,
+    ) -> Result<IpNet, AllocateError> {
+        let subnet = self.subnet(Some(subnet))?;
         if let Some(held) = self.held_in(key, subnet) {
             return Ok(held);
         }
@@ -277,7 +288,10 @@ impl Allocator {
         let window = Range::of(subnet)
             .hosts()
             .expect("a subnet has at least two hosts");
-        match self.next_within(window) {
+        let above = spared.and_then(|net| Range::new(Range::of(net).last() + 1, window.last()));
+        let above = above.and_then(|above| above.overlap(&window));
+        let above = above.filter(|above| self.free().lowest_within(*above).is_some());
+        match self.next_within(above.unwrap_or(window)) {
             Some(number) => Ok(self.take(key, number, subnet)),
             None => Err(self.why_none(subnet, window)),
         }

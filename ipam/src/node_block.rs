@@ -1,6 +1,7 @@
 //! Node blocks: addresses that only one node uses, so that it can give them to pods at any time
 //! without asking other nodes. A hash of the node's name determines the places of its blocks.
 
+use ipnet::IpNet;
 use wire::PeerName;
 
 use crate::range::Range;
@@ -30,8 +31,15 @@ impl NodeBlock {
     }
 }
 
-/// Candidate places for the blocks of the node `name` in a network, in order of preference. The
-/// first sixteenth of the network has no blocks. It is left to pods that request fixed addresses.
+/// The first sixteenth of a network, which has no blocks. It is left to pods that request fixed
+/// addresses. `None` if the network is too small to have one.
+pub fn fixed_subnet(network: IpNet) -> Option<IpNet> {
+    let sixteenth = network.subnets(network.prefix_len() + 4).ok()?.next()?;
+    (Range::of(sixteenth).size() >= size(Range::of(network))).then_some(sixteenth)
+}
+
+/// Candidate places for the blocks of the node `name` in a network, in order of preference. None is
+/// in its [`fixed_subnet`].
 pub(crate) fn places(name: &PeerName, network: Range) -> impl Iterator<Item = Range> + use<'_> {
     let size = size(network);
     let all = network.size() / size;

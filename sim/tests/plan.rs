@@ -5,6 +5,7 @@
 //! A disk is lost only from a node whose state all others know, and only from one node at a time.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipam::{Agent, AllocationKey};
@@ -152,14 +153,23 @@ impl<'a> Schedule<'a> {
     }
 
     fn allocate(&mut self, node: usize) -> Result<(), String> {
+        self.ask(node, None, Duration::ZERO)
+    }
+
+    fn ask(
+        &mut self,
+        node: usize,
+        address: Option<IpAddr>,
+        patience: Duration,
+    ) -> Result<(), String> {
         self.made += 1;
         let key = AllocationKey::new(format!("pod-{}", self.made), "eth0")
             .map_err(|error| error.to_string())?;
         let request = Request::Allocate {
             key: key.clone(),
             subnet: None,
-            address: None,
-            until: self.cluster.now(),
+            address,
+            until: self.cluster.now() + patience,
         };
         let ticket = self.cluster.request(node, request);
         self.asked.insert(ticket, (node, key));
@@ -258,6 +268,33 @@ fn i1_i2_i7_hold_and_all_nodes_agree_after_recovery() {
 }
 
 /// The disk of a node hangs. Its requests wait, and its links go on.
+#[test]
+fn i1_one_of_the_nodes_that_ask_at_once_gets_a_fixed_address() {
+    let ask_all = |schedule: &mut Schedule<'_>| {
+        for node in 0..NODES {
+            if schedule.is_up(node) {
+                schedule.ask(node, Some([10, 32, 0, 5].into()), Duration::from_secs(3))?;
+            }
+        }
+        schedule.pass(Duration::from_secs(4))
+    };
+    run(0..40, |cluster| {
+        let mut schedule = Schedule::new(cluster)?;
+        for _ in 0..3 {
+            ask_all(&mut schedule)?;
+            if schedule.live.values().flatten().count() != 1 {
+                return Err(format!("not one pod has it: {:?}", schedule.live));
+            }
+            (0..NODES).for_each(|node| schedule.release(node));
+        }
+        for _ in 0..8 {
+            schedule.step()?;
+            ask_all(&mut schedule)?;
+        }
+        Ok(())
+    });
+}
+
 #[test]
 fn i5_hanging_disk_does_not_stop_link_changes() {
     run(0..20, |cluster| {

@@ -11,6 +11,7 @@ use wire::PeerName;
 
 use super::Agent;
 use super::message::{Message, Request};
+use crate::node_block::fixed_subnet;
 use crate::range::Range;
 use crate::roster::Member;
 
@@ -272,8 +273,9 @@ impl Agent {
         self.largest_part(Range::of(self.default_net()), MOST, false, Some(block))
     }
 
-    /// The highest free CIDR block in a window, with at most half of all free addresses. This node
-    /// itself allocates the lowest first.
+    /// The highest free CIDR block in a window, with at most half of all free addresses. Of a
+    /// Namespace's subnet it is at most half too, so that no failing node takes all of it along.
+    /// This node itself allocates the lowest first.
     fn largest_part(
         &self,
         window: Range,
@@ -285,10 +287,12 @@ impl Agent {
         if let Some(given) = without {
             free.remove(given);
         }
-        let mut half = free.size() / 2;
-        if urgent {
-            half = free.size().div_ceil(2);
-        }
+        let fixed = fixed_subnet(self.default_net());
+        let all = match fixed.is_some_and(|fixed| Range::of(fixed).covers(&window)) {
+            true => free.size_within(window),
+            false => free.size(),
+        };
+        let half = if urgent { all.div_ceil(2) } else { all / 2 };
         let most = size.min(half);
         let mut width = most.checked_ilog2().map(|bits| 1u128 << bits)?;
         let runs: Vec<Range> = free.within(window).collect();

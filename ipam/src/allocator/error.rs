@@ -110,6 +110,16 @@ pub enum AllocateError {
         /// The node that may hand it out.
         owner: PeerName,
     },
+    /// The address is in a block of another node, which never gives it away.
+    #[error("address {address} is in a block of node {owner}, and cannot move to another node")]
+    AddressInBlock {
+        /// The requested address.
+        address: IpAddr,
+        /// The node with the block.
+        owner: PeerName,
+        /// The addresses that can move.
+        fixed: Option<IpNet>,
+    },
     /// This node owns the address, but a container on another node may use it.
     #[error("address {address} may still be in use on another node")]
     AddressWithheld {
@@ -217,9 +227,14 @@ impl AllocateError {
             Self::AddressOfPeer { owner, .. } => {
                 format!(
                     "check with weft ps on {owner} whether a container uses it, and that both nodes \
-                    are connected; or use another address"
+                    are connected. If {owner} is permanently gone, delete its Node or run weft \
+                    rmpeer {owner}"
                 )
             }
+            Self::AddressInBlock { owner, fixed, .. } => match fixed {
+                Some(fixed) => format!("use an address of {fixed}, which any node can get"),
+                None => format!("start the container on {owner}"),
+            },
             Self::AddressWithheld { .. } => {
                 "use another address, or try again later".to_owned()
             }

@@ -103,6 +103,7 @@ pub(super) fn api_error(error: RequestError) -> ApiError {
             | AllocateError::AddressOutside { .. }
             | AllocateError::AddressReserved { .. } => ApiError::bad_request(message, remedy),
             AllocateError::AddressOfPeer { .. }
+            | AllocateError::AddressInBlock { .. }
             | AllocateError::AddressInUse { .. }
             | AllocateError::AddressWithheld { .. }
             | AllocateError::HoldsAnother { .. } => ApiError::conflict(message, remedy),

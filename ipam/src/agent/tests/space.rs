@@ -145,6 +145,30 @@ fn an_address_of_another_node_can_be_claimed() {
 }
 
 #[test]
+fn an_address_in_a_block_is_refused_without_a_message() {
+    let mut world = World::of("10.32.0.0/12", &["a", "b"], &["a"]);
+    let of_pod = world.allocate("a", "pod").unwrap().addr();
+    world.pass(SOON);
+    let before = world.bytes;
+    let error = claim(&mut world, "b", "pod", &of_pod.to_string()).unwrap_err();
+    assert!(error.remedy().contains("10.32.0.0/16"), "{error}");
+    assert_eq!(world.bytes, before);
+}
+
+#[test]
+fn fixed_addresses_are_in_no_block_and_are_given_to_other_pods_last() {
+    for (net, fixed) in [("10.0.0.0/24", 15), ("10.0.0.0/25", 7), ("10.0.0.0/22", 63)] {
+        let mut world = World::of(net, &["a"], &["a"]);
+        let subnet = crate::fixed_subnet(net.parse().unwrap()).unwrap();
+        let all = (0..).map_while(|pod| world.allocate("a", &format!("pod{pod}")).ok());
+        let is_fixed: Vec<_> = all.map(|one| subnet.contains(&one.addr())).collect();
+        assert!(is_fixed.is_sorted(), "{net}");
+        assert_eq!(is_fixed.iter().filter(|is| **is).count(), fixed);
+    }
+    assert_eq!(crate::fixed_subnet("10.0.0.0/26".parse().unwrap()), None);
+}
+
+#[test]
 fn a_lost_gift_is_found_by_digest() {
     let mut world = World::of("10.32.0.0/12", &["a", "b", "c"], &["a"]);
     world.cut("a", "c");
