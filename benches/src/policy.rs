@@ -154,6 +154,8 @@ impl Node {
             sleeve_port: 6783,
             masquerade: true,
             spoof_guard: false,
+            edge: Default::default(),
+            fixed: None,
         };
         let policy = PolicyRules {
             bridge: BRIDGE.to_owned(),

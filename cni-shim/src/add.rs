@@ -46,6 +46,13 @@ pub(crate) fn add(
         .clone()
         .map(PrevResult::parse)
         .transpose()?;
+    if let (true, [Some(address), _]) = (config.no_address, requested(config, parameters)) {
+        return Err(CniError::new(
+            Code::InvalidConfig,
+            format!("the pod asks for {address}, but \"ipam\": {{}} gives no address"),
+            "remove ipam for an address of weft's range, or use the IPAM plugin static",
+        ));
+    }
     let ns = namespace::open(netns)?;
     namespace::refuse_own(&ns, netns)?;
     // From here on, no other call can change this container's attachments. Otherwise the name could
@@ -153,7 +160,7 @@ impl InterfaceConfig {
     }
 
     fn of(config: &Config, attachment: Attachment, delegated: Option<Addresses>) -> Self {
-        let own = with_gateway(config.gateway, &attachment.gateways);
+        let own = gateways(config, &attachment);
         let (addresses, gateways, routes, dns) = match delegated {
             None => (attachment.addresses.clone(), own, None, Dns::default()),
             Some(delegated) => {
@@ -178,7 +185,7 @@ impl InterfaceConfig {
             routes_wanted: asked_for.is_some(),
             routes: match asked_for {
                 Some(routes) => with_next_hops(routes, &gateways),
-                None => default_routes(&gateways),
+                None => usual_routes(config, &addresses, &gateways),
             },
             attachment,
             addresses,
@@ -209,8 +216,26 @@ pub(crate) fn with_next_hops(routes: Vec<Route>, gateways: &[IpAddr]) -> Vec<Rou
 /// `RT_SCOPE_LINK` (linux/rtnetlink.h): the destination is on the link.
 const SCOPE_LINK: u8 = 253;
 
+/// The pod's gateways. The node is none in a secondary attachment.
+pub(crate) fn gateways(config: &Config, attachment: &Attachment) -> Vec<IpAddr> {
+    match config.is_secondary {
+        true => Vec::from_iter(config.gateway),
+        false => with_gateway(config.gateway, &attachment.gateways),
+    }
+}
+
+/// The routes of a configuration that has none. IPv6 has one for multicast on each interface.
+pub(crate) fn usual_routes(config: &Config, own: &[IpNet], gateways: &[IpAddr]) -> Vec<Route> {
+    if !config.is_secondary {
+        return default_routes(gateways);
+    }
+    let multicast = Route::via(IpNet::new_assert([224, 0, 0, 0].into(), 4), None);
+    let has_ipv4 = own.iter().any(|address| address.addr().is_ipv4());
+    Vec::from_iter(has_ipv4.then_some(multicast))
+}
+
 /// Replaces the gateway of the same family with the one from the configuration.
-pub(crate) fn with_gateway(named: Option<IpAddr>, gateways: &[IpAddr]) -> Vec<IpAddr> {
+fn with_gateway(named: Option<IpAddr>, gateways: &[IpAddr]) -> Vec<IpAddr> {
     let others = gateways
         .iter()
         .filter(|gw| named.is_none_or(|named| named.is_ipv4() != gw.is_ipv4()));
@@ -290,7 +315,7 @@ impl Wiring<'_> {
         made: &mut bool,
     ) -> Result<(Wired, String), CniError> {
         let ifname = &self.parameters.attachment.ifname;
-        if self.interface_config.addresses.is_empty() {
+        if self.interface_config.addresses.is_empty() && !self.config.no_address {
             let msg = "the router returned no address";
             return Err(CniError::new(Code::Router, msg, "see its log"));
         }
@@ -325,7 +350,10 @@ impl Wiring<'_> {
             .link_by_index(pair.peer)
             .map_err(in_pod("read"))?
             .ok_or_else(|| missing(ifname))?;
-        pod_settings::prepare(self.ns, ifname, self.interface_config.has_ipv6())?;
+        match self.config.no_address {
+            true => pod_settings::silence(self.ns, ifname),
+            false => pod_settings::prepare(self.ns, ifname, self.interface_config.has_ipv6())?,
+        }
         for &address in &self.interface_config.addresses {
             pod.add_address(link.index, address)
                 .map_err(in_pod("set an address of"))?;
@@ -461,6 +489,8 @@ fn attach_request(
         network: Some(config.name.clone()),
         pod: parameters.args.pod.clone(),
         labels: config.labels.clone(),
+        annotations: config.annotations.clone(),
+        no_address: config.no_address,
         subnet: config.subnet,
         address,
         second_address,

@@ -6,7 +6,7 @@ use control::{Attachment, AttachmentRef, Client, ClientError, ErrorCode};
 use hostnet::{Link, LinkKind, Netlink};
 use ipnet::IpNet;
 
-use crate::add::{default_routes, with_gateway};
+use crate::add::{gateways, usual_routes};
 use crate::config::{Config, Role, Route};
 use crate::env::Parameters;
 use crate::error::{CniError, Code};
@@ -184,7 +184,7 @@ impl Expected {
             (Some(routes), _) => routes.clone(),
             // The other plugin's routes at the time of the `ADD`.
             (None, Role::Delegating(_)) => self.routes.clone(),
-            (None, _) => default_routes(&with_gateway(config.gateway, &known.gateways)),
+            (None, _) => usual_routes(config, &known.addresses, &gateways(config, known)),
         };
         let listed = self.routes.iter().filter(|listed| {
             ours.iter()

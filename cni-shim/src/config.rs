@@ -12,13 +12,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use control::AttachmentRef;
+use control::{ANNOTATIONS, AttachmentRef, Network};
 use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use wire::Mac;
 
+use crate::POD_ANNOTATIONS;
 use crate::env::{is_plain_name, one_per_family, parse_address, parse_mac};
 use crate::error::{CniError, Code};
 use crate::version::SpecVersion;
@@ -38,6 +39,13 @@ pub(crate) struct Config {
     pub(crate) name: String,
     /// Which plugin creates the interface, and which assigns the addresses.
     pub(crate) role: Role,
+    /// `network`: which of the node's routers attaches the pod.
+    pub(crate) network: Option<Network>,
+    /// `"ipam": {}` beside `network`: the interface gets no address. Without `network`, it gets one,
+    /// as in earlier releases.
+    pub(crate) no_address: bool,
+    /// Whether another network has the pod's default route.
+    pub(crate) is_secondary: bool,
     /// `socket`: path of the router's API socket.
     pub(crate) socket: Option<PathBuf>,
     /// `bridge`: must be the router's bridge if set.
@@ -45,7 +53,8 @@ pub(crate) struct Config {
     /// `mtu` in bytes; that of the overlay if missing or 0.
     pub(crate) mtu: Option<u16>,
     /// `hairpinMode`: whether the bridge may send a frame back to the pod. A pod needs this to
-    /// reach itself through its own Service. On by default.
+    /// reach itself through its own Service. On by default, except in [`Self::is_secondary`]
+    /// attachments: a bridge in the pod would learn its guest's address on the wrong port.
     pub(crate) hairpin: bool,
     /// `subnet` or `ipam.subnet`: the subnet for the pod's address.
     pub(crate) subnet: Option<IpNet>,
@@ -59,6 +68,8 @@ pub(crate) struct Config {
     pub(crate) addresses: Vec<IpAddr>,
     /// `args.cni.labels`: the pod's labels, for network policies.
     pub(crate) labels: BTreeMap<String, String>,
+    /// weft's annotations of the pod, if the runtime has the capability [`POD_ANNOTATIONS`].
+    pub(crate) annotations: Option<BTreeMap<String, String>>,
     /// `runtimeConfig.mac`.
     pub(crate) mac: Option<Mac>,
     /// `prevResult`: from earlier plugins for `ADD`, otherwise from the whole chain.
@@ -194,14 +205,21 @@ impl Config {
         }
         let runtime: RuntimeConfig = field(&keys, "runtimeConfig")?.unwrap_or_default();
         let args: ArgsConfig = field(&keys, "args")?.unwrap_or_default();
+        let network = network(&keys)?;
+        let no_address = network.is_some() && keys.get("ipam") == Some(&Map::new().into());
+        let is_secondary = no_address || network.as_ref().is_some_and(|one| !one.is_default());
         Ok(Self {
             version,
             name: network_name(&keys)?,
             role,
+            network,
+            no_address,
+            is_secondary,
+            annotations: annotations(&keys),
             socket: socket(&keys)?,
             bridge: field::<String>(&keys, "bridge")?.filter(|name| !name.is_empty()),
             mtu: mtu(&keys)?,
-            hairpin: field(&keys, "hairpinMode")?.unwrap_or(true),
+            hairpin: field(&keys, "hairpinMode")?.unwrap_or(!is_secondary),
             subnet: field(&keys, "subnet")?,
             gateway: field(&keys, "gateway")?,
             routes: routes(&keys)?,
@@ -325,7 +343,15 @@ impl From<ValidAttachment> for AttachmentRef {
 /// `type` of this plugin, also in `ipam`.
 const OWN_TYPE: &str = "weft-cni";
 /// Keys that belong to the calling plugin when `weft-cni` is its IPAM plugin.
-const CALLER_KEYS: [&str; 6] = ["bridge", "mtu", "hairpinmode", "gateway", "routes", "dns"];
+const CALLER_KEYS: [&str; 7] = [
+    "network",
+    "bridge",
+    "mtu",
+    "hairpinmode",
+    "gateway",
+    "routes",
+    "dns",
+];
 
 fn role(keys: &Map<String, Value>) -> Result<Role, CniError> {
     let given = match keys.get("ipam") {
@@ -356,7 +382,7 @@ fn adopt_ipam_keys(keys: &mut Map<String, Value>) -> Result<(), CniError> {
     let Some(Value::Object(ipam)) = keys.get("ipam").cloned() else {
         return Ok(());
     };
-    for key in ["socket", "subnet", "gateway", "routes"] {
+    for key in ["network", "socket", "subnet", "gateway", "routes"] {
         let Some(value) = ipam.get(key).filter(|value| !value.is_null()) else {
             continue;
         };
@@ -419,6 +445,25 @@ fn network_name(keys: &Map<String, Value>) -> Result<String, CniError> {
             "use letters, digits, '_', '.' and '-', starting with a letter or digit",
         )),
     }
+}
+
+fn network(keys: &Map<String, Value>) -> Result<Option<Network>, CniError> {
+    let name = field::<String>(keys, "network")?.filter(|name| !name.trim().is_empty());
+    let parse = |name: String| {
+        let network = name.trim().parse::<Network>();
+        network.map_err(|error| invalid("network", &name, &error.to_string()))
+    };
+    name.map(parse).transpose()
+}
+
+fn annotations(keys: &Map<String, Value>) -> Option<BTreeMap<String, String>> {
+    let all = keys
+        .get("runtimeconfig")?
+        .get(POD_ANNOTATIONS)?
+        .as_object()?;
+    let own = all.iter().filter(|(key, _)| key.starts_with(ANNOTATIONS));
+    let own = own.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+    Some(own.collect())
 }
 
 fn socket(keys: &Map<String, Value>) -> Result<Option<PathBuf>, CniError> {

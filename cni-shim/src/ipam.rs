@@ -4,7 +4,7 @@
 use control::{AttachRequest, Client};
 use serde_json::{Value, json};
 
-use crate::add::{attach, default_routes, requested, with_gateway, with_next_hops};
+use crate::add::{attach, gateways, requested, usual_routes, with_next_hops};
 use crate::check::{known_attachment, unlisted_addresses};
 use crate::config::Config;
 use crate::del;
@@ -28,6 +28,7 @@ pub(crate) fn add(
         network: Some(config.name.clone()),
         pod: parameters.args.pod.clone(),
         labels: config.labels.clone(),
+        annotations: config.annotations.clone(),
         subnet: config.subnet,
         address,
         second_address,
@@ -47,12 +48,12 @@ pub(crate) fn add(
             return Err(CniError::from(error).with_cleanup_errors(&undone));
         }
     };
-    let gateways = with_gateway(config.gateway, &given.gateways);
+    let gateways = gateways(config, &given);
     let routes = match &config.routes {
         // With the next hop, because the calling plugin compares routes with this result in
         // `CHECK`.
         Some(routes) => with_next_hops(routes.clone(), &gateways),
-        None => default_routes(&gateways),
+        None => usual_routes(config, &given.addresses, &gateways),
     };
     let ips: Vec<_> = given
         .addresses

@@ -61,6 +61,9 @@ mod veth;
 /// because runtimes use the first one.
 pub const CONFLIST: &str = "10-weft.conflist";
 
+/// The capability with which containerd passes a pod's annotations.
+pub const POD_ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
+
 /// Name of the plugin that sets `lo` up.
 pub const LOOPBACK: &str = "loopback";
 
@@ -190,9 +193,10 @@ impl Call {
         self.version = document.version;
         check_version(verb, self.version)?;
         let config = Config::read(document)?;
-        let socket = match &config.socket {
-            Some(socket) => socket.clone(),
-            None => env
+        let socket = match (&config.socket, &config.network) {
+            (Some(socket), _) => socket.clone(),
+            (None, Some(network)) => network.socket(),
+            (None, None) => env
                 .optional("WEFT_SOCKET")?
                 .unwrap_or(DEFAULT_SOCKET.into())
                 .into(),

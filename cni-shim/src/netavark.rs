@@ -229,6 +229,10 @@ impl Container {
             }
         }
         Ok(Config {
+            network: None,
+            no_address: false,
+            is_secondary: false,
+            annotations: None,
             name: CNI_NETWORK.to_owned(),
             labels,
             ..config.map_err(|error| error.to_string())?

@@ -34,6 +34,14 @@ pub(crate) fn prepare(ns: &NetNs, ifname: &str, needs_ipv6: bool) -> Result<(), 
     Err(CniError::new(Code::Kernel, msg, details))
 }
 
+/// Keeps an interface without addresses from sending anything, for lack of a link-local address. It
+/// may have the MAC address of a guest that still runs on another node, and would get its frames.
+pub(crate) fn silence(ns: &NetNs, ifname: &str) {
+    let setting = sysctl::interface(Family::V6, ifname, "addr_gen_mode");
+    // The kernel may lack IPv6.
+    drop(ns.run(|| sysctl::write(&setting, "1")));
+}
+
 /// Announces the pod's addresses on the overlay, because other hosts may still have the previous
 /// owner in their neighbour tables.
 ///

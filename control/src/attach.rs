@@ -8,6 +8,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::Mac;
 
+/// The beginning of weft's annotations.
+pub const ANNOTATIONS: &str = "weft/";
+
 /// Requests the addresses of an interface of a container.
 ///
 /// Repeated requests with the same `container_id` and `ifname` return the same addresses.
@@ -29,6 +32,12 @@ pub struct AttachRequest {
     /// The pod's labels, which network policies refer to. A Kubernetes cluster has its own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// The pod's annotations that begin with `weft/`; `None` if the runtime does not tell them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub annotations: Option<BTreeMap<String, String>>,
+    /// Whether the interface is only a port of the switch, without an address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_address: bool,
     /// Subnet to take the address from, of either family.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subnet: Option<IpNet>,

@@ -50,8 +50,8 @@ mod test;
 mod text;
 
 pub use attach::{
-    AttachRequest, Attachment, AttachmentRef, Collected, DetachRequest, Detached, GcRequest,
-    PodRef, PublishedPorts, ReleasedAttachment,
+    ANNOTATIONS, AttachRequest, Attachment, AttachmentRef, Collected, DetachRequest, Detached,
+    GcRequest, PodRef, PublishedPorts, ReleasedAttachment,
 };
 pub use client::{Client, ClientError};
 pub use error::{ApiError, ErrorCode};

@@ -2,6 +2,10 @@
 # entry of the manifest. Quote text that looks like a number or a boolean: YAML reads 1.10 as 1.1,
 # 007 as 7 and no as false.
 
+# A name, such as vms. weft then becomes a second network for Multus, beside the cluster's own pod
+# network: docs/second-network.md. Each network is a release of its own.
+secondNetwork: ""
+
 image:
   repository: ""
   tag: ""

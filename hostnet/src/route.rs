@@ -205,6 +205,18 @@ impl Netlink {
         Ok(routes.filter(is_wanted).collect())
     }
 
+    /// The unicast routes of an interface in all tables that a program has added with this number.
+    pub fn routes_through(&mut self, oif: u32, protocol: u8) -> Result<Vec<Route>, NetlinkError> {
+        let mut message = RouteMessage::default();
+        // Since Linux 4.20, the kernel selects them.
+        message.header.protocol = protocol.into();
+        let message = RouteNetlinkMessage::GetRoute(message);
+        let operation = format_args!("list the routes of protocol {protocol}");
+        let mut routes = self.dump(operation, &message, read)?;
+        routes.retain(|route| (route.protocol, route.oif) == (protocol, Some(oif)));
+        Ok(routes)
+    }
+
     /// The routes without a gateway of an interface, in all tables.
     pub fn link_routes(&mut self, oif: u32) -> Result<Vec<AnyRoute>, NetlinkError> {
         let mut message = RouteMessage::default();
@@ -261,12 +273,12 @@ impl Netlink {
     }
 
     /// Routes that share addresses with a network and are neither in the main nor in the local
-    /// table.
-    pub fn other_routes(&mut self, network: IpNet) -> Result<Vec<AnyRoute>, NetlinkError> {
+    /// table, without those of the protocol `own`.
+    pub fn other_routes(&mut self, network: IpNet, own: u8) -> Result<Vec<AnyRoute>, NetlinkError> {
         let message = RouteNetlinkMessage::GetRoute(RouteMessage::default());
         self.dump(format_args!("list other routes"), &message, |answer| {
-            let found = read_any(answer)?.map(|(route, _)| route);
-            Ok(found.filter(|route| {
+            let found = read_any(answer)?.filter(|(_, of)| of.protocol != own);
+            Ok(found.map(|(route, _)| route).filter(|route| {
                 let shares = route.dst.contains(&network) || network.contains(&route.dst);
                 shares && ![Route::MAIN, LOCAL].contains(&route.table)
             }))

@@ -3,9 +3,11 @@
 
 mod absent;
 pub(crate) mod addresses;
+pub(crate) mod annotations;
 mod attachments;
 pub(crate) mod cleanup;
 mod docker;
+mod fixed;
 mod found;
 mod gateway;
 pub(crate) mod ipv6;
@@ -13,6 +15,7 @@ pub(crate) mod range;
 #[cfg(test)]
 mod reconciler_tests;
 mod requested;
+pub(crate) mod routed;
 mod unknown;
 pub(crate) mod upkeep;
 
@@ -104,7 +107,7 @@ impl Endpoints {
     /// # Errors
     /// The request is invalid, there is no address within [`ATTACH_DEADLINE`], or the pod's record
     /// cannot be saved.
-    pub async fn attach(&self, request: AttachRequest) -> Result<Attachment, ApiError> {
+    pub async fn attach(&self, mut request: AttachRequest) -> Result<Attachment, ApiError> {
         let end = Instant::now() + ATTACH_DEADLINE;
         let attachment = AttachmentRef::new(&request.container_id, &request.ifname);
         let key = key(&attachment)?;
@@ -122,7 +125,13 @@ impl Endpoints {
             ));
         }
         check_ports(&request.ports)?;
-        let foreign = !request.addresses.is_empty();
+        if request.no_address && self.settings.spoof_guard {
+            return Err(ApiError::bad_request(
+                "the spoof guard would drop the frames of a port without an address",
+                "use a second network (docs/second-network.md), or set --spoof-guard off",
+            ));
+        }
+        let foreign = request.no_address || !request.addresses.is_empty();
         let addresses = if foreign {
             check_addresses(&request.addresses)?;
             request.addresses.clone()
@@ -132,8 +141,9 @@ impl Endpoints {
                 true => self.settings.ranges,
                 false => self.settings.ranges.of_new_pods(),
             };
-            let (subnet, address) = requested::in_ring(&request, ranges)?;
-            let address = self.node.allocate(key, subnet, address, left(end)).await?;
+            self.apply_annotations(&mut request).await?;
+            let wanted = requested::in_ring(&request, ranges)?;
+            let address = self.allocate(key, wanted, end).await?;
             self.forget_former(&attachment, address.addr()).await;
             ranges.counterparts(address).collect()
         };

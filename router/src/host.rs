@@ -84,6 +84,8 @@ pub struct Host {
     range: IpNet,
     /// Whether Docker has a network on the bridge.
     is_shared: bool,
+    /// Whether the bridge is that of a second network.
+    is_closed: bool,
     /// Hairpin mode of the pods' ports, by interface index, as it was when they were first seen.
     hairpin: BTreeMap<u32, bool>,
     /// The list in which all pods' ports were last found in order.
@@ -118,6 +120,7 @@ impl Host {
             created: false,
             range: settings.ranges.ring(),
             is_shared: false,
+            is_closed: settings.is_second_network(),
             hairpin: BTreeMap::new(),
             checked: None,
         })
@@ -535,6 +538,10 @@ impl Host {
         let bridge = |family, setting| sysctl::interface(family, &self.spec.name, setting);
         // Otherwise the node answers the pods' ARP requests for each other.
         let mut settings = vec![(bridge(V4, "proxy_arp_pvlan"), "0")];
+        if self.is_closed {
+            // A guest may have any address, also one that the node has in another network.
+            settings.push((bridge(V4, "arp_ignore"), "1"));
+        }
         if !sysctl::has_ipv6() {
             return settings;
         }

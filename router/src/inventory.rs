@@ -80,6 +80,8 @@ pub struct PodDescription {
     pub uid: Option<String>,
     /// The labels.
     pub labels: Labels,
+    /// The annotations for weft. They are not saved.
+    pub annotations: Labels,
     /// The ports that its containers name.
     pub ports: Vec<NamedPort>,
     /// Whether all its containers have ended for good.
@@ -178,6 +180,19 @@ impl Snapshot {
     pub fn undescribed(&self) -> impl Iterator<Item = &PodRef> {
         let pods = self.pods.values().map(|pod| &pod.pod);
         pods.filter(|pod| !self.is_known(pod))
+    }
+
+    /// The annotations of a pod on this node, once the API server has told them in this run.
+    pub fn annotations(&self, pod: &PodRef) -> Option<&Labels> {
+        let description = self.described(pod).filter(|_| self.is_listed)?;
+        Some(&description.annotations)
+    }
+
+    /// The pod of another node with this address.
+    pub fn holder(&self, address: IpAddr) -> Option<&Pod> {
+        let mut pods = self.peers.values().flat_map(|peer| &peer.pods);
+        pods.find(|pod| pod.addresses.contains(&address))
+            .map(Arc::as_ref)
     }
 
     fn described(&self, pod: &PodRef) -> Option<&PodDescription> {

@@ -4,7 +4,7 @@
 //! Running routers do not depend on it. While it is down, links stay and pods are attached. Only a
 //! node without pods waits for it when it starts.
 //!
-//! The cluster's record is one ConfigMap, [`RECORD`], in the router's own namespace:
+//! The cluster's record is one ConfigMap, [`record_of`], in the router's own namespace:
 //!
 //! | key | value |
 //! | --- | --- |
@@ -33,7 +33,10 @@ pub use secret::{ClusterPassword, PasswordSearch};
 pub use services::Services;
 pub(crate) use watch::{Watched, watched};
 
-/// Name of the ConfigMap.
-pub const RECORD: &str = "weft";
 /// Time limit for a request. A watch may be silent for longer.
 const REQUEST: Duration = Duration::from_secs(10);
+
+/// Name of the network's ConfigMap.
+pub fn record_of(network: &control::Network) -> String {
+    network.unit().replace('@', "-")
+}

@@ -65,6 +65,7 @@ pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
         me: settings.name.clone(),
         range: settings.ranges.ring(),
         starts_range: settings.cluster_starts,
+        sets_condition: settings.is_pod_network(),
         within: settings.node_address.as_ref().and_then(network),
         watch_secs: WATCH_SECS,
         pauses: PAUSES,
@@ -78,7 +79,11 @@ pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
         trouble: Shared::default(),
     };
     let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
-    let policies = follow_policies(cluster.clone(), node, &handles.enforcement, conditions);
+    let policies = async {
+        if settings.is_pod_network() {
+            follow_policies(cluster.clone(), node, &handles.enforcement, conditions).await;
+        }
+    };
     let events = publish_events(node, &handles.reporter, &cluster);
     tokio::join!(keep(cluster.clone(), options, &fabric), policies, events);
     "the Kubernetes watcher"
@@ -97,7 +102,13 @@ async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
         };
         let is_peer = |subject: &str| status.peers.iter().any(|peer| peer.name == subject);
         let faults = status.faults(unix_now());
-        for notice in events.due(node, faults, is_peer, started.elapsed()) {
+        for mut notice in events.due(node, faults, is_peer, started.elapsed()) {
+            if reporter.settings.is_second_network() {
+                let network = &reporter.settings.network;
+                notice
+                    .note
+                    .insert_str(0, &format!("second network {network}: "));
+            }
             match publisher.publish(&notice).await {
                 Ok(()) => events.published(&notice.reason, started.elapsed()),
                 // The manifest of an earlier release does not allow it. The error has the remedy.
@@ -115,7 +126,7 @@ async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
 /// that can attach pods takes it back.
 pub fn report_failed_start(node: &str, why: &str) {
     let told = async {
-        let cluster = Cluster::infer().await?;
+        let cluster = Cluster::infer(&Default::default()).await?;
         let reason = "WeftCannotStart";
         cluster.set_network_unavailable(node, reason, why).await
     };

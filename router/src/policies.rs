@@ -7,7 +7,7 @@ pub mod enforcement;
 pub mod files;
 pub(crate) mod follow;
 pub mod keeper;
-mod manifests;
+pub(crate) mod manifests;
 pub mod question;
 pub mod rules;
 pub mod trial;

@@ -8,6 +8,7 @@ pub mod capture;
 mod containers;
 mod docker;
 mod drops;
+mod edge;
 mod family;
 pub mod firewall;
 mod forwarding;
@@ -36,10 +37,11 @@ use wire::Mac;
 pub use containers::{ContainerRules, containers_table_of};
 pub use docker::{DockerShare, is_docker_port};
 pub use drops::{
-    DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT, LOOPBACK,
-    OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT, ROUTER_PORT,
+    CLOSED_NETWORK, DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT,
+    LOOPBACK, OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT, ROUTER_PORT,
     SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER, UNPUBLISHED, UNTRACKED, drop_texts,
 };
+pub use edge::Edge;
 pub use family::IpFamily;
 pub(crate) use family::Side;
 pub use peer_routes::{NETWORKS, OWN, PeerRoutes, ROUTED, SELECTED};
@@ -68,6 +70,10 @@ pub struct RuleSettings {
     pub masquerade: bool,
     /// Whether pods can only send from their own addresses.
     pub spoof_guard: bool,
+    /// What may pass between this network and others.
+    pub edge: Edge,
+    /// The addresses that can move between nodes.
+    pub fixed: Option<IpNet>,
 }
 
 /// What the rules have to know of the interfaces outside of the overlay.
@@ -182,17 +188,23 @@ impl RuleSettings {
     ) -> [Table; 4] {
         [
             self.guard(pods.clone(), routes),
-            self.forwarding(outer, routes, knows_way_back),
-            self.docker_guard(containers.docker),
+            self.with_edge(
+                self.forwarding(outer, routes, knows_way_back),
+                pods.clone(),
+                &routes.nodes,
+            ),
+            self.docker_guard(containers.docker, pods.clone()),
             self.ports(pods, containers),
         ]
     }
 
     /// Whether a connection without an answer needs another client address: that of this machine,
     /// if it leaves the overlay, or that of the bridge, if this machine opened it.
-    pub fn translates(&self, client: IpAddr, server: IpAddr) -> bool {
+    pub fn translates(&self, client: IpAddr, server: IpAddr, nodes: &BTreeSet<IpAddr>) -> bool {
+        let mut routed = self.edge.routed().iter();
+        let is_routed = routed.any(|net| net.contains(&server)) && !nodes.contains(&server);
         match [client, server].map(|address| self.ranges.contains(address)) {
-            [true, false] => self.masquerade && !server.is_multicast(),
+            [true, false] => self.masquerade && !server.is_multicast() && !is_routed,
             [false, true] => true,
             [true, true] | [false, false] => false,
         }
@@ -360,6 +372,8 @@ mod tests {
             sleeve_port: 6783,
             masquerade: true,
             spoof_guard: true,
+            edge: Edge::default(),
+            fixed: None,
         }
     }
 

@@ -126,11 +126,7 @@ pub fn load(
     file: Option<&Path>,
     host_name: &str,
 ) -> Result<Settings, SettingsError> {
-    // Validation reports an invalid name.
-    let network = flags
-        .text("network")
-        .and_then(|name| name.parse::<Network>().ok());
-    let default = network.unwrap_or_default().file();
+    let default = network_of(&flags).file();
     let path = file.unwrap_or(&default);
     match named_file::read(path, MAX_FILE) {
         Ok(text) => {
@@ -177,18 +173,37 @@ pub fn load_or_last(
     })
 }
 
-/// The name of the Kubernetes Node, if these flags are for one.
+/// Validation reports an invalid name.
+fn network_of(flags: &Options) -> Network {
+    let name = flags.text("network");
+    name.and_then(|name| name.parse().ok()).unwrap_or_default()
+}
+
+fn is_kubernetes(flags: &Options) -> bool {
+    let switch = flags.text("kubernetes").map(values::switch);
+    switch == Some(Ok(true))
+}
+
+/// The name of the Kubernetes Node, if these flags are for its pod network.
 pub fn kubernetes_node<'a>(flags: &'a Options, host_name: &'a str) -> Option<&'a str> {
-    let is_on = values::switch(flags.text("kubernetes")?).ok()?;
-    is_on.then(|| flags.text("name").unwrap_or(host_name))
+    let network = flags.text("network").map(str::parse);
+    let is_default = network.is_none_or(|network| network == Ok(Network::default()));
+    (is_kubernetes(flags) && is_default).then(|| flags.text("name").unwrap_or(host_name))
 }
 
 /// The settings of the last start in Kubernetes. The name is the given one, because the state
 /// directory may be a copy of another node's.
 fn last(given: &Options, host_name: &str) -> Option<Settings> {
-    kubernetes_node(given, host_name)?;
-    let default = || table::find("state_dir").map(|setting| setting.default);
-    let path = StateFile::Settings.path(Path::new(given.text("state_dir").or_else(default)?));
+    const KEY: &str = "state_dir";
+    let network = given.text("network").map(str::parse::<Network>);
+    let own = network
+        .transpose()
+        .ok()?
+        .unwrap_or_default()
+        .default_of(KEY);
+    let default = || own.as_deref().or(table::find(KEY).map(|one| one.default));
+    let dir = given.text(KEY).or_else(default);
+    let path = StateFile::Settings.path(Path::new(dir.filter(|_| is_kubernetes(given))?));
     let text = named_file::read(&path, MAX_FILE).ok()?;
     let (last, _) = read_file(&path, &text).ok()?;
     validate::validate(&given.only("name").or(last), host_name, Vec::new()).ok()

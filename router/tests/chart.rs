@@ -30,6 +30,7 @@ type Objects = BTreeMap<String, Value>;
 fn main() -> ExitCode {
     let trials = vec![
         trial(chart_equals_the_manifest),
+        trial(second_network_equals_its_manifest_and_shares_no_name),
         trial(values_change_the_manifest),
         trial(empty_values_change_nothing),
         trial(unknown_keys_are_refused),
@@ -70,6 +71,37 @@ fn chart_equals_the_manifest() {
     let metadata = yaml(&format!("{CHART}/Chart.yaml"));
     for version in ["version", "appVersion"] {
         assert_eq!(metadata[version], env!("CARGO_PKG_VERSION"));
+    }
+}
+
+fn second_network_equals_its_manifest_and_shares_no_name() {
+    let manifest = fs::read_to_string(format!("{DEPLOY}/second-network.yaml")).unwrap();
+    let first = chart(&json!({ "secondNetwork": "vms" }));
+    assert_eq!(first, objects(&manifest));
+
+    let mut ports = Vec::new();
+    let mut names = Vec::new();
+    for name in ["", "vms", "ROS-2", "no"] {
+        let found = chart(&json!({ "secondNetwork": name, "password": "secret" }));
+        let daemonset = found.iter().find(|(key, _)| key.starts_with("DaemonSet"));
+        let pod = &daemonset.unwrap().1["spec"]["template"]["spec"];
+        let secret = &named(&pod["volumes"], "password")["secret"]["secretName"];
+        assert!(found.contains_key(&format!("Secret {}", secret.as_str().unwrap())));
+        ports.push(pod["containers"][0]["readinessProbe"]["httpGet"]["port"].to_string());
+        names.extend(found.into_keys());
+    }
+    for all in [names, ports] {
+        let different: std::collections::BTreeSet<_> = all.iter().collect();
+        assert_eq!(different.len(), all.len(), "{all:?}");
+    }
+    for (value, remedy) in [
+        ("secondNetwork=a_b", "choose a name"),
+        ("secondNetwork=settings", "choose a name"),
+        ("secondNetwork=a,monitoring.enabled=true", "pod network"),
+        ("settings.WEFT_NETWORK=vms", "set secondNetwork"),
+    ] {
+        let error = set(&["--set", value]).unwrap_err();
+        assert!(error.contains(remedy), "{error}");
     }
 }
 
@@ -254,7 +286,7 @@ fn each_setting_reaches_the_router() {
     let all = Options::keys().map(|key| {
         let value = match key {
             // The manifest's pod decides these.
-            "name" | "kubernetes" | "cni_bin_dir" | "cni_conf_dir" => "",
+            "name" | "kubernetes" | "network" | "cni_bin_dir" | "cni_conf_dir" => "",
             _ => "/run/weft/a:1",
         };
         (format!("WEFT_{}", key.to_uppercase()), value)

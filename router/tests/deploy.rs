@@ -56,7 +56,12 @@ fn pod(object: &Value) -> PodSpec {
 #[test]
 fn every_object_is_valid() {
     let mut kinds = BTreeSet::new();
-    for file in ["weft.yaml", "uninstall.yaml", "admission.yaml"] {
+    for file in [
+        "weft.yaml",
+        "second-network.yaml",
+        "uninstall.yaml",
+        "admission.yaml",
+    ] {
         for object in objects(file) {
             let kind = object["kind"].as_str().unwrap().to_owned();
             match kind.as_str() {
@@ -67,6 +72,11 @@ fn every_object_is_valid() {
                 "RoleBinding" => drop(read::<RoleBinding>(&object)),
                 "ConfigMap" => drop(read::<ConfigMap>(&object)),
                 "DaemonSet" => drop(read::<DaemonSet>(&object)),
+                "NetworkAttachmentDefinition" => {
+                    let config = object["spec"]["config"].as_str().unwrap();
+                    let config: Value = serde_json::from_str(config).unwrap();
+                    assert_eq!(config["name"], object["metadata"]["name"]);
+                }
                 "Secret" => {
                     // Applying the manifest again must not overwrite the password.
                     let secret = read::<Secret>(&object);
@@ -81,7 +91,7 @@ fn every_object_is_valid() {
             kinds.insert(kind);
         }
     }
-    assert_eq!(kinds.len(), 10);
+    assert_eq!(kinds.len(), 11);
     let listed = objects("kustomization.yaml");
     assert_eq!(listed[0]["resources"], serde_json::json!(["weft.yaml"]));
 }
@@ -141,7 +151,20 @@ fn rbac_only_allows_what_is_used() {
             .map(str::to_owned)
         )
     );
-    assert_eq!(router::kube::RECORD, "weft");
+    assert_eq!(router::kube::record_of(&Default::default()), "weft");
+}
+
+#[test]
+fn second_network_cannot_change_nodes_or_the_cni_configuration() {
+    for object in objects("second-network.yaml") {
+        if object["kind"] == "ClusterRole" {
+            let rules = read::<ClusterRole>(&object).rules.unwrap().into_iter();
+            let rules = rules.map(|rule| [rule.resources.unwrap(), rule.verbs].concat().join(" "));
+            let rules: Vec<_> = rules.collect();
+            assert_eq!(rules, ["nodes get list watch", "events create patch"]);
+        }
+        assert!(!object.to_string().contains("/etc/cni"), "{object}");
+    }
 }
 
 /// Otherwise `kubectl exec` and `kubectl logs` print which container they selected.

@@ -61,6 +61,10 @@ troubles! {
         "another program has taken a pod's port off the bridge or set it down, and the router cannot restore it. The text says why";
     RouteTaken, "route_taken", "this node and its pods do not reach each other",
         "another program, such as a VPN client, sends packets for the overlay elsewhere. A routing rule of weft normally comes first; this appears if it cannot. The text names the route and the command that helps";
+    RouteTable, "route_table", "other networks may not reach pods",
+        "the kernel refuses a route in the table of `--route-table`, so a routing daemon cannot announce it. The text has the error";
+    AddressAnnotation, "address_annotation", "a pod lacks the address that it asks for",
+        "a running pod has another address than its annotations or those of its Namespace ask for, usually because they changed after it started. Recreate the pod";
     PodsCutOff, "pods_cut_off", "pods of this node are cut off",
         "packets between this node and the test endpoint on its bridge get lost. The text says where, and what to do";
     OutsideCutOff, "outside_cut_off", "pods cannot reach other machines",
@@ -120,7 +124,7 @@ troubles! {
     DockerFull, "docker_full", "",
         "all addresses that Docker has on this host are in use, so no more containers start in the network. Start it on another host";
     DockerAddress, "docker_address", "a container is cut off",
-        "a container of Docker has lost its interface, or has an address from `--ip` that other hosts may use. The text has the remedy";
+        "a container of Docker has lost its interface, or has an address that it may not use on this host. The text has the remedy";
     Names, "names", "containers do not find each other by name",
         "the router cannot answer DNS queries: its port is taken, or the kernel refuses the rules. The text says which";
     NameAmbiguous, "name_ambiguous", "",

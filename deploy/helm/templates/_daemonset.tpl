@@ -146,7 +146,7 @@ get to the same password even where the chart cannot look at the cluster, as in 
 not about the password. A setting that only kubectl has changed leaves the checksum as it is.
 */}}
 {{- define "weft.changesNodes" }}
-  {{- $live := (lookup "v1" "ConfigMap" "kube-system" "weft-settings").data | default dict }}
+  {{- $live := (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" (first .)) "-settings")).data | default dict }}
   {{- $settings := list }}
   {{- range list $live (include "weft.settings" (first .) | fromJson) }}
     {{- $settings = append $settings (omit . "WEFT_PASSWORD" "WEFT_PASSWORD_SECRET" "WEFT_PASSWORD_TRANSITION" | toJson) }}
@@ -179,7 +179,7 @@ not about the password. A setting that only kubectl has changed leaves the check
   {{- $isManual := eq ($given.type | default "") "OnDelete" }}
   {{- if include "weft.passwordSplits" $root }}
     {{- $steps := "or change it in three steps, see \"Change the password with Helm\" in docs/install.md" }}
-    {{- $live := lookup "apps/v1" "DaemonSet" "kube-system" "weft" }}
+    {{- $live := lookup "apps/v1" "DaemonSet" "kube-system" (include "weft.name" $root) }}
     {{- if $isManual }}
       {{- fail (print "a new password restarts all routers at once, which updateStrategy OnDelete forbids: add --set updateStrategy.type=RollingUpdate, " $steps) }}
     {{- else if ne (first $live.spec.template.spec.containers).image (first $spec.template.spec.containers).image }}

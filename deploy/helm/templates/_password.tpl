@@ -34,7 +34,7 @@
   {{- else if $key }}
     {{- fail "existingSecretKey has no effect without existingSecret: set both, or neither" }}
   {{- else if $password }}
-    {{- dict "name" "weft" "key" "password" | toJson }}
+    {{- dict "name" (include "weft.name" $) "key" "password" | toJson }}
   {{- else }}
     {{- "{}" }}
   {{- end }}
@@ -51,25 +51,25 @@ stop at its first node. Fails if the new routers would have no password. Empty w
 as in `helm template`.
 */}}
 {{- define "weft.passwordSplits" }}
-  {{- with lookup "apps/v1" "DaemonSet" "kube-system" "weft" }}
+  {{- with lookup "apps/v1" "DaemonSet" "kube-system" (include "weft.name" $) }}
     {{- $own := "" }}
     {{- range .spec.template.spec.volumes }}
       {{- if eq .name "password" }}
         {{- $own = include "weft.liveSecret" (list .secret.secretName (first .secret.items).key) }}
       {{- end }}
     {{- end }}
-    {{- $settings := (lookup "v1" "ConfigMap" "kube-system" "weft-settings").data | default dict }}
-    {{- $own = $own | default (include "weft.liveSecret" (list "weft" "password")) | default $settings.WEFT_PASSWORD }}
-    {{- $generated := list ($settings.WEFT_PASSWORD_SECRET | default "weft-password") "password" }}
+    {{- $settings := (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" $) "-settings")).data | default dict }}
+    {{- $own = $own | default (include "weft.liveSecret" (list (include "weft.name" $) "password")) | default $settings.WEFT_PASSWORD }}
+    {{- $generated := list ($settings.WEFT_PASSWORD_SECRET | default (print (include "weft.name" $) "-password")) "password" }}
     {{- $old := $own | default (include "weft.liveSecret" $generated) }}
 
     {{- $new := include "weft.password" $ }}
     {{- $secret := include "weft.passwordSecret" $ | fromJson }}
     {{- if not $new }}
       {{- /* Routers that mount no Secret read the Secret weft. Helm deletes it if the chart made it. */}}
-      {{- $name := $secret.name | default "weft" }}
+      {{- $name := $secret.name | default (include "weft.name" $) }}
       {{- $release := dig "metadata" "annotations" "meta.helm.sh/release-name" "" (lookup "v1" "Secret" "kube-system" $name) }}
-      {{- if not (and (eq $name "weft") (eq $release $.Release.Name)) }}
+      {{- if not (and (eq $name (include "weft.name" $)) (eq $release $.Release.Name)) }}
         {{- $new = include "weft.liveSecret" (list $name ($secret.key | default "password")) }}
       {{- end }}
       {{- if and $secret (not $new) }}

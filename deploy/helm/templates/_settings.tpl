@@ -3,7 +3,8 @@
 NAME PEER NO_DISCOVERY VTEP CONN_LIMIT KUBERNETES NODE_ADDRESS RANGE IPAM_DEFAULT_SUBNET
 IPAM_HOLD_DOWN IPAM_INIT PASSWORD PASSWORD_FILE PASSWORD_SECRET PASSWORD_TRANSITION ENCRYPTION
 ALLOW_IDENTITY TRUSTED_SUBNETS REKEY_INTERVAL NETWORK_POLICY POLICIES POLICY_MARKS SPOOF_GUARD MTU
-VXLAN_PORT VNI SLEEVE_PORT MASQUERADE MAC_AGE DATAPATH QUEUES OFFLOADS SPIN WORKER_NICE PIN_WORKERS
+VXLAN_PORT VNI SLEEVE_PORT MASQUERADE MASQUERADE_EXCEPT ROUTE_TABLE MAC_AGE DATAPATH QUEUES OFFLOADS
+SPIN WORKER_NICE PIN_WORKERS
 NETWORK DOCKER CONTROL_PORT LISTEN METRICS_ADDRESS HEALTH_ADDRESS BRIDGE TAP SOCKET STATE_DIR
 CNI_BIN_DIR CNI_CONF_DIR LOG_LEVEL CONFIG
 {{- end }}
@@ -12,6 +13,7 @@ CNI_BIN_DIR CNI_CONF_DIR LOG_LEVEL CONFIG
 {{- define "weft.settingLimits" -}}
 WEFT_NAME: ["^$", "each router has the name of its Node: remove it"]
 WEFT_KUBERNETES: ["^(?i:on|true|yes|1)$", "the chart needs it on: remove it"]
+WEFT_NETWORK: ["^(?i:weft)$", "set secondNetwork instead"]
 WEFT_CNI_BIN_DIR: ["^/opt/cni/bin/?$", "set cni.binDir instead"]
 WEFT_CNI_CONF_DIR: ["^/etc/cni/net.d/?$", "set cni.confDir instead"]
 WEFT_STATE_DIR: ["^/(var/lib|run)/weft(/|$)", "use a directory in /var/lib/weft, which the pod mounts"]
@@ -24,7 +26,7 @@ WEFT_HEALTH_ADDRESS: [":[0-9]+$", "kubelet's probes need an address, such as 127
 {{- /* The data of the ConfigMap weft-settings, as JSON. */}}
 {{- define "weft.settings" }}
   {{- $data := dict }}
-  {{- range splitList "\n---\n" (.Files.Get "weft.yaml") }}
+  {{- range splitList "\n---\n" (include "weft.manifest" .) }}
     {{- $object := fromYaml . }}
     {{- if eq $object.kind "ConfigMap" }}{{ $data = $object.data }}{{ end }}
   {{- end }}

@@ -1,6 +1,9 @@
 {{- /* The objects of deploy/monitoring. */ -}}
 {{- $monitoring := .Values.monitoring | default dict }}
 {{- if include "weft.switch" (list "monitoring.enabled" $monitoring.enabled) }}
+{{- if include "weft.secondNetwork" . }}
+  {{- fail "monitoring.enabled is only for the pod network: with secondNetwork, set settings.WEFT_METRICS_ADDRESS and scrape that" }}
+{{- end }}
 {{- $labels := dict }}
 {{- include "weft.setTexts" (list "monitoring.labels" $monitoring.labels $labels) }}
 {{- $address := (include "weft.settings" . | fromJson).WEFT_METRICS_ADDRESS | default "" | trim }}

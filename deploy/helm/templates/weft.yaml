@@ -1,9 +1,9 @@
-{{- /* The objects of weft.yaml, a link to the manifest for kubectl, changed by the values. */ -}}
+{{- /* The objects of the manifest for kubectl, changed by the values. */ -}}
 {{- $settings := include "weft.settings" . | fromJson }}
-{{- range splitList "\n---\n" (.Files.Get "weft.yaml") }}
+{{- range splitList "\n---\n" (include "weft.manifest" .) }}
 {{- $object := fromYaml . }}
 {{- if eq $object.kind "ConfigMap" }}
-  {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" "kube-system" "weft-settings") }}
+  {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" $) "-settings")) }}
   {{- if and $live (ne $live $object.data.WEFT_RANGE) (not ($.Values.settings | default dict).WEFT_RANGE) }}
     {{- fail (printf "the cluster has the range %s, and these values have none: add --reuse-values, or set settings.WEFT_RANGE" $live) }}
   {{- end }}
@@ -36,10 +36,10 @@
 apiVersion: v1
 kind: Secret
 metadata:
-  name: weft
+  name: {{ include "weft.name" $ }}
   namespace: kube-system
   labels:
-    app.kubernetes.io/name: weft
+    app.kubernetes.io/name: {{ include "weft.name" $ }}
 stringData:
   password: {{ quote . }}
 {{- end }}

@@ -140,8 +140,8 @@ pub enum Expr {
         /// Where the new port is; `None` keeps it.
         port: Option<Register>,
     },
-    /// Gives the connection the IPv4 source address in the first register.
-    TranslateSource,
+    /// Gives the connection the source address in the first register, of this family.
+    TranslateSource(Field),
     /// Ends the rule with a verdict.
     Verdict(Verdict),
     /// A text of at most 127 bytes that `nft` lists with the rule. It does nothing.
@@ -391,7 +391,7 @@ impl Expr {
             Self::Hash(_) => "hash",
             Self::ControlGroup(_) => "socket",
             Self::Redirect => "redir",
-            Self::Translate { .. } | Self::TranslateSource => "nat",
+            Self::Translate { .. } | Self::TranslateSource(_) => "nat",
             Self::Mask(_) | Self::MaskAndFlip(..) => "bitwise",
             Self::Compare(..) => "cmp",
             Self::Lookup { .. } | Self::Find { .. } => "lookup",
@@ -468,10 +468,10 @@ impl Expr {
                     data.be32(5, port.number());
                 }
             }
-            Self::TranslateSource => {
-                // `NFT_NAT_SNAT` and `NFPROTO_IPV4`.
+            Self::TranslateSource(family) => {
+                // `NFT_NAT_SNAT`, and `NFPROTO_IPV6` or `NFPROTO_IPV4`.
                 data.be32(1, 0);
-                data.be32(2, 2);
+                data.be32(2, if *family == Field::Ipv6 { 10 } else { 2 });
                 data.be32(3, FIRST);
             }
             Self::WriteLink { offset, len } => {

@@ -212,6 +212,8 @@ fn rules(settings: &Settings, router: Option<&Status>) -> RuleSettings {
         sleeve_port: settings.sleeve_port,
         masquerade: true,
         spoof_guard: true,
+        edge: Default::default(),
+        fixed: settings.fixed_subnet(),
     };
     if let Some(Status {
         node,

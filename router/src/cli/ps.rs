@@ -112,12 +112,13 @@ fn table(status: &Status) -> String {
         .filter(|pod| !held.contains(&(&pod.container_id, &pod.ifname)))
     {
         let mac = pod.mac.map(|mac| mac.to_string());
-        for address in &pod.addresses {
+        let none = pod.addresses.is_empty().then(|| "-".to_owned());
+        for address in pod.addresses.iter().map(shown_address).chain(none) {
             table.row([
                 pod.container_id.as_str(),
                 &pod.ifname,
                 mac.as_deref().unwrap_or("-"),
-                &shown_address(address),
+                &address,
                 Some(&*pod.node_interface)
                     .filter(|name| !name.is_empty())
                     .unwrap_or("-"),

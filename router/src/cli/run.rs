@@ -74,6 +74,8 @@ pub(super) fn run(args: Args) -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
+    // The file may name the network.
+    node.take_if(|_| settings.is_second_network());
     if let Some(error) = failure {
         let what = "a reload has failed, and the executable before it runs again";
         settings.refused = Some(format!("{what}: {error}"));

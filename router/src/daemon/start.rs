@@ -124,7 +124,7 @@ pub(super) async fn start(
     Enforcement::resume(settings, attachments.pods()).await;
     let mut cluster = None;
     if settings.kubernetes {
-        let found = Cluster::infer().await?;
+        let found = Cluster::infer(&settings.network).await?;
         let has_pods = host.lock().has_pods()?;
         passwords = passwords
             .or_from_cluster(settings, &found, has_pods)

@@ -19,9 +19,11 @@ use crate::driver::traffic::TrafficMonitor;
 use crate::driver::underlay::UnderlayMonitor;
 use crate::driver::{Opening, groups};
 use crate::endpoints::addresses::{BlockNames, OwnAddresses, release_ended};
+use crate::endpoints::annotations::AnnotationCheck;
 use crate::endpoints::cleanup::Cleanup;
 use crate::endpoints::ipv6::Ipv6Check;
 use crate::endpoints::range::RangeCheck;
+use crate::endpoints::routed::{ExportedRoutes, RoutedNodes};
 use crate::endpoints::upkeep::Upkeep;
 use crate::endpoints::{GatewayUpkeep, identify_pods};
 use crate::flows::reader::FlowReader;
@@ -84,6 +86,11 @@ pub(super) async fn start(
     rules
         .set_docker(DockerShare::of(started.docker.addresses))
         .await;
+    if !settings.masquerade_except.is_empty() {
+        tasks
+            .keep_now(RoutedNodes::new(settings, &router.inventory, rules))
+            .await;
+    }
     let lost_tables = keep_host(tasks, router, underlay).await?;
     keep_node(tasks, router, paths.subscribe());
     tasks.spawn(groups::pass_on(node.clone(), started.group_messages));
@@ -104,9 +111,11 @@ pub(super) async fn start(
     // From here on frames are forwarded, even while the address store is still opening.
     open_pool(tasks, router, started.opening).await?;
     let cluster = started.cluster;
+    // A second network may not read pods and Services.
+    let of_pods = cluster.clone().filter(|_| settings.is_pod_network());
     tasks.spawn(identify_pods(
         Arc::clone(endpoints),
-        cluster.clone(),
+        of_pods.clone(),
         conditions.clone(),
     ));
     let keys = Keys::new(node.clone(), router.state.clone(), started.keys);
@@ -134,7 +143,7 @@ pub(super) async fn start(
         let routes = direct::keep(&kernel, routes, bridge, channels);
         tokio::join!(endpoint, routes).0
     });
-    let (flows, services) = (reporter.flows.clone(), Services::new(cluster.clone()));
+    let (flows, services) = (reporter.flows.clone(), Services::new(of_pods));
     let pods = Arc::clone(endpoints);
     let netns = move |address| pods.netns(address);
     let tables = (&settings.bridge[..], lost_tables.clone());
@@ -349,6 +358,17 @@ async fn open_pool(tasks: &mut Tasks, router: &Router, opening: Opening) -> anyh
         inventory: router.inventory.clone(),
     };
     tasks.keep_now(ipv6).await;
+    tasks.keep(ExportedRoutes {
+        settings: Arc::clone(&router.settings),
+        host: host.clone(),
+        targets: Arc::clone(&router.targets),
+        blocks: router.node.blocks(),
+        changes: router.inventory.changes(),
+        inventory: router.inventory.clone(),
+    });
+    if router.settings.is_pod_network() {
+        tasks.keep(AnnotationCheck(Arc::clone(endpoints)));
+    }
     Ok(())
 }
 

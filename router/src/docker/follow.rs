@@ -75,6 +75,8 @@ struct Follower {
     aliases: members::Aliases,
     /// A running container without a port, and since when.
     portless: Option<(String, Instant)>,
+    /// The containers whose address from `--ip` this node does not have, and since when.
+    unclaimed: BTreeMap<String, Instant>,
 }
 
 /// Returns the task.
@@ -89,6 +91,7 @@ pub(crate) fn follow(handles: Handles, state: DockerState) -> impl Future<Output
         clients: None,
         is_refused: false,
         portless: None,
+        unclaimed: BTreeMap::new(),
         aliases: members::Aliases::default(),
     };
     if follower.dockerd.is_some() {

@@ -44,7 +44,7 @@ pub struct Entry {
     /// All addresses of the interface, including those from another IPAM plugin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpNet>,
-    /// Whether another IPAM plugin assigned them.
+    /// Whether the router has allocated none of them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub foreign: bool,
     /// The names by which other containers find this one.
@@ -215,7 +215,7 @@ impl Attachments {
             labels: request.labels.clone(),
             mac: request.mac,
             addresses: addresses.to_vec(),
-            foreign: !request.addresses.is_empty(),
+            foreign: request.no_address || !request.addresses.is_empty(),
             names: valid_names(&request.names),
             ports: request.ports.clone(),
             docker_port: None,

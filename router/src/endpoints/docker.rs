@@ -1,15 +1,15 @@
 //! Docker's containers as endpoints. Docker makes their interfaces and chooses their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use control::AttachmentRef;
-use control::PodRef;
+use control::{ApiError, AttachmentRef, ErrorCode, PodRef};
 use ipnet::IpNet;
 use policy::Labels;
 use wire::Mac;
 
-use super::Endpoints;
 use super::attachments::Entry;
+use super::{Endpoints, key};
 
 /// Stands for the name of the interface, which Docker's API does not tell.
 const IFNAME: &str = "docker";
@@ -59,6 +59,49 @@ impl Endpoints {
             )
         });
         self.replace_docker(entries.collect()).await;
+    }
+
+    /// Allocates the address that a container has from `--ip`, outside of Docker's own.
+    ///
+    /// # Errors
+    /// It is in use, or has not come from its node yet.
+    pub async fn claim_docker(&self, one: &Container) -> Result<(), ApiError> {
+        let (attachment, address) = (AttachmentRef::new(&one.id, IFNAME), one.address.addr());
+        let has_it = |entry: &Entry| entry.addresses.contains(&one.address);
+        let had_it = self.attachments.lock().get(&attachment).is_some_and(has_it);
+        // The request goes on after the call, so other containers need not wait for it.
+        let claimed = self
+            .node
+            .allocate(key(&attachment)?, None, Some(address), Duration::ZERO);
+        match claimed.await {
+            Ok(_) => Ok(()),
+            // A failing disk cuts off no running container.
+            Err(error) if had_it && error.code != ErrorCode::Conflict => Ok(()),
+            Err(error) => self.refuse_held(address).and(Err(error)),
+        }
+    }
+
+    /// Releases the addresses from `--ip` of containers that have ended or changed their address.
+    async fn release_docker(
+        &self,
+        entries: &BTreeMap<AttachmentRef, Entry>,
+    ) -> Result<(), ApiError> {
+        for held in self.node.pool_status().await?.allocations {
+            let attachment = AttachmentRef::new(held.container_id, held.ifname);
+            let has_it = |entry: &Entry| entry.addresses.contains(&held.address);
+            let is_of_cni = self
+                .attachments
+                .lock()
+                .get(&attachment)
+                .is_some_and(|one| one.docker_port.is_none());
+            if attachment.ifname == IFNAME
+                && !is_of_cni
+                && !entries.get(&attachment).is_some_and(has_it)
+            {
+                self.node.release(key(&attachment)?).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Forgets Docker's containers that have none of these ports.
@@ -128,5 +171,8 @@ impl Endpoints {
             self.rules.add(attachment.clone(), pod.interface).await;
         }
         self.attachments.lock().replace_docker(entries.clone());
+        if let Err(error) = self.release_docker(&entries).await {
+            tracing::warn!(%error, "cannot release the fixed addresses of ended containers");
+        }
     }
 }

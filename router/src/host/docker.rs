@@ -58,6 +58,24 @@ impl Host {
         Ok(ports)
     }
 
+    /// The addresses of the containers behind these ports, each with its port.
+    ///
+    /// # Errors
+    /// The kernel does not answer.
+    pub fn all_addresses_behind(
+        &mut self,
+        ports: &BTreeSet<String>,
+    ) -> Result<Vec<(String, IpNet)>, NetlinkError> {
+        let mut all = Vec::new();
+        for port in self.links()?.iter() {
+            if ports.contains(&port.name) && port.peer_netns.is_some() {
+                let addresses = self.netlink.global_addresses(port.peer_netns)?;
+                all.extend(addresses.into_iter().map(|one| (port.name.clone(), one)));
+            }
+        }
+        Ok(all)
+    }
+
     /// The addresses of the containers behind these ports, in all networks that this host is in too.
     /// An address counts only if nothing else here has it: a container may run a VPN, or Docker.
     ///
@@ -71,12 +89,9 @@ impl Host {
         let is_beside_host =
             |one: &IpNet| own.iter().any(|own| own.trunc() == one.trunc()) && !own.contains(one);
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        for port in self.links()?.iter() {
-            if ports.contains(&port.name) && port.peer_netns.is_some() {
-                let addresses = self.netlink.global_addresses(port.peer_netns)?;
-                for address in addresses.into_iter().filter(is_beside_host) {
-                    all.entry(address).or_default().push(port.name.clone());
-                }
+        for (port, address) in self.all_addresses_behind(ports)? {
+            if is_beside_host(&address) {
+                all.entry(address).or_default().push(port);
             }
         }
         all.retain(|_, ports| ports.len() == 1);

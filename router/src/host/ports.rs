@@ -54,7 +54,11 @@ impl Host {
             };
             let is_on_it = port.master == Some(bridge.index);
             // The plugin's default, unless the pod's configuration said something else.
-            let first = if is_on_it { port.hairpin } else { true };
+            let first = if is_on_it {
+                port.hairpin
+            } else {
+                !self.is_closed
+            };
             let wanted = PortSpec {
                 mtu: self.netlink.peer(port)?.map_or(0, |peer| peer.mtu),
                 hairpin: self.hairpin.get(&port.index).copied().unwrap_or(first),

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::Context as _;
 use hostnet::neigh::{Neighbour, NeighbourState};
 use hostnet::netlink::{Netlink, NetlinkError};
-use hostnet::route::AnyRoute;
+use hostnet::route::{AnyRoute, Route};
 use ipnet::IpNet;
 
 use super::Host;
@@ -80,12 +80,38 @@ impl Host {
         Ok(deleted)
     }
 
+    /// Makes these networks the bridge's only routes in the table of `--route-table`, and deletes
+    /// those of an earlier table. New routes come first, so that no address is without one.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn export_routes(&mut self, wanted: &BTreeSet<(u32, IpNet)>) -> Result<(), NetlinkError> {
+        let Some(bridge) = self.netlink.link(&self.spec.name)? else {
+            return Ok(());
+        };
+        let mut found = self.netlink.routes_through(bridge.index, PROTOCOL)?;
+        found.retain(|route| !USUAL.contains(&route.table));
+        let has: BTreeSet<_> = found.iter().map(|route| (route.table, route.dst)).collect();
+        for &(table, network) in wanted.difference(&has) {
+            self.netlink.replace_route(&Route {
+                oif: Some(bridge.index),
+                table,
+                protocol: PROTOCOL,
+                ..Route::to(network)
+            })?;
+        }
+        found.retain(|route| !wanted.contains(&(route.table, route.dst)));
+        found
+            .iter()
+            .try_for_each(|route| self.netlink.del_route(route))
+    }
+
     fn keep_route_to(&mut self, network: IpNet) -> anyhow::Result<Option<String>> {
         let rules = self.netlink.all_rules()?;
         // Reading all routes takes long on a machine that has many.
         let others = match rules.iter().all(|any| USUAL.contains(&any.rule.table)) {
             true => Vec::new(),
-            false => self.netlink.other_routes(network)?,
+            false => self.netlink.other_routes(network, PROTOCOL)?,
         };
         if others.is_empty() {
             if rules.iter().any(|any| any.is_exception(network)) {

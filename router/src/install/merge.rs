@@ -65,22 +65,17 @@ impl Conflist {
         if socket != control::DEFAULT_SOCKET || self.member(entry.clone(), "socket").is_some() {
             self.set(entry, "socket", &json!(socket));
         }
+        self.add_capability(ours, cni_shim::POD_ANNOTATIONS);
         let mut previous = PLUGIN;
         for (name, capability) in CHAINED {
-            let capabilities = json!({ capability: true });
-            let entry = json!({ "type": name, "capabilities": capabilities });
+            let entry = json!({ "type": name, "capabilities": { capability: true } });
             let plugins = self.plugins();
             match (self.find(name), is_installed(name)) {
                 (None, true) => {
                     let after = self.find(previous).unwrap_or(0);
                     self.0.insert_str(plugins[after].end, &format!(",{entry}"));
                 }
-                (Some(at), true) => match self.member(plugins[at].clone(), "capabilities") {
-                    Some(all) if self.value(all.clone()).is_object() => {
-                        self.set(all, capability, &json!(true));
-                    }
-                    _ => self.set(plugins[at].clone(), "capabilities", &capabilities),
-                },
+                (Some(at), true) => self.add_capability(at, capability),
                 (Some(at), false) if self.value(plugins[at].clone()) == entry => {
                     let with_comma = match at {
                         0 => plugins[0].start..plugins[1].start,
@@ -109,6 +104,16 @@ impl Conflist {
         let mut old = versions.iter().filter(|version| **version <= "1.0.0");
         if !(is_shared && old.clone().any(|version| current == version)) {
             self.set(self.root(), "cniVersion", &json!(old.next_back()));
+        }
+    }
+
+    fn add_capability(&mut self, at: usize, capability: &str) {
+        let plugin = self.plugins().swap_remove(at);
+        match self.member(plugin.clone(), "capabilities") {
+            Some(all) if self.value(all.clone()).is_object() => {
+                self.set(all, capability, &json!(true));
+            }
+            _ => self.set(plugin, "capabilities", &json!({ capability: true })),
         }
     }
 

@@ -35,7 +35,11 @@ impl From<Snapshot> for Inventory {
 impl Inventory {
     /// Starts with the pods that exist already.
     pub fn new(settings: &Settings, pods: impl Iterator<Item = (AttachmentRef, OwnPod)>) -> Self {
-        let mut first = Snapshot::new(settings.name.clone(), settings.ranges, settings.kubernetes);
+        let mut first = Snapshot::new(
+            settings.name.clone(),
+            settings.ranges,
+            settings.is_pod_network(),
+        );
         first
             .pods
             .extend(pods.map(|(attachment, pod)| (attachment, Arc::new(pod))));

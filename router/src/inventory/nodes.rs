@@ -35,7 +35,7 @@ pub type Nodes = BTreeMap<String, NodeFacts>;
 
 impl Snapshot {
     /// Nodes have labels in Kubernetes only. What they announce is known without it, too.
-    pub(super) fn nodes(&self) -> Vec<Node> {
+    pub fn nodes(&self) -> Vec<Node> {
         let mut nodes: BTreeMap<&str, Node> = BTreeMap::new();
         let mut add = |name, [outside, overlay]: [Vec<IpAddr>; 2], labels: Option<&Labels>| {
             let node = nodes.entry(name).or_insert_with(|| Node {

@@ -80,7 +80,7 @@ impl Snapshot {
                     uid,
                     labels: pod.labels,
                     ports: pod.ports,
-                    has_finished: false,
+                    ..PodDescription::default()
                 };
                 self.describe(&pod.namespace, &pod.name, Some(description));
             }

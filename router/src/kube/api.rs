@@ -5,6 +5,7 @@ use std::fmt;
 use std::future::Future;
 use std::net::IpAddr;
 
+use control::Network;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
@@ -12,13 +13,15 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{RECORD, REQUEST, connection};
+use super::{REQUEST, connection, record_of};
 use crate::inventory::{NodeAddress, NodeFacts};
 
 /// A client for the API server.
 #[derive(Clone)]
 pub struct Cluster {
     client: Client,
+    /// Name of the network's record.
+    record: String,
 }
 
 /// Why a request failed.
@@ -39,7 +42,8 @@ pub enum ApiFailure {
         match status {
             401 => "it rejects the token of the service account. Check this machine's clock, and \
                 recreate the router's pod",
-            _ => "apply deploy/weft.yaml again, which contains the ClusterRole",
+            _ => "apply weft's manifest (deploy/weft.yaml or second-network.yaml) again, which \
+                contains the ClusterRole",
         }
     )]
     Forbidden {
@@ -73,7 +77,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Neither exists.
-    pub async fn infer() -> Result<Self, ApiFailure> {
+    pub async fn infer(network: &Network) -> Result<Self, ApiFailure> {
         let unusable = |error: &dyn fmt::Display| {
             ApiFailure::Unusable(format!(
                 "--kubernetes needs the API server: {error}; run the router in a pod with a \
@@ -87,13 +91,15 @@ impl Cluster {
             return Err(unusable(&format!("proxy-url {proxy} is not supported")));
         }
         let client = connection::client(&config).map_err(|error| unusable(&error))?;
-        Ok(Self { client })
+        let record = record_of(network);
+        Ok(Self { client, record })
     }
 
     #[cfg(test)]
     pub(crate) fn of(config: &kube::Config) -> Self {
         Self {
             client: connection::client(config).expect("valid test configuration"),
+            record: record_of(&Network::default()),
         }
     }
 
@@ -135,8 +141,8 @@ impl Cluster {
     }
 
     pub(crate) async fn record(&self) -> Result<Option<Record>, ApiFailure> {
-        let records = self.records();
-        let got = call(format!("read ConfigMap {RECORD}"), records.get_opt(RECORD)).await?;
+        let (records, name) = (self.records(), &self.record);
+        let got = call(format!("read ConfigMap {name}"), records.get_opt(name)).await?;
         Ok(got.map(|found| Record {
             version: found.metadata.resource_version,
             data: found.data.unwrap_or_default(),
@@ -152,11 +158,11 @@ impl Cluster {
             data: Some(data),
             ..ConfigMap::default()
         };
-        record.metadata.name = Some(RECORD.to_owned());
+        record.metadata.name = Some(self.record.clone());
         let records = self.records();
         let params = PostParams::default();
         let made = records.create(&params, &record);
-        call(format!("create ConfigMap {RECORD}"), made)
+        call(format!("create ConfigMap {}", self.record), made)
             .await
             .map(drop)
     }
@@ -178,8 +184,8 @@ impl Cluster {
         }
         let records = self.records();
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
-        let changed = records.patch(RECORD, &params, &patch);
-        call(format!("change ConfigMap {RECORD}"), changed)
+        let changed = records.patch(&self.record, &params, &patch);
+        call(format!("change ConfigMap {}", self.record), changed)
             .await
             .map(drop)
     }

@@ -11,8 +11,8 @@ use crate::kube::Notice;
 const LASTING: Duration = Duration::from_secs(30);
 /// Events are repeated, because Kubernetes deletes them after an hour.
 const REPEATED: Duration = Duration::from_secs(1800);
-/// Largest text, in bytes (`note` in events.k8s.io/v1).
-const LONGEST: usize = 1000;
+/// Largest text, in bytes. `note` in events.k8s.io/v1 takes 1,024, also for the network's name.
+const LONGEST: usize = 960;
 
 /// The faults that last, by reason.
 #[derive(Debug, Default)]

@@ -13,7 +13,6 @@ use wire::PeerName;
 use super::cluster::{BlockTask, Search, block_task, deleted_key, freed_key, node_key, taken_over};
 use super::reconciler::{Reconciler, RouterActions};
 use crate::inventory::Nodes;
-use crate::kube::RECORD;
 use crate::kube::api::{ApiFailure, Record};
 use crate::shared::clock::since_1970;
 use crate::shared::random;
@@ -176,7 +175,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
                 let data = [("range", range), ("id", id), ("seeds", me.to_owned())];
                 let data = data.map(|(key, value)| (key.to_owned(), value));
                 self.cluster.create_record(BTreeMap::from(data)).await?;
-                tracing::info!(record = RECORD, "cluster's record written");
+                tracing::info!("cluster's record written");
             }
             Some(record) => {
                 let changes = [("id".to_owned(), Some(id.as_str()))];

@@ -85,6 +85,8 @@ pub struct ReconcilerOptions {
     pub range: IpNet,
     /// Whether the cluster's record decides who starts the range.
     pub starts_range: bool,
+    /// Whether the Node's condition `NetworkUnavailable` is about this network.
+    pub sets_condition: bool,
     /// The network that other nodes' addresses must belong to.
     pub within: Option<IpNet>,
     /// Duration of one watch, in seconds. A server that answers nothing but keep-alive probes is
@@ -258,7 +260,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
 
     async fn update_availability(&mut self, nodes: &Nodes) -> Result<(), ApiFailure> {
         let me = self.options.me.as_str();
-        let Some(own) = nodes.get(me) else {
+        let Some(own) = nodes.get(me).filter(|_| self.options.sets_condition) else {
             return Ok(());
         };
         if let Some(why) = self.actions.refusal() {

@@ -134,6 +134,7 @@ impl Running {
             me: me.parse().unwrap(),
             range: "10.32.0.0/12".parse().unwrap(),
             starts_range: true,
+            sets_condition: true,
             within: None,
             watch_secs: 1,
             pauses: [20, 200].map(Duration::from_millis),

@@ -44,7 +44,7 @@ pub(crate) fn follow(
             enforcement: enforcement.clone(),
             conditions: conditions.clone(),
         }),
-        None if settings.kubernetes => {}
+        None if settings.is_pod_network() => {}
         None => enforcement.advance(Progress::Meeting),
     }
     tasks.keep(Enforcer {
@@ -286,7 +286,7 @@ impl Upkeep {
     /// Without the module `br_netfilter`, the answer to a pod comes from the wrong address, and
     /// policies do not see its packets.
     fn unfiltered(&self, has_policies: bool) -> Option<String> {
-        let is_needed = self.settings.kubernetes || has_policies;
+        let is_needed = self.settings.is_pod_network() || has_policies;
         if !is_needed || sysctl::read("net/bridge/bridge-nf-call-iptables").is_ok() {
             return None;
         }

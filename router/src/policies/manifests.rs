@@ -12,6 +12,11 @@ use serde_json::Value;
 
 /// With this annotation and the value `true`, a policy only reports what it would deny.
 const AUDIT: &str = "weft/audit";
+/// The annotations of a Namespace: the fixed addresses that its pods may ask for, and the subnet of
+/// its other pods.
+pub(crate) const ADDRESSES: &str = "weft/addresses";
+/// See [`ADDRESSES`].
+pub(crate) const SUBNET: &str = "weft/subnet";
 /// Most problems of a manifest that are named.
 const SHOWN: usize = 5;
 
@@ -228,6 +233,18 @@ impl Manifests {
         self.0.keys().filter(|name| name.is_policy()).count()
     }
 
+    /// The annotations of a Namespace, if it is known.
+    pub fn annotations(&self, namespace: &str) -> Option<Labels> {
+        let manifest = self.0.get(&Name {
+            kind: Kind::Namespace,
+            namespace: String::new(),
+            name: namespace.to_owned(),
+        })?;
+        let all = manifest.value["metadata"]["annotations"].as_object();
+        let all = all.into_iter().flatten();
+        Some(all.map(|(key, value)| (key.clone(), text(value))).collect())
+    }
+
     pub(super) fn namespaces(&self) -> BTreeMap<String, Labels> {
         let all = self.0.iter();
         all.filter_map(|(name, manifest)| match &manifest.content {
@@ -289,7 +306,8 @@ impl Manifests {
 
 impl Manifest {
     fn read(name: &Name, value: Value) -> Self {
-        let (is_audited, annotation) = read_annotations(&value["metadata"]["annotations"]);
+        let (is_audited, annotation) =
+            read_annotations(name.kind, &value["metadata"]["annotations"]);
         let (content, problem) = match name.kind {
             Kind::Namespace => {
                 let (labels, problems) = policy::namespace(&value);
@@ -329,6 +347,12 @@ impl Manifest {
     }
 }
 
+/// The API server takes only texts. Elsewhere, `true` without quotes says as much.
+fn text(value: &Value) -> String {
+    let text = value.as_str();
+    text.map_or_else(|| value.to_string(), str::to_owned)
+}
+
 /// The first problems. `None` if there are none.
 fn list(problems: &[ManifestError]) -> Option<String> {
     let first = problems.iter().take(SHOWN).map(ManifestError::to_string);
@@ -340,16 +364,17 @@ fn list(problems: &[ManifestError]) -> Option<String> {
 }
 
 /// Whether a policy is only audited, and what is wrong with its annotations for weft.
-fn read_annotations(annotations: &Value) -> (bool, Option<String>) {
+fn read_annotations(kind: Kind, annotations: &Value) -> (bool, Option<String>) {
     let own = annotations.as_object().into_iter().flatten();
-    let own = own.filter(|(name, _)| name.starts_with("weft/"));
+    let own = own.filter(|(name, _)| name.starts_with(control::ANNOTATIONS));
     let (mut is_audited, mut problem) = (false, None);
     for (name, value) in own {
-        // The API server takes only texts. Elsewhere, `true` without quotes says as much.
-        let text = value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned);
+        let text = text(value);
         let remedy = match (name.as_str(), text.as_str(), value.is_string()) {
+            (ADDRESSES | SUBNET, _, _) if kind == Kind::Namespace => continue,
+            _ if kind == Kind::Namespace && name != AUDIT => {
+                "a Namespace takes weft/addresses and weft/subnet. It has no effect"
+            }
             (AUDIT, "true", true) => {
                 is_audited = true;
                 continue;

@@ -237,7 +237,7 @@ async fn next<K>(
 fn manifest(kind: Kind, object: &DynamicObject) -> Value {
     let metadata = &object.metadata;
     let annotations = metadata.annotations.iter().flatten();
-    let annotations = annotations.filter(|(key, _)| key.starts_with("weft/"));
+    let annotations = annotations.filter(|(key, _)| key.starts_with(control::ANNOTATIONS));
     json!({
         "kind": kind.as_str(),
         "metadata": {
@@ -275,6 +275,8 @@ fn description(pod: &Pod) -> PodDescription {
         .as_ref()
         .and_then(|status| status.phase.as_deref());
     let annotations = pod.metadata.annotations.as_ref();
+    let own = annotations.into_iter().flatten();
+    let own = own.filter(|(key, _)| key.starts_with(control::ANNOTATIONS));
     PodDescription {
         // That of a static pod, as its kubelet knows it.
         uid: annotations
@@ -282,6 +284,9 @@ fn description(pod: &Pod) -> PodDescription {
             .or(pod.metadata.uid.as_ref())
             .cloned(),
         labels: pod.metadata.labels.clone().unwrap_or_default(),
+        annotations: own
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect(),
         ports: ports.collect(),
         has_finished: matches!(phase, Some("Succeeded" | "Failed")),
     }

@@ -115,7 +115,10 @@ impl RuleSettings {
             &[Expr::Meta(Meta::OutName), is_not(&self.bridge_name())][..],
             &Source.within(range, is),
             &Destination.within(range, is),
-            &[IpFamily::V4.load(Source), Expr::TranslateSource],
+            &[
+                IpFamily::V4.load(Source),
+                Expr::TranslateSource(IpFamily::V4.field()),
+            ],
         ];
         let is_needed = containers.docker != DockerShare::NoNetwork && range.addr().is_ipv4();
         is_needed.then(|| rule(parts.concat()))
@@ -160,8 +163,10 @@ impl RuleSettings {
             self.of_bridge(),
             flags(Tracked::Status, DST_NAT, is_not).to_vec(),
         ];
+        let routed = self.routed(Source).map(|(_, enters)| enters);
+        let passed = passed.into_iter().chain(routed);
         let passed = passed.map(|condition| rule([condition, vec![accept()]].concat()));
-        [passed.to_vec(), closed].concat()
+        passed.chain(closed).collect()
     }
 }
 

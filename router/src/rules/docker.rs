@@ -1,13 +1,17 @@
 //! Docker's guard: its containers can only use the addresses that Docker has got, whatever `--ip`
 //! says. That holds from their first frame, and while no router runs.
+//!
+//! A container that the router has admitted may also use its own address, and add fixed ones, as
+//! keepalived does.
 
-use hostnet::nft::{Expr, Family, HookPoint, Meta, Table, padded};
+use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Table, padded};
 use ipnet::IpNet;
 
-use super::guard::router_advertisements;
+use super::guard::{of_interface, router_advertisements};
 use super::{
-    ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, chain, containers_table_of, drop_as,
-    filter, is, is_ipv4, is_ipv6, is_not, jump, rule, within,
+    PodInterface, ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, accept, chain,
+    containers_table_of, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, lookup, octets, rule,
+    set, within,
 };
 
 /// Docker calls its ports `veth` and seven hexadecimal digits. Other programs have other lengths.
@@ -15,6 +19,9 @@ const DOCKER_PREFIX: &[u8] = b"veth";
 const DOCKER_LENGTH: usize = 11;
 /// The chain for frames from these ports.
 const OF_DOCKER: &str = "of_docker";
+/// The ports of admitted containers, and those with their addresses.
+const ADMITTED: &str = "admitted";
+const ADDRESSES: &str = "addresses";
 
 /// Docker's share of the range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,7 +55,20 @@ pub fn is_docker_port(name: &str) -> bool {
 }
 
 impl RuleSettings {
-    pub(super) fn docker_guard(&self, share: DockerShare) -> Table {
+    pub(super) fn docker_guard<'a>(
+        &self,
+        share: DockerShare,
+        pods: impl Iterator<Item = &'a PodInterface>,
+    ) -> Table {
+        let mut ports = set(ADMITTED, &[Field::Interface], [].into());
+        let mut addresses = set(ADDRESSES, &[Field::Interface, Field::Ipv4], [].into());
+        for pod in pods.filter(|pod| is_docker_port(&pod.veth) && share.addresses().is_some()) {
+            let (port, own) = (padded(&pod.veth), pod.addresses.iter());
+            let own = own.filter(|address| address.is_ipv4());
+            let keys = own.map(|address| [port.clone(), octets(*address)].concat().into());
+            addresses.elements.extend(keys);
+            ports.elements.insert(port.into());
+        }
         // Digits and small letters have the bit of the space, and the name ends after them. `nft`
         // lists mask and value as texts, so they cannot have zeros in between.
         let spaces = " ".repeat(DOCKER_LENGTH);
@@ -62,15 +82,21 @@ impl RuleSettings {
         ];
         // The rules cannot tell the bridge of a port. But Docker has no other network in the range.
         let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
-        let of_ipv4 = [(is_arp, 14), (is_ipv4(), 12)].map(|(protocol, offset)| {
+        let mut of_ipv4 = Vec::new();
+        for (protocol, offset) in [(is_arp, 14), (is_ipv4(), 12)] {
             let others = share.addresses().map(|own| within(offset, own, is_not));
-            let parts = [
-                protocol,
-                within(offset, self.ranges.ring(), is),
-                others.unwrap_or_default(),
-            ];
-            rule([parts.concat(), drop_as(SPOOFED_ADDRESS)].concat())
-        });
+            let in_range = within(offset, self.ranges.ring(), is);
+            let foreign = [protocol, in_range, others.unwrap_or_default()].concat();
+            let mut is_own = of_interface(offset, Base::Network, 4);
+            is_own.extend([lookup(ADDRESSES, false), accept()]);
+            let is_shared = self.fixed.map(|fixed| {
+                let admitted = [Expr::Meta(Meta::InName), lookup(ADMITTED, false), accept()];
+                [&within(offset, fixed, is)[..], &admitted].concat()
+            });
+            let ends = [Some(is_own), is_shared, Some(drop_as(SPOOFED_ADDRESS))];
+            let ends = ends.into_iter().flatten();
+            of_ipv4.extend(ends.map(|end| rule([foreign.clone(), end].concat())));
+        }
         // Docker gives out no counterparts.
         let of_ipv6 = self.ranges.embedded().map(|range| {
             rule([is_ipv6(), within(8, range, is), drop_as(SPOOFED_ADDRESS)].concat())
@@ -104,7 +130,7 @@ impl RuleSettings {
             counters: [SPOOFED_ADDRESS, ROUTER_ADVERTISEMENT]
                 .map(str::to_owned)
                 .to_vec(),
-            sets: Vec::new(),
+            sets: vec![ports, addresses],
             chains: if share == DockerShare::NoNetwork {
                 Vec::new()
             } else {

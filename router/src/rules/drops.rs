@@ -24,6 +24,8 @@ pub const STALE_ROUTE: &str = "stale_route";
 /// See [`SPOOFED_MAC`].
 pub const OTHER_NETWORK: &str = "other_network";
 /// See [`SPOOFED_MAC`].
+pub const CLOSED_NETWORK: &str = "closed_network";
+/// See [`SPOOFED_MAC`].
 pub const UNPUBLISHED: &str = "port_not_published";
 /// Counters of packets that policies have dropped, as in the metrics.
 pub const DENIED_EGRESS: &str = "policy_egress";
@@ -110,10 +112,17 @@ const RULES: &[(&str, &str, &str)] = &[
         publish the port.",
     ),
     (
+        CLOSED_NETWORK,
+        "Packet across the edge of a second network",
+        "A packet would have left or entered a second network, or gone from there to its node. \
+        Broadcast and multicast for the node are dropped without counting.",
+    ),
+    (
         UNPUBLISHED,
         "Port that is not published",
         "A machine outside the overlay sent a packet to a container's own address. Where Docker or \
-        Podman use the network, others reach published ports only, unless `--masquerade` is off.",
+        Podman use the network, others reach published ports only, unless they are in \
+        `--masquerade-except` or `--masquerade` is off.",
     ),
     (
         STALE_ROUTE,

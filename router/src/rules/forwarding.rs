@@ -184,6 +184,8 @@ impl RuleSettings {
         if self.masquerade {
             let to_bridge = [Expr::Meta(Meta::OutName), is(&self.bridge_name()), accept()];
             rules.push(rule(to_bridge));
+            let routed = self.unmasqueraded();
+            rules.extend(routed.map(|(_, leaves)| rule([leaves, vec![accept()]].concat())));
             rules.extend(self.ranges.networks().map(masquerade));
         }
         rules

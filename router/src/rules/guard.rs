@@ -144,7 +144,7 @@ impl RuleSettings {
 }
 
 /// Loads a key of the interface's name and a field of the frame.
-fn of_interface(offset: u32, base: Base, len: u32) -> Vec<Expr> {
+pub(super) fn of_interface(offset: u32, base: Base, len: u32) -> Vec<Expr> {
     let field = Expr::Payload {
         base,
         offset,

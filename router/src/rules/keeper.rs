@@ -212,7 +212,8 @@ impl RulesKeeper {
     /// long as they send, and get no answer.
     fn forget_untranslated(&mut self) -> anyhow::Result<()> {
         let (settings, nft) = (&self.settings, &mut self.installed.nft);
-        let found = nft.unanswered(|client, server| settings.translates(client, server))?;
+        let nodes = &self.routes.nodes;
+        let found = nft.unanswered(|client, server| settings.translates(client, server, nodes))?;
         if found.is_empty() {
             return Ok(());
         }

@@ -2,7 +2,8 @@
 
 mod firewalls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use control::AttachmentRef;
@@ -13,8 +14,8 @@ use super::keeper::RulesKeeper;
 use super::route_counters::Totals;
 use crate::conditions::Conditions;
 use crate::rules::{
-    ContainerRules, DockerShare, IpFamily, OuterInterfaces, PeerRoutes, PodInterface, RuleSettings,
-    SwitchedPeers,
+    ContainerRules, DockerShare, Edge, IpFamily, OuterInterfaces, PeerRoutes, PodInterface,
+    RuleSettings, SwitchedPeers,
 };
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -52,6 +53,11 @@ impl PacketRules {
             sleeve_port: settings.sleeve_port,
             masquerade: settings.masquerade,
             spoof_guard: settings.spoof_guard,
+            edge: match settings.is_second_network() {
+                true => Edge::Closed,
+                false => Edge::Routed(settings.masquerade_except.clone()),
+            },
+            fixed: settings.fixed_subnet(),
         };
         let keeper = match RulesKeeper::open(rules, pods) {
             Ok(keeper) => Some(Shared::new(keeper)),
@@ -107,8 +113,10 @@ impl PacketRules {
     /// Lets pods' packets take these direct routes. Returns whether the rules are in place.
     pub async fn set_routes(&self, routes: PeerRoutes) -> bool {
         let set = move |all: &mut PeerRoutes| {
-            let switched = std::mem::take(&mut all.switched);
-            *all = PeerRoutes { switched, ..routes };
+            let PeerRoutes {
+                switched, nodes, ..
+            } = std::mem::replace(all, routes);
+            (all.switched, all.nodes) = (switched, nodes);
         };
         let changed = self.change(move |rules| rules.change_paths(set)).await;
         changed.is_some()
@@ -119,6 +127,12 @@ impl PacketRules {
         let set = move |all: &mut PeerRoutes| all.switched = peers;
         let changed = self.change(move |rules| rules.change_paths(set)).await;
         changed.is_some()
+    }
+
+    /// Says which addresses in routed networks are those of nodes.
+    pub async fn set_nodes(&self, nodes: BTreeSet<IpAddr>) {
+        let set = move |all: &mut PeerRoutes| all.nodes = nodes;
+        self.change(move |rules| rules.change_paths(set)).await;
     }
 
     /// See [`RulesKeeper::carried`].

@@ -59,6 +59,8 @@ pub struct PeerRoutes {
     pub neighbours: BTreeSet<(String, Mac)>,
     /// The peers of the kernel's VXLAN devices.
     pub switched: SwitchedPeers,
+    /// The addresses of all nodes in the networks of [`Edge::Routed`](super::Edge::Routed).
+    pub nodes: BTreeSet<IpAddr>,
 }
 
 impl RuleSettings {

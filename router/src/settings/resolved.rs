@@ -95,6 +95,10 @@ pub struct Settings {
     pub pin_workers: bool,
     /// Whether packets that leave the range get the node's address.
     pub masquerade: bool,
+    /// Networks towards which pods keep their addresses.
+    pub masquerade_except: Vec<IpNet>,
+    /// The routing table with this node's addresses, if any.
+    pub route_table: Option<u32>,
     /// Whether network policies are enforced.
     pub network_policy: bool,
     /// Directory with network policies, if any.
@@ -180,6 +184,21 @@ pub fn kernel_vxlan_port(vxlan_port: u16, sleeve_port: u16) -> u16 {
 }
 
 impl Settings {
+    /// Whether this is the pod network of a Kubernetes cluster.
+    pub fn is_pod_network(&self) -> bool {
+        self.kubernetes && self.network.is_default()
+    }
+
+    /// Whether this network is in a Kubernetes cluster that has another pod network.
+    pub fn is_second_network(&self) -> bool {
+        self.kubernetes && !self.network.is_default()
+    }
+
+    /// The addresses of the ring that can move between nodes, if the range is large enough.
+    pub fn fixed_subnet(&self) -> Option<IpNet> {
+        ipam::fixed_subnet(self.default_subnet.unwrap_or(self.ranges.ring()))
+    }
+
     /// Checks the settings that need a password, and those that exclude one.
     ///
     /// # Errors

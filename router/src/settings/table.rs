@@ -299,6 +299,24 @@ const PACKETS: &[Setting] = &[
         "on",
         "source NAT to the node's address for packets that leave the range; enables forwarding for pods",
     ),
+    see(
+        "routing.md",
+        list(
+            "masquerade_except",
+            "CIDR",
+            "networks that route the range: pods keep their addresses towards them, and are reached \
+             from them",
+        ),
+    ),
+    see(
+        "routing.md#bgp",
+        one(
+            "route_table",
+            "NUMBER|off",
+            "off",
+            "routing table that lists this node's pod addresses, for BIRD or FRR to announce",
+        ),
+    ),
     one(
         "mac_age",
         "DURATION",
@@ -358,8 +376,9 @@ const MACHINE: &[Setting] = &[
             "network",
             "NAME",
             "weft",
-            "the network's name in Docker and Podman; an additional network has its own default \
-             range, ports, interfaces and directories",
+            "the network's name; an additional network has its own default range, ports, interfaces \
+             and directories, and with --kubernetes it is a second network, without masquerading, \
+             policies and spoof guard",
         ),
     ),
     see(

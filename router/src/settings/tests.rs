@@ -174,6 +174,26 @@ fn both_cni_directories_are_required() {
 }
 
 #[test]
+fn second_network_is_a_plain_switch() {
+    let second = ["--kubernetes", "--network=vms"];
+    let plain = settings(&second, "").unwrap();
+    assert!(!plain.spoof_guard && !plain.masquerade && !plain.network_policy);
+    assert_eq!(kubernetes_node(&flags(&second), "node"), None);
+    assert_eq!(kubernetes_node(&flags(&second[..1]), "node"), Some("node"));
+    for flag in [
+        "--network-policy=on",
+        "--masquerade=on",
+        "--masquerade-except=192.0.2.0/24",
+        "--route-table=67",
+        "--datapath=direct",
+        "--cni-conf-dir=/etc/cni/net.d --cni-bin-dir=/opt/cni/bin",
+    ] {
+        let line: Vec<_> = second.into_iter().chain(flag.split(' ')).collect();
+        assert!(refusal(&line, "").contains("second network"), "{flag}");
+    }
+}
+
+#[test]
 fn kubernetes_changes_defaults() {
     let plain = settings(&[], "").unwrap();
     assert!(!plain.kubernetes && !plain.cluster_starts && !plain.spoof_guard && plain.masquerade);
@@ -387,6 +407,9 @@ fn invalid_values() {
         ("--password-secret", "weft", "set --kubernetes"),
         ("--trusted-subnets", "10.0.0.0", "write it as 10.0.0.0/8"),
         ("--trusted-subnets", "10.0.0.1/8", "write 10.0.0.0/8"),
+        ("--masquerade-except", "10.0.0.1/8", "write 10.0.0.0/8"),
+        ("--route-table", "254", "an unused one"),
+        ("--route-table", "main", "such as 67"),
         ("--trusted-subnets", "::/0", "trusts every network"),
         ("--trusted-subnets", "10.0.0.0/8,10.0.0.0/8", "listed twice"),
     ] {

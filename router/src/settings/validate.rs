@@ -9,14 +9,14 @@ use super::table::{self, Form};
 use super::values::{
     IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, ifname,
     ipam_init, listen, log_level, marks, mtu, node_address, parsed, port, queues, rekey_interval,
-    secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
+    route_table, routed_network, secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use control::{Network, Ranges};
 use ipnet::IpNet;
 use mesh::noise::Fingerprint;
-use wire::PeerName;
 use wire::ethernet::IPV6_MIN_MTU;
+use wire::{NextHop, PeerName};
 
 /// Most entries of a list. A node connects to no more addresses.
 pub(super) const MAX_LIST: usize = 1024;
@@ -40,11 +40,9 @@ pub(super) fn validate(
     let undecided = if kubernetes { "cluster" } else { "" };
     let IpamInit { seeds, cluster } = v.read_or("ipam_init", undecided, ipam_init);
     let policies = v.optional("policies", absolute_path);
-    let judges = if kubernetes || policies.is_some() {
-        "on"
-    } else {
-        "off"
-    };
+    let is_second = kubernetes && !v.network.is_default();
+    let on_if = |is_on| if is_on { "on" } else { "off" };
+    let judges = on_if(!is_second && (kubernetes || policies.is_some()));
     let ranges = v.ranges();
     let mut settings = Settings {
         name: v.name(host_name),
@@ -85,7 +83,9 @@ pub(super) fn validate(
         spin: v.read("spin", spin),
         worker_nice: v.read("worker_nice", worker_nice),
         pin_workers: v.read("pin_workers", switch),
-        masquerade: v.read("masquerade", switch),
+        masquerade: v.read_or("masquerade", on_if(!is_second), switch),
+        masquerade_except: v.list("masquerade_except", routed_network),
+        route_table: v.read("route_table", route_table),
         network_policy: v.read_or("network_policy", judges, switch),
         policies,
         policy_marks: v.read("policy_marks", marks),
@@ -367,12 +367,23 @@ impl Validator<'_> {
                 "the policies of a Kubernetes cluster come from its API server: remove it";
             self.conflict("policies", message);
         }
+        if settings.kubernetes && settings.docker != DockerChoice::Off {
+            let message = "this is only for hosts without Kubernetes: remove it";
+            self.conflict("docker", message);
+        }
+        let is_direct = settings.datapath == Some(NextHop::Direct);
         for (key, is_set) in [
-            ("network", !settings.network.is_default()),
-            ("docker", settings.docker != DockerChoice::Off),
+            ("network_policy", settings.network_policy),
+            ("masquerade", settings.masquerade),
+            ("masquerade_except", !settings.masquerade_except.is_empty()),
+            ("route_table", settings.route_table.is_some()),
+            ("datapath", is_direct),
+            ("cni_conf_dir", settings.cni_dirs.is_some()),
         ] {
-            if settings.kubernetes && is_set {
-                self.conflict(key, "this is only for hosts without Kubernetes: remove it");
+            if settings.is_second_network() && is_set {
+                let message = "this is not for a second network (--kubernetes with --network): \
+                    remove it";
+                self.conflict(key, message);
             }
         }
         if !settings.kubernetes {

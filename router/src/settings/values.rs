@@ -157,19 +157,39 @@ pub(super) fn secret(text: &str) -> Result<String, String> {
     }
 }
 
-/// An empty prefix would include every network, probably by mistake.
-pub(super) fn trusted_subnet(text: &str) -> Result<IpNet, String> {
+fn network(text: &str) -> Result<IpNet, String> {
     let subnet: IpNet = text.parse().map_err(|_| {
         "not a network in CIDR form: write it as 10.0.0.0/8, one node as 192.0.2.7/32".to_owned()
     })?;
-    if subnet.trunc() != subnet {
-        let network = subnet.trunc();
-        return Err(format!("has host bits set: write {network}"));
+    match subnet.trunc() {
+        network if network == subnet => Ok(subnet),
+        network => Err(format!("has host bits set: write {network}")),
     }
-    if subnet.prefix_len() == 0 {
-        return Err("trusts every network: set --encryption off instead".to_owned());
+}
+
+/// An empty prefix would include every network, probably by mistake.
+pub(super) fn trusted_subnet(text: &str) -> Result<IpNet, String> {
+    match network(text)? {
+        all if all.prefix_len() == 0 => {
+            Err("trusts every network: set --encryption off instead".to_owned())
+        }
+        subnet => Ok(subnet),
     }
-    Ok(subnet)
+}
+
+/// A network, or one address.
+pub(super) fn routed_network(text: &str) -> Result<IpNet, String> {
+    let address = text.parse::<IpAddr>();
+    address.map(IpNet::from).or_else(|_| network(text))
+}
+
+pub(super) fn route_table(text: &str) -> Result<Option<u32>, String> {
+    match text.parse() {
+        _ if text.eq_ignore_ascii_case("off") => Ok(None),
+        Ok(0 | 253..=255) => Err("a table of the kernel: use an unused one, such as 67".to_owned()),
+        Ok(table) => Ok(Some(table)),
+        Err(_) => Err("use the number of an unused table, such as 67, or off".to_owned()),
+    }
 }
 
 pub(super) fn ipam_init(text: &str) -> Result<IpamInit, String> {

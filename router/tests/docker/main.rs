@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
+mod addresses;
 #[path = "../common/dns.rs"]
 mod dns;
 mod firewalls;
@@ -14,6 +15,7 @@ use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Completion, Trial};
 
+use addresses::{fixed_addresses_move_and_fail_over, routing_page_is_followed};
 use firewalls::{advice_for_firewalld_works_with_docker, advice_for_ufw_works_with_docker};
 use hosts::{Host, Lan};
 use names::{
@@ -37,6 +39,8 @@ fn main() -> ExitCode {
         additional_network_has_the_password_of_its_host,
         policies_apply_to_relayed_queries,
         slow_start_is_no_fault,
+        fixed_addresses_move_and_fail_over,
+        routing_page_is_followed,
         network_is_kept_right,
         i1_no_container_takes_the_address_of_another,
         i1_forgotten_host_gives_up_its_addresses,

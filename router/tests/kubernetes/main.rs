@@ -6,8 +6,10 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
+mod addresses;
 mod helm;
 mod restart;
+mod second_network;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -83,12 +85,14 @@ fn main() -> ExitCode {
         step(packets_of_a_pod_can_be_captured),
         step(lasting_problem_is_an_event),
         step(policies_decide_who_reaches_pods),
+        step(addresses::pods_keep_their_addresses_on_another_node),
         step(a_router_may_change_its_own_node_only),
         step(restart::rolling_restart_loses_no_packet),
         step(frames_are_encrypted_on_request),
         step(restart::update_with_surge_loses_no_encrypted_packet),
         step(addresses_of_a_deleted_node_come_back),
         step(uninstalling_leaves_nothing),
+        step(second_network::pods_get_a_second_network),
     ];
     libtest_mimic::run(&arguments, trials).exit_code()
 }
@@ -466,7 +470,6 @@ fn addresses_of_a_deleted_node_come_back() {
 fn uninstalling_leaves_nothing() {
     sh("kubectl delete -f deploy/admission.yaml");
     uninstall(&documented(REMOVE));
-    sh("kubectl delete namespace weft-test");
 }
 
 /// Removes weft with these commands, and checks that nothing is left.
@@ -538,8 +541,18 @@ fn names(namespace: &str, selector: &str) -> Vec<String> {
     names.lines().map(str::to_owned).collect()
 }
 
-fn documented((section, block): (&str, usize)) -> String {
-    let page = fs::read_to_string(format!("{REPOSITORY}/docs/install.md")).unwrap();
+fn documented(block: (&str, usize)) -> String {
+    documented_in("install.md", block)
+}
+
+/// The commands of another page, with the test's image.
+fn example(page: &str, block: (&str, usize)) -> String {
+    let commands = documented_in(page, block).replace("nginx", "weft-test:1");
+    commands.split_once('\n').unwrap().1.to_owned()
+}
+
+fn documented_in(page: &str, (section, block): (&str, usize)) -> String {
+    let page = fs::read_to_string(format!("{REPOSITORY}/docs/{page}")).unwrap();
     let start = format!("\n## {section}\n");
     let (_, text) = page
         .split_once(&start)

@@ -14,8 +14,8 @@ use router::dns::rules::{HostAskers, NameRules, name_hashes};
 use router::policies::rules::{Enforced, Generation, PolicyRules};
 use router::rules::capture::CapturedPackets;
 use router::rules::{
-    ContainerRules, DockerShare, ForPods, OuterInterfaces, PeerRoutes, PodInterface, RuleSettings,
-    SwitchedPeers,
+    ContainerRules, DockerShare, Edge, ForPods, OuterInterfaces, PeerRoutes, PodInterface,
+    RuleSettings, SwitchedPeers,
 };
 use wire::{Mac, PeerId};
 
@@ -28,6 +28,13 @@ const RANGES: [&str; 5] = [
     "fd00:77::/64",
     "dual",
     "172.30.0.0/21,fd00:1:2:3::/64",
+];
+const ROUTED: [&str; 5] = [
+    "192.0.2.0/24",
+    "10.0.0.0/8",
+    "0.0.0.0/0",
+    "203.0.113.7/32",
+    "2001:db8::/33",
 ];
 const MARKS: [u32; 6] = [0xffff_0000, 0, 0xff00_0000, 0xff, 0x0003_fc00, u32::MAX];
 const POLICIES: [&str; 4] = [
@@ -89,6 +96,12 @@ impl Sample {
             sleeve_port: port,
             masquerade: self.flag(),
             spoof_guard: self.flag(),
+            edge: match self.pick(&[0, 1, 2]) {
+                0 => Edge::Closed,
+                1 => Edge::default(),
+                _ => Edge::Routed(self.some(ROUTED.map(|network| network.parse().unwrap()))),
+            },
+            fixed: ipam::fixed_subnet(ranges.ring()),
         };
         let pods: Vec<_> = (0..self.pick(&[0, 1, 5]))
             .map(|number| self.pod(ranges, number))
@@ -148,6 +161,7 @@ impl Sample {
         let networks: BTreeSet<_> = self.some(ranges.networks().flat_map(of_peers));
         let vteps = ["192.0.2.2", "2001:db8::2"].map(|vtep| vtep.parse().unwrap());
         PeerRoutes {
+            nodes: self.some(["192.0.2.1", "2001:db8::1"].map(|node| node.parse().unwrap())),
             selected: self.some(networks.clone()),
             networks,
             own: ranges.networks().map(|range| block(range, 0)).collect(),

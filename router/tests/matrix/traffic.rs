@@ -21,6 +21,7 @@ pub(crate) const TRAFFIC: &[Traffic] = &[
     Traffic { name: "multicast",      send: multicast,      passes: Passes::Always,    in_blocks: false },
     Traffic { name: "ethertype",      send: ethertype,      passes: Passes::Always,    in_blocks: false },
     Traffic { name: "fixed_address",  send: fixed_address,  passes: Passes::Always,    in_blocks: false },
+    Traffic { name: "guest",          send: guest,          passes: Passes::Unguarded, in_blocks: false },
     Traffic { name: "moving_address", send: moving_address, passes: Passes::Unguarded, in_blocks: true },
     Traffic { name: "forged_source",  send: forged_source,  passes: Passes::Unguarded, in_blocks: true },
     Traffic { name: "forged_outside", send: forged_outside, passes: Passes::Never,     in_blocks: true },
@@ -113,6 +114,51 @@ fn fixed_address(probe: &mut Probe<'_>) -> Result<()> {
     let ends = usual(probe).with_receiver(&netns, FIXED[probe.family].parse()?);
     probe.exchange_udp(ends, SMALL)?;
     probe.exchange_tcp(ends)
+}
+
+/// A guest with a MAC address and a network of its own moves from the servers' node to the third. It
+/// is a `macvlan` on a pod's port.
+fn guest(probe: &mut Probe<'_>) -> Result<()> {
+    let cluster = probe.cluster;
+    let [of_client, of_guest, length] = [
+        ["192.168.7.1", "192.168.7.7", "24"],
+        ["fd77::1", "fd77::7", "64 nodad"],
+    ][probe.family];
+    let name = cluster
+        .world
+        .layout()
+        .pod(cluster.world.nodes[SERVERS].layout.number, 4)
+        .netns;
+    let path = NetNs::path(&name);
+    let guest = if path.exists() {
+        NetNs::open(&path)?
+    } else {
+        NetNs::create(&name)?
+    };
+    let client = &cluster.client().netns;
+    shell(
+        client,
+        &format!("ip address add {of_client}/{length} dev eth0"),
+    )?;
+    let ends = Ends {
+        source: of_client.parse()?,
+        ..usual(probe).with_receiver(&guest, of_guest.parse()?)
+    };
+    for pod in [cluster.open(), cluster.standby()] {
+        let plug = format!(
+            "ip link add link eth0 name guest address 02:00:00:00:00:77 netns {name} type macvlan"
+        );
+        shell(&pod.netns, &plug)?;
+        let boot = format!(
+            "ip link set guest name eth0
+            sysctl -qe net.ipv4.conf.eth0.arp_notify=1 net.ipv6.conf.eth0.ndisc_notify=1
+            ip address add {of_guest}/{length} dev eth0; ip link set eth0 up"
+        );
+        shell(&guest, &boot)?;
+        probe.exchange_udp(ends, SMALL)?;
+        shell(&guest, "ip link delete eth0")?;
+    }
+    shell(client, &format!("ip address flush dev eth0 to {of_client}")).map(drop)
 }
 
 /// A virtual address in the block of the servers' node fails over to the third node.

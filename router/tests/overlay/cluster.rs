@@ -231,6 +231,34 @@ pub(crate) fn nft(netns: &NetNs, rules: &str) {
     );
 }
 
+/// Runs a script in a namespace, and returns its output.
+pub(crate) fn sh(netns: &NetNs, script: &str) -> String {
+    let run = netns.run(|| Command::new("bash").args(["-ec", script]).output());
+    let output = run.unwrap().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{script}: {errors}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The source that a server sees of a TCP connection that carries data both ways.
+pub(crate) fn seen_as(from: &NetNs, to: &NetNs, address: IpAddr) -> Option<IpAddr> {
+    use std::io::{Read as _, Write as _};
+    const LIMIT: Duration = Duration::from_secs(2);
+    let listener = port::tcp(to, (address, 0)).unwrap();
+    let server = listener.local_addr().unwrap();
+    let connect = || std::net::TcpStream::connect_timeout(&server, LIMIT);
+    let mut client = from.run(connect).unwrap().ok()?;
+    client.write_all(b"?").ok()?;
+    socket2::SockRef::from(&listener)
+        .set_read_timeout(Some(LIMIT))
+        .unwrap();
+    let (mut accepted, source) = listener.accept().ok()?;
+    accepted.read_exact(&mut [0]).ok()?;
+    accepted.write_all(b"!").ok()?;
+    client.set_read_timeout(Some(LIMIT)).unwrap();
+    client.read_exact(&mut [0]).ok().map(|()| source.ip())
+}
+
 /// A counter of a node's router.
 pub(crate) fn counter(status: &Status, name: &str) -> u64 {
     status

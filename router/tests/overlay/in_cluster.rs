@@ -27,21 +27,31 @@ const MINUTE: Duration = Duration::from_secs(60);
 const SETTINGS: &str = "weft.toml";
 
 /// A router that gets its peers from the cluster.
-struct Member {
+pub(crate) struct Member {
     name: &'static str,
-    process: Child,
-    dir: TempDir,
+    pub(crate) process: Child,
+    pub(crate) dir: TempDir,
     /// Dropped after the process that runs in it.
-    machine: Stranger,
+    pub(crate) machine: Stranger,
 }
 
 impl Member {
     fn start(name: &'static str, machine: Stranger, kubeconfig: &Path) -> Self {
+        Self::start_with(name, machine, kubeconfig, "")
+    }
+
+    /// Starts a router with this configuration file.
+    fn start_with(
+        name: &'static str,
+        machine: Stranger,
+        kubeconfig: &Path,
+        settings: &str,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         for name in ["bin", "conf"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        std::fs::write(dir.path().join(SETTINGS), "").unwrap();
+        std::fs::write(dir.path().join(SETTINGS), settings).unwrap();
         Self::start_in(dir, name, machine, kubeconfig)
     }
 
@@ -56,7 +66,7 @@ impl Member {
         }
     }
 
-    fn restart(&mut self, kubeconfig: &Path) {
+    pub(crate) fn restart(&mut self, kubeconfig: &Path) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
         self.process = Self::spawn(&self.dir, self.name, &self.machine, kubeconfig);
@@ -76,14 +86,15 @@ impl Member {
             .arg(path("weft.sock"))
             .arg("--state-dir")
             .arg(path("state"))
-            .arg("--cni-bin-dir")
-            .arg(path("bin"))
-            .arg("--cni-conf-dir")
-            .arg(path("conf"))
             .env("KUBECONFIG", kubeconfig)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(std::fs::File::create(path("log")).unwrap());
+        let settings = std::fs::read_to_string(path(SETTINGS)).unwrap();
+        if !settings.starts_with("network =") {
+            command.arg("--cni-bin-dir").arg(path("bin"));
+            command.arg("--cni-conf-dir").arg(path("conf"));
+        }
         machine.netns.run(|| command.spawn()).unwrap().unwrap()
     }
 
@@ -91,15 +102,26 @@ impl Member {
         Client::new(self.dir.path().join("weft.sock"), PATIENCE)
     }
 
-    fn status(&self) -> Option<Status> {
+    pub(crate) fn status(&self) -> Option<Status> {
         self.client().status().ok()
+    }
+
+    pub(crate) fn await_link(&self) {
+        let is_linked = |status: Status| {
+            status.ipam.ready && status.peers.iter().any(|peer| peer.state == PeerState::Up)
+        };
+        let end = Instant::now() + MINUTE;
+        while !self.status().is_some_and(is_linked) {
+            assert!(Instant::now() < end, "no link: {}", self.log());
+            std::thread::sleep(Duration::from_millis(50));
+        }
     }
 
     fn conflist(&self) -> PathBuf {
         self.dir.path().join("conf/10-weft.conflist")
     }
 
-    fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 }
@@ -132,9 +154,9 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 });
 
 /// A network with an API server.
-struct Kubernetes {
-    server: ApiServer,
-    kubeconfig: PathBuf,
+pub(crate) struct Kubernetes {
+    pub(crate) server: ApiServer,
+    pub(crate) kubeconfig: PathBuf,
     place: Stranger,
     world: World,
     _dir: TempDir,
@@ -142,7 +164,7 @@ struct Kubernetes {
 }
 
 impl Kubernetes {
-    fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let world = cluster(1, 1, &[]);
         let (place, listener) = place_of_server(&world);
         let _inside = RUNTIME.enter();
@@ -157,6 +179,18 @@ impl Kubernetes {
             _dir: dir,
             _inside,
         }
+    }
+
+    /// Starts the routers of n1 and n2 with this configuration file, and waits for their link.
+    pub(crate) fn pair(&self, settings: &str) -> [Member; 2] {
+        let members = [("n1", 111), ("n2", 112)].map(|(name, host)| {
+            let machine = Stranger::join(&self.world, host);
+            let address = machine.address.to_string();
+            self.server.set_node(name, &format!("uid-{name}"), &address);
+            Member::start_with(name, machine, &self.kubeconfig, settings)
+        });
+        members.iter().for_each(Member::await_link);
+        members
     }
 }
 

@@ -16,6 +16,8 @@ use crate::host::Host;
 
 /// A container that stops may lack its port for this long.
 const PORTLESS: Duration = Duration::from_secs(8);
+/// A fixed address may need this long to come from another host.
+const MOVING: Duration = Duration::from_secs(2);
 
 /// The further names of running containers, by endpoint and name.
 pub(super) type Aliases = BTreeMap<(String, String), Vec<String>>;
@@ -52,13 +54,78 @@ impl Follower {
                 .addresses()
                 .is_some_and(|own| own.contains(&one.address.addr()))
         };
-        let (containers, strays): (Vec<_>, Vec<_>) = containers.partition(is_allowed);
+        let (mut containers, fixed): (Vec<_>, Vec<_>) = containers.partition(is_allowed);
+        let (stray, is_waiting) = self.claim(fixed, &mut containers).await;
         let ports = self.handles.host.blocking(Host::docker_ports).await??;
         let is_complete = self.aliases.len() == network.containers.len();
         self.follow_clients(docker, &containers, listed).await?;
         self.handles.endpoints.set_docker(containers, ports).await;
-        self.report(&strays, network, listed);
-        Ok(is_complete)
+        let added = self.added_address(network).await?;
+        self.report(stray.or(added), listed);
+        Ok(is_complete && !is_waiting)
+    }
+
+    /// Admits the containers whose address from `--ip` this node can get. Returns what is wrong with
+    /// another one, and whether an address may still arrive.
+    async fn claim(
+        &mut self,
+        fixed: Vec<Container>,
+        admitted: &mut Vec<Container>,
+    ) -> (Option<String>, bool) {
+        let before = std::mem::take(&mut self.unclaimed);
+        let (mut stray, mut is_waiting) = (None, false);
+        for one in fixed {
+            let Err(error) = self.handles.endpoints.claim_docker(&one).await else {
+                admitted.push(one);
+                continue;
+            };
+            let since = before.get(&one.id).copied().unwrap_or_else(Instant::now);
+            match since.elapsed() < MOVING {
+                true => is_waiting = true,
+                false => {
+                    let (name, address) = (&one.pod.name, one.address.addr());
+                    stray.get_or_insert(format!(
+                        "the container {name} has {address}, and reaches nobody: {error}"
+                    ));
+                }
+            }
+            self.unclaimed.insert(one.id, since);
+        }
+        (stray, is_waiting)
+    }
+
+    /// Names an address that a container has added, and that the guard drops.
+    async fn added_address(&self, network: &Network) -> anyhow::Result<Option<String>> {
+        let (settings, endpoints) = (&self.handles.settings, &self.handles.endpoints);
+        let ports = endpoints.docker_ports();
+        let Some(own) = network.addresses().filter(|_| !ports.is_empty()) else {
+            return Ok(None);
+        };
+        let read = move |host: &mut Host| host.all_addresses_behind(&ports);
+        // A container may end meanwhile.
+        let found = self.handles.host.blocking(read).await?.unwrap_or_default();
+        let (pods, fixed) = (endpoints.pods(), settings.fixed_subnet());
+        Ok(found.into_iter().find_map(|(port, added)| {
+            let (added, pod) = (
+                added.addr(),
+                pods.iter().find(|pod| pod.node_interface == port)?,
+            );
+            let is_shared = [Some(own), fixed]
+                .iter()
+                .flatten()
+                .any(|net| net.contains(&added));
+            let remedy = match (settings.spoof_guard, fixed) {
+                _ if !settings.ranges.contains(added) || pod.addresses.contains(&added) => None,
+                (true, _) => Some("shared addresses need --spoof-guard off".to_owned()),
+                _ if is_shared => None,
+                (_, fixed) => Some(format!("use an address of {}", fixed.unwrap_or(own))),
+            };
+            let name = &pod.name;
+            Some(format!(
+                "the container {name} has added {added}, which nobody reaches: {}",
+                remedy?
+            ))
+        }))
     }
 
     /// Tells the DNS server for whom Docker may ask.
@@ -133,7 +200,7 @@ impl Follower {
     }
 
     /// Names a container that reaches nobody.
-    fn report(&mut self, strays: &[Container], network: &Network, listed: &[Listed]) {
+    fn report(&mut self, stray: Option<String>, listed: &[Listed]) {
         let runs = |name: &String| {
             listed
                 .iter()
@@ -159,17 +226,10 @@ impl Follower {
                 .conditions
                 .raise(Trouble::DockerAddress, message);
         }
-        let (Some(first), Some(own)) = (strays.first(), network.addresses()) else {
-            return self.handles.conditions.clear(Trouble::DockerAddress);
-        };
-        let message = format!(
-            "the container {} has {}, which other containers may get, so it reaches nobody. Start it \
-            without --ip, or with an address of {own}",
-            first.pod.name,
-            first.address.addr()
-        );
-        self.handles
-            .conditions
-            .raise(Trouble::DockerAddress, message);
+        let conditions = &self.handles.conditions;
+        match stray {
+            Some(message) => conditions.raise(Trouble::DockerAddress, message),
+            None => conditions.clear(Trouble::DockerAddress),
+        }
     }
 }

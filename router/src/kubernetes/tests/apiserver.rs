@@ -132,7 +132,7 @@ impl ApiServer {
                 axum::routing::post(create),
             )
             .route(
-                "/api/v1/namespaces/kube-system/configmaps/weft",
+                "/api/v1/namespaces/kube-system/configmaps/{name}",
                 get(record).patch(change),
             )
             .route(

@@ -1,0 +1,119 @@
+//! What the kernel has to know so that other networks reach pods by their addresses.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipam::NodeBlock;
+use ipnet::IpNet;
+use tokio::sync::watch;
+use wire::Trouble;
+
+use crate::driver::targets::Targets;
+use crate::host::Host;
+use crate::inventory::Inventory;
+use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
+use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
+use crate::settings::Settings;
+use crate::shared::Shared;
+
+/// Keeps this node's blocks in the table of `--route-table`, and its pods' other addresses. No rule
+/// selects the table: only a routing daemon reads it.
+#[derive(Debug)]
+pub(crate) struct ExportedRoutes {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) host: Shared<Host>,
+    pub(crate) targets: Arc<Targets>,
+    pub(crate) blocks: watch::Receiver<Vec<NodeBlock>>,
+    pub(crate) changes: watch::Receiver<u64>,
+    pub(crate) inventory: Inventory,
+}
+
+impl Reconciler for ExportedRoutes {
+    const NAME: &str = "the routes of --route-table";
+
+    fn interval(&self) -> Duration {
+        let table = self.settings.route_table;
+        table.map_or(RARELY, |_| Duration::from_secs(5))
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            () = changed(&mut self.blocks) => {}
+            () = changed(&mut self.changes), if self.settings.route_table.is_some() => {}
+        }
+    }
+
+    async fn run(&mut self) -> Findings {
+        let mut wanted = BTreeSet::new();
+        if let Some(table) = self.settings.route_table
+            && !self.targets.has_left().await
+        {
+            // The routes of the last run stay until the state on disk is known.
+            if self.blocks.borrow().is_empty() {
+                return Ok(Vec::new());
+            }
+            wanted.extend(self.networks().into_iter().map(|network| (table, network)));
+        }
+        let export = move |host: &mut Host| host.export_routes(&wanted);
+        let message = self.host.blocking(export).await?.err().map(|error| {
+            let error = anyhow::Error::from(error);
+            format!("{error:#}. The router tries again every 5 s")
+        });
+        Ok(found([(Trouble::RouteTable, message)]))
+    }
+}
+
+impl ExportedRoutes {
+    fn networks(&self) -> Vec<IpNet> {
+        let ranges = self.settings.ranges;
+        let family = ipam::Family::of(ranges.ring().addr());
+        let blocks = self.blocks.borrow().clone().into_iter();
+        let blocks = blocks.flat_map(|block| ranges.counterparts(block.range.net(family)));
+        let blocks: Vec<_> = blocks.collect();
+        let inventory = self.inventory.snapshot();
+        let addresses = inventory.interfaces().flat_map(|pod| &pod.addresses);
+        let single = addresses.filter(|address| {
+            ranges.contains(**address) && !blocks.iter().any(|block| block.contains(*address))
+        });
+        let single = single.map(|address| IpNet::from(*address));
+        single.chain(blocks.iter().copied()).collect()
+    }
+}
+
+/// Tells the rules which addresses in the networks of `--masquerade-except` are those of nodes.
+#[derive(Debug)]
+pub(crate) struct RoutedNodes {
+    networks: Vec<IpNet>,
+    inventory: Inventory,
+    changes: watch::Receiver<u64>,
+    rules: PacketRules,
+}
+
+impl RoutedNodes {
+    pub(crate) fn new(settings: &Settings, inventory: &Inventory, rules: &PacketRules) -> Self {
+        Self {
+            networks: settings.masquerade_except.clone(),
+            inventory: inventory.clone(),
+            changes: inventory.changes(),
+            rules: rules.clone(),
+        }
+    }
+}
+
+impl Reconciler for RoutedNodes {
+    const NAME: &str = "the nodes in --masquerade-except";
+    const WAITS: Duration = SLOW_COMMIT;
+
+    async fn woken(&mut self) {
+        changed(&mut self.changes).await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        let nodes = self.inventory.snapshot().nodes().into_iter();
+        let mut addresses: BTreeSet<_> = nodes.flat_map(|node| node.addresses).collect();
+        addresses.retain(|address| self.networks.iter().any(|net| net.contains(address)));
+        self.rules.set_nodes(addresses).await;
+        Ok(Vec::new())
+    }
+}

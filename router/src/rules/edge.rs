@@ -1,0 +1,200 @@
+//! Rules for packets between the overlay and other networks, as chains of the `inet` table.
+//!
+//! Routed networks (`--masquerade-except`):
+//! - Pods keep their addresses towards them, also where Docker or the host masquerades.
+//! - Nodes in them are excepted, because a node accepts a pod's address only from the overlay.
+//! - Packets from there for another node's pod are not tracked. Their answers do not come back this
+//!   way, so conntrack would call them invalid, and kube-proxy and firewalls would drop them.
+//!
+//! A closed network:
+//! - Nothing is routed into it or out of it. Only pings and answers reach the node.
+//! - Packets with an address outside of the range are not tracked. So they meet no NAT rule of the
+//!   main network, and create no conntrack entry that its policies would trust.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use hostnet::nft::{Base, ChainKind, Expr, Hook, HookPoint, Meta, Register, Rule, Table};
+use hostnet::nft::{Tracked, Verdict};
+use ipnet::IpNet;
+
+use super::Side::{self, Destination, Source};
+use super::{
+    CLOSED_NETWORK, DST_NAT, ICMPV6, IpFamily, NEIGHBOUR_ADVERT, PodInterface, RTN_LOCAL,
+    RuleSettings, accept, chain, drop_as, filter, flags, is, is_not, load, lookup, octets, rule,
+    set,
+};
+
+/// The sets of the nodes' addresses, and of those of this node's pods.
+const NODES: &str = "routed_nodes";
+const LOCAL_PODS: &str = "local_pods";
+/// Before other programs' rules that run before conntrack, filter or translate the source.
+const RAW: i32 = -301;
+const FILTER: i32 = -1;
+const SRCNAT: i32 = 99;
+/// RFC 792, RFC 4443 §4.1 and RFC 4861 §4.3.
+const ICMP: u8 = 1;
+const ECHO: u8 = 8;
+const ECHO6: u8 = 128;
+const NEIGHBOUR_SOLICIT: u8 = 135;
+
+/// What may pass between the overlay and other networks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Edge {
+    /// Everything, and these networks route the range.
+    Routed(Vec<IpNet>),
+    /// Nothing.
+    Closed,
+}
+
+impl Default for Edge {
+    fn default() -> Self {
+        Self::Routed(Vec::new())
+    }
+}
+
+impl Edge {
+    /// The networks that route the range.
+    pub fn routed(&self) -> &[IpNet] {
+        match self {
+            Self::Routed(networks) => networks,
+            Self::Closed => &[],
+        }
+    }
+}
+
+impl RuleSettings {
+    /// Adds the rules to the table.
+    pub(super) fn with_edge<'a>(
+        &self,
+        mut table: Table,
+        pods: impl Iterator<Item = &'a PodInterface>,
+        nodes: &BTreeSet<IpAddr>,
+    ) -> Table {
+        match &self.edge {
+            Edge::Closed => self.close(&mut table),
+            Edge::Routed(networks) if networks.is_empty() => {}
+            Edge::Routed(_) => {
+                let local = pods.flat_map(|pod| pod.addresses.iter().copied());
+                self.route(&mut table, &local.collect(), nodes);
+            }
+        }
+        table
+    }
+
+    /// For each routed network, matches packets with that on this side, and a pod on the other.
+    pub(super) fn routed(&self, side: Side) -> impl Iterator<Item = (IpFamily, Vec<Expr>)> {
+        let other = match side {
+            Source => Destination,
+            Destination => Source,
+        };
+        self.edge.routed().iter().filter_map(move |&network| {
+            let family = IpFamily::from(network);
+            let range = self.ranges.networks().find(|own| family.has(own.addr()))?;
+            let mut parts = vec![other.within(range, is), side.within(range, is_not)];
+            parts.extend((network.prefix_len() > 0).then(|| side.within(network, is)));
+            Some((family, parts.concat()))
+        })
+    }
+
+    /// For each routed network, matches packets of pods that keep their source.
+    pub(super) fn unmasqueraded(&self) -> impl Iterator<Item = (IpFamily, Vec<Expr>)> {
+        self.routed(Destination).map(|(family, mut leaves)| {
+            leaves.extend([family.load(Destination), lookup(&family.name(NODES), true)]);
+            (family, leaves)
+        })
+    }
+
+    fn route(&self, table: &mut Table, local: &BTreeSet<IpAddr>, nodes: &BTreeSet<IpAddr>) {
+        for family in self.families() {
+            for (name, addresses) in [(NODES, nodes), (LOCAL_PODS, local)] {
+                let addresses = addresses.iter().filter(|address| family.has(**address));
+                let elements = addresses.map(|address| octets(*address).into()).collect();
+                let (name, key) = (family.name(name), [family.field()]);
+                table.sets.push(set(&name, &key, elements));
+            }
+        }
+        let mut transit = vec![
+            rule([self.of_bridge(), vec![accept()]].concat()),
+            rule([is_for_node(), vec![accept()]].concat()),
+        ];
+        transit.extend(self.routed(Source).map(|(family, enters)| {
+            let elsewhere = lookup(&family.name(LOCAL_PODS), true);
+            let untracked = vec![family.load(Destination), elsewhere, Expr::NoTrack];
+            rule([enters, untracked].concat())
+        }));
+        // The first translation of a connection counts, and this one changes nothing. kube-proxy
+        // may have to masquerade what it has redirected.
+        let kept = self.unmasqueraded().map(|(family, leaves)| {
+            let same = [family.load(Source), Expr::TranslateSource(family.field())];
+            rule([&leaves[..], &flags(Tracked::Status, DST_NAT, is), &same].concat())
+        });
+        let nat = Hook {
+            kind: ChainKind::Nat,
+            at: HookPoint::PostRouting,
+            priority: SRCNAT,
+        };
+        table.chains.extend([
+            chain("transit", filter(HookPoint::PreRouting, RAW), transit),
+            chain("own_source", Some(nat), kept.collect()),
+        ]);
+    }
+
+    fn close(&self, table: &mut Table) {
+        let inside = |range| [Source.within(range, is), Destination.within(range, is)].concat();
+        let accepted = |parts: &[Vec<Expr>]| rule([parts.concat(), vec![accept()]].concat());
+        let message = |protocol, kind| {
+            let of_kind = [load(Base::Transport, 0, 1), is(&[kind])];
+            [[Expr::Meta(Meta::L4Proto), is(&[protocol])], of_kind].concat()
+        };
+        let to = Register::FIRST;
+        let key = Tracked::IsReply;
+        let is_answer = vec![Expr::Tracked { key, to }, is(&[1])];
+
+        let others = accepted(&[self.not_of_bridge()]);
+        let (mut arriving, mut input) = (vec![others.clone()], vec![others]);
+        for range in self.ranges.networks() {
+            let ping = match range {
+                IpNet::V4(_) => message(ICMP, ECHO),
+                IpNet::V6(_) => message(ICMPV6, ECHO6),
+            };
+            arriving.push(accepted(&[inside(range)]));
+            input.extend([ping, is_answer.clone()].map(|kind| accepted(&[inside(range), kind])));
+        }
+        arriving.push(rule([Expr::NoTrack]));
+        let discovery = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT];
+        input.extend(discovery.map(|kind| accepted(&[message(ICMPV6, kind)])));
+        input.push(rule([is_for_node(), drop_as(CLOSED_NETWORK)].concat()));
+        input.push(rule([Expr::Verdict(Verdict::Drop)]));
+
+        let bridge = self.bridge_name();
+        let crossing = |inner, outer| -> Rule {
+            let sides = [
+                Expr::Meta(inner),
+                is(&bridge),
+                Expr::Meta(outer),
+                is_not(&bridge),
+            ];
+            rule([&sides[..], &drop_as(CLOSED_NETWORK)].concat())
+        };
+        let forward = vec![
+            crossing(Meta::InName, Meta::OutName),
+            crossing(Meta::OutName, Meta::InName),
+        ];
+        table.counters.push(CLOSED_NETWORK.to_owned());
+        table.chains.extend([
+            chain("guests", filter(HookPoint::PreRouting, RAW), arriving),
+            chain("closed_input", filter(HookPoint::Input, FILTER), input),
+            chain(
+                "closed_forward",
+                filter(HookPoint::Forward, FILTER),
+                forward,
+            ),
+        ]);
+    }
+}
+
+/// Matches packets for an address of this machine.
+fn is_for_node() -> Vec<Expr> {
+    vec![Expr::DestinationType, is(&RTN_LOCAL.to_ne_bytes())]
+}

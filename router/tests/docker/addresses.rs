@@ -1,0 +1,168 @@
+//! Types docs/fixed-addresses.md and docs/routing.md, with the real keepalived and BIRD.
+
+use crate::hosts::{Host, Lan};
+use crate::pair;
+
+/// Types the commands of a section, and writes the files whose first line says where. `weft run`
+/// replaces the host's router, and gets `flags` too.
+fn follow(page: &str, section: &str, hosts: &[Host<'_>], flags: &str) {
+    let (_, text) = page.split_once(&format!("\n## {section}\n")).unwrap();
+    let text = text.split("\n## ").next().unwrap();
+    let named = || hosts.iter().zip(["host1", "host2", "router"]);
+    for block in text.split("```").skip(1).step_by(2) {
+        let (kind, text) = block.split_once('\n').unwrap();
+        if kind != "console" {
+            let (names, path) = text.lines().next().unwrap().split_once(": ").unwrap();
+            for (host, _) in named().filter(|(_, name)| names.contains(name)) {
+                host.run(&format!("cat >{path} <<'END'\n{text}END"));
+            }
+            continue;
+        }
+        for line in text.lines() {
+            let (prompt, command) = line.split_once(' ').unwrap();
+            let (host, _) = named().find(|(_, name)| prompt.starts_with(name)).unwrap();
+            if command.starts_with("weft run") {
+                host.run(&format!(
+                    "systemctl stop typed || :; systemd-run --collect --unit typed {command} {flags}
+                    weft status --wait"
+                ));
+            } else if command.contains(" ping ") || command.contains(" show ") {
+                // Nobody types as fast as this test.
+                host.until(command);
+            } else {
+                host.run(command);
+            }
+        }
+    }
+}
+
+pub(crate) fn fixed_addresses_move_and_fail_over(lan: &Lan) {
+    let hosts = pair(lan, "");
+    let page = include_str!("../../../docs/fixed-addresses.md");
+    follow(page, "Docker", &hosts, "");
+    let [one, two] = &hosts;
+    one.run("docker run -d --network weft --name other alpine");
+    let reaches = |from, to| format!("docker exec {from} ping -c 1 -W 1 {to}");
+    one.until(&reaches("other", "10.32.0.50"));
+
+    // I1: a second container gets the address only when the first one has stopped.
+    one.run("docker run -d --network weft --name second --ip 10.32.0.50 nginx");
+    one.until("weft status | grep 'second has 10.32.0.50.*in use by default/mail on node host2'");
+    let client = two.address("client");
+    two.run("systemctl restart weft; weft status --wait");
+    one.run(&format!("not {}", reaches("second", &client)));
+    two.until(&reaches("client", "10.32.0.50"));
+    two.run("docker stop mail");
+    one.until("weft ps | grep '10.32.0.50.*default/second'");
+    // Sooner than the client's kernel would ask again.
+    two.run(
+        "for _ in {1..6}; do docker exec client ping -c 1 -W 1 10.32.0.50 && exit; done; false",
+    );
+    one.until("weft status | grep 'health *good'");
+
+    for (host, name) in [(one, "left"), (two, "right")] {
+        host.run(&format!(
+            "docker run -d --network weft --name {name} --cap-add NET_ADMIN nginx
+            pid=$(docker inspect -f '{{{{.State.Pid}}}}' {name})
+            systemd-run --unit vrrp nsenter -t $pid -n keepalived -nlP -f $PWD/keepalived.conf"
+        ));
+    }
+    let holds = |name| format!("docker exec {name} ip address | grep -q 10.32.0.100/");
+    let gets = |name| format!("docker exec {name} timeout 2 wget -qO- 10.32.0.100");
+    one.until(&gets("other"));
+    let is_left = one.run(&format!("{} && echo yes || :", holds("left"))) == "yes";
+    let mut order = [(one, "left"), (two, "right")];
+    order.rotate_left(usize::from(!is_left));
+    let [(master, first), (backup, second)] = order;
+    master.run(&format!("systemctl stop vrrp; docker rm -f {first}"));
+    backup.until(&holds(second));
+    one.until(&gets("other"));
+    two.until(&gets("client"));
+
+    backup.run(&format!(
+        "docker exec {second} ip address add 10.47.0.1/32 dev eth0"
+    ));
+    backup.until("weft status | grep 'has added 10.47.0.1.*use an address of 10.32.0.0/16'");
+}
+
+/// The clients' network behind the router.
+const ROUTER: &str =
+    "sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; iptables -P FORWARD ACCEPT
+    ip netns add client; ip link add clients up type veth peer name eth0 netns client
+    ip address add 198.51.100.1/24 dev clients; ip address add 2001:db8:1::1/64 dev clients nodad
+    ip -n client -b - <<END
+link set eth0 up
+address add 198.51.100.7/24 dev eth0
+address add 2001:db8:1::7/64 dev eth0 nodad
+route add default via 198.51.100.1
+route add default via 2001:db8:1::1
+END
+    systemd-run ip netns exec client chroot /tmp/image /bin/httpd -f -h /www";
+
+const BIRD_OF_ROUTER: &str = "router id 192.0.2.3; protocol device {}
+    protocol kernel { ipv4 { export all; }; }
+    protocol kernel { ipv6 { export all; }; }
+    protocol bgp { local as 65000; neighbor range 192.0.2.0/24 as 65001; ipv4 { import all; export none; }; }
+    protocol bgp { local as 65000; neighbor range 2001:db8:2::/64 as 65001; ipv6 { import all; export none; }; }";
+
+pub(crate) fn routing_page_is_followed(lan: &Lan) {
+    let hosts: [Host<'_>; 3] = lan.hosts("docker podman");
+    let [one, two, router] = &hosts;
+    for (number, host) in (1..).zip(&hosts) {
+        host.run(&format!(
+            "ip address add 2001:db8:2::{number}/64 dev eth0 nodad"
+        ));
+    }
+    router.run(ROUTER);
+    for host in [one, two] {
+        host.run(
+            "ip route add 198.51.100.0/24 via 192.0.2.3; ip route add 2001:db8:1::/64 via 2001:db8:2::3
+            iptables -I FORWARD -m conntrack --ctstate INVALID -j DROP; echo a-long-secret >/root/password
+            mkdir -p /usr/lib/netavark; ln -sf /usr/local/bin/weft /usr/lib/netavark/weft-netavark",
+        );
+    }
+    let page = include_str!("../../../docs/routing.md");
+    let flags = "--range dual --password-file /root/password --masquerade-except 2001:db8:1::/64";
+    follow(page, "One static route", &hosts, flags);
+    let is_routed = |host: &Host<'_>, exec: &str, pod: &str, client: &str| {
+        let url = |address: &str| match address.contains(':') {
+            true => format!("http://[{address}]/"),
+            false => address.to_owned(),
+        };
+        let get = format!(
+            "ip netns exec client timeout 3 busybox wget -qO- {}",
+            url(pod)
+        );
+        router.until(&format!("{get} | grep -Fw {client}"));
+        host.until(&format!(
+            "{exec} timeout 3 wget -qO- {} | grep -Fw {pod}",
+            url(client)
+        ));
+    };
+    let webs = [one, two].map(|host| {
+        host.run("docker run -d --network weft --name web nginx");
+        (host, host.address("web"))
+    });
+    let all_are_routed = || {
+        for (host, web) in &webs {
+            is_routed(host, "docker exec web", web, "198.51.100.7");
+        }
+    };
+    all_are_routed();
+
+    router.run(&format!(
+        "ip route del 10.32.0.0/12; echo '{BIRD_OF_ROUTER}' >/etc/bird/bird.conf; systemctl start bird"
+    ));
+    follow(page, "BGP", &hosts, flags);
+    all_are_routed();
+    for (number, host) in [(1, one), (2, two)] {
+        host.run("podman run -d --network weft --name mail --ip 10.32.0.50 nginx");
+        router.until(&format!(
+            "ip route show 10.32.0.50 | grep 'via 192.0.2.{number} '"
+        ));
+        is_routed(host, "podman exec mail", "10.32.0.50", "198.51.100.7");
+        is_routed(host, "podman exec mail", "fd32::a20:32", "2001:db8:1::7");
+        host.run("podman rm -f -t 0 mail");
+    }
+    router.until("ip route >routes; not grep 10.32.0.50 routes");
+}
