@@ -240,7 +240,8 @@ spec:
             path: /proc/sys/net
             type: Directory
 ---
-# A port without an address, for virtual machines.
+# A port without an address, for virtual machines. The socket keeps the plugin of an earlier release
+# from attaching them to the pod network.
 apiVersion: k8s.cni.cncf.io/v1
 kind: NetworkAttachmentDefinition
 metadata:
@@ -249,9 +250,9 @@ metadata:
   labels:
     app.kubernetes.io/name: weft-vms
 spec:
-  config: |
+  config: |-
     {"cniVersion": "1.0.0", "name": "vms", "type": "weft-cni", "network": "vms",
-     "capabilities": {"mac": true}, "ipam": {}}
+     "socket": "/run/weft@vms/weft.sock", "capabilities": {"mac": true}, "ipam": {}}
 ---
 # A port with an address of the network's range, for pods.
 apiVersion: k8s.cni.cncf.io/v1
@@ -262,6 +263,6 @@ metadata:
   labels:
     app.kubernetes.io/name: weft-vms
 spec:
-  config: |
+  config: |-
     {"cniVersion": "1.0.0", "name": "vms-ipam", "type": "weft-cni", "network": "vms",
-     "capabilities": {"ips": true, "mac": true}}
+     "socket": "/run/weft@vms/weft.sock", "capabilities": {"ips": true, "mac": true}}

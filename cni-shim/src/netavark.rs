@@ -229,10 +229,6 @@ impl Container {
             }
         }
         Ok(Config {
-            network: None,
-            no_address: false,
-            is_secondary: false,
-            annotations: None,
             name: CNI_NETWORK.to_owned(),
             labels,
             ..config.map_err(|error| error.to_string())?

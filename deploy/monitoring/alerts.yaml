@@ -156,6 +156,22 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: this node and its pods do not reach each other'
             description: 'another program, such as a VPN client, sends packets for the overlay elsewhere. A routing rule of weft normally comes first; this appears if it cannot. The text names the route and the command that helps. `weft status` on the node shows the text.'
+        - alert: WeftRouteTable
+          expr: weft_conditions{condition="route_table"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: other networks may not reach pods'
+            description: 'the kernel refuses a route in the table of `--route-table`, so a routing daemon cannot announce it. The text has the error. `weft status` on the node shows the text.'
+        - alert: WeftAddressAnnotation
+          expr: weft_conditions{condition="address_annotation"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: address annotation'
+            description: 'a running pod has another address than its annotations or those of its Namespace ask for, usually because they changed after it started. Recreate the pod. `weft status` on the node shows the text.'
         - alert: WeftPodsCutOff
           expr: weft_conditions{condition="pods_cut_off"} > 0
           for: 5m
@@ -395,7 +411,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: a container is cut off'
-            description: 'a container of Docker has lost its interface, or has an address from `--ip` that other hosts may use. The text has the remedy. `weft status` on the node shows the text.'
+            description: 'a container of Docker has lost its interface, or has an address that it may not use on this host. The text has the remedy. `weft status` on the node shows the text.'
         - alert: WeftNames
           expr: weft_conditions{condition="names"} > 0
           for: 5m

@@ -272,7 +272,7 @@ impl Allocator {
         self.allocate_sparing(key, subnet.unwrap_or(self.universe().net()), None, now)
     }
 
-    /// Like [`Self::allocate`], but prefers free addresses above the network `spared`.
+    /// Like [`Self::allocate`], but prefers addresses above the network `spared`.
     pub(crate) fn allocate_sparing(
         &mut self,
         key: &AllocationKey,
@@ -290,7 +290,7 @@ impl Allocator {
             .expect("a subnet has at least two hosts");
         let above = spared.and_then(|net| Range::new(Range::of(net).last() + 1, window.last()));
         let above = above.and_then(|above| above.overlap(&window));
-        let above = above.filter(|above| self.free().lowest_within(*above).is_some());
+        let above = above.filter(|above| self.next_within(*above).is_some());
         match self.next_within(above.unwrap_or(window)) {
             Some(number) => Ok(self.take(key, number, subnet)),
             None => Err(self.why_none(subnet, window)),

@@ -83,8 +83,7 @@ fn second_network_equals_its_manifest_and_shares_no_name() {
     let mut names = Vec::new();
     for name in ["", "vms", "ROS-2", "no"] {
         let found = chart(&json!({ "secondNetwork": name, "password": "secret" }));
-        let daemonset = found.iter().find(|(key, _)| key.starts_with("DaemonSet"));
-        let pod = &daemonset.unwrap().1["spec"]["template"]["spec"];
+        let pod = pod(&found);
         let secret = &named(&pod["volumes"], "password")["secret"]["secretName"];
         assert!(found.contains_key(&format!("Secret {}", secret.as_str().unwrap())));
         ports.push(pod["containers"][0]["readinessProbe"]["httpGet"]["port"].to_string());
@@ -623,7 +622,7 @@ fn file(text: &str) -> Result<Objects, String> {
 /// What helm installs with these flags, or its error. Checks the types of the `DaemonSet`.
 fn set(flags: &[&str]) -> Result<Objects, String> {
     let found = objects(&helm(&[&["template", "weft", CHART], flags].concat())?);
-    let mut daemonset = found["DaemonSet weft"].clone();
+    let mut daemonset = daemonset(&found).clone();
     // The API server accepts numbers as quantities, but k8s-openapi does not.
     daemonset["spec"]["template"]["spec"]["containers"][0]["resources"].take();
     let unknown = |path: serde_ignored::Path<'_>| panic!("unknown field {path}");
@@ -648,8 +647,15 @@ fn yaml(path: &str) -> Value {
     serde_saphyr::from_str(&fs::read_to_string(path).unwrap()).unwrap()
 }
 
+fn daemonset(found: &Objects) -> &Value {
+    found
+        .values()
+        .find(|one| one["kind"] == "DaemonSet")
+        .unwrap()
+}
+
 fn pod(found: &Objects) -> &Value {
-    &found["DaemonSet weft"]["spec"]["template"]["spec"]
+    &daemonset(found)["spec"]["template"]["spec"]
 }
 
 fn container(found: &Objects) -> &Value {

@@ -267,7 +267,6 @@ fn i1_i2_i7_hold_and_all_nodes_agree_after_recovery() {
     });
 }
 
-/// The disk of a node hangs. Its requests wait, and its links go on.
 #[test]
 fn i1_one_of_the_nodes_that_ask_at_once_gets_a_fixed_address() {
     let ask_all = |schedule: &mut Schedule<'_>| {
@@ -295,6 +294,7 @@ fn i1_one_of_the_nodes_that_ask_at_once_gets_a_fixed_address() {
     });
 }
 
+/// The disk of a node hangs. Its requests wait, and its links go on.
 #[test]
 fn i5_hanging_disk_does_not_stop_link_changes() {
     run(0..20, |cluster| {

@@ -63,7 +63,7 @@ troubles! {
         "another program, such as a VPN client, sends packets for the overlay elsewhere. A routing rule of weft normally comes first; this appears if it cannot. The text names the route and the command that helps";
     RouteTable, "route_table", "other networks may not reach pods",
         "the kernel refuses a route in the table of `--route-table`, so a routing daemon cannot announce it. The text has the error";
-    AddressAnnotation, "address_annotation", "a pod lacks the address that it asks for",
+    AddressAnnotation, "address_annotation", "",
         "a running pod has another address than its annotations or those of its Namespace ask for, usually because they changed after it started. Recreate the pod";
     PodsCutOff, "pods_cut_off", "pods of this node are cut off",
         "packets between this node and the test endpoint on its bridge get lost. The text says where, and what to do";

@@ -2,8 +2,9 @@
 {{- define "weft.secondNetwork" }}
   {{- $name := include "weft.text" (list "secondNetwork" .Values.secondNetwork) | trim | lower }}
   {{- $isValid := and (regexMatch "^[a-z][a-z0-9]*(-[a-z0-9]+)*$" $name) (le (len $name) 32) }}
-  {{- /* These would be the names of the pod network's objects, or are no name at all. */}}
-  {{- $isTaken := has $name (list "weft" "settings" "password" "dashboard" "uninstall" "true" "on" "yes") }}
+  {{- /* Names of the pod network's objects, switches, and those that the router refuses. */}}
+  {{- $taken := "weft settings password dashboard uninstall true on yes bridge container default host none ns pasta podman private slirp4netns tap vx" }}
+  {{- $isTaken := or (has $name (splitList " " $taken)) (hasSuffix "-vx" $name) }}
   {{- if and $name (or $isTaken (not $isValid)) }}
     {{- fail (printf "invalid secondNetwork %q: choose a name such as vms, of up to 32 letters, digits and hyphens" $name) }}
   {{- end }}
@@ -22,5 +23,21 @@
     {{- $text | replace ": vms\n" ": \"vms\"\n" | replace "vms" . }}
   {{- else }}
     {{- .Files.Get "weft.yaml" }}
+  {{- end }}
+{{- end }}
+
+{{- /* Fails if an upgrade would remove the release's network, and install another one. */}}
+{{- define "weft.keepsNetwork" }}
+  {{- if .Release.IsUpgrade }}
+    {{- $names := list }}
+    {{- range (lookup "apps/v1" "DaemonSet" "kube-system" "").items }}
+      {{- $of := .metadata.annotations | default dict }}
+      {{- $isOwn := and (eq (get $of "meta.helm.sh/release-name") $.Release.Name) (eq (get $of "meta.helm.sh/release-namespace") $.Release.Namespace) }}
+      {{- $isRouter := eq (first .spec.template.spec.containers).name "weft" }}
+      {{- if and $isOwn $isRouter }}{{ $names = append $names .metadata.name }}{{ end }}
+    {{- end }}
+    {{- if and $names (not (has (include "weft.name" .) $names)) }}
+      {{- fail (printf "this release has the network %s, and these values have %s: add --reuse-values, or install another release" (first $names) (include "weft.name" .)) }}
+    {{- end }}
   {{- end }}
 {{- end }}

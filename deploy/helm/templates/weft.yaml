@@ -1,4 +1,5 @@
 {{- /* The objects of the manifest for kubectl, changed by the values. */ -}}
+{{- include "weft.keepsNetwork" . }}
 {{- $settings := include "weft.settings" . | fromJson }}
 {{- range splitList "\n---\n" (include "weft.manifest" .) }}
 {{- $object := fromYaml . }}

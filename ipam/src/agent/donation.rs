@@ -82,20 +82,28 @@ impl Agent {
 
     /// Requests more space when few addresses are left.
     pub(super) fn request_reserve(&mut self, now: Duration) {
-        let default_net = Range::of(self.default_net());
+        let window = self.reserve_window();
         // In a small range no reserves are requested.
-        let low = LOW_WATER.min(default_net.size() / 16);
+        let low = LOW_WATER.min(Range::of(self.default_net()).size() / 16);
         if !self.is_admitted()
             || self.leaving
-            || self.allocator.free().size_within(default_net) >= low.max(1)
+            || self.allocator.free().size_within(window) >= low.max(1)
             || self.ring().is_undecided()
             || !self.round.ranges.is_empty()
         {
             return;
         }
-        self.wants.windows.entry(default_net).or_insert(None);
+        self.wants.windows.entry(window).or_insert(None);
         self.ask(now);
         self.schedule(now);
+    }
+
+    /// The default subnet without the fixed addresses.
+    fn reserve_window(&self) -> Range {
+        let all = Range::of(self.default_net());
+        let fixed = fixed_subnet(self.default_net()).map(Range::of);
+        let above = fixed.and_then(|fixed| Range::new(fixed.last() + 1, all.last()));
+        above.unwrap_or(all)
     }
 
     /// Sends the next request, if one is due and a peer can be asked.

@@ -361,6 +361,7 @@ async fn open_pool(tasks: &mut Tasks, router: &Router, opening: Opening) -> anyh
     tasks.keep(ExportedRoutes {
         settings: Arc::clone(&router.settings),
         host: host.clone(),
+        node: router.node.clone(),
         targets: Arc::clone(&router.targets),
         blocks: router.node.blocks(),
         changes: router.inventory.changes(),

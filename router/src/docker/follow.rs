@@ -4,7 +4,7 @@ mod addresses;
 mod members;
 mod network;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -77,6 +77,8 @@ struct Follower {
     portless: Option<(String, Instant)>,
     /// The containers whose address from `--ip` this node does not have, and since when.
     unclaimed: BTreeMap<String, Instant>,
+    /// The containers with a fixed address that have been announced.
+    announced: BTreeSet<String>,
 }
 
 /// Returns the task.
@@ -92,6 +94,7 @@ pub(crate) fn follow(handles: Handles, state: DockerState) -> impl Future<Output
         is_refused: false,
         portless: None,
         unclaimed: BTreeMap::new(),
+        announced: BTreeSet::new(),
         aliases: members::Aliases::default(),
     };
     if follower.dockerd.is_some() {

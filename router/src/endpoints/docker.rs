@@ -69,7 +69,7 @@ impl Endpoints {
         let (attachment, address) = (AttachmentRef::new(&one.id, IFNAME), one.address.addr());
         let has_it = |entry: &Entry| entry.addresses.contains(&one.address);
         let had_it = self.attachments.lock().get(&attachment).is_some_and(has_it);
-        // The request goes on after the call, so other containers need not wait for it.
+        // The address's owner is asked in the background, so other containers need not wait.
         let claimed = self
             .node
             .allocate(key(&attachment)?, None, Some(address), Duration::ZERO);
@@ -138,8 +138,16 @@ impl Endpoints {
     }
 
     async fn replace_docker(&self, entries: BTreeMap<AttachmentRef, Entry>) {
+        self.record_docker(&entries).await;
+        // Also without a change: an earlier release may have failed.
+        if let Err(error) = self.release_docker(&entries).await {
+            tracing::debug!(%error, "cannot release the fixed addresses of ended containers");
+        }
+    }
+
+    async fn record_docker(&self, entries: &BTreeMap<AttachmentRef, Entry>) {
         let before = self.attachments.lock().of_docker();
-        if before == entries {
+        if before == *entries {
             return;
         }
         let gone: Vec<_> = before
@@ -171,8 +179,5 @@ impl Endpoints {
             self.rules.add(attachment.clone(), pod.interface).await;
         }
         self.attachments.lock().replace_docker(entries.clone());
-        if let Err(error) = self.release_docker(&entries).await {
-            tracing::warn!(%error, "cannot release the fixed addresses of ended containers");
-        }
     }
 }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use wire::Trouble;
 
+use crate::driver::NodeHandle;
 use crate::driver::targets::Targets;
 use crate::host::Host;
 use crate::inventory::Inventory;
@@ -23,6 +24,7 @@ use crate::shared::Shared;
 pub(crate) struct ExportedRoutes {
     pub(crate) settings: Arc<Settings>,
     pub(crate) host: Shared<Host>,
+    pub(crate) node: NodeHandle,
     pub(crate) targets: Arc<Targets>,
     pub(crate) blocks: watch::Receiver<Vec<NodeBlock>>,
     pub(crate) changes: watch::Receiver<u64>,
@@ -49,9 +51,12 @@ impl Reconciler for ExportedRoutes {
         if let Some(table) = self.settings.route_table
             && !self.targets.has_left().await
         {
-            // The routes of the last run stay until the state on disk is known.
+            // The routes of the last run stay until it is known whether the node has blocks.
             if self.blocks.borrow().is_empty() {
-                return Ok(Vec::new());
+                let view = self.node.pool_view().await?;
+                if view.owned.is_empty() || !view.blocks.is_empty() {
+                    return Ok(Vec::new());
+                }
             }
             wanted.extend(self.networks().into_iter().map(|network| (table, network)));
         }

@@ -1,13 +1,16 @@
 //! The bridge that the router shares with Docker.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use hostnet::link::LinkKind;
 use hostnet::netlink::NetlinkError;
 use ipnet::IpNet;
+use socket2::{Domain, Socket, Type};
 use wire::Mac;
 
 use super::Host;
+use super::routes::near_end;
 use crate::rules::is_docker_port;
 
 impl Host {
@@ -99,6 +102,26 @@ impl Host {
             .into_iter()
             .map(|(one, ports)| (ports.concat(), one))
             .collect())
+    }
+
+    /// Makes a container tell all nodes where it is. Docker announces nothing, and before release 28
+    /// a MAC address moves with its IP address. The router can neither enter the container nor send
+    /// raw frames. So it sends a datagram from an address that the container has to resolve by ARP.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn announce_container(&mut self, address: IpAddr) -> anyhow::Result<()> {
+        const DISCARD: u16 = 9;
+        let Some(bridge) = self.netlink.link(&self.spec.name)? else {
+            return Ok(());
+        };
+        // This machine's own request has to be a broadcast too.
+        self.netlink.del_neighbour(bridge.index, address)?;
+        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+        socket.set_ip_transparent_v4(true)?;
+        socket.bind(&SocketAddr::new(near_end(self.range), 0).into())?;
+        socket.send_to(&[], &SocketAddr::new(address, DISCARD).into())?;
+        Ok(())
     }
 
     /// Puts these ports of Docker back on the bridge. Returns the changes.

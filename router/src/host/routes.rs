@@ -219,7 +219,7 @@ pub fn forget_exceptions(netlink: &mut Netlink, bridge: u32) -> Result<(), Netli
 }
 
 /// An address near the end of a network. The first ones often belong to this machine.
-fn near_end(network: IpNet) -> IpAddr {
+pub(super) fn near_end(network: IpNet) -> IpAddr {
     let is_small = network.max_prefix_len() - network.prefix_len() < 2;
     match network {
         _ if is_small => network.network(),

@@ -8,6 +8,7 @@
 //!
 //! A closed network:
 //! - Nothing is routed into it or out of it. Only pings and answers reach the node.
+//! - Pods of the main network cannot send frames to other nodes' routers under their node's address.
 //! - Packets with an address outside of the range are not tracked. So they meet no NAT rule of the
 //!   main network, and create no conntrack entry that its policies would trust.
 
@@ -177,10 +178,11 @@ impl RuleSettings {
             ];
             rule([&sides[..], &drop_as(CLOSED_NETWORK)].concat())
         };
-        let forward = vec![
+        let mut forward = vec![
             crossing(Meta::InName, Meta::OutName),
             crossing(Meta::OutName, Meta::InName),
         ];
+        forward.extend(self.router_ports(&self.not_of_bridge()));
         table.counters.push(CLOSED_NETWORK.to_owned());
         table.chains.extend([
             chain("guests", filter(HookPoint::PreRouting, RAW), arriving),

@@ -286,7 +286,7 @@ impl RuleSettings {
     }
 
     /// Drops packets to a router's port, under a condition.
-    fn router_ports(&self, condition: &[Expr]) -> Vec<Rule> {
+    pub(super) fn router_ports(&self, condition: &[Expr]) -> Vec<Rule> {
         let begins_connection = vec![
             load(Base::Transport, 13, 1),
             Expr::Mask(vec![SYN | ACK]),

@@ -397,7 +397,8 @@ impl RulesKeeper {
     }
 
     fn needs_rules(&self, pod: &PodInterface) -> bool {
-        self.settings.spoof_guard || !pod.ports.is_empty() || !pod.veth.starts_with(VETH_PREFIX)
+        let has_all = self.settings.spoof_guard || !self.settings.edge.routed().is_empty();
+        has_all || !pod.ports.is_empty() || !pod.veth.starts_with(VETH_PREFIX)
     }
 
     /// Applies a change of the pods.

@@ -41,6 +41,14 @@ pub(crate) fn fixed_addresses_move_and_fail_over(lan: &Lan) {
     let page = include_str!("../../../docs/fixed-addresses.md");
     follow(page, "Docker", &hosts, "");
     let [one, two] = &hosts;
+    // Without an announcement, the client's kernel would send to the old host for 20 s and more.
+    let is_soon_reached = |host: &Host<'_>, from: &str| {
+        let ping = format!("docker exec {from} ping -c 1 -W 1 10.32.0.50");
+        host.run(&format!(
+            "for _ in {{1..12}}; do {ping} && exit; sleep 0.2; done; false"
+        ));
+    };
+    is_soon_reached(two, "client");
     one.run("docker run -d --network weft --name other alpine");
     let reaches = |from, to| format!("docker exec {from} ping -c 1 -W 1 {to}");
     one.until(&reaches("other", "10.32.0.50"));
@@ -54,10 +62,8 @@ pub(crate) fn fixed_addresses_move_and_fail_over(lan: &Lan) {
     two.until(&reaches("client", "10.32.0.50"));
     two.run("docker stop mail");
     one.until("weft ps | grep '10.32.0.50.*default/second'");
-    // Sooner than the client's kernel would ask again.
-    two.run(
-        "for _ in {1..6}; do docker exec client ping -c 1 -W 1 10.32.0.50 && exit; done; false",
-    );
+    is_soon_reached(two, "client");
+    is_soon_reached(one, "other");
     one.until("weft status | grep 'health *good'");
 
     for (host, name) in [(one, "left"), (two, "right")] {

@@ -58,7 +58,15 @@ pub(crate) fn pods_get_a_second_network() {
     eventually("the network is good", || {
         sh(&format!("{status} || :")).contains("health     good")
     });
-    sh("kubectl -n kube-system logs ds/weft-broken | grep mtu; kubectl run plain --image weft-test:1
+    eventually("the other one has failed", || {
+        let pods =
+            json("kubectl -n kube-system get pods -l app.kubernetes.io/name=weft-broken -o json");
+        pods.to_string().contains(r#""exitCode":2"#)
+    });
+    let swapped =
+        sh("helm upgrade broken deploy/helm --dry-run=server --set image.tag=2 2>&1 || :");
+    assert!(swapped.contains("add --reuse-values"), "{swapped}");
+    sh("kubectl run plain --image weft-test:1
         kubectl wait --for=condition=Ready pod plain --timeout=5m; helm uninstall broken");
     let config =
         &json("kubectl get network-attachment-definitions vms-ipam -o json")["spec"]["config"];

@@ -91,7 +91,10 @@ fn address_follows_its_pod(runtime: Runtime) {
     let told = |annotations| (runtime == Runtime::Containerd).then_some(annotations);
     let start = |node: usize, pod: &str, annotations| {
         describe(&kube, node, pod, annotations);
-        add(&nodes[node], pod, told(annotations))
+        // As kubelet does.
+        let mut attempts = (0..10).map(|_| add(&nodes[node], pod, told(annotations)));
+        let is_final = |pod: &Pod<'_>| !pod.added.words().contains("has not told");
+        attempts.find(is_final).unwrap()
     };
     let (none, fixed) = (json!({}), json!({"weft/address": "10.32.0.50"}));
     let client = start(0, "open/client", &none);

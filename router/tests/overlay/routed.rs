@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
 use hostnet::netns::NetNs;
+use ipnet::IpNet;
 use lab::layout::Families;
 use lab::world::World;
 use nix::sys::signal::Signal;
+use serde_json::json;
 
 use crate::cluster::{
     PATIENCE, Stranger, WEFT, cluster, cluster_over, eventually, nft, seen_as, sh, udp,
 };
+use crate::runtime::PodNs;
 
 /// What kube-proxy and many hosts do.
 const HOST: &str = "table inet host {
@@ -60,6 +63,19 @@ fn static_route_reaches_all_pods(datapath: &str) {
         }
     };
     check(&world);
+    for node in &world.nodes {
+        let config = json!({"type": "weft-cni", "socket": node.layout.socket});
+        let new = PodNs::new();
+        let added = new.call(&node.netns, "ADD", &config, None).expect_json();
+        let to: IpNet = added["ips"][0]["address"]
+            .as_str()
+            .unwrap()
+            .parse()
+            .unwrap();
+        eventually("a new pod is reached", || {
+            seen_as(&lan.netns, &new.netns, to.addr()).is_some()
+        });
+    }
     world.end_router(0, Signal::SIGTERM).unwrap();
     world.start_router_again(0, &[]).unwrap();
     check(&world);
@@ -132,7 +148,7 @@ fn table_follows_blocks_and_fixed_addresses_and_outlives_the_router() {
         count(&world, node, 67, 2);
         let blocks = routes(&world, node, 67);
         for (block, address) in blocks.iter().zip(world.pods[node].addresses()) {
-            assert!(block.parse::<ipnet::IpNet>().unwrap().contains(&address));
+            assert!(block.parse::<IpNet>().unwrap().contains(&address));
         }
         attach(node, "fixed", "10.32.0.50");
         count(&world, node, 67, 4);
@@ -154,6 +170,16 @@ fn table_follows_blocks_and_fixed_addresses_and_outlives_the_router() {
             assert_eq!(routes(&world, 1, 67), before);
             world.nodes[1].status().is_ok_and(|now| now.ipam.ready)
         });
+        // This route shows that the router has compared the table.
+        attach(1, "next", "10.32.0.51");
+        eventually("the new route is there", || {
+            let now = routes(&world, 1, 67);
+            assert!(before.iter().all(|route| now.contains(route)), "{now:?}");
+            now.len() == 8
+        });
+        let next = AttachmentRef::new("next", "eth0");
+        routers[1].detach(&next.into()).unwrap();
+        count(&world, 1, 67, 6);
     }
     sh(&world.nodes[1].netns, "ip route flush table 67");
     count(&world, 1, 67, 6);

@@ -306,6 +306,14 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
         let got = listener.recv_from(&mut text);
         assert!(got.is_err(), "{got:?} {}", String::from_utf8_lossy(&text));
     }
+    let port = node.status().unwrap().overlay.vxlan_port;
+    let to_router = udp(&main.netns, (Ipv4Addr::UNSPECIFIED, 0));
+    to_router
+        .send_to(b"frame", (nodes[1].machine.address, port))
+        .unwrap();
+    eventually("a pod of the main network reaches no router", || {
+        counter(&node.status().unwrap(), "drop_pod_router_port") > 0
+    });
     assert_eq!(seen_as(&guest.netns, machine, four), None);
     assert_eq!(seen_as(&main.netns, &guest.netns, own[0]), None);
     assert!(counter(&node.status().unwrap(), "drop_closed_network") > 0);

@@ -169,6 +169,27 @@ fn fixed_addresses_are_in_no_block_and_are_given_to_other_pods_last() {
 }
 
 #[test]
+fn a_node_with_a_part_of_a_subnet_asks_for_other_addresses() {
+    let mut world = World::of("10.0.0.0/20", &["a", "b"], &["a"]);
+    let subnet = "10.0.0.0/24".parse().unwrap();
+    for _ in 0..2 {
+        world.ask("b", |agent, now| {
+            drop(agent.allocate(&super::world::key("web"), Some(subnet), now))
+        });
+        world.settle();
+    }
+    let of = |node| world.agent(node).usable().size_within(Range::of(subnet));
+    assert!(of("a") >= 64 && of("b") >= 63, "{} {}", of("a"), of("b"));
+    for pod in 0..3000 {
+        let address = world
+            .allocate_within("b", &format!("pod{pod}"), SOON)
+            .unwrap();
+        assert!(!subnet.contains(&address.addr()), "pod {pod}");
+        world.settle();
+    }
+}
+
+#[test]
 fn a_lost_gift_is_found_by_digest() {
     let mut world = World::of("10.32.0.0/12", &["a", "b", "c"], &["a"]);
     world.cut("a", "c");

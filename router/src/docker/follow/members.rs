@@ -55,25 +55,23 @@ impl Follower {
                 .is_some_and(|own| own.contains(&one.address.addr()))
         };
         let (mut containers, fixed): (Vec<_>, Vec<_>) = containers.partition(is_allowed);
-        let (stray, is_waiting) = self.claim(fixed, &mut containers).await;
+        let (fixed, stray, is_waiting) = self.claim(fixed).await;
+        containers.extend(fixed.iter().cloned());
         let ports = self.handles.host.blocking(Host::docker_ports).await??;
         let is_complete = self.aliases.len() == network.containers.len();
         self.follow_clients(docker, &containers, listed).await?;
         self.handles.endpoints.set_docker(containers, ports).await;
+        self.announce(&fixed, listed).await;
         let added = self.added_address(network).await?;
         self.report(stray.or(added), listed);
         Ok(is_complete && !is_waiting)
     }
 
-    /// Admits the containers whose address from `--ip` this node can get. Returns what is wrong with
-    /// another one, and whether an address may still arrive.
-    async fn claim(
-        &mut self,
-        fixed: Vec<Container>,
-        admitted: &mut Vec<Container>,
-    ) -> (Option<String>, bool) {
+    /// The containers whose address from `--ip` this node can get, what is wrong with another one,
+    /// and whether an address may still arrive.
+    async fn claim(&mut self, fixed: Vec<Container>) -> (Vec<Container>, Option<String>, bool) {
         let before = std::mem::take(&mut self.unclaimed);
-        let (mut stray, mut is_waiting) = (None, false);
+        let (mut admitted, mut stray, mut is_waiting) = (Vec::new(), None, false);
         for one in fixed {
             let Err(error) = self.handles.endpoints.claim_docker(&one).await else {
                 admitted.push(one);
@@ -91,7 +89,23 @@ impl Follower {
             }
             self.unclaimed.insert(one.id, since);
         }
-        (stray, is_waiting)
+        (admitted, stray, is_waiting)
+    }
+
+    /// Announces each container with a fixed address once it runs, because it may have moved here.
+    async fn announce(&mut self, fixed: &[Container], listed: &[Listed]) {
+        let runs = |one: &&Container| listed.iter().any(|is| is.id == one.id && is.has_started());
+        let before = std::mem::take(&mut self.announced);
+        for one in fixed.iter().filter(runs) {
+            self.announced.insert(one.id.clone());
+            let address = one.address.addr();
+            let announce = move |host: &mut Host| host.announce_container(address);
+            if !before.contains(&one.id)
+                && let Ok(Err(error)) = self.handles.host.blocking(announce).await
+            {
+                tracing::warn!(%address, %error, "cannot announce a container");
+            }
+        }
     }
 
     /// Names an address that a container has added, and that the guard drops.
