@@ -268,6 +268,31 @@ fn i1_i2_i7_hold_and_all_nodes_agree_after_recovery() {
 }
 
 #[test]
+fn i2_node_that_is_removed_while_cut_off_agrees_after_its_return() {
+    run(0..60, |cluster| {
+        let mut schedule = Schedule::new(cluster)?;
+        let cluster = &mut *schedule.cluster;
+        let (at, away) = (cluster.below(NODES), cluster.below(NODES));
+        cluster.partition(&[away]);
+        let span = cluster.rng.up_to(Duration::from_secs(30));
+        cluster.run_for(span);
+        let name = cluster.nodes()[away].hello.name.clone();
+        let forget = false;
+        cluster.request(at, Request::Remove { name, forget });
+        cluster.run_for(Duration::from_secs(1));
+        cluster.heal();
+        cluster.run_for(Duration::from_secs(90));
+        for (node, agent) in schedule.agents() {
+            let view = agent.view();
+            if !view.peers.iter().all(|peer| peer.connected) {
+                return Err(format!("{node} misses a peer: {view:?}"));
+            }
+        }
+        schedule.end()
+    });
+}
+
+#[test]
 fn i1_one_of_the_nodes_that_ask_at_once_gets_a_fixed_address() {
     let ask_all = |schedule: &mut Schedule<'_>| {
         for node in 0..NODES {

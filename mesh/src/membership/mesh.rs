@@ -201,7 +201,7 @@ pub enum Output {
     },
     /// A node has left the network by [`Input::Leave`]. This node may never have met it.
     Left(PeerId),
-    /// A control connection with this peer was established.
+    /// A control connection with this peer was established. Follows [`Output::Reachable`].
     Connected {
         /// Identity.
         id: PeerId,

@@ -80,7 +80,15 @@ pub(crate) fn reachable(core: &mut Core, id: PeerId) {
     if let Some(peer) = core.roster.get_mut(id) {
         peer.reported = true;
     }
+    // A peer that returns has its connection before it is reported.
+    let connection = core.neighbours.connection_of(id);
+    let connected = connection.filter(|connection| connection.introduced);
+    let connected = connected.map(|_| Output::Connected {
+        id,
+        name: name.clone(),
+    });
     core.outputs.push_back(Output::Reachable { id, name });
+    core.outputs.extend(connected);
 }
 
 /// Reports the blocks of all running nodes with this name, so that no node loses a block to

@@ -210,6 +210,8 @@ impl Mesh {
         if !itself || std::mem::replace(&mut connection.introduced, true) {
             return;
         }
+        // Otherwise the connection is reported together with the peer.
+        let was_reported = reports::is_reported(&self.core, id);
         self.core.roster.connect(id, now);
         self.own.changed(&mut self.core, now);
         self.own.publish_sole_link(&mut self.core, id, now);
@@ -217,7 +219,7 @@ impl Mesh {
         if let Some(name) = self
             .core
             .name_of(id)
-            .filter(|_| reports::is_reported(&self.core, id))
+            .filter(|_| was_reported && reports::is_reported(&self.core, id))
         {
             self.core.outputs.push_back(Output::Connected { id, name });
         }
