@@ -85,7 +85,10 @@ pub enum ClientError {
 fn remedy(reason: &io::Error) -> &'static str {
     match reason.kind() {
         io::ErrorKind::PermissionDenied => "only root can use its socket: try sudo",
-        _ => "is `weft run` running? if it uses another socket, set --socket",
+        _ => {
+            "is `weft run` running? if it uses another socket, set --socket; in a CNI \
+            configuration, check the keys network and socket"
+        }
     }
 }
 

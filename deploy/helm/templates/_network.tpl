@@ -6,7 +6,7 @@
   {{- $taken := "weft settings password dashboard uninstall true on yes bridge container default host none ns pasta podman private slirp4netns tap vx" }}
   {{- $isTaken := or (has $name (splitList " " $taken)) (hasSuffix "-vx" $name) }}
   {{- if and $name (or $isTaken (not $isValid)) }}
-    {{- fail (printf "invalid secondNetwork %q: choose a name such as vms, of up to 32 letters, digits and hyphens" $name) }}
+    {{- fail (printf "invalid secondNetwork %q: choose a name such as vms, of up to 32 letters, digits and hyphens, with a letter first" $name) }}
   {{- end }}
   {{- $name }}
 {{- end }}

@@ -227,7 +227,7 @@ impl AllocateError {
             Self::AddressOfPeer { owner, .. } => {
                 format!(
                     "check with weft ps on {owner} whether a container uses it, and that both nodes \
-                    are connected. If {owner} is permanently gone, delete its Node or run weft \
+                    are connected. If {owner} is permanently powered off, delete its Node or run weft \
                     rmpeer {owner}"
                 )
             }

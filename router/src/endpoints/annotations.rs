@@ -82,20 +82,38 @@ impl Endpoints {
                 allocated => return allocated,
             }
         }
-        allocate(left(end)).await
+        match (allocate(left(end)).await, address, subnet) {
+            (Err(error), Some(address), _) if error.code == ErrorCode::Conflict => {
+                self.refuse_held(address).and(Err(error))
+            }
+            (Err(mut error), None, Some(subnet)) if error.code == ErrorCode::NoSpace => {
+                error.remedy += &format!("; or use a larger subnet than {subnet}");
+                Err(error)
+            }
+            (allocated, ..) => allocated,
+        }
     }
 
-    /// Fails if a pod of another node has the address.
+    /// Fails if a known pod has the address.
     pub(super) fn refuse_held(&self, address: IpAddr) -> Result<(), ApiError> {
         let inventory = self.inventory.snapshot();
         let Some(pod) = inventory.holder(address) else {
-            return Ok(());
+            let mut own = inventory.own_pods().into_iter();
+            let own = own.find(|(pod, _)| pod.addresses.contains(&address));
+            return own.map_or(Ok(()), |(pod, _)| {
+                let (namespace, name) = (pod.namespace, pod.name);
+                let message = format!("address {address} is in use by {namespace}/{name}");
+                Err(ApiError::conflict(
+                    message,
+                    "stop that one first, or use another address",
+                ))
+            });
         };
         let (namespace, name, node) = (&pod.namespace, &pod.name, &pod.node);
         Err(ApiError::conflict(
             format!("address {address} is in use by {namespace}/{name} on node {node}"),
             format!(
-                "stop that one first. If {node} is permanently gone, delete its Node or run weft \
+                "stop that one first. If {node} is permanently powered off, delete its Node or run weft \
                 rmpeer {node}"
             ),
         ))

@@ -163,14 +163,21 @@ impl Plan {
             return Err(annotation.invalid("the range is too small for fixed addresses"));
         };
         let address = item.parse::<IpAddr>().map(IpNet::from);
-        let network = address.or_else(|_| item.parse()).ok();
-        if let Some(network) = network.filter(|network| network.trunc() != *network) {
+        let Ok(network) = address.or_else(|_| item.parse()) else {
+            return Err(annotation.invalid(format!(
+                "{} is no address or CIDR: write it as {fixed}",
+                shortened(format!("{item:?}"))
+            )));
+        };
+        if network.trunc() != network {
             let remedy = format!("{network} has host bits set: write {}", network.trunc());
             return Err(annotation.invalid(remedy));
         }
-        let network = network.and_then(|network| self.ranges.ring_subnet(network));
+        let network = self.ranges.ring_subnet(network);
         network.filter(|net| fixed.contains(net)).ok_or_else(|| {
-            annotation.invalid(format!("use addresses of {fixed}, which any node can get"))
+            annotation.invalid(format!(
+                "{item} cannot move between nodes: use addresses of {fixed}"
+            ))
         })
     }
 }
@@ -229,7 +236,7 @@ mod tests {
     fn errors_name_the_remedy() {
         for (name, key, value, says) in [
             ("db", ADDRESS, "10.40.0.5", "use addresses of 10.32.0.0/16"),
-            ("db", ADDRESS, "ten", "use addresses of 10.32.0.0/16"),
+            ("db", ADDRESS, "10.32.1.1-10.32.1.9", "no address or CIDR"),
             ("db", ADDRESS, "10.32.0.51", "does not allow"),
             ("db", ADDRESS, "10.32.1.200", "outside of that subnet"),
             ("db", ADDRESS, "10.32.1.1 10.32.1.2", "write one address"),

@@ -179,6 +179,9 @@ pub(super) fn trusted_subnet(text: &str) -> Result<IpNet, String> {
 
 /// A network, or one address.
 pub(super) fn routed_network(text: &str) -> Result<IpNet, String> {
+    if text.contains(char::is_whitespace) {
+        return Err("separate networks by commas".to_owned());
+    }
     let address = text.parse::<IpAddr>();
     address.map(IpNet::from).or_else(|_| network(text))
 }

@@ -61,7 +61,7 @@ pub(crate) fn pods_get_a_second_network() {
     eventually("the other one has failed", || {
         let pods =
             json("kubectl -n kube-system get pods -l app.kubernetes.io/name=weft-broken -o json");
-        pods.to_string().contains(r#""exitCode":2"#)
+        pods.to_string().contains(r#""exitCode":64"#)
     });
     let swapped =
         sh("helm upgrade broken deploy/helm --dry-run=server --set image.tag=2 2>&1 || :");

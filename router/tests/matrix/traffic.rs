@@ -135,6 +135,12 @@ fn guest(probe: &mut Probe<'_>) -> Result<()> {
     } else {
         NetNs::create(&name)?
     };
+    if cluster.case.host.name == "firewalld" && probe.family == 1 {
+        // As docs/second-network.md says.
+        for node in &cluster.world.nodes {
+            shell(&node.netns, "ip route add fd77::/64 dev weft")?;
+        }
+    }
     let client = &cluster.client().netns;
     shell(
         client,
