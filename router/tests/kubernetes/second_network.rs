@@ -109,7 +109,9 @@ pub(crate) fn pods_get_a_second_network() {
     sh("kubectl -n kube-system get configmap/weft-vms secret/weft-vms-password");
     assert_eq!(untouched(), before);
 
-    sh(&example(PAGE, ("Remove", 0)));
+    for block in [0, 1] {
+        sh(&example(PAGE, ("Remove", block)));
+    }
     for node in &nodes {
         eventually("bridge and rules are gone", || {
             !on(node, "ip -br link; nft list tables").contains("weft")
