@@ -207,8 +207,12 @@ impl Cluster {
                     None if status.overlay.encrypted => Carrier::Encrypted,
                     None => Carrier::Router,
                 };
-                let is_best =
-                    carrier != Carrier::Router || peer.encapsulation == Encapsulation::Vxlan;
+                // Beside the last release, the ends may select different families (docs/limits.md).
+                let is_mixed = self.executables[CLIENTS] != self.executables[SERVERS];
+                let may_differ = is_mixed && self.case.settings.dual && has_password(self.case);
+                let is_best = carrier != Carrier::Router
+                    || peer.encapsulation == Encapsulation::Vxlan
+                    || may_differ;
                 ensure!(
                     index == THIRD || carrier == self.carrier() && is_best,
                     "{name} reports {carrier:?} instead of {:?}: {kernel:?}, link {:?}",
