@@ -160,6 +160,9 @@ impl Devices {
         if !link.arp {
             netlink.set_arp(index)?;
         }
+        // GRO finds the transport header of a decapsulated GSO frame. Linux 7.3 drops the frame at a
+        // pod's port unless GRO or `br_netfilter` has done that (`qdisc_pkt_len_segs_init`).
+        let _ = ethtool::set(&device.name, Feature::Gro, true);
         // Frames of peers never go to other peers (I3).
         if !link.isolated {
             netlink.set_port_flag(index, PortFlag::Isolated, true)?;
@@ -209,8 +212,6 @@ impl Devices {
         netlink.set_mac(index, self.mac)?;
         netlink.set_mtu(index, self.mtu)?;
         netlink.set_no_link_local(index)?;
-        // The network card's GRO has merged the segments already, and a second pass only takes time.
-        let _ = ethtool::set(&device.name, Feature::Gro, false);
         // Fails without IPv6 or a writable `/proc/sys`. Then weft has not changed the default.
         let accept_ra = sysctl::interface(sysctl::Family::V6, &device.name, "accept_ra");
         let _ = sysctl::write(&accept_ra, "0");

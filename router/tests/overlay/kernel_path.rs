@@ -4,7 +4,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use control::{KernelPathStatus, NextHop};
+use lab::interrupt::Interrupt;
 use lab::layout::{Families, IFNAME};
+use lab::probe::port::dropped_at_pods;
+use lab::probe::throughput;
 use lab::world::World;
 use nix::sys::signal::Signal;
 use wire::{Mac, Vni, ethernet, vxlan};
@@ -305,11 +308,32 @@ fn a_firewall_on_the_bridge_that_knows_only_the_tap_ends_the_path() {
     assert_all_reach(&world);
 }
 
+/// A host may lack the module, and it ignores frames with a VLAN tag.
+#[test]
+fn gso_frames_arrive_without_br_netfilter() {
+    let world = cluster(2, 1, &[]);
+    settle(&world, VXLAN);
+    assert_all_reach(&world);
+    let (node, from, to) = (&world.nodes[1].netns, &world.pods[0], &world.pods[1]);
+    // The router would restore the bridge's option.
+    world.signal_router(1, Signal::SIGSTOP).unwrap();
+    let without = "sysctl -qe net.bridge.bridge-nf-call-iptables=0
+        ip link set weft type bridge nf_call_iptables 0";
+    shell(node, without, "");
+    let before = dropped_at_pods(node).unwrap();
+    let (time, interrupt) = (Duration::from_millis(100), Interrupt::default());
+    let sent = throughput::tcp(&from.netns, &to.netns, v4(to).into(), time, &interrupt);
+    world.signal_router(1, Signal::SIGCONT).unwrap();
+    assert_eq!(dropped_at_pods(node).unwrap(), before);
+    sent.unwrap();
+}
+
 #[test]
 fn a_damaged_device_is_repaired() {
     let world = cluster(2, 1, &[]);
     let node = &world.nodes[0].netns;
     let describe = "ip -d link show weft-vx 2>&1 | grep -oE '(isolated|flood|learning) (on|off)|mtu [0-9]+|,UP|NOARP|nolearning'
+        ethtool -k weft-vx 2>&1 | grep generic-receive
         ip -br address show weft-vx 2>&1 | grep -o '169.*'; bridge fdb show dev weft-vx 2>&1 | grep -c 'dst.*permanent'; true";
     settle(&world, VXLAN);
     let intact = shell(node, describe, "");
@@ -322,6 +346,7 @@ fn a_damaged_device_is_repaired() {
         "ip link set weft-vx arp off",
         "ip link set weft-vx type vxlan nolearning",
         "ip address flush dev weft-vx",
+        "ethtool -K weft-vx gro off",
         "bridge link set dev weft-vx isolated off flood on mcast_flood off learning off",
         "bridge fdb delete 00:00:00:00:00:00 dev weft-vx self",
     ] {
