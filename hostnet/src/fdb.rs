@@ -97,6 +97,31 @@ impl Netlink {
         )
     }
 
+    /// The port at which a bridge has learned a MAC address. `None`: it floods frames for it.
+    pub fn port_of(&mut self, bridge: u32, mac: Mac) -> Result<Option<u32>, NetlinkError> {
+        let mut message = NeighbourMessage::default();
+        message.header.family = AddressFamily::Bridge;
+        message.attributes = vec![
+            NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()),
+            NeighbourAttribute::Controller(bridge),
+        ];
+        let mut port = None;
+        let each = |answer: &Answer<'_>| {
+            port = read(answer).map(|entry| entry.index);
+            Ok(())
+        };
+        let operation = format_args!("find {mac} in the FDB of interface {bridge}");
+        match self.request(
+            operation,
+            RouteNetlinkMessage::GetNeighbour(message),
+            0,
+            each,
+        ) {
+            Err(error) if !error.is_missing() => Err(error),
+            _ => Ok(port),
+        }
+    }
+
     /// Changes an FDB. Deleting succeeds if the entry is gone, or has another port or remote.
     pub fn change_fdb(&mut self, change: &FdbChange) -> Result<(), NetlinkError> {
         match change {

@@ -8,7 +8,7 @@
 //! - [`netlink`] manages links, addresses, routes, rules and neighbours, with the requests in [`link`],
 //!   [`addr`], [`route`], [`rule`] and [`neigh`].
 //! - [`plan`] computes and applies the steps that bring the node's bridge into a wanted state.
-//! - [`nft`] manages nftables tables.
+//! - [`nft`] manages nftables tables, and [`tc`] BPF filters of interfaces.
 //! - [`tap`], [`udp`] and [`poll`] are for the data path. They do not allocate per call.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
 //! - [`environment`] removes secrets from the environment, and [`memory`] returns freed pages.
@@ -54,6 +54,7 @@ mod sockaddr;
 mod sys;
 pub mod sysctl;
 pub mod tap;
+pub mod tc;
 pub mod tcp_queues;
 pub mod udp;
 

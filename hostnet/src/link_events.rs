@@ -25,6 +25,21 @@ impl LinkEvents {
         Ok(Self(socket))
     }
 
+    /// The same, and also for routes, routing rules, neighbours and the FDBs.
+    pub fn with_paths() -> io::Result<Self> {
+        let events = Self::open()?;
+        for group in [
+            libc::RTNLGRP_IPV4_ROUTE,
+            libc::RTNLGRP_IPV6_ROUTE,
+            libc::RTNLGRP_IPV4_RULE,
+            libc::RTNLGRP_IPV6_RULE,
+            libc::RTNLGRP_NEIGH,
+        ] {
+            events.0.add_membership(group)?;
+        }
+        Ok(events)
+    }
+
     /// Discards the queued notifications. Returns whether there were any, or may have been: the
     /// kernel drops them if the queue is full.
     pub fn take(&self) -> bool {

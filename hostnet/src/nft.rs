@@ -30,7 +30,9 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-pub use connections::{Phase, TrackedConnection, Unanswered};
+pub use connections::{
+    ConnectionEntry, Direction, Phase, Timeouts, TrackedConnection, Unanswered, WindowChange,
+};
 pub use dropping::{DroppingChain, Sees};
 pub use forward::{ClosedChain, Passage};
 pub use hash::hash;

@@ -1,6 +1,8 @@
 //! Lists, changes and forgets the connections that the kernel tracks
 //! (linux/netfilter/nfnetlink_conntrack.h).
 
+mod window;
+
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_core::NLM_F_ACK;
@@ -8,11 +10,12 @@ use nix::errno::Errno;
 
 use super::Family;
 use super::change::number;
-use super::message::{Kind, Messages, NESTED};
+use super::message::{Attributes, Kind, Messages, NESTED};
 use super::socket::{Counted, NFGENMSG, Nft, NftError};
 use crate::netlink::{Answer, attributes};
 use crate::sockaddr::field;
 use crate::sysctl;
+pub use window::{ConnectionEntry, WindowChange};
 
 /// A connection that the kernel tracks, some of them for two minutes after their end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +64,38 @@ pub enum Phase {
     Closing,
     /// Both sides have closed it, or one has reset it.
     Closed,
+}
+
+/// The packets of one direction of a TCP or UDP connection, as they arrive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Direction {
+    /// The number of the transport protocol.
+    pub protocol: u8,
+    /// Their source.
+    pub source: SocketAddr,
+    /// Their destination, before it is translated.
+    pub destination: SocketAddr,
+}
+
+impl Direction {
+    /// The kernel finds an entry by either of its directions. See [`Tuple::read`] for the numbers.
+    fn encode(&self, attributes: &mut Attributes<'_>) {
+        attributes.nest(ORIGINAL, |tuple| {
+            tuple.nest(1, |addresses| {
+                for (kind, end) in [(1, self.source), (2, self.destination)] {
+                    match end.ip() {
+                        IpAddr::V4(v4) => addresses.bytes(kind, &v4.octets()),
+                        IpAddr::V6(v6) => addresses.bytes(kind + 2, &v6.octets()),
+                    }
+                }
+            });
+            tuple.nest(2, |ports| {
+                ports.bytes(1, &[self.protocol]);
+                ports.bytes(2, &self.source.port().to_be_bytes());
+                ports.bytes(3, &self.destination.port().to_be_bytes());
+            });
+        });
+    }
 }
 
 /// A connection whose client address was not translated, and that has got no answer yet.
@@ -133,31 +168,31 @@ impl Nft {
         client: SocketAddr,
         server: SocketAddr,
     ) -> Result<Option<IpAddr>, NftError> {
+        let answers = Direction {
+            protocol,
+            source: server,
+            destination: client,
+        };
+        let original = self.entry(&answers, |entry| Tuple::read(entry.original))?;
+        Ok(original.map(|original| original.destination))
+    }
+
+    /// Reads the entry that has this direction.
+    fn entry<T>(
+        &mut self,
+        direction: &Direction,
+        read: impl Fn(&Entry<'_>) -> Option<T>,
+    ) -> Result<Option<T>, NftError> {
         let get = |messages: &mut Messages| {
-            let family = family_of(client.ip());
+            let family = family_of(direction.source.ip());
             messages.add(Kind::GetConnection, NLM_F_ACK, family, |a| {
-                // See `Tuple::read` for the numbers.
-                a.nest(REPLY, |tuple| {
-                    tuple.nest(1, |addresses| {
-                        for (kind, end) in [(1, server), (2, client)] {
-                            match end.ip() {
-                                IpAddr::V4(v4) => addresses.bytes(kind, &v4.octets()),
-                                IpAddr::V6(v6) => addresses.bytes(kind + 2, &v6.octets()),
-                            }
-                        }
-                    });
-                    tuple.nest(2, |ports| {
-                        ports.bytes(1, &[protocol]);
-                        ports.bytes(2, &server.port().to_be_bytes());
-                        ports.bytes(3, &client.port().to_be_bytes());
-                    });
-                });
+                direction.encode(a);
             });
         };
-        let mut original = None;
-        let each = |answer: &Answer<'_>| original = Tuple::read(Entry::read(answer).original);
+        let mut found = None;
+        let each = |answer: &Answer<'_>| found = read(&Entry::read(answer));
         self.request("find a connection", get, each)?;
-        Ok(original.map(|original| original.destination))
+        Ok(found)
     }
 
     /// Calls `each` for the entries of both families.
@@ -255,6 +290,8 @@ const STATES: [(&str, Phase); 8] = [
 /// `IP_CT_TCP_FLAG_CLOSE_INIT` and `IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED`.
 const CLOSED_FIRST: u8 = 0x04;
 const UNACKNOWLEDGED: u8 = 0x10;
+/// `CTA_HELP`.
+const HELPER: u16 = 5;
 /// `CTA_TIMEOUT`.
 const LEFT: u16 = 7;
 /// `CTA_MARK`, `CTA_ID`, `CTA_ZONE` and `CTA_MARK_MASK`.
@@ -276,7 +313,8 @@ fn family_of(address: IpAddr) -> u8 {
 }
 
 /// Seconds for which an entry stays after a packet.
-struct Timeouts {
+#[derive(Debug)]
+pub struct Timeouts {
     /// By [`STATES`].
     tcp: [u32; STATES.len()],
     /// The limit for TCP while data is not acknowledged.
@@ -287,7 +325,8 @@ struct Timeouts {
 }
 
 impl Timeouts {
-    fn read() -> Self {
+    /// Reads those of the calling thread's network namespace.
+    pub fn read() -> Self {
         let read = |name: &str| {
             let value = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}"));
             value.ok().and_then(|secs| secs.parse().ok()).unwrap_or(0)
@@ -299,6 +338,21 @@ impl Timeouts {
             udp_stream: read("udp_timeout_stream"),
             icmp: read("icmp_timeout"),
         }
+    }
+
+    /// That of an open TCP connection, with or without data that is not acknowledged.
+    pub fn of_open(&self, is_unacknowledged: bool) -> u32 {
+        let [_, _, open, ..] = self.tcp;
+        match is_unacknowledged {
+            true => open.min(self.unacknowledged),
+            false => open,
+        }
+    }
+
+    /// That of a TCP connection after a reset.
+    pub const fn of_reset(&self) -> u32 {
+        let [.., close] = self.tcp;
+        close
     }
 
     /// The kernel does not tell which of two timeouts applies. The shorter one errs towards "just
@@ -330,6 +384,7 @@ struct Entry<'a> {
     received: Option<&'a [u8]>,
     id: &'a [u8],
     zone: Option<&'a [u8]>,
+    has_helper: bool,
 }
 
 impl<'a> Entry<'a> {
@@ -348,6 +403,7 @@ impl<'a> Entry<'a> {
                 RECEIVED => entry.received = Some(value),
                 ID => entry.id = value,
                 ZONE => entry.zone = Some(value),
+                HELPER => entry.has_helper = true,
                 _ => {}
             }
         }
@@ -382,18 +438,19 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The addresses of a direction, its protocol, and its source port.
+/// The addresses of a direction, its protocol, and its ports.
 struct Tuple {
     source: IpAddr,
     destination: IpAddr,
     protocol: u8,
     port: u16,
+    destination_port: u16,
 }
 
 impl Tuple {
     fn read(encoded: &[u8]) -> Option<Self> {
         let (mut source, mut destination) = (None, None);
-        let (mut protocol, mut port) = (0, 0);
+        let (mut protocol, mut port, mut destination_port) = (0, 0, 0);
         for (kind, part) in attributes(encoded) {
             for (field_kind, value) in attributes(part) {
                 match (kind, field_kind) {
@@ -402,9 +459,10 @@ impl Tuple {
                     (1, 2) => destination = field::<4>(value, 0).map(IpAddr::from),
                     (1, 3) => source = field::<16>(value, 0).map(IpAddr::from),
                     (1, 4) => destination = field::<16>(value, 0).map(IpAddr::from),
-                    // `CTA_PROTO_NUM` and `CTA_PROTO_SRC_PORT`.
+                    // `CTA_PROTO_NUM`, `CTA_PROTO_SRC_PORT` and `CTA_PROTO_DST_PORT`.
                     (2, 1) => protocol = value.first().copied().unwrap_or(0),
                     (2, 2) => port = field(value, 0).map_or(0, u16::from_be_bytes),
+                    (2, 3) => destination_port = field(value, 0).map_or(0, u16::from_be_bytes),
                     _ => {}
                 }
             }
@@ -417,6 +475,7 @@ impl Tuple {
                 TCP | UDP | SCTP => port,
                 _ => 0,
             },
+            destination_port,
         })
     }
 }

@@ -1,0 +1,167 @@
+//! BPF filters of traffic control (tc-bpf(8)). They stay when their process ends, and removing them
+//! only needs `CAP_NET_ADMIN`.
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
+use nix::errno::Errno;
+use nix::libc;
+
+use crate::link::ignore;
+use crate::netlink::{Answer, Netlink, NetlinkError, text};
+use crate::sockaddr::field;
+
+const CLSACT: &str = "clsact";
+/// `struct tcmsg`.
+const HEADER_LEN: usize = 20;
+
+/// The queueing discipline in which an interface has its filters. It can have only one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FilterQdisc {
+    /// `clsact`, with both hooks.
+    Clsact,
+    /// `ingress`, which has no hook for packets that leave.
+    Ingress,
+}
+
+/// Where a filter runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u16)]
+pub enum Hook {
+    /// Before the bridge and netfilter get a packet.
+    Ingress = TcHandle::MIN_INGRESS,
+    /// Before a packet enters the interface's queue.
+    Egress = TcHandle::MIN_EGRESS,
+}
+
+/// Identifies a filter within its hook.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Filter {
+    /// The lowest runs first.
+    pub priority: u16,
+    /// Distinguishes filters with one priority.
+    pub handle: u32,
+}
+
+impl Netlink {
+    /// The interfaces that can have filters, by index.
+    pub fn filter_qdiscs(&mut self) -> Result<BTreeMap<u32, FilterQdisc>, NetlinkError> {
+        let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+        let qdiscs = self.dump(format_args!("list qdiscs"), &message, |answer| {
+            let mut attributes = answer.attributes(HEADER_LEN);
+            let kind = attributes.find(|(kind, _)| *kind == libc::TCA_KIND);
+            let qdisc = match kind.map(|(_, name)| text(name)).as_deref() {
+                Some(CLSACT) => FilterQdisc::Clsact,
+                Some("ingress") => FilterQdisc::Ingress,
+                _ => return Ok(None),
+            };
+            Ok(Some((number(answer, 4)?, qdisc)))
+        });
+        match qdiscs {
+            // The kernel lacks `CONFIG_NET_SCHED`.
+            Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => Ok(BTreeMap::new()),
+            qdiscs => Ok(qdiscs?.into_iter().collect()),
+        }
+    }
+
+    /// Gives an interface a `clsact`. Fails if it has a [`FilterQdisc`]. The kernel drops what the
+    /// interface should send during this call.
+    pub fn add_clsact(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::NewQueueDiscipline(clsact(index));
+        let operation = format_args!("add the qdisc clsact to interface {index}");
+        self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore)
+    }
+
+    /// Deletes an interface's `clsact` with all filters.
+    pub fn del_clsact(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
+        let operation = format_args!("delete the qdisc clsact of interface {index}");
+        self.request(operation, message, 0, ignore)
+    }
+
+    /// The filters of all kinds at a hook.
+    pub fn filters(&mut self, index: u32, hook: Hook) -> Result<Vec<Filter>, NetlinkError> {
+        let message = RouteNetlinkMessage::GetTrafficFilter(at(index, hook));
+        let operation = format_args!("list the filters of interface {index}");
+        self.dump(operation, &message, |answer| {
+            let (handle, info) = (number(answer, 8)?, number(answer, 16)?);
+            let priority = (info >> 16) as u16;
+            // Handle 0 stands for all filters of the priority.
+            Ok((handle != 0).then_some(Filter { priority, handle }))
+        })
+    }
+
+    /// Adds or replaces a filter. The program's result is the verdict (`direct-action`).
+    pub fn set_filter(
+        &mut self,
+        (index, hook): (u32, Hook),
+        filter: Filter,
+        (name, program): (&str, BorrowedFd<'_>),
+    ) -> Result<(), NetlinkError> {
+        let mut message = filter.message(index, hook);
+        let options = [
+            TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+            TcFilterBpfOption::ProgName(name.to_owned()),
+            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        ];
+        let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
+        message.attributes.push(options);
+        let message = RouteNetlinkMessage::NewTrafficFilter(message);
+        let operation = format_args!("add a BPF filter to interface {index}");
+        self.request(operation, message, NLM_F_CREATE | NLM_F_REPLACE, ignore)
+    }
+
+    /// Deletes a filter.
+    pub fn del_filter(
+        &mut self,
+        (index, hook): (u32, Hook),
+        filter: Filter,
+    ) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::DelTrafficFilter(filter.message(index, hook));
+        let operation = format_args!("delete a BPF filter of interface {index}");
+        self.request(operation, message, 0, ignore)
+    }
+}
+
+impl Filter {
+    fn message(self, index: u32, hook: Hook) -> TcMessage {
+        /// `ETH_P_ALL`.
+        const ALL_PROTOCOLS: u16 = 3;
+        let mut message = at(index, hook);
+        message.header.handle = self.handle.into();
+        message.header.info = u32::from(self.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
+        message.attributes = vec![TcAttribute::Kind(TcFilterBpf::KIND.to_owned())];
+        message
+    }
+}
+
+fn at(index: u32, hook: Hook) -> TcMessage {
+    let mut message = TcMessage::with_index(index.cast_signed());
+    message.header.parent = TcHandle {
+        minor: hook as u16,
+        ..TcHandle::CLSACT
+    };
+    message
+}
+
+fn clsact(index: u32) -> TcMessage {
+    let mut message = TcMessage::with_index(index.cast_signed());
+    message.header.parent = TcHandle::CLSACT;
+    message.header.handle = TcHandle {
+        minor: 0,
+        ..TcHandle::CLSACT
+    };
+    message.attributes = vec![TcAttribute::Kind(CLSACT.to_owned())];
+    message
+}
+
+/// A field of `struct tcmsg`.
+fn number(answer: &Answer<'_>, offset: usize) -> Result<u32, &'static str> {
+    let bytes = field(answer.payload, offset).ok_or("tcmsg")?;
+    Ok(u32::from_ne_bytes(bytes))
+}
