@@ -97,6 +97,8 @@ pub(crate) enum Metric {
     WorkerShare,
     /// Received packets.
     PacketRate,
+    /// New connections.
+    ConnectionRate,
     /// Lost packets.
     Loss,
     /// Median round trip.
@@ -163,6 +165,7 @@ impl Metric {
             Self::CpuPerGb => "CPU per payload",
             Self::WorkerShare => "busiest receiving worker",
             Self::PacketRate => "packets received",
+            Self::ConnectionRate => "new connections",
             Self::Loss => "packets lost",
             Self::LatencyP50 => "round trip, p50",
             Self::LatencyP90 => "round trip, p90",
@@ -192,6 +195,7 @@ impl Metric {
             Self::Throughput => "Gb/s",
             Self::CpuPerGb => "s/GB",
             Self::PacketRate => "kpps",
+            Self::ConnectionRate => "k/s",
             Self::Loss | Self::GoodputShare | Self::WorkerShare => "%",
             Self::LatencyP50 | Self::LatencyP90 | Self::LatencyP99 | Self::LatencyP999 => "us",
             Self::Resident => "MB",
@@ -206,7 +210,9 @@ impl Metric {
 
     pub(crate) const fn better(self) -> Better {
         match self {
-            Self::Throughput | Self::PacketRate | Self::GoodputShare => Better::Higher,
+            Self::Throughput | Self::PacketRate | Self::ConnectionRate | Self::GoodputShare => {
+                Better::Higher
+            }
             _ => Better::Lower,
         }
     }

@@ -55,6 +55,10 @@ pub(crate) enum Overlay {
     Weft,
     /// weft with direct routes: the kernel sends pods' packets without encapsulation.
     WeftDirect,
+    /// [`Self::Weft`], [`Self::WeftDirect`] and [`Self::WeftSealed`] with `--shortcut on`.
+    Shortcut,
+    ShortcutDirect,
+    ShortcutSealed,
     /// weft with all frames carried by the router.
     WeftUserspace,
     /// weft with a password: all frames are encrypted.
@@ -80,6 +84,9 @@ impl Overlay {
         Self::WeftDirect,
         Self::WeftUserspace,
         Self::WeftSealed,
+        Self::Shortcut,
+        Self::ShortcutDirect,
+        Self::ShortcutSealed,
         Self::WeftPlain,
         Self::Beside,
         Self::Peer(Peer::OpenVSwitch),
@@ -104,10 +111,20 @@ impl Overlay {
             Self::WeftDirect => "weft, direct routes",
             Self::WeftUserspace => "weft, userspace",
             Self::WeftSealed => "weft, encrypted",
+            Self::Shortcut => "weft, shortcut",
+            Self::ShortcutDirect => "weft, direct routes, shortcut",
+            Self::ShortcutSealed => "weft, encrypted, shortcut",
             Self::WeftPlain => "weft, offloads off",
             Self::Beside => "weft, other build",
             Self::Peer(peer) => peer.label(),
         }
+    }
+
+    const fn has_shortcut(self) -> bool {
+        matches!(
+            self,
+            Self::Shortcut | Self::ShortcutDirect | Self::ShortcutSealed
+        )
     }
 
     /// Why it is not available; `None` if it is.
@@ -115,7 +132,7 @@ impl Overlay {
         match self {
             Self::Peer(peer) => peer.missing(),
             Self::KernelTracked | Self::RoutedVxlan => kernel::no_bridge_tracking(self),
-            Self::WeftSealed => weft::no_encryption(),
+            Self::WeftSealed | Self::ShortcutSealed => weft::no_encryption(),
             _ => None,
         }
     }
@@ -138,6 +155,9 @@ impl ValueEnum for Overlay {
             Self::WeftDirect => "weft-direct",
             Self::WeftUserspace => "weft-userspace",
             Self::WeftSealed => "weft-encrypted",
+            Self::Shortcut => "weft-shortcut",
+            Self::ShortcutDirect => "weft-direct-shortcut",
+            Self::ShortcutSealed => "weft-encrypted-shortcut",
             Self::WeftPlain => "weft-plain",
             Self::Beside => "beside",
             Self::Peer(peer) => peer.name(),
@@ -293,12 +313,16 @@ impl Testbed {
             Overlay::RoutedVxlan => testbed.routed_vxlan()?,
             Overlay::None | Overlay::Kernel | Overlay::KernelTracked => testbed.kernel()?,
             Overlay::Beside if setup.beside_encrypted => testbed.sealed(binaries, interrupt)?,
-            Overlay::Weft | Overlay::Beside => testbed.weft(&[], binaries, interrupt)?,
-            Overlay::WeftDirect => testbed.weft(&["--datapath=direct"], binaries, interrupt)?,
+            Overlay::Weft | Overlay::Shortcut | Overlay::Beside => {
+                testbed.weft(&[], binaries, interrupt)?
+            }
+            Overlay::WeftDirect | Overlay::ShortcutDirect => {
+                testbed.weft(&["--datapath=direct"], binaries, interrupt)?
+            }
             Overlay::WeftUserspace => {
                 testbed.weft(&["--datapath=userspace"], binaries, interrupt)?;
             }
-            Overlay::WeftSealed => testbed.sealed(binaries, interrupt)?,
+            Overlay::WeftSealed | Overlay::ShortcutSealed => testbed.sealed(binaries, interrupt)?,
             Overlay::WeftPlain => {
                 let plain = ["--datapath=userspace", "--offloads=off"];
                 testbed.weft(&plain, binaries, interrupt)?;

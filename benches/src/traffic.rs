@@ -101,6 +101,28 @@ fn drain(mut stream: TcpStream, bytes: &AtomicU64) {
     }
 }
 
+/// Opens and closes connections for `duration`, and returns how many in a second. One thread serves
+/// both ends.
+pub(crate) fn connections(ends: Ends<'_>, duration: Duration) -> anyhow::Result<f64> {
+    let listener = ends.to.run(|| TcpListener::bind((ends.address, 0)))??;
+    let target = listener.local_addr()?;
+    let exchange = |mut from: &TcpStream, mut to: &TcpStream| {
+        from.write_all(&[0; 64])?;
+        to.read_exact(&mut [0; 64])
+    };
+    ends.from.run(|| {
+        let (started, mut count) = (Instant::now(), 0u32);
+        while started.elapsed() < duration {
+            let client = TcpStream::connect_timeout(&target, PATIENCE)?;
+            let (server, _) = listener.accept()?;
+            exchange(&client, &server)?;
+            exchange(&server, &client)?;
+            count += 1;
+        }
+        Ok(f64::from(count) / started.elapsed().as_secs_f64())
+    })?
+}
+
 /// Sends UDP packets with `payload` bytes on `flows` flows, as fast as one thread can, for
 /// `duration`.
 pub(crate) fn udp(

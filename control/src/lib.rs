@@ -72,7 +72,7 @@ pub use status::{
     AllocationStatus, BRIDGE_HOLDER, BlockedRange, Condition, DOCKER_HOLDER, ForeignAddress,
     IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NameStatus, NodeStatus, NotReady,
     OverlayStatus, OwnedRange, PathCause, PathStatus, PeerKind, PeerState, PeerStatus, PodStatus,
-    SessionStatus, Status, SteadyLoss, is_of_router,
+    SessionStatus, ShortcutState, ShortcutStatus, Status, SteadyLoss, is_of_router,
 };
 pub use survey::{
     ClusterView, DropRate, DropText, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows,

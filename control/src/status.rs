@@ -193,6 +193,42 @@ pub struct OverlayStatus {
     /// Networks without encryption, if both sides list them.
     #[serde(default)]
     pub trusted_subnets: Vec<IpNet>,
+    /// `None` with `--shortcut off`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortcut: Option<ShortcutStatus>,
+}
+
+/// The BPF program that forwards the packets of established connections.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShortcutStatus {
+    /// Whether it runs.
+    pub state: ShortcutState,
+    /// Why it is unavailable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Number of connections that may take it.
+    pub connections: u64,
+    /// Number of interfaces that have it.
+    pub interfaces: u64,
+    /// Number of new pods that get it when they have started.
+    pub waiting: u64,
+    /// For each interface that cannot have it, the name and the reason.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<String>,
+}
+
+/// Whether the shortcut runs. Otherwise all packets take the kernel's usual path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShortcutState {
+    /// The router is loading it.
+    Starting,
+    /// It runs.
+    On,
+    /// `weft capture` runs on the node.
+    Paused,
+    /// The kernel refuses it.
+    Unavailable,
 }
 
 /// A link to a peer or a VTEP.

@@ -93,6 +93,9 @@ struct BuildArgs {
     /// How pods' packets reach other nodes, as in `weft run`
     #[arg(long, value_name = "PATH", default_value = "auto", value_parser = ["auto", "vxlan", "direct", "userspace"])]
     datapath: String,
+    /// Whether established connections take the shortcut, as in `weft run`; needs root
+    #[arg(long, value_name = "on|off", default_value = "off", value_parser = ["on", "off"], hide_possible_values = true)]
+    shortcut: String,
     /// Run dual-stack: give pods and nodes IPv4 and IPv6 addresses
     #[arg(long)]
     dual: bool,
@@ -458,14 +461,23 @@ impl BuildArgs {
         interrupt: &Interrupt,
         progress: &mut Progress,
     ) -> anyhow::Result<World> {
-        let world = World::build(&self.options(detached)?, interrupt, progress)?;
+        let mut world = World::build(&self.options(detached)?, interrupt, progress)?;
         let hop = match self.datapath.as_str() {
-            _ if self.encrypt => return Ok(world),
-            "auto" | "vxlan" => NextHop::Vxlan,
-            "direct" => NextHop::Direct,
-            _ => return Ok(world),
+            _ if self.encrypt => None,
+            "auto" | "vxlan" => Some(NextHop::Vxlan),
+            "direct" => Some(NextHop::Direct),
+            _ => None,
         };
-        world.settle(hop, interrupt, progress)
+        if let Some(hop) = hop {
+            world = world.settle(hop, interrupt, progress)?;
+        }
+        if self.shortcut == "on"
+            && let Err(error) = world.start_shortcut(interrupt)
+        {
+            world.destroy()?;
+            return Err(error);
+        }
+        Ok(world)
     }
 
     fn options(&self, detached: bool) -> anyhow::Result<WorldOptions> {
@@ -494,6 +506,7 @@ impl BuildArgs {
             encrypted: self.encrypt,
             router_args: [
                 ("--datapath", Some(&*self.datapath)),
+                ("--shortcut", Some(&*self.shortcut)),
                 ("--log-level", self.log_level.as_deref()),
                 ("--range", self.dual.then_some("dual")),
             ]

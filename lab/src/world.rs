@@ -22,6 +22,7 @@
 //! because only the owner has the other end of their standard input.
 
 mod faults;
+mod shortcut;
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -50,6 +51,7 @@ use super::preflight;
 use super::process::ProcessId;
 use super::progress::Progress;
 use super::state::{LabState, PodState};
+pub use shortcut::{WARM_UP_PACKETS, warm_up};
 
 /// Time limit for the routers to connect to each other. It usually takes less than a second, but
 /// longer while the machine is busy with a build.

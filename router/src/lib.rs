@@ -28,6 +28,7 @@ pub mod reconcile;
 pub mod rules;
 pub mod settings;
 pub mod shared;
+pub mod shortcuts;
 pub mod state;
 pub mod status;
 pub mod survey;

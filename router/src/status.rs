@@ -470,6 +470,7 @@ pub(crate) mod sample {
             password_required: false,
             encrypted: false,
             trusted_subnets: Vec::new(),
+            shortcut: None,
         };
         let view = |n: u8, name: &str, state, reason: Option<&str>| PeerView {
             name: name.parse().unwrap(),

@@ -433,6 +433,15 @@ fn pod_follows_the_settings() {
         assert_eq!(service["spec"]["ports"][0]["port"], 7001);
         assert!(found["Role weft"].to_string().contains("\"other\""));
     }
+    for (value, is_on) in [
+        (json!(true), true),
+        (json!("On"), true),
+        (json!("off"), false),
+    ] {
+        let found = chart(&json!({ "settings": { "WEFT_SHORTCUT": value } }));
+        let added = &container(&found)["securityContext"]["capabilities"]["add"];
+        assert_eq!(added.to_string().contains("BPF"), is_on, "{value}");
+    }
 }
 
 fn harmful_values_are_refused_with_a_remedy() {

@@ -41,12 +41,15 @@ pub(crate) enum Load {
     RoundTrip,
     /// Round trips of one UDP packet during a TCP stream
     RoundTripLoaded,
+    /// New TCP connections, one after the other, each with a request and an answer
+    Connections,
 }
 
 enum Kind {
     Tcp { streams: usize },
     Udp { flows: usize, payload: usize },
     RoundTrips { loaded: bool },
+    Connections,
 }
 
 impl Load {
@@ -63,6 +66,7 @@ impl Load {
         Self::Udp1372x64,
         Self::RoundTrip,
         Self::RoundTripLoaded,
+        Self::Connections,
     ];
 
     /// Whether it is part of a quick run.
@@ -92,6 +96,7 @@ impl Load {
             Self::Udp1372x64 => "UDP 1372 B, 64 flows",
             Self::RoundTrip => "idle",
             Self::RoundTripLoaded => "beside a TCP stream",
+            Self::Connections => "TCP, request and answer",
         }
     }
 
@@ -103,6 +108,7 @@ impl Load {
             Self::Tcp16 => return Kind::Tcp { streams: 16 },
             Self::RoundTrip => return Kind::RoundTrips { loaded: false },
             Self::RoundTripLoaded => return Kind::RoundTrips { loaded: true },
+            Self::Connections => return Kind::Connections,
             Self::Udp1 => (1, 64),
             Self::Udp64 => (64, 64),
             Self::Udp512x1 => (1, 512),
@@ -134,6 +140,10 @@ impl Load {
                 Ok(latency(traffic::round_trips(testbed.ends(), duration)?))
             }
             Kind::RoundTrips { loaded: true } => beside_a_stream(testbed, duration),
+            Kind::Connections => {
+                let rate = traffic::connections(testbed.ends(), duration)?;
+                Ok(vec![(Metric::ConnectionRate, rate / 1e3)])
+            }
         }
     }
 }

@@ -18,6 +18,7 @@ use super::{Counters, Overlay, POLL, READY, SETTLED, Side, Testbed, link};
 use crate::binaries::Binaries;
 use crate::plugin::{Plugin, Verb};
 use crate::record::NotRun;
+use crate::traffic;
 
 /// Time limit for an API request.
 const ANSWER: Duration = Duration::from_secs(2);
@@ -166,6 +167,9 @@ impl Testbed {
                 arguments.push(format!("--policies={}", policies.display()));
                 arguments.push("--spoof-guard=on".to_owned());
             }
+            if self.setup.overlay.has_shortcut() {
+                arguments.push("--shortcut=on".to_owned());
+            }
             arguments.extend(further.iter().map(ToString::to_string));
             let side = &mut self.sides[index];
             let router = start(&binaries.weft, &side.node, &directory, &arguments)?;
@@ -219,9 +223,12 @@ impl Testbed {
     /// They take another one.
     pub(crate) fn settle(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
         let wanted = match self.setup.overlay {
-            Overlay::Weft => Some(NextHop::Vxlan),
-            Overlay::WeftDirect => Some(NextHop::Direct),
-            Overlay::WeftUserspace | Overlay::WeftSealed | Overlay::WeftPlain => None,
+            Overlay::Weft | Overlay::Shortcut => Some(NextHop::Vxlan),
+            Overlay::WeftDirect | Overlay::ShortcutDirect => Some(NextHop::Direct),
+            Overlay::WeftUserspace
+            | Overlay::WeftSealed
+            | Overlay::ShortcutSealed
+            | Overlay::WeftPlain => None,
             Overlay::Beside if self.setup.beside_path.is_some() => self.setup.beside_path,
             _ => return Ok(()),
         };
@@ -244,6 +251,31 @@ impl Testbed {
                     kernel.and_then(|kernel| kernel.reason).unwrap_or_default()
                 );
                 interrupt.sleep(POLL)?;
+            }
+        }
+        match self.setup.overlay.has_shortcut() {
+            true => self.wait_for_shortcut(interrupt),
+            false => Ok(()),
+        }
+    }
+
+    /// Sends traffic until some of it has taken the shortcut on both nodes.
+    fn wait_for_shortcut(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
+        let end = Instant::now() + READY;
+        for index in 0..self.sides.len() {
+            let client = Client::new(socket(&self.router_directory(index)), ANSWER);
+            loop {
+                let status = client.status()?;
+                if status.counters.get("shortcut_packets") > Some(&0) {
+                    break;
+                }
+                let shortcut = status.overlay.shortcut;
+                ensure!(
+                    Instant::now() < end,
+                    "no packet takes the shortcut: {shortcut:?}"
+                );
+                traffic::tcp(self.ends(), 1, POLL)?;
+                interrupt.sleep(5 * POLL)?;
             }
         }
         Ok(())

@@ -103,6 +103,10 @@
     {{- /* Restarts the routers when a setting changes. */}}
     {{- $_ := set $template.metadata.annotations "checksum/settings" (sha256sum $settings) }}
   {{- end }}
+  {{- if regexMatch "^(?i:on|true|yes|1)$" (get (fromJson $settings) "WEFT_SHORTCUT" | trim) }}
+    {{- $capabilities := (first $template.spec.containers).securityContext.capabilities }}
+    {{- $_ := set $capabilities "add" (append $capabilities.add "BPF") }}
+  {{- end }}
   {{- with (fromJson $settings).WEFT_HEALTH_ADDRESS }}
     {{- $host := regexReplaceAll ":[0-9]+$" (trim .) "" | trimAll "[]" }}
     {{- $port := splitList ":" (trim .) | last | atoi }}

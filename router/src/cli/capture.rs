@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::value_parser;
-use control::PodStatus;
+use control::{Client, PodStatus, ShortcutState};
 use hostnet::netlink::Netlink;
 use hostnet::nft::PacketLog;
 use hostnet::poll::{PollFd, PollFlags, poll};
@@ -30,6 +30,8 @@ use output::Output;
 const TURN: Duration = Duration::from_millis(100);
 /// Maximum delay until the pod's end stops the capture. Another pod may get its address.
 const POD_CHECK: Duration = Duration::from_secs(1);
+/// Time limit for the router to pause the shortcut.
+const SHORTCUT_PAUSED: Duration = Duration::from_secs(10);
 
 /// Flags of `weft capture`.
 #[derive(Debug, clap::Args)]
@@ -83,6 +85,7 @@ fn capture(args: &Args) -> anyhow::Result<()> {
     let Some(mut capture) = Capture::start(&packets)? else {
         bail!("too many captures run on this node: end one of them");
     };
+    wait_for_shortcut(&args.router.client())?;
     let file = match file {
         Some(file) => {
             File::create(file).with_context(|| format!("cannot write {}", file.display()))?
@@ -121,6 +124,20 @@ fn capture(args: &Args) -> anyhow::Result<()> {
     let (captured, lost) = output.end(logged)?;
     // Standard error may be closed.
     let _ = writeln!(io::stderr(), "{captured} packets captured, {lost} lost");
+    Ok(())
+}
+
+/// Waits until the router has noticed the capture. Packets on the shortcut pass no rule.
+fn wait_for_shortcut(router: &Client) -> anyhow::Result<()> {
+    let end = Instant::now() + SHORTCUT_PAUSED;
+    while let Some(shortcut) = router.status()?.overlay.shortcut
+        && matches!(shortcut.state, ShortcutState::On | ShortcutState::Starting)
+    {
+        if Instant::now() > end {
+            bail!("the router does not pause its shortcut: see weft status");
+        }
+        std::thread::sleep(TURN);
+    }
     Ok(())
 }
 

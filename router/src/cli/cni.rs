@@ -209,9 +209,11 @@ pub(super) fn clean_up(
             port.master == Some(bridge.index) && !host::devices::is_device(port, name)
         });
         let ports: Vec<_> = ports.collect();
+        let addresses = netlink.addresses(bridge.index)?;
         let why = if ports.iter().any(|port| is_tap(port)) {
             Some("a router uses it: stop the router, and run this again")
         } else if !ports.is_empty() && !force {
+            shortcut::remove(name, &addresses, true).context("remove the shortcut")?;
             Some("it has pods: delete them, or cut them off with --force")
         } else {
             None
@@ -225,7 +227,6 @@ pub(super) fn clean_up(
             delete(&mut netlink, link)?;
         }
         forget_exceptions(&mut netlink, bridge.index)?;
-        let addresses = netlink.addresses(bridge.index)?;
         routes::withdraw(&mut netlink, name, only.as_ref().unwrap_or(&addresses))?;
         delete(&mut netlink, bridge)?;
         remove_rules(name)?;
@@ -261,9 +262,10 @@ fn delete(netlink: &mut Netlink, link: &Link) -> anyhow::Result<()> {
     deleted.with_context(|| format!("delete the interface {}", link.name))
 }
 
-/// Also disables the forwarding that needs them.
+/// Also disables the forwarding that needs them, and removes the shortcut.
 fn remove_rules(bridge: &str) -> anyhow::Result<()> {
     host::put_back();
+    shortcut::remove(bridge, &[], true).context("remove the shortcut")?;
     let removed = Nft::open().and_then(|mut nft| keeper::withdraw(&mut nft, bridge));
     removed.with_context(|| format!("delete the nftables rules of the bridge {bridge}"))
 }

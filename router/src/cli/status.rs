@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use control::{
-    IpamStatus, OverlayStatus, PeerStatus, SessionStatus, Status, SurveyRequest, TrackedConnections,
+    IpamStatus, OverlayStatus, PeerStatus, SessionStatus, ShortcutState, ShortcutStatus, Status,
+    SurveyRequest, TrackedConnections,
 };
 use lab::table::{Align, Table};
 
@@ -357,7 +358,36 @@ fn write_overlay(out: &mut String, overlay: &OverlayStatus) -> fmt::Result {
         (true, trusted) => format!(" ({})", join(trusted)),
     };
     writeln!(out, "           {}{trusted}", network::encryption(overlay))?;
-    writeln!(out, "           MTU {mtu} on an underlay of {underlay_mtu}")
+    writeln!(out, "           MTU {mtu} on an underlay of {underlay_mtu}")?;
+    let mut shortcut = overlay.shortcut.iter();
+    shortcut.try_for_each(|shortcut| write_shortcut(out, shortcut))
+}
+
+fn write_shortcut(out: &mut String, shortcut: &ShortcutStatus) -> fmt::Result {
+    /// Interfaces without the program that are named.
+    const SHOWN: usize = 5;
+    let state = match shortcut.state {
+        ShortcutState::Starting => "starting".to_owned(),
+        ShortcutState::On => format!(
+            "on: connections {}, interfaces {}",
+            shortcut.connections, shortcut.interfaces
+        ),
+        ShortcutState::Paused => "paused while weft capture runs".to_owned(),
+        ShortcutState::Unavailable => {
+            format!("unavailable: {}", shortcut.reason.as_deref().unwrap_or(""))
+        }
+    };
+    writeln!(out, "shortcut   {state}")?;
+    if shortcut.waiting > 0 {
+        writeln!(out, "           new pods without it: {}", shortcut.waiting)?;
+    }
+    for skipped in shortcut.skipped.iter().take(SHOWN) {
+        writeln!(out, "           not used: {skipped}")?;
+    }
+    match shortcut.skipped.len().saturating_sub(SHOWN) {
+        0 => Ok(()),
+        others => writeln!(out, "           not used: {others} more interfaces"),
+    }
 }
 
 fn write_pool(out: &mut String, ipam: &IpamStatus) -> fmt::Result {

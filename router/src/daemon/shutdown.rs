@@ -78,6 +78,12 @@ pub(super) async fn shut_down(router: &Router) {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "cannot delete the routes to pods of other nodes");
             }
+            let bridge = router.settings.bridge.clone();
+            if let Ok(Err(error)) =
+                spawn_blocking(move || shortcut::remove(&bridge, &[], true)).await
+            {
+                tracing::warn!(%error, "cannot remove the shortcut");
+            }
             drop(spawn_blocking(put_back).await);
             router.rules.withdraw().await;
         }

@@ -42,6 +42,7 @@ use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shared::clock::unix_ms;
+use crate::shortcuts::Shortcut;
 use crate::state::identity::Identity;
 use crate::state::{StateDir, StateFile};
 use crate::status::Facts;
@@ -60,6 +61,7 @@ pub(super) struct Router {
     pub(super) forwarder: Forwarder,
     pub(super) host: Shared<Host>,
     pub(super) rules: PacketRules,
+    pub(super) shortcut: Shortcut,
     pub(super) inventory: Inventory,
     pub(super) enforcement: Enforcement,
     pub(super) endpoints: Arc<Endpoints>,
@@ -226,8 +228,10 @@ pub(super) async fn start(
     let (tests, test_events) = TestQueue::new();
     let (surveys, survey_events) = SurveyQueue::new();
     let inventory = Inventory::new(settings, attachments.pods());
+    let shortcut = Shortcut::default();
     // It adds the saved pods of other nodes, which the driver needs.
-    let enforcement = Enforcement::new(settings, inventory.clone(), conditions.clone());
+    let enforcement = Enforcement::new(settings, inventory.clone(), conditions.clone())
+        .with_shortcut(shortcut.clone());
     let outlets = Outlets {
         ranges: Some(settings.ranges),
         forwarder: forwarder.clone(),
@@ -264,7 +268,8 @@ pub(super) async fn start(
         ),
         pods.collect(),
         conditions.clone(),
-    );
+    )
+    .with_shortcut(shortcut.clone());
     let facts = Facts {
         id: identity.id,
         fingerprint: Fingerprint::of(&identity.public),
@@ -308,6 +313,7 @@ pub(super) async fn start(
         forwarder,
         host: host.clone(),
         rules,
+        shortcut,
         inventory,
         enforcement,
         endpoints: Arc::new(endpoints),

@@ -43,7 +43,7 @@ use crate::settings::DockerChoice;
 use crate::shared::Shared;
 use crate::state::durable;
 use crate::status::Reporter;
-use crate::{connectivity, dns, docker, kubernetes, password, policies, survey};
+use crate::{connectivity, dns, docker, kubernetes, password, policies, shortcuts, survey};
 
 /// Queue for failed checks of kernel paths. A check that still fails is reported again.
 const FAILED_CHECKS: usize = 16;
@@ -79,6 +79,12 @@ pub(super) async fn start(
         rules: rules.clone(),
         inventory: router.inventory.clone(),
     };
+    let of_shortcut = Tasks::new(conditions.clone(), router.loops.clone());
+    tasks.spawn(shortcuts::keep::keep(
+        router.shortcut.clone(),
+        Arc::clone(settings),
+        of_shortcut,
+    ));
     // The first rules already have what the last run has left.
     let me = (facts.id, facts.has_password);
     let routes = direct::adopt(&kernel, me, &started.left, paths.clone()).await?;
@@ -147,7 +153,12 @@ pub(super) async fn start(
     let pods = Arc::clone(endpoints);
     let netns = move |address| pods.netns(address);
     let tables = (&settings.bridge[..], lost_tables.clone());
-    flows.read(tasks, tables, router.inventory.clone(), netns);
+    flows.read(
+        tasks,
+        tables,
+        (router.inventory.clone(), router.shortcut.clone()),
+        netns,
+    );
     let handles = survey::task::Handles {
         id: facts.id,
         name: settings.name.clone(),
@@ -209,6 +220,7 @@ fn reporter(
         underlay,
         kernel_paths,
         rules: router.rules.clone(),
+        shortcut: router.shortcut.clone(),
         enforcement: router.enforcement.clone(),
         names: dns::resolver::Names::default(),
         endpoints: Arc::clone(&router.endpoints),

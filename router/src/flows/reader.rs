@@ -25,6 +25,7 @@ use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::refusals::{self, Refusal};
 use crate::shared::Shared;
 use crate::shared::clock::thread_time;
+use crate::shortcuts::Shortcut;
 
 /// After this time without a question, rates are not those of the last seconds. The memory is freed
 /// then.
@@ -101,7 +102,7 @@ impl FlowReader {
         &self,
         tasks: &mut Tasks,
         (bridge, lost_tables): (&str, watch::Receiver<()>),
-        inventory: Inventory,
+        (inventory, shortcut): (Inventory, Shortcut),
         netns: impl Fn(IpAddr) -> Option<String> + Send + Sync + 'static,
     ) {
         let table = Shared::new(Table::new(inventory.snapshot().node().as_str()));
@@ -117,6 +118,7 @@ impl FlowReader {
             questions: self.asked.subscribe(),
             table,
             inventory,
+            shortcut,
             netns: Arc::new(netns),
         });
     }
@@ -170,6 +172,7 @@ struct Readings {
     questions: watch::Receiver<Asked>,
     table: Shared<Table>,
     inventory: Inventory,
+    shortcut: Shortcut,
     netns: Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>,
 }
 
@@ -198,6 +201,7 @@ impl Reconciler for Readings {
             return Ok(Vec::new());
         }
         let (netns, started) = (Arc::clone(&self.netns), self.reader.started);
+        let shortcut = self.shortcut.clone();
         let latest = self.table.blocking(move |table| {
             let (begun, used) = (Instant::now(), thread_time());
             table.count(counts);
@@ -214,8 +218,9 @@ impl Reconciler for Readings {
                 .filter_map(inspect)
                 .collect();
             let mut reading = table.read(&snapshot.cluster(), queues, begun - started);
-            let listed: Result<(), NftError> =
-                Nft::open().and_then(|mut nft| nft.connections(|one| reading.add(one)));
+            let bypassed = shortcut.bypassed();
+            let add = |one: &_| reading.add(&bypassed.complete(one));
+            let listed: Result<(), NftError> = Nft::open().and_then(|mut nft| nft.connections(add));
             reading.end();
             let is_first = table.readings == 1;
             let problem = listed.err().map(|error| {

@@ -31,6 +31,7 @@ use crate::rules::PodInterface;
 use crate::rules::keeper::withdraw_policies;
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::shortcuts::Shortcut;
 use denied::DeniedLog;
 pub use denied::follow as follow_denied;
 use strangers::Strangers;
@@ -63,6 +64,7 @@ pub struct Enforcement {
     /// The policies that are too large.
     closed: Shared<Closed>,
     conditions: Conditions,
+    shortcut: Shortcut,
 }
 
 /// The pods to which the audited policies would apply.
@@ -124,7 +126,14 @@ impl Enforcement {
             enforced: Shared::default(),
             closed: Shared::default(),
             conditions,
+            shortcut: Shortcut::default(),
         }
+    }
+
+    /// Makes each change apply to connections on the shortcut too.
+    #[must_use]
+    pub fn with_shortcut(self, shortcut: Shortcut) -> Self {
+        Self { shortcut, ..self }
     }
 
     /// The pods and nodes that the policies apply to.
@@ -320,6 +329,7 @@ impl Enforcement {
             audited,
             pods,
         })?;
+        self.shortcut.invalidate();
         *self.enforced.lock() = Some(change);
         Ok(())
     }
@@ -337,6 +347,7 @@ impl Enforcement {
             let restored = keeper.blocking(PolicyKeeper::restore).await;
             let restored = restored.map(|restored| {
                 if let Ok(true) = restored {
+                    self.shortcut.invalidate();
                     tracing::warn!(
                         "rules of network policies restored after a change by another program"
                     );

@@ -11,6 +11,7 @@ use hostnet::netlink::Netlink;
 use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table, TableRef};
 use hostnet::{iptables, sysctl};
 use ipnet::IpNet;
+use shortcut::Routed;
 use wire::NextHop;
 
 use super::capture::log;
@@ -348,12 +349,13 @@ impl RulesKeeper {
 
     /// What a kernel path has sent to each network and received from it, since the router started.
     /// For the VXLAN devices, these are addresses on the underlay, and it is the traffic since the
-    /// last call: nodes come and go.
+    /// last call: nodes come and go. `bypassed` is what the shortcut has carried meanwhile.
     ///
     /// # Errors
     /// The kernel does not answer.
-    pub fn carried(&mut self, hop: NextHop) -> Result<Totals, NftError> {
+    pub fn carried(&mut self, hop: NextHop, bypassed: &Routed) -> Result<Totals, NftError> {
         self.read_counters(hop)?;
+        self.carried[hop as usize].add_bypassed(bypassed);
         let totals = &mut self.carried[hop as usize].totals;
         Ok(match hop {
             NextHop::Direct => totals.clone(),

@@ -19,6 +19,7 @@ use crate::rules::{
 };
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::shortcuts::Shortcut;
 
 /// How long a transaction may wait while the kernel checks a large set of policies.
 pub const SLOW_COMMIT: Duration = Duration::from_secs(60);
@@ -31,6 +32,7 @@ pub struct PacketRules {
     keeper: Option<Shared<RulesKeeper>>,
     tap: String,
     conditions: Conditions,
+    shortcut: Shortcut,
 }
 
 impl PacketRules {
@@ -70,7 +72,14 @@ impl PacketRules {
             keeper,
             tap: settings.tap.clone(),
             conditions,
+            shortcut: Shortcut::default(),
         }
+    }
+
+    /// Makes each change apply to connections on the shortcut too.
+    #[must_use]
+    pub fn with_shortcut(self, shortcut: Shortcut) -> Self {
+        Self { shortcut, ..self }
     }
 
     /// Restores the rules and the exceptions if another program has changed them. Returns whether
@@ -112,6 +121,8 @@ impl PacketRules {
 
     /// Lets pods' packets take these direct routes. Returns whether the rules are in place.
     pub async fn set_routes(&self, routes: PeerRoutes) -> bool {
+        let interfaces = routes.neighbours.iter().map(|(name, _)| name.clone());
+        self.shortcut.set_underlay(interfaces.collect());
         let set = move |all: &mut PeerRoutes| {
             let PeerRoutes {
                 switched, nodes, ..
@@ -140,8 +151,13 @@ impl PacketRules {
         let Some(keeper) = &self.keeper else {
             return Totals::new();
         };
-        let read = keeper.blocking(move |rules| rules.carried(hop)).await;
-        read.ok().and_then(Result::ok).unwrap_or_default()
+        let bypassed = match hop {
+            NextHop::Direct => self.shortcut.take_routed().await,
+            // The rules count the outer packets.
+            NextHop::Vxlan => BTreeMap::new(),
+        };
+        let read = keeper.blocking(move |rules| rules.carried(hop, &bypassed));
+        read.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Removes all rules.
@@ -172,7 +188,9 @@ impl PacketRules {
         &self,
         change: impl FnOnce(&mut RulesKeeper) -> Result<T, NftError> + Send + 'static,
     ) -> Option<T> {
-        match self.keeper.as_ref()?.blocking(change).await {
+        let changed = self.keeper.as_ref()?.blocking(change).await;
+        self.shortcut.invalidate();
+        match changed {
             Ok(Ok(value)) => Some(value),
             Ok(Err(error)) => {
                 let message = format!(

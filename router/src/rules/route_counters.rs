@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hostnet::nft::Counted;
 use ipnet::IpNet;
+use shortcut::Routed;
 
 use crate::rules::octets;
 
@@ -39,6 +40,19 @@ impl RouteCounters {
                 total.bytes += now.bytes.saturating_sub(before.bytes);
             }
             self.last.insert(*network, now);
+        }
+    }
+
+    /// Adds packets that have passed no rule to the networks of the last [`Self::add`].
+    pub fn add_bypassed(&mut self, bypassed: &Routed) {
+        for network in self.last.keys() {
+            let totals = self.totals.entry(*network).or_default();
+            for (_, counted) in bypassed.range(network.network()..=network.broadcast()) {
+                for (total, counted) in totals.iter_mut().zip(counted) {
+                    total.packets += counted.packets;
+                    total.bytes += counted.bytes;
+                }
+            }
         }
     }
 }

@@ -336,6 +336,15 @@ const SPEED: &[Setting] = &[
              the kernel's routes without encapsulation, or the router",
         ),
     ),
+    see(
+        "shortcut.md",
+        switch(
+            "shortcut",
+            "off",
+            "let a BPF program forward the packets of established connections past the bridge and \
+             netfilter; needs CAP_BPF",
+        ),
+    ),
     one(
         "queues",
         "NUMBER|auto",

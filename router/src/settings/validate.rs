@@ -78,6 +78,7 @@ pub(super) fn validate(
         mtu: v.read("mtu", mtu),
         mac_age: v.read("mac_age", duration),
         datapath: v.read("datapath", datapath),
+        shortcut: v.read("shortcut", switch),
         queues: v.read("queues", queues),
         offloads: v.read("offloads", switch),
         spin: v.read("spin", spin),

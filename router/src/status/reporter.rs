@@ -28,6 +28,7 @@ use crate::reconcile::liveness::Loops;
 use crate::rules::UNTRACKED;
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
+use crate::shortcuts::Shortcut;
 use crate::status;
 
 /// Reads the state of all features, and changes none.
@@ -42,6 +43,7 @@ pub struct Reporter {
     pub(crate) underlay: watch::Receiver<Underlay>,
     pub(crate) kernel_paths: watch::Receiver<Arc<kernel_path::Report>>,
     pub(crate) rules: PacketRules,
+    pub(crate) shortcut: Shortcut,
     pub(crate) enforcement: Enforcement,
     pub(crate) names: Names,
     pub(crate) endpoints: Arc<Endpoints>,
@@ -184,6 +186,7 @@ impl Reporter {
             password_required,
             encrypted: password_required && settings.encryption != Some(false),
             trusted_subnets: settings.trusted_subnets.clone(),
+            shortcut: settings.shortcut.then(|| self.shortcut.status()),
         }
     }
 
@@ -208,6 +211,8 @@ impl Reporter {
         ]);
         let named = named.chain(self.names.counters());
         let named = named.chain(self.kernel_paths.borrow().counters.named());
+        let of_shortcut = self.settings.shortcut.then(|| self.shortcut.counters());
+        let named = named.chain(of_shortcut.into_iter().flatten());
         counters.extend(named.map(|(name, value)| (name.to_owned(), value)));
         let dropped = dropped_by_rules.into_iter();
         counters.extend(dropped.map(|(name, packets)| (format!("drop_{name}"), packets)));

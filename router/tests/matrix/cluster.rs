@@ -181,9 +181,13 @@ impl Cluster {
         Ok(killpg(Pid::from_raw(group.try_into()?), signal)?)
     }
 
-    /// Waits until [`Self::check_status`] passes.
+    /// Waits until [`Self::check_status`] passes, and the shortcut is ready.
     pub(crate) fn settle(&self) -> Result<()> {
-        wait(|| self.check_status())
+        wait(|| self.check_status())?;
+        match self.case.path.shortcut {
+            true => self.world.start_shortcut(&Interrupt::default()),
+            false => Ok(()),
+        }
     }
 
     /// Checks that all nodes have all links, and that clients' and servers' nodes report the carrier.
@@ -250,12 +254,16 @@ fn arguments(case: Case, weft: &Path) -> Result<Vec<OsString>> {
     // A release without `--datapath direct` takes direct routes with `auto`.
     let help = Command::new(weft).args(["run", "--help"]).output();
     let help = help.with_context(|| format!("cannot execute {}", weft.display()))?;
-    let has_direct = !String::from_utf8(help.stdout)?.contains("<auto|vxlan|userspace>");
+    let help = String::from_utf8(help.stdout)?;
+    let has_direct = !help.contains("<auto|vxlan|userspace>");
     let datapath = match case.path.datapath {
         "direct" if !has_direct => "auto",
         datapath => datapath,
     };
     let mut arguments = vec!["--docker", "off", "--datapath", datapath];
+    if case.path.shortcut && help.contains("--shortcut") {
+        arguments.extend(["--shortcut", "on"]);
+    }
     if case.settings.dual {
         arguments.extend(["--range", "dual"]);
     }

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::world::WARM_UP_PACKETS;
 
 use crate::cluster::{Cluster, PATIENCE, shell, wait};
 use crate::probe::Ends;
@@ -29,6 +30,10 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     shell(&cluster.client().netns, NO_BACKOFF)?;
     let flows = cluster.families().map(|family| Flow::open(cluster, family));
     let mut flows = flows.collect::<Result<Vec<_>>>()?;
+    for _ in (0..WARM_UP_PACKETS).filter(|_| cluster.case.path.shortcut) {
+        flows.iter_mut().try_for_each(Flow::step)?;
+        thread::sleep(PACE);
+    }
     thread::scope(|scope| {
         let happening = scope.spawn(|| (event.happen)(cluster));
         while !happening.is_finished() {

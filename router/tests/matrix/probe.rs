@@ -12,7 +12,8 @@ use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use hostnet::packet::PacketSocket;
 use lab::layout::IFNAME;
-use lab::world::Pod;
+use lab::probe::port::dropped_at_pods;
+use lab::world::{Pod, WARM_UP_PACKETS};
 use socket2::{Domain, Socket, Type};
 use wire::ethernet;
 
@@ -196,16 +197,22 @@ impl<'a> Probe<'a> {
             return self.record(Direction::There, Delivered::Nothing, &[]);
         };
         let bulk: Vec<_> = (0..=250).cycle().take(BULK).collect();
+        let nodes = &self.cluster.world.nodes;
+        let dropped =
+            || -> Result<u64> { nodes.iter().map(|node| dropped_at_pods(&node.netns)).sum() };
         for (direction, from, to, netns) in [
             (Direction::There, &near, &far, ends.to),
             (Direction::Back, &far, &near, ends.from),
         ] {
             from.set_write_timeout(Some(self.patience()))?;
             to.set_read_timeout(Some(self.patience()))?;
+            self.warm_up(|| carries(from, to, HELLO));
             let mut capture = capture(netns, IFNAME)?;
             let has_mark = carries(from, to, MARK);
             let frames = marked(&mut capture)?;
-            let delivered = match has_mark && carries(from, to, &bulk) {
+            // TCP would hide the loss of all GSO frames, by sending their segments again.
+            let before = dropped()?;
+            let delivered = match has_mark && carries(from, to, &bulk) && dropped()? == before {
                 true => Delivered::Whole,
                 false => Delivered::Broken,
             };
@@ -270,6 +277,10 @@ impl<'a> Probe<'a> {
                 return self.record(direction, Delivered::Nothing, &[]);
             }
         }
+        self.warm_up(|| {
+            send(&payload(HELLO, 0));
+            receive().is_some()
+        });
         let mut capture = capture(to, IFNAME)?;
         let all: Vec<_> = (0..COUNT).collect();
         all.iter().for_each(|&number| send(&payload(MARK, number)));
@@ -290,6 +301,15 @@ impl<'a> Probe<'a> {
             false => Delivered::Numbers(numbers),
         };
         self.record(direction, delivered, &marked(&mut capture)?)
+    }
+
+    /// Passes packets until the shortcut has admitted their flow, and has recorded one. So it carries
+    /// the packets that are judged.
+    fn warm_up(&self, mut passes: impl FnMut() -> bool) {
+        if self.cluster.case.path.shortcut && (0..WARM_UP_PACKETS).all(|_| passes()) {
+            thread::sleep(STEP);
+            passes();
+        }
     }
 
     const fn patience(&self) -> Duration {

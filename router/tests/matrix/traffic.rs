@@ -1,15 +1,18 @@
 //! The kinds of traffic, one line each. Every case sends all of them, in each of its families.
 
 use std::net::IpAddr;
+use std::thread::sleep;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use hostnet::netns::NetNs;
 use lab::layout::IFNAME;
 use lab::probe::neighbours::mtu;
-use lab::world::Pod;
+use lab::probe::port::tracked_packets;
+use lab::world::{Pod, WARM_UP_PACKETS, warm_up};
 use serde_json::json;
 
-use crate::cluster::{CLIENTS, Cluster, SERVERS, address, shell, underlay};
+use crate::cluster::{CLIENTS, Cluster, SERVERS, address, shell, status, underlay, wait};
 use crate::probe::{Direction, Ends, Probe, capture, marked};
 use crate::values::{Carrier, Settings};
 
@@ -109,6 +112,10 @@ fn fixed_address(probe: &mut Probe<'_>) -> Result<()> {
             cluster.executables[SERVERS]
         );
         shell(&node.netns, &add)?;
+        if cluster.case.path.shortcut {
+            warm_up(&NetNs::open(&path)?, cluster.server().gateway)?;
+            cluster.settle()?;
+        }
     }
     let netns = NetNs::open(&path)?;
     let ends = usual(probe).with_receiver(&netns, FIXED[probe.family].parse()?);
@@ -274,6 +281,32 @@ pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
             (readable == 0) == is_sealed,
             "the status says {carrier:?}, but {readable} packets are readable on the underlay"
         );
+    }
+    check_shortcut(cluster)
+}
+
+/// Checks that packets of each family take the shortcut on both nodes, if the path has it.
+fn check_shortcut(cluster: &Cluster) -> Result<()> {
+    let has_it =
+        |node: &usize| cluster.case.path.shortcut && cluster.executables[*node] == cluster.tested;
+    for family in cluster.families() {
+        let ends = Ends::of(cluster.client(), cluster.server(), family);
+        let (near, _far, target) = ends.udp()?;
+        for node in [CLIENTS, SERVERS].into_iter().filter(has_it) {
+            let node = &cluster.world.nodes[node];
+            wait(|| {
+                let before = tracked_packets(&node.netns, target.port())?;
+                (0..WARM_UP_PACKETS).try_for_each(|_| near.send_to(&[], target).map(drop))?;
+                sleep(Duration::from_millis(50));
+                let seen = tracked_packets(&node.netns, target.port())? - before;
+                ensure!(
+                    before > 0 && seen < 5,
+                    "{seen} packets miss the shortcut: {:?}",
+                    status(node)?.overlay.shortcut
+                );
+                Ok(())
+            })?;
+        }
     }
     Ok(())
 }

@@ -14,11 +14,14 @@ use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, shell, wait};
 /// The first path, host and event are those of the oracle.
 #[rustfmt::skip]
 pub(crate) const PATHS: &[Path] = &[
-    Path { name: "userspace", datapath: "userspace", carrier: Carrier::Router,    network: "" },
-    Path { name: "kernel",    datapath: "auto",      carrier: Carrier::Vxlan,     network: "" },
-    Path { name: "encrypted", datapath: "auto",      carrier: Carrier::Encrypted, network: "" },
-    Path { name: "relayed",   datapath: "auto",      carrier: Carrier::Relay,     network: PARTED },
-    Path { name: "direct",    datapath: "direct",    carrier: Carrier::Routes,    network: "" },
+    Path { name: "userspace",          datapath: "userspace", shortcut: false, carrier: Carrier::Router,    network: "" },
+    Path { name: "kernel",             datapath: "auto",      shortcut: false, carrier: Carrier::Vxlan,     network: "" },
+    Path { name: "encrypted",          datapath: "auto",      shortcut: false, carrier: Carrier::Encrypted, network: "" },
+    Path { name: "relayed",            datapath: "auto",      shortcut: false, carrier: Carrier::Relay,     network: PARTED },
+    Path { name: "direct",             datapath: "direct",    shortcut: false, carrier: Carrier::Routes,    network: "" },
+    Path { name: "shortcut",           datapath: "auto",      shortcut: true,  carrier: Carrier::Vxlan,     network: "" },
+    Path { name: "shortcut_encrypted", datapath: "auto",      shortcut: true,  carrier: Carrier::Encrypted, network: "" },
+    Path { name: "shortcut_direct",    datapath: "direct",    shortcut: true,  carrier: Carrier::Routes,    network: "" },
 ];
 
 #[rustfmt::skip]
@@ -57,9 +60,9 @@ pub(crate) const UPDATE: Event =
     Event { name: "update", happen: update, keeps: Keeps::Policies, needs: Some(LAST_RELEASE) };
 #[rustfmt::skip]
 pub(crate) const UPDATED: &[Path] = &[
-    Path { name: "kernel", datapath: "auto",   carrier: Carrier::Vxlan,  network: "" },
-    Path { name: "vxlan",  datapath: "vxlan",  carrier: Carrier::Vxlan,  network: "" },
-    Path { name: "direct", datapath: "direct", carrier: Carrier::Routes, network: "" },
+    Path { name: "kernel", datapath: "auto",   shortcut: false, carrier: Carrier::Vxlan,  network: "" },
+    Path { name: "vxlan",  datapath: "vxlan",  shortcut: false, carrier: Carrier::Vxlan,  network: "" },
+    Path { name: "direct", datapath: "direct", shortcut: false, carrier: Carrier::Routes, network: "" },
 ];
 
 /// Events of routers with a supervisor. Each has one case for each path.
@@ -79,6 +82,8 @@ pub(crate) struct Path {
     pub(crate) name: &'static str,
     /// The value of `--datapath`.
     pub(crate) datapath: &'static str,
+    /// Whether `--shortcut` is on.
+    pub(crate) shortcut: bool,
     pub(crate) carrier: Carrier,
     /// A script for the namespace of the underlay's bridge.
     pub(crate) network: &'static str,

@@ -20,7 +20,7 @@ const HEADER: usize = 24;
 const PACKET_HEADER: usize = 16;
 
 /// Starts to capture the packets of the first pod.
-fn capture(world: &World, args: &[&str]) -> Child {
+pub(crate) fn capture(world: &World, args: &[&str]) -> Child {
     let socket = world.nodes[0].layout.socket.as_os_str();
     let pod = &world.pods[0].layout.container_id;
     let start = || {
@@ -36,7 +36,7 @@ fn capture(world: &World, args: &[&str]) -> Child {
 }
 
 /// Waits until the rules are in place.
-fn wait_for_header(capture: &mut Child) {
+pub(crate) fn wait_for_header(capture: &mut Child) {
     let mut header = [0; HEADER];
     let output = capture.stdout.as_mut().unwrap();
     output.read_exact(&mut header).unwrap();
@@ -48,7 +48,7 @@ fn signal(capture: &Child, signal: Signal) {
 }
 
 /// Ends a capture. Returns the source and the destination of each packet.
-fn end(capture: Child) -> Vec<(IpAddr, IpAddr)> {
+pub(crate) fn end(capture: Child) -> Vec<(IpAddr, IpAddr)> {
     signal(&capture, Signal::SIGINT);
     let output = capture.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");

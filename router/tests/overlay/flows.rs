@@ -176,7 +176,9 @@ fn connections_are_read_while_somebody_asks() {
         let mut tasks = Tasks::new(Default::default(), Default::default());
         let tables = ("other", tokio::sync::watch::channel(()).1);
         let inventory = Inventory::new(&settings, pods.into_iter());
-        reader.read(&mut tasks, tables, inventory, |_| None);
+        reader.read(&mut tasks, tables, (inventory, Default::default()), |_| {
+            None
+        });
         let query = FlowQuery {
             port: Some(7001),
             ..FlowQuery::default()

@@ -62,6 +62,7 @@ mod router_ports;
 mod runtime;
 mod saved_rules;
 mod second_network;
+mod shortcut;
 mod six;
 mod spoofing;
 mod starvation;

@@ -288,7 +288,7 @@ fn rules_are_removed_with_the_last_pod_and_the_router() {
 
 /// Detaches a pod.
 pub(crate) fn delete_pod(world: &World, number: usize) {
-    let node = &world.nodes[number];
+    let node = &world.nodes[number / usize::from(world.layout().pods)];
     let call = Call {
         verb: "DEL",
         container_id: &world.pods[number].layout.container_id,
@@ -392,7 +392,7 @@ fn uninstalling_removes_an_unused_bridge() {
 }
 
 /// Returns what it prints.
-fn uninstall(world: &World, flags: &[&str]) -> String {
+pub(crate) fn uninstall(world: &World, flags: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(WEFT);
     command.arg("uninstall-cni").args(flags).env_clear();

@@ -10,11 +10,10 @@ use hostnet::nft::{Family, Nft, NftError, PacketLog, Step, Table};
 use nix::errno::Errno;
 
 use crate::rules::capture::{CapturedPackets, LOGGED};
+use crate::shortcuts::keep::CAPTURE_TABLE;
 
 /// The groups, and thus the largest number of captures at a time.
 const GROUPS: RangeInclusive<u16> = 6785..=6800;
-/// The tables' names are this and the group.
-const TABLE: &str = "weft_capture_";
 const FAMILIES: [Family; 2] = [Family::Inet, Family::Bridge];
 
 /// A capture. It ends when it is dropped.
@@ -42,7 +41,7 @@ impl Capture {
         let Some((group, log)) = groups.next().transpose()? else {
             return Ok(None);
         };
-        let tables = packets.tables(&format!("{TABLE}{group}"), group);
+        let tables = packets.tables(&format!("{CAPTURE_TABLE}{group}"), group);
         let created = nft.apply(&tables.clone().map(Step::CreateOwned));
         if let Err(NftError::Refused { .. }) = created {
             nft.apply(&tables.clone().map(Step::Replace))?;
@@ -85,7 +84,7 @@ impl Drop for Capture {
 pub fn clear(nft: &mut Nft) -> Result<(), NftError> {
     for family in FAMILIES {
         for table in nft.tables(family)?.into_keys() {
-            let group = table.strip_prefix(TABLE);
+            let group = table.strip_prefix(CAPTURE_TABLE);
             let Some(group) = group.and_then(|group| group.parse().ok()) else {
                 continue;
             };

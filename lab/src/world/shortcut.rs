@@ -1,0 +1,90 @@
+//! Makes the routers' shortcut ready for traffic.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Instant;
+
+use anyhow::{Context as _, bail, ensure};
+use hostnet::tc::Hook;
+use hostnet::{LinkKind, NetNs, Netlink};
+use wire::NextHop;
+
+use super::{JOIN_DEADLINE, Node, SETTLE_POLL, World};
+use crate::interrupt::Interrupt;
+use crate::probe::port;
+
+/// More than a pod has to send until its port gets the shortcut, and a connection until it takes it.
+pub const WARM_UP_PACKETS: usize = 40;
+/// The port of the service `discard`.
+const DISCARD: u16 = 9;
+
+impl World {
+    /// Sends packets from all pods, and waits until their ports have the shortcut. Skips nodes on
+    /// which it is off.
+    ///
+    /// # Errors
+    /// It is unavailable, or not attached in time.
+    pub fn start_shortcut(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
+        for pod in &self.pods {
+            warm_up(&pod.netns, pod.gateway)?;
+        }
+        let end = Instant::now() + JOIN_DEADLINE;
+        for node in &self.nodes {
+            while !is_ready(node)? {
+                let name = &node.layout.name;
+                ensure!(
+                    Instant::now() < end,
+                    "the shortcut does not start on {name}"
+                );
+                interrupt.sleep(SETTLE_POLL)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends enough packets from a pod for its port to get the shortcut.
+///
+/// # Errors
+/// It has no gateway, or cannot send.
+pub fn warm_up(pod: &NetNs, gateway: Option<IpAddr>) -> anyhow::Result<()> {
+    let gateway = gateway.context("a pod has no gateway")?;
+    let any = match gateway {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = port::udp(pod, (any, 0))?;
+    for _ in 0..WARM_UP_PACKETS {
+        socket.send_to(&[], (gateway, DISCARD))?;
+    }
+    Ok(())
+}
+
+/// Asks the kernel, because the router may not have seen the newest interfaces.
+fn is_ready(node: &Node) -> anyhow::Result<bool> {
+    let Ok(status) = node.status() else {
+        return Ok(false);
+    };
+    let Some(shortcut) = status.overlay.shortcut else {
+        return Ok(true);
+    };
+    if let Some(reason) = shortcut.reason {
+        bail!(
+            "the shortcut is unavailable on {}: {reason}",
+            node.layout.name
+        );
+    }
+    let mut paths = status.peers.into_iter().filter_map(|peer| peer.kernel);
+    let is_direct = paths.any(|path| path.next_hop == Some(NextHop::Direct));
+    let mut netlink = Netlink::open_in(&node.netns)?;
+    for link in netlink.links()? {
+        let is_wanted = match link.kind {
+            Some(LinkKind::Veth) => link.master.is_some() || is_direct,
+            Some(LinkKind::Vxlan) => true,
+            _ => link.name == status.overlay.tap,
+        };
+        if is_wanted && netlink.filters(link.index, Hook::Egress)?.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(shortcut.interfaces > 0 && shortcut.waiting == 0)
+}

@@ -1,0 +1,189 @@
+//! The shortcut's tasks. They are apart, so that a slow one does not delay the end of a flow.
+
+use std::future::pending;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hostnet::LinkEvents;
+use hostnet::nft::{Family, Nft};
+use shortcut::{Connections, Hooks, Requests};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::task::spawn_blocking;
+
+use super::Shortcut;
+use crate::reconcile::{Findings, RARELY, Reconciler, Tasks};
+use crate::settings::Settings;
+use crate::shared::Shared;
+
+/// The start of the names of the tables of `weft capture`.
+pub const CAPTURE_TABLE: &str = "weft_capture_";
+
+/// Replaces the program of the last router, or removes it if the setting is off. Then runs the tasks
+/// in `tasks`, and never returns unless one of them ends.
+pub async fn keep(
+    shortcut: Shortcut,
+    settings: Arc<Settings>,
+    mut tasks: Tasks,
+) -> crate::reconcile::Ended {
+    if let Err(error) = start(&shortcut, settings, &mut tasks).await {
+        let error = format!("{error:#}");
+        tracing::warn!(error, "the shortcut is unavailable");
+        shortcut.report.lock().failure = Some(error);
+    }
+    tasks.ended().await
+}
+
+async fn start(
+    shortcut: &Shortcut,
+    settings: Arc<Settings>,
+    tasks: &mut Tasks,
+) -> anyhow::Result<()> {
+    let Some(parts) = spawn_blocking(move || replace(&settings)).await?? else {
+        return Ok(());
+    };
+    let changes = Changes {
+        shortcut: shortcut.clone(),
+        events: watched(LinkEvents::with_paths()?)?,
+        nft: Shared::new(Nft::open()?),
+        transaction: None,
+    };
+    let admission = Admission {
+        shortcut: shortcut.clone(),
+        requests: watched(parts.requests)?,
+    };
+    *shortcut.connections.lock() = Some(parts.connections);
+    *shortcut.generation.lock() = Some(parts.generation);
+    tasks.keep_now(changes).await;
+    tasks.keep(admission);
+    tasks.keep(Upkeep {
+        shortcut: shortcut.clone(),
+        hooks: Shared::new(parts.hooks),
+    });
+    tracing::info!("shortcut loaded");
+    Ok(())
+}
+
+/// Opening the maps of the last program would need `CAP_SYS_ADMIN`. Its connections ask again.
+fn replace(settings: &Settings) -> anyhow::Result<Option<shortcut::Parts>> {
+    let networks: Vec<_> = settings.ranges.networks().collect();
+    let load = || shortcut::load(&settings.bridge, &settings.tap, &networks);
+    let loaded = settings.shortcut.then(load).transpose();
+    let stays_off = !matches!(loaded, Ok(Some(_)));
+    shortcut::remove(&settings.bridge, &networks, stays_off)?;
+    Ok(loaded?)
+}
+
+#[expect(
+    deprecated,
+    reason = "its successor is unsafe only if the descriptor is replaced"
+)]
+fn watched<T: AsRawFd>(inner: T) -> std::io::Result<AsyncFd<T>> {
+    AsyncFd::with_interest(inner, Interest::READABLE)
+}
+
+async fn readable<T: AsRawFd>(watched: &AsyncFd<T>) {
+    match watched.readable().await {
+        Ok(mut ready) => ready.clear_ready(),
+        // The runtime stops.
+        Err(_) => pending().await,
+    }
+}
+
+/// Invalidates the shortcut when the kernel reports a change, and pauses it for captures.
+struct Changes {
+    shortcut: Shortcut,
+    events: AsyncFd<LinkEvents>,
+    nft: Shared<Nft>,
+    /// The last one of nftables, by any program. Notifications would cost memory for each element.
+    transaction: Option<u32>,
+}
+
+impl Reconciler for Changes {
+    const NAME: &str = "the shortcut's monitor";
+    const PAUSE: Duration = Duration::from_millis(1);
+
+    fn interval(&self) -> Duration {
+        Duration::from_millis(250)
+    }
+
+    async fn woken(&mut self) {
+        readable(&self.events).await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        if self.events.get_ref().take() {
+            self.shortcut.invalidate();
+        }
+        // The kernel answers this without a lock, so it needs no thread.
+        let transaction = Some(self.nft.lock().generation()?);
+        if transaction != self.transaction {
+            let tables = self.nft.blocking(|nft| nft.tables(Family::Inet)).await??;
+            let is_captured = tables.keys().any(|name| name.starts_with(CAPTURE_TABLE));
+            if let Some(generation) = &mut *self.shortcut.generation.lock() {
+                generation.pause(is_captured)?;
+            }
+            self.transaction = transaction;
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Answers the program's requests.
+struct Admission {
+    shortcut: Shortcut,
+    requests: AsyncFd<Requests>,
+}
+
+impl Reconciler for Admission {
+    const NAME: &str = "the shortcut's admission";
+    const PAUSE: Duration = Duration::from_millis(2);
+
+    fn interval(&self) -> Duration {
+        RARELY
+    }
+
+    async fn woken(&mut self) {
+        readable(&self.requests).await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        // The kernel signals a request only if all earlier ones are read.
+        let requests = self.requests.get_mut().take();
+        if !requests.is_empty() {
+            let admit = move |all: &mut Option<Connections>| {
+                all.as_mut().map_or(Ok(()), |all| all.admit(&requests))
+            };
+            self.shortcut.connections.blocking(admit).await??;
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Attaches the program to new interfaces, and sweeps the connections.
+struct Upkeep {
+    shortcut: Shortcut,
+    hooks: Shared<Hooks>,
+}
+
+impl Reconciler for Upkeep {
+    const NAME: &str = "the shortcut's upkeep";
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    async fn run(&mut self) -> Findings {
+        let shortcut = self.shortcut.clone();
+        let keep = move |hooks: &mut Hooks| {
+            let totals = shortcut.connections.lock().as_mut().map(Connections::sweep);
+            shortcut.report.lock().totals = totals.transpose()?.unwrap_or_default();
+            let underlay = shortcut.underlay.lock().clone();
+            let attached = hooks.keep(underlay)?;
+            shortcut.report.lock().attached = attached;
+            anyhow::Ok(Vec::new())
+        };
+        self.hooks.blocking(keep).await?
+    }
+}

@@ -1,0 +1,182 @@
+//! What the kernel would do differently now, the shortcut does not repeat.
+
+use socket2::Type;
+
+use super::{SOON, Talk, Via, address, fast_cluster, receives};
+use crate::cluster::{PATIENCE, eventually, nft, packets, receive, sh, udp};
+use crate::network_policy::Policies;
+use crate::outside::delete_pod;
+
+/// A pod sends exact copies of the frames of its neighbour, and the neighbour changes its address.
+#[test]
+fn spoof_guard_holds() {
+    for datapath in ["vxlan", "direct"] {
+        let world = fast_cluster(2, datapath, &["--spoof-guard", "on"]);
+        let (client, neighbour) = (&world.pods[0], &world.pods[1]);
+        let talk = Talk::between(Type::DGRAM, client, &world.pods[2]);
+        talk.speed_up(&world.nodes);
+        let mut own = packets(&client.netns, "eth0");
+        talk.round_trip(b"original");
+        let frame = loop {
+            let packet = own.recv(PATIENCE).unwrap().unwrap();
+            if packet.outgoing && packet.bytes.ends_with(b"original") {
+                break packet.bytes.to_vec();
+            }
+        };
+        let with_mac = |mac: wire::Mac| [&frame[..6], &mac.0, &frame[12..]].concat();
+        let (mut seen, other) = (
+            packets(&world.pods[2].netns, "eth0"),
+            packets(&neighbour.netns, "eth0"),
+        );
+        let is_copy = |frame: &[u8]| frame.ends_with(b"original");
+        for (from, mac) in [
+            (&other, client.mac),
+            (&other, neighbour.mac),
+            (&own, neighbour.mac),
+        ] {
+            talk.speed_up(&world.nodes);
+            from.send(&with_mac(mac)).unwrap();
+            assert_eq!(receive(&mut seen, SOON, is_copy), None, "{datapath}, {mac}");
+        }
+        own.send(&frame).unwrap();
+        assert!(receive(&mut seen, PATIENCE, is_copy).is_some());
+    }
+}
+
+/// As soon as the policy stops a new flow, it stops the one on the shortcut too.
+#[test]
+fn new_policy_ends_a_flow() {
+    let policies = Policies::new();
+    let world = fast_cluster(2, "vxlan", &policies.args());
+    let (client, server) = (&world.pods[0], &world.pods[2]);
+    for (pod, direction) in [("node2-pod1", "Ingress"), ("node1-pod1", "Egress")] {
+        let [fast, slow] = [(); 2].map(|()| Talk::between(Type::DGRAM, client, server));
+        fast.speed_up(&world.nodes);
+        let deny = format!(
+            "{{podSelector: {{matchLabels: {{name: {pod}}}}}, policyTypes: [{direction}]}}"
+        );
+        policies.apply("deny", &deny);
+        eventually("the policy applies", || {
+            // Renews the recording, and empties the queue.
+            fast.arrives();
+            !slow.arrives()
+        });
+        assert!(!fast.arrives(), "{direction}");
+        policies.delete("deny");
+        eventually("the policy is gone", || fast.arrives());
+    }
+}
+
+/// The pod's successor has its addresses, and gets the next packet.
+#[test]
+fn deleted_pod_ends_a_flow() {
+    let world = fast_cluster(2, "vxlan", &["--spoof-guard", "off"]);
+    let [client, _, server, successor] = &world.pods[..] else {
+        panic!("{} pods", world.pods.len());
+    };
+    let talk = Talk::between(Type::DGRAM, client, server);
+    talk.speed_up(&world.nodes);
+    delete_pod(&world, 2);
+    assert!(!talk.arrives());
+    let take = format!(
+        "ip link set eth0 address {}; ip address add {} dev eth0",
+        server.mac,
+        address(server, 0)
+    );
+    sh(&successor.netns, &take);
+    let socket = udp(&successor.netns, (address(server, 0), talk.port));
+    talk.client.send(&[0]).unwrap();
+    socket.recv(&mut [0]).unwrap();
+}
+
+/// An address moves to another pod, with and without its MAC address. Nothing goes to the old one.
+#[test]
+fn moved_address_ends_a_flow() {
+    for (datapath, with_mac) in [("vxlan", true), ("direct", true), ("direct", false)] {
+        let world = fast_cluster(2, datapath, &["--spoof-guard", "off"]);
+        let [client, _, old, new] = &world.pods[..] else {
+            panic!("{} pods", world.pods.len());
+        };
+        let talk = Talk::between(Type::DGRAM, client, old);
+        // Setting the MAC address makes the kernel announce all addresses.
+        let take = format!(
+            "sysctl -q net.ipv4.conf.eth0.arp_notify=1; ip address add {} dev eth0
+            ip link set eth0 address {}",
+            address(old, 0),
+            if with_mac { old.mac } else { new.mac }
+        );
+        let moved = udp(&new.netns, ([0; 4], talk.port));
+        talk.speed_up(&world.nodes);
+        sh(&old.netns, "sysctl -q net.ipv4.conf.eth0.arp_ignore=8");
+        sh(&new.netns, &take);
+        // The router has to read the kernel's notification.
+        assert!(!receives(&talk.server));
+        assert!(!talk.arrives(), "{datapath}: the old pod gets the packet");
+        moved.recv(&mut [0]).unwrap();
+    }
+}
+
+#[test]
+fn changed_path_ends_a_flow() {
+    let world = fast_cluster(2, "direct", &[]);
+    let (node, server) = (&world.nodes[0].netns, &world.pods[2]);
+    for family in 0..2 {
+        let to = address(server, family);
+        let talk = Talk::open(
+            Type::DGRAM,
+            &world.pods[0].netns,
+            (&server.netns, to),
+            Via::Address,
+        );
+        talk.speed_up(&world.nodes);
+        sh(node, &format!("ip route add blackhole {to}"));
+        assert!(!receives(&talk.server) && !talk.arrives());
+        sh(node, &format!("ip route delete blackhole {to}"));
+        talk.speed_up(&world.nodes);
+    }
+
+    // The underlay drops routed packets, and then those of the VXLAN device.
+    let talk = Talk::between(Type::DGRAM, &world.pods[0], server);
+    let underlay = hostnet::netns::NetNs::path(&world.layout().underlay_netns());
+    let underlay = hostnet::netns::NetNs::open(&underlay).unwrap();
+    for (dropped, next) in [
+        ("ip daddr 10.32.0.0/12", Some(wire::NextHop::Vxlan)),
+        ("udp dport 6786", None),
+    ] {
+        talk.speed_up(&world.nodes);
+        let chain =
+            format!("chain broken {{ type filter hook forward priority 0; {dropped} drop; }}");
+        nft(&underlay, &format!("table bridge broken {{ {chain}; }}"));
+        eventually("both nodes take the next path", || {
+            talk.arrives();
+            world.nodes.iter().all(|node| {
+                let kernel = node.status().unwrap().peers.remove(0).kernel;
+                kernel.unwrap().next_hop == next
+            })
+        });
+        while receives(&talk.server) {}
+    }
+    talk.speed_up(&world.nodes);
+}
+
+/// Rules that the router does not notice, as those of iptables-legacy, see a packet each second.
+#[test]
+fn other_programs_rules_end_a_flow() {
+    let world = fast_cluster(1, "vxlan", &[]);
+    let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[1]);
+    talk.speed_up(&world.nodes);
+    world
+        .signal_router(0, nix::sys::signal::Signal::SIGSTOP)
+        .unwrap();
+    let chain = "chain closed { type filter hook forward priority 0; meta l4proto udp drop; }";
+    nft(
+        &world.nodes[0].netns,
+        &format!("table bridge other {{ {chain}; }}"),
+    );
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let arrives = talk.arrives();
+    world
+        .signal_router(0, nix::sys::signal::Signal::SIGCONT)
+        .unwrap();
+    assert!(!arrives);
+}

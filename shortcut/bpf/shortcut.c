@@ -1,0 +1,516 @@
+// Records what the kernel does to a packet of a connection, and repeats that for the next ones.
+// docs/internals/shortcut.md has the design. Run `compile` after a change.
+//
+// `enter` runs where packets arrive (tc ingress), and `leave` where they depart (tc egress).
+//
+// The router lacks CAP_PERFMON. So headers are copied, because before Linux 6.6 the verifier refuses
+// to compare pointers to them. And variables are in `struct cpu`, because it adds a speculation
+// barrier to writes to the stack.
+
+#include <linux/bpf.h>
+#include <linux/if_ether.h>
+#include <linux/in.h>
+#include <linux/ip.h>
+#include <linux/ipv6.h>
+#include <linux/pkt_cls.h>
+#include <stdbool.h>
+
+#include <bpf/bpf_endian.h>
+#include <bpf/bpf_helpers.h>
+
+// A flow is worth the router's time after this many packets within that time.
+#define WORTH_PACKETS 32
+#define WORTH_SECONDS 10
+#define CANDIDATE_BITS 15
+// Conntrack misjudges a reset after 2^31 bytes, and a TCP window has at most 2^30.
+#define STALE_BYTES (1ULL << 30)
+// The `tc_index` of a reset's twin. Lower values are tickets.
+#define TWIN 0xffff
+// Ethernet pads shorter frames.
+#define PADDED_LEN 64
+// Lets other filters and the kernel go on with the packet.
+#define PASS TC_ACT_UNSPEC
+#define COPY(to, from) __builtin_memcpy(to, from, sizeof to)
+
+enum { FIN = 1, SYN = 2, RST = 4, ACK = 16 };
+enum { SOURCE, DESTINATION };
+
+// src/layout.rs mirrors `tuple`, `station`, `request`, `control` and the start of `flow`.
+struct tuple {
+    __u32 addresses[2][4];
+    __u16 ports[2];
+    __u8 protocol, is_ipv6, unused[2];
+};
+
+struct station {
+    __u16 mac[ETH_ALEN / 2], unused;
+};
+
+struct request {
+    struct tuple tuple;
+    struct station to; // Zero: the packet has left by the underlay.
+};
+
+struct control {
+    __u32 generation; // Actions of other generations are void. 0: all are.
+    __u32 second; // In jiffies, which are cheaper to read than a clock.
+    __u32 networks[2][4], masks[2][4]; // The pods' range, by `is_ipv6`.
+};
+
+// Where a packet is, with the fields that differ from hop to hop.
+struct hop {
+    __u32 port;
+    __u16 macs[ETH_ALEN]; // Destination and source.
+    __u8 ttl, dscp, unused[2];
+};
+
+struct action {
+    // Only packets that arrive like the recorded one are repeated. So the spoof guard holds.
+    struct hop in, out;
+    __u32 mark, priority, generation;
+    __u32 longest; // Longer packets might exceed an MTU.
+    __u64 until; // Then a packet takes the kernel's path, which also renews the conntrack entry.
+};
+
+// One direction of a connection.
+struct flow {
+    struct bpf_spin_lock lock;
+    __u8 has_ended;
+    __u8 is_reset; // The kernel has forwarded a reset with the expected sequence number.
+    __u8 by_underlay[2]; // Whether packets come from there, and go there.
+    struct tuple reverse; // As the answers arrive. It gives the translated addresses.
+    __u64 packets, bytes; // What the kernel has not seen.
+    __u64 all_bytes;
+    __u64 last_seen; // In ns. Up to a second too early.
+    __u32 end, ack; // The last sequence numbers that were sent and acknowledged. 0: none.
+    __u32 asked; // The second of the last request.
+    __u32 needs_twin; // Number of resets of which neither the original nor the twin has left.
+    struct action action;
+};
+
+// The transport header is at the same place in both families.
+struct headers {
+    union {
+        struct {
+            __u16 unused[11], macs[ETH_ALEN], type;
+            struct iphdr ip;
+        } v4;
+        struct {
+            __u16 unused, macs[ETH_ALEN], type;
+            struct ipv6hdr ip;
+        } v6;
+    };
+    __u16 ports[2];
+    __u32 sequence, ack;
+    __u8 words, flags;
+};
+
+struct packet {
+    struct tuple tuple;
+    struct hop hop;
+    __u32 length, segment; // From the IP header on: of the packet, and after segmentation.
+    __u32 sequence, payload, ack, flags;
+};
+
+// The last packet that this CPU has left to the kernel. Its `tc_index` has the number.
+struct ticket {
+    struct packet packet;
+    __u32 generation;
+    __u16 number;
+    __u8 from_underlay, is_twin, has_left;
+};
+
+struct cpu {
+    struct ticket ticket;
+    // These last for one run of the program.
+    struct headers headers;
+    struct packet packet;
+    struct action action;
+    struct request request;
+    __u32 word;
+};
+
+struct candidate {
+    __u32 hash, packets;
+};
+
+#define MAP(name, kind, entries, flags, key_type, value_type) \
+    struct {                                                  \
+        __uint(type, BPF_MAP_TYPE_##kind);                    \
+        __uint(max_entries, entries);                         \
+        __uint(map_flags, flags);                             \
+        __type(key, key_type);                                \
+        __type(value, value_type);                            \
+    } name SEC(".maps")
+
+// The router writes the keys of these, and sets the size of `flows`.
+MAP(flows, HASH, 1, BPF_F_NO_PREALLOC, struct tuple, struct flow);
+MAP(stations, LRU_HASH, 8192, 0, struct station, __u32); // To the port of the bridge.
+MAP(control, ARRAY, 1, 0, __u32, struct control);
+
+MAP(candidates, ARRAY, 1 << CANDIDATE_BITS, 0, __u32, struct candidate);
+MAP(cpus, PERCPU_ARRAY, 1, 0, __u32, struct cpu);
+MAP(requests_lost, ARRAY, 1, 0, __u32, __u64);
+struct {
+    __uint(type, BPF_MAP_TYPE_RINGBUF);
+    __uint(max_entries, 1 << 16); // Bytes: 1,170 requests.
+} requests SEC(".maps");
+
+static __always_inline void *only_entry(void *map) {
+    static const __u32 index = 0;
+    return bpf_map_lookup_elem(map, &index);
+}
+
+// Whether the MAC addresses, TTL and DSCP are equal.
+static __always_inline bool is_same_header(const struct hop *a, const struct hop *b) {
+    const __u32 *x = (const void *)a->macs, *y = (const void *)b->macs;
+    return !((x[0] ^ y[0]) | (x[1] ^ y[1]) | (x[2] ^ y[2]) | (x[3] ^ y[3]));
+}
+
+static __always_inline bool is_same_hop(const struct hop *a, const struct hop *b) {
+    return a->port == b->port && is_same_header(a, b);
+}
+
+// Whether a packet has the addresses and ports from which conntrack expects the answers.
+static __always_inline bool is_translated(const struct tuple *tuple, const struct flow *flow) {
+    __u32 differs = tuple->protocol ^ flow->reverse.protocol;
+#pragma unroll
+    for (int side = SOURCE; side <= DESTINATION; side++) {
+        differs |= tuple->ports[side] ^ flow->reverse.ports[!side];
+#pragma unroll
+        for (int i = 0; i < 4; i++)
+            differs |= tuple->addresses[side][i] ^ flow->reverse.addresses[!side][i];
+    }
+    return !differs;
+}
+
+static __always_inline bool is_of_pod(const struct control *c, const struct tuple *t, int side) {
+    const __u32 *network = t->is_ipv6 ? c->networks[1] : c->networks[0];
+    const __u32 *mask = t->is_ipv6 ? c->masks[1] : c->masks[0];
+    __u32 differs = 0;
+#pragma unroll
+    for (int i = 0; i < 4; i++)
+        differs |= (t->addresses[side][i] & mask[i]) ^ network[i];
+    return !differs;
+}
+
+static __always_inline __u32 ip_header_len(const struct tuple *tuple) {
+    return tuple->is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
+}
+
+// Copies the headers up to the flags of TCP. A UDP packet can be shorter.
+static __always_inline long load(struct __sk_buff *skb, void *to, __u32 ip_len) {
+    __u32 udp = ETH_HLEN + ip_len + 8, tcp = ETH_HLEN + ip_len + 14;
+    return bpf_skb_load_bytes(skb, 0, to, skb->len < tcp ? udp : tcp);
+}
+
+// Reads untagged unicast TCP or UDP without options, extension headers or fragmentation.
+static __always_inline bool parse(struct __sk_buff *skb, struct cpu *cpu) {
+    struct headers *h = &cpu->headers;
+    struct packet *p = &cpu->packet;
+    struct tuple *t = &p->tuple;
+    *p = (struct packet){.hop.port = skb->ifindex, .flags = ACK};
+    if (skb->protocol == bpf_htons(ETH_P_IP)) {
+        const struct iphdr *ip = &h->v4.ip;
+        if (load(skb, h->v4.macs, sizeof *ip) || ip->version != 4 || ip->ihl != 5 ||
+            ip->frag_off & bpf_htons(0x3fff))
+            return false;
+        COPY(p->hop.macs, h->v4.macs);
+        t->addresses[SOURCE][0] = ip->saddr;
+        t->addresses[DESTINATION][0] = ip->daddr;
+        t->protocol = ip->protocol;
+        p->hop.ttl = ip->ttl;
+        p->hop.dscp = ip->tos >> 2;
+        p->length = bpf_ntohs(ip->tot_len);
+    } else if (skb->protocol == bpf_htons(ETH_P_IPV6)) {
+        const struct ipv6hdr *ip = &h->v6.ip;
+        if (load(skb, h->v6.macs, sizeof *ip) || ip->version != 6)
+            return false;
+        COPY(p->hop.macs, h->v6.macs);
+        COPY(t->addresses, &ip->saddr);
+        t->protocol = ip->nexthdr;
+        t->is_ipv6 = true;
+        p->hop.ttl = ip->hop_limit;
+        p->hop.dscp = ip->priority << 2 | ip->flow_lbl[0] >> 6;
+        p->length = sizeof *ip + bpf_ntohs(ip->payload_len);
+    } else {
+        return false;
+    }
+    __u32 headers = ip_header_len(t), frame = ETH_HLEN + p->length;
+    if (skb->vlan_present || p->hop.macs[0] & bpf_htons(0x100) || frame > skb->len ||
+        (frame < skb->len && skb->len > PADDED_LEN))
+        return false;
+    if (t->protocol == IPPROTO_TCP && h->words >> 4 >= 5) {
+        headers += (h->words >> 4) * 4;
+        p->flags = h->flags & (FIN | SYN | RST | ACK);
+        p->sequence = bpf_ntohl(h->sequence);
+        p->payload = p->length - headers;
+        p->ack = bpf_ntohl(h->ack);
+    } else if (t->protocol == IPPROTO_UDP) {
+        headers += 8;
+    } else {
+        return false;
+    }
+    COPY(t->ports, h->ports);
+    p->segment = skb->gso_size ? headers + skb->gso_size : p->length;
+    return p->length >= headers;
+}
+
+// Gives the packet the addresses and ports that conntrack would give it.
+static __always_inline long translate(struct __sk_buff *skb, const struct tuple *from,
+                                      const struct tuple *reverse) {
+    bool is_tcp = from->protocol == IPPROTO_TCP;
+    __u32 ports = ETH_HLEN + ip_header_len(from), checksum = ports + (is_tcp ? 16 : 6);
+    __u32 addresses = ETH_HLEN + (from->is_ipv6 ? 8 : 12), words = from->is_ipv6 ? 4 : 1;
+    __u64 flags = is_tcp ? 0 : BPF_F_MARK_MANGLED_0;
+#pragma unroll
+    for (int side = SOURCE; side <= DESTINATION; side++) {
+#pragma unroll
+        for (int i = 0; i < 4; i++) {
+            const __u32 *old = &from->addresses[side][i], *new = &reverse->addresses[!side][i];
+            // The sum that a NIC has computed stays right if the header's checksum changes too.
+            if (*old != *new &&
+                (bpf_l4_csum_replace(skb, checksum, *old, *new, flags | BPF_F_PSEUDO_HDR | 4) ||
+                 (!from->is_ipv6 && bpf_l3_csum_replace(skb, ETH_HLEN + 10, *old, *new, 4)) ||
+                 bpf_skb_store_bytes(skb, addresses + 4 * (side * words + i), new, 4,
+                                     from->is_ipv6 ? BPF_F_RECOMPUTE_CSUM : 0)))
+                return -1;
+        }
+        const __u16 *old = &from->ports[side], *new = &reverse->ports[!side];
+        if (*old != *new && (bpf_l4_csum_replace(skb, checksum, *old, *new, flags | 2) ||
+                             bpf_skb_store_bytes(skb, ports + 2 * side, new, 2, 0)))
+            return -1;
+    }
+    return 0;
+}
+
+// Gives the packet the MAC addresses and the TTL that routing would give it.
+static __always_inline long route(struct __sk_buff *skb, struct cpu *cpu) {
+    const struct hop *out = &cpu->action.out;
+    if (cpu->packet.tuple.is_ipv6)
+        return bpf_skb_store_bytes(skb, ETH_HLEN + 7, &out->ttl, 1, BPF_F_RECOMPUTE_CSUM) ||
+               bpf_skb_store_bytes(skb, 0, out->macs, sizeof out->macs, 0);
+    struct iphdr *ip = &cpu->headers.v4.ip;
+    // RFC 1624, equation 3.
+    __u32 sum = (__u16)~ip->check + (__u16)~bpf_htons(ip->ttl << 8) + bpf_htons(out->ttl << 8);
+    sum = (sum & 0xffff) + (sum >> 16);
+    ip->check = ~(sum + (sum >> 16));
+    ip->ttl = out->ttl;
+    COPY(cpu->headers.v4.macs, out->macs);
+    return bpf_skb_store_bytes(skb, 0, cpu->headers.v4.macs, ETH_HLEN + sizeof *ip, 0);
+}
+
+static __always_inline int repeat(struct __sk_buff *skb, struct cpu *cpu, const struct flow *flow) {
+    const struct packet *p = &cpu->packet;
+    if ((!is_same_header(&p->hop, &cpu->action.out) && route(skb, cpu)) ||
+        (!is_translated(&p->tuple, flow) && translate(skb, &p->tuple, &flow->reverse)))
+        return TC_ACT_SHOT;
+    skb->mark = cpu->action.mark;
+    skb->priority = cpu->action.priority;
+    // `bpf_redirect_peer` would skip the port's queue, counters and captures.
+    return bpf_redirect(cpu->action.out.port, 0);
+}
+
+// Moves the sequence number by 2^31.
+static __always_inline long flip(struct __sk_buff *skb, struct cpu *cpu) {
+    __u32 tcp = ETH_HLEN + ip_header_len(&cpu->packet.tuple);
+    cpu->word = cpu->headers.sequence ^ bpf_htonl(1U << 31);
+    return bpf_l4_csum_replace(skb, tcp + 16, cpu->headers.sequence, cpu->word, 4) ||
+           bpf_skb_store_bytes(skb, tcp + 4, &cpu->word, 4, 0);
+}
+
+// Leaves the rest of a connection to conntrack.
+static __always_inline void end(struct flow *flow, const struct packet *p) {
+    if (!flow)
+        return;
+    flow->has_ended = true;
+    // The ports are used again, so the router must not close the entry.
+    if (p->flags & SYN)
+        flow->is_reset = false;
+}
+
+// Counts a packet. Returns whether it can be repeated, and then copies the action.
+static __always_inline bool count(struct cpu *cpu, struct flow *flow, const struct control *c) {
+    const struct packet *p = &cpu->packet;
+    const struct action *action = &flow->action;
+    cpu->action.until = bpf_jiffies64();
+    bpf_spin_lock(&flow->lock);
+    flow->all_bytes += p->length;
+    if (action->in.port == p->hop.port || !action->in.port) {
+        flow->ack = p->ack;
+        if (p->payload)
+            flow->end = p->sequence + p->payload;
+    }
+    if (!is_same_hop(&action->in, &p->hop) || action->generation != c->generation ||
+        cpu->action.until >= action->until || p->segment > action->longest || flow->has_ended) {
+        bpf_spin_unlock(&flow->lock);
+        return false;
+    }
+    flow->packets++;
+    flow->bytes += p->length;
+    cpu->action = *action;
+    bpf_spin_unlock(&flow->lock);
+    return true;
+}
+
+// Counts a packet of a flow that is not admitted. Returns true for number 32, 64, 128 and so on.
+// The hash changes every 10 s, so two flows do not keep displacing each other.
+static __always_inline bool is_worth_asking(struct cpu *cpu, const struct control *c) {
+    const __u32 *words = (const void *)&cpu->packet.tuple;
+    __u64 hash = bpf_jiffies64() / (WORTH_SECONDS * c->second);
+#pragma unroll
+    for (int i = 0; i < sizeof(struct tuple) / 4; i++)
+        hash = (hash ^ words[i]) * 0x9e3779b97f4a7c15; // Fibonacci hashing.
+    cpu->word = hash >> (64 - CANDIDATE_BITS);
+    struct candidate *known = bpf_map_lookup_elem(&candidates, &cpu->word);
+    if (!known)
+        return false;
+    __u32 packets = known->hash == (__u32)(hash >> 16) ? known->packets + 1 : 1;
+    *known = (struct candidate){hash >> 16, packets};
+    return packets >= WORTH_PACKETS && !(packets & (packets - 1));
+}
+
+static __always_inline int enter(struct __sk_buff *skb, bool from_underlay) {
+    struct cpu *cpu = only_entry(&cpus);
+    if (!cpu || !parse(skb, cpu))
+        return PASS;
+    const struct packet *p = &cpu->packet;
+    const struct control *c = only_entry(&control);
+    if (!c || (from_underlay && !is_of_pod(c, &p->tuple, SOURCE)))
+        return PASS;
+    struct ticket *ticket = &cpu->ticket;
+    // Voids the last ticket.
+    ticket->number = ticket->number < TWIN - 1 ? ticket->number + 1 : 1;
+    ticket->generation = c->generation;
+    ticket->is_twin = skb->tc_index == TWIN && p->flags & RST;
+    skb->tc_index = 0;
+    struct flow *flow = bpf_map_lookup_elem(&flows, &p->tuple);
+    if (ticket->is_twin) {
+        if (!flow || flip(skb, cpu))
+            return TC_ACT_SHOT;
+    } else if (p->flags != ACK) {
+        if (!flow)
+            return PASS;
+        end(flow, p);
+        end(bpf_map_lookup_elem(&flows, &flow->reverse), p);
+        if (!(p->flags & RST))
+            return PASS;
+        // Conntrack accepts either this reset, or a twin with the opposite sequence number.
+        if (flow->all_bytes >= STALE_BYTES) {
+            __sync_fetch_and_add(&flow->needs_twin, 1);
+            skb->tc_index = TWIN;
+            bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS);
+        }
+    } else {
+        if (flow && count(cpu, flow, c))
+            return repeat(skb, cpu, flow);
+        if (flow)
+            flow->last_seen = bpf_ktime_get_ns();
+        if ((!flow || flow->has_ended) && !is_worth_asking(cpu, c))
+            return PASS;
+    }
+    ticket->packet = *p;
+    ticket->from_underlay = from_underlay;
+    ticket->has_left = false;
+    skb->tc_index = ticket->number;
+    return PASS;
+}
+
+// Asks the router to compare a flow with its conntrack entry, and to confirm its station.
+static __always_inline int ask(struct cpu *cpu) {
+    if (bpf_ringbuf_output(&requests, &cpu->request, sizeof cpu->request, 0)) {
+        __u64 *lost = only_entry(&requests_lost);
+        if (lost)
+            __sync_fetch_and_add(lost, 1);
+    }
+    return PASS;
+}
+
+// Lets one of a reset and its twin through. If conntrack would close the entry with the current
+// sequence numbers, asks the router to do that.
+static __always_inline int leave_reset(struct __sk_buff *skb, struct cpu *cpu, struct flow *flow) {
+    if (!flow || !is_translated(&cpu->packet.tuple, flow))
+        return cpu->ticket.is_twin ? TC_ACT_SHOT : PASS;
+    if (cpu->ticket.is_twin && (!flow->needs_twin || flip(skb, cpu)))
+        return TC_ACT_SHOT;
+    if (flow->needs_twin)
+        __sync_fetch_and_add(&flow->needs_twin, -1);
+    const struct flow *reverse = bpf_map_lookup_elem(&flows, &flow->reverse);
+    __u32 sequence = cpu->ticket.packet.sequence;
+    if (flow->is_reset || !reverse || !sequence ||
+        (sequence != flow->end && sequence != reverse->ack))
+        return PASS;
+    flow->is_reset = true;
+    return ask(cpu);
+}
+
+static __always_inline void record(struct __sk_buff *skb, struct cpu *cpu, struct flow *flow,
+                                   __u32 second) {
+    const struct ticket *ticket = &cpu->ticket;
+    struct action *action = &flow->action;
+    __u64 now = bpf_jiffies64();
+    bpf_spin_lock(&flow->lock);
+    if (action->generation != ticket->generation || now >= action->until ||
+        !is_same_hop(&action->out, &cpu->packet.hop) || action->longest < ticket->packet.segment) {
+        action->longest = ticket->packet.segment;
+        action->until = now + second;
+    }
+    action->in = ticket->packet.hop;
+    action->out = cpu->packet.hop;
+    action->mark = skb->mark;
+    action->priority = skb->priority;
+    action->generation = ticket->generation;
+    bpf_spin_unlock(&flow->lock);
+}
+
+static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
+    if (!skb->tc_index)
+        return PASS;
+    struct cpu *cpu = only_entry(&cpus);
+    const struct control *c = only_entry(&control);
+    if (!cpu || !c || cpu->ticket.number != skb->tc_index || !parse(skb, cpu))
+        return PASS;
+    struct ticket *ticket = &cpu->ticket;
+    const struct packet *p = &cpu->packet, *was = &ticket->packet;
+    if (p->length != was->length || p->flags != was->flags ||
+        (to_underlay && (ticket->from_underlay || !is_of_pod(c, &p->tuple, DESTINATION))))
+        return PASS;
+    skb->tc_index = 0;
+    cpu->request = (struct request){was->tuple};
+    if (!to_underlay)
+        COPY(cpu->request.to.mac, p->hop.macs);
+    struct flow *flow = bpf_map_lookup_elem(&flows, &was->tuple);
+    if (p->flags & RST)
+        return leave_reset(skb, cpu, flow);
+    // A frame that is flooded or mirrored leaves more than once, and cannot be repeated.
+    if (ticket->has_left) {
+        if (flow)
+            flow->action.until = 0;
+        return PASS;
+    }
+    ticket->has_left = true;
+    if (!ticket->generation || p->hop.dscp != was->hop.dscp)
+        return PASS;
+    if (!flow || flow->has_ended)
+        return ask(cpu);
+    // The other copies may leave by ports without the program, so the router confirms the port.
+    const __u32 *port = to_underlay ? &p->hop.port : bpf_map_lookup_elem(&stations, &cpu->request.to);
+    if (!port || *port != p->hop.port || !is_translated(&p->tuple, flow)) {
+        __u32 second = bpf_jiffies64() / c->second;
+        if (flow->asked == second)
+            return PASS;
+        flow->asked = second;
+        return ask(cpu);
+    }
+    flow->by_underlay[SOURCE] = ticket->from_underlay;
+    flow->by_underlay[DESTINATION] = to_underlay;
+    record(skb, cpu, flow, c->second);
+    return PASS;
+}
+
+SEC("classifier") int from_port(struct __sk_buff *skb) { return enter(skb, false); }
+SEC("classifier") int to_port(struct __sk_buff *skb) { return leave(skb, false); }
+SEC("classifier") int from_underlay(struct __sk_buff *skb) { return enter(skb, true); }
+SEC("classifier") int to_underlay(struct __sk_buff *skb) { return leave(skb, true); }
+
+char licence[] SEC("license") = "Apache-2.0";

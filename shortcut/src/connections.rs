@@ -1,0 +1,411 @@
+//! Admits connections to the shortcut, and makes up for the packets that conntrack does not see.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd, RawFd};
+use std::time::Duration;
+
+use aya::Ebpf;
+use aya::maps::{self, Array, MapData, RingBuf};
+use hostnet::Netlink;
+use hostnet::nft::{
+    ConnectionEntry, Counted, Direction, Nft, NftError, Phase, Timeouts, TrackedConnection,
+    WindowChange,
+};
+use ipnet::IpNet;
+use nix::time::{ClockId, clock_gettime};
+use wire::Mac;
+
+use crate::layout::{self, Flow, Station, Tuple};
+use crate::{Error, Opaque, map};
+
+/// Each takes 0.5 kB of the kernel's memory, and two system calls a second.
+const MOST_CONNECTIONS: u32 = 16_384;
+pub(crate) const MOST_FLOWS: u32 = 2 * MOST_CONNECTIONS;
+/// Requests that are read at once: more than the program's queue holds.
+const BATCH: usize = 4096;
+/// How often a connection is compared with its conntrack entry.
+const CHECK: Duration = Duration::from_secs(5);
+/// After this time without a packet, the timeout of an entry matters.
+const IDLE_SECS: u32 = 2;
+/// Timeouts that differ by less count as equal.
+const TOLERANCE_SECS: u32 = 5;
+const TCP: u8 = 6;
+
+/// Becomes readable when the program asks for [`Connections::admit`].
+#[derive(Debug)]
+pub struct Requests(pub(crate) Opaque<RingBuf<MapData>>);
+
+/// The connections that may take the shortcut.
+#[derive(Debug)]
+pub struct Connections {
+    bridge: String,
+    flows: maps::HashMap<MapData, Tuple, [u8; size_of::<Flow>()]>,
+    stations: maps::HashMap<MapData, Station, u32>,
+    requests_lost: Opaque<Array<MapData, u64>>,
+    netlink: Netlink,
+    conntrack: Nft,
+    timeouts: Timeouts,
+    /// By the direction of the client's packets.
+    admitted: HashMap<Direction, Admitted>,
+    totals: Totals,
+    routed: Routed,
+}
+
+/// What direct routes have sent to each address, and received from it.
+pub type Routed = BTreeMap<IpAddr, [Counted; 2]>;
+
+/// Figures for the status.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// The connections that may take the shortcut now.
+    pub connections: usize,
+    /// What has taken it since the start.
+    pub carried: Counted,
+    /// Requests that were lost or refused, because there were too many.
+    pub refused: u64,
+}
+
+/// What conntrack lacks of each admitted connection, by the entry's ID and the client.
+#[derive(Debug, Default)]
+pub struct Bypassed(HashMap<(u32, IpAddr, u16), Unseen>);
+
+#[derive(Debug)]
+struct Unseen {
+    counted: [Counted; 2],
+    /// See [`Admitted::progress`].
+    progress: Option<(u32, [bool; 2])>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Admitted {
+    /// Of the conntrack entry.
+    id: u32,
+    directions: [Direction; 2],
+    /// As last read.
+    flows: [Flow; 2],
+    /// Whether the map has the flows. The counters are needed as long as conntrack has the entry.
+    is_live: bool,
+    /// When to compare it with that entry.
+    due: Duration,
+}
+
+impl Connections {
+    pub(crate) fn open(bridge: &str, bpf: &mut Ebpf) -> Result<Self, Error> {
+        Ok(Self {
+            bridge: bridge.to_owned(),
+            flows: map(bpf, "flows")?,
+            stations: map(bpf, "stations")?,
+            requests_lost: Opaque(map(bpf, "requests_lost")?),
+            netlink: Netlink::open()?,
+            conntrack: Nft::open()?,
+            timeouts: Timeouts::read(),
+            admitted: HashMap::new(),
+            totals: Totals::default(),
+            routed: Routed::new(),
+        })
+    }
+
+    /// Answers the result of [`Requests::take`].
+    ///
+    /// # Errors
+    /// The kernel refuses. The program repeats its requests.
+    pub fn admit(&mut self, requests: &[(Direction, Option<Mac>)]) -> Result<(), Error> {
+        let Some(bridge) = self.netlink.link(&self.bridge)? else {
+            return Ok(());
+        };
+        for (direction, mac) in requests {
+            if let Some(mac) = *mac {
+                // No interface has the index 0.
+                let port = self.netlink.port_of(bridge.index, mac)?.unwrap_or(0);
+                self.stations.insert(layout::station(mac), port, 0)?;
+            }
+            let entry = self.conntrack.connection(direction, &self.timeouts)?;
+            if let Some(entry) = entry.filter(is_admissible) {
+                self.admit_one(&entry)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn admit_one(&mut self, entry: &ConnectionEntry) -> Result<(), Error> {
+        let [there, back] = entry.directions;
+        let mut flows = [Flow::new(&back), Flow::new(&there)];
+        if let Some(mut known) = self.admitted.get(&there).copied() {
+            self.read(&mut known)?;
+            self.admitted.insert(there, known);
+            if !known.is_of(entry) {
+                self.forget(&known);
+            } else if known.is_live && known.is_reset() {
+                return self.check(known, now());
+            } else if known.is_live && !known.has_ended() {
+                return Ok(());
+            } else {
+                // A stray segment has ended it.
+                flows = known.flows;
+                flows.iter_mut().for_each(Flow::resume);
+            }
+        }
+        // The entry has ended, and the server's packet has made the next one.
+        if let Some(mirrored) = self.admitted.get(&back).copied() {
+            self.forget(&mirrored);
+        }
+        if !self.admitted.contains_key(&there) && !self.make_room() {
+            self.totals.refused += 1;
+            return Ok(());
+        }
+        if there.protocol == TCP {
+            let change = WindowChange::default();
+            self.conntrack.change_window(&there, change)?;
+        }
+        for (direction, flow) in entry.directions.iter().zip(flows) {
+            self.flows.insert(layout::tuple(direction), flow.0, 0)?;
+        }
+        let admitted = Admitted {
+            id: entry.connection.id,
+            directions: entry.directions,
+            flows,
+            is_live: true,
+            due: now(),
+        };
+        self.admitted.insert(there, admitted);
+        Ok(())
+    }
+
+    /// Returns whether there is room for another connection.
+    fn make_room(&mut self) -> bool {
+        let is_full = |all: &HashMap<_, _>| all.len() >= MOST_CONNECTIONS as usize;
+        // Without closed connections at the last sweep, the search would be in vain.
+        if is_full(&self.admitted) && self.totals.connections < self.admitted.len() {
+            self.admitted.retain(|_, one| one.is_live);
+            self.totals.connections = self.admitted.len();
+        }
+        !is_full(&self.admitted)
+    }
+
+    /// Reads the counters, repairs conntrack's timeouts, and forgets the connections that have ended.
+    /// Call it every second.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn sweep(&mut self) -> Result<Totals, Error> {
+        let (now, mut live) = (now(), 0);
+        if !self.admitted.is_empty() {
+            self.timeouts = Timeouts::read();
+        }
+        for mut one in self.admitted.values().copied().collect::<Vec<_>>() {
+            self.read(&mut one)?;
+            self.admitted.insert(one.directions[0], one);
+            if now >= one.due || one.is_live && one.has_ended() {
+                self.check(one, now)?;
+            }
+            live += usize::from(one.is_live && !one.has_ended());
+        }
+        self.totals.connections = live;
+        let refused = self.totals.refused + self.requests_lost.0.get(&0, 0)?;
+        Ok(Totals {
+            refused,
+            ..self.totals
+        })
+    }
+
+    fn check(&mut self, mut one: Admitted, now: Duration) -> Result<(), Error> {
+        let [there, _] = one.directions;
+        let entry = self.conntrack.connection(&there, &self.timeouts)?;
+        let Some(entry) = entry.filter(|entry| one.is_of(entry)) else {
+            self.forget(&one);
+            return Ok(());
+        };
+        if one.is_live && there.protocol == TCP {
+            one.is_live = is_admissible(&entry) && !one.is_reset();
+            if let Some(change) = one.repair(&entry, &self.timeouts, now) {
+                self.conntrack.change_window(&there, change)?;
+            }
+            if !one.is_live {
+                self.remove_flows(&one);
+            }
+        }
+        one.due = now + CHECK;
+        self.admitted.insert(there, one);
+        Ok(())
+    }
+
+    /// Reads the flows, and adds what they have carried since to the totals.
+    fn read(&mut self, one: &mut Admitted) -> Result<(), Error> {
+        for side in (0..2).filter(|_| one.is_live) {
+            let direction = one.directions[side];
+            let flow = match self.flows.get(&layout::tuple(&direction), 0) {
+                // It was removed with an earlier connection that had this direction too.
+                Err(maps::MapError::KeyNotFound) => one.flows[side].ended(),
+                flow => Flow(flow?),
+            };
+            let (before, now) = (one.flows[side].bypassed(), flow.bypassed());
+            let add = |total: &mut Counted| {
+                total.packets += now.packets.saturating_sub(before.packets);
+                total.bytes += now.bytes.saturating_sub(before.bytes);
+            };
+            add(&mut self.totals.carried);
+            let routed = match flow.by_underlay() {
+                [true, _] => Some((direction.source, 1)),
+                [_, true] => Some((one.directions[1 - side].source, 0)),
+                _ => None,
+            };
+            if let Some((remote, way)) = routed.filter(|_| now != before) {
+                add(&mut self.routed.entry(remote.ip()).or_default()[way]);
+            }
+            one.flows[side] = flow;
+        }
+        Ok(())
+    }
+
+    fn forget(&mut self, one: &Admitted) {
+        if one.is_live {
+            self.remove_flows(one);
+        }
+        self.admitted.remove(&one.directions[0]);
+    }
+
+    fn remove_flows(&mut self, one: &Admitted) {
+        for direction in &one.directions {
+            // It only fails if the flow is gone.
+            let _ = self.flows.remove(&layout::tuple(direction));
+        }
+    }
+
+    /// What has bypassed the counters of direct routes since the last call.
+    pub fn take_routed(&mut self) -> Routed {
+        std::mem::take(&mut self.routed)
+    }
+
+    /// What conntrack lacks now.
+    ///
+    /// # Errors
+    /// As [`Self::sweep`].
+    pub fn bypassed(&mut self) -> Result<Bypassed, Error> {
+        self.sweep()?;
+        let now = now();
+        let all = self.admitted.iter().map(|(there, one)| {
+            let unseen = Unseen {
+                counted: one.flows.each_ref().map(Flow::bypassed),
+                progress: one.progress(now).filter(|_| one.is_live),
+            };
+            ((one.id, there.source.ip(), there.source.port()), unseen)
+        });
+        Ok(Bypassed(all.collect()))
+    }
+}
+
+impl Admitted {
+    fn is_of(&self, entry: &ConnectionEntry) -> bool {
+        self.id == entry.connection.id && self.directions == entry.directions
+    }
+
+    fn has_ended(&self) -> bool {
+        self.flows.iter().any(Flow::has_ended)
+    }
+
+    fn is_reset(&self) -> bool {
+        self.flows.iter().any(Flow::is_reset)
+    }
+
+    /// Seconds since the last packet, and whether each side waits for an acknowledgement. `None` if
+    /// the program has not seen a packet yet.
+    fn progress(&self, now: Duration) -> Option<(u32, [bool; 2])> {
+        let [there, back] = &self.flows;
+        let last = there.last_seen().max(back.last_seen());
+        let idle = now.saturating_sub(last).as_secs().try_into().ok()?;
+        let waits = [there.is_unacknowledged(back), back.is_unacknowledged(there)];
+        (!last.is_zero()).then_some((idle, waits))
+    }
+
+    /// What makes the entry of a TCP connection expire as if conntrack had seen all packets. It
+    /// misses acknowledgements, and would then forget an idle connection after five minutes.
+    fn repair(
+        &self,
+        entry: &ConnectionEntry,
+        timeouts: &Timeouts,
+        now: Duration,
+    ) -> Option<WindowChange> {
+        if !self.is_live {
+            let close = self.is_reset() && entry.connection.phase != Phase::Opening;
+            return Some(WindowChange {
+                // No twin can help a later reset.
+                forget_acks: true,
+                close,
+                left: close.then(|| timeouts.of_reset()),
+            });
+        }
+        let (idle, waits) = self.progress(now).unwrap_or((IDLE_SECS, [false; 2]));
+        let wanted = timeouts.of_open(waits.contains(&true)).saturating_sub(idle);
+        let differs = entry.left.abs_diff(wanted) > TOLERANCE_SECS;
+        let left = (idle >= IDLE_SECS && differs).then_some(wanted);
+        let is_right = entry.is_liberal && !entry.connection.unacknowledged.contains(&true);
+        (left.is_some() || !is_right).then_some(WindowChange {
+            left,
+            ..WindowChange::default()
+        })
+    }
+}
+
+impl Bypassed {
+    /// Returns the connection as conntrack would report it without the shortcut.
+    pub fn complete(&self, connection: &TrackedConnection) -> TrackedConnection {
+        let mut whole = *connection;
+        let Some(unseen) = self.0.get(&(whole.id, whole.client, whole.client_port)) else {
+            return whole;
+        };
+        let seen = [&mut whole.sent, &mut whole.received];
+        for (seen, unseen) in seen.into_iter().zip(unseen.counted) {
+            if let Some(seen) = seen {
+                seen.packets += unseen.packets;
+                seen.bytes += unseen.bytes;
+            }
+        }
+        if let Some(progress) = unseen.progress {
+            (whole.idle, whole.unacknowledged) = progress;
+        }
+        whole
+    }
+}
+
+impl Requests {
+    /// The next requests: each a flow, and the MAC address to which it leaves the bridge.
+    pub fn take(&mut self) -> Vec<(Direction, Option<Mac>)> {
+        let next = || layout::request(&self.0.0.next()?);
+        std::iter::from_fn(next).take(BATCH).collect()
+    }
+}
+
+impl AsRawFd for Requests {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.0.as_raw_fd()
+    }
+}
+
+/// Lets conntrack follow the TCP connections of pods in these networks again.
+pub(crate) fn restore_tracking(networks: &[IpNet]) -> Result<(), NftError> {
+    let (mut conntrack, timeouts) = (Nft::open()?, Timeouts::read());
+    for entry in conntrack.liberal_connections(&timeouts)? {
+        let TrackedConnection { client, server, .. } = entry.connection;
+        let is_of_pod = |net: &IpNet| net.contains(&client) || net.contains(&server);
+        if networks.iter().any(is_of_pod) {
+            let is_open = is_admissible(&entry) && entry.left > timeouts.of_reset();
+            let change = WindowChange {
+                forget_acks: true,
+                close: false,
+                left: is_open.then(|| timeouts.of_open(false)),
+            };
+            conntrack.change_window(&entry.directions[0], change)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_admissible(entry: &ConnectionEntry) -> bool {
+    entry.connection.phase == Phase::Open && !entry.is_inspected
+}
+
+/// The program's clock.
+fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from)
+}

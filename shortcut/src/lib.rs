@@ -1,0 +1,138 @@
+//! The shortcut: a tc-BPF program that records what the kernel does to a packet of a connection, and
+//! repeats that for the next ones (docs/internals/shortcut.md).
+//!
+//! [`load`] returns the parts, which different tasks drive:
+//! - [`Hooks`] attach the program to interfaces.
+//! - [`Connections`] admit the connections that the program [requests](Requests), and keep their
+//!   conntrack entries right.
+//! - [`Generation`] makes the program forget what it has recorded.
+//!
+//! The program goes on when they are dropped, until [`remove`]. All calls block, and act on the
+//! network namespace of the thread that has called [`load`].
+
+mod connections;
+mod generation;
+mod hooks;
+mod layout;
+
+use std::error::Error as _;
+use std::path::Path;
+use std::{fmt, io};
+
+use aya::maps::{Map, MapError};
+use aya::programs::{ProgramFd, SchedClassifier};
+use aya::{Ebpf, EbpfError, EbpfLoader};
+use hostnet::NetlinkError;
+use hostnet::nft::NftError;
+use ipnet::IpNet;
+use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+
+pub use connections::{Bypassed, Connections, Requests, Routed, Totals};
+pub use generation::Generation;
+pub use hooks::{Attached, Hooks, remove};
+
+/// Built from bpf/shortcut.c by bpf/compile.
+static OBJECT: &[u8] = aya::include_bytes_aligned!("../bpf/shortcut.o");
+
+/// Why the shortcut does not work.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The kernel does not let this process use BPF.
+    #[error(
+        "BPF is not permitted: the router needs CAP_BPF outside of a user namespace, and Linux 5.10 \
+         or later"
+    )]
+    NotPermitted,
+    /// The kernel lacks something that the program needs.
+    #[error("the kernel refuses the BPF program ({0}): it needs Linux 5.10 or later, with BPF")]
+    Unsupported(String),
+    /// The program keeps its variables per CPU, so it must not be preempted.
+    #[error("it does not support real-time kernels (PREEMPT_RT)")]
+    RealTime,
+    /// A map cannot be read or written.
+    #[error("access a BPF map")]
+    Map(#[from] MapError),
+    /// The kernel's notifications cannot be followed.
+    #[error("follow the interfaces")]
+    Events(#[from] io::Error),
+    /// A request about interfaces has failed.
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+    /// A request to conntrack has failed.
+    #[error(transparent)]
+    Conntrack(#[from] NftError),
+}
+
+/// The loaded program.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the types have it")]
+pub struct Parts {
+    pub hooks: Hooks,
+    pub connections: Connections,
+    pub requests: Requests,
+    pub generation: Generation,
+}
+
+/// A map of a type that lacks `Debug`.
+struct Opaque<T>(T);
+
+impl<T> fmt::Debug for Opaque<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Map")
+    }
+}
+
+/// Loads the program for the pods in these networks, on this bridge with this TAP. Attaches nothing.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn load(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Parts, Error> {
+    if Path::new("/sys/kernel/realtime").exists() {
+        return Err(Error::RealTime);
+    }
+    // Before Linux 5.11, maps count as locked memory. Without the privilege, the limit may suffice.
+    let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
+    let mut bpf = EbpfLoader::new()
+        .btf(None)
+        .map_max_entries("flows", connections::MOST_FLOWS)
+        .load(OBJECT)
+        .map_err(refused)?;
+    let mut load = |name| program(&mut bpf, name).map_err(refused);
+    let programs = hooks::Programs {
+        port: [load("from_port")?, load("to_port")?],
+        underlay: [load("from_underlay")?, load("to_underlay")?],
+    };
+    Ok(Parts {
+        hooks: Hooks::open(bridge, tap, programs)?,
+        connections: Connections::open(bridge, &mut bpf)?,
+        requests: Requests(Opaque(map(&mut bpf, "requests")?)),
+        generation: Generation::new(map(&mut bpf, "control")?, networks)?,
+    })
+}
+
+fn program(bpf: &mut Ebpf, name: &str) -> Result<ProgramFd, EbpfError> {
+    let program = bpf.program_mut(name).expect("the object has the program");
+    let program: &mut SchedClassifier = program.try_into()?;
+    program.load()?;
+    let fd = program.fd()?.try_clone();
+    Ok(fd.map_err(aya::programs::ProgramError::from)?)
+}
+
+/// Fails if its keys or values have another size than in `layout`.
+fn map<T: TryFrom<Map, Error = MapError>>(bpf: &mut Ebpf, name: &str) -> Result<T, MapError> {
+    T::try_from(bpf.take_map(name).expect("the object has the map"))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn refused(error: EbpfError) -> Error {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    match causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .last()
+    {
+        Some(cause) if cause.raw_os_error() == Some(nix::libc::EPERM) => Error::NotPermitted,
+        // The whole error has the verifier's log.
+        Some(cause) => Error::Unsupported(cause.to_string()),
+        None => Error::Unsupported(error.to_string()),
+    }
+}
