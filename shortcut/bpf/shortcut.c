@@ -83,7 +83,8 @@ struct flow {
     __u64 all_bytes;
     __u64 last_seen; // In ns. Up to a second too early.
     __u32 end, ack; // The last sequence numbers that were sent and acknowledged. 0: none.
-    __u32 asked; // The second of the last request.
+    __u16 has_nat;
+    __u16 asked; // The second of the last request.
     __u32 needs_twin; // Number of resets of which neither the original nor the twin has left.
     struct action action;
 };
@@ -184,14 +185,13 @@ static __always_inline bool is_translated(const struct tuple *tuple, const struc
     return !differs;
 }
 
+// Compares with both families, because older verifiers refuse to select between pointers.
 static __always_inline bool is_of_pod(const struct control *c, const struct tuple *t, int side) {
-    const __u32 *network = t->is_ipv6 ? c->networks[1] : c->networks[0];
-    const __u32 *mask = t->is_ipv6 ? c->masks[1] : c->masks[0];
-    __u32 differs = 0;
+    __u32 v4 = (t->addresses[side][0] & c->masks[0][0]) ^ c->networks[0][0], v6 = 0;
 #pragma unroll
     for (int i = 0; i < 4; i++)
-        differs |= (t->addresses[side][i] & mask[i]) ^ network[i];
-    return !differs;
+        v6 |= (t->addresses[side][i] & c->masks[1][i]) ^ c->networks[1][i];
+    return !(t->is_ipv6 ? v6 : v4);
 }
 
 static __always_inline __u32 ip_header_len(const struct tuple *tuple) {
@@ -303,7 +303,7 @@ static __always_inline long route(struct __sk_buff *skb, struct cpu *cpu) {
 static __always_inline int repeat(struct __sk_buff *skb, struct cpu *cpu, const struct flow *flow) {
     const struct packet *p = &cpu->packet;
     if ((!is_same_header(&p->hop, &cpu->action.out) && route(skb, cpu)) ||
-        (!is_translated(&p->tuple, flow) && translate(skb, &p->tuple, &flow->reverse)))
+        (flow->has_nat && translate(skb, &p->tuple, &flow->reverse)))
         return TC_ACT_SHOT;
     skb->mark = cpu->action.mark;
     skb->priority = cpu->action.priority;
@@ -496,12 +496,13 @@ static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
     // The other copies may leave by ports without the program, so the router confirms the port.
     const __u32 *port = to_underlay ? &p->hop.port : bpf_map_lookup_elem(&stations, &cpu->request.to);
     if (!port || *port != p->hop.port || !is_translated(&p->tuple, flow)) {
-        __u32 second = bpf_jiffies64() / c->second;
+        __u16 second = bpf_jiffies64() / c->second;
         if (flow->asked == second)
             return PASS;
         flow->asked = second;
         return ask(cpu);
     }
+    flow->has_nat = !is_translated(&was->tuple, flow);
     flow->by_underlay[SOURCE] = ticket->from_underlay;
     flow->by_underlay[DESTINATION] = to_underlay;
     record(skb, cpu, flow, c->second);

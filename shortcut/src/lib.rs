@@ -39,8 +39,8 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!("../bpf/shortcut.o");
 pub enum Error {
     /// The kernel does not let this process use BPF.
     #[error(
-        "BPF is not permitted: the router needs CAP_BPF outside of a user namespace, and Linux 5.10 \
-         or later"
+        "BPF is not permitted: the router needs CAP_BPF outside of a user namespace, and on Linux \
+         5.10 also CAP_SYS_RESOURCE or no limit for locked memory"
     )]
     NotPermitted,
     /// The kernel lacks something that the program needs.
@@ -125,13 +125,14 @@ fn map<T: TryFrom<Map, Error = MapError>>(bpf: &mut Ebpf, name: &str) -> Result<
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
 fn refused(error: EbpfError) -> Error {
+    // This has the verifier's log, which is too long for the status.
+    tracing::debug!(%error, "BPF program refused");
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     match causes
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .last()
     {
         Some(cause) if cause.raw_os_error() == Some(nix::libc::EPERM) => Error::NotPermitted,
-        // The whole error has the verifier's log.
         Some(cause) => Error::Unsupported(cause.to_string()),
         None => Error::Unsupported(error.to_string()),
     }
