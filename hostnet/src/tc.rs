@@ -77,11 +77,11 @@ impl Netlink {
         self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore)
     }
 
-    /// Deletes an interface's `clsact` with all filters.
+    /// Deletes an interface's `clsact` with all filters. Succeeds if the interface is gone.
     pub fn del_clsact(&mut self, index: u32) -> Result<(), NetlinkError> {
         let message = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
         let operation = format_args!("delete the qdisc clsact of interface {index}");
-        self.request(operation, message, 0, ignore)
+        unless_missing(self.request(operation, message, 0, ignore))
     }
 
     /// The filters of all kinds at a hook.
@@ -116,15 +116,17 @@ impl Netlink {
         self.request(operation, message, NLM_F_CREATE | NLM_F_REPLACE, ignore)
     }
 
-    /// Deletes a filter.
-    pub fn del_filter(
-        &mut self,
-        (index, hook): (u32, Hook),
-        filter: Filter,
-    ) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::DelTrafficFilter(filter.message(index, hook));
-        let operation = format_args!("delete a BPF filter of interface {index}");
-        self.request(operation, message, 0, ignore)
+    /// Deletes a filter from both hooks. Succeeds if it or the interface is gone.
+    pub fn del_filters(&mut self, index: u32, filter: Filter) -> Result<(), NetlinkError> {
+        for hook in [Hook::Ingress, Hook::Egress] {
+            // The kernel's error for an empty hook is EINVAL.
+            if self.filters(index, hook)?.contains(&filter) {
+                let message = RouteNetlinkMessage::DelTrafficFilter(filter.message(index, hook));
+                let operation = format_args!("delete a BPF filter of interface {index}");
+                unless_missing(self.request(operation, message, 0, ignore))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -137,6 +139,13 @@ impl Filter {
         message.header.info = u32::from(self.priority) << 16 | u32::from(ALL_PROTOCOLS.to_be());
         message.attributes = vec![TcAttribute::Kind(TcFilterBpf::KIND.to_owned())];
         message
+    }
+}
+
+fn unless_missing(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
+    match result {
+        Err(error) if error.is_missing() => Ok(()),
+        result => result,
     }
 }
 

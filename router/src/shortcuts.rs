@@ -24,7 +24,7 @@ pub struct Shortcut {
 struct Report {
     attached: Attached,
     totals: Totals,
-    /// Why the program is not loaded.
+    /// Why the program is not loaded, or the last admission has failed.
     failure: Option<String>,
 }
 
@@ -43,7 +43,7 @@ impl Shortcut {
         *self.underlay.lock() = interfaces;
     }
 
-    /// What has bypassed the counters of direct routes since the last call.
+    /// The traffic that has bypassed the counters of direct routes since the last call.
     pub async fn take_routed(&self) -> Routed {
         if self.generation.lock().is_none() {
             return Routed::new();
@@ -53,7 +53,7 @@ impl Shortcut {
         taken.ok().flatten().unwrap_or_default()
     }
 
-    /// What conntrack lacks. Blocks.
+    /// The traffic that conntrack has missed. Blocks.
     pub fn bypassed(&self) -> Bypassed {
         let read = self.connections.lock().as_mut().map(Connections::bypassed);
         // The next sweep logs the error.
@@ -66,9 +66,11 @@ impl Shortcut {
         let report = self.report.lock();
         ShortcutStatus {
             state: match is_paused {
+                _ if report.failure.is_some() && is_paused != Some(true) => {
+                    ShortcutState::Unavailable
+                }
                 Some(false) => ShortcutState::On,
                 Some(true) => ShortcutState::Paused,
-                None if report.failure.is_some() => ShortcutState::Unavailable,
                 None => ShortcutState::Starting,
             },
             reason: report.failure.clone(),

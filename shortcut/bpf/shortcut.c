@@ -24,6 +24,8 @@
 #define CANDIDATE_BITS 15
 // Conntrack misjudges a reset after 2^31 bytes, and a TCP window has at most 2^30.
 #define STALE_BYTES (1ULL << 30)
+// A sequence number that is behind by less is that of a late or repeated segment.
+#define LATE_BYTES (1U << 24)
 // The `tc_index` of a reset's twin. Lower values are tickets.
 #define TWIN 0xffff
 // Ethernet pads shorter frames.
@@ -79,10 +81,10 @@ struct flow {
     __u8 is_reset; // The kernel has forwarded a reset with the expected sequence number.
     __u8 by_underlay[2]; // Whether packets come from there, and go there.
     struct tuple reverse; // As the answers arrive. It gives the translated addresses.
-    __u64 packets, bytes; // What the kernel has not seen.
-    __u64 all_bytes;
+    __u64 packets, bytes; // Those that have bypassed the kernel.
+    __u64 acknowledged; // Bytes since the admission.
     __u64 last_seen; // In ns. Up to a second too early.
-    __u32 end, ack; // The last sequence numbers that were sent and acknowledged. 0: none.
+    __u32 end, ack; // The highest sequence numbers that were sent and acknowledged. 0: none.
     __u16 has_nat;
     __u16 asked; // The second of the last request.
     __u32 needs_twin; // Number of resets of which neither the original nor the twin has left.
@@ -118,7 +120,7 @@ struct ticket {
     struct packet packet;
     __u32 generation;
     __u16 number;
-    __u8 from_underlay, is_twin, has_left;
+    __u8 from_underlay, is_twin, is_worth_asking, has_left;
 };
 
 struct cpu {
@@ -319,33 +321,41 @@ static __always_inline long flip(struct __sk_buff *skb, struct cpu *cpu) {
            bpf_skb_store_bytes(skb, tcp + 4, &cpu->word, 4, 0);
 }
 
-// Leaves the rest of a connection to conntrack.
-static __always_inline void end(struct flow *flow, const struct packet *p) {
-    if (!flow)
-        return;
-    flow->has_ended = true;
-    // The ports are used again, so the router must not close the entry.
-    if (p->flags & SYN)
-        flow->is_reset = false;
+static __always_inline void note_numbers(struct flow *flow, const struct packet *p) {
+    if (!flow->ack || flow->ack - p->ack > LATE_BYTES) {
+        flow->acknowledged += flow->ack ? p->ack - flow->ack : 0;
+        flow->ack = p->ack;
+    }
+    if (p->payload && (!flow->end || flow->end - p->sequence - p->payload > LATE_BYTES))
+        flow->end = p->sequence + p->payload;
 }
 
-// Counts a packet. Returns whether it can be repeated, and then copies the action.
-static __always_inline bool count(struct cpu *cpu, struct flow *flow, const struct control *c) {
+// Notes a packet that takes the kernel's path. SYN, FIN and RST leave the rest to conntrack.
+static __always_inline void note(struct flow *flow, const struct packet *p) {
+    flow->last_seen = bpf_ktime_get_ns();
+    if (p->flags == ACK)
+        return note_numbers(flow, p);
+    struct flow *reverse = bpf_map_lookup_elem(&flows, &flow->reverse);
+    if (!reverse)
+        return;
+    flow->has_ended = reverse->has_ended = true;
+    // The ports are used again, so the router must not close the entry.
+    if (p->flags & SYN)
+        flow->is_reset = reverse->is_reset = false;
+}
+
+// Returns whether a packet can be repeated. Then counts it, and copies the action.
+static __always_inline bool take(struct cpu *cpu, struct flow *flow, const struct control *c) {
     const struct packet *p = &cpu->packet;
     const struct action *action = &flow->action;
     cpu->action.until = bpf_jiffies64();
     bpf_spin_lock(&flow->lock);
-    flow->all_bytes += p->length;
-    if (action->in.port == p->hop.port || !action->in.port) {
-        flow->ack = p->ack;
-        if (p->payload)
-            flow->end = p->sequence + p->payload;
-    }
     if (!is_same_hop(&action->in, &p->hop) || action->generation != c->generation ||
         cpu->action.until >= action->until || p->segment > action->longest || flow->has_ended) {
         bpf_spin_unlock(&flow->lock);
         return false;
     }
+    note_numbers(flow, p);
     flow->packets++;
     flow->bytes += p->length;
     cpu->action = *action;
@@ -355,7 +365,7 @@ static __always_inline bool count(struct cpu *cpu, struct flow *flow, const stru
 
 // Counts a packet of a flow that is not admitted. Returns true for number 32, 64, 128 and so on.
 // The hash changes every 10 s, so two flows do not keep displacing each other.
-static __always_inline bool is_worth_asking(struct cpu *cpu, const struct control *c) {
+static __always_inline bool count(struct cpu *cpu, const struct control *c) {
     const __u32 *words = (const void *)&cpu->packet.tuple;
     __u64 hash = bpf_jiffies64() / (WORTH_SECONDS * c->second);
 #pragma unroll
@@ -385,29 +395,24 @@ static __always_inline int enter(struct __sk_buff *skb, bool from_underlay) {
     ticket->is_twin = skb->tc_index == TWIN && p->flags & RST;
     skb->tc_index = 0;
     struct flow *flow = bpf_map_lookup_elem(&flows, &p->tuple);
-    if (ticket->is_twin) {
-        if (!flow || flip(skb, cpu))
-            return TC_ACT_SHOT;
-    } else if (p->flags != ACK) {
-        if (!flow)
-            return PASS;
-        end(flow, p);
-        end(bpf_map_lookup_elem(&flows, &flow->reverse), p);
-        if (!(p->flags & RST))
-            return PASS;
+    if (flow && p->flags == ACK && take(cpu, flow, c))
+        return repeat(skb, cpu, flow);
+    if (ticket->is_twin && (!flow || flip(skb, cpu)))
+        return TC_ACT_SHOT;
+    ticket->is_worth_asking = p->flags == ACK && (!flow || flow->has_ended) && count(cpu, c);
+    if (!flow && !ticket->is_worth_asking)
+        return PASS;
+    // A packet from another port may be spoofed, so only `leave` notes it.
+    if (flow && flow->action.in.port == p->hop.port)
+        note(flow, p);
+    if (flow && p->flags & RST && !ticket->is_twin) {
         // Conntrack accepts either this reset, or a twin with the opposite sequence number.
-        if (flow->all_bytes >= STALE_BYTES) {
+        const struct flow *reverse = bpf_map_lookup_elem(&flows, &flow->reverse);
+        if (reverse && reverse->acknowledged >= STALE_BYTES) {
             __sync_fetch_and_add(&flow->needs_twin, 1);
             skb->tc_index = TWIN;
             bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS);
         }
-    } else {
-        if (flow && count(cpu, flow, c))
-            return repeat(skb, cpu, flow);
-        if (flow)
-            flow->last_seen = bpf_ktime_get_ns();
-        if ((!flow || flow->has_ended) && !is_worth_asking(cpu, c))
-            return PASS;
     }
     ticket->packet = *p;
     ticket->from_underlay = from_underlay;
@@ -480,6 +485,8 @@ static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
     if (!to_underlay)
         COPY(cpu->request.to.mac, p->hop.macs);
     struct flow *flow = bpf_map_lookup_elem(&flows, &was->tuple);
+    if (flow)
+        note(flow, was);
     if (p->flags & RST)
         return leave_reset(skb, cpu, flow);
     // A frame that is flooded or mirrored leaves more than once, and cannot be repeated.
@@ -489,10 +496,10 @@ static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
         return PASS;
     }
     ticket->has_left = true;
-    if (!ticket->generation || p->hop.dscp != was->hop.dscp)
+    if (!ticket->generation || p->flags != ACK || p->hop.dscp != was->hop.dscp)
         return PASS;
     if (!flow || flow->has_ended)
-        return ask(cpu);
+        return ticket->is_worth_asking ? ask(cpu) : PASS;
     // The other copies may leave by ports without the program, so the router confirms the port.
     const __u32 *port = to_underlay ? &p->hop.port : bpf_map_lookup_elem(&stations, &cpu->request.to);
     if (!port || *port != p->hop.port || !is_translated(&p->tuple, flow)) {

@@ -24,10 +24,12 @@ const MOST_CONNECTIONS: u32 = 16_384;
 pub(crate) const MOST_FLOWS: u32 = 2 * MOST_CONNECTIONS;
 /// Requests that are read at once: more than the program's queue holds.
 const BATCH: usize = 4096;
-/// How often a connection is compared with its conntrack entry.
+/// How often a live connection is compared with its conntrack entry.
 const CHECK: Duration = Duration::from_secs(5);
 /// After this time without a packet, the timeout of an entry matters.
 const IDLE_SECS: u32 = 2;
+/// After this time without a packet, a connection gives up its place if half of all are taken.
+const EVICTED_SECS: u32 = 60;
 /// Timeouts that differ by less count as equal.
 const TOLERANCE_SECS: u32 = 5;
 const TCP: u8 = 6;
@@ -52,7 +54,7 @@ pub struct Connections {
     routed: Routed,
 }
 
-/// What direct routes have sent to each address, and received from it.
+/// The traffic of direct routes to and from each address.
 pub type Routed = BTreeMap<IpAddr, [Counted; 2]>;
 
 /// Figures for the status.
@@ -60,13 +62,13 @@ pub type Routed = BTreeMap<IpAddr, [Counted; 2]>;
 pub struct Totals {
     /// The connections that may take the shortcut now.
     pub connections: usize,
-    /// What has taken it since the start.
+    /// Its traffic since the start.
     pub carried: Counted,
     /// Requests that were lost or refused, because there were too many.
     pub refused: u64,
 }
 
-/// What conntrack lacks of each admitted connection, by the entry's ID and the client.
+/// The traffic that conntrack has missed, by the entry's ID and the client.
 #[derive(Debug, Default)]
 pub struct Bypassed(HashMap<(u32, IpAddr, u16), Unseen>);
 
@@ -131,6 +133,11 @@ impl Connections {
     fn admit_one(&mut self, entry: &ConnectionEntry) -> Result<(), Error> {
         let [there, back] = entry.directions;
         let mut flows = [Flow::new(&back), Flow::new(&there)];
+        let change = WindowChange {
+            // The flows of an earlier entry may have bypassed this one, which conntrack has picked up.
+            forget_acks: entry.is_liberal,
+            ..WindowChange::default()
+        };
         if let Some(mut known) = self.admitted.get(&there).copied() {
             self.read(&mut known)?;
             self.admitted.insert(there, known);
@@ -141,12 +148,12 @@ impl Connections {
             } else if known.is_live && !known.has_ended() {
                 return Ok(());
             } else {
-                // A stray segment has ended it.
+                // A stray segment has ended it, or it was evicted.
                 flows = known.flows;
                 flows.iter_mut().for_each(Flow::resume);
             }
         }
-        // The entry has ended, and the server's packet has made the next one.
+        // A packet from the server has created a new entry in the opposite direction.
         if let Some(mirrored) = self.admitted.get(&back).copied() {
             self.forget(&mirrored);
         }
@@ -155,7 +162,6 @@ impl Connections {
             return Ok(());
         }
         if there.protocol == TCP {
-            let change = WindowChange::default();
             self.conntrack.change_window(&there, change)?;
         }
         for (direction, flow) in entry.directions.iter().zip(flows) {
@@ -217,7 +223,9 @@ impl Connections {
             return Ok(());
         };
         if one.is_live && there.protocol == TCP {
-            one.is_live = is_admissible(&entry) && !one.is_reset();
+            let is_idle = one.progress(now).is_some_and(|it| it.0 >= EVICTED_SECS);
+            let is_evicted = is_idle && self.totals.connections > MOST_CONNECTIONS as usize / 2;
+            one.is_live = is_admissible(&entry) && !one.is_reset() && !is_evicted;
             if let Some(change) = one.repair(&entry, &self.timeouts, now) {
                 self.conntrack.change_window(&there, change)?;
             }
@@ -225,7 +233,7 @@ impl Connections {
                 self.remove_flows(&one);
             }
         }
-        one.due = now + CHECK;
+        one.due = now + if one.is_live { CHECK } else { 12 * CHECK };
         self.admitted.insert(there, one);
         Ok(())
     }
@@ -272,12 +280,12 @@ impl Connections {
         }
     }
 
-    /// What has bypassed the counters of direct routes since the last call.
+    /// Returns the traffic on direct routes since the last call.
     pub fn take_routed(&mut self) -> Routed {
         std::mem::take(&mut self.routed)
     }
 
-    /// What conntrack lacks now.
+    /// Returns the traffic that conntrack has missed.
     ///
     /// # Errors
     /// As [`Self::sweep`].
@@ -318,8 +326,8 @@ impl Admitted {
         (!last.is_zero()).then_some((idle, waits))
     }
 
-    /// What makes the entry of a TCP connection expire as if conntrack had seen all packets. It
-    /// misses acknowledgements, and would then forget an idle connection after five minutes.
+    /// The change that makes a TCP connection's entry expire as if conntrack had seen all packets.
+    /// It misses acknowledgements, and would then forget an idle connection after five minutes.
     fn repair(
         &self,
         entry: &ConnectionEntry,

@@ -45,7 +45,7 @@ impl Generation {
         Ok(self.control.0.set(0, control, 0)?)
     }
 
-    /// Advances, and says whether all packets go through the kernel from now on.
+    /// Advances, and pauses or resumes the shortcut.
     ///
     /// # Errors
     /// The kernel refuses.

@@ -103,7 +103,7 @@ impl Hooks {
         Ok(attached)
     }
 
-    fn attach_all(&mut self, checks: bool) -> Result<(), NetlinkError> {
+    fn attach_all(&mut self, reattaches: bool) -> Result<(), NetlinkError> {
         let (links, qdiscs) = (self.netlink.links()?, self.netlink.filter_qdiscs()?);
         let bridge = links.iter().find(|link| link.name == self.bridge);
         let mut before = std::mem::take(&mut self.interfaces);
@@ -117,10 +117,10 @@ impl Hooks {
             }
             let qdisc = qdiscs.get(&link.index).copied();
             let state = before.remove(&link.index);
-            let may_start = is_pod && qdisc.is_none() && link.stats.rx_packets < STARTED_PACKETS;
+            let may_be_new = is_pod && qdisc.is_none() && link.stats.rx_packets < STARTED_PACKETS;
             let state = match state.unwrap_or_else(|| State::New(Instant::now())) {
-                State::New(at) if may_start && at.elapsed() < STARTED_AFTER => State::New(at),
-                state @ (State::Attached | State::Skipped(_)) if !checks => state,
+                State::New(at) if may_be_new && at.elapsed() < STARTED_AFTER => State::New(at),
+                state @ (State::Attached | State::Skipped(_)) if !reattaches => state,
                 _ if qdisc == Some(FilterQdisc::Ingress) => State::Skipped(format!(
                     "{} has the qdisc ingress, as for a bandwidth limit",
                     link.name
@@ -145,7 +145,6 @@ impl Hooks {
         };
         let own = filter_of(&self.bridge);
         for (hook, program) in HOOKS.into_iter().zip(programs) {
-            // This replaces a filter without a gap, whichever router has added it.
             let program = ("weft-shortcut", program.as_fd());
             self.netlink.set_filter((link.index, hook), own, program)?;
         }
@@ -154,41 +153,34 @@ impl Hooks {
 }
 
 /// Removes the program of the router with this bridge from all interfaces, and lets conntrack follow
-/// the pods in these networks again. `for_good`: also delete each `clsact` that is then empty, which
-/// interrupts its interface for a moment.
+/// the pods in these networks again. `deletes_qdiscs`: also delete each `clsact` that is then empty,
+/// which interrupts its interface for a moment.
 ///
 /// # Errors
 /// The kernel refuses.
-pub fn remove(bridge: &str, networks: &[IpNet], for_good: bool) -> Result<(), Error> {
+pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<(), Error> {
     let (mut netlink, own) = (Netlink::open()?, filter_of(bridge));
-    let mut found = false;
+    let mut found = Vec::new();
     for (index, qdisc) in netlink.filter_qdiscs()? {
-        let mut remove = || {
-            let (mut has_own, mut has_others) = (false, false);
-            for hook in HOOKS.into_iter().filter(|_| qdisc == FilterQdisc::Clsact) {
-                for filter in netlink.filters(index, hook)? {
-                    if filter == own {
-                        netlink.del_filter((index, hook), own)?;
-                    }
-                    has_own |= filter == own;
-                    has_others |= filter != own;
-                }
-            }
-            found |= has_own;
-            match has_own && !has_others && for_good {
-                true => netlink.del_clsact(index),
-                false => Ok(()),
-            }
-        };
-        match remove() {
-            Err(error) if !error.is_missing() => return Err(error.into()),
-            _ => {}
+        let [ingress, egress] = HOOKS.map(|hook| netlink.filters(index, hook));
+        let filters = [ingress?, egress?].concat();
+        if qdisc == FilterQdisc::Clsact && filters.contains(&own) {
+            found.push((index, filters.iter().all(|filter| *filter == own)));
         }
     }
-    if found {
-        restore_tracking(networks)?;
+    let restore = || match found.is_empty() || networks.is_empty() {
+        true => Ok(()),
+        false => restore_tracking(networks),
+    };
+    // Resets need this as soon as a filter is gone, and timeouts after the last packet.
+    let restored = restore();
+    for &(index, is_alone) in &found {
+        match is_alone && deletes_qdiscs {
+            true => netlink.del_clsact(index)?,
+            false => netlink.del_filters(index, own)?,
+        }
     }
-    Ok(())
+    Ok(restored.and(restore())?)
 }
 
 /// Networks can share the underlay, so the handle is a hash of the bridge's name (FNV-1a).

@@ -57,7 +57,7 @@ impl Flow {
         get(&self.0, BY_UNDERLAY).map(|is| is != 0)
     }
 
-    /// What the kernel has not seen.
+    /// The traffic that has bypassed the kernel.
     pub(crate) fn bypassed(&self) -> Counted {
         Counted {
             packets: u64::from_ne_bytes(get(&self.0, PACKETS)),

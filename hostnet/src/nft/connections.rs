@@ -325,7 +325,7 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Reads those of the calling thread's network namespace.
+    /// Reads the timeouts of the calling thread's network namespace.
     pub fn read() -> Self {
         let read = |name: &str| {
             let value = sysctl::read(&format!("net/netfilter/nf_conntrack_{name}"));
@@ -340,7 +340,7 @@ impl Timeouts {
         }
     }
 
-    /// That of an open TCP connection, with or without data that is not acknowledged.
+    /// The timeout of an open TCP connection, with or without data that is not acknowledged.
     pub fn of_open(&self, is_unacknowledged: bool) -> u32 {
         let [_, _, open, ..] = self.tcp;
         match is_unacknowledged {
@@ -349,7 +349,7 @@ impl Timeouts {
         }
     }
 
-    /// That of a TCP connection after a reset.
+    /// The timeout of a TCP connection after a reset.
     pub const fn of_reset(&self) -> u32 {
         let [.., close] = self.tcp;
         close

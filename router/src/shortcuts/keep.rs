@@ -5,6 +5,7 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use hostnet::LinkEvents;
 use hostnet::nft::{Family, Nft};
 use shortcut::{Connections, Hooks, Requests};
@@ -71,7 +72,10 @@ fn replace(settings: &Settings) -> anyhow::Result<Option<shortcut::Parts>> {
     let load = || shortcut::load(&settings.bridge, &settings.tap, &networks);
     let loaded = settings.shortcut.then(load).transpose();
     let stays_off = !matches!(loaded, Ok(Some(_)));
-    shortcut::remove(&settings.bridge, &networks, stays_off)?;
+    if let Err(error) = shortcut::remove(&settings.bridge, &networks, stays_off) {
+        let error = format!("{:#}", anyhow::Error::from(error));
+        tracing::warn!(error, "cannot remove the last router's shortcut");
+    }
     Ok(loaded?)
 }
 
@@ -124,7 +128,8 @@ impl Reconciler for Changes {
             if let Some(generation) = &mut *self.shortcut.generation.lock() {
                 generation.pause(is_captured)?;
             }
-            self.transaction = transaction;
+            // The kernel deletes the tables of a killed capture without a transaction.
+            self.transaction = transaction.filter(|_| !is_captured);
         }
         Ok(Vec::new())
     }
@@ -155,7 +160,11 @@ impl Reconciler for Admission {
             let admit = move |all: &mut Option<Connections>| {
                 all.as_mut().map_or(Ok(()), |all| all.admit(&requests))
             };
-            self.shortcut.connections.blocking(admit).await??;
+            let admitted = self.shortcut.connections.blocking(admit).await?;
+            let admitted = admitted.context("cannot admit connections");
+            let failure = admitted.as_ref().err().map(|error| format!("{error:#}"));
+            self.shortcut.report.lock().failure = failure;
+            admitted?;
         }
         Ok(Vec::new())
     }
@@ -178,10 +187,11 @@ impl Reconciler for Upkeep {
         let shortcut = self.shortcut.clone();
         let keep = move |hooks: &mut Hooks| {
             let totals = shortcut.connections.lock().as_mut().map(Connections::sweep);
-            shortcut.report.lock().totals = totals.transpose()?.unwrap_or_default();
             let underlay = shortcut.underlay.lock().clone();
             let attached = hooks.keep(underlay)?;
-            shortcut.report.lock().attached = attached;
+            let mut report = shortcut.report.lock();
+            report.attached = attached;
+            report.totals = totals.transpose()?.unwrap_or_default();
             anyhow::Ok(Vec::new())
         };
         self.hooks.blocking(keep).await?

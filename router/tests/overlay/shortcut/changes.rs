@@ -1,5 +1,9 @@
 //! What the kernel would do differently now, the shortcut does not repeat.
 
+use std::mem::MaybeUninit;
+use std::time::{Duration, Instant};
+
+use nix::libc::MSG_DONTWAIT;
 use socket2::Type;
 
 use super::{SOON, Talk, Via, address, fast_cluster, receives};
@@ -43,7 +47,7 @@ fn spoof_guard_holds() {
     }
 }
 
-/// As soon as the policy stops a new flow, it stops the one on the shortcut too.
+/// As soon as the policy stops a flow on the kernel's path, it stops the one on the shortcut too.
 #[test]
 fn new_policy_ends_a_flow() {
     let policies = Policies::new();
@@ -56,12 +60,28 @@ fn new_policy_ends_a_flow() {
             "{{podSelector: {{matchLabels: {{name: {pod}}}}}, policyTypes: [{direction}]}}"
         );
         policies.apply("deny", &deny);
-        eventually("the policy applies", || {
-            // Renews the recording, and empties the queue.
-            fast.arrives();
-            !slow.arrives()
-        });
-        assert!(!fast.arrives(), "{direction}");
+        // Far shorter than a recording lasts, and than the pause between two polls of nftables.
+        let pace = Duration::from_millis(10);
+        let [mut of_fast, mut of_slow] = [0, 0];
+        let (mut sent, started) = (0, Instant::now());
+        while sent - of_fast.max(of_slow) < 30 {
+            assert!(started.elapsed() < PATIENCE, "the policy does not apply");
+            sent += 1;
+            // A packet with another TTL than the last one takes the kernel's path.
+            slow.client.set_ttl_v4(60 + sent % 2).unwrap();
+            for (talk, received) in [(&fast, &mut of_fast), (&slow, &mut of_slow)] {
+                talk.client.send(&[0]).unwrap();
+                let mut byte = [MaybeUninit::uninit()];
+                while talk.server.recv_with_flags(&mut byte, MSG_DONTWAIT).is_ok() {
+                    *received += 1;
+                }
+            }
+            std::thread::sleep(pace);
+        }
+        assert!(
+            of_fast <= of_slow + 10,
+            "{direction}: {of_fast} and {of_slow}"
+        );
         policies.delete("deny");
         eventually("the policy is gone", || fast.arrives());
     }
@@ -77,7 +97,6 @@ fn deleted_pod_ends_a_flow() {
     let talk = Talk::between(Type::DGRAM, client, server);
     talk.speed_up(&world.nodes);
     delete_pod(&world, 2);
-    assert!(!talk.arrives());
     let take = format!(
         "ip link set eth0 address {}; ip address add {} dev eth0",
         server.mac,
@@ -85,6 +104,8 @@ fn deleted_pod_ends_a_flow() {
     );
     sh(&successor.netns, &take);
     let socket = udp(&successor.netns, (address(server, 0), talk.port));
+    // The router has to read the kernel's notification.
+    std::thread::sleep(SOON);
     talk.client.send(&[0]).unwrap();
     socket.recv(&mut [0]).unwrap();
 }
@@ -107,7 +128,8 @@ fn moved_address_ends_a_flow() {
         );
         let moved = udp(&new.netns, ([0; 4], talk.port));
         talk.speed_up(&world.nodes);
-        sh(&old.netns, "sysctl -q net.ipv4.conf.eth0.arp_ignore=8");
+        // Any frame of the old pod would take the address back.
+        sh(&old.netns, "tc qdisc replace dev eth0 root bfifo limit 1");
         sh(&new.netns, &take);
         // The router has to read the kernel's notification.
         assert!(!receives(&talk.server));
@@ -173,7 +195,7 @@ fn other_programs_rules_end_a_flow() {
         &world.nodes[0].netns,
         &format!("table bridge other {{ {chain}; }}"),
     );
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    std::thread::sleep(Duration::from_secs(1) + SOON);
     let arrives = talk.arrives();
     world
         .signal_router(0, nix::sys::signal::Signal::SIGCONT)

@@ -8,11 +8,15 @@ use std::thread;
 use std::time::Duration;
 
 use hostnet::nft::{ConnectionEntry, Nft, Phase, Timeouts};
+use lab::interrupt::Interrupt;
 use lab::world::{Node, World};
+use nix::sys::signal::Signal;
 use socket2::{Socket, Type};
 
+use super::lifecycle::{start, traces};
 use super::{Talk, Via, address, fast_cluster};
-use crate::cluster::{eventually, sh};
+use crate::cluster::{WEFT, eventually, nft, sh};
+use crate::kernel_path::settle;
 
 const MB: usize = 1 << 20;
 
@@ -38,7 +42,7 @@ fn transfer(from: &Socket, to: &Socket, megabytes: usize) {
 }
 
 /// The conntrack entry of a connection that has taken the shortcut.
-pub(super) fn entry(node: &Node, port: u16) -> Option<ConnectionEntry> {
+fn entry(node: &Node, port: u16) -> Option<ConnectionEntry> {
     let read = || Nft::open()?.liberal_connections(&Timeouts::read());
     let mut entries = node.netns.run(read).unwrap().unwrap().into_iter();
     entries.find(|entry| entry.connection.port == port)
@@ -54,7 +58,7 @@ fn through_a_service(world: &World, family: usize) -> Talk {
 }
 
 /// Resets one end, and expects that the other notices.
-pub(super) fn reset(end: Socket, mut other: &Socket, case: &str) {
+fn reset(end: Socket, mut other: &Socket, case: &str) {
     end.set_linger(Some(Duration::ZERO)).unwrap();
     drop(end);
     let read = other.read(&mut [0]).map_err(|error| error.kind());
@@ -64,7 +68,7 @@ pub(super) fn reset(end: Socket, mut other: &Socket, case: &str) {
 fn assert_closed(world: &World, port: u16, case: &str) {
     for node in &world.nodes {
         eventually(&format!("{case}: conntrack has seen the end"), || {
-            entry(node, port).is_none_or(|entry| entry.connection.phase == Phase::Closed)
+            entry(node, port).is_some_and(|entry| entry.connection.phase == Phase::Closed)
         });
     }
 }
@@ -119,14 +123,49 @@ fn half_closed_connection_ends_after_gigabytes() {
 }
 
 /// Conntrack has missed the last acknowledgement, and would forget the entry after five minutes.
+/// After a change of the path, that acknowledgement arrives by another port.
 #[test]
 fn idle_connection_keeps_its_entry() {
-    let world = fast_cluster(1, "vxlan", &[]);
-    let talk = through_a_service(&world, 0);
+    let world = fast_cluster(2, "vxlan", &[]);
+    let [before, after] = [0, 1].map(|family| through_a_service(&world, family));
     thread::sleep(Duration::from_secs(1));
     // The kernel sees the data of each direction, and no later packet.
-    talk.round_trip(b"last");
-    eventually("the entry has the timeout of an open connection", || {
-        entry(&world.nodes[0], talk.port).unwrap().left > 3600
-    });
+    before.round_trip(b"last");
+    let chain = "chain closed { type filter hook input priority -1; udp dport 6786 drop; }";
+    nft(
+        &world.nodes[0].netns,
+        &format!("table inet other {{ {chain}; }}"),
+    );
+    settle(&world, None);
+    after.round_trip(b"last");
+    // Until the router has compared both with their entries.
+    thread::sleep(Duration::from_secs(8));
+    for (talk, node) in [&before, &after]
+        .into_iter()
+        .flat_map(|talk| [(talk, 0), (talk, 1)])
+    {
+        eventually("the entry has the timeout of an open connection", || {
+            entry(&world.nodes[node], talk.port).unwrap().left > 3600
+        });
+    }
+}
+
+/// The next router may have the shortcut or not.
+#[test]
+fn reset_passes_during_and_after_a_restart() {
+    let mut world = fast_cluster(1, "direct", &[]);
+    for shortcut in ["on", "off"] {
+        let [during, after] = [0, 1].map(|family| through_a_service(&world, family));
+        for talk in [&during, &after] {
+            transfer(&talk.server, &talk.client, 3000);
+        }
+        world.end_router(0, Signal::SIGKILL).unwrap();
+        reset(during.server, &during.client, "without a router");
+        start(&mut world, WEFT, shortcut);
+        world.start_shortcut(&Interrupt::default()).unwrap();
+        eventually("the old program is gone", || {
+            shortcut == "on" || traces(&world.nodes[0]) == (0, 0)
+        });
+        reset(after.server, &after.client, shortcut);
+    }
 }

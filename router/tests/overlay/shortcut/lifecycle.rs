@@ -8,14 +8,13 @@ use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 use socket2::Type;
 
-use super::endings::reset;
 use super::{Talk, Via, address, fast_cluster};
 use crate::cluster::{WEFT, eventually, sh};
 use crate::outside::uninstall;
 use crate::verbs::weft;
 
 /// The number of weft's filters on a node, and of the qdiscs for them.
-fn traces(node: &Node) -> (usize, usize) {
+pub(super) fn traces(node: &Node) -> (usize, usize) {
     let list = "for name in $(ip -br link | cut -d' ' -f1 | cut -d@ -f1); do
         tc filter show dev $name ingress; tc filter show dev $name egress
     done; tc qdisc";
@@ -28,6 +27,10 @@ fn traces(node: &Node) -> (usize, usize) {
 
 fn restart(world: &mut World, executable: &str, shortcut: &str) {
     world.end_router(0, Signal::SIGTERM).unwrap();
+    start(world, executable, shortcut);
+}
+
+pub(super) fn start(world: &mut World, executable: &str, shortcut: &str) {
     let args = [
         "--shortcut",
         shortcut,
@@ -70,7 +73,6 @@ fn outlives_its_router_until_it_is_switched_off() {
     restart(&mut world, WEFT, "off");
     eventually("nothing is left", || traces(&world.nodes[0]) == (0, 0));
     assert!(!talk.is_fast(&world.nodes[0]));
-    reset(talk.server, &talk.client, "after the shortcut");
 }
 
 #[test]

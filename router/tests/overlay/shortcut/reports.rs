@@ -16,11 +16,18 @@ fn capture_has_every_packet() {
     let world = fast_cluster(2, "vxlan", &[]);
     let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[2]);
     talk.speed_up(&world.nodes);
-    let mut capture = capture(&world, &["--port", &talk.port.to_string()]);
-    wait_for_header(&mut capture);
-    (0..100).for_each(|_| talk.round_trip(b"seen"));
-    assert_eq!(end(capture).len(), 200);
-    talk.speed_up(&world.nodes);
+    for is_killed in [false, true] {
+        let mut capture = capture(&world, &["--port", &talk.port.to_string()]);
+        wait_for_header(&mut capture);
+        (0..100).for_each(|_| talk.round_trip(b"seen"));
+        if is_killed {
+            capture.kill().unwrap();
+            capture.wait().unwrap();
+        } else {
+            assert_eq!(end(capture).len(), 200);
+        }
+        talk.speed_up(&world.nodes);
+    }
 }
 
 #[test]
