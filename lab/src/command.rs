@@ -471,11 +471,13 @@ impl BuildArgs {
         if let Some(hop) = hop {
             world = world.settle(hop, interrupt, progress)?;
         }
-        if self.shortcut == "on"
-            && let Err(error) = world.start_shortcut(interrupt)
-        {
-            world.destroy()?;
-            return Err(error);
+        if self.shortcut == "on" {
+            progress.step("waiting until all pods have the shortcut");
+            if let Err(error) = world.start_shortcut(interrupt) {
+                world.destroy()?;
+                return Err(error);
+            }
+            progress.finish();
         }
         Ok(world)
     }

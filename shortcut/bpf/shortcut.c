@@ -453,13 +453,13 @@ static __always_inline void record(struct __sk_buff *skb, struct cpu *cpu, struc
                                    __u32 second) {
     const struct ticket *ticket = &cpu->ticket;
     struct action *action = &flow->action;
-    __u64 now = bpf_jiffies64();
+    // Both directions expire together, so the kernel sees a request before its answer.
+    __u64 until = (bpf_jiffies64() / second + 1) * second;
     bpf_spin_lock(&flow->lock);
-    if (action->generation != ticket->generation || now >= action->until ||
-        !is_same_hop(&action->out, &cpu->packet.hop) || action->longest < ticket->packet.segment) {
+    if (action->generation != ticket->generation || action->until != until ||
+        !is_same_hop(&action->out, &cpu->packet.hop) || action->longest < ticket->packet.segment)
         action->longest = ticket->packet.segment;
-        action->until = now + second;
-    }
+    action->until = until;
     action->in = ticket->packet.hop;
     action->out = cpu->packet.hop;
     action->mark = skb->mark;

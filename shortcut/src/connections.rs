@@ -108,10 +108,7 @@ impl Connections {
         })
     }
 
-    /// Answers the result of [`Requests::take`].
-    ///
-    /// # Errors
-    /// The kernel refuses. The program repeats its requests.
+    /// Answers the result of [`Requests::take`]. After an error, the program repeats its requests.
     pub fn admit(&mut self, requests: &[(Direction, Option<Mac>)]) -> Result<(), Error> {
         let Some(bridge) = self.netlink.link(&self.bridge)? else {
             return Ok(());
@@ -150,7 +147,6 @@ impl Connections {
             } else {
                 // A stray segment has ended it, or it was evicted.
                 flows = known.flows;
-                flows.iter_mut().for_each(Flow::resume);
             }
         }
         // A packet from the server has created a new entry in the opposite direction.
@@ -161,9 +157,8 @@ impl Connections {
             self.totals.refused += 1;
             return Ok(());
         }
-        if there.protocol == TCP {
-            self.conntrack.change_window(&there, change)?;
-        }
+        self.conntrack.change_window(&there, change)?;
+        flows.iter_mut().for_each(|flow| flow.start(now()));
         for (direction, flow) in entry.directions.iter().zip(flows) {
             self.flows.insert(layout::tuple(direction), flow.0, 0)?;
         }
@@ -191,9 +186,6 @@ impl Connections {
 
     /// Reads the counters, repairs conntrack's timeouts, and forgets the connections that have ended.
     /// Call it every second.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn sweep(&mut self) -> Result<Totals, Error> {
         let (now, mut live) = (now(), 0);
         if !self.admitted.is_empty() {
@@ -208,11 +200,9 @@ impl Connections {
             live += usize::from(one.is_live && !one.has_ended());
         }
         self.totals.connections = live;
-        let refused = self.totals.refused + self.requests_lost.0.get(&0, 0)?;
-        Ok(Totals {
-            refused,
-            ..self.totals
-        })
+        let mut totals = self.totals;
+        totals.refused += self.requests_lost.0.get(&0, 0)?;
+        Ok(totals)
     }
 
     fn check(&mut self, mut one: Admitted, now: Duration) -> Result<(), Error> {
@@ -222,8 +212,8 @@ impl Connections {
             self.forget(&one);
             return Ok(());
         };
-        if one.is_live && there.protocol == TCP {
-            let is_idle = one.progress(now).is_some_and(|it| it.0 >= EVICTED_SECS);
+        if one.is_live {
+            let is_idle = one.progress(now).0 >= EVICTED_SECS;
             let is_evicted = is_idle && self.totals.connections > MOST_CONNECTIONS as usize / 2;
             one.is_live = is_admissible(&entry) && !one.is_reset() && !is_evicted;
             if let Some(change) = one.repair(&entry, &self.timeouts, now) {
@@ -286,16 +276,13 @@ impl Connections {
     }
 
     /// Returns the traffic that conntrack has missed.
-    ///
-    /// # Errors
-    /// As [`Self::sweep`].
     pub fn bypassed(&mut self) -> Result<Bypassed, Error> {
         self.sweep()?;
         let now = now();
         let all = self.admitted.iter().map(|(there, one)| {
             let unseen = Unseen {
                 counted: one.flows.each_ref().map(Flow::bypassed),
-                progress: one.progress(now).filter(|_| one.is_live),
+                progress: one.is_live.then(|| one.progress(now)),
             };
             ((one.id, there.source.ip(), there.source.port()), unseen)
         });
@@ -316,18 +303,16 @@ impl Admitted {
         self.flows.iter().any(Flow::is_reset)
     }
 
-    /// Seconds since the last packet, and whether each side waits for an acknowledgement. `None` if
-    /// the program has not seen a packet yet.
-    fn progress(&self, now: Duration) -> Option<(u32, [bool; 2])> {
+    /// Seconds since the last packet, and whether each side waits for an acknowledgement.
+    fn progress(&self, now: Duration) -> (u32, [bool; 2]) {
         let [there, back] = &self.flows;
-        let last = there.last_seen().max(back.last_seen());
-        let idle = now.saturating_sub(last).as_secs().try_into().ok()?;
+        let idle = now.saturating_sub(there.last_seen().max(back.last_seen()));
         let waits = [there.is_unacknowledged(back), back.is_unacknowledged(there)];
-        (!last.is_zero()).then_some((idle, waits))
+        (idle.as_secs().try_into().unwrap_or(u32::MAX), waits)
     }
 
-    /// The change that makes a TCP connection's entry expire as if conntrack had seen all packets.
-    /// It misses acknowledgements, and would then forget an idle connection after five minutes.
+    /// The change that makes the entry expire as if conntrack had seen all packets. It misses
+    /// acknowledgements, and the datagram that makes a UDP flow a stream.
     fn repair(
         &self,
         entry: &ConnectionEntry,
@@ -343,12 +328,18 @@ impl Admitted {
                 left: close.then(|| timeouts.of_reset()),
             });
         }
-        let (idle, waits) = self.progress(now).unwrap_or((IDLE_SECS, [false; 2]));
-        let wanted = timeouts.of_open(waits.contains(&true)).saturating_sub(idle);
+        let (idle, waits) = self.progress(now);
+        let is_tcp = entry.connection.protocol == TCP;
+        let timeout = match is_tcp {
+            true => timeouts.of_open(waits.contains(&true)),
+            false if entry.connection.is_answered => timeouts.of_stream(),
+            false => return None,
+        };
+        let wanted = timeout.saturating_sub(idle);
         let differs = entry.left.abs_diff(wanted) > TOLERANCE_SECS;
         let left = (idle >= IDLE_SECS && differs).then_some(wanted);
         let is_right = entry.is_liberal && !entry.connection.unacknowledged.contains(&true);
-        (left.is_some() || !is_right).then_some(WindowChange {
+        (left.is_some() || is_tcp && !is_right).then_some(WindowChange {
             left,
             ..WindowChange::default()
         })

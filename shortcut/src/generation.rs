@@ -1,5 +1,8 @@
 //! Makes the program forget what it has recorded.
 
+use std::io;
+use std::time::Duration;
+
 use aya::maps::{Array, MapData};
 use ipnet::IpNet;
 use nix::time::{ClockId, clock_getres};
@@ -21,11 +24,11 @@ pub struct Generation {
 
 impl Generation {
     pub(crate) fn new(control: Array<MapData, Control>, networks: &[IpNet]) -> Result<Self, Error> {
-        let jiffy = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE).expect("Linux has this clock");
+        let jiffy = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE).map_err(io::Error::from)?;
         let mut generation = Self {
             control: Opaque(control),
             networks: networks.to_vec(),
-            hertz: (1_000_000_000 / jiffy.tv_nsec()) as u32,
+            hertz: 1_000_000_000 / Duration::from(jiffy).subsec_nanos(),
             number: 0,
             is_paused: false,
         };
@@ -35,9 +38,6 @@ impl Generation {
 
     /// Sends the next packet of each flow through the kernel. Call it after a change of anything
     /// that decides about packets. Takes a microsecond.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn advance(&mut self) -> Result<(), Error> {
         self.number = self.number % u32::MAX + 1;
         let number = if self.is_paused { 0 } else { self.number };
@@ -46,9 +46,6 @@ impl Generation {
     }
 
     /// Advances, and pauses or resumes the shortcut.
-    ///
-    /// # Errors
-    /// The kernel refuses.
     pub fn pause(&mut self, is_paused: bool) -> Result<(), Error> {
         self.is_paused = is_paused;
         self.advance()

@@ -78,9 +78,6 @@ impl Hooks {
     }
 
     /// Attaches the program to new ports, and to these interfaces of direct routes.
-    ///
-    /// # Errors
-    /// The kernel does not list the interfaces.
     pub fn keep(&mut self, underlay: BTreeSet<String>) -> Result<Attached, Error> {
         let is_due = self.checked.is_none_or(|at| at.elapsed() >= CHECK);
         let mut states = self.interfaces.values();
@@ -155,9 +152,6 @@ impl Hooks {
 /// Removes the program of the router with this bridge from all interfaces, and lets conntrack follow
 /// the pods in these networks again. `deletes_qdiscs`: also delete each `clsact` that is then empty,
 /// which interrupts its interface for a moment.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<(), Error> {
     let (mut netlink, own) = (Netlink::open()?, filter_of(bridge));
     let mut found = Vec::new();

@@ -47,7 +47,9 @@ impl Flow {
         self
     }
 
-    pub(crate) const fn resume(&mut self) {
+    pub(crate) fn start(&mut self, now: Duration) {
+        let nanos = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
+        put(&mut self.0, LAST_SEEN, &nanos.to_ne_bytes());
         self.0[HAS_ENDED] = 0;
         self.0[IS_RESET] = 0;
     }
@@ -84,11 +86,8 @@ pub(crate) fn tuple(direction: &Direction) -> Tuple {
         put(&mut tuple, 16 * side, &address(end.ip()));
         put(&mut tuple, 32 + 2 * side, &end.port().to_be_bytes());
     }
-    put(
-        &mut tuple,
-        36,
-        &[direction.protocol, direction.source.is_ipv6().into()],
-    );
+    tuple[36] = direction.protocol;
+    tuple[37] = direction.source.is_ipv6().into();
     tuple
 }
 

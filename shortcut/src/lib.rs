@@ -52,9 +52,9 @@ pub enum Error {
     /// A map cannot be read or written.
     #[error("access a BPF map")]
     Map(#[from] MapError),
-    /// The kernel's notifications cannot be followed.
-    #[error("follow the interfaces")]
-    Events(#[from] io::Error),
+    /// A system call has failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
     /// A request about interfaces has failed.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
@@ -83,9 +83,6 @@ impl<T> fmt::Debug for Opaque<T> {
 }
 
 /// Loads the program for the pods in these networks, on this bridge with this TAP. Attaches nothing.
-///
-/// # Errors
-/// The kernel refuses.
 pub fn load(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Parts, Error> {
     if Path::new("/sys/kernel/realtime").exists() {
         return Err(Error::RealTime);
@@ -128,10 +125,8 @@ fn refused(error: EbpfError) -> Error {
     // This has the verifier's log, which is too long for the status.
     tracing::debug!(%error, "BPF program refused");
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    match causes
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .last()
-    {
+    let causes = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    match causes.last() {
         Some(cause) if cause.raw_os_error() == Some(nix::libc::EPERM) => Error::NotPermitted,
         Some(cause) => Error::Unsupported(cause.to_string()),
         None => Error::Unsupported(error.to_string()),

@@ -349,6 +349,11 @@ impl Timeouts {
         }
     }
 
+    /// The timeout of a UDP flow with answers, after a packet that is two seconds later than its first.
+    pub const fn of_stream(&self) -> u32 {
+        self.udp_stream
+    }
+
     /// The timeout of a TCP connection after a reset.
     pub const fn of_reset(&self) -> u32 {
         let [.., close] = self.tcp;

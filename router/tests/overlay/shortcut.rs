@@ -235,8 +235,8 @@ fn serves_the_tap() {
 /// the hook, so that pod does without the shortcut.
 #[test]
 fn bandwidth_limits_hold() {
-    const BYTES_PER_SEC: f64 = 1e6;
-    const BURST: f64 = 1e5;
+    const BYTES_PER_SEC: u32 = 1_000_000;
+    const BURST: u32 = 100_000;
     let world = fast_cluster(1, "vxlan", &[]);
     let (node, free) = (&world.nodes[0], &world.pods[0]);
     for direction in ["ingress", "egress"] {
@@ -247,8 +247,8 @@ fn bandwidth_limits_hold() {
         eventually("the router has seen the pod", || shortcut().waiting == 1);
         let limit = json!({
             "type": "bandwidth",
-            format!("{direction}Rate"): (8.0 * BYTES_PER_SEC) as u64,
-            format!("{direction}Burst"): (8.0 * BURST) as u64,
+            format!("{direction}Rate"): 8 * BYTES_PER_SEC,
+            format!("{direction}Burst"): 8 * BURST,
         });
         let limited = pod.call(&node.netns, "ADD", &limit, Some(&added));
         limited.expect_json();
@@ -268,7 +268,7 @@ fn bandwidth_limits_hold() {
             from.write_all(&bytes).unwrap();
             to.read_exact(&mut bytes).unwrap();
         }
-        let allowed = BURST + BYTES_PER_SEC * started.elapsed().as_secs_f64();
+        let allowed = f64::from(BURST) + f64::from(BYTES_PER_SEC) * started.elapsed().as_secs_f64();
         assert!(allowed >= 1e6, "{direction}: {allowed} bytes were allowed");
     }
 }

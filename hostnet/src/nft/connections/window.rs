@@ -31,8 +31,8 @@ pub struct ConnectionEntry {
     pub is_inspected: bool,
 }
 
-/// A change of a TCP connection's entry. Each also makes the entry [liberal] and marks all data as
-/// acknowledged.
+/// A change of an entry. For TCP, each also makes it [liberal] and marks all data as acknowledged. For
+/// UDP, the kernel ignores all but the timeout.
 ///
 /// [liberal]: ConnectionEntry::is_liberal
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

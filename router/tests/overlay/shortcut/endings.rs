@@ -7,7 +7,7 @@ use std::num::NonZeroUsize;
 use std::thread;
 use std::time::Duration;
 
-use hostnet::nft::{ConnectionEntry, Nft, Phase, Timeouts};
+use hostnet::nft::{ConnectionEntry, Direction, Nft, Phase, Timeouts};
 use lab::interrupt::Interrupt;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
@@ -148,6 +148,32 @@ fn idle_connection_keeps_its_entry() {
             entry(&world.nodes[node], talk.port).unwrap().left > 3600
         });
     }
+}
+
+/// Conntrack gives a UDP flow 120 s instead of 30 only if it sees a packet after the first two seconds.
+#[test]
+fn short_udp_stream_keeps_its_entry() {
+    let world = fast_cluster(1, "vxlan", &[]);
+    let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[1]);
+    talk.speed_up(&world.nodes);
+    let [source, destination] =
+        [&talk.client, &talk.server].map(|end| end.local_addr().unwrap().as_socket().unwrap());
+    let direction = Direction {
+        protocol: 17,
+        source,
+        destination,
+    };
+    let read = || Nft::open()?.connection(&direction, &Timeouts::read());
+    eventually("the entry has the timeout of a stream", || {
+        world.nodes[0]
+            .netns
+            .run(read)
+            .unwrap()
+            .unwrap()
+            .unwrap()
+            .left
+            > 60
+    });
 }
 
 /// The next router may have the shortcut or not.
