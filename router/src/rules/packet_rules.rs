@@ -122,7 +122,9 @@ impl PacketRules {
     /// Lets pods' packets take these direct routes. Returns whether the rules are in place.
     pub async fn set_routes(&self, routes: PeerRoutes) -> bool {
         let interfaces = routes.neighbours.iter().map(|(name, _)| name.clone());
-        self.shortcut.set_underlay(interfaces.collect());
+        // Attaching the program interrupts an interface, so routes that are only probed get none.
+        let used = interfaces.filter(|_| !routes.selected.is_empty());
+        self.shortcut.set_underlay(used.collect());
         let set = move |all: &mut PeerRoutes| {
             let PeerRoutes {
                 switched, nodes, ..

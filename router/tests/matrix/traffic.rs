@@ -294,6 +294,14 @@ fn check_shortcut(cluster: &Cluster) -> Result<()> {
         let (near, _far, target) = ends.udp()?;
         for node in [CLIENTS, SERVERS].into_iter().filter(has_it) {
             let node = &cluster.world.nodes[node];
+            // Routes can work while a firewall is flushed, or while the last release tries them.
+            if !["flush", "last_release"].contains(&cluster.case.event.name) {
+                let qdiscs = shell(&node.netns, "tc qdisc show dev eth0")?;
+                ensure!(
+                    qdiscs.contains("clsact") == (cluster.carrier() == Carrier::Routes),
+                    "only direct routes need the program on the underlay: {qdiscs}"
+                );
+            }
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
                 (0..WARM_UP_PACKETS).try_for_each(|_| near.send_to(&[], target).map(drop))?;
