@@ -395,24 +395,27 @@ static __always_inline int enter(struct __sk_buff *skb, bool from_underlay) {
     ticket->is_twin = skb->tc_index == TWIN && p->flags & RST;
     skb->tc_index = 0;
     struct flow *flow = bpf_map_lookup_elem(&flows, &p->tuple);
-    if (flow && p->flags == ACK && take(cpu, flow, c))
+    // Older verifiers refuse a second test of a pointer, which the CPU might mispredict.
+    if (!flow) {
+        ticket->is_worth_asking = p->flags == ACK && count(cpu, c);
+        if (!ticket->is_worth_asking)
+            return ticket->is_twin ? TC_ACT_SHOT : PASS;
+    } else if (p->flags == ACK && take(cpu, flow, c)) {
         return repeat(skb, cpu, flow);
-    if (ticket->is_twin && (!flow || flip(skb, cpu)))
-        return TC_ACT_SHOT;
-    ticket->is_worth_asking = p->flags == ACK && (!flow || flow->has_ended) && count(cpu, c);
-    if (!flow && !ticket->is_worth_asking)
-        return PASS;
-    // A packet from another port may be spoofed, so only `leave` notes it.
-    if (flow && flow->action.in.port == p->hop.port)
-        note(flow, p);
-    if (flow && p->flags & RST && !ticket->is_twin) {
-        // Conntrack accepts either this reset, or a twin with the opposite sequence number.
+    } else if (!ticket->is_twin) {
+        ticket->is_worth_asking = p->flags == ACK && flow->has_ended && count(cpu, c);
+        // A packet from another port may be spoofed, so only `leave` notes it.
+        if (flow->action.in.port == p->hop.port)
+            note(flow, p);
+        // Conntrack accepts either a reset, or its twin with the opposite sequence number.
         const struct flow *reverse = bpf_map_lookup_elem(&flows, &flow->reverse);
-        if (reverse && reverse->acknowledged >= STALE_BYTES) {
+        if (reverse && p->flags & RST && reverse->acknowledged >= STALE_BYTES) {
             __sync_fetch_and_add(&flow->needs_twin, 1);
             skb->tc_index = TWIN;
             bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS);
         }
+    } else if (flip(skb, cpu)) {
+        return TC_ACT_SHOT;
     }
     ticket->packet = *p;
     ticket->from_underlay = from_underlay;
@@ -434,7 +437,7 @@ static __always_inline int ask(struct cpu *cpu) {
 // Lets one of a reset and its twin through. If conntrack would close the entry with the current
 // sequence numbers, asks the router to do that.
 static __always_inline int leave_reset(struct __sk_buff *skb, struct cpu *cpu, struct flow *flow) {
-    if (!flow || !is_translated(&cpu->packet.tuple, flow))
+    if (!is_translated(&cpu->packet.tuple, flow))
         return cpu->ticket.is_twin ? TC_ACT_SHOT : PASS;
     if (cpu->ticket.is_twin && (!flow->needs_twin || flip(skb, cpu)))
         return TC_ACT_SHOT;
@@ -485,20 +488,19 @@ static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
     if (!to_underlay)
         COPY(cpu->request.to.mac, p->hop.macs);
     struct flow *flow = bpf_map_lookup_elem(&flows, &was->tuple);
-    if (flow)
-        note(flow, was);
+    bool is_first = !ticket->has_left, is_usable = ticket->generation && p->hop.dscp == was->hop.dscp;
+    ticket->has_left = true;
+    if (!flow)
+        return ticket->is_twin ? TC_ACT_SHOT : is_first && is_usable ? ask(cpu) : PASS;
+    note(flow, was);
     if (p->flags & RST)
         return leave_reset(skb, cpu, flow);
     // A frame that is flooded or mirrored leaves more than once, and cannot be repeated.
-    if (ticket->has_left) {
-        if (flow)
-            flow->action.until = 0;
+    if (!is_first)
+        flow->action.until = 0;
+    if (!is_first || !is_usable || p->flags != ACK)
         return PASS;
-    }
-    ticket->has_left = true;
-    if (!ticket->generation || p->flags != ACK || p->hop.dscp != was->hop.dscp)
-        return PASS;
-    if (!flow || flow->has_ended)
+    if (flow->has_ended)
         return ticket->is_worth_asking ? ask(cpu) : PASS;
     // The other copies may leave by ports without the program, so the router confirms the port.
     const __u32 *port = to_underlay ? &p->hop.port : bpf_map_lookup_elem(&stations, &cpu->request.to);
