@@ -46,7 +46,7 @@ impl Row {
     /// The names in a cell, which are in backticks.
     fn names(&self, column: usize) -> impl Iterator<Item = &'static str> {
         let names = self.cells[column].split('`').skip(1).step_by(2);
-        names.map(|name| name.trim_end_matches('/'))
+        names.map(|name| name.trim_start_matches("crates/").trim_end_matches('/'))
     }
 
     fn is_pure(&self) -> bool {
@@ -115,7 +115,7 @@ fn pure_parts_have_no_runtime() {
 /// Inside `mesh`, links and handshakes know nothing of membership.
 #[test]
 fn links_and_noise_do_not_import_membership() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../mesh/src");
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/mesh/src");
     for module in ["links", "noise", "stream"] {
         let complaints = imports_beyond(&src, module, &[module, "rng", "stream", "timers"]);
         assert!(complaints.is_empty(), "{}", complaints.join("\n"));

@@ -119,7 +119,7 @@ fn api_reference_has_every_route() {
             .filter_map(|rest| Some(rest.split_once(end)?.0.to_owned()))
             .collect()
     };
-    let served = routes(&read("control/src/lib.rs"), "= \"/v1/", '"');
+    let served = routes(&read("crates/control/src/lib.rs"), "= \"/v1/", '"');
     let page = read("docs/api.md");
     let documented = ["| `GET /v1/", "| `POST /v1/"].map(|start| routes(&page, start, '`'));
     assert!(served.contains("status"));

@@ -216,7 +216,7 @@ fn static_executable_loads_no_nss_plugin() {
     let place = Place::new();
     let dir = place.dir.path();
     crashing_nss_plugin(dir);
-    let module = include_str!("../../../hostnet/src/sys/nss.rs");
+    let module = include_str!("../../../crates/hostnet/src/sys/nss.rs");
     fs::write(dir.join("nss.rs"), module).unwrap();
     fs::write(dir.join("main.rs"), MAIN).unwrap();
     let mut rustc = Command::new("rustc");

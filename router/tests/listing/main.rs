@@ -4,7 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
-#[path = "../../../policy/cases/reader.rs"]
+#[path = "../../../crates/policy/cases/reader.rs"]
 #[expect(dead_code, reason = "only the policies are used, not their verdicts")]
 mod cases;
 mod machine;

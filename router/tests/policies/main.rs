@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
-#[path = "../../../policy/cases/reader.rs"]
+#[path = "../../../crates/policy/cases/reader.rs"]
 mod cases;
 mod changes;
 mod frames;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const PAGE: &str = include_str!("../../../docs/network-policy.md");
+const PAGE: &str = include_str!("../../../../docs/network-policy.md");
 
 /// Checks the policy below this heading of the page.
 fn check_recipe(heading: &str, expected: &str) {

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../../router/src/dns/message.rs"]
+#[path = "../../../router/src/dns/message.rs"]
 mod message;
 
 use std::net::IpAddr;

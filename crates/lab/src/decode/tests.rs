@@ -133,7 +133,7 @@ fn a_udp_checksum_may_be_absent() {
 /// `docs/wire-format.md` shows these bytes.
 #[test]
 fn documentation_shows_this_frame() {
-    let page = include_str!("../../../docs/wire-format.md");
+    let page = include_str!("../../../../docs/wire-format.md");
     let dump = page.split("<!-- frame -->").nth(1).unwrap();
     let bytes: Vec<u8> = dump
         .lines()

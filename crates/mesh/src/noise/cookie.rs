@@ -299,7 +299,7 @@ mod tests {
             0x85, 0x3b, 0x09, 0x7d,
         ];
         assert_eq!(addressee.read_reply(nonce, &sealed, mac1), Some([9; 16]));
-        let page = include_str!("../../../docs/wire-format.md");
+        let page = include_str!("../../../../docs/wire-format.md");
         for bytes in [mac1, mac2, &sealed[..16], &sealed[16..]] {
             let hex: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             assert!(page.contains(&hex.join(" ")), "{}", hex.join(" "));
