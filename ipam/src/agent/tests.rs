@@ -4,6 +4,7 @@ mod block;
 mod conflict;
 mod further;
 mod hostile;
+#[cfg(feature = "model-check")]
 mod model;
 mod named;
 mod nightly;
