@@ -175,7 +175,7 @@ spec:
       initContainers:
         # weft replaces no other file of the node.
         - name: install-plugin
-          image: weft:0.2.0
+          image: weft:0.3.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
           securityContext:
@@ -188,7 +188,7 @@ spec:
               mountPath: /opt/cni/bin
       containers:
         - name: weft
-          image: weft:0.2.0
+          image: weft:0.3.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, run]
           env:
