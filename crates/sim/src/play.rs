@@ -2,8 +2,7 @@
 
 use std::any::Any;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, Location, catch_unwind};
-use std::path::Path;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -17,9 +16,9 @@ const ROUNDS: &str = "WEFT_SIM_ROUNDS";
 /// Environment variable: the only seed to run.
 const SEED: &str = "WEFT_SIM_SEED";
 
-/// Runs a scenario once for each seed, on all processors.
+/// Runs a scenario for the first tenth of the seeds, on all processors.
 ///
-/// `WEFT_SIM_ROUNDS=n` in the environment runs n times as many seeds, starting with the same ones.
+/// `WEFT_SIM_ROUNDS=1` in the environment runs all seeds, and `n` runs n times as many.
 /// `WEFT_SIM_SEED=n` runs a single one.
 ///
 /// # Panics
@@ -27,14 +26,14 @@ const SEED: &str = "WEFT_SIM_SEED";
 /// error, the last events, and the command that repeats the run.
 #[track_caller]
 pub fn run(seeds: Range<u64>, scenario: impl Fn(&mut Cluster) -> Result<(), String> + Sync) {
-    let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-    let all: Vec<u64> = match number(SEED) {
-        Some(seed) => vec![seed],
-        None => (0..number(ROUNDS).unwrap_or(1))
-            .flat_map(|round| seeds.start + round * ROUND..seeds.end + round * ROUND)
-            .collect(),
+    let number = |name| {
+        let text = std::env::var(name).ok()?;
+        let invalid = |_| panic!("invalid {name} {text:?}: must be a number");
+        Some(text.parse::<u64>().unwrap_or_else(invalid))
     };
-    let repeat = repeat_command(Location::caller());
+    let all = number(SEED).map_or_else(|| sample(seeds, number(ROUNDS)), |seed| vec![seed]);
+    assert!(!all.is_empty(), "invalid {ROUNDS} 0: must be at least 1");
+    let repeat = repeat_command();
     let next = Mutex::new(all.into_iter());
     let failed = AtomicBool::new(false);
     let failures = Mutex::new(Vec::new());
@@ -77,6 +76,15 @@ pub fn run(seeds: Range<u64>, scenario: impl Fn(&mut Cluster) -> Result<(), Stri
     );
 }
 
+fn sample(Range { start, end }: Range<u64>, rounds: Option<u64>) -> Vec<u64> {
+    match rounds {
+        None => (start..start + (end - start).div_ceil(10)).collect(),
+        Some(rounds) => (0..rounds)
+            .flat_map(|round| start + round * ROUND..end + round * ROUND)
+            .collect(),
+    }
+}
+
 /// Runs one seed. A panic counts as a failure.
 fn play(
     cluster: &mut Cluster,
@@ -94,13 +102,11 @@ fn text(panic: &(dyn Any + Send)) -> String {
 }
 
 /// The command that runs the calling test.
-fn repeat_command(caller: &Location<'_>) -> String {
-    let file = Path::new(caller.file()).file_stem();
-    let file = file.and_then(|stem| stem.to_str()).unwrap_or_default();
+fn repeat_command() -> String {
     let current = thread::current();
     let test = current.name().filter(|name| *name != "main");
     format!(
-        "cargo test -p sim --test {file} {}",
+        "cargo test --test scenarios -- --include-ignored {}",
         test.unwrap_or_default()
     )
 }
@@ -122,6 +128,13 @@ mod tests {
         assert!(said.starts_with("seed 7: so\n"), "{said}");
         assert!(said.contains("again: WEFT_SIM_SEED=7 cargo test"), "{said}");
         assert!(complaint(|_| panic!("no")).starts_with("seed 7: no\n"));
+    }
+
+    #[test]
+    fn the_sample_is_a_tenth_or_whole_rounds() {
+        assert_eq!(sample(100..130, None), [100, 101, 102]);
+        assert_eq!(sample(7..8, None), [7]);
+        assert_eq!(sample(7..9, Some(2)), [7, 8, ROUND + 7, ROUND + 8]);
     }
 
     #[test]

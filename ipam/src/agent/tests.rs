@@ -13,6 +13,18 @@ mod space;
 mod takeover;
 mod world;
 
+/// The value of `WEFT_SIM_ROUNDS` in the environment.
+fn rounds() -> Option<u32> {
+    let text = std::env::var("WEFT_SIM_ROUNDS").ok()?;
+    let rounds = text.parse().ok().filter(|rounds| *rounds > 0);
+    Some(rounds.unwrap_or_else(|| panic!("invalid WEFT_SIM_ROUNDS {text:?}: must be at least 1")))
+}
+
+/// The number of schedules to try: a tenth of a round, unless whole [`rounds`] are asked for.
+fn sample(per_round: u32) -> u32 {
+    rounds().map_or(per_round.div_ceil(10), |rounds| per_round * rounds)
+}
+
 /// A part of the protocol that a test disables, to prove that the model check notices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Without {

@@ -326,14 +326,8 @@ impl Schedule {
     }
 }
 
-/// `WEFT_SIM_ROUNDS=n` in the environment runs n times as many schedules.
-fn rounds() -> u32 {
-    let text = std::env::var("WEFT_SIM_ROUNDS").ok();
-    text.and_then(|text| text.parse().ok()).unwrap_or(1)
-}
-
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100 * rounds()))]
+    #![proptest_config(ProptestConfig::with_cases(super::sample(100)))]
 
     #[test]
     fn i1_holds_for_nodes_with_several_blocks(steps in prop::collection::vec(step(), 1..60)) {

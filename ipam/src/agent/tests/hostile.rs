@@ -16,7 +16,7 @@ use crate::{Claim, Delta, Range, RangeId, RemoveError, Segment};
 /// Its blocks have 64 addresses.
 const NET: &str = "10.32.0.0/20";
 const NODES: [&str; 3] = ["a", "b", "c"];
-const SEEDS: u64 = 60;
+const SEEDS: u32 = 60;
 const STEPS: usize = 100;
 /// Within a node's block.
 const PODS: usize = 40;
@@ -245,12 +245,9 @@ fn play(seed: u64) {
     }
 }
 
-/// `WEFT_SIM_ROUNDS=n` in the environment runs n times as many seeds.
 #[test]
 fn i1_a_hostile_member_takes_no_block_and_one_command_heals_the_pool() {
-    let rounds = std::env::var("WEFT_SIM_ROUNDS").ok();
-    let rounds: u64 = rounds.and_then(|text| text.parse().ok()).unwrap_or(1);
-    for seed in 0..SEEDS * rounds {
+    for seed in 0..u64::from(super::sample(SEEDS)) {
         play(seed);
     }
 }

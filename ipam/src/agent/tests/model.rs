@@ -399,12 +399,12 @@ const TWO_GONE: Protocol = Protocol {
     ..WHOLE
 };
 
-/// If `WEFT_SIM_ROUNDS` is set, two nodes may crash. That gives about five times as many states.
+/// With several rounds, two nodes may crash. That gives about five times as many states.
 #[test]
 fn i1_and_i2_hold_in_every_reachable_state() {
-    let mortal: &[usize] = match std::env::var_os("WEFT_SIM_ROUNDS") {
-        Some(_) => &[0, 1],
-        None => WHOLE.mortal,
+    let mortal: &[usize] = match super::rounds() {
+        Some(2..) => &[0, 1],
+        _ => WHOLE.mortal,
     };
     let protocol = Protocol { mortal, ..WHOLE };
     let checker = protocol.checker().threads(2).spawn_dfs().join();
@@ -416,16 +416,16 @@ fn i1_and_i2_hold_in_every_reachable_state() {
     checker.assert_properties();
 }
 
-/// Each node wants two blocks. With `WEFT_SIM_ROUNDS`, two nodes are removed.
+/// Each node wants two blocks. With several rounds, two nodes are removed.
 #[test]
 fn i1_and_i2_hold_with_further_blocks() {
     let protocol = Protocol {
         // Sixteen blocks of eight addresses.
         net: "10.0.0.0/25",
         blocks: 2,
-        ..match std::env::var_os("WEFT_SIM_ROUNDS") {
-            Some(_) => TWO_GONE,
-            None => WHOLE,
+        ..match super::rounds() {
+            Some(2..) => TWO_GONE,
+            _ => WHOLE,
         }
     };
     let checker = protocol.checker().threads(2).spawn_dfs().join();

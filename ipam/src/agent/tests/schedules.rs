@@ -15,7 +15,7 @@ use super::world::{World, key};
 use crate::ring::tests::name;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-const SEEDS: u64 = 2000;
+const SEEDS: u32 = 2000;
 const STEPS: usize = 150;
 
 /// splitmix64 (Steele, Lea, Flood 2014).
@@ -206,14 +206,9 @@ fn play(seed: u64, without: Option<Without>) -> Result<(), String> {
         .map_err(|error| format!("seed {seed}, healed: {error}\n{}", trace.join("\n")))
 }
 
-/// `WEFT_SIM_ROUNDS=n` in the environment runs n times as many seeds.
 #[test]
 fn i1_i2_and_agreement_in_random_schedules() {
-    let rounds: u64 = std::env::var("WEFT_SIM_ROUNDS")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(1);
-    for seed in 0..SEEDS * rounds {
+    for seed in 0..u64::from(super::sample(SEEDS)) {
         if let Err(error) = play(seed, None) {
             panic!("{error}");
         }
@@ -224,7 +219,7 @@ fn i1_i2_and_agreement_in_random_schedules() {
 #[test]
 fn schedules_fail_without_parts_of_the_protocol() {
     for without in [Without::Epochs, Without::Confirmation] {
-        let found = (0..SEEDS).any(|seed| play(seed, Some(without)).is_err());
+        let found = (0..SEEDS.into()).any(|seed| play(seed, Some(without)).is_err());
         assert!(found, "no schedule misses {without:?}");
     }
 }

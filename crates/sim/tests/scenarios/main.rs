@@ -1,0 +1,9 @@
+//! Whole nodes in virtual time, with one file per subject.
+
+mod announcements;
+mod data;
+mod first_start;
+mod mesh;
+mod plan;
+mod restart;
+mod timers;
