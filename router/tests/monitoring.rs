@@ -1,5 +1,4 @@
-//! Checks `deploy/monitoring` and docs/monitoring.md against the metrics of running routers. Needs
-//! root and /dev/net/tun. Without `promtool`, its tests are listed as ignored.
+//! Checks `deploy/monitoring` and docs/monitoring.md against the metrics of running routers.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
@@ -7,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,6 @@ use lab::interrupt::Interrupt;
 use lab::layout::Layout;
 use lab::progress::Progress;
 use lab::world::{Node, World, WorldOptions};
-use libtest_mimic::{Arguments, Completion, Trial};
 use router::rules::drop_texts;
 use serde_json::Value;
 use wire::Trouble;
@@ -61,53 +59,34 @@ const OLD_NAMES: &[&str] = &[
 /// The metrics of a router in Prometheus' text format and in OpenMetrics.
 static SCRAPED: LazyLock<[String; 2]> = LazyLock::new(scrape);
 
-fn main() -> ExitCode {
-    let trials = vec![
-        promtool("promtool_accepts_the_metrics", || {
-            (vec!["check", "metrics"], SCRAPED[0].clone())
-        }),
-        promtool("promtool_accepts_the_alerts", || {
-            let rules = yaml(&read(ALERTS))["spec"].to_string();
-            (vec!["check", "rules", "/dev/stdin"], rules)
-        }),
-        trial("both_formats_have_the_same_samples", same_samples),
-        trial("old_names_remain", old_names_remain),
-        trial("queries_use_existing_metrics", queries_use_existing_metrics),
-        trial("each_condition_has_an_alert", each_condition_has_an_alert),
-        trial("metrics_are_documented", metrics_are_documented),
-    ];
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+#[test]
+#[ignore = "needs promtool: .ci/run"]
+fn promtool_accepts_the_metrics() {
+    promtool(&["check", "metrics"], &SCRAPED[0]);
 }
 
-fn trial(name: &str, run: fn()) -> Trial {
-    Trial::test(name, move || {
-        run();
-        Ok(())
-    })
+#[test]
+#[ignore = "needs promtool: .ci/run"]
+fn promtool_accepts_the_alerts() {
+    let rules = yaml(&read(ALERTS))["spec"].to_string();
+    promtool(&["check", "rules", "/dev/stdin"], &rules);
 }
 
 /// Runs promtool with these arguments and this input. It may not complain.
-fn promtool(name: &str, input: fn() -> (Vec<&'static str>, String)) -> Trial {
-    Trial::ignorable_test(name, move || {
-        if Command::new("promtool").arg("--version").output().is_err() {
-            return Ok(Completion::ignored_with("promtool is not installed"));
-        }
-        let (arguments, text) = input();
-        let mut promtool = Command::new("promtool")
-            .args(&arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()?;
-        promtool.stdin.take().unwrap().write_all(text.as_bytes())?;
-        let output = promtool.wait_with_output()?;
-        let complaints = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success() && complaints.is_empty(),
-            "{output:?}"
-        );
-        Ok(Completion::Completed)
-    })
+fn promtool(arguments: &[&str], input: &str) {
+    let mut promtool = Command::new("promtool")
+        .args(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("promtool is installed");
+    write!(promtool.stdin.take().unwrap(), "{input}").unwrap();
+    let output = promtool.wait_with_output().unwrap();
+    assert!(
+        output.status.success() && output.stderr.is_empty(),
+        "{output:?}"
+    );
 }
 
 /// The metrics of one of two nodes that enforce policies, have a condition, and have measured their
@@ -207,7 +186,9 @@ fn metrics() -> BTreeMap<&'static str, Metric> {
     metrics
 }
 
-fn same_samples() {
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn both_formats_have_the_same_samples() {
     let samples = |text: &'static str| -> BTreeSet<&str> {
         let lines = text.lines().filter(|line| !line.starts_with('#'));
         lines.map(|line| line.rsplit_once(' ').unwrap().0).collect()
@@ -217,6 +198,8 @@ fn same_samples() {
     assert!(openmetrics.ends_with("\n# EOF\n"), "{openmetrics}");
 }
 
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn old_names_remain() {
     let metrics = metrics();
     // Only routers with network policies have it.
@@ -226,6 +209,8 @@ fn old_names_remain() {
     assert_eq!(missing.collect::<Vec<_>>(), [&"weft_network_policies"; 0]);
 }
 
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn queries_use_existing_metrics() {
     let metrics = metrics();
     let dashboard: Value =
@@ -336,6 +321,7 @@ fn documented(label: &str) -> Vec<&'static str> {
 }
 
 /// The group of alerts for conditions is generated from their documentation.
+#[test]
 fn each_condition_has_an_alert() {
     let text = read(ALERTS);
     let (before, _) = text.split_once(CONDITIONS).unwrap();
@@ -377,6 +363,8 @@ fn alert(condition: Trouble) -> String {
 }
 
 /// The tables of metrics are generated. Most counters are for developers and have no row.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn metrics_are_documented() {
     const PAGE: &str = "docs/monitoring.md";
     let metrics = metrics();

@@ -36,8 +36,11 @@ fn follow(page: &str, section: &str, hosts: &[Host<'_>], flags: &str) {
     }
 }
 
-pub(crate) fn fixed_addresses_move_and_fail_over(lan: &Lan) {
-    let hosts = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn fixed_addresses_move_and_fail_over() {
+    let lan = Lan::new();
+    let hosts = pair(&lan, "");
     let page = include_str!("../../../docs/fixed-addresses.md");
     follow(page, "Docker", &hosts, "");
     let [one, two] = &hosts;
@@ -111,7 +114,10 @@ const BIRD_OF_ROUTER: &str = "router id 192.0.2.3; protocol device {}
     protocol bgp { local as 65000; neighbor range 192.0.2.0/24 as 65001; ipv4 { import all; export none; }; }
     protocol bgp { local as 65000; neighbor range 2001:db8:2::/64 as 65001; ipv6 { import all; export none; }; }";
 
-pub(crate) fn routing_page_is_followed(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn routing_page_is_followed() {
+    let lan = Lan::new();
     let hosts: [Host<'_>; 3] = lan.hosts("docker podman");
     let [one, two, router] = &hosts;
     for (number, host) in (1..).zip(&hosts) {

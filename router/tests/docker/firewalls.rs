@@ -64,7 +64,10 @@ fn assert_works(hosts: &mut [Host<'_>; 2]) {
 
 /// On host1, Docker has never seen firewalld. On host2 it has made its zone, and the bridge was put
 /// into another one.
-pub(crate) fn advice_for_firewalld_works_with_docker(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn advice_for_firewalld_works_with_docker() {
+    let lan = Lan::new();
     let mut hosts = lan.hosts("docker");
     both(&mut hosts, |number, host| {
         host.run(&format!("{STOP_DOCKER}; systemctl enable --now firewalld"));
@@ -110,7 +113,10 @@ pub(crate) fn advice_for_firewalld_works_with_docker(lan: &Lan) {
 }
 
 /// host1 has the defaults of ufw. host2 also has rules that deny the pods' range.
-pub(crate) fn advice_for_ufw_works_with_docker(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn advice_for_ufw_works_with_docker() {
+    let lan = Lan::new();
     let mut hosts = lan.hosts("docker");
     both(&mut hosts, |number, host| {
         // Containers ask for names themselves, so the firewall sees their queries.

@@ -75,7 +75,10 @@ pub(crate) struct Lan {
 }
 
 impl Lan {
-    pub(crate) fn new(root: &Path) -> Self {
+    pub(crate) fn new() -> Self {
+        let root = std::env::var_os("WEFT_TEST_HOST").expect("WEFT_TEST_HOST is set");
+        let mounts = fs::read_to_string("/proc/mounts").unwrap();
+        assert!(mounts.contains(" cgroup2 rw"), "the hosts need cgroup v2");
         let script = "ip link set lo up; ip link add lan up address 02:00:00:00:00:fe type bridge; \
             ip address add 192.0.2.254/24 dev lan; echo $$; exec cat";
         let (held, pid) = Held::spawn(Command::new("unshare").args(["--net", "sh", "-ec", script]));
@@ -93,7 +96,7 @@ impl Lan {
             }
         });
         Self {
-            root: root.to_owned(),
+            root: root.into(),
             pid,
             _held: held,
         }

@@ -1,5 +1,5 @@
 //! The real Docker and Podman, on hosts made of namespaces. `WEFT_TEST_HOST` is the directory of a
-//! Debian that has them, which `.ci/test` makes. Without it, the tests are listed as ignored.
+//! Debian that has them, which `.ci/prepare` makes.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
@@ -10,68 +10,7 @@ mod firewalls;
 mod hosts;
 mod names;
 
-use std::path::PathBuf;
-use std::process::ExitCode;
-
-use libtest_mimic::{Arguments, Completion, Trial};
-
-use addresses::{fixed_addresses_move_and_fail_over, routing_page_is_followed};
-use firewalls::{advice_for_firewalld_works_with_docker, advice_for_ufw_works_with_docker};
 use hosts::{Host, Lan};
-use names::{
-    additional_network_has_the_password_of_its_host, lookups_equal_those_of_one_docker_host,
-    names_are_found_through_other_networks_and_firewalls, policies_apply_to_relayed_queries,
-    projects_and_outsiders_get_their_own_answers, slow_start_is_no_fault,
-};
-
-macro_rules! tests {
-    ($($test:ident),* $(,)?) => { [$((stringify!($test), $test as fn(&Lan))),*] };
-}
-
-fn main() -> ExitCode {
-    let tests = tests![
-        containers_return_in_any_order_of_start,
-        documentation_is_followed,
-        names_are_found_and_other_look_ups_need_no_router,
-        lookups_equal_those_of_one_docker_host,
-        projects_and_outsiders_get_their_own_answers,
-        names_are_found_through_other_networks_and_firewalls,
-        additional_network_has_the_password_of_its_host,
-        policies_apply_to_relayed_queries,
-        slow_start_is_no_fault,
-        fixed_addresses_move_and_fail_over,
-        routing_page_is_followed,
-        network_is_kept_right,
-        i1_no_container_takes_the_address_of_another,
-        i1_forgotten_host_gives_up_its_addresses,
-        policies_select_containers_by_their_labels,
-        podman_publishes_ports_and_returns_after_a_reboot,
-        networks_do_not_reach_each_other,
-        advice_for_firewalld_works_with_docker,
-        advice_for_ufw_works_with_docker,
-        saved_firewall_loads_at_boot,
-    ];
-    let trials = tests.map(|(name, test)| {
-        Trial::ignorable_test(name, move || {
-            let Some(root) = std::env::var_os("WEFT_TEST_HOST").map(PathBuf::from) else {
-                return Ok(Completion::ignored_with(
-                    "no host with Docker and Podman: .ci/test makes one",
-                ));
-            };
-            if !std::fs::read_to_string("/proc/mounts")?.contains(" cgroup2 rw") {
-                return Ok(Completion::ignored_with(
-                    "this machine has no control groups of version 2",
-                ));
-            }
-            test(&Lan::new(&root));
-            Ok(Completion::Completed)
-        })
-    });
-    let mut arguments = Arguments::from_args();
-    // A host that starts keeps a core busy.
-    arguments.test_threads.get_or_insert(3);
-    libtest_mimic::run(&arguments, trials.into()).exit_code()
-}
 
 /// Two hosts with Docker, whose routers run as services.
 fn pair<'a>(lan: &'a Lan, settings: &str) -> [Host<'a>; 2] {
@@ -81,7 +20,10 @@ fn pair<'a>(lan: &'a Lan, settings: &str) -> [Host<'a>; 2] {
 }
 
 /// Types the commands of docs/docker.md, and writes the files whose first line says where.
-fn documentation_is_followed(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/run"]
+fn documentation_is_followed() {
+    let lan = Lan::new();
     let hosts: [Host<'_>; 2] = lan.hosts("docker podman");
     let page = include_str!("../../../docs/docker.md");
     let mut commands = 0;
@@ -126,8 +68,11 @@ fn documentation_is_followed(lan: &Lan) {
     hosts[0].run("weft ps | grep ' docker .* veth.* default/db'; weft status names | grep 'api .* host2 *shop/shop-api-1'");
 }
 
-fn names_are_found_and_other_look_ups_need_no_router(lan: &Lan) {
-    let hosts = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/run"]
+fn names_are_found_and_other_look_ups_need_no_router() {
+    let lan = Lan::new();
+    let hosts = pair(&lan, "");
     hosts[1].use_resolver_of_lan();
     for (number, host) in (1..).zip(&hosts) {
         host.run(&format!(
@@ -177,8 +122,11 @@ fn names_are_found_and_other_look_ups_need_no_router(lan: &Lan) {
     }
 }
 
-fn containers_return_in_any_order_of_start(lan: &Lan) {
-    let [one, mut two] = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn containers_return_in_any_order_of_start() {
+    let lan = Lan::new();
+    let [one, mut two] = pair(&lan, "");
     one.run("docker run -d --network weft --name client alpine");
     two.run("docker run -d --network weft --name web --restart always -p 8080:80 nginx");
     let is_back = |two: &Host<'_>| {
@@ -211,7 +159,10 @@ fn containers_return_in_any_order_of_start(lan: &Lan) {
 }
 
 /// The saved file has the tables for Docker and for names, and Docker's control group.
-fn saved_firewall_loads_at_boot(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn saved_firewall_loads_at_boot() {
+    let lan = Lan::new();
     let [mut host] = lan.hosts("docker");
     host.start_weft("");
     host.run("for name in web client; do docker run -d --network weft --restart always --name $name nginx; done");
@@ -230,8 +181,11 @@ fn saved_firewall_loads_at_boot(lan: &Lan) {
     host.run("docker exec client wget -T 9 -qO- web.weft.internal; nft list table inet mine");
 }
 
-fn network_is_kept_right(lan: &Lan) {
-    let [one, two] = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn network_is_kept_right() {
+    let lan = Lan::new();
+    let [one, two] = pair(&lan, "");
     two.run("docker run -d --network weft --name client alpine");
     one.run("docker run -d --network weft --name db --network-alias sql postgres; docker stop db");
     // Compose names the network by its ID.
@@ -286,8 +240,11 @@ fn network_is_kept_right(lan: &Lan) {
     one.run("not ip link show weft; nft list tables >tables; not grep weft tables");
 }
 
-fn i1_no_container_takes_the_address_of_another(lan: &Lan) {
-    let [one, two] = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn i1_no_container_takes_the_address_of_another() {
+    let lan = Lan::new();
+    let [one, two] = pair(&lan, "");
     one.run("docker run -d --network weft --name db postgres");
     two.run("docker run -d --network weft --name client alpine");
     let (db, client) = (one.address("db"), two.address("client"));
@@ -323,7 +280,10 @@ fn i1_no_container_takes_the_address_of_another(lan: &Lan) {
 }
 
 /// In this range, the names `next` and `other` lead to the same block.
-fn i1_forgotten_host_gives_up_its_addresses(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn i1_forgotten_host_gives_up_its_addresses() {
+    let lan = Lan::new();
     let [one, mut two, three] = lan.hosts("docker");
     let range = "range = \"10.32.0.0/24\"";
     one.start_weft(range);
@@ -349,7 +309,10 @@ fn i1_forgotten_host_gives_up_its_addresses(lan: &Lan) {
     }
 }
 
-fn policies_select_containers_by_their_labels(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/run"]
+fn policies_select_containers_by_their_labels() {
+    let lan = Lan::new();
     let hosts: [Host<'_>; 2] = lan.hosts("docker");
     let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db}, spec: {
         podSelector: {matchLabels: {app: db}}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}}";
@@ -402,7 +365,10 @@ fn policies_select_containers_by_their_labels(lan: &Lan) {
     judged();
 }
 
-fn podman_publishes_ports_and_returns_after_a_reboot(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn podman_publishes_ports_and_returns_after_a_reboot() {
+    let lan = Lan::new();
     let [one, mut two] = lan.hosts("podman");
     // Podman needs no Docker.
     for host in [&one, &two] {
@@ -435,8 +401,11 @@ fn podman_publishes_ports_and_returns_after_a_reboot(lan: &Lan) {
     two.run("weft uninstall; podman network ls >networks; not grep weft networks");
 }
 
-fn networks_do_not_reach_each_other(lan: &Lan) {
-    let hosts = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn networks_do_not_reach_each_other() {
+    let lan = Lan::new();
+    let hosts = pair(&lan, "");
     let [one, two] = &hosts;
     two.use_resolver_of_lan();
     one.run("systemctl enable --now weft@shop; weft status --network shop --wait");

@@ -40,8 +40,11 @@ fn finds(from: &NetNs, server: IpAddr, name: &str, tcp: bool, expected: &[IpAddr
 }
 
 /// On host1, Docker asks from the host. On host2, from its containers.
-pub(crate) fn projects_and_outsiders_get_their_own_answers(lan: &Lan) {
-    let hosts = pair(lan, "");
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn projects_and_outsiders_get_their_own_answers() {
+    let lan = Lan::new();
+    let hosts = pair(&lan, "");
     hosts[1].use_resolver_of_lan();
     for (here, there) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
         let run = |project, name| {
@@ -128,7 +131,10 @@ pub(crate) fn projects_and_outsiders_get_their_own_answers(lan: &Lan) {
 }
 
 /// Podman's containers ask by themselves. The other network has the default route.
-pub(crate) fn names_are_found_through_other_networks_and_firewalls(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn names_are_found_through_other_networks_and_firewalls() {
+    let lan = Lan::new();
     let hosts: [Host<'_>; 2] = lan.hosts("docker podman");
     hosts.iter().for_each(|host| host.start_weft(""));
     let [one, two] = &hosts;
@@ -152,7 +158,10 @@ pub(crate) fn names_are_found_through_other_networks_and_firewalls(lan: &Lan) {
     two.until(&format!("{asks}; weft status | grep 'health *good'"));
 }
 
-pub(crate) fn additional_network_has_the_password_of_its_host(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn additional_network_has_the_password_of_its_host() {
+    let lan = Lan::new();
     let [host] = lan.hosts("docker");
     let start = |name| {
         format!("systemctl restart weft@{name}; weft status --network {name} --wait >status")
@@ -172,7 +181,10 @@ pub(crate) fn additional_network_has_the_password_of_its_host(lan: &Lan) {
 }
 
 /// The router relays DNS over TCP, and a policy allows all traffic to a container's own host.
-pub(crate) fn policies_apply_to_relayed_queries(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn policies_apply_to_relayed_queries() {
+    let lan = Lan::new();
     let [host] = lan.hosts("docker");
     let policy =
         "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed}, spec: {
@@ -192,7 +204,10 @@ pub(crate) fn policies_apply_to_relayed_queries(lan: &Lan) {
     assert!(look_up(&closed, resolver, "example.test", true).is_err());
 }
 
-pub(crate) fn slow_start_is_no_fault(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn slow_start_is_no_fault() {
+    let lan = Lan::new();
     let [host] = lan.hosts("docker");
     host.run(
         r#"printf '#!/bin/sh\ncase " $* " in *" create "*) sleep 10;; esac; exec runc "$@"\n' >/usr/local/bin/slow
@@ -280,7 +295,10 @@ fn owners(host: &Host<'_>) -> BTreeMap<IpAddr, String> {
 
 /// host3 has all containers, and no weft. There each of weft's networks is one for the containers'
 /// names, and one for each project's aliases. `WEFT_TEST_SEED` selects other containers.
-pub(crate) fn lookups_equal_those_of_one_docker_host(lan: &Lan) {
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn lookups_equal_those_of_one_docker_host() {
+    let lan = Lan::new();
     let seed = std::env::var("WEFT_TEST_SEED").map_or(43, |seed| seed.parse().unwrap());
     let (all, hosts) = (generate(seed), lan.hosts::<3>("docker"));
     let (weft, single) = (&hosts[..2], &hosts[2]);

@@ -1,7 +1,7 @@
 //! Tests `weft lab` with the real executable, namespaces and routers.
 //!
-//! Needs root. Each test has a `/run` of its own, so it does not see a lab that the user keeps. They
-//! run one after the other: by a group in `.config/nextest.toml`, or by a lock under `cargo test`.
+//! Each test has a `/run` of its own, so it does not see a lab that the user keeps. They run one
+//! after the other.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 

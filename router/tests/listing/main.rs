@@ -1,4 +1,4 @@
-//! `nft list ruleset` saves a file that loads, with any settings. Needs root.
+//! `nft list ruleset` saves a file that loads, with any settings.
 //!
 //! Each test runs with this machine's `nft`, and with that of the Debian in `WEFT_TEST_HOST`.
 
@@ -11,10 +11,8 @@ mod machine;
 mod settings;
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use hostnet::nft::{Chain, Expr, Family, Meta, Nft, Operator, Rule, Step, Table, Trace, Verdict};
-use libtest_mimic::{Arguments, Completion, Trial};
 use router::rules::capture::log::Capture;
 use router::rules::installed_tables::InstalledTables;
 
@@ -24,35 +22,32 @@ use settings::Sample;
 /// Number of generated settings.
 const SAMPLES: u64 = 40;
 
-macro_rules! tests {
-    ($($test:ident),* $(,)?) => { [$((stringify!($test), $test as fn(Option<&Path>))),*] };
+/// Makes two tests of each function.
+macro_rules! with_each_nft {
+    ($($test:ident),*) => {$(
+        mod $test {
+            #[test]
+            #[ignore = "needs root: .ci/run"]
+            fn this_machine() {
+                super::$test(None);
+            }
+
+            #[test]
+            #[ignore = "needs a Docker host: .ci/full"]
+            fn debian_13() {
+                let root = std::env::var_os("WEFT_TEST_HOST").expect("WEFT_TEST_HOST is set");
+                super::$test(Some(root.as_ref()));
+            }
+        }
+    )*};
 }
 
-fn main() -> ExitCode {
-    let tests = tests![
-        tables_are_listed_loaded_and_replaced,
-        tables_of_captures_and_traces_load,
-        exceptions_in_iptables_load,
-        no_digest_is_listed_as_a_comment,
-    ];
-    let trials = tests.into_iter().flat_map(|(name, test)| {
-        let here = Trial::test(format!("{name}::this_machine"), move || {
-            test(None);
-            Ok(())
-        });
-        let debian = Trial::ignorable_test(format!("{name}::debian_13"), move || {
-            let Some(root) = std::env::var_os("WEFT_TEST_HOST") else {
-                return Ok(Completion::ignored_with(
-                    "no Debian with another nft: .ci/test makes one",
-                ));
-            };
-            test(Some(root.as_ref()));
-            Ok(Completion::Completed)
-        });
-        [here, debian]
-    });
-    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
-}
+with_each_nft!(
+    tables_are_listed_loaded_and_replaced,
+    tables_of_captures_and_traces_load,
+    exceptions_in_iptables_load,
+    no_digest_is_listed_as_a_comment
+);
 
 fn tables_are_listed_loaded_and_replaced(root: Option<&Path>) {
     let cases = cases::cases();

@@ -15,7 +15,7 @@ pub(crate) const UP: char = '\u{e013}';
 pub(crate) const DOWN: char = '\u{e015}';
 pub(crate) const RIGHT: char = '\u{e014}';
 /// Time limit for what the page should show.
-const PATIENCE: Duration = Duration::from_secs(15);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A browser with one page. Ends when dropped.
 pub(crate) struct Browser {
@@ -25,21 +25,12 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Whether chromium and its driver are installed.
-    pub(crate) fn is_installed() -> bool {
-        let runs = |program: &str| {
-            let output = Command::new(program).arg("--version").output();
-            output.is_ok_and(|output| output.status.success())
-        };
-        runs("chromium") && runs("chromedriver")
-    }
-
     pub(crate) fn start() -> Self {
         let mut driver = Command::new("chromedriver")
             .arg("--port=0")
             .stdout(Stdio::piped())
             .spawn()
-            .unwrap();
+            .expect("chromedriver is installed");
         let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
         let port = lines.map_while(Result::ok).find_map(|line| {
             let port = line.split_once("successfully on port ")?.1;

@@ -4,13 +4,14 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 
-use libtest_mimic::{Completion, Failed, Trial};
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, DOWN, ENTER, RIGHT, UP};
 use crate::cluster::{Cluster, HOSTILE};
 use crate::socket::Socket;
-use crate::{in_browser, pure, with_axe};
+
+/// Where `.ci/prepare` puts it.
+const AXE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/axe-core/package/axe.min.js");
 
 /// A running `weft ui`. Ends when dropped.
 struct Ui {
@@ -66,41 +67,6 @@ impl Drop for Ui {
     }
 }
 
-pub(crate) fn trials() -> Vec<Trial> {
-    vec![
-        pure("taken_port_is_named", taken_port_is_named),
-        with_axe("views_are_accessible", views_are_accessible),
-        in_browser(
-            "keys_and_clicks_lead_to_the_answers",
-            keys_and_clicks_lead_to_the_answers,
-        ),
-        in_browser(
-            "views_of_a_large_cluster_are_small",
-            views_of_a_large_cluster_are_small,
-        ),
-        in_browser(
-            "failed_flow_shows_its_traffic",
-            failed_flow_shows_its_traffic,
-        ),
-        in_browser("views_fit_a_phone", views_fit_a_phone),
-        in_browser(
-            "loss_spans_and_links_are_visible",
-            loss_spans_and_links_are_visible,
-        ),
-        in_browser("hostile_names_are_text", hostile_names_are_text),
-        in_browser(
-            "rows_keep_their_places_under_the_pointer",
-            rows_keep_their_places_under_the_pointer,
-        ),
-        in_browser("silent_router_is_named", silent_router_is_named),
-        Trial::ignorable_test(
-            "commands_of_the_views_are_valid",
-            commands_of_the_views_are_valid,
-        ),
-        Trial::ignorable_test("picture", picture),
-    ]
-}
-
 /// Addresses of all views of a sick cluster.
 const VIEWS: [&str; 9] = [
     "overview",
@@ -127,6 +93,7 @@ impl Browser {
     }
 }
 
+#[test]
 fn taken_port_is_named() {
     let socket = Socket::serve(Cluster::new(3, 12, false));
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -144,7 +111,11 @@ fn taken_port_is_named() {
     );
 }
 
-fn views_are_accessible(browser: &Browser, axe: &str) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn views_are_accessible() {
+    let browser = Browser::start();
+    let axe = &std::fs::read_to_string(AXE).expect("axe-core is installed");
     let ui = Ui::start(Cluster::new(100, 2000, true));
     browser.look(1400, 900, "light");
     browser.open(&ui.address);
@@ -176,7 +147,10 @@ fn views_are_accessible(browser: &Browser, axe: &str) {
 }
 
 /// The time of an update grows with the answer and with the number of elements.
-fn views_of_a_large_cluster_are_small(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn views_of_a_large_cluster_are_small() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(100, 2000, true));
     browser.open(&ui.address);
     for view in VIEWS {
@@ -188,7 +162,10 @@ fn views_of_a_large_cluster_are_small(browser: &Browser) {
     }
 }
 
-fn views_fit_a_phone(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn views_fit_a_phone() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(100, 2000, true));
     browser.look(390, 800, "light");
     browser.open(&ui.address);
@@ -212,7 +189,10 @@ fn views_fit_a_phone(browser: &Browser) {
     assert!(verdicts > 0);
 }
 
-fn loss_spans_and_links_are_visible(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn loss_spans_and_links_are_visible() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(100, 2000, true));
     browser.open(&ui.address);
     browser.wait_for(
@@ -239,7 +219,10 @@ fn loss_spans_and_links_are_visible(browser: &Browser) {
 }
 
 /// A one-way flood gets no answer.
-fn failed_flow_shows_its_traffic(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn failed_flow_shows_its_traffic() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(3, 12, false));
     browser.open(&ui.address);
     for (sent, cell, title) in [
@@ -263,7 +246,10 @@ fn failed_flow_shows_its_traffic(browser: &Browser) {
     }
 }
 
-fn keys_and_clicks_lead_to_the_answers(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn keys_and_clicks_lead_to_the_answers() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(100, 2000, true));
     browser.look(1400, 900, "light");
     browser.open(&ui.address);
@@ -305,7 +291,10 @@ fn keys_and_clicks_lead_to_the_answers(browser: &Browser) {
     browser.assert_quiet();
 }
 
-fn hostile_names_are_text(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn hostile_names_are_text() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(3, 12, false).with_hostile_names());
     browser.look(1400, 900, "dark");
     browser.open(&ui.address);
@@ -323,7 +312,10 @@ fn hostile_names_are_text(browser: &Browser) {
     browser.assert_quiet();
 }
 
-fn rows_keep_their_places_under_the_pointer(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn rows_keep_their_places_under_the_pointer() {
+    let browser = Browser::start();
     let ui = Ui::start(Cluster::new(20, 400, false));
     browser.look(1400, 900, "light");
     browser.open(&ui.address);
@@ -345,7 +337,10 @@ fn rows_keep_their_places_under_the_pointer(browser: &Browser) {
     assert_eq!(turn(names), json!(reversed));
 }
 
-fn silent_router_is_named(browser: &Browser) {
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn silent_router_is_named() {
+    let browser = Browser::start();
     let mut ui = Ui::start(Cluster::new(3, 12, true));
     browser.look(700, 900, "dark");
     browser.open(&ui.address);
@@ -361,13 +356,10 @@ fn silent_router_is_named(browser: &Browser) {
     browser.wait_for_text("open the address that `weft ui` has printed last");
 }
 
-/// Runs what the views say in a shell, as a reader would. Only invalid command lines return 64.
-fn commands_of_the_views_are_valid() -> Result<Completion, Failed> {
+/// Runs what the views say in a shell, as a reader would.
+#[test]
+fn commands_of_the_views_are_valid() {
     let weft = env!("CARGO_BIN_EXE_weft");
-    let flows = Command::new(weft).args(["flows", "--help"]).output()?;
-    if !flows.status.success() {
-        return Ok(Completion::ignored_with("there is no command weft flows"));
-    }
     let ui = Ui::start(Cluster::new(100, 2000, true).with_hostile_names());
     let path = std::path::Path::new(weft).parent().unwrap().display();
     let hostile = HOSTILE.bytes().map(|byte| format!("%{byte:02x}"));
@@ -382,22 +374,32 @@ fn commands_of_the_views_are_valid() -> Result<Completion, Failed> {
             .args(["-c", command])
             .env("PATH", format!("{path}:/usr/bin:/bin"))
             .env("WEFT_SOCKET", ui.socket.as_ref().unwrap().path())
-            .output()?;
-        assert_ne!(output.status.code(), Some(64), "{command}: {output:?}");
+            .output()
+            .unwrap();
+        // 1 is an answer too, such as "denied". The stand-in has no status of a single node.
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let has_asked =
+            !output.stdout.is_empty() || errors.contains("/v1/status returned status 404");
+        assert!(
+            has_asked && matches!(output.status.code(), Some(0 | 1)),
+            "{command}: {output:?}"
+        );
     }
-    Ok(Completion::Completed)
 }
 
-/// Makes the picture for the documentation, if `WEFT_PICTURE` is the name of its file.
-fn picture() -> Result<Completion, Failed> {
-    let Ok(file) = std::env::var("WEFT_PICTURE") else {
-        return Ok(Completion::ignored_with("WEFT_PICTURE is not set"));
-    };
+/// Makes the picture for the documentation. `WEFT_PICTURE` names the file that gets it.
+#[test]
+#[ignore = "needs Chromium: .ci/full"]
+fn picture() {
     let ui = Ui::start(Cluster::new(100, 2000, true));
     let browser = Browser::start();
     browser.look(1400, 1190, "light");
     browser.open(&ui.address);
     browser.wait_for("document.querySelector('main footer')");
-    std::fs::write(file, browser.picture())?;
-    Ok(Completion::Completed)
+    browser.assert_quiet();
+    let picture = browser.picture();
+    assert!(picture.starts_with(b"\x89PNG"));
+    if let Some(file) = std::env::var_os("WEFT_PICTURE") {
+        std::fs::write(file, picture).unwrap();
+    }
 }

@@ -4,67 +4,10 @@ use control::{
     ClusterView, EndKind, FlowQuery, FlowVerdict, FlowsBy, PeerState, PolicyQuestion, Problem,
     Survey, SurveyRequest, problems,
 };
-use libtest_mimic::Trial;
 use router::rules::{DropText, drop_texts};
 use ui::views::{self, FoundKind, ROWS, Seen, State, TraceQuery, TrafficQuery};
 
 use crate::cluster::{Cluster, HOSTILE};
-use crate::pure;
-
-pub(crate) fn trials() -> Vec<Trial> {
-    vec![
-        pure(
-            "healthy_cluster_has_no_problems",
-            healthy_cluster_has_no_problems,
-        ),
-        pure(
-            "overview_names_trouble_and_who_causes_it",
-            overview_names_trouble_and_who_causes_it,
-        ),
-        pure(
-            "large_matrix_has_the_troubled_and_the_busiest",
-            large_matrix_has_the_troubled_and_the_busiest,
-        ),
-        pure("lists_end_after_50_rows", lists_end_after_50_rows),
-        pure(
-            "workload_lists_its_own_clients_failed_first",
-            workload_lists_its_own_clients_failed_first,
-        ),
-        pure(
-            "silent_node_shows_what_others_see",
-            silent_node_shows_what_others_see,
-        ),
-        pure(
-            "link_lists_what_crosses_it_in_its_direction",
-            link_lists_what_crosses_it_in_its_direction,
-        ),
-        pure(
-            "trace_ends_where_the_policy_denies",
-            trace_ends_where_the_policy_denies,
-        ),
-        pure(
-            "trace_marks_a_server_that_does_not_answer",
-            trace_marks_a_server_that_does_not_answer,
-        ),
-        pure(
-            "trace_has_the_worse_direction_of_a_link",
-            trace_has_the_worse_direction_of_a_link,
-        ),
-        pure(
-            "traffic_filter_becomes_a_query_and_a_command",
-            traffic_filter_becomes_a_query_and_a_command,
-        ),
-        pure(
-            "search_finds_names_addresses_and_ports",
-            search_finds_names_addresses_and_ports,
-        ),
-        pure(
-            "loss_on_a_link_that_is_up_is_shown",
-            loss_on_a_link_that_is_up_is_shown,
-        ),
-        pure("command_quotes_hostile_names", command_quotes_hostile_names),
-    ]
-}
 
 /// A cluster with its answers.
 struct Asked {
@@ -101,6 +44,7 @@ fn sick() -> Cluster {
     Cluster::new(100, 2000, true)
 }
 
+#[test]
 fn healthy_cluster_has_no_problems() {
     for (nodes, pods) in [(3, 12), (20, 400), (100, 2000)] {
         let asked = Asked::new(Cluster::new(nodes, pods, false), &SurveyRequest::default());
@@ -128,6 +72,7 @@ fn healthy_cluster_has_no_problems() {
     }
 }
 
+#[test]
 fn overview_names_trouble_and_who_causes_it() {
     let asked = Asked::new(sick(), &SurveyRequest::default());
     let answer = views::overview(&asked.seen());
@@ -175,6 +120,7 @@ fn overview_names_trouble_and_who_causes_it() {
     assert!(answer.view.series.lost[0] < answer.view.series.lost[60]);
 }
 
+#[test]
 fn large_matrix_has_the_troubled_and_the_busiest() {
     let asked = Asked::new(Cluster::new(400, 2000, true), &SurveyRequest::default());
     let answer = views::overview(&asked.seen()).view;
@@ -189,6 +135,7 @@ fn large_matrix_has_the_troubled_and_the_busiest() {
     assert!(answer.matrix.names.is_sorted());
 }
 
+#[test]
 fn lists_end_after_50_rows() {
     let flows = FlowQuery {
         by: FlowsBy::Pod,
@@ -221,6 +168,7 @@ fn lists_end_after_50_rows() {
     assert!(pod.count > ROWS);
 }
 
+#[test]
 fn workload_lists_its_own_clients_failed_first() {
     let cluster = sick();
     let request = views::pod_request(&cluster.view(), "payments/postgres");
@@ -245,6 +193,7 @@ fn workload_lists_its_own_clients_failed_first() {
     assert!(views::pod(&asked.seen(), "payments/post").is_none());
 }
 
+#[test]
 fn silent_node_shows_what_others_see() {
     let asked = Asked::new(sick(), &SurveyRequest::default());
     let name = &asked.survey.missing[0].name;
@@ -261,6 +210,7 @@ fn silent_node_shows_what_others_see() {
     assert!(views::node(&asked.seen(), "a-99").is_none());
 }
 
+#[test]
 fn link_lists_what_crosses_it_in_its_direction() {
     let cluster = sick();
     let survey = cluster.survey(&SurveyRequest::default());
@@ -283,6 +233,7 @@ fn link_lists_what_crosses_it_in_its_direction() {
     assert!(views::link(&asked.seen(), &from, &from).is_none());
 }
 
+#[test]
 fn trace_ends_where_the_policy_denies() {
     let query = TraceQuery {
         from: "shop/api".to_owned(),
@@ -349,6 +300,7 @@ fn troubled_steps(change: impl FnOnce(&mut Survey)) -> Vec<String> {
     troubled.map(text).collect()
 }
 
+#[test]
 fn trace_marks_a_server_that_does_not_answer() {
     assert_eq!(troubled_steps(|_| {}), [""; 0]);
     let unanswered = FlowVerdict::Unanswered {
@@ -381,6 +333,7 @@ fn trace_marks_a_server_that_does_not_answer() {
     assert_eq!(steps, ["Link Down: down"]);
 }
 
+#[test]
 fn trace_has_the_worse_direction_of_a_link() {
     for node in [0, 1] {
         let steps = troubled_steps(|survey| {
@@ -398,6 +351,7 @@ fn trace_has_the_worse_direction_of_a_link() {
     assert_eq!(steps, ["Link Down: down"]);
 }
 
+#[test]
 fn loss_on_a_link_that_is_up_is_shown() {
     let trace = changed_trace(|survey| survey.reports[1].links[0].loss_percent = Some(3));
     let link = trace.steps.iter().find(|step| step.at == "Link").unwrap();
@@ -424,6 +378,7 @@ fn loss_on_a_link_that_is_up_is_shown() {
     assert_eq!(overview.matrix.rows, [" d", "d "]);
 }
 
+#[test]
 fn traffic_filter_becomes_a_query_and_a_command() {
     let asked = Asked::new(sick(), &views::namespaces_request());
     let command = |q: &str, by| {
@@ -457,6 +412,7 @@ fn traffic_filter_becomes_a_query_and_a_command() {
     assert_eq!(matrix.rows[at("shop")].as_bytes()[at("payments")], b'x');
 }
 
+#[test]
 fn search_finds_names_addresses_and_ports() {
     let cluster = sick().with_hostile_names().view();
     let first = |words: &str| {
@@ -481,6 +437,7 @@ fn search_finds_names_addresses_and_ports() {
     assert_eq!((first(" "), first("nobody")), (None, None));
 }
 
+#[test]
 fn command_quotes_hostile_names() {
     let asked = Asked::new(sick().with_hostile_names(), &SurveyRequest::default());
     let answer = views::pod(&asked.seen(), HOSTILE).unwrap();
