@@ -44,16 +44,18 @@ fn fixed_addresses_move_and_fail_over() {
     let page = include_str!("../../../docs/fixed-addresses.md");
     follow(page, "Docker", &hosts, "");
     let [one, two] = &hosts;
-    // Without an announcement, the client's kernel would send to the old host for 20 s and more.
-    let is_soon_reached = |host: &Host<'_>, from: &str| {
-        let ping = format!("docker exec {from} ping -c 1 -W 1 10.32.0.50");
-        host.run(&format!(
-            "for _ in {{1..12}}; do {ping} && exit; sleep 0.2; done; false"
-        ));
+    // Such a client never checks a neighbour again, so only an announcement moves the address.
+    let stops_probing = |name| {
+        format!(
+            "nsenter -n -t $(docker inspect -f '{{{{.State.Pid}}}}' {name}) \
+             sysctl net.ipv4.neigh.eth0.delay_first_probe_time=3600"
+        )
     };
-    is_soon_reached(two, "client");
-    one.run("docker run -d --network weft --name other alpine");
     let reaches = |from, to| format!("docker exec {from} ping -c 1 -W 1 {to}");
+    two.run(&stops_probing("client"));
+    two.until(&reaches("client", "10.32.0.50"));
+    one.run("docker run -d --network weft --name other alpine");
+    one.run(&stops_probing("other"));
     one.until(&reaches("other", "10.32.0.50"));
 
     // I1: a second container gets the address only when the first one has stopped.
@@ -65,8 +67,8 @@ fn fixed_addresses_move_and_fail_over() {
     two.until(&reaches("client", "10.32.0.50"));
     two.run("docker stop mail");
     one.until("weft ps | grep '10.32.0.50.*default/second'");
-    is_soon_reached(two, "client");
-    is_soon_reached(one, "other");
+    two.until(&reaches("client", "10.32.0.50"));
+    one.until(&reaches("other", "10.32.0.50"));
     one.until("weft status | grep 'health *good'");
 
     for (host, name) in [(one, "left"), (two, "right")] {

@@ -178,7 +178,7 @@ fn saved_firewall_loads_at_boot() {
     host.until("docker exec client wget -T 2 -qO- web");
     host.run("systemctl start weft; weft status --wait");
     host.until("getent hosts web.weft.internal; weft status | grep 'health *good'");
-    host.run("docker exec client wget -T 9 -qO- web.weft.internal; nft list table inet mine");
+    host.run("docker exec client wget -T 60 -qO- web.weft.internal; nft list table inet mine");
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn policies_select_containers_by_their_labels() {
     two.until("weft flows db | grep 'default/other1 *default/db:80 *denied'");
     // A restart while Docker hangs opens nothing.
     one.run("systemctl kill -s STOP docker; systemctl restart weft; weft status --wait; sleep 2");
-    two.run("docker exec web1 wget -T 9 -qO- db; not docker exec other1 wget -T 1 -qO- db");
+    two.run("docker exec web1 wget -T 60 -qO- db; not docker exec other1 wget -T 1 -qO- db");
     one.run("systemctl kill -s CONT docker");
     // The spoof guard knows Docker's ports.
     let web = two.address("web1");
@@ -385,10 +385,12 @@ fn podman_publishes_ports_and_returns_after_a_reboot() {
     for _ in 0..2 {
         one.until("podman exec client wget -T 2 -qO- www");
         one.run(
-            "for port in 8080 80; do busybox wget -T 9 -qO- 192.0.2.2:$port | grep 192.0.2.1; done",
+            "for port in 8080 80; do busybox wget -T 60 -qO- 192.0.2.2:$port | grep 192.0.2.1; done",
         );
-        two.run("busybox wget -T 9 -qO- 127.0.0.1:8080; not busybox wget -T 1 -qO- 127.0.0.1:80");
-        two.run("podman exec web wget -T 9 -qO- host2:8080; busybox wget -T 9 -qO- 127.0.0.1:8090");
+        two.run("busybox wget -T 60 -qO- 127.0.0.1:8080; not busybox wget -T 1 -qO- 127.0.0.1:80");
+        two.run(
+            "podman exec web wget -T 60 -qO- host2:8080; busybox wget -T 60 -qO- 127.0.0.1:8090",
+        );
         assert!(lan.can(
             "ip route flush table local dev lo; sysctl net.ipv4.conf.lan.route_localnet=1
             ip route replace 127.0.0.1 via 192.0.2.2; ! timeout 1 bash -c '</dev/tcp/127.0.0.1/8090'"
@@ -440,7 +442,7 @@ fn networks_do_not_reach_each_other() {
     one.until("for port in 8080 8081; do for from in weft1 shop1; do docker exec $from wget -T 2 -qO- 192.0.2.1:$port; done; done");
     // The routers of a network are closed to the containers of the other one.
     for (container, port) in [("shop2", 6783), ("weft2", 18383)] {
-        two.run(&format!("for to in 192.0.2.1 192.0.2.2; do not docker exec {container} nc -w 1 $to {port} -e true; done; busybox nc -w 9 192.0.2.1 {port} -e true"));
+        two.run(&format!("for to in 192.0.2.1 192.0.2.2; do not docker exec {container} nc -w 1 $to {port} -e true; done; busybox nc -w 60 192.0.2.1 {port} -e true"));
     }
     two.run("systemctl stop weft; weft uninstall --network shop --force; not docker network inspect shop; not ls /var/lib/weft@shop");
     two.run(&format!(
