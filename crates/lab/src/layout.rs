@@ -84,9 +84,9 @@ impl Layout {
             number,
             netns: format!("{}-{name}", self.name),
             address: Ipv4Addr::new(10, 99, 0, u8::try_from(number).unwrap_or(u8::MAX)),
-            socket: dir.join("weft.sock"),
-            state_dir: dir.join("state"),
-            log: dir.join("router.log"),
+            socket: dir.join(crate::router::SOCKET),
+            state_dir: dir.join(crate::router::STATE),
+            log: dir.join(crate::router::LOG),
             name,
             dir,
         }

@@ -1,18 +1,18 @@
 //! Attaches pods like a container runtime: executes `weft-cni` with `CNI_*` variables, and with the
 //! network configuration on standard input (CNI specification §2).
 
-use std::fmt;
 use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::{env, fmt};
 
 use anyhow::{Context, bail};
 use hostnet::netns::NetNs;
 use ipnet::IpNet;
-use serde::Deserialize;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use wire::Mac;
 
 use super::layout::{IFNAME, NodeLayout, PodLayout};
@@ -21,7 +21,81 @@ use super::policies::Identity;
 /// Under this name, the executable `weft` is the plugin.
 const NAME: &str = "weft-cni";
 /// Version of the specification that the lab uses. It is that of current containerd releases.
-const CNI_VERSION: &str = "1.0.0";
+pub const CNI_VERSION: &str = "1.0.0";
+/// Directories of the reference plugins: in Debian, in Fedora, and upstream.
+const REFERENCE_DIRS: [&str; 3] = ["/usr/lib/cni", "/usr/libexec/cni", "/opt/cni/bin"];
+
+/// Finds a reference plugin, such as `portmap`.
+pub fn reference(name: &str) -> anyhow::Result<PathBuf> {
+    let mut paths = REFERENCE_DIRS.iter().map(|dir| Path::new(dir).join(name));
+    paths.find(|path| path.is_file()).with_context(|| {
+        let dirs = REFERENCE_DIRS.join(", ");
+        format!("the CNI plugin {name} is not in {dirs}: install containernetworking-plugins")
+    })
+}
+
+/// A call of any plugin.
+#[derive(Debug)]
+pub struct Call<'a> {
+    /// The executable. It runs under the name of the configuration's `type`.
+    pub program: &'a Path,
+    /// `CNI_COMMAND`.
+    pub verb: &'a str,
+    /// `CNI_CONTAINERID`.
+    pub container_id: &'a str,
+    /// The name of the pod's network namespace.
+    pub netns: &'a str,
+    /// `CNI_ARGS`.
+    pub args: &'a str,
+    /// A directory of plugins that it may call, besides the reference plugins.
+    pub plugins: Option<&'a Path>,
+    /// The network configuration.
+    pub config: &'a Value,
+}
+
+impl Call<'_> {
+    /// Executes the plugin in this thread's network namespace, with any exit status.
+    pub fn output(&self) -> anyhow::Result<Output> {
+        let dirs = REFERENCE_DIRS.map(Path::new);
+        let dirs = env::join_paths(self.plugins.into_iter().chain(dirs))?;
+        let mut child = Command::new(self.program)
+            .arg0(self.name())
+            .env_clear()
+            // `portmap` executes `iptables`.
+            .envs(env::var_os("PATH").map(|path| ("PATH", path)))
+            .env("CNI_COMMAND", self.verb)
+            .env("CNI_CONTAINERID", self.container_id)
+            .env("CNI_NETNS", NetNs::path(self.netns))
+            .env("CNI_IFNAME", IFNAME)
+            .env("CNI_PATH", dirs)
+            .env("CNI_ARGS", self.args)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .with_context(|| format!("cannot execute {}", self.program.display()))?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A plugin that ends without reading its input reports the reason on its output.
+            let _ = stdin.write_all(self.config.to_string().as_bytes());
+        }
+        Ok(child.wait_with_output()?)
+    }
+
+    /// Like [`Self::output`], but the plugin has to succeed.
+    pub fn run(&self) -> anyhow::Result<Output> {
+        let output = self.output()?;
+        if !output.status.success() {
+            let call = format!("{} {} of {}", self.name(), self.verb, self.netns);
+            bail!("{call} failed with {}: {}", output.status, failure(&output));
+        }
+        Ok(output)
+    }
+
+    fn name(&self) -> &str {
+        self.config["type"].as_str().unwrap_or(NAME)
+    }
+}
 
 /// The executable of the plugin.
 #[derive(Debug, Clone)]
@@ -87,47 +161,18 @@ impl Plugin {
         pod: &PodLayout,
         identity: &Identity,
     ) -> anyhow::Result<Output> {
-        let config = configuration(&node.socket, identity).to_string();
-        let run = || -> std::io::Result<Output> {
-            let mut child = Command::new(&self.program)
-                .arg0(NAME)
-                .env_clear()
-                .env("CNI_COMMAND", verb)
-                .env("CNI_CONTAINERID", &pod.container_id)
-                .env("CNI_NETNS", NetNs::path(&pod.netns))
-                .env("CNI_IFNAME", IFNAME)
-                .env("CNI_PATH", "/opt/cni/bin")
-                .env(
-                    "CNI_ARGS",
-                    format!(
-                        "IgnoreUnknown=1;K8S_POD_NAMESPACE={};K8S_POD_NAME={}",
-                        identity.namespace, identity.name
-                    ),
-                )
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .stderr(Stdio::piped())
-                .process_group(0)
-                .spawn()?;
-            if let Some(mut stdin) = child.stdin.take() {
-                // A plugin that ends without reading its input reports the reason on its output.
-                let _ = stdin.write_all(config.as_bytes());
-            }
-            child.wait_with_output()
+        let (namespace, name) = (&identity.namespace, &identity.name);
+        let call = Call {
+            program: &self.program,
+            verb,
+            container_id: &pod.container_id,
+            netns: &pod.netns,
+            args: &format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name}"),
+            plugins: None,
+            config: &configuration(&node.socket, &identity.labels),
         };
         // The runtime runs on the node, so the plugin does too.
-        let output = node_netns
-            .run(run)?
-            .with_context(|| format!("cannot execute {}", self.program.display()))?;
-        if !output.status.success() {
-            bail!(
-                "{self} {verb} of {} failed with {}: {}",
-                pod.name,
-                output.status,
-                failure(&output)
-            );
-        }
-        Ok(output)
+        node_netns.run(|| call.run())?
     }
 }
 
@@ -138,9 +183,12 @@ impl fmt::Display for Plugin {
 }
 
 /// The plugin's configuration, as a runtime derives it from the network's list.
-fn configuration(socket: &Path, identity: &Identity) -> serde_json::Value {
-    let labels = identity.labels.iter();
+pub fn configuration<T: Serialize>(
+    socket: &Path,
+    labels: impl IntoIterator<Item = (T, T)>,
+) -> Value {
     let labels: Vec<_> = labels
+        .into_iter()
         .map(|(key, value)| json!({ "key": key, "value": value }))
         .collect();
     json!({

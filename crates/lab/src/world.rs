@@ -25,13 +25,12 @@ mod faults;
 mod shortcut;
 
 use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
@@ -50,6 +49,7 @@ use super::policies::{Identity, PolicyFile};
 use super::preflight;
 use super::process::ProcessId;
 use super::progress::Progress;
+use super::router::{self, Launch, POLL};
 use super::state::{LabState, PodState};
 pub use shortcut::{WARM_UP_PACKETS, warm_up};
 
@@ -62,12 +62,9 @@ const SETTLE_PATIENCE: Duration = Duration::from_secs(10);
 const START_PATIENCE: Duration = Duration::from_secs(2);
 /// Time limit for a status request.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(20);
 const SETTLE_POLL: Duration = Duration::from_millis(100);
 /// The underlay is a bridge that only the lab uses, so the password need not be secret.
 const PASSWORD: &[u8] = b"the password of a lab\n";
-/// Lines of a router's log in error messages.
-const LOG_TAIL: usize = 15;
 
 /// Options for building a world.
 #[derive(Debug, Clone)]
@@ -306,24 +303,8 @@ impl World {
 
     /// The end of each router's log, for error messages.
     pub fn log_tails(&self) -> String {
-        let tails: Vec<_> = self
-            .nodes
-            .iter()
-            .filter_map(|node| {
-                let text = fs::read_to_string(&node.layout.log).ok()?;
-                let lines: Vec<_> = text.lines().collect();
-                let tail = &lines[lines.len().saturating_sub(LOG_TAIL)..];
-                Some(format!(
-                    "--- last lines of {}:\n{}",
-                    node.layout.log.display(),
-                    if tail.is_empty() {
-                        "(nothing)".to_owned()
-                    } else {
-                        tail.join("\n")
-                    }
-                ))
-            })
-            .collect();
+        let dirs = self.nodes.iter().map(|node| node.layout.dir.as_path());
+        let tails: Vec<_> = dirs.filter_map(router::log_tail).collect();
         tails.join("\n")
     }
 
@@ -448,25 +429,16 @@ impl World {
             netns,
             router,
         } = &mut self.nodes[index];
-        // Appends, because a successor of the router may write there too.
-        let log = File::create(&node.log)
-            .and_then(|_| File::options().append(true).open(&node.log))
-            .with_context(|| format!("cannot create {}", node.log.display()))?;
-        let output = log
-            .try_clone()
-            .context("cannot duplicate the file descriptor of the router's log")?;
-
-        let mut command = Command::new(&options.weft);
-        command.arg0("weft");
-        command.args(["run", "--name", &node.name]);
-        if !options.router_args.iter().any(|arg| arg == "--config") {
-            command.args(["--config", "/dev/null"]);
-        }
-        command
-            .arg("--socket")
-            .arg(&node.socket)
-            .arg("--state-dir")
-            .arg(&node.state_dir);
+        // Named here, so that the router refuses other paths in `router_args`.
+        let mut args = vec!["--socket".into(), node.socket.clone()];
+        args.extend(["--state-dir".into(), node.state_dir.clone()]);
+        args.extend(options.router_args.iter().map(PathBuf::from));
+        let mut launch = if options.detached || options.supervised {
+            Launch::supervised(&options.weft, &node.dir, &args)
+        } else {
+            Launch::new(&options.weft, &node.dir, &args)
+        };
+        let command = launch.command.args(["--name", &node.name]);
         if !options.router_args.iter().any(|arg| arg == "--ipam-init") {
             // Starts the range at once, because there is no other one.
             command
@@ -476,9 +448,6 @@ impl World {
         if node.number != first.number {
             let address = options.layout.underlay_addresses(first.number)[0].addr();
             command.arg("--peer").arg(address.to_string());
-        }
-        if !options.detached && !options.supervised {
-            command.arg("--exit-with-stdin");
         }
         if options.policies.is_some() {
             command
@@ -490,29 +459,7 @@ impl World {
                 .arg("--password-file")
                 .arg(options.layout.password());
         }
-        command.args(&options.router_args);
-        // Settings for a real router on this machine must not affect the lab.
-        for (name, _) in std::env::vars_os() {
-            if name.to_str().is_some_and(|name| name.starts_with("WEFT_")) {
-                command.env_remove(name);
-            }
-        }
-        // In its own process group, because Ctrl-C is for the lab, which then stops the routers in
-        // order.
-        command
-            .stdin(if options.detached {
-                Stdio::null()
-            } else {
-                Stdio::piped()
-            })
-            .stdout(output)
-            .stderr(log)
-            .process_group(0);
-        let child = netns
-            .run(|| command.spawn())?
-            .with_context(|| format!("cannot execute {}", options.weft.display()))?;
-        let pid = child.id();
-        *router = Some(child);
+        let pid = router.insert(launch.spawn(netns)?).id();
         let process = ProcessId::started(pid, node.socket.as_os_str())
             .with_context(|| format!("the router of {} did not start", node.name))?;
         self.state.routers.push((node.name.clone(), process));
