@@ -79,8 +79,8 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
         );
     }
     let count = if args.quick { 40 } else { args.pods.into() };
-    let node = Node::start(&binaries.weft, "10.32.0.0/12", interrupt)?;
-    let dual_node = Node::start(&binaries.weft, "dual", interrupt)?;
+    let node = Node::start(&binaries.weft, "10.32.0.0/12")?;
+    let dual_node = Node::start(&binaries.weft, "dual")?;
     let mut dual = Plugin::weft(&binaries.weft_cni, &dual_node.socket());
     dual.title = "weft-cni, dual stack";
     let weft = Plugin::weft(&binaries.weft_cni, &node.socket());
@@ -94,7 +94,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
         Ok(debian) => contestants.push(Contestant::new(debian, &node, "d", count)?),
         Err(reason) => record.not_run.push(NotRun {
             subject: "bridge + host-local".to_owned(),
-            reason: reason.clone(),
+            reason: reason.to_string(),
         }),
     }
     let calls = contestants.len() * 2 * (WARM_UP + count);

@@ -1,18 +1,18 @@
 //! A router on each node, with pods attached by the plugin.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Child;
+use std::time::Instant;
 
-use anyhow::{Context as _, bail, ensure};
-use control::{Client, NextHop, PeerState, PolicyQuestion, Status};
+use anyhow::{Context as _, ensure};
+use control::{NextHop, PeerState, PolicyQuestion, Status};
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
+use lab::router::{Launch, SOCKET, client};
 
 use super::{Counters, Overlay, POLL, READY, SETTLED, Side, Testbed, link};
 use crate::binaries::Binaries;
@@ -20,8 +20,6 @@ use crate::plugin::{Plugin, Verb};
 use crate::record::NotRun;
 use crate::traffic;
 
-/// Time limit for an API request.
-const ANSWER: Duration = Duration::from_secs(2);
 /// The setting that enables encryption.
 const PASSWORD_KEY: &str = "password_file";
 /// The label of both pods.
@@ -46,26 +44,9 @@ pub(crate) fn start(
     directory: &Path,
     arguments: &[String],
 ) -> anyhow::Result<Child> {
-    fs::create_dir(directory).context("make a router's directory")?;
-    let mut command = Command::new(weft);
-    command
-        .arg0("weft")
-        .args(["run", "--config", "/dev/null", "--metrics-address", "off"])
-        .arg("--state-dir")
-        .arg(directory.join("state"))
-        .arg("--socket")
-        .arg(socket(directory))
-        .args(arguments)
-        .arg("--exit-with-stdin")
-        .env_clear()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(File::create(log(directory))?)
-        // This program handles Ctrl-C.
-        .process_group(0);
-    netns
-        .run(|| command.spawn())?
-        .context("cannot execute weft")
+    let mut launch = Launch::new(weft, directory, arguments);
+    launch.command.arg("--metrics-address=off");
+    launch.spawn(netns)
 }
 
 /// Waits until `ready` is true for the status of each router.
@@ -75,35 +56,13 @@ pub(crate) fn wait(
     interrupt: &Interrupt,
     ready: impl Fn(&Status) -> bool,
 ) -> anyhow::Result<Status> {
-    let client = Client::new(socket(directory), ANSWER);
-    loop {
-        if let Ok(status) = client.status()
-            && ready(&status)
-        {
-            return Ok(status);
-        }
-        if Instant::now() > end {
-            bail!(
-                "the routers are not ready:\n{}",
-                fs::read_to_string(log(directory)).unwrap_or_default()
-            );
-        }
-        interrupt.sleep(POLL)?;
-    }
+    lab::router::wait(directory, None, end, interrupt, ready)
 }
 
 /// Number of working links of a router.
 pub(crate) fn links(status: &Status) -> usize {
     let up = |peer: &&control::PeerStatus| peer.state == PeerState::Up;
     status.peers.iter().filter(up).count()
-}
-
-fn socket(directory: &Path) -> PathBuf {
-    directory.join("weft.sock")
-}
-
-fn log(directory: &Path) -> PathBuf {
-    directory.join("log")
 }
 
 /// Why encryption is not available; `None` if it is.
@@ -134,7 +93,7 @@ impl Testbed {
         let password = format!("--password-file={}", path.display());
         self.weft(&[&password], binaries, interrupt)?;
         for index in 0..self.sides.len() {
-            let client = Client::new(socket(&self.router_directory(index)), ANSWER);
+            let client = client(&self.router_directory(index));
             // Results without encryption must not get this name.
             ensure!(client.status()?.overlay.encrypted, "frames are not sealed");
         }
@@ -181,7 +140,7 @@ impl Testbed {
             wait(&directory, end, interrupt, |status| {
                 status.ipam.ready && links(status) > 0
             })?;
-            self.sides[index].attach(binaries, &socket(&directory))?;
+            self.sides[index].attach(binaries, &directory.join(SOCKET))?;
         }
         if self.setup.policy {
             self.wait_for_policy(interrupt)?;
@@ -193,7 +152,7 @@ impl Testbed {
     fn wait_for_policy(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
         let end = Instant::now() + READY;
         for (index, side) in self.sides.iter().enumerate() {
-            let client = Client::new(socket(&self.router_directory(index)), ANSWER);
+            let client = client(&self.router_directory(index));
             let other = self.sides[1 - index].address.to_string();
             for (from, allowed) in [(other, true), (STRANGER.to_owned(), false)] {
                 let question = PolicyQuestion {
@@ -234,7 +193,7 @@ impl Testbed {
         };
         let end = Instant::now() + SETTLED;
         for index in 0..self.sides.len() {
-            let client = Client::new(socket(&self.router_directory(index)), ANSWER);
+            let client = client(&self.router_directory(index));
             loop {
                 let status = client.status()?;
                 let kernel = status.peers.first().and_then(|peer| peer.kernel.clone());
@@ -263,7 +222,7 @@ impl Testbed {
     fn wait_for_shortcut(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
         let end = Instant::now() + READY;
         for index in 0..self.sides.len() {
-            let client = Client::new(socket(&self.router_directory(index)), ANSWER);
+            let client = client(&self.router_directory(index));
             loop {
                 let status = client.status()?;
                 if status.counters.get("shortcut_packets") > Some(&0) {
@@ -285,11 +244,8 @@ impl Testbed {
     pub(crate) fn counters(&self) -> anyhow::Result<Vec<Counters>> {
         let directories = (0..self.sides.len()).map(|index| self.router_directory(index));
         directories
-            .filter(|directory| socket(directory).exists())
-            .map(|directory| {
-                let client = Client::new(socket(&directory), ANSWER);
-                Ok(client.status()?.counters)
-            })
+            .filter(|directory| directory.join(SOCKET).exists())
+            .map(|directory| Ok(client(&directory).status()?.counters))
             .collect()
     }
 
