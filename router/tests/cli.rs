@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 use std::ffi::OsStr;
+use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Output};
 
@@ -21,6 +22,12 @@ fn stdout(output: &Output) -> String {
 
 fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
+}
+
+/// A plugin's answer to VERSION.
+fn versions(plugin: &mut Command) -> String {
+    plugin.env_clear().env("CNI_COMMAND", "VERSION");
+    stdout(&plugin.output().unwrap())
 }
 
 /// A configuration file that is deleted when dropped.
@@ -156,13 +163,8 @@ fn status_without_a_router_fails() {
 #[test]
 fn named_weft_cni_it_is_the_plugin() {
     use std::os::unix::process::CommandExt as _;
-    let output = Command::new(env!("CARGO_BIN_EXE_weft"))
-        .arg0("/opt/cni/bin/weft-cni")
-        .env_clear()
-        .env("CNI_COMMAND", "VERSION")
-        .output()
-        .unwrap();
-    assert!(stdout(&output).contains("supportedVersions"), "{output:?}");
+    let answer = versions(Command::new(env!("CARGO_BIN_EXE_weft")).arg0("/opt/cni/bin/weft-cni"));
+    assert!(answer.contains("supportedVersions"), "{answer}");
 }
 
 #[test]
@@ -182,13 +184,8 @@ fn plugin_is_installed_and_removed_by_command() {
     }
     // The installed files work as plugins. Only `loopback` supports the first versions.
     for (name, oldest) in [("weft-cni", r#"["0.3.1""#), ("loopback", r#"["0.1.0""#)] {
-        let plugin = Command::new(dir.path().join(name))
-            .env_clear()
-            .env("CNI_COMMAND", "VERSION")
-            .stdin(std::process::Stdio::null())
-            .output()
-            .unwrap();
-        assert!(stdout(&plugin).contains(oldest), "{plugin:?}");
+        let answer = versions(&mut Command::new(dir.path().join(name)));
+        assert!(answer.contains(oldest), "{name}: {answer}");
     }
     assert!(dir.path().join("10-weft.conflist").is_file());
     // It also removes what it finds in the network namespace.
@@ -245,13 +242,8 @@ fn configuration_offers_common_cni_versions() {
     let place = dir.path().to_str().unwrap();
     let mut spoken = vec!["0.4.0", "1.0.0", "1.1.0"];
     for name in ["portmap", "bandwidth"] {
-        let plugin = std::path::Path::new("/usr/lib/cni").join(name);
-        let answer = Command::new(&plugin)
-            .env("CNI_COMMAND", "VERSION")
-            .stdin(std::process::Stdio::null())
-            .output()
-            .expect("the package containernetworking-plugins is installed");
-        let answer = stdout(&answer);
+        let plugin = lab::plugin::reference(name).unwrap();
+        let answer = versions(&mut Command::new(&plugin));
         spoken.retain(|version| answer.contains(&format!("{version:?}")));
         std::os::unix::fs::symlink(plugin, dir.path().join(name)).unwrap();
     }
@@ -279,8 +271,10 @@ fn configuration_offers_common_cni_versions() {
 fn verb_ends_quietly_without_a_reader() {
     use std::os::unix::process::ExitStatusExt as _;
     let run = |line: &[&str]| {
-        let (reader, writer) = std::io::pipe().unwrap();
+        let (reader, mut writer) = std::io::pipe().unwrap();
         drop(reader);
+        // The child of another test has a copy until it executes its program.
+        lab::probe::eventually("no reader is left", || writer.write(b"?").is_err());
         let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
         command.args(line).env_clear().stdout(writer);
         let child = command.stderr(std::process::Stdio::piped()).spawn();

@@ -4,14 +4,14 @@ use std::fs;
 use std::net::UdpSocket;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use control::Health;
+use control::{Health, Status};
 use hostnet::nft::Nft;
 use lab::probe::eventually;
 use serde_json::{Value, json};
 
-use crate::Place;
+use crate::{Place, WEFT, wrap};
 
 fn doctor(place: &Place) -> String {
     doctor_of(place, "weft", "")
@@ -21,7 +21,7 @@ fn doctor(place: &Place) -> String {
 fn doctor_of(place: &Place, network: &str, settings: &str) -> String {
     let file = place.dir.path().join("doctor.toml");
     fs::write(&file, settings).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+    let mut command = Command::new(WEFT);
     command.env_clear().args(["doctor", "--network", network]);
     command.env("WEFT_CONFIG", file);
     command.env("WEFT_SOCKET", place.socket());
@@ -170,14 +170,11 @@ fn crashing_nss_plugin(dir: &Path) {
 fn with_nss_plugin(dir: &Path, command: &Command) -> Command {
     const SCRIPT: &str = r#"
         for file in nsswitch.conf hosts; do mount --bind "$0/$file" "/etc/$file"; done
+        unset HOME
         LD_LIBRARY_PATH=$0 exec "$@""#;
     let mut outer = Command::new("unshare");
     outer.args(["--mount", "sh", "-ec", SCRIPT]).arg(dir);
-    outer.arg(command.get_program()).args(command.get_args());
-    let set = command.get_envs();
-    outer.envs(set.filter_map(|(name, value)| Some((name, value?))));
-    outer.env_remove("HOME").stdin(Stdio::piped());
-    outer
+    wrap(outer, command)
 }
 
 #[test]
@@ -189,11 +186,10 @@ fn router_loads_no_nss_plugin() {
     let status = place.netns.run(|| getent.status()).unwrap().unwrap();
     assert!(status.signal().is_some(), "other programs crash: {status}");
 
-    let router = with_nss_plugin(dir, &place.command(&["--peer=peer.test:7"]));
-    let _router = place.start_as(router, |status| {
-        let status = serde_json::to_string(&status).unwrap();
-        status.contains("127.0.0.77")
-    });
+    let mut launch = place.launch(&["--peer=peer.test:7"]);
+    launch.command = with_nss_plugin(dir, &launch.command);
+    let is_resolved = |status: &Status| json!(status).to_string().contains("127.0.0.77");
+    launch.start(&place.netns, is_resolved).unwrap();
 }
 
 /// A small program stands for a static `weft`, which takes minutes to build.

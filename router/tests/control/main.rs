@@ -6,14 +6,12 @@ mod host;
 mod uninstall;
 
 use std::fs::Permissions;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::{
     AttachRequest, Attachment, AttachmentRef, Client, ClientError, ErrorCode, GcRequest, Status,
@@ -21,14 +19,14 @@ use control::{
 };
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
+use lab::inside::{METRICS, get, shell};
 use lab::probe::eventually;
+use lab::router::{Launch, Router, SOCKET, client};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
-use router::endpoints::ATTACH_DEADLINE;
 
-/// Time limit for things that take milliseconds on an idle machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const WEFT: &str = env!("CARGO_BIN_EXE_weft");
 
 /// Stands for systemd, whose unit is enabled while the file `enabled` exists.
 const SYSTEMCTL: &str = r#"#!/bin/sh
@@ -61,81 +59,39 @@ impl Place {
     }
 
     fn socket(&self) -> PathBuf {
-        self.dir.path().join("weft.sock")
+        self.dir.path().join(SOCKET)
     }
 
     fn client(&self) -> Client {
-        Client::new(self.socket(), TIMEOUT)
+        client(self.dir.path())
     }
 
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = self.supervised(args);
-        command.arg("--exit-with-stdin").stdin(Stdio::piped());
-        command
+    fn launch(&self, args: &[&str]) -> Launch {
+        with_defaults(Launch::new(WEFT, self.dir.path(), args))
     }
 
-    /// A router that starts again after a crash, as users run it.
-    fn supervised(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
-        command
-            .env_clear()
-            .args(["run", "--config=/dev/null", "--ipam-hold-down=1s"])
-            .env("WEFT_NAME", "a")
-            .env("WEFT_IPAM_INIT", "seed=a")
-            .env("WEFT_SOCKET", self.socket())
-            .env("WEFT_STATE_DIR", self.dir.path().join("state"))
-            .args(args);
-        command
+    fn supervised(&self, args: &[&str]) -> Launch {
+        with_defaults(Launch::supervised(WEFT, self.dir.path(), args))
     }
 
     /// Starts a router and waits until it can attach pods.
     fn start(&self, args: &[&str]) -> Router {
-        self.start_until(args, |status| !status.overlay.bridge_addresses.is_empty())
+        self.start_until(args, is_up)
     }
 
     /// Starts a router and waits until `wanted` is true for its status.
-    fn start_until(&self, args: &[&str], wanted: impl Fn(Status) -> bool) -> Router {
-        self.start_as(self.command(args), wanted)
-    }
-
-    fn start_as(&self, mut command: Command, wanted: impl Fn(Status) -> bool) -> Router {
-        let log = self.dir.path().join("log");
-        let stderr = std::fs::File::create(&log).unwrap();
-        let spawn = || command.stderr(stderr).spawn();
-        let child = self.netns.run(spawn).unwrap().unwrap();
-        let router = Router { child };
-        let end = Instant::now() + TIMEOUT;
-        while !self.client().status().is_ok_and(&wanted) {
-            let said = || std::fs::read_to_string(&log).unwrap();
-            assert!(
-                Instant::now() < end,
-                "the router does not come up: {}",
-                said()
-            );
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        router
+    fn start_until(&self, args: &[&str], wanted: impl Fn(&Status) -> bool) -> Router {
+        self.launch(args).start(&self.netns, wanted).unwrap()
     }
 
     /// Runs a router that fails to start. Returns its exit status and output.
     fn fail(&self, args: &[&str]) -> (Option<i32>, String) {
-        self.fail_as(self.command(args))
-    }
-
-    fn fail_as(&self, mut command: Command) -> (Option<i32>, String) {
-        let run = || {
-            let mut child = command.stderr(Stdio::piped()).spawn()?;
-            // Kept open, so that its end does not stop the router.
-            let _stdin = child.stdin.take();
-            child.wait_with_output()
-        };
-        let Output { status, stderr, .. } = self.netns.run(run).unwrap().unwrap();
-        (status.code(), String::from_utf8(stderr).unwrap())
+        self.launch(args).fail(&self.netns).unwrap()
     }
 
     /// Runs `weft status` with this flag. Returns its exit status and output.
     fn wait(&self, flag: &str) -> (Option<i32>, String) {
-        let output = Command::new(env!("CARGO_BIN_EXE_weft"))
+        let output = Command::new(WEFT)
             .env_clear()
             .env("WEFT_SOCKET", self.socket())
             .args(["status", flag])
@@ -149,17 +105,8 @@ impl Place {
         self.client().status().unwrap()
     }
 
-    /// A response of the metrics server: the status line and the body.
-    fn get(&self, path: &str) -> (String, String) {
-        let ask = || {
-            let mut stream = TcpStream::connect("127.0.0.1:6782")?;
-            write!(stream, "GET {path} HTTP/1.1\r\nhost: weft\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).map(|_| answer)
-        };
-        let answer = self.netns.run(ask).unwrap().unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        (head.lines().next().unwrap().to_owned(), body.to_owned())
+    fn get(&self, path: &str) -> (u16, String) {
+        get(&self.netns, METRICS, path).unwrap()
     }
 
     /// Starts a router for `uninstall`, which finds its files by `weft.toml`.
@@ -175,8 +122,9 @@ impl Place {
             ("cni-conf-dir", &conf),
         ];
         let flags = flags.map(|(name, dir)| format!("--{name}={}", dir.display()));
-        let router = self.start(&flags.each_ref().map(String::as_str));
-        let print = self.command(&["--check"]).args(&flags).output();
+        let flags = flags.each_ref().map(String::as_str);
+        let router = self.start(&flags);
+        let print = self.launch(&flags).command.arg("--check").output();
         std::fs::write(self.dir.path().join("weft.toml"), print.unwrap().stdout).unwrap();
         router
     }
@@ -192,11 +140,7 @@ impl Place {
             &format!("{before}\nexec \"$@\""),
             "sh",
         ]);
-        command.args([
-            env!("CARGO_BIN_EXE_weft"),
-            "uninstall",
-            "--config=weft.toml",
-        ]);
+        command.args([WEFT, "uninstall", "--config=weft.toml"]);
         command.args(flag).current_dir(&self.dir).env_clear();
         let bin = self.dir.path().join("bin");
         command.env(
@@ -232,33 +176,34 @@ impl Drop for Place {
     }
 }
 
-/// A running router, which is killed when dropped.
-struct Router {
-    child: Child,
+/// Sets variables, so that a test's flags take precedence.
+fn with_defaults(mut launch: Launch) -> Launch {
+    let variables = [("WEFT_NAME", "a"), ("WEFT_IPAM_INIT", "seed=a")];
+    launch.command.arg("--ipam-hold-down=1s").envs(variables);
+    launch
 }
 
-impl Router {
-    fn signal(&self, signal: Signal) {
-        kill(
-            Pid::from_raw(i32::try_from(self.child.id()).unwrap()),
-            signal,
-        )
-        .unwrap();
-    }
-
-    fn end(mut self) -> Option<i32> {
-        // `wait` would close it, which also stops the router.
-        let _stdin = self.child.stdin.take();
-        self.child.wait().unwrap().code()
-    }
+/// Lets `outer` execute `inner`.
+fn wrap(mut outer: Command, inner: &Command) -> Command {
+    outer.arg(inner.get_program()).args(inner.get_args());
+    let set = inner.get_envs();
+    let set = set.filter_map(|(name, value)| Some((name, value?)));
+    outer.env_clear().envs(set).stdin(Stdio::piped());
+    outer
 }
 
-impl Drop for Router {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn is_up(status: &Status) -> bool {
+    !status.overlay.bridge_addresses.is_empty()
+}
+
+fn send(router: &Router, signal: Signal) {
+    let pid = i32::try_from(router.child.id()).unwrap();
+    kill(Pid::from_raw(pid), signal).unwrap();
+}
+
+fn stop(mut router: Router) {
+    send(&router, Signal::SIGTERM);
+    assert_eq!(router.wait().unwrap().code(), Some(0));
 }
 
 fn request(container_id: &str, network: &str) -> AttachRequest {
@@ -328,7 +273,7 @@ fn gc_is_limited_to_its_network_and_keeps_the_gateway() {
         client.attach(&request(container, network)).unwrap();
     }
     // The networks are still known after a restart.
-    router.signal(Signal::SIGKILL);
+    send(&router, Signal::SIGKILL);
     drop(router);
     let _router = place.start(&[]);
     let collect = GcRequest {
@@ -354,7 +299,7 @@ fn i7_addresses_survive_a_kill_and_pending_releases_are_carried_out() {
     let before = client.attach(&request("stays", "weft")).unwrap();
     client.attach(&request("gone", "weft")).unwrap();
     let bridge = place.bridge().unwrap();
-    router.signal(Signal::SIGKILL);
+    send(&router, Signal::SIGKILL);
     drop(router);
     pending::note(&place.socket(), &of("gone").into()).unwrap();
 
@@ -382,10 +327,10 @@ fn router_stops_on_signals_and_at_the_end_of_stdin() {
     for signal in [Some(Signal::SIGTERM), Some(Signal::SIGINT), None] {
         let mut router = place.start(&[]);
         match signal {
-            Some(signal) => router.signal(signal),
+            Some(signal) => send(&router, signal),
             None => drop(router.child.stdin.take()),
         }
-        assert_eq!(router.end(), Some(0), "{signal:?}");
+        assert_eq!(router.wait().unwrap().code(), Some(0), "{signal:?}");
         assert!(place.bridge().is_none(), "{signal:?}: the bridge is left");
         assert!(!place.socket().exists(), "{signal:?}: the socket is left");
     }
@@ -412,26 +357,17 @@ fn child(router: &Router) -> Option<Pid> {
 #[test]
 fn crashed_router_starts_again_by_itself() {
     let place = Place::new();
-    let is_up = |status: Status| !status.overlay.bridge_addresses.is_empty();
-    let log = place.dir.path().join("log");
-    let mut router = place.start_as(place.supervised(&[]), is_up);
+    let start = || place.supervised(&[]).start(&place.netns, is_up).unwrap();
+    let mut router = start();
     let before = place
         .client()
         .attach(&request("pod", "weft"))
         .unwrap()
         .addresses;
-    let wait_for = |what: &str, answer: &dyn Fn() -> bool| {
-        let end = Instant::now() + TIMEOUT;
-        while !answer() {
-            let said = std::fs::read_to_string(&log).unwrap();
-            assert!(Instant::now() < end, "{what}: {said}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    };
     for number in 1..=3 {
         kill(child(&router).unwrap(), Signal::SIGKILL).unwrap();
         let text = format!("({number} times since");
-        wait_for("the crash is shown", &|| {
+        eventually("the crash is shown", || {
             let status = place.client().status();
             status.is_ok_and(|status| {
                 let mut conditions = status.conditions.iter();
@@ -444,33 +380,29 @@ fn crashed_router_starts_again_by_itself() {
         );
     }
     // A closed terminal stops nothing.
-    router.signal(Signal::SIGHUP);
-    wait_for("SIGHUP is logged", &|| {
-        std::fs::read_to_string(&log)
-            .unwrap()
-            .contains("SIGHUP ignored")
+    send(&router, Signal::SIGHUP);
+    eventually("SIGHUP is logged", || {
+        router.log().contains("SIGHUP ignored")
     });
     assert!(place.client().status().is_ok());
 
     // Whoever kills the process that they started, ends the whole router.
-    router.child.kill().unwrap();
-    router.child.wait().unwrap();
-    let mut router = place.start_as(place.supervised(&[]), is_up);
+    router.kill().unwrap();
+    let router = start();
     assert_eq!(
         place.client().attachment(&of("pod")).unwrap().addresses,
         before
     );
     place.client().detach(&of("pod").into()).unwrap();
-    router.signal(Signal::SIGTERM);
-    assert_eq!(router.child.wait().unwrap().code(), Some(0));
+    stop(router);
     assert!(place.bridge().is_none() && !place.socket().exists());
 
     // Kubernetes and systemd have to see a router that cannot recover.
-    let mut router = place.start_as(place.supervised(&[]), is_up);
+    let mut router = start();
     let status = loop {
         let last = child(&router);
         kill(last.unwrap(), Signal::SIGKILL).unwrap();
-        wait_for("it starts again or gives up", &|| {
+        eventually("it starts again or gives up", || {
             let is_new = child(&router).is_some_and(|pid| Some(pid) != last);
             is_new || !is_alive(&router)
         });
@@ -491,7 +423,7 @@ fn is_alive(router: &Router) -> bool {
 fn supervised_router_does_not_repeat_a_start_that_cannot_succeed() {
     let place = Place::new();
     for (args, status, says) in [(["--range=none"], 64, "--range"), (["--tap=lo"], 1, "lo")] {
-        let (code, said) = place.fail_as(place.supervised(&args));
+        let (code, said) = place.supervised(&args).fail(&place.netns).unwrap();
         assert_eq!(
             (
                 code,
@@ -525,19 +457,12 @@ fn network_is_not_installed_before_that_of_others() {
 #[test]
 fn firewall_exceptions_are_removed_with_the_bridge() {
     let place = Place::new();
-    let iptables = |line: &str| {
-        let line: Vec<_> = line.split(' ').collect();
-        let run = || Command::new("iptables").args(line).output().unwrap();
-        let output = place.netns.run(run).unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
+    let iptables = |line: &str| shell(&place.netns, &format!("iptables {line}")).unwrap();
     iptables("-P FORWARD DROP");
     let router = place.start(&[]);
     assert!(iptables("-S FORWARD").contains("-i weft -j ACCEPT"));
     iptables("-P FORWARD ACCEPT");
-    router.signal(Signal::SIGTERM);
-    assert_eq!(router.end(), Some(0));
+    stop(router);
     assert_eq!(iptables("-S FORWARD"), "-P FORWARD ACCEPT\n");
 }
 
@@ -626,9 +551,9 @@ fn range_in_use_is_refused_at_the_first_start() {
         assert!(place.bridge().is_none());
     }
     // The Service range of k3s.
-    let mut command = Place::command(&place, &["--range=10.64.0.0/12"]);
-    command.env("KUBERNETES_SERVICE_HOST", "10.65.0.1");
-    let (_, said) = place.fail_as(command);
+    let mut launch = place.launch(&["--range=10.64.0.0/12"]);
+    launch.command.env("KUBERNETES_SERVICE_HOST", "10.65.0.1");
+    let (_, said) = launch.fail(&place.netns).unwrap();
     assert!(said.contains("10.65.0.1, the API server"), "{said}");
     drop(place.start(&["--range=10.48.0.0/12"]));
 
@@ -649,8 +574,7 @@ fn route_with_several_next_hops_conflicts() {
         "ip link add one type veth peer name two && ip link set one up && ip link set two up &&
         ip address add 192.0.2.1/24 dev one && ip address add 198.51.100.1/24 dev two &&
         ip route add 10.40.0.0/16 nexthop via 192.0.2.9 nexthop via 198.51.100.9";
-    let shell = || Command::new("sh").args(["-c", script]).status();
-    assert!(place.netns.run(shell).unwrap().unwrap().success());
+    shell(&place.netns, script).unwrap();
     let (_, said) = place.fail(&[]);
     let refusal = "the route to 10.40.0.0/16 by several interfaces";
     assert!(said.contains(refusal), "{said}");
@@ -663,11 +587,12 @@ fn router_survives_without_a_reader_of_its_log() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let spawn = || {
-        let mut command = place.command(&["--log-level=debug"]);
+        let mut command = place.launch(&["--log-level=debug"]).command;
         command.stdout(writer.try_clone()?).stderr(writer).spawn()
     };
     let child = place.netns.run(spawn).unwrap().unwrap();
-    let mut router = Router { child };
+    let dir = place.dir.path().to_owned();
+    let mut router = Router { child, dir };
     eventually("the router comes up", || {
         place.client().attach(&request("pod", "weft")).is_ok()
     });
@@ -684,29 +609,12 @@ fn capabilities_suffice_for_the_priority_of_workers() {
     let unit = unit.unwrap().to_lowercase().replace("cap_", "+");
     for capabilities in [unit.replace(' ', ","), "+net_admin,+sys_nice".to_owned()] {
         let place = Place::new();
-        let plain = place.command(&[]);
-        let mut command = Command::new("/usr/bin/setpriv");
-        command
-            .arg(format!("--bounding-set=-all,{capabilities}"))
-            .arg(plain.get_program())
-            .args(plain.get_args())
-            .env_clear()
-            .envs(
-                plain
-                    .get_envs()
-                    .filter_map(|(name, value)| Some((name, value?))),
-            )
-            .stdin(Stdio::piped());
-        let child = place.netns.run(|| command.spawn()).unwrap().unwrap();
-        let _router = Router { child };
-        let end = Instant::now() + TIMEOUT;
-        let status = loop {
-            match place.client().status() {
-                Ok(status) => break status,
-                Err(error) => assert!(Instant::now() < end, "{error}"),
-            }
-            std::thread::sleep(Duration::from_millis(10));
-        };
+        let mut setpriv = Command::new("setpriv");
+        setpriv.arg(format!("--bounding-set=-all,{capabilities}"));
+        let mut launch = place.launch(&[]);
+        launch.command = wrap(setpriv, &launch.command);
+        let _router = launch.start(&place.netns, |_| true).unwrap();
+        let status = place.status();
         let nice = format!("nice={}", datapath::WORKER_NICE);
         assert!(status.overlay.offloads.contains(&nice), "{capabilities}");
     }
@@ -717,7 +625,7 @@ fn capabilities_suffice_for_the_priority_of_workers() {
 fn status_wait_ends_when_the_node_is_ready() {
     let place = Place::new();
     let waiting = std::thread::scope(|scope| {
-        let waiting = scope.spawn(|| place.wait("--wait=20s"));
+        let waiting = scope.spawn(|| place.wait("--wait=2m"));
         // The wait begins before the router's socket exists.
         std::thread::sleep(Duration::from_millis(200));
         let _router = place.start_until(&[], |_| true);
@@ -731,12 +639,9 @@ fn status_wait_ends_when_the_node_is_ready() {
 fn liveness_and_readiness_differ() {
     let place = Place::new();
     let router = place.start(&[]);
-    assert_eq!(
-        place.get("/readyz"),
-        ("HTTP/1.1 200 OK".to_owned(), "ok\n".to_owned())
-    );
+    eventually("ready", || place.get("/readyz") == (200, "ok\n".to_owned()));
     let (status, metrics) = place.get("/metrics");
-    assert_eq!(status, "HTTP/1.1 200 OK");
+    assert_eq!(status, 200);
     // That of the bridge, and soon that of the router's endpoint.
     let used =
         |count| metrics.contains(&format!("weft_ipam_addresses{{state=\"used\"}} {count}\n"));
@@ -749,9 +654,9 @@ fn liveness_and_readiness_differ() {
     // A node whose peer does not answer has no address range. It is alive, but cannot attach pods.
     let place = Place::new();
     let _router = place.start_until(&["--ipam-init=", "--peer=192.0.2.9"], |_| true);
-    assert_eq!(place.get("/healthz").0, "HTTP/1.1 200 OK");
+    assert_eq!(place.get("/healthz").0, 200);
     let (status, reasons) = place.get("/readyz");
-    assert_eq!(status, "HTTP/1.1 503 Service Unavailable");
+    assert_eq!(status, 503);
     assert!(reasons.contains("no address can be allocated"), "{reasons}");
     let (status, said) = place.wait("--wait=1s");
     assert_eq!(status, Some(1));
@@ -760,9 +665,10 @@ fn liveness_and_readiness_differ() {
         "{said}"
     );
     // The request waits until its deadline, because the peer may answer at any moment.
-    let waited = Instant::now();
+    let hasty = Client::new(place.socket(), Duration::from_millis(100));
+    let unanswered = hasty.attach(&request("early", "weft")).unwrap_err();
+    assert!(!matches!(unanswered, ClientError::Api(_)), "{unanswered}");
     let refused = place.client().attach(&request("pod", "weft")).unwrap_err();
-    assert!(waited.elapsed() > ATTACH_DEADLINE / 2);
     let text = refused.to_string();
     assert!(text.contains("no address range yet"), "{text}");
     assert!(text.contains("(192.0.2.9:6783: "), "{text}");

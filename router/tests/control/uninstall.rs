@@ -10,12 +10,11 @@ fn uninstalling_removes_the_password() {
     std::fs::write(&password, "one password of tests").unwrap();
     let file = format!("--password-file={}", password.display());
     let router = place.start(&[&file]);
-    router.signal(Signal::SIGTERM);
-    assert_eq!(router.end(), Some(0));
+    stop(router);
     let state = place.dir.path().join("state");
     assert!(state.join("password.keys").exists());
     let uninstall = || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+        let mut command = Command::new(WEFT);
         command
             .arg("uninstall-cni")
             .arg("--forget-password")
@@ -56,8 +55,7 @@ fn uninstalling_removes_everything_once_the_router_has_ended() {
     assert!(state.exists() && enabled.exists());
     assert!(!place.status().node.left, "nothing changes before that");
 
-    router.signal(Signal::SIGTERM);
-    assert_eq!(router.end(), Some(0));
+    stop(router);
     std::fs::write(conf.join("weft-cni.weft-new"), "half a plugin").unwrap();
     let disk = place.dir.path().join("disk");
     std::fs::create_dir(&disk).unwrap();
@@ -95,10 +93,7 @@ fn uninstalling_stops_if_the_host_cannot_leave() {
 #[test]
 fn uninstalling_needs_a_host_that_takes_the_addresses() {
     let [place, other] = [Place::new(), Place::new()];
-    let ip = |place: &Place, line: &str| {
-        let run = || Command::new("ip").args(line.split(' ')).status();
-        assert!(place.netns.run(run).unwrap().unwrap().success(), "{line}");
-    };
+    let ip = |place: &Place, line: &str| shell(&place.netns, &format!("ip {line}")).unwrap();
     let veth = format!(
         "link add eth0 type veth peer name eth0 netns {}",
         other.name
@@ -111,24 +106,13 @@ fn uninstalling_needs_a_host_that_takes_the_addresses() {
     let _router = place.start_installed();
     let flags = ["--name=b", "--peer=192.0.2.1"];
     let lost = other.start_until(&flags, |status| status.ipam.block.is_some());
-    let connected = |count: usize| {
-        let end = Instant::now() + TIMEOUT;
-        let is = |status: &Status| {
-            status
-                .ipam
-                .peers
-                .iter()
-                .filter(|peer| peer.connected)
-                .count()
-        };
-        while is(&place.status()) != count {
-            assert!(Instant::now() < end, "{:?}", place.status().ipam.peers);
-            std::thread::sleep(Duration::from_millis(10));
-        }
+    let connected = || {
+        let peers = place.status().ipam.peers;
+        peers.iter().filter(|peer| peer.connected).count()
     };
-    connected(2);
+    eventually("the other host is connected", || connected() == 2);
     drop(lost);
-    connected(1);
+    eventually("the other host is lost", || connected() == 1);
 
     let service = place.as_service();
     let (done, said) = place.uninstall(&service, None);
