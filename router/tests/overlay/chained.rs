@@ -2,12 +2,11 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::time::Duration;
 
 use lab::probe::port;
 use serde_json::json;
 
-use crate::cluster::{Stranger, cluster, pings};
+use crate::cluster::{PATIENCE, Stranger, cluster, pings};
 use crate::runtime::PodNs;
 
 /// Connections to a port of the node reach the pod, and the pod's veth has a rate limit.
@@ -48,7 +47,7 @@ fn portmap_and_bandwidth_work() {
         client
     });
     let target = SocketAddr::from((node.layout.address, 8080));
-    let connect = || TcpStream::connect_timeout(&target, Duration::from_secs(5));
+    let connect = || TcpStream::connect_timeout(&target, PATIENCE);
     let mut stream = stranger
         .netns
         .run(connect)

@@ -16,14 +16,15 @@ use crate::cluster::{WEFT, cluster, pings};
 /// Runs containerd in its own directories, with one container that executes `cat`. Everything ends
 /// at the end of standard input.
 const RUN_CONTAINER: &str = r#"
-weft=$1 socket=$2 dir=$3 name=$4
+weft=$1 socket=$2 dir=$3 name=$4 portmap=$5 bandwidth=$6
+cp "$portmap" "$bandwidth" "$dir" # the mounts may hide them
 for own in /etc/cni /opt/cni /run/containerd /var/lib/cni /var/lib/containerd; do
   mkdir -p $own
   mount -t tmpfs tmpfs $own
 done
 mkdir /etc/cni/net.d /opt/cni/bin /run/containerd/rootfs
 mount --bind / /run/containerd/rootfs
-cp /usr/lib/cni/portmap /usr/lib/cni/bandwidth /opt/cni/bin
+mv "$dir/portmap" "$dir/bandwidth" /opt/cni/bin
 "$weft" install-cni --socket "$socket" >&2
 
 containerd --config /dev/null --log-level error >&2 &
@@ -40,7 +41,6 @@ struct Container {
     process: Child,
     netns: NetNs,
     address: Ipv4Addr,
-    /// PID of the process.
     log: PathBuf,
 }
 
@@ -55,6 +55,7 @@ impl Container {
             .args(["--mount", "sh", "-ec", RUN_CONTAINER, "sh", WEFT])
             .args([socket, dir])
             .arg(netns)
+            .args(["portmap", "bandwidth"].map(|name| lab::plugin::reference(name).unwrap()))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(&log).unwrap());
@@ -65,7 +66,7 @@ impl Container {
         let mut output = BufReader::new(process.stdout.as_mut().unwrap());
         output.read_line(&mut answer).unwrap();
         let said = fs::read_to_string(&log).unwrap();
-        let hint = ".ci/test installs containerd";
+        let hint = "needs containerd and runc";
         assert_eq!(answer, "hello\n", "no container ({hint}): {said}");
 
         let pid = fs::read_to_string(dir.join("pid")).unwrap();

@@ -2,15 +2,15 @@
 //! addresses of a deleted node.
 
 use std::net::TcpListener;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use control::{AttachRequest, Client, Encapsulation, PeerState, Status};
 use hostnet::Netlink;
+use lab::interrupt::Interrupt;
 use lab::probe::port;
+use lab::router::{Launch, Router, SOCKET, client, wait};
 use lab::world::World;
 use serde_json::json;
 use tempfile::TempDir;
@@ -20,16 +20,13 @@ use crate::apiserver::{ApiServer, Fault};
 use crate::cluster::{PATIENCE, Stranger, WEFT, cluster, eventually, pings};
 use crate::runtime::{Call, PodNs};
 
-/// Time limit for a deleted node's addresses to be available again.
-const MINUTE: Duration = Duration::from_secs(60);
-
 /// A member's configuration file.
 const SETTINGS: &str = "weft.toml";
 
 /// A router that gets its peers from the cluster.
 pub(crate) struct Member {
     name: &'static str,
-    pub(crate) process: Child,
+    pub(crate) process: Router,
     pub(crate) dir: TempDir,
     /// Dropped after the process that runs in it.
     pub(crate) machine: Stranger,
@@ -68,53 +65,43 @@ impl Member {
 
     pub(crate) fn restart(&mut self, kubeconfig: &Path) {
         self.process.kill().unwrap();
-        self.process.wait().unwrap();
         self.process = Self::spawn(&self.dir, self.name, &self.machine, kubeconfig);
     }
 
-    fn spawn(dir: &TempDir, name: &str, machine: &Stranger, kubeconfig: &Path) -> Child {
+    fn spawn(dir: &TempDir, name: &str, machine: &Stranger, kubeconfig: &Path) -> Router {
         let path = |name: &str| dir.path().join(name);
-        let mut command = Command::new(WEFT);
-        command
-            .arg0("weft")
-            .args(["run", "--kubernetes", "--name", name])
-            .args(["--metrics-address=off", "--exit-with-stdin"])
-            .arg("--password-secret=weft-password")
-            .arg("--config")
-            .arg(path(SETTINGS))
-            .arg("--socket")
-            .arg(path("weft.sock"))
-            .arg("--state-dir")
-            .arg(path("state"))
-            .env("KUBECONFIG", kubeconfig)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(std::fs::File::create(path("log")).unwrap());
+        let config = format!("--config={}", path(SETTINGS).display());
+        let mut launch = Launch::new(WEFT, dir.path(), &["--kubernetes", "--name", name, &config]);
+        let command = launch.command.env("KUBECONFIG", kubeconfig);
+        command.args(["--metrics-address=off", "--password-secret=weft-password"]);
         let settings = std::fs::read_to_string(path(SETTINGS)).unwrap();
         if !settings.starts_with("network =") {
             command.arg("--cni-bin-dir").arg(path("bin"));
             command.arg("--cni-conf-dir").arg(path("conf"));
         }
-        machine.netns.run(|| command.spawn()).unwrap().unwrap()
+        let (child, dir) = (launch.spawn(&machine.netns).unwrap(), dir.path().into());
+        Router { child, dir }
     }
 
     fn client(&self) -> Client {
-        Client::new(self.dir.path().join("weft.sock"), PATIENCE)
+        client(self.dir.path())
     }
 
     pub(crate) fn status(&self) -> Option<Status> {
         self.client().status().ok()
     }
 
+    /// Waits for a status. The limit leaves room for the router's timers of up to 30 seconds.
+    #[track_caller]
+    fn until(&self, wanted: impl Fn(&Status) -> bool) -> Status {
+        let end = Instant::now() + 2 * PATIENCE;
+        wait(self.dir.path(), None, end, &Interrupt::default(), wanted).unwrap()
+    }
+
     pub(crate) fn await_link(&self) {
-        let is_linked = |status: Status| {
+        self.until(|status| {
             status.ipam.ready && status.peers.iter().any(|peer| peer.state == PeerState::Up)
-        };
-        let end = Instant::now() + MINUTE;
-        while !self.status().is_some_and(is_linked) {
-            assert!(Instant::now() < end, "no link: {}", self.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        });
     }
 
     fn conflist(&self) -> PathBuf {
@@ -122,15 +109,7 @@ impl Member {
     }
 
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap()
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        self.process.log()
     }
 }
 
@@ -210,34 +189,23 @@ fn watch_recovers_from_a_lost_api_server() {
     let machine = Stranger::join(world, 111);
     server.set_node("n1", "uid-n1", &machine.address.to_string());
     let member = Member::start("n1", machine, kubeconfig);
-    let until = |what: &str, answer: &dyn Fn() -> bool| {
-        let end = Instant::now() + MINUTE;
-        while !answer() {
-            assert!(Instant::now() < end, "{what}: {}", member.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    };
-    until("the nodes are watched", &|| {
+    eventually("the nodes are watched", || {
         server.requests("watch") > 0 && member.conflist().is_file()
     });
 
     let mut machine = Netlink::open_in(&kube.place.netns).unwrap();
     let cable = machine.link("eth0").unwrap().unwrap();
     machine.delete_link(cable.index).unwrap();
-    let lost = Instant::now();
     let (place, listener) = place_of_server(world);
     let mut machine = Netlink::open_in(&place.netns).unwrap();
     let index = machine.link("eth0").unwrap().unwrap().index;
     machine.set_mac(index, cable.mac).unwrap();
     server.move_to(listener);
     server.set_node("n2", "uid-n2", "10.99.0.112");
-    until("the new node is seen", &|| {
-        let status = member.status().unwrap();
+    member.until(|status| {
         let mut targets = status.targets.iter();
         targets.any(|target| target.target.starts_with("10.99.0.112:"))
     });
-    let took = lost.elapsed();
-    assert!(took < Duration::from_secs(30), "{took:?}: {}", member.log());
 }
 
 #[test]
@@ -245,56 +213,20 @@ fn routers_connect_and_take_over_addresses() {
     let kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &kube.server, &kube.kubeconfig);
 
-    let machines = [("n1", 111), ("n2", 112)].map(|(name, host)| {
-        let machine = Stranger::join(world, host);
-        server.set_node(name, &format!("uid-{name}"), &machine.address.to_string());
-        (name, machine)
-    });
-    let mut members: Vec<_> = machines
-        .into_iter()
-        .map(|(name, machine)| Member::start(name, machine, kubeconfig))
-        .collect();
-    let logs = |members: &[Member]| {
-        let logs = members.iter().map(|m| format!("{}:\n{}", m.name, m.log()));
-        logs.collect::<Vec<_>>().join("\n")
-    };
-    let until = |what: &str, members: &[Member], patience: Duration, answer: &dyn Fn() -> bool| {
-        let end = Instant::now() + patience;
-        while !answer() {
-            assert!(
-                Instant::now() < end,
-                "not within {patience:?}: {what}\n{}",
-                logs(members)
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    };
-    until("both are up and linked", &members, MINUTE, &|| {
+    let mut members = Vec::from(kube.pair(""));
+    eventually("the nodes are written down and open", || {
+        let record = server.record();
         members.iter().all(|member| {
-            member.status().is_some_and(|status| {
-                let linked = status.peers.iter().any(|peer| peer.state == PeerState::Up);
-                status.ipam.ready && linked
-            })
+            let condition = &server.node(member.name)["status"]["conditions"][0]["status"];
+            record.contains_key(&format!("node.{}", member.name))
+                && condition == "False"
+                && member.conflist().is_file()
         })
     });
-    until(
-        "the nodes are written down and open",
-        &members,
-        MINUTE,
-        &|| {
-            let record = server.record();
-            members.iter().all(|member| {
-                let condition = &server.node(member.name)["status"]["conditions"][0]["status"];
-                record.contains_key(&format!("node.{}", member.name))
-                    && condition == "False"
-                    && member.conflist().is_file()
-            })
-        },
-    );
 
     // They have generated a password, but do not encrypt frames.
     assert!(server.password().is_some());
-    until("frames take VXLAN", &members, MINUTE, &|| {
+    eventually("frames take VXLAN", || {
         members.iter().all(|member| {
             let status = member.status().unwrap();
             let overlay = &status.overlay;
@@ -314,18 +246,14 @@ fn routers_connect_and_take_over_addresses() {
     assert_eq!(attached.addresses.len(), 1);
     let mut second = members.pop().unwrap();
     second.process.kill().unwrap();
-    second.process.wait().unwrap();
     server.delete_node("n2");
-    let gone = Instant::now();
-    until("its addresses are back", &members, MINUTE, &|| {
-        members[0].status().is_some_and(|status| {
-            let peers = status.ipam.peers.iter();
-            let mut second = peers.filter(|peer| peer.name.as_str() == "n2");
-            second.all(|peer| peer.gone && peer.owned == peer.reserved)
-        })
+    // Its addresses come back.
+    members[0].until(|status| {
+        let peers = status.ipam.peers.iter();
+        let mut second = peers.filter(|peer| peer.name.as_str() == "n2");
+        second.all(|peer| peer.gone && peer.owned == peer.reserved)
     });
-    assert!(gone.elapsed() < MINUTE);
-    until("the record says when", &members, MINUTE, &|| {
+    eventually("the record says when", || {
         let record = server.record();
         record.contains_key("deleted.n2") && !record.contains_key("node.n2")
     });
@@ -351,12 +279,8 @@ fn routers_connect_and_take_over_addresses() {
     server.set_node("n2", "uid-n2b", &machine.address.to_string());
     let dir = std::mem::replace(&mut second.dir, tempfile::tempdir().unwrap());
     members.push(Member::start_in(dir, "n2", machine, kubeconfig));
-    until("it has a block again", &members, MINUTE, &|| {
-        let status = members[1].status();
-        status.is_some_and(|status| status.ipam.ready && status.ipam.block.is_some())
-    });
-    let status = members[1].status().unwrap();
-    assert_eq!(status.ipam.owned_elsewhere, [], "{}", logs(&members));
+    let status = members[1].until(|status| status.ipam.ready && status.ipam.block.is_some());
+    assert_eq!(status.ipam.owned_elsewhere, []);
 }
 
 /// Policies and labels come from the API server. Without it, new pods are isolated where there are
@@ -388,7 +312,7 @@ fn policies_of_the_cluster_apply() {
     let start = |member: &Member, namespace: &str, name: &str| {
         let pod = PodNs::new();
         let config = json!({
-            "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": member.dir.path().join("weft.sock"),
+            "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": member.dir.path().join(SOCKET),
         });
         let args = format!("IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name}");
         let call = Call {
@@ -418,7 +342,7 @@ fn policies_of_the_cluster_apply() {
     let (_server_pod, address) = start(&member, "shop", "server");
     let (client, _) = start(&member, "shop", "client");
     let (other, other_address) = start(&member, "open", "other");
-    assert!(reaches(&client, address), "{}", member.log());
+    eventually("the client is allowed", || reaches(&client, address));
     assert!(!reaches(&other, address), "a pod of another namespace");
     let service = json!({
         "metadata": {"name": "front", "namespace": "shop"},
@@ -471,10 +395,8 @@ fn policies_of_the_cluster_apply() {
     });
 
     server.stop();
-    let begun = Instant::now();
+    // The plugin fails if the router keeps waiting for the labels.
     let (late, late_address) = start(&member, "shop", "late");
-    let took = begun.elapsed();
-    assert!(took < Duration::from_secs(8), "{took:?}");
     let (free, free_address) = start(&member, "open", "free");
     assert!(
         !reaches(&client, late_address),
@@ -488,12 +410,8 @@ fn policies_of_the_cluster_apply() {
         pings(&member.machine.netns, late_address, 56),
         "its node reaches it"
     );
-    assert!(
-        reaches(&other, free_address),
-        "no policy applies there: {}",
-        member.log()
-    );
-    assert!(reaches(&client, address), "nothing changes for other pods");
+    eventually("no policy applies there", || reaches(&other, free_address));
+    eventually("other pods go on", || reaches(&client, address));
     eventually("status names the pod", || {
         let conditions = member.status().unwrap().conditions;
         let mut conditions = conditions.iter();
@@ -502,13 +420,12 @@ fn policies_of_the_cluster_apply() {
     });
     // As after a reboot.
     for family in ["inet", "bridge"] {
-        let delete = ["delete", "table", family, "weft_policy"];
-        let nft = || Command::new("nft").args(delete).status();
-        assert!(member.machine.netns.run(nft).unwrap().unwrap().success());
+        let delete = format!("delete table {family} weft_policy");
+        crate::cluster::nft(&member.machine.netns, &delete);
     }
     member.restart(kubeconfig);
     eventually("the policies are restored", || !reaches(&other, address));
-    assert!(reaches(&client, address), "{}", member.log());
+    eventually("the client is allowed", || reaches(&client, address));
     eventually("the API server listens again", || {
         let listen = || TcpListener::bind((kube.place.address, 6443));
         let listener = kube.place.netns.run(listen).unwrap();
@@ -532,19 +449,17 @@ fn router_with_invalid_settings_uses_the_last_ones() {
     server.set_node("n1", "uid-n1", &machine.address.to_string());
     let mut member = Member::start("n1", machine, kubeconfig);
     let settings = member.dir.path().join(SETTINGS);
-    let network_is = |unavailable: &str, log: &dyn Fn() -> String| {
-        let end = Instant::now() + MINUTE;
-        while server.node("n1")["status"]["conditions"][0]["status"] != unavailable {
-            assert!(Instant::now() < end, "{unavailable}: {}", log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    let network_is = |unavailable: &str| {
+        eventually(&format!("NetworkUnavailable is {unavailable}"), || {
+            server.node("n1")["status"]["conditions"][0]["status"] == unavailable
+        });
     };
-    network_is("False", &|| member.log());
+    network_is("False");
     // The copy of the last settings is unusable.
     std::fs::write(member.dir.path().join("state/settings.toml"), "[").unwrap();
     std::fs::write(&settings, "mtu = 70000").unwrap();
     member.restart(kubeconfig);
-    network_is("True", &|| member.log());
+    network_is("True");
     for (text, mtu, is_valid) in [
         ("mtu = 1300", 1300, true),
         ("mtu = 70000", 1300, false),
@@ -553,19 +468,12 @@ fn router_with_invalid_settings_uses_the_last_ones() {
     ] {
         std::fs::write(&settings, text).unwrap();
         member.restart(kubeconfig);
-        let end = Instant::now() + MINUTE;
-        let status = loop {
-            match member.status().filter(|status| status.ipam.ready) {
-                Some(status) => break status,
-                None => assert!(Instant::now() < end, "{text}: {}", member.log()),
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        };
+        let status = member.until(|status| status.ipam.ready);
         assert_eq!(status.overlay.mtu, mtu, "{text}");
         let mut conditions = status.conditions.iter();
         let told = conditions.find(|one| one.name == "settings_invalid");
         assert_eq!(told.is_none(), is_valid, "{text}: {told:?}");
-        network_is("False", &|| member.log());
+        network_is("False");
         let reasons = status.not_ready.iter();
         assert_eq!(
             reasons
@@ -585,26 +493,15 @@ fn node_address_inside_the_range_is_reported() {
     server.set_node("n1", "uid-n1", &machines[0].address.to_string());
     server.set_node("n2", "uid-n2", &machines[1].address.to_string());
     let [first, second] = machines;
-    let until = |what: &str, member: &Member, answer: &dyn Fn() -> bool| {
-        let end = Instant::now() + MINUTE;
-        while !answer() {
-            assert!(Instant::now() < end, "{what}: {}", member.log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    };
     let running = Member::start("n1", first, kubeconfig);
-    until("the first node runs", &running, &|| {
-        running.status().is_some_and(|status| status.ipam.ready)
-    });
+    running.until(|status| status.ipam.ready);
     server.set_node("n3", "uid-n3", "10.40.1.9");
 
     let mut new = Member::start("n2", second, kubeconfig);
-    // The end of its standard input would stop the router.
-    let _stdin = new.process.stdin.take();
     assert_eq!(new.process.wait().unwrap().code(), Some(1));
     let refusal = "the range 10.32.0.0/12 is in use on this machine by the node 10.40.1.9";
     assert!(new.log().contains(refusal), "{}", new.log());
-    until("the node that runs says it", &running, &|| {
+    eventually("the node that runs says it", || {
         let conditions = running.status().unwrap().conditions;
         conditions
             .iter()

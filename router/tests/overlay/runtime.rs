@@ -1,18 +1,15 @@
 //! A simulated container runtime: creates namespaces for pods and calls plugins (CNI specification
 //! §2).
 
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::process::CommandExt as _;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
 
 use hostnet::netns::NetNs;
+use lab::plugin;
 use serde_json::{Value, json};
 
 use crate::cluster::{WEFT, unique};
-
-/// Directory of Debian's `containernetworking-plugins`.
-const PLUGINS: &str = "/usr/lib/cni";
 
 /// A namespace for a container.
 pub(crate) struct PodNs {
@@ -78,35 +75,21 @@ impl PodNs {
         let program = if kind == "weft-cni" {
             Path::new(WEFT).to_owned()
         } else {
-            Path::new(PLUGINS).join(kind)
+            plugin::reference(kind).unwrap()
         };
-        let path = std::env::join_paths([own_plugins(), PLUGINS.into()]).unwrap();
-        let mut command = Command::new(&program);
-        command
-            .arg0(kind)
-            .env("CNI_COMMAND", call.verb)
-            .env("CNI_CONTAINERID", call.container_id)
-            .env("CNI_NETNS", NetNs::path(&self.name))
-            .env("CNI_IFNAME", "eth0")
-            .env("CNI_ARGS", args)
-            .env("CNI_PATH", path)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let child = node.run(|| command.spawn()).unwrap();
-        let mut child = child.unwrap_or_else(|error| {
-            panic!(
-                "{}: {error}; .ci/test installs containernetworking-plugins",
-                program.display()
-            )
-        });
-        let mut stdin = child.stdin.take().unwrap();
-        // A plugin that refuses early does not read its input.
-        let _ = stdin.write_all(call.config.to_string().as_bytes());
-        drop(stdin);
+        let plugins = own_plugins();
+        let call = plugin::Call {
+            program: &program,
+            verb: call.verb,
+            container_id: call.container_id,
+            netns: &self.name,
+            args,
+            plugins: Some(&plugins),
+            config: &call.config,
+        };
         Outcome {
             what: format!("{kind} {} of {}", call.verb, call.container_id),
-            output: child.wait_with_output().unwrap(),
+            output: node.run(|| call.output()).unwrap().unwrap(),
         }
     }
 }

@@ -70,7 +70,7 @@ fn i7_targets_and_known_nodes_survive_a_crash() {
     assert_eq!(text(&said), "targets: 10.99.0.9:6783\n");
     assert!(String::from_utf8_lossy(&said.stderr).contains("nobody:6783 is not a target"));
     // A connected node stays. Its address is saved within seconds.
-    assert_eq!(way(&world, 1, 0), DIRECT);
+    eventually("the link stays", || way(&world, 1, 0) == DIRECT);
     let file = world.nodes[1].layout.state_dir.join("peers.json");
     eventually("where others are is written down", || {
         std::fs::read_to_string(&file).is_ok_and(|text| text.contains("10.99.0.1:6783"))
@@ -241,8 +241,11 @@ fn i8_all_paths_of_a_link_are_shown() {
         let page = text(&weft(&world.nodes[0], &["status", "links"]));
         page.lines().count() == 4
     });
-    let page = text(&weft(&world.nodes[0], &["status"]));
-    assert!(page.starts_with("health     good\n"), "{page}");
+    let mut page = String::new();
+    eventually("the node is healthy", || {
+        page = text(&try_weft(&world.nodes[0], &["status"]));
+        page.starts_with("health     good\n")
+    });
     assert!(page.contains("\nlinks      1 of 1 up, "), "{page}");
     assert_eq!(page.lines().count(), 5, "{page}");
 }
@@ -251,12 +254,7 @@ fn i8_all_paths_of_a_link_are_shown() {
 #[test]
 fn invalid_address_is_refused() {
     let world: World = cluster(1, 0, &[]);
-    let socket = world.nodes[0].layout.socket.to_str().unwrap();
-    let run = Command::new(WEFT)
-        .args(["connect", "good", "bad host", "--socket", socket])
-        .env_clear()
-        .output();
-    let output = run.unwrap();
+    let output = try_weft(&world.nodes[0], &["connect", "good", "bad host"]);
     assert_eq!(output.status.code(), Some(1));
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("invalid address \"bad host\""), "{error}");

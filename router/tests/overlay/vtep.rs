@@ -7,9 +7,10 @@ use hostnet::link::VxlanOptions;
 use hostnet::netlink::Netlink;
 use lab::interrupt::Interrupt;
 use lab::probe::throughput;
+use lab::router::Launch;
 use wire::{Mac, Vni};
 
-use crate::cluster::{Stranger, packets, pings, receive, switched, v4};
+use crate::cluster::{PATIENCE, Stranger, WEFT, packets, pings, receive, switched, v4};
 
 /// An address that no node allocates at first, because nodes start at the bottom of their part of
 /// the range.
@@ -63,7 +64,7 @@ fn linux_vxlan_device_is_a_peer() {
         frame.resize(60, 0);
         let mut seen = packets(&stranger.netns, "vx");
         packets(&pod.netns, "eth0").send(&frame).unwrap();
-        let arrived = receive(&mut seen, Duration::from_secs(3), |bytes| bytes == frame);
+        let arrived = receive(&mut seen, PATIENCE, |bytes| bytes == frame);
         assert!(
             arrived.is_some(),
             "port {port}, offloads {offloads}: broadcast to the device"
@@ -83,26 +84,9 @@ fn port_used_by_a_kernel_device_is_named() {
     let stranger = Stranger::join(&world, 100);
     vxlan(&stranger, world.nodes[0].layout.address, 6784);
     let dir = tempfile::tempdir().unwrap();
-    let output = stranger.netns.run(|| {
-        std::process::Command::new(crate::cluster::WEFT)
-            .args([
-                "run",
-                "--config",
-                "/dev/null",
-                "--name",
-                "late",
-                "--ipam-init",
-                "seed=late",
-            ])
-            .arg("--state-dir")
-            .arg(dir.path())
-            .arg("--socket")
-            .arg(dir.path().join("weft.sock"))
-            .output()
-    });
-    let output = output.unwrap().unwrap();
-    assert!(!output.status.success());
-    let text = String::from_utf8_lossy(&output.stderr);
+    let launch = Launch::new(WEFT, dir.path(), &["--name=late", "--ipam-init=seed=late"]);
+    let (code, text) = launch.fail(&stranger.netns).unwrap();
+    assert_eq!(code, Some(1), "{text}");
     assert!(
         text.contains("6784") && text.contains("--vxlan-port"),
         "{text}"
