@@ -368,7 +368,7 @@ fn round_trips(pinger: &mut Pinger, target: IpAddr, samples: usize) -> anyhow::R
 }
 
 fn node_report(node: &Node, failures: &mut Vec<String>) -> NodeReport {
-    let router = match node.status() {
+    let router = match node.client().status() {
         Ok(status) => Some(router_report(status)),
         Err(error) => {
             failures.push(format!(

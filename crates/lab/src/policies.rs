@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, bail};
-use control::{Client, PORT_LABEL, PolicyQuestion};
+use control::{PORT_LABEL, PolicyQuestion};
 use policy::MAX_TEXT;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,9 +16,6 @@ use super::probe::reach::{self, Service};
 use super::progress::Progress;
 use super::table::{Align, Table};
 use super::world::World;
-
-/// Time limit for a question to a router.
-const DEADLINE: Duration = Duration::from_secs(5);
 
 /// A file with policies, and perhaps pods.
 #[derive(Debug, Clone)]
@@ -253,7 +249,7 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
     let results = reach::all(&clients, &services)?;
     let mut connections = Vec::new();
     for (pod, reached) in world.pods.iter().zip(results) {
-        let router = Client::new(&world.node_of(pod).layout.socket, DEADLINE);
+        let router = world.node_of(pod).client();
         for ((service, owner), reached) in services.iter().zip(&owners).zip(reached) {
             if owner.layout == pod.layout {
                 continue;
@@ -288,7 +284,7 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
     }
     progress.finish();
     let problems = match world.nodes.first() {
-        Some(node) => node.status()?.conditions,
+        Some(node) => node.client().status()?.conditions,
         None => Vec::new(),
     };
     let problems = problems.into_iter();

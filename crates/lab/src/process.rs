@@ -12,12 +12,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
+use crate::probe::PATIENCE;
+
 /// Time limit for a router to stop by itself. It notifies its peers and syncs its store.
 const GRACE: Duration = Duration::from_secs(8);
-/// Time limit for the kernel to remove a killed process.
-const REAP: Duration = Duration::from_secs(2);
-/// Time limit for a child to execute its program.
-const EXEC: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(10);
 
 /// A process with its PID, start time and executable. The PID alone may be reused.
@@ -48,17 +46,17 @@ impl ProcessId {
     /// (`exec_mmap`, linux/fs/exec.c). Until then it looks like its parent, or like nothing.
     ///
     /// # Errors
-    /// The child ended at once, or did not execute its program within seconds.
+    /// The child ended at once, or did not execute its program in time.
     pub fn started(pid: u32, argument: &OsStr) -> io::Result<Self> {
         let pid = i32::try_from(pid).map_err(io::Error::other)?;
-        let end = Instant::now() + EXEC;
+        let end = Instant::now() + PATIENCE;
         while !has_argument(pid, argument) {
             if stat(pid)?.0 == 'Z' {
                 return Err(io::Error::other(format!("process {pid} has ended")));
             }
             if Instant::now() > end {
                 return Err(io::Error::other(format!(
-                    "process {pid} did not execute its program within {EXEC:?}: look at /proc/{pid}/stack"
+                    "process {pid} did not execute its program within {PATIENCE:?}: look at /proc/{pid}/stack"
                 )));
             }
             thread::sleep(POLL);
@@ -76,7 +74,7 @@ impl ProcessId {
     /// Sends SIGTERM to the processes, and then SIGKILL to those that remain. Other processes with
     /// the same PIDs are not affected.
     pub fn end_all(processes: &[Self]) -> Result<(), EndError> {
-        for (signal, patience) in [(Signal::SIGTERM, GRACE), (Signal::SIGKILL, REAP)] {
+        for (signal, patience) in [(Signal::SIGTERM, GRACE), (Signal::SIGKILL, PATIENCE)] {
             for process in processes.iter().filter(|process| process.is_alive()) {
                 // The process may end before the signal, which is fine.
                 let _ = kill(Pid::from_raw(process.pid), signal);

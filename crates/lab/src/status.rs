@@ -48,7 +48,7 @@ pub(super) fn print(world: &World, json: bool) -> anyhow::Result<ExitCode> {
         .nodes
         .iter()
         .map(|node| {
-            let (router, peers) = match node.status() {
+            let (router, peers) = match node.client().status() {
                 Ok(status) => {
                     let peers = status.peers.iter();
                     let peers = peers.map(|peer| PeerReport::new(&status, peer)).collect();

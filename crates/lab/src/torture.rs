@@ -245,8 +245,10 @@ impl Torturer<'_> {
                 .iter()
                 .all(|ipam| ipam.ready && ipam.waiting.is_empty())
         })?;
-        for runtime in &mut runtimes {
+        for (runtime, node) in runtimes.iter_mut().zip(&self.world.nodes) {
             interrupt.check()?;
+            // A late answer must not count as a lost address.
+            runtime.client = crate::router::client(&node.layout.dir);
             runtime.confirm_all(RECOVERY_TIMEOUT)?;
         }
         self.ledger.check()?;

@@ -47,21 +47,19 @@ use super::layout::{self, IFNAME, Layout, NodeLayout, PodLayout, UNDERLAY_BRIDGE
 use super::plugin::Plugin;
 use super::policies::{Identity, PolicyFile};
 use super::preflight;
+use super::probe::PATIENCE;
 use super::process::ProcessId;
 use super::progress::Progress;
 use super::router::{self, Launch, POLL};
 use super::state::{LabState, PodState};
 pub use shortcut::{WARM_UP_PACKETS, warm_up};
 
-/// Time limit for the routers to connect to each other. It usually takes less than a second, but
-/// longer while the machine is busy with a build.
-const JOIN_DEADLINE: Duration = Duration::from_secs(30);
 /// Longest wait for the kernel to carry pods' packets. It usually takes 4 seconds.
 const SETTLE_PATIENCE: Duration = Duration::from_secs(10);
 /// Longest wait for the first router before the others are started.
 const START_PATIENCE: Duration = Duration::from_secs(2);
-/// Time limit for a status request.
-const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+/// Time limit for requests of `weft lab`, whose user waits. The API has the same limit.
+const REQUEST: Duration = Duration::from_secs(10);
 const SETTLE_POLL: Duration = Duration::from_millis(100);
 /// The underlay is a bridge that only the lab uses, so the password need not be secret.
 const PASSWORD: &[u8] = b"the password of a lab\n";
@@ -217,7 +215,7 @@ impl World {
             kernel.is_some() && both.all(|kernel| kernel.next_hop == Some(hop))
         };
         let is_settled = |node: &Node| {
-            let status = node.status();
+            let status = node.client().status();
             status.is_ok_and(|status| status.peers.iter().all(takes))
         };
         let end = Instant::now() + SETTLE_PATIENCE;
@@ -470,7 +468,7 @@ impl World {
     fn wait_answering(&mut self, index: usize, interrupt: &Interrupt) -> anyhow::Result<()> {
         let end = Instant::now() + START_PATIENCE;
         let node = &mut self.nodes[index];
-        while node.status().is_err() && Instant::now() < end {
+        while node.client().status().is_err() && Instant::now() < end {
             node.check_running()?;
             interrupt.sleep(POLL)?;
         }
@@ -479,7 +477,7 @@ impl World {
 
     /// Waits until every router has a link to every other and can allocate addresses.
     fn wait_joined(&mut self, interrupt: &Interrupt, progress: &Progress) -> anyhow::Result<()> {
-        let end = Instant::now() + JOIN_DEADLINE;
+        let end = Instant::now() + PATIENCE;
         let others = self.nodes.len() - 1;
         loop {
             let mut waiting = None;
@@ -493,9 +491,7 @@ impl World {
             let Some(reason) = waiting else { return Ok(()) };
             progress.detail(&reason);
             if Instant::now() > end {
-                bail!(
-                    "the routers did not connect to each other within {JOIN_DEADLINE:?}: {reason}"
-                );
+                bail!("the routers did not connect to each other within {PATIENCE:?}: {reason}");
             }
             interrupt.sleep(POLL)?;
         }
@@ -594,9 +590,13 @@ impl Drop for World {
 }
 
 impl Node {
-    /// The router's status.
+    /// The router's status, for tests. A paused router delays the error by [`PATIENCE`].
     pub fn status(&self) -> Result<Status, control::ClientError> {
-        Client::new(&self.layout.socket, STATUS_DEADLINE).status()
+        router::client(&self.layout.dir).status()
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::new(&self.layout.socket, REQUEST)
     }
 
     /// The process ID of a supervised router. [`Self::router_pid`] is that of its supervisor.
@@ -630,7 +630,7 @@ impl Node {
 
     /// Why this node is not ready; `None` if it is.
     fn unready(&self, peers: usize) -> Option<String> {
-        let status = match self.status() {
+        let status = match self.client().status() {
             Ok(status) => status,
             Err(error) => return Some(error.to_string()),
         };

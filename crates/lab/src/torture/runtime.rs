@@ -21,7 +21,7 @@ const IFNAME: &str = "eth0";
 /// The runtime of a node.
 pub(super) struct Runtime {
     node: usize,
-    client: Client,
+    pub(super) client: Client,
     ledger: Arc<Ledger>,
     random: Rng,
     /// Running containers.

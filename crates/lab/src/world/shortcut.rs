@@ -8,7 +8,7 @@ use hostnet::tc::Hook;
 use hostnet::{LinkKind, NetNs, Netlink};
 use wire::NextHop;
 
-use super::{JOIN_DEADLINE, Node, SETTLE_POLL, World};
+use super::{Node, PATIENCE, SETTLE_POLL, World};
 use crate::interrupt::Interrupt;
 use crate::probe::port;
 
@@ -27,7 +27,7 @@ impl World {
         for pod in &self.pods {
             warm_up(&pod.netns, pod.gateway)?;
         }
-        let end = Instant::now() + JOIN_DEADLINE;
+        let end = Instant::now() + PATIENCE;
         for node in &self.nodes {
             while !is_ready(node)? {
                 let name = &node.layout.name;
@@ -61,7 +61,7 @@ pub fn warm_up(pod: &NetNs, gateway: Option<IpAddr>) -> anyhow::Result<()> {
 
 /// Asks the kernel, because the router may not have seen the newest interfaces.
 fn is_ready(node: &Node) -> anyhow::Result<bool> {
-    let Ok(status) = node.status() else {
+    let Ok(status) = node.client().status() else {
         return Ok(false);
     };
     let Some(shortcut) = status.overlay.shortcut else {
