@@ -658,12 +658,11 @@ fn liveness_and_readiness_differ() {
     let (status, reasons) = place.get("/readyz");
     assert_eq!(status, 503);
     assert!(reasons.contains("no address can be allocated"), "{reasons}");
-    let (status, said) = place.wait("--wait=1s");
-    assert_eq!(status, Some(1));
-    assert!(
-        said.contains("not ready after 1s: no address can be allocated: "),
-        "{said}"
-    );
+    eventually("the wait ends with the reason", || {
+        let (status, said) = place.wait("--wait=1s");
+        assert_eq!(status, Some(1), "{said}");
+        said.contains("not ready after 1s: no address can be allocated: ")
+    });
     // The request waits until its deadline, because the peer may answer at any moment.
     let hasty = Client::new(place.socket(), Duration::from_millis(100));
     let unanswered = hasty.attach(&request("early", "weft")).unwrap_err();

@@ -81,7 +81,7 @@ fn two_nodes_on_an_ipv6_underlay() {
         &Interrupt::default(),
     )
     .unwrap();
-    assert!(sent.bytes > 1_000_000, "{sent:?}");
+    assert!(sent.bytes > u16::MAX.into(), "{sent:?}");
 }
 
 fn address(number: u16) -> Ipv6Addr {

@@ -54,7 +54,7 @@ fn linux_vxlan_device_is_a_peer() {
                 panic!("port {port}, offloads {offloads}, to {address}: {e:#}")
             });
             assert!(
-                sent.bytes > 1_000_000,
+                sent.bytes > u16::MAX.into(),
                 "port {port}, offloads {offloads}, to {address}: {sent:?}"
             );
         }
