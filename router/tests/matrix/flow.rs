@@ -1,7 +1,6 @@
 //! Traffic that runs through an event: numbered datagrams each way, an open TCP connection, and a
 //! denied client that keeps trying.
 
-use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::thread;
@@ -11,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use lab::world::WARM_UP_PACKETS;
 
 use crate::cluster::{Cluster, PATIENCE, shell, wait};
+use crate::datagrams::Datagrams;
 use crate::probe::Ends;
 use crate::values::Keeps;
 
@@ -30,6 +30,7 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     shell(&cluster.client().netns, NO_BACKOFF)?;
     let flows = cluster.families().map(|family| Flow::open(cluster, family));
     let mut flows = flows.collect::<Result<Vec<_>>>()?;
+    // Until the shortcut admits the connections.
     for _ in (0..WARM_UP_PACKETS).filter(|_| cluster.case.path.shortcut) {
         flows.iter_mut().try_for_each(Flow::step)?;
         thread::sleep(PACE);
@@ -44,34 +45,30 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     })
     .and_then(|()| cluster.settle())
     .context("during the event")?;
-    for flow in &mut flows {
-        wait(|| flow.check_arrived(most_lost))?;
-        let passed = flow.denied.received.len();
+    for mut flow in flows {
+        wait(|| {
+            flow.receive()?;
+            ensure!(flow.pending == 0, "the open connection stalls");
+            Ok(())
+        })?;
+        flow.datagrams.end(most_lost)?;
+        let (_, server, _) = flow.denied;
         ensure!(
-            !is_denied || passed == 0,
-            "{passed} datagrams of the denied client have arrived"
+            !is_denied || server.recv(&mut [0]).is_err(),
+            "a datagram of the denied client has arrived"
         );
     }
     Ok(())
 }
 
-/// The traffic of one family. All sockets are non-blocking.
+/// The traffic of one family. The connection is non-blocking.
 struct Flow {
-    there: Datagrams,
-    back: Datagrams,
-    denied: Datagrams,
+    datagrams: Datagrams,
+    /// The sockets of the denied client and its server, and the address to send to.
+    denied: (UdpSocket, UdpSocket, SocketAddr),
     connection: [TcpStream; 2],
     /// Bytes that the connection has accepted and not delivered yet.
     pending: usize,
-}
-
-struct Datagrams {
-    from: UdpSocket,
-    to: UdpSocket,
-    target: SocketAddr,
-    sent: u32,
-    received: BTreeSet<u32>,
-    doubled: usize,
 }
 
 impl Flow {
@@ -82,87 +79,26 @@ impl Flow {
         for end in &connection {
             end.set_nonblocking(true)?;
         }
-        let (near, far, target) = allowed.udp()?;
-        let back = (far.try_clone()?, near.try_clone()?, near.local_addr()?);
         let denied = Ends::of(cluster.stranger(), cluster.server(), family);
         Ok(Self {
-            there: Datagrams::new((near, far, target))?,
-            back: Datagrams::new(back)?,
-            denied: Datagrams::new(denied.udp()?)?,
+            datagrams: Datagrams::start(cluster.client(), cluster.server(), family)?,
+            denied: denied.udp()?,
             connection,
             pending: 0,
         })
     }
 
     fn step(&mut self) -> Result<()> {
-        self.there.send();
-        // The server only answers, or a policy would take it for the client.
-        if !self.there.received.is_empty() {
-            self.back.send();
-        }
-        self.denied.send();
+        let (client, _, target) = &self.denied;
+        // An error is as good as a denial.
+        let _ = client.send_to(&[0], target);
         self.pending += transferred(self.connection[0].write(&[0; 100]))?;
         self.receive()
     }
 
     fn receive(&mut self) -> Result<()> {
-        for datagrams in [&mut self.there, &mut self.back, &mut self.denied] {
-            datagrams.receive();
-        }
         self.pending -= transferred(self.connection[1].read(&mut vec![0; self.pending + 1]))?;
         Ok(())
-    }
-
-    fn check_arrived(&mut self, most_lost: usize) -> Result<()> {
-        self.receive()?;
-        for Datagrams {
-            sent,
-            received,
-            target,
-            doubled,
-            ..
-        } in [&self.there, &self.back]
-        {
-            ensure!(*doubled == 0, "{doubled} datagrams reached {target} twice");
-            let lost: Vec<_> = (0..*sent).filter(|n| !received.contains(n)).collect();
-            ensure!(
-                lost.len() <= most_lost,
-                "{} of {sent} datagrams to {target} are lost, from number {} to {}, one every {PACE:?}",
-                lost.len(),
-                lost[0],
-                lost[lost.len() - 1]
-            );
-        }
-        ensure!(self.pending == 0, "the open connection stalls");
-        Ok(())
-    }
-}
-
-impl Datagrams {
-    fn new((from, to, target): (UdpSocket, UdpSocket, SocketAddr)) -> Result<Self> {
-        from.set_nonblocking(true)?;
-        to.set_nonblocking(true)?;
-        Ok(Self {
-            from,
-            to,
-            target,
-            sent: 0,
-            received: BTreeSet::new(),
-            doubled: 0,
-        })
-    }
-
-    fn send(&mut self) {
-        // A datagram that cannot be sent shows as lost.
-        let _ = self.from.send_to(&self.sent.to_be_bytes(), self.target);
-        self.sent += 1;
-    }
-
-    fn receive(&mut self) {
-        let mut number = [0; 4];
-        while self.to.recv(&mut number).is_ok() {
-            self.doubled += usize::from(!self.received.insert(u32::from_be_bytes(number)));
-        }
     }
 }
 

@@ -3,6 +3,8 @@
 
 mod case;
 mod cluster;
+#[path = "../common/datagrams.rs"]
+mod datagrams;
 #[path = "../common/dns.rs"]
 mod dns;
 mod flow;

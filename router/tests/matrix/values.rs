@@ -10,6 +10,7 @@ use lab::world::Node;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, shell, wait};
+use crate::datagrams::IN_FLIGHT;
 
 /// The first path, host and event are those of the oracle.
 #[rustfmt::skip]
@@ -69,7 +70,7 @@ pub(crate) const UPDATED: &[Path] = &[
 #[rustfmt::skip]
 pub(crate) const HANDOVERS: &[Event] = &[
     Event { name: "reload", happen: reload, keeps: Keeps::Forwarded(0), needs: None },
-    Event { name: "crash",  happen: crash,  keeps: Keeps::Forwarded(4), needs: None },
+    Event { name: "crash",  happen: crash,  keeps: Keeps::Forwarded(IN_FLIGHT), needs: None },
 ];
 
 /// The servers' node has the last release, and the clients' router is reloaded.

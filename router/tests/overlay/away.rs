@@ -8,8 +8,8 @@ use control::{Client, PolicyQuestion, RemoveRequest};
 use lab::world::{Node, World};
 use nix::sys::signal::Signal::{SIGKILL, SIGTERM};
 
-use crate::beat::Beat;
 use crate::cluster::{PATIENCE, WEFT, cluster, eventually};
+use crate::datagrams::Datagrams;
 use crate::network_policy::Policies;
 
 /// The nodes of the client and of the server.
@@ -73,8 +73,9 @@ fn policies_deny_no_allowed_packet_while_routers_restart() {
     eventually("the kernel carries the packets", || {
         world.nodes.iter().all(uses_kernel)
     });
-    let beats = [[CLIENT, SERVER], [SERVER, CLIENT]];
-    let beats = beats.map(|[from, to]| Beat::start(&world.pods[from], &world.pods[to]));
+    // Unlike in the matrix, a router starts while its peer is away.
+    let both = [[CLIENT, SERVER], [SERVER, CLIENT]]
+        .map(|[from, to]| Datagrams::start(&world.pods[from], &world.pods[to], 0).unwrap());
 
     world.end_router(CLIENT, SIGTERM).unwrap();
     sleep(Duration::from_secs(1));
@@ -87,8 +88,10 @@ fn policies_deny_no_allowed_packet_while_routers_restart() {
     start(&mut world, &[CLIENT, SERVER]);
     sleep(START);
     assert_eq!(is_allowed(&world), Some(true), "after both have started");
-    let lost = beats.map(Beat::end);
-    assert_eq!(lost, [Duration::ZERO; 2], "{}", world.log_tails());
+    for datagrams in both {
+        let ended = datagrams.end(0);
+        ended.unwrap_or_else(|error| panic!("{error}{}", world.log_tails()));
+    }
 }
 
 #[test]

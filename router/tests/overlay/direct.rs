@@ -11,10 +11,10 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use wire::Mac;
 
-use crate::beat::Beat;
 use crate::cluster::{
     self, Stranger, WEFT, assert_all_reach, counter, eventually, nft, packets, pings, v4,
 };
+use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
 use crate::firewalls::shell;
 use crate::flow::Flow;
@@ -126,7 +126,6 @@ fn i7_nobody_notices_that_routers_restart() {
     let mut world = cluster(2, 3);
     settle(&world, DIRECT);
     let flow = Flow::start(&world.pods[0], &world.pods[3]);
-    let beat = Beat::start(&world.pods[1], &world.pods[4]);
     for node in [0, 1] {
         world.end_router(node, Signal::SIGKILL).unwrap();
     }
@@ -154,11 +153,6 @@ fn i7_nobody_notices_that_routers_restart() {
         world.start_router_again(node, &[]).unwrap();
     }
     settle(&world, DIRECT);
-    let lost = beat.end();
-    assert!(
-        lost < Duration::from_millis(200),
-        "interrupted for {lost:?}"
-    );
     flow.end();
 }
 
@@ -166,17 +160,13 @@ fn i7_nobody_notices_that_routers_restart() {
 fn a_deleted_route_loses_nothing_and_returns() {
     let world = cluster(2, 1);
     settle(&world, DIRECT);
-    let beat = Beat::start(&world.pods[0], &world.pods[1]);
+    let datagrams = Datagrams::start(&world.pods[0], &world.pods[1], 0).unwrap();
     let node = &world.nodes[0].netns;
     for _ in 0..3 {
         shell(node, "ip route flush proto 67", "");
         eventually("the route is back", || !shell(node, ROUTES, "").is_empty());
     }
-    let lost = beat.end();
-    assert!(
-        lost < Duration::from_millis(200),
-        "interrupted for {lost:?}"
-    );
+    datagrams.end(0).unwrap();
     // All routes of an interface go when it goes down.
     shell(node, "ip link set eth0 down && ip link set eth0 up", "");
     settle(&world, DIRECT);
@@ -293,17 +283,12 @@ fn datagram(from: Mac, to: Mac, source: Ipv4Addr, destination: Ipv4Addr) -> Vec<
 fn paths_work_with_any_reverse_path_filter() {
     for [one, two] in [["1", "1"], ["1", "0"], ["2", "1"]] {
         let world = cluster(2, 1);
-        let beat = Beat::start(&world.pods[0], &world.pods[1]);
         for (node, value) in world.nodes.iter().zip([one, two]) {
             let set = format!("sysctl -qw net.ipv4.conf.all.rp_filter={value}");
             shell(&node.netns, &set, "");
         }
         settle(&world, DIRECT);
-        let lost = beat.end();
-        assert!(
-            lost < Duration::from_millis(200),
-            "interrupted for {lost:?}"
-        );
+        assert_all_reach(&world);
     }
 }
 
@@ -312,7 +297,7 @@ fn paths_work_with_any_reverse_path_filter() {
 fn routes_end_without_loss_when_a_node_no_longer_wants_them() {
     let mut world = cluster(2, 1);
     settle(&world, DIRECT);
-    let beat = Beat::start(&world.pods[0], &world.pods[1]);
+    let datagrams = Datagrams::start(&world.pods[0], &world.pods[1], 0).unwrap();
     world.end_router(1, Signal::SIGTERM).unwrap();
     world.start_router_as(1, WEFT.as_ref(), Vec::new()).unwrap();
     settle(&world, VXLAN);
@@ -321,11 +306,7 @@ fn routes_end_without_loss_when_a_node_no_longer_wants_them() {
             shell(&node.netns, ROUTES, "").is_empty()
         });
     }
-    let lost = beat.end();
-    assert!(
-        lost < Duration::from_millis(200),
-        "interrupted for {lost:?}"
-    );
+    datagrams.end(0).unwrap();
 }
 
 /// An address of a block may be on another node than the block's owner, which then forwards.

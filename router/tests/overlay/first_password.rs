@@ -5,7 +5,6 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use std::time::Duration;
 
-use crate::beat::Beat;
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
 use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
 use crate::relay::way;
@@ -15,15 +14,10 @@ const TRANSITION: [&str; 2] = ["--password-transition", "on"];
 const ENCRYPTION_OFF: [&str; 2] = ["--encryption", "off"];
 /// Data in a full-size packet of a pod without a password, without the headers of IP and ICMP.
 const FULL: usize = 1450 - 28;
-/// Longest accepted interruption while a router is replaced. Much more than it usually takes, and
-/// much less than the minutes after which Kubernetes evicts pods.
-const INTERRUPTION: Duration = Duration::from_secs(8);
 
-/// Replaces the routers one by one while pods send traffic.
+/// Replaces the routers one by one. Pods reach each other after each step.
 fn roll(world: &mut World, args: &[&str]) {
     for node in 0..3 {
-        let beats = [(0, 1), (1, 2), (2, 0)]
-            .map(|(from, to): (usize, usize)| Beat::start(&world.pods[from], &world.pods[to]));
         world.end_router(node, Signal::SIGTERM).unwrap();
         world.start_router_again(node, args).unwrap();
         eventually("all have links with all", || {
@@ -31,12 +25,6 @@ fn roll(world: &mut World, args: &[&str]) {
             pairs.iter().all(|&(from, to)| is_up(world, from, to))
         });
         assert_all_reach(world);
-        // At the same time, because stopping the measurements takes longer than replacing a router.
-        let ends = beats.map(|beat| std::thread::spawn(|| beat.end()));
-        for end in ends {
-            let silence = end.join().unwrap();
-            assert!(silence < INTERRUPTION, "{silence:?}\n{}", world.log_tails());
-        }
         for pod in &world.pods[1..] {
             assert!(pings(&world.pods[0].netns, v4(pod), FULL), "a full packet");
         }

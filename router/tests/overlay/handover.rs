@@ -15,14 +15,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use wire::sleeve::{self, Kind};
 
-use crate::beat::Beat;
 use crate::cluster::{Stranger, WEFT, assert_all_reach, counter, eventually, supervised};
+use crate::datagrams::{Datagrams, IN_FLIGHT};
 use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
 use crate::relay::{move_behind_nat, part, relayed_by, way};
 use crate::verbs::try_weft;
 
-/// The most that a crash may cost.
-const CRASH: Duration = Duration::from_millis(100);
 const PASSWORD: &str = "a long password for tests\n";
 const RESUMED: &str = "forwarding with the links of the last router";
 
@@ -55,12 +53,15 @@ fn crash(world: &World, node: usize) {
     succeed(world, node, || signal(router, Signal::SIGKILL));
 }
 
-/// The longest interruption between the first and the last pod.
-fn interruption(world: &World, during: impl FnOnce()) -> Duration {
-    let beat = Beat::start(&world.pods[0], world.pods.last().unwrap());
+/// Asserts that at most this many datagrams between the first and the last pod are lost.
+#[track_caller]
+fn assert_loses_at_most(most: usize, world: &World, during: impl FnOnce()) {
+    let datagrams = Datagrams::start(&world.pods[0], world.pods.last().unwrap(), 0).unwrap();
     during();
     send_marks(world);
-    beat.end()
+    if let Err(error) = datagrams.end(most) {
+        panic!("{error}{}", world.log_tails());
+    }
 }
 
 /// The sealed datagrams in frames of the underlay.
@@ -80,18 +81,8 @@ fn hand_over(mut world: World, nodes: &[usize], rounds: usize) {
     assert_all_reach(&world);
     let frames = capture(&mut world, 0, |world| {
         for &node in nodes.iter().cycle().take(rounds * nodes.len()) {
-            let lost = interruption(world, || reload(world, node));
-            assert!(
-                lost.is_zero(),
-                "{lost:?} in an update of {node}{}",
-                world.log_tails()
-            );
-            let lost = interruption(world, || crash(world, node));
-            assert!(
-                lost < CRASH,
-                "{lost:?} in a crash of {node}{}",
-                world.log_tails()
-            );
+            assert_loses_at_most(0, world, || reload(world, node));
+            assert_loses_at_most(IN_FLIGHT, world, || crash(world, node));
         }
     });
     assert_eq!(holding(&frames, MARK), 0);
@@ -148,7 +139,7 @@ fn i4_recorded_datagrams_are_refused_after_a_crash() {
     let password = Password::new(PASSWORD);
     let mut world = supervised(2, &password.args());
     let frames = capture(&mut world, 1, |world| {
-        interruption(world, || ());
+        assert_loses_at_most(0, world, || ());
     });
     let id = status(&world, 1).node.id;
     let recorded = sealed(&frames).filter(|(header, _)| header.destination == id);
@@ -203,28 +194,26 @@ fn replaced_router_returns_unless_it_is_stopped() {
     let mut world = supervised(2, &password.args());
     assert_all_reach(&world);
     let replace = |further: &[&str]| Successor::start(&world, 1, further);
-    let lost = interruption(&world, || {
+    assert_loses_at_most(0, &world, || {
         // One fails before it takes over, and one afterwards.
         replace(&["--mtu", "none"]).fails();
         succeed(&world, 1, || {
             replace(&["--metrics-address", "192.0.2.77:1"]).fails()
         });
     });
-    assert!(lost.is_zero(), "{lost:?}{}", world.log_tails());
 
-    let lost = interruption(&world, || {
+    assert_loses_at_most(IN_FLIGHT, &world, || {
         let killed = succeed(&world, 1, || replace(&[]));
         succeed(&world, 1, || drop(killed));
     });
-    assert!(lost < CRASH, "{lost:?}{}", world.log_tails());
 
-    let beat = Beat::start(&world.pods[0], &world.pods[1]);
+    let datagrams = Datagrams::start(&world.pods[0], &world.pods[1], 0).unwrap();
     let _last = succeed(&world, 1, || replace(&[]));
     world.end_router(1, Signal::SIGTERM).unwrap();
-    let lost = beat.end();
+    let ended = datagrams.end(0);
     assert!(
-        lost.is_zero() && is_up(&world, 1, 0),
-        "{lost:?}{}",
+        ended.is_ok() && is_up(&world, 1, 0),
+        "{ended:?}{}",
         world.log_tails()
     );
 }
@@ -330,8 +319,8 @@ fn old_executable_returns_if_a_reload_fails() {
         ("health_address", "192.0.2.78:1"),
     ] {
         fs::write(&config, format!("{key} = '{address}'")).unwrap();
-        let lost = interruption(&world, || reload(&world, 0));
-        assert!(lost.is_zero() && is_old(), "{lost:?}{}", world.log_tails());
+        assert_loses_at_most(0, &world, || reload(&world, 0));
+        assert!(is_old(), "{}", world.log_tails());
         let message = failure().unwrap().message;
         assert!(message.contains(address), "{message}");
         assert_eq!(fs::read_to_string(process.join("comm")).unwrap(), "weft\n");

@@ -12,11 +12,11 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use wire::{Mac, Vni, ethernet, vxlan};
 
-use crate::beat::Beat;
 use crate::cluster::{
     PATIENCE, Stranger, assert_all_reach, cluster, cluster_over, counter, eventually, nft, packets,
     pings, receive, v4,
 };
+use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
 use crate::firewalls::shell;
 use crate::flow::Flow;
@@ -170,7 +170,6 @@ fn nobody_notices_that_routers_restart(underlay: Families, args: &[&str]) {
     );
     settle(&world, VXLAN);
     let flow = Flow::start(&world.pods[0], &world.pods[3]);
-    let beat = Beat::start(&world.pods[1], &world.pods[4]);
     for node in [0, 1] {
         world.end_router(node, Signal::SIGKILL).unwrap();
     }
@@ -204,11 +203,6 @@ fn nobody_notices_that_routers_restart(underlay: Families, args: &[&str]) {
     eventually("the link is up", || {
         status(&world, 0).peers[0].state.is_open()
     });
-    let lost = beat.end();
-    assert!(
-        lost < Duration::from_millis(100),
-        "interrupted for {lost:?}"
-    );
     flow.end();
 }
 
@@ -238,14 +232,10 @@ fn the_router_carries_frames_while_the_devices_port_is_closed() {
     flow.assert_continues("by the router");
     assert!(reason(&world, 0, 1).contains("UDP 6786"));
     assert_floods_once(&world, &[1], &FLOODED);
-    let beat = Beat::start(&world.pods[0], &world.pods[1]);
+    let datagrams = Datagrams::start(&world.pods[0], &world.pods[1], 0).unwrap();
     nft(&world.nodes[1].netns, "delete table inet own");
     settle(&world, VXLAN);
-    let lost = beat.end();
-    assert!(
-        lost < Duration::from_millis(100),
-        "interrupted for {lost:?}"
-    );
+    datagrams.end(0).unwrap();
     flow.end();
 }
 

@@ -8,7 +8,6 @@ mod address_plan;
 #[path = "../../src/kubernetes/tests/apiserver.rs"]
 mod apiserver;
 mod away;
-mod beat;
 mod capture;
 mod chained;
 mod churn;
@@ -16,6 +15,8 @@ mod cluster;
 mod cni;
 mod containerd;
 mod damage;
+#[path = "../common/datagrams.rs"]
+mod datagrams;
 mod diagnosis;
 mod direct;
 mod disk;
@@ -42,6 +43,7 @@ mod in_cluster;
 mod ipam;
 mod kernel_path;
 mod lanes;
+mod loss;
 mod lost_records;
 mod membership;
 mod multicast;

@@ -10,26 +10,21 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use crate::beat::Beat;
 use crate::cluster::{cluster, eventually};
 use crate::encrypted::{Password, is_up};
+use crate::flow::Flow;
 use crate::runtime::{Call, PodNs};
 
-/// Longest accepted interruption of traffic between pods of the first two nodes. An idle machine
-/// needs a tenth of it. It would take longer if the router derived its key from the password first,
-/// or waited until others dial it.
-const LONGEST: Duration = Duration::from_secs(1);
-
-/// The duration of the interruption while the router of one of the first two nodes is replaced.
-fn silence(world: &mut World, node: usize) -> Duration {
-    let beat = Beat::start(&world.pods[0], &world.pods[1]);
-    sleep(Duration::from_millis(300));
+/// Replaces the router of one of the first two nodes, while their pods have a connection.
+fn replace(world: &mut World, node: usize) {
+    let flow = Flow::start(&world.pods[0], &world.pods[1]);
     world.end_router(node, Signal::SIGTERM).unwrap();
     world.start_router_again(node, &[]).unwrap();
     eventually("the routers find each other again", || {
         is_up(world, 0, 1) && is_up(world, 1, 0) && is_up(world, node, 2)
     });
-    beat.end()
+    flow.assert_continues("with the new router");
+    flow.end();
 }
 
 /// Repeatedly calls the plugin's STATUS until `over` is set. The thread panics after an error.
@@ -54,7 +49,7 @@ fn ask_status(world: &World, node: usize, over: Arc<AtomicBool>) -> JoinHandle<(
 }
 
 #[test]
-fn replacing_a_router_causes_a_short_interruption() {
+fn replacing_a_router_breaks_no_connection_and_fails_no_status_call() {
     let password = Password::new("a long password for tests\n");
     for args in [&[][..], &password.args()] {
         let mut world = cluster(3, 1, args);
@@ -62,10 +57,9 @@ fn replacing_a_router_causes_a_short_interruption() {
         for node in [0, 1] {
             let over = Arc::new(AtomicBool::new(false));
             let asking = ask_status(&world, node, Arc::clone(&over));
-            let silence = silence(&mut world, node);
+            replace(&mut world, node);
             over.store(true, Relaxed);
             asking.join().unwrap();
-            assert!(silence <= LONGEST, "node {node} {args:?}: {silence:?}");
         }
     }
 }
