@@ -164,7 +164,7 @@ fn oracle(settings: &Settings) -> Result<&'static [Outcome]> {
 fn judge(cluster: &Cluster, oracle: &[Outcome]) -> Result<()> {
     let (mut report, mut is_lost) = (String::new(), false);
     for (outcome, oracle) in measure(cluster)?.iter().zip(oracle) {
-        let expected = match cluster.carrier() {
+        let expected = match cluster.case.carrier() {
             Carrier::Routes if outcome.traffic.in_blocks => {
                 oracle.seen.iter().map(routed).collect()
             }
@@ -192,9 +192,6 @@ fn judge(cluster: &Cluster, oracle: &[Outcome]) -> Result<()> {
 
 /// `weft flows --failed` lists a refused connection of each family.
 fn check_refusals(cluster: &Cluster) -> Result<()> {
-    if cluster.executables[CLIENTS] != cluster.tested {
-        return Ok(());
-    }
     let router = Client::new(&cluster.world.nodes[CLIENTS].layout.socket, PATIENCE);
     let request = SurveyRequest {
         flows: Some(FlowQuery {

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
@@ -20,7 +20,7 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
 use crate::case::Case;
-use crate::values::{Carrier, Keeps, LAST_RELEASE, OLD_PEER, UPDATE};
+use crate::values::{Carrier, Keeps, OLD_PEER, UPDATE, old_executable};
 
 /// The nodes, as indexes. The third one is also the relay.
 pub(crate) const THIRD: usize = 0;
@@ -61,7 +61,7 @@ impl Cluster {
         let weft = env::var_os("WEFT_TEST_EXECUTABLE");
         let tested = PathBuf::from(weft.unwrap_or_else(|| env!("CARGO_BIN_EXE_weft").into()));
         let weft = match case.event.name == UPDATE.name {
-            true => env::var(LAST_RELEASE)?.into(),
+            true => old_executable()?,
             false => tested.clone(),
         };
         let options = WorldOptions {
@@ -81,7 +81,7 @@ impl Cluster {
             supervised: matches!(case.event.keeps, Keeps::Forwarded(_)),
             policies: case.settings.guarded.then(policy).transpose()?,
             encrypted: has_password(case),
-            router_args: arguments(case, &weft)?,
+            router_args: arguments(case),
         };
         let prepare = |world: &World| {
             let network = [case.path.network, case.host.network].join("\n");
@@ -98,7 +98,7 @@ impl Cluster {
             tested,
         };
         if case.event.name == OLD_PEER.name {
-            cluster.executables[SERVERS] = env::var(LAST_RELEASE)?.into();
+            cluster.executables[SERVERS] = old_executable()?;
             cluster.restart(SERVERS, Signal::SIGTERM, Duration::ZERO)?;
         }
         Ok(cluster)
@@ -134,27 +134,13 @@ impl Cluster {
         0..1 + usize::from(self.case.settings.dual)
     }
 
-    /// What has to carry packets between clients and servers.
-    pub(crate) fn carrier(&self) -> Carrier {
-        let is_old = |node| self.executables[node] != self.tested;
-        match self.case.carrier() {
-            Carrier::Vxlan | Carrier::Routes if is_old(CLIENTS) != is_old(SERVERS) => {
-                Carrier::Router
-            }
-            Carrier::Vxlan if is_old(CLIENTS) && self.case.path.datapath == "auto" => {
-                Carrier::Routes
-            }
-            carrier => carrier,
-        }
-    }
-
     /// Ends a router, starts it again after `away`, and waits for the path.
     pub(crate) fn restart(&mut self, node: usize, signal: Signal, away: Duration) -> Result<()> {
         self.world.end_router(node, signal)?;
         thread::sleep(away);
         let weft = &self.executables[node];
         self.world
-            .start_router_as(node, weft, arguments(self.case, weft)?)?;
+            .start_router_as(node, weft, arguments(self.case))?;
         self.settle()
     }
 
@@ -211,16 +197,12 @@ impl Cluster {
                     None if status.overlay.encrypted => Carrier::Encrypted,
                     None => Carrier::Router,
                 };
-                // Beside the last release, the ends may select different families (docs/limits.md).
-                let is_mixed = self.executables[CLIENTS] != self.executables[SERVERS];
-                let may_differ = is_mixed && self.case.settings.dual && has_password(self.case);
-                let is_best = carrier != Carrier::Router
-                    || peer.encapsulation == Encapsulation::Vxlan
-                    || may_differ;
+                let is_best =
+                    carrier != Carrier::Router || peer.encapsulation == Encapsulation::Vxlan;
                 ensure!(
-                    index == THIRD || carrier == self.carrier() && is_best,
+                    index == THIRD || carrier == self.case.carrier() && is_best,
                     "{name} reports {carrier:?} instead of {:?}: {kernel:?}, link {:?}",
-                    self.carrier(),
+                    self.case.carrier(),
                     peer.encapsulation
                 );
             }
@@ -250,18 +232,9 @@ fn has_password(case: Case) -> bool {
 }
 
 /// The router's arguments. The world adds the password and the policies, which turn the guard on.
-fn arguments(case: Case, weft: &Path) -> Result<Vec<OsString>> {
-    // A release without `--datapath direct` takes direct routes with `auto`.
-    let help = Command::new(weft).args(["run", "--help"]).output();
-    let help = help.with_context(|| format!("cannot execute {}", weft.display()))?;
-    let help = String::from_utf8(help.stdout)?;
-    let has_direct = !help.contains("<auto|vxlan|userspace>");
-    let datapath = match case.path.datapath {
-        "direct" if !has_direct => "auto",
-        datapath => datapath,
-    };
-    let mut arguments = vec!["--docker", "off", "--datapath", datapath];
-    if case.path.shortcut && help.contains("--shortcut") {
+fn arguments(case: Case) -> Vec<OsString> {
+    let mut arguments = vec!["--docker", "off", "--datapath", case.path.datapath];
+    if case.path.shortcut {
         arguments.extend(["--shortcut", "on"]);
     }
     if case.settings.dual {
@@ -270,7 +243,7 @@ fn arguments(case: Case, weft: &Path) -> Result<Vec<OsString>> {
     if has_password(case) && case.path.carrier != Carrier::Encrypted {
         arguments.extend(["--encryption", "off"]);
     }
-    Ok(arguments.into_iter().map(OsString::from).collect())
+    arguments.into_iter().map(OsString::from).collect()
 }
 
 /// A router's status. [`Node::status`] gives up too soon for a busy machine.

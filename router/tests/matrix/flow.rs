@@ -22,11 +22,11 @@ const NO_BACKOFF: &str = "sysctl -qe net.ipv4.tcp_rto_max_ms=1000 net.ipv4.tcp_r
 pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     let event = cluster.case.event;
     let most_lost = match event.keeps {
-        keeps if keeps >= Keeps::Packets && cluster.carrier().is_kernel() => 0,
+        keeps if keeps >= Keeps::Packets && cluster.case.carrier().is_kernel() => 0,
         Keeps::Forwarded(most) => most,
-        Keeps::Connections | Keeps::Policies | Keeps::Packets => usize::MAX,
+        Keeps::Connections | Keeps::Packets => usize::MAX,
     };
-    let is_denied = event.keeps >= Keeps::Policies && cluster.case.settings.guarded;
+    let is_denied = event.keeps >= Keeps::Packets && cluster.case.settings.guarded;
     shell(&cluster.client().netns, NO_BACKOFF)?;
     let flows = cluster.families().map(|family| Flow::open(cluster, family));
     let mut flows = flows.collect::<Result<Vec<_>>>()?;

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use std::thread::available_parallelism;
 
 use anyhow::Context as _;
-use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use libtest_mimic::{Arguments, Failed, Trial};
 
 use case::Case;
 use values::{Carrier, HANDOVERS, HOSTS, OLD_PEER, PATHS, SETTINGS, UPDATE, UPDATED};
@@ -89,13 +89,7 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
 }
 
 fn trial(case: Case) -> Trial {
-    Trial::ignorable_test(case.to_string(), move || {
-        if let Some(name) = case.event.needs.filter(|name| env::var(name).is_err()) {
-            return Ok(Completion::ignored_with(format!("{name} is not set")));
-        }
-        case.run().map_err(failed)?;
-        Ok(Completion::Completed)
-    })
+    Trial::test(case.to_string(), move || case.run().map_err(failed))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]

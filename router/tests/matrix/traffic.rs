@@ -263,7 +263,7 @@ fn service(probe: &mut Probe<'_>) -> Result<()> {
 /// none that the kernel carries, and the underlay cannot read encrypted ones.
 pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
     cluster.settle()?;
-    let (carrier, node) = (cluster.carrier(), &cluster.world.nodes[SERVERS].netns);
+    let (carrier, node) = (cluster.case.carrier(), &cluster.world.nodes[SERVERS].netns);
     let mut probe = Probe::new(cluster)?;
     for family in cluster.families() {
         let (mut tap, mut wire) = (capture(node, "weft-tap")?, capture(node, IFNAME)?);
@@ -287,18 +287,19 @@ pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
 
 /// Checks that packets of each family take the shortcut on both nodes, if the path has it.
 fn check_shortcut(cluster: &Cluster) -> Result<()> {
-    let has_it =
-        |node: &usize| cluster.case.path.shortcut && cluster.executables[*node] == cluster.tested;
+    if !cluster.case.path.shortcut {
+        return Ok(());
+    }
     for family in cluster.families() {
         let ends = Ends::of(cluster.client(), cluster.server(), family);
         let (near, _far, target) = ends.udp()?;
-        for node in [CLIENTS, SERVERS].into_iter().filter(has_it) {
+        for node in [CLIENTS, SERVERS] {
             let node = &cluster.world.nodes[node];
-            // Routes can work while a firewall is flushed, or while the last release tries them.
-            if !["flush", "last_release"].contains(&cluster.case.event.name) {
+            // Routes can work while a firewall is flushed.
+            if cluster.case.event.name != "flush" {
                 let qdiscs = shell(&node.netns, "tc qdisc show dev eth0")?;
                 ensure!(
-                    qdiscs.contains("clsact") == (cluster.carrier() == Carrier::Routes),
+                    qdiscs.contains("clsact") == (cluster.case.carrier() == Carrier::Routes),
                     "only direct routes need the program on the underlay: {qdiscs}"
                 );
             }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use lab::world::Node;
 use nix::sys::signal::Signal;
 
@@ -46,19 +46,18 @@ pub(crate) const HOSTS: &[Host] = &[
 
 #[rustfmt::skip]
 pub(crate) const EVENTS: &[Event] = &[
-    Event { name: "none",         happen: none,         keeps: Keeps::Packets,     needs: None },
-    Event { name: "restart",      happen: restart,      keeps: Keeps::Packets,     needs: None },
-    Event { name: "kill",         happen: kill,         keeps: Keeps::Packets,     needs: None },
-    Event { name: "pause",        happen: pause,        keeps: Keeps::Packets,     needs: None },
-    Event { name: "flush",        happen: flush,        keeps: Keeps::Connections, needs: None },
-    Event { name: "last_release", happen: last_release, keeps: Keeps::Policies,    needs: Some(LAST_RELEASE) },
+    Event { name: "none",         happen: none,         keeps: Keeps::Packets },
+    Event { name: "restart",      happen: restart,      keeps: Keeps::Packets },
+    Event { name: "kill",         happen: kill,         keeps: Keeps::Packets },
+    Event { name: "pause",        happen: pause,        keeps: Keeps::Packets },
+    Event { name: "flush",        happen: flush,        keeps: Keeps::Connections },
+    Event { name: "last_release", happen: last_release, keeps: Keeps::Packets },
 ];
 
-/// The cluster begins with the last release and its routes, and is updated. It runs on clean hosts
-/// only, because those routes fail on others.
+/// The cluster begins with the last release, and is updated.
 #[rustfmt::skip]
 pub(crate) const UPDATE: Event =
-    Event { name: "update", happen: update, keeps: Keeps::Policies, needs: Some(LAST_RELEASE) };
+    Event { name: "update", happen: update, keeps: Keeps::Packets };
 #[rustfmt::skip]
 pub(crate) const UPDATED: &[Path] = &[
     Path { name: "kernel", datapath: "auto",   shortcut: false, carrier: Carrier::Vxlan,  network: "" },
@@ -69,14 +68,14 @@ pub(crate) const UPDATED: &[Path] = &[
 /// Events of routers with a supervisor. Each has one case for each path.
 #[rustfmt::skip]
 pub(crate) const HANDOVERS: &[Event] = &[
-    Event { name: "reload", happen: reload, keeps: Keeps::Forwarded(0), needs: None },
-    Event { name: "crash",  happen: crash,  keeps: Keeps::Forwarded(IN_FLIGHT), needs: None },
+    Event { name: "reload", happen: reload, keeps: Keeps::Forwarded(0) },
+    Event { name: "crash",  happen: crash,  keeps: Keeps::Forwarded(IN_FLIGHT) },
 ];
 
 /// The servers' node has the last release, and the clients' router is reloaded.
 #[rustfmt::skip]
 pub(crate) const OLD_PEER: Event =
-    Event { name: "old_peer", happen: reload_clients, keeps: Keeps::Forwarded(0), needs: Some(LAST_RELEASE) };
+    Event { name: "old_peer", happen: reload_clients, keeps: Keeps::Forwarded(0) };
 
 /// A path between the clients' and the servers' node.
 pub(crate) struct Path {
@@ -138,8 +137,6 @@ pub(crate) struct Event {
     pub(crate) name: &'static str,
     pub(crate) happen: fn(&mut Cluster) -> Result<()>,
     pub(crate) keeps: Keeps,
-    /// The environment variable without which the event's cases are ignored.
-    pub(crate) needs: Option<&'static str>,
 }
 
 /// What holds during an event. Each level includes those before it.
@@ -147,9 +144,7 @@ pub(crate) struct Event {
 pub(crate) enum Keeps {
     /// Open connections survive.
     Connections,
-    /// A denied client stays denied.
-    Policies,
-    /// No packet that the kernel carries is lost.
+    /// A denied client stays denied, and no packet that the kernel carries is lost.
     Packets,
     /// Of the datagrams that routers carry, at most this many are lost.
     Forwarded(usize),
@@ -175,8 +170,15 @@ const ONLY_PORTS: &str = "nft 'table bridge only_ports { chain forward {
     udp dport { 6783, 6784, 6786 } accept
 }; }'";
 
-/// The variable with the path that `.ci/last-release` prints.
-pub(crate) const LAST_RELEASE: &str = "WEFT_TEST_LAST_RELEASE";
+/// The executable of the last release.
+pub(crate) fn old_executable() -> Result<PathBuf> {
+    let path = PathBuf::from(env::var_os("WEFT_TEST_LAST_RELEASE").unwrap_or_default());
+    ensure!(
+        path.is_file(),
+        "invalid WEFT_TEST_LAST_RELEASE {path:?}: set it to the path that .ci/last-release prints"
+    );
+    Ok(path)
+}
 
 fn none(_: &mut Cluster) -> Result<()> {
     sleep(Duration::from_secs(1));
@@ -239,7 +241,7 @@ fn flush(cluster: &mut Cluster) -> Result<()> {
 
 /// The servers' node is rolled back to the last release, updated, and rolled back again.
 fn last_release(cluster: &mut Cluster) -> Result<()> {
-    let old = PathBuf::from(env::var(LAST_RELEASE)?);
+    let old = old_executable()?;
     for weft in [old.clone(), cluster.executables[SERVERS].clone(), old] {
         cluster.executables[SERVERS] = weft;
         cluster.restart(SERVERS, Signal::SIGTERM, Duration::ZERO)?;
