@@ -13,15 +13,16 @@ mod sample;
 mod traffic;
 mod values;
 
+use std::collections::BTreeSet;
 use std::env;
 use std::process::ExitCode;
 use std::thread::available_parallelism;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use case::Case;
-use values::{Carrier, HANDOVERS, HOSTS, OLD_PEER, PATHS, SETTINGS, UPDATE, UPDATED};
+use values::{Carrier, EVENTS, HANDOVERS, HOSTS, OLD_PEER, PATHS, SETTINGS, UPDATE, UPDATED};
 
 /// Cases that run at once for each CPU. A case waits most of the time.
 const PER_CPU: usize = 3;
@@ -38,34 +39,78 @@ fn main() -> anyhow::Result<ExitCode> {
             sample::covers_every_pair(&Case::SIZES);
             Ok(())
         }),
+        Trial::test("short_form_covers_every_value", || {
+            short_form_covers_every_value();
+            Ok(())
+        }),
         Trial::test("lost_traffic_is_noticed", || {
             case::lost_traffic_is_noticed().map_err(failed)
         }),
     ]);
+    ensure!(
+        trials.iter().any(|trial| !arguments.is_filtered_out(trial)),
+        "no case matches {:?}: --list shows the cases, and WEFT_MATRIX_SEED=all adds the others",
+        arguments.filter.unwrap_or_default()
+    );
     Ok(libtest_mimic::run(&arguments, trials).exit_code())
 }
 
-/// The case that the filter names in full, or else the updates, the handovers and the seed's sample.
+/// The case that the filter names in full, or else those that the seed selects.
 fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
     let all = sample::all(&Case::SIZES);
     let is_named = |case: &Case| arguments.filter == Some(case.to_string());
-    if let Some(case) = all.iter().map(|row| Case::of(row)).find(is_named) {
+    let combinations = all.iter().map(|row| Case::of(row));
+    if let Some(case) = updates_and_handovers().chain(combinations).find(is_named) {
         return Ok(vec![case]);
     }
     let rows = match env::var("WEFT_MATRIX_SEED").as_deref().unwrap_or("1") {
         "all" => all,
+        "short" => return Ok(short_form()),
         seed => {
-            let invalid = || format!("invalid WEFT_MATRIX_SEED {seed}: must be a number or all");
+            let invalid =
+                || format!("invalid WEFT_MATRIX_SEED {seed}: must be a number, short or all");
             sample::pairwise(&Case::SIZES, seed.parse().with_context(invalid)?)
         }
     };
+    let sample = rows.iter().map(|row| Case::of(row));
+    Ok(updates_and_handovers().chain(sample).collect())
+}
+
+/// Each value once. The routers hand over on the path `encrypted`, where they carry all frames.
+fn short_form() -> Vec<Case> {
+    let chosen = updates_and_handovers().filter(|case| match case.event.name == UPDATE.name {
+        true => case.path.name == "kernel",
+        false => case.path.name == "encrypted",
+    });
+    let sample = sample::each_value(&Case::SIZES).map(|row| Case::of(&row));
+    chosen.chain(sample).collect()
+}
+
+fn short_form_covers_every_value() {
+    let cases = short_form();
+    assert!(cases.len() <= 16, "{} cases", cases.len());
+    let names = |of: fn(&Case) -> &'static str| cases.iter().map(of).collect::<BTreeSet<_>>();
+    let paths = PATHS.iter().map(|path| path.name);
+    assert_eq!(names(|case| case.path.name), paths.collect());
+    let settings = SETTINGS.iter().map(|settings| settings.name);
+    assert_eq!(names(|case| case.settings.name), settings.collect());
+    let hosts = HOSTS.iter().map(|host| host.name);
+    assert_eq!(names(|case| case.host.name), hosts.collect());
+    let events = EVENTS.iter().chain(HANDOVERS).chain([&UPDATE, &OLD_PEER]);
+    let events = events.map(|event| event.name);
+    assert_eq!(names(|case| case.event.name), events.collect());
+    for case in cases {
+        assert_eq!(case.carrier(), case.path.carrier, "{case} falls back");
+    }
+}
+
+fn updates_and_handovers() -> impl Iterator<Item = Case> {
     let updates = UPDATED.iter().map(|path| Case {
         path,
         settings: &SETTINGS[SETTINGS.len() - 1],
         host: &HOSTS[0],
         event: &UPDATE,
     });
-    let sample = rows.iter().map(|row| Case::of(row));
     let pairs = HANDOVERS
         .iter()
         .flat_map(|event| PATHS.iter().map(move |path| (event, path)));
@@ -85,7 +130,7 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
             host,
             event,
         });
-    Ok(updates.chain(handovers).chain(sample).collect())
+    updates.chain(handovers)
 }
 
 fn trial(case: Case) -> Trial {

@@ -1,5 +1,5 @@
-//! Chooses few combinations that contain every pair of values. A row has the index of one value for
-//! each dimension, and `sizes` has the number of values of each dimension.
+//! Chooses few combinations that contain every value, or every pair of values. A row has the index
+//! of one value for each dimension, and `sizes` has the number of values of each dimension.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,16 @@ pub(crate) fn all(sizes: &[usize]) -> Vec<Vec<usize>> {
     sizes.iter().fold(vec![Vec::new()], |rows, &size| {
         let longer = |row: Vec<_>| (0..size).map(move |value| [&row[..], &[value]].concat());
         rows.into_iter().flat_map(longer).collect()
+    })
+}
+
+/// The fewest rows that contain every value. The first dimension lags by one, so that no row is the
+/// oracle's.
+pub(crate) fn each_value(sizes: &[usize]) -> impl Iterator<Item = Vec<usize>> {
+    let rows = sizes.iter().copied().max().unwrap_or(0);
+    (0..rows).map(move |row| {
+        let value = |(dimension, size)| (row + usize::from(dimension > 0)) % size;
+        sizes.iter().enumerate().map(value).collect()
     })
 }
 
