@@ -11,7 +11,8 @@ use lab::probe::{ping, throughput};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{
-    assert_all_reach, cluster_on, counter, eventually, packets, pings, receive, switched, v4,
+    PATIENCE, assert_all_reach, cluster_on, counter, eventually, packets, pings, receive, switched,
+    v4,
 };
 
 #[test]
@@ -147,6 +148,12 @@ fn tcpdump_decodes_the_encapsulation() {
 
     let node = world.node_of(a);
     let mut capture = packets(&node.netns, "eth0");
+    // Probes and the routers' own checks use the same port. So match IPv4 inside VXLAN, the pod's
+    // address, and the start of the ping's payload.
+    let source = v4(a).to_bits();
+    let filter = format!(
+        "udp dst port 6784 and udp[28:2] = 0x0800 and udp[42:4] = {source} and udp[58:4] = 0x010203"
+    );
     let tcpdump = node.netns.run(|| {
         Command::new("tcpdump")
             .args([
@@ -160,8 +167,7 @@ fn tcpdump_decodes_the_encapsulation() {
                 "1",
                 "--immediate-mode",
             ])
-            // Match only IPv4 inside VXLAN: probes use the same port and can be as long.
-            .arg("udp dst port 6784 and udp[28:2] = 0x0800")
+            .arg(&filter)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -175,9 +181,9 @@ fn tcpdump_decodes_the_encapsulation() {
     std::io::Read::read(tcpdump.stderr.as_mut().unwrap(), &mut listening).unwrap();
     assert!(pings(&a.netns, v4(b), ping::PAYLOAD));
 
-    let is_echo = |frame: &[u8]| frame.len() > 42 && frame[36..38] == 6784u16.to_be_bytes();
-    let frame = receive(&mut capture, Duration::from_secs(5), |frame| {
-        is_echo(frame) && frame[50 + 12..50 + 14] == [8, 0]
+    let payload: Vec<u8> = (0..).take(ping::PAYLOAD).collect();
+    let frame = receive(&mut capture, PATIENCE, |frame| {
+        frame.ends_with(&payload) && frame[36..38] == 6784u16.to_be_bytes()
     });
     assert_eq!(
         frame.expect("the answer is seen on the underlay").len(),
