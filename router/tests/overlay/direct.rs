@@ -18,7 +18,7 @@ use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
 use crate::firewalls::shell;
 use crate::flow::Flow;
-use crate::kernel_path::{VXLAN, carriers, path, send_marks, settle};
+use crate::kernel_path::{VXLAN, await_carrier, path, send_marks, settle};
 
 const DIRECT: Option<NextHop> = Some(NextHop::Direct);
 /// Weft's routes on a node.
@@ -34,10 +34,8 @@ fn packets_go_directly_and_the_router_sees_none() {
     settle(&world, DIRECT);
     assert_all_reach(&world);
     let before = status(&world, 0);
-    let mut tap = packets(&world.nodes[0].netns, "weft-tap");
-    let frames = capture(&mut world, 0, |world| send_marks(world));
     // The datagram itself, to its own port.
-    assert_eq!(carriers(&frames), [9]);
+    let [mut tap, _] = await_carrier(&mut world, 9);
     let marked = |frame: &[u8]| holding(&[frame.to_vec()], MARK) > 0;
     while let Some(packet) = tap.recv(Duration::ZERO).unwrap() {
         assert!(!marked(packet.bytes), "the router saw a packet");
@@ -67,8 +65,7 @@ fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
     flow.assert_continues("by VXLAN");
     let reason = path(&world, 0, 1).unwrap().reason.unwrap();
     assert!(reason.contains("the network may filter them"), "{reason}");
-    let frames = capture(&mut world, 0, |world| send_marks(world));
-    assert_eq!(carriers(&frames), [6786]);
+    await_carrier(&mut world, 6786);
     assert_all_reach(&world);
     // Nodes reach pods, too, whatever address they have.
     for pod in &world.pods {
@@ -125,6 +122,7 @@ fn routes_end_where_new_connections_are_dropped_or_translated() {
 fn i7_nobody_notices_that_routers_restart() {
     let mut world = cluster(2, 3);
     settle(&world, DIRECT);
+    await_carrier(&mut world, 9);
     let flow = Flow::start(&world.pods[0], &world.pods[3]);
     for node in [0, 1] {
         world.end_router(node, Signal::SIGKILL).unwrap();

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use control::{KernelPathStatus, NextHop};
+use hostnet::packet::PacketSocket;
 use lab::interrupt::Interrupt;
 use lab::layout::{Families, IFNAME};
 use lab::probe::port::dropped_at_pods;
@@ -55,7 +56,7 @@ pub(crate) fn send_marks(world: &World) {
 }
 
 /// The UDP ports of captured packets with the mark.
-pub(crate) fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
+fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
     let marked = frames
         .iter()
         .filter(|frame| holding(&[(*frame).clone()], MARK) > 0);
@@ -65,6 +66,19 @@ pub(crate) fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
     let mut carriers: Vec<_> = carriers.collect();
     carriers.dedup();
     carriers
+}
+
+/// Waits until all marks cross the underlay to this port. The status can name a path before the
+/// kernel has it. Returns captures of the first two TAPs that begin before these marks.
+pub(crate) fn await_carrier(world: &mut World, port: u16) -> [PacketSocket; 2] {
+    let mut taps = None;
+    eventually(&format!("the marks go to port {port}"), || {
+        taps = Some([0, 1].map(|node| packets(&world.nodes[node].netns, "weft-tap")));
+        let seen = carriers(&capture(world, 0, |world| send_marks(world)));
+        println!("the marks go to {seen:?}: {:?}", path(world, 0, 1));
+        seen == [port]
+    });
+    taps.unwrap()
 }
 
 fn reason(world: &World, from: usize, to: usize) -> String {
@@ -108,9 +122,7 @@ fn the_kernel_switches_any_unicast_frame_and_the_router_sees_none() {
     settle(&world, VXLAN);
     assert_all_reach(&world);
     let before = status(&world, 0);
-    let mut taps = [0, 1].map(|node| packets(&world.nodes[node].netns, "weft-tap"));
-    let frames = capture(&mut world, 0, |world| send_marks(world));
-    assert_eq!(carriers(&frames), [6786]);
+    let mut taps = await_carrier(&mut world, 6786);
     let [from, to] = [0, 1].map(|pod| &world.pods[pod]);
     let (mut socket, sent) = (packets(&to.netns, IFNAME), frame(to.mac, from.mac, 1));
     packets(&from.netns, IFNAME).send(&sent).unwrap();
