@@ -54,7 +54,7 @@ impl Case {
         let before = cluster.settle().context("before the event");
         let event = before.and_then(|()| flow::through_event(&mut cluster));
         // The traffic is judged in any case, because it shows what a fault means for pods.
-        let traffic = judge(&cluster, oracle);
+        let traffic = Probe::new(&cluster).and_then(|probe| judge(probe, oracle));
         let results = match (event, traffic) {
             (Ok(()), Ok(())) => vec![
                 check_carrier(&cluster).context("at the end"),
@@ -114,8 +114,8 @@ impl fmt::Display for Outcome {
 }
 
 /// Sends all traffic in all families.
-fn measure(cluster: &Cluster) -> Result<Vec<Outcome>> {
-    let mut probe = Probe::new(cluster)?;
+fn measure(mut probe: Probe<'_>) -> Result<Vec<Outcome>> {
+    let cluster = probe.cluster;
     let mut outcomes = Vec::new();
     for traffic in TRAFFIC {
         for family in cluster.families() {
@@ -140,7 +140,7 @@ fn oracle(settings: &Settings) -> Result<&'static [Outcome]> {
     let oracle = ORACLES[index].get_or_init(|| {
         let cluster = Cluster::build(Case::of(&[0, index, 0, 0]))?;
         cluster.settle()?;
-        let outcomes = measure(&cluster)?;
+        let outcomes = measure(Probe::new(&cluster)?)?;
         for outcome in &outcomes {
             let (passes, seen) = (outcome.traffic.passes(settings), &outcome.seen);
             let is_sane = |seen: &Seen| match passes {
@@ -161,9 +161,10 @@ fn oracle(settings: &Settings) -> Result<&'static [Outcome]> {
 }
 
 /// Compares the traffic with the oracle's. If some is lost, the status has to say so.
-fn judge(cluster: &Cluster, oracle: &[Outcome]) -> Result<()> {
+fn judge(probe: Probe<'_>, oracle: &[Outcome]) -> Result<()> {
+    let cluster = probe.cluster;
     let (mut report, mut is_lost) = (String::new(), false);
-    for (outcome, oracle) in measure(cluster)?.iter().zip(oracle) {
+    for (outcome, oracle) in measure(probe)?.iter().zip(oracle) {
         let expected = match cluster.case.carrier() {
             Carrier::Routes if outcome.traffic.in_blocks => {
                 oracle.seen.iter().map(routed).collect()
@@ -268,7 +269,9 @@ pub(crate) fn lost_traffic_is_noticed() -> Result<()> {
         ensure!(is_bad, "weft status only says {faults:?}");
         Ok(())
     })?;
-    let report = judge(&cluster, oracle).err();
+    let mut probe = Probe::new(&cluster)?;
+    probe.has_failed = true;
+    let report = judge(probe, oracle).err();
     let report = report.context("nothing differs")?.to_string();
     let is_complete = report.contains("tcp over IPv4") && report.contains("weft status says: ");
     ensure!(is_complete, "{report}");

@@ -14,6 +14,7 @@ use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
 use lab::layout::{Families, Layout};
 use lab::policies::PolicyFile;
+pub(crate) use lab::probe::PATIENCE;
 use lab::progress::Progress;
 use lab::world::{Node, Pod, World, WorldOptions};
 use nix::sys::signal::{Signal, kill, killpg};
@@ -27,8 +28,6 @@ pub(crate) const THIRD: usize = 0;
 pub(crate) const CLIENTS: usize = 1;
 pub(crate) const SERVERS: usize = 2;
 
-/// Time limit for everything that has to happen. Only a failing case waits that long.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(45);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Only the client reaches the server.

@@ -17,7 +17,7 @@ use lab::world::{Pod, WARM_UP_PACKETS};
 use socket2::{Domain, Socket, Type};
 use wire::ethernet;
 
-use crate::cluster::{Cluster, address, status};
+use crate::cluster::{Cluster, PATIENCE, address, status};
 
 /// The start of each payload that is judged.
 pub(crate) const MARK: &[u8] = b"judged by the matrix";
@@ -30,8 +30,6 @@ const BULK: usize = 256 << 10;
 /// IEEE 802: for local experiments.
 const ETHERTYPE: u16 = 0x88b5;
 
-/// Time limit for traffic that has to arrive. The router notices lost traffic sooner.
-const ARRIVAL: Duration = Duration::from_secs(20);
 /// Time limit for traffic that must not arrive, and for all traffic once the case has failed.
 const SILENCE: Duration = Duration::from_millis(500);
 /// Longest wait for one packet, and so the wait for duplicates.
@@ -91,7 +89,8 @@ pub(crate) struct Probe<'a> {
     /// The owners of IP and MAC addresses.
     pub(crate) names: BTreeMap<String, String>,
     passes: bool,
-    has_failed: bool,
+    /// Whether traffic is known to be lost, so that waiting is useless.
+    pub(crate) has_failed: bool,
     seen: Vec<Seen>,
 }
 
@@ -314,7 +313,7 @@ impl<'a> Probe<'a> {
 
     const fn patience(&self) -> Duration {
         match self.passes && !self.has_failed {
-            true => ARRIVAL,
+            true => PATIENCE,
             false => SILENCE,
         }
     }

@@ -150,8 +150,21 @@ pub(crate) fn v4(pod: &Pod) -> Ipv4Addr {
     }
 }
 
-/// Whether a ping with this many bytes of data is answered in time.
+/// Whether a ping with this many bytes of data is answered within [`PATIENCE`].
 pub(crate) fn pings(from: &NetNs, to: impl Into<IpAddr>, payload: usize) -> bool {
+    let (to, end) = (to.into(), Instant::now() + PATIENCE);
+    while Instant::now() < end {
+        if pings_soon(from, to, payload) {
+            return true;
+        }
+        // Without a route, a ping fails at once.
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    false
+}
+
+/// Like [`pings`], but gives up after five seconds. For checks that need no answer.
+pub(crate) fn pings_soon(from: &NetNs, to: impl Into<IpAddr>, payload: usize) -> bool {
     let to = to.into();
     let mut pinger = Pinger::open(from, 77).unwrap();
     (0..5).any(|_| {
@@ -180,11 +193,10 @@ pub(crate) fn assert_all_reach(world: &World) {
     }
 }
 
-/// A UDP socket in a namespace, on which a datagram is expected soon.
+/// A UDP socket in a namespace, on which a datagram is expected.
 pub(crate) fn udp(netns: &NetNs, address: impl Into<SocketAddr>) -> UdpSocket {
     let socket = port::udp(netns, address).unwrap();
-    let patience = Some(Duration::from_secs(10));
-    socket.set_read_timeout(patience).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
     socket
 }
 

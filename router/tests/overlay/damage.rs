@@ -12,8 +12,6 @@ use lab::world::World;
 use crate::cluster::{PATIENCE, Stranger, cluster, v4};
 use crate::firewalls::shell;
 
-/// How long the status may be "good" while pods are cut off.
-const UNNOTICED: Duration = Duration::from_secs(20);
 /// Clusters that are damaged at the same time.
 const CLUSTERS: usize = 5;
 
@@ -118,7 +116,7 @@ fn unnoticed(damages: &[(&str, &str)], number: u8) -> Vec<String> {
             assert!(Instant::now() < end, "before {damage}: {conditions:?}");
         }
         shell(&node.netns, &format!("{port}{damage}"), "");
-        let end = Instant::now() + UNNOTICED;
+        let end = Instant::now() + PATIENCE;
         // Repaired or reported: both will do.
         while !works(&world, outside.address) && is_good(&node.status().unwrap()) {
             if Instant::now() > end {

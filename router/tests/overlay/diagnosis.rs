@@ -21,10 +21,8 @@ use crate::cluster::{PATIENCE, WEFT, nft, v4};
 use crate::runtime::PodNs;
 use shop::{API, BULK, CACHE, DB, DNS, Mode, SERVICE, SPARE, Shop, WEB};
 
-/// Time to find a fault.
-const FOUND: Duration = Duration::from_secs(30);
-/// Time for a problem to end. TCP repeats ever later, and a scan has no end but silence.
-const ENDED: Duration = Duration::from_secs(90);
+/// Wait for a problem to begin or end. TCP repeats ever later, and a scan has no end but silence.
+const DEADLINE: Duration = PATIENCE.saturating_mul(3);
 const LOOK: Duration = Duration::from_secs(1);
 const BUSY: &str = "busy router";
 
@@ -52,10 +50,10 @@ impl Shop {
     /// Waits until there is one problem for each list of words, and no other. Other tests may keep
     /// the routers busy.
     #[track_caller]
-    fn expect_all(&self, expected: &[&[&str]], within: Duration) -> Vec<Problem> {
+    fn expect_all(&self, expected: &[&[&str]]) -> Vec<Problem> {
         let began = Instant::now();
         loop {
-            let is_last = began.elapsed() >= within;
+            let is_last = began.elapsed() >= DEADLINE;
             let mut found = problems(&self.survey(None));
             found.retain(|problem| !problem.text.contains(BUSY));
             let texts: Vec<_> = found.iter().map(text).collect();
@@ -79,9 +77,9 @@ impl Shop {
     /// Expects a problem with these words, and its end after `mend`.
     #[track_caller]
     fn expect(&self, words: &[&str], mend: impl FnOnce()) -> Problem {
-        let problem = self.expect_all(&[words], FOUND).remove(0);
+        let problem = self.expect_all(&[words]).remove(0);
         mend();
-        self.expect_all(&[], ENDED);
+        self.expect_all(&[]);
         problem
     }
 
@@ -213,7 +211,7 @@ fn faults_of_dns_the_cache_and_the_service_are_found() {
     );
     nft(&nodes[0].netns, &empty);
     let refused = format!("{} is refused by {SERVICE} on port 8080", shop.name(WEB));
-    shop.expect_all(&[&[&refused, "Service without endpoints"]], FOUND);
+    shop.expect_all(&[&[&refused, "Service without endpoints"]]);
 }
 
 #[test]
@@ -263,7 +261,7 @@ fn faults_of_links_and_nodes_are_found() {
 
     shop.world.end_router(2, Signal::SIGKILL).unwrap();
     run(&underlay, "ip link set node3 down");
-    shop.expect_all(&[&["node3 does not answer any of 2 nodes"]], FOUND);
+    shop.expect_all(&[&["node3 does not answer any of 2 nodes"]]);
 }
 
 #[test]
@@ -303,7 +301,7 @@ fn scans_and_ended_pods_are_found_and_slow_answers_are_not_judged() {
         .call(&nodes[1].netns, "DEL", &config, None)
         .expect_ok();
     let gone = [&shop.name(WEB)[..], &server.name, "which is gone"];
-    shop.expect_all(&[&gone], FOUND);
+    shop.expect_all(&[&gone]);
 
     let scan = |pod| {
         [
@@ -314,10 +312,10 @@ fn scans_and_ended_pods_are_found_and_slow_answers_are_not_judged() {
     let [first, second] = [SPARE, BULK].map(scan);
     let [first, second] = [&first, &second].map(|words| words.each_ref().map(String::as_str));
     let _open = shop::scanner(&pods[SPARE], v4(&pods[DNS]));
-    shop.expect_all(&[&gone, &first], FOUND);
+    shop.expect_all(&[&gone, &first]);
     shop.close_database();
     let _closed = shop::scanner(&pods[BULK], v4(&pods[DB]));
-    shop.expect_all(&[&gone, &first, &second, &["is blocked from"]], FOUND);
+    shop.expect_all(&[&gone, &first, &second, &["is blocked from"]]);
 }
 
 /// Pods come, call and go for five minutes, and for one of them a router gets little CPU time.

@@ -12,7 +12,8 @@ use nix::sys::signal::Signal;
 use wire::Mac;
 
 use crate::cluster::{
-    self, Stranger, WEFT, assert_all_reach, counter, eventually, nft, packets, pings, v4,
+    self, PATIENCE, Stranger, WEFT, assert_all_reach, counter, eventually, nft, packets, pings,
+    pings_soon, v4,
 };
 use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
@@ -135,7 +136,7 @@ fn i7_nobody_notices_that_routers_restart() {
         .unwrap()
         .unwrap();
     let target = listener.local_addr().unwrap();
-    let connect = || TcpStream::connect_timeout(&target, Duration::from_secs(5));
+    let connect = || TcpStream::connect_timeout(&target, PATIENCE);
     from.netns
         .run(connect)
         .unwrap()
@@ -188,7 +189,7 @@ fn i4_with_a_password_nothing_takes_the_kernels_routes() {
         world.start_router_again(1, &password.args()).unwrap();
         eventually("pods reach each other", || {
             send_marks(world);
-            pings(&world.pods[0].netns, v4(&world.pods[1]), 56)
+            pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56)
         });
         // Somebody adds a route by hand.
         let block = ipnet::Ipv4Net::new_assert(v4(&world.pods[1]), 24).trunc();
@@ -322,7 +323,7 @@ fn an_address_of_a_block_may_be_on_another_node() {
     });
     // Nobody has this one. Its requests do not circulate.
     let unused = Ipv4Addr::new(a, b, c, d ^ 0x40);
-    assert!(!pings(&world.pods[0].netns, unused, 56));
+    assert!(!pings_soon(&world.pods[0].netns, unused, 56));
     let stray = counter(&status(&world, 1), "drop_stale_route");
     assert_eq!(stray, 0);
 }

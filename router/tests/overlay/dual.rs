@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 use control::{NextHop, Status};
 use hostnet::netlink::Netlink;
 use ipnet::IpNet;
-use lab::interrupt::Interrupt;
 use lab::layout::{Families, IFNAME};
-use lab::probe::throughput;
 use lab::world::World;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -17,6 +15,7 @@ use wire::Mac;
 
 use crate::cluster::{
     Stranger, assert_all_reach, cluster, cluster_over, counter, eventually, packets, pings,
+    pings_soon,
 };
 use crate::encrypted::Password;
 use crate::families::{machine, seen_as};
@@ -24,6 +23,7 @@ use crate::firewalls::shell;
 use crate::multicast::wait_for_groups;
 use crate::network_policy::{Policies, connect, echo};
 use crate::runtime::{Call, PodNs};
+use crate::stream::{MB, assert_streams};
 use crate::weft_test;
 
 const DUAL: [&str; 2] = ["--range", "dual"];
@@ -82,7 +82,7 @@ fn restart(world: &mut World, node: usize, args: &[&str]) {
 }
 
 /// Waits until both nodes send IPv4 and IPv6 to these next hops.
-fn settle(world: &World, hops: [Option<NextHop>; 2]) {
+pub(crate) fn settle(world: &World, hops: [Option<NextHop>; 2]) {
     eventually(&format!("the next hops are {hops:?}"), || {
         world.nodes.iter().all(|node| {
             let peer = node.status().unwrap().peers.remove(0);
@@ -107,12 +107,7 @@ fn assert_carries(world: &World, mtu: usize) {
                 world.log_tails()
             );
         }
-        let time = Duration::from_millis(300);
-        eventually("a stream flows", || {
-            let sent =
-                throughput::tcp(&from.netns, &to.netns, address, time, &Interrupt::default());
-            sent.unwrap().bytes > 200_000
-        });
+        assert_streams(from, to, address, MB);
     }
 }
 
@@ -273,7 +268,12 @@ fn a_start_floods_only_announcements_and_discovery_nothing() {
         }
         frames
     };
-    let frames = flooded(5);
+    let mut frames = flooded(4);
+    eventually("the addresses are announced", || {
+        frames.extend(flooded(1));
+        let is_announced = |address| frames.iter().any(|frame| announced(frame) == Some(address));
+        pod.addresses().into_iter().all(is_announced)
+    });
     let announced = frames.iter().map(|frame| announced(frame));
     let announced: Option<BTreeSet<_>> = announced.collect();
     let mut announced = announced.unwrap_or_else(|| panic!("{frames:02x?}"));
@@ -453,7 +453,7 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
             &format!("ip address add {address}/128 dev eth0"),
             "",
         );
-        assert!(!pings(&client.netns, address, 56), "{address}");
+        assert!(!pings_soon(&client.netns, address, 56), "{address}");
         eventually("the guard has dropped the answer", || dropped() > before);
     }
 }

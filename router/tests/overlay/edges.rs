@@ -10,7 +10,7 @@ use hostnet::udp::{Datagram, UdpOptions, UdpSocket};
 use nix::libc;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{assert_all_reach, counter, eventually, pings, switched, v4};
+use crate::cluster::{assert_all_reach, counter, eventually, pings, pings_soon, switched, v4};
 
 #[test]
 fn tap_that_is_down_is_set_up_again() {
@@ -22,7 +22,7 @@ fn tap_that_is_down_is_set_up_again() {
         let tap = netlink.link("weft-tap").unwrap().unwrap().index;
         eventually("what is lost is counted", || {
             netlink.set_down(tap).unwrap();
-            pings(&world.pods[0].netns, v4(&world.pods[1]), 56);
+            pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56);
             counter(&node.status().unwrap(), "drop_tap_refused") > 0
         });
         assert_all_reach(&world);

@@ -1,7 +1,6 @@
 //! With a password, nothing on the underlay reveals pods' data, and only frames encrypted by
 //! members are accepted.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write as _;
 use std::net::{SocketAddr, UdpSocket};
@@ -19,7 +18,8 @@ use wire::ethernet::header;
 use wire::sleeve::{self, Kind};
 
 use crate::cluster::{
-    Stranger, assert_all_reach, cluster, counter, eventually, packets, pings, receive, v4,
+    PATIENCE, Stranger, assert_all_reach, cluster, counter, eventually, packets, pings, pings_soon,
+    receive, v4,
 };
 use crate::flow::Flow;
 use crate::relay::{move_behind_nat, part, relayed_by, way};
@@ -73,6 +73,17 @@ pub(crate) fn send_marks(world: &World) {
     }
 }
 
+/// Sends marks in at least this many datagrams. The frames of a burst share datagrams, so a ping
+/// has to return between the rounds.
+pub(crate) fn send_many_marks(world: &World, rounds: usize) {
+    let (from, to) = (&world.pods[0], world.pods.last().unwrap());
+    for _ in 0..rounds {
+        send_marks(world);
+        assert!(pings(&from.netns, v4(to), 56));
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 /// Frames on a node's underlay interface while `during` runs.
 pub(crate) fn capture(
     world: &mut World,
@@ -88,6 +99,9 @@ pub(crate) fn capture(
                 if let Some(packet) = socket.recv(Duration::from_millis(100)).unwrap() {
                     frames.push(packet.bytes.to_vec());
                 }
+            }
+            while let Some(packet) = socket.recv(Duration::ZERO).unwrap() {
+                frames.push(packet.bytes.to_vec());
             }
             frames
         });
@@ -139,7 +153,8 @@ fn talk_during_restarts(world: &mut World) {
         is_up(world, 0, 1) && is_up(world, 1, 0)
     });
     assert_all_reach(world);
-    marks(world, 60);
+    send_many_marks(world, 50);
+    marks(world, 40);
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         world.end_router(1, signal).unwrap();
         marks(world, 10);
@@ -218,17 +233,8 @@ fn no_frame_is_lost_when_keys_are_replaced() {
         let completed = |node| counter(&status(&world, node), "handshake_completed");
         completed(0) + completed(1) - before
     };
-    let (mut sent, mut seen) = (0_u32, BTreeSet::new());
-    let source = from.mac.0;
-    let mut take = |patience| {
-        let ours = |frame: &[u8]| frame[12..14] == NUMBERED.to_be_bytes() && frame[6..12] == source;
-        let frame = receive(&mut receiving, patience, ours);
-        frame.map(|frame| {
-            let number = u32::from_be_bytes(*frame[14..].first_chunk().unwrap());
-            assert!(seen.insert(number), "{number} arrived twice");
-        })
-    };
-    let end = Instant::now() + Duration::from_secs(40);
+    let ours = |frame: &[u8]| frame[12..14] == NUMBERED.to_be_bytes() && frame[6..12] == from.mac.0;
+    let (mut sent, end) = (0_u32, Instant::now() + PATIENCE);
     while rotations() < 5 {
         assert!(Instant::now() < end, "{} rotations", rotations());
         for _ in 0..200 {
@@ -236,13 +242,12 @@ fn no_frame_is_lost_when_keys_are_replaced() {
             frame.extend(sent.to_be_bytes());
             frame.extend([0; 100]);
             sending.send(&frame).unwrap();
+            let arrived = receive(&mut receiving, PATIENCE, ours);
+            assert_eq!(arrived, Some(frame), "number {sent}");
             sent += 1;
-            while take(Duration::from_millis(1)).is_some() {}
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
-    while take(Duration::from_secs(1)).is_some() {}
-    let lost: Vec<_> = (0..sent).filter(|number| !seen.contains(number)).collect();
-    assert_eq!(lost, [0_u32; 0], "of {sent}");
     for node in [0, 1] {
         for (name, value) in status(&world, node).counters {
             let failed = name.starts_with("drop_seal") && name != "drop_seal_no_session";
@@ -273,7 +278,7 @@ fn frames_of_a_burst_share_datagrams_and_arrive_in_order() {
         for number in next..next + 100 {
             let ours =
                 |frame: &[u8]| frame[12..14] == NUMBERED.to_be_bytes() && frame[6..12] == source;
-            let frame = receive(&mut receiving, Duration::from_secs(5), ours);
+            let frame = receive(&mut receiving, PATIENCE, ours);
             let frame = frame.unwrap_or_else(|| panic!("{number} did not arrive"));
             assert_eq!(frame[14..18], number.to_be_bytes());
         }
@@ -373,7 +378,7 @@ fn different_passwords_are_refused_by_both_sides() {
             send_marks(&world);
         }
         assert!(!is_up(&world, 0, 1) && !is_up(&world, 1, 0));
-        assert!(!pings(&world.pods[0].netns, v4(&world.pods[1]), 56));
+        assert!(!pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56));
         for node in [0, 1] {
             let peers = status(&world, node).peers;
             let known = peers.iter().any(|peer| peer.id.is_some());
@@ -470,11 +475,7 @@ fn invalid_datagrams_change_nothing() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(2, 1, &password.args());
     let frames = capture(&mut world, 1, |world| {
-        for _ in 0..20 {
-            send_marks(world);
-            // The frames of a burst share datagrams.
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        send_many_marks(world, 20);
         assert_all_reach(world);
     });
     // After the headers of Ethernet, IPv4 and UDP.

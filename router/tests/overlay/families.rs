@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use crate::cluster::{PATIENCE, Stranger, assert_all_reach, cluster_over, eventually, nft, pings};
 use crate::firewalls::shell;
 use crate::kernel_path;
-use crate::network_policy::{Policies, answers, connect, echo, why};
+use crate::network_policy::{Policies, answers, connect, echo, establish, why};
 use crate::outside::delete_pod;
 use crate::verbs::weft;
 
@@ -69,7 +69,7 @@ pub(crate) fn machine(world: &World, number: u16, family: IpAddr) -> IpAddr {
 pub(crate) fn seen_as(client: &NetNs, target: (IpAddr, u16), server: &NetNs) -> IpAddr {
     let listener = port::tcp(server, (Ipv6Addr::UNSPECIFIED, 80)).unwrap();
     let target = SocketAddr::from(target);
-    let connect = || TcpStream::connect_timeout(&target, PATIENCE / 4);
+    let connect = || TcpStream::connect_timeout(&target, PATIENCE);
     let connected = client.run(connect).unwrap();
     let _stream = connected.unwrap_or_else(|error| panic!("{target}: {error}"));
     listener.accept().unwrap().1.ip().to_canonical()
@@ -185,14 +185,7 @@ fn policies_hold(range: &str) {
         let all = clients.map(|client| server.addresses().map(move |to| (client, to)));
         all.into_iter().flatten().collect()
     };
-    let open = |(client, to): &(&Pod, IpAddr)| {
-        let mut stream = None;
-        eventually("a connection opens", || {
-            stream = connect(&client.netns, *to);
-            stream.as_mut().is_some_and(answers)
-        });
-        stream.unwrap()
-    };
+    let open = |(client, to): &(&Pod, IpAddr)| establish(&client.netns, *to);
     let (allowed, forbidden) = (connections([1, 4]), connections([2, 5]));
     let mut good: Vec<_> = allowed.iter().map(open).collect();
     let mut bad: Vec<_> = forbidden.iter().map(open).collect();

@@ -7,7 +7,7 @@ use control::Encapsulation;
 use hostnet::netns::NetNs;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{Stranger, assert_all_reach, cluster, eventually, nft, pings, v4};
+use crate::cluster::{Stranger, assert_all_reach, cluster, eventually, nft, pings, pings_soon, v4};
 use crate::relay::{move_behind, way};
 
 const SLEEVE: Option<(Encapsulation, Option<String>)> = Some((Encapsulation::Sleeve, None));
@@ -61,7 +61,7 @@ fn pods_pass_the_forward_chain_of_docker() {
     world.end_router(0, Signal::SIGKILL).unwrap();
     shell(&world.nodes[0].netns, "iptables-restore", DOCKER);
     let (one, two) = (&world.pods[0].netns, v4(&world.pods[1]));
-    assert!(!pings(one, two, 56), "the chain does not drop here");
+    assert!(!pings_soon(one, two, 56), "the chain does not drop here");
 
     world.start_router_again(0, &[]).unwrap();
     let pass = "-A FORWARD -i weft -j ACCEPT\n-A FORWARD -o weft -j ACCEPT\n";
@@ -100,7 +100,7 @@ fn other_firewalls_are_reported_with_a_command() {
         messages.next()
     };
     eventually("the operator is told", || told().is_some());
-    assert!(!pings(one, two, 56));
+    assert!(!pings_soon(one, two, 56));
     let message = told().unwrap();
     let all = "iptables-legacy FORWARD, inet mine forward, bridge mine forward, netdev mine in";
     assert!(message.contains(all), "{message}");
@@ -140,7 +140,7 @@ fn i8_rules_that_cut_pods_off_are_named_with_a_remedy() {
         ),
     ] {
         shell(&node.netns, rule, "");
-        assert!(!pings(one, two, 56), "{rule} drops nothing");
+        assert!(!pings_soon(one, two, 56), "{rule} drops nothing");
         eventually("the operator is told", || told().is_some());
         let message = told().unwrap();
         assert!(message.contains(name), "{message}");

@@ -3,10 +3,9 @@
 use control::Encapsulation;
 use lab::world::World;
 use nix::sys::signal::Signal;
-use std::time::Duration;
 
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
-use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
+use crate::encrypted::{MARK, Password, capture, holding, is_up, send_many_marks, status};
 use crate::relay::way;
 
 const PASSWORD: &str = "a long password for tests\n";
@@ -91,10 +90,7 @@ fn first_password_of_a_running_cluster() {
     // Frames become encrypted node by node. Pods keep their MTU.
     roll(&mut world, &with);
     let frames = capture(&mut world, 0, |world| {
-        for _ in 0..40 {
-            send_marks(world);
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        send_many_marks(world, 40);
         assert_all_reach(world);
     });
     assert!(frames.len() > 40, "{} frames crossed", frames.len());

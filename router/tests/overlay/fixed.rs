@@ -1,12 +1,12 @@
 //! Fixed addresses and Namespaces' subnets, from annotations.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use crate::cluster::{eventually, pings};
+use crate::cluster::{PATIENCE, eventually, pings};
 use crate::in_cluster::{Kubernetes, Member};
 use crate::runtime::{Call, Outcome, PodNs};
 
@@ -182,7 +182,7 @@ fn i1_one_of_two_pods_gets_an_address_and_a_dead_node_keeps_it() {
     nodes[holder].process.wait().unwrap();
     assert!(!ask(&nodes, other).0);
     kube.server.delete_node(&format!("n{}", holder + 1));
-    let end = Instant::now() + Duration::from_secs(90);
+    let end = Instant::now() + 3 * PATIENCE;
     while !ask(&nodes, other).0 {
         assert!(Instant::now() < end, "{}", nodes[other].log());
     }

@@ -2,18 +2,17 @@
 
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use control::PeerState;
 use hostnet::netlink::Netlink;
-use lab::interrupt::Interrupt;
-use lab::probe::{ping, throughput};
+use lab::probe::ping;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{
     PATIENCE, assert_all_reach, cluster_on, counter, eventually, packets, pings, receive, switched,
     v4,
 };
+use crate::stream::{MB, assert_streams};
 
 #[test]
 fn pods_of_all_nodes_share_one_flat_network() {
@@ -76,11 +75,7 @@ fn tcp_crosses_with_offloads_and_without() {
         let world = switched(2, 1, args);
         let (a, b) = (&world.pods[0], &world.pods[1]);
         for (from, to) in [(a, b), (b, a)] {
-            let (duration, interrupt) = (Duration::from_millis(500), Interrupt::default());
-            let address = to.address.addr();
-            let sent = throughput::tcp(&from.netns, &to.netns, address, duration, &interrupt);
-            let sent = sent.unwrap_or_else(|e| panic!("{args:?}: {e:#}\n{}", world.log_tails()));
-            assert!(sent.bytes > 1_000_000, "{args:?}: {sent:?}");
+            assert_streams(from, to, to.address.addr(), 8 * MB);
         }
         // A packet of the pods' MTU, and one that IP has to fragment.
         for payload in [1450 - 28, 4000] {
@@ -123,16 +118,7 @@ fn pods_adapt_to_a_smaller_mtu() {
     });
     let (a, b) = (&world.pods[0], &world.pods[1]);
     for (from, to) in [(a, b), (b, a)] {
-        let (second, interrupt) = (Duration::from_secs(1), Interrupt::default());
-        let sent = throughput::tcp(
-            &from.netns,
-            &to.netns,
-            to.address.addr(),
-            second,
-            &interrupt,
-        );
-        let sent = sent.unwrap_or_else(|e| panic!("{e:#}\n{}", world.log_tails()));
-        assert!(sent.bytes > 1_000_000, "{sent:?}");
+        assert_streams(from, to, to.address.addr(), 8 * MB);
     }
     assert!(counter(&world.nodes[0].status().unwrap(), "too_big_reports") > 0);
     // The node itself gets them too.

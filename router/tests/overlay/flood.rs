@@ -18,6 +18,7 @@ use wire::sleeve::{Header, Kind};
 use crate::cluster::{Stranger, assert_all_reach, cluster, counter, eventually};
 use crate::encrypted::{Password, is_up, status};
 use crate::flow::Flow;
+use crate::hostile::StopOnDrop;
 
 /// Number of source addresses.
 const SOURCES: u8 = 64;
@@ -104,6 +105,7 @@ fn members_can_connect_during_a_flood_of_handshakes() {
     let (stop, sent) = (AtomicBool::new(false), AtomicU64::new(0));
     let began = Instant::now();
     std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
         scope.spawn(|| {
             let to = SocketAddr::from((layout.address, 6783));
             let pairs = messages.iter().cycle().zip(sockets.iter().cycle());
@@ -120,7 +122,7 @@ fn members_can_connect_during_a_flood_of_handshakes() {
         });
         let grown = |name: &str| counter(&status(&world, 0), name) - before.counters[name];
         eventually("there is a flood", || {
-            grown("handshake_cookies_sent") > 2000
+            sent.load(Relaxed) > 4000 && grown("handshake_cookies_sent") > 2000
         });
         // The third node has no sessions yet, and gets one during the flood.
         world.start_router_again(2, &[]).unwrap();
@@ -129,7 +131,6 @@ fn members_can_connect_during_a_flood_of_handshakes() {
         });
         assert_all_reach(&world);
         flow.assert_continues("in the flood");
-        stop.store(true, Relaxed);
     });
     // The node still works off its queue, so the time includes this.
     let after = status(&world, 0);
@@ -140,7 +141,6 @@ fn members_can_connect_during_a_flood_of_handshakes() {
     assert!(computed <= most, "{computed} of {sent}, not {most}");
     let cookies = grown("handshake_cookies_sent");
     assert!(cookies > computed, "{cookies} cookies for {sent}");
-    assert!(sent > 2 * most.min(2000), "{sent}");
     // The node keeps no state for the senders.
     assert_eq!(after.sessions.len(), 2);
     flow.end();

@@ -187,11 +187,12 @@ fn connections_are_read_while_somebody_asks() {
         let first = ask();
         assert_eq!((first.problem, first.measured_secs), (None, None));
         let server = (v4(two), 7001);
-        exchange(&one.netns, &two.netns, server, server);
         let mut answer = ask();
         eventually("there are rates", || {
+            // Rates cover only the time between the last two readings.
+            exchange(&one.netns, &two.netns, server, server);
             answer = ask();
-            answer.measured_secs.is_some()
+            answer.measured_secs.is_some() && answer.rows.iter().any(|flow| flow.opened > 0.0)
         });
         answer
     };

@@ -210,7 +210,7 @@ fn node_forwards_for_pods_only() {
         let mut stranger = Pinger::open(&left.netns, 78).unwrap();
         let answer = stranger.ping(right, 56, Duration::from_millis(100));
         assert!(!matches!(answer, Ok(Some(_))), "strangers are forwarded");
-        assert!(dropped(world) > before);
+        eventually("the ping is dropped", || dropped(world) > before);
         // Docker looks at it.
         assert!(is(&node, V4, "0"));
     };

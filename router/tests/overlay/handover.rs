@@ -224,9 +224,9 @@ fn replaced_router_returns_if_the_new_one_is_not_ready() {
     let world = supervised(2, &password.args());
     assert_all_reach(&world);
     let mut ready = succeed(&world, 0, || Successor::start(&world, 0, &[]));
-    let mut unready = Successor::start(&world, 1, &["--mtu", "9000"]);
-    std::thread::sleep(Duration::from_secs(15));
-    assert!(unready.0.try_wait().unwrap().is_none());
+    let unready = succeed(&world, 1, || {
+        Successor::start(&world, 1, &["--mtu", "9000"])
+    });
     succeed(&world, 1, || unready.fails());
     assert!(log(&world, 1).contains("is not ready after 20s"));
     assert!(ready.0.try_wait().unwrap().is_none());

@@ -5,27 +5,28 @@ use std::time::Duration;
 
 use control::{KernelPathStatus, NextHop};
 use hostnet::packet::PacketSocket;
-use lab::interrupt::Interrupt;
 use lab::layout::{Families, IFNAME};
 use lab::probe::port::dropped_at_pods;
-use lab::probe::throughput;
 use lab::world::World;
 use nix::sys::signal::Signal;
 use wire::{Mac, Vni, ethernet, vxlan};
 
 use crate::cluster::{
     PATIENCE, Stranger, assert_all_reach, cluster, cluster_over, counter, eventually, nft, packets,
-    pings, receive, v4,
+    pings, pings_soon, receive, v4,
 };
 use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
 use crate::firewalls::shell;
 use crate::flow::Flow;
+use crate::stream::{MB, assert_streams};
 use crate::verbs::try_weft;
 
 pub(crate) const VXLAN: Option<NextHop> = Some(NextHop::Vxlan);
 /// An ethertype for experiments (IEEE 802 §9.2) that weft does not use.
 const EXPERIMENT: u16 = 0x88b7;
+/// Wait for a frame that must not arrive.
+const QUIET: Duration = Duration::from_millis(500);
 const FDB: &str = "bridge fdb show dev weft-vx";
 
 /// The path from one node to another.
@@ -163,7 +164,7 @@ fn i3_floods_arrive_once_with_and_without_routers() {
         world.end_router(0, signal).unwrap();
         eventually("the kernel floods", || {
             shell(&world.pods[0].netns, "ip neigh flush all", "");
-            pings(&world.pods[0].netns, v4(&world.pods[1]), 56)
+            pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56)
         });
         assert_floods_once(&world, &[1], flooded);
         world.start_router_again(0, &[]).unwrap();
@@ -323,11 +324,9 @@ fn gso_frames_arrive_without_br_netfilter() {
         ip link set weft type bridge nf_call_iptables 0";
     shell(node, without, "");
     let before = dropped_at_pods(node).unwrap();
-    let (time, interrupt) = (Duration::from_millis(100), Interrupt::default());
-    let sent = throughput::tcp(&from.netns, &to.netns, v4(to).into(), time, &interrupt);
+    assert_streams(from, to, v4(to).into(), MB);
     world.signal_router(1, Signal::SIGCONT).unwrap();
     assert_eq!(dropped_at_pods(node).unwrap(), before);
-    sent.unwrap();
 }
 
 #[test]
@@ -419,25 +418,25 @@ fn only_peers_may_send_to_the_device() {
     let forged = frame(Mac::BROADCAST, Mac([2, 0, 0, 0, 0, 9]), 0);
     let forged = [&vxlan::header(Vni::DEFAULT)[..], &forged].concat();
     let mut pod = packets(&world.pods[0].netns, IFNAME);
-    let mut arrives = |senders: &[UdpSocket]| {
+    let mut arrives = |senders: &[UdpSocket], patience| {
         for sender in senders {
             sender.send_to(&forged, device).unwrap();
         }
-        receive(&mut pod, Duration::from_millis(500), is_experiment).is_some()
+        receive(&mut pod, patience, is_experiment).is_some()
     };
-    assert!(!arrives(&senders));
+    assert!(!arrives(&senders, QUIET));
     world.end_router(0, Signal::SIGKILL).unwrap();
-    assert!(!arrives(&senders));
+    assert!(!arrives(&senders, QUIET));
     // Without rules nothing stops it. The next router forgets what the device has learned.
     nft(&world.nodes[0].netns, "flush ruleset");
-    assert!(arrives(&senders[..1]));
+    assert!(arrives(&senders[..1], PATIENCE));
     let is_learned = |world: &World| {
         shell(&world.nodes[0].netns, FDB, "").contains(&stranger.address.to_string())
     };
     assert!(is_learned(&world));
     world.start_router_again(0, &[]).unwrap();
     settle(&world, VXLAN);
-    assert!(!is_learned(&world) && !arrives(&senders));
+    assert!(!is_learned(&world) && !arrives(&senders, QUIET));
     assert_all_reach(&world);
 }
 
@@ -469,10 +468,7 @@ fn removed_after(signal: Signal) {
     let mut pod = packets(&world.pods[0].netns, IFNAME);
     let sent = frame(Mac::BROADCAST, world.pods[1].mac, 0);
     packets(&world.pods[1].netns, IFNAME).send(&sent).unwrap();
-    assert_eq!(
-        receive(&mut pod, Duration::from_millis(500), is_experiment),
-        None
-    );
+    assert_eq!(receive(&mut pod, QUIET, is_experiment), None);
 }
 
 /// What an earlier run has left carries nothing in the clear.
@@ -493,7 +489,7 @@ fn i4_with_a_password_nothing_takes_the_device() {
         world.start_router_again(1, &password.args()).unwrap();
         eventually("pods reach each other", || {
             send_marks(world);
-            pings(&world.pods[0].netns, v4(&world.pods[1]), 56)
+            pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56)
         });
     });
     assert_eq!(holding(&frames, MARK), 0);

@@ -12,7 +12,9 @@ use lab::layout::IFNAME;
 use lab::world::{Node, World};
 use wire::sleeve::{self, Lane};
 
-use crate::cluster::{assert_all_reach, cluster, counter, eventually, nft, packets, pings, v4};
+use crate::cluster::{
+    assert_all_reach, cluster, counter, eventually, nft, packets, pings_soon, v4,
+};
 use crate::encrypted::{Password, status};
 use crate::hostile::StopOnDrop;
 
@@ -62,12 +64,16 @@ fn lanes_leave_from_own_ports_where_these_pass() {
         );
         wait_for(&world, &bulk(false));
         // With one source port, only the lane can tell the workers apart.
+        let mut before = work(&world.nodes[1]);
         eventually("both workers decrypt", || {
-            let before = work(&world.nodes[1]);
-            std::thread::sleep(Duration::from_millis(200));
             let after = work(&world.nodes[1]);
             let [one, two] = [0, 1].map(|worker| after[worker] - before[worker]);
-            one.min(two) > 10_000_000 && one.min(two) * 2 > one.max(two)
+            // Each sample has 100 ms of CPU time, however long that takes.
+            if one + two < 100_000_000 {
+                return false;
+            }
+            before = after;
+            one.min(two) * 2 > one.max(two)
         });
         assert_all_reach(&world);
     });
@@ -93,7 +99,7 @@ fn wait_for(world: &World, wanted: &BTreeSet<(Lane, bool)>) {
     let mut seen = BTreeSet::new();
     let mut socket = packets(&world.nodes[0].netns, IFNAME);
     eventually("the lanes are seen", || {
-        pings(&world.pods[0].netns, v4(&world.pods[1]), 1100);
+        pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 1100);
         for _ in 0..1000 {
             let Some(packet) = socket.recv(Duration::from_millis(10)).unwrap() else {
                 break;

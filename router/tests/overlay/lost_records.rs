@@ -9,7 +9,7 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::cluster::{cluster, counter, eventually, pings, v4};
+use crate::cluster::{cluster, counter, eventually, pings_soon, v4};
 
 /// An address that a pod gives to itself.
 const FORGED: &str = "10.40.1.2";
@@ -28,10 +28,12 @@ fn pods_without_records_stay_under_policies_and_guard() {
     let mut world = cluster(1, 4, &args);
     let file = world.nodes[0].layout.state_dir.join("attachments.json");
     let reaches = |world: &World, from: usize, to: usize| {
-        pings(&world.pods[from].netns, v4(&world.pods[to]), 56)
+        pings_soon(&world.pods[from].netns, v4(&world.pods[to]), 56)
     };
     eventually("the policy is enforced", || !reaches(&world, 2, 0));
-    assert!(reaches(&world, 1, 0) && reaches(&world, 2, 3));
+    eventually("allowed packets pass", || {
+        reaches(&world, 1, 0) && reaches(&world, 2, 3)
+    });
 
     let mut inside = Netlink::open_in(&world.pods[0].netns).unwrap();
     let interface = inside.link("eth0").unwrap().unwrap().index;

@@ -12,7 +12,7 @@ use wire::Mac;
 use wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, header};
 use wire::membership::group_mac;
 
-use crate::cluster::{cluster, counter, eventually, packets, receive, v4};
+use crate::cluster::{PATIENCE, cluster, counter, eventually, packets, receive, v4};
 use crate::encrypted::Password;
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
@@ -21,7 +21,6 @@ const GROUP6: Ipv6Addr = Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0x1234, 0x5678);
 const NOBODYS: Ipv4Addr = Ipv4Addr::new(239, 9, 9, 9);
 const NOBODYS6: Ipv6Addr = Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0x9999, 0x9999);
 
-const SOON: Duration = Duration::from_secs(5);
 const QUIET: Duration = Duration::from_millis(300);
 
 /// A packet to a group, with an experimental protocol (RFC 3692) and a mark.
@@ -77,15 +76,20 @@ impl<'a> Bench<'a> {
         }
     }
 
+    /// Gives the third pod little time, so only an arrival there is certain.
     fn arrives(&mut self, frame: fn(&Pod, u8) -> Vec<u8>) -> [bool; 2] {
+        self.arrives_within(frame, QUIET)
+    }
+
+    fn arrives_within(&mut self, frame: fn(&Pod, u8) -> Vec<u8>, patience: Duration) -> [bool; 2] {
         self.mark = self.mark.wrapping_add(1);
         let frame = frame(self.from, self.mark);
         self.pod.send(&frame).unwrap();
         let [second, third] = &mut self.others;
         // Both other pods receive it at the same time, if at all.
         let same = |seen: &[u8]| seen == frame;
-        let at_second = receive(second, SOON, same).is_some();
-        let at_third = receive(third, if at_second { QUIET } else { SOON }, same).is_some();
+        let at_second = receive(second, PATIENCE, same).is_some();
+        let at_third = receive(third, patience, same).is_some();
         [at_second, at_third]
     }
 }
@@ -123,7 +127,11 @@ fn joined_and_no_others(args: &[&str]) {
         |pod, mark| to_v6(NOBODYS6, pod, mark),
     ];
     for frame in group {
-        assert_eq!(bench.arrives(frame), [true; 2], "nobody has joined yet");
+        assert_eq!(
+            bench.arrives_within(frame, PATIENCE),
+            [true; 2],
+            "nobody has joined yet"
+        );
     }
     let _second = join(&world.pods[1]);
     for frame in group {
@@ -149,7 +157,11 @@ fn joined_and_no_others(args: &[&str]) {
         });
     }
     for frame in nobodys {
-        assert_eq!(bench.arrives(frame), [true; 2], "a group without listeners");
+        assert_eq!(
+            bench.arrives_within(frame, PATIENCE),
+            [true; 2],
+            "a group without listeners"
+        );
     }
 }
 

@@ -1,7 +1,6 @@
 //! The packet rules send the router the questions for containers' names, and no others.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
 use hostnet::netns::NetNs;
@@ -9,7 +8,7 @@ use lab::probe::port;
 use mesh::SplitMix64;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 
-use crate::cluster::{PATIENCE, Stranger, cluster, eventually};
+use crate::cluster::{PATIENCE, Stranger, cluster, eventually, udp};
 use crate::dns::look_up;
 
 /// Who has answered.
@@ -46,11 +45,7 @@ fn ask(socket: &UdpSocket, resolver: SocketAddr, name: &str) -> By {
 }
 
 fn bind(netns: &NetNs, port: u16) -> UdpSocket {
-    let socket = port::udp(netns, (Ipv4Addr::UNSPECIFIED, port)).unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(20)))
-        .unwrap();
-    socket
+    udp(netns, (Ipv4Addr::UNSPECIFIED, port))
 }
 
 /// Gives a node a container without an interface.

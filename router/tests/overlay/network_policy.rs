@@ -19,11 +19,12 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::cluster::{PATIENCE, WEFT, cluster, eventually, pings, v4};
+use crate::cluster::{PATIENCE, WEFT, cluster, eventually, pings, pings_soon, v4};
+use crate::hostile::StopOnDrop;
 use crate::runtime::{Call, PodNs};
 
 const PORT: u16 = 80;
-/// Longer than an answer on one machine takes.
+/// Wait for an answer that need not come.
 const SOON: Duration = Duration::from_millis(300);
 
 /// The directory with the policies of all nodes.
@@ -91,6 +92,36 @@ pub(crate) fn answers(stream: &mut TcpStream) -> bool {
     stream.write_all(&[1]).is_ok() && stream.read_exact(&mut [0]).is_ok()
 }
 
+/// Waits for the answer to a byte.
+#[track_caller]
+fn assert_answers(stream: &mut TcpStream, what: &str) {
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    assert!(answers(stream), "no answer: {what}");
+    stream.set_read_timeout(Some(SOON)).unwrap();
+}
+
+/// Waits for a connection that answers.
+#[track_caller]
+pub(crate) fn establish(from: &NetNs, to: impl Into<IpAddr>) -> TcpStream {
+    let (to, mut stream) = (to.into(), None);
+    eventually("a connection opens", || {
+        stream = connect(from, to);
+        stream.is_some()
+    });
+    let mut stream = stream.unwrap();
+    assert_answers(&mut stream, "a new connection");
+    stream
+}
+
+/// Whether the policies of a pod's node know the owner of an address.
+pub(crate) fn knows_address(world: &World, pod: &Pod, address: &str) -> bool {
+    let (from, to) = (address.to_owned(), pod.identity.to_string());
+    let port = PORT.to_string();
+    let client = Client::new(&world.node_of(pod).layout.socket, PATIENCE);
+    let answer = client.why(&PolicyQuestion { from, to, port }).unwrap();
+    answer.not_enforced.is_none() && answer.connection.client.name.is_some()
+}
+
 pub(crate) fn why(node: &Node, from: &Pod, to: &Pod) -> control::PolicyAnswer {
     let question = PolicyQuestion {
         from: from.identity.to_string(),
@@ -113,18 +144,17 @@ fn policies_hold_for_open_connections_and_without_the_router() {
     });
     let address = v4(&world.pods[0]);
     echo(&server);
-    let mut good = connect(&allowed, address).unwrap();
-    let mut bad = connect(&forbidden, address).unwrap();
-    assert!(
-        answers(&mut good) && answers(&mut bad),
-        "there are no policies yet"
-    );
+    let mut good = establish(&allowed, address);
+    let mut bad = establish(&forbidden, address);
 
     let only_second = "{podSelector: {matchLabels: {name: node1-pod1}}, \
                        ingress: [{from: [{podSelector: {matchLabels: {name: node1-pod2}}}]}]}";
     policies.apply("server", only_second);
-    eventually("the forbidden connection ends", || !answers(&mut bad));
-    assert!(answers(&mut good), "the allowed connection ended, too");
+    eventually("the policy applies", || {
+        connect(&forbidden, address).is_none()
+    });
+    assert!(!answers(&mut bad), "the forbidden connection goes on");
+    assert_answers(&mut good, "with the policy");
     let answer = why(&world.nodes[0], &world.pods[2], &world.pods[0]);
     assert!(!answer.allowed && answer.ingress.unwrap().reason.contains("lab/server"));
     assert!(why(&world.nodes[0], &world.pods[1], &world.pods[0]).allowed);
@@ -144,11 +174,8 @@ fn policies_hold_for_open_connections_and_without_the_router() {
             connect(&forbidden, address).is_none(),
             "{when}: a forbidden connection opens"
         );
-        assert!(
-            connect(&allowed, address).is_some(),
-            "{when}: no allowed connection opens"
-        );
-        assert!(answers(good), "{when}: the allowed connection has ended");
+        establish(&allowed, address);
+        assert_answers(good, when);
     };
     world.end_router(0, Signal::SIGKILL).unwrap();
     holds(&mut good, &mut bad, "without a router");
@@ -178,11 +205,12 @@ fn pod_is_isolated_from_its_first_packet_on() {
     let world = cluster(1, 1, &policies.args());
     let node = &world.nodes[0];
     let address = Ipv4Addr::new(10, 32, 0, 77);
-    let start = |world: &World| {
+    let start = |is_open: bool| {
         let pod = PodNs::new();
         let accepted = echo(&pod.netns);
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
+            let stop = StopOnDrop(&is_over);
             scope.spawn(|| {
                 while !is_over.load(Relaxed) {
                     connect(&world.pods[0].netns, address);
@@ -198,19 +226,23 @@ fn pod_is_isolated_from_its_first_packet_on() {
                 }),
             };
             pod.execute(&node.netns, &call("ADD")).expect_json();
-            thread::sleep(Duration::from_secs(1));
-            is_over.store(true, Relaxed);
+            match is_open {
+                true => eventually("an open pod is reached", || accepted.load(Relaxed) > 0),
+                false => thread::sleep(Duration::from_secs(1)),
+            }
+            drop(stop);
             pod.execute(&node.netns, &call("DEL")).expect_ok();
         });
         accepted.load(Relaxed)
     };
-    assert!(start(&world) > 0, "the attacker does not reach an open pod");
+    start(true);
     let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: new}, \
                 spec: {podSelector: {matchLabels: {app: new}}}}";
     std::fs::write(policies.file("new"), text).unwrap();
-    // The router reads the files each second.
-    thread::sleep(Duration::from_secs(3));
-    assert_eq!(start(&world), 0, "connections to an isolated pod");
+    eventually("the router has the policy", || {
+        node.status().unwrap().node.policies == Some(1)
+    });
+    assert_eq!(start(false), 0, "connections to an isolated pod");
 }
 
 /// The labels of a pod travel to other nodes, which allow it.
@@ -224,7 +256,8 @@ fn labels_are_known_on_all_nodes() {
           egress: [{to: [{podSelector: {matchLabels: {node: node2}}}]}]}",
     );
     let world = cluster(2, 2, &policies.args());
-    let reaches = |from: usize, to: usize| pings(&world.pods[from].netns, v4(&world.pods[to]), 56);
+    let reaches =
+        |from: usize, to: usize| pings_soon(&world.pods[from].netns, v4(&world.pods[to]), 56);
     eventually("the first pod reaches those of the other node", || {
         reaches(0, 2) && reaches(0, 3)
     });
@@ -255,14 +288,8 @@ fn new_address_of_a_node_reaches_the_policies() {
     );
     let world = cluster(2, 1, &policies.args());
     let (server, moving) = (&world.pods[0], &world.nodes[1]);
-    let reaches = || pings(&moving.netns, v4(server), 56);
-    let is_known = |address: &str| {
-        let (from, to) = (address.to_owned(), server.identity.to_string());
-        let port = PORT.to_string();
-        let client = Client::new(&world.nodes[0].layout.socket, PATIENCE);
-        let answer = client.why(&PolicyQuestion { from, to, port }).unwrap();
-        answer.not_enforced.is_none() && answer.connection.client.name.is_some()
-    };
+    let reaches = || pings_soon(&moving.netns, v4(server), 56);
+    let is_known = |address| knows_address(&world, server, address);
     eventually("the first address is known", || is_known("10.99.0.2"));
     eventually("the policy applies", || !reaches());
 
@@ -271,15 +298,13 @@ fn new_address_of_a_node_reaches_the_policies() {
     let addresses = netlink.addresses(link).unwrap();
     let first = addresses.iter().find(|net| net.addr().is_ipv4()).unwrap();
     for (old, new) in [(Some(*first), "10.99.0.100"), (None, "10.99.0.200")] {
-        let changed = Instant::now();
         if let Some(old) = old {
             netlink.del_address(link, old).unwrap();
         }
         let net = format!("{new}/{}", first.prefix_len());
         netlink.add_address(link, net.parse().unwrap()).unwrap();
+        // Without the kernel's notification, this would take two minutes.
         eventually("the new address is known", || is_known(new));
-        let took = changed.elapsed();
-        assert!(took < Duration::from_secs(2), "{new}: {took:?}");
     }
     assert!(!is_known("10.99.0.2"));
     eventually("the kernel allows the node", reaches);

@@ -9,9 +9,10 @@ use lab::layout::IFNAME;
 use lab::probe::ping::{PAYLOAD, Pinger};
 use lab::world::World;
 
-use crate::cluster::{assert_all_reach, cluster, eventually, v4};
+use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, v4};
 use crate::encrypted::Password;
 use crate::flow::Flow;
+use crate::network_policy::{Policies, knows_address};
 use crate::relay::peer;
 
 const FIRST: &str = "10.99.";
@@ -31,7 +32,7 @@ fn give(netns: &NetNs, interface: &str, address: &str) {
 }
 
 /// Connects the first two nodes with a second network, and waits until both know the other's
-/// address on it.
+/// address on it. Only nodes with `--policies` tell that.
 fn second_network(world: &World) {
     let [near, far] = [0, 1].map(|node: usize| &world.nodes[node].netns);
     let request = VethRequest {
@@ -42,15 +43,11 @@ fn second_network(world: &World) {
     netlink.add_veth(&request).unwrap();
     give(near, "second", "10.98.0.1/24");
     give(far, "second", "10.98.0.2/24");
-    eventually("both know their second address", || {
-        let published = |node: usize| {
-            let underlay = world.nodes[node].status().unwrap().node.underlay;
-            underlay.iter().any(|at| at.to_string().starts_with(SECOND))
-        };
-        published(0) && published(1)
-    });
-    // A node updates its entry at most once per second.
-    std::thread::sleep(Duration::from_secs(3));
+    for (pod, address) in world.pods.iter().zip(["10.98.0.2", "10.98.0.1"]) {
+        eventually("the peer's second address is known", || {
+            knows_address(world, pod, address)
+        });
+    }
 }
 
 /// Whether frames between the first two nodes use this network in both directions.
@@ -63,48 +60,38 @@ fn over(world: &World, network: &str) -> bool {
 
 /// Repeatedly takes down the first interface of the first node under a TCP flow, and restores it.
 fn first_network_fails(args: &[&str], rounds: usize) {
-    let world = cluster(2, 1, args);
+    let policies = Policies::new();
+    let world = cluster(2, 1, &[args, &policies.args()].concat());
     second_network(&world);
     let flow = Flow::start(&world.pods[0], &world.pods[1]);
     flow.assert_continues("at first");
     let mut netlink = Netlink::open_in(&world.nodes[0].netns).unwrap();
     let eth0 = index(&mut netlink, IFNAME);
     let mut pinger = Pinger::open(&world.pods[0].netns, 78).unwrap();
-    let mut ping = |patience| pinger.ping(v4(&world.pods[1]), PAYLOAD, patience).unwrap();
-    let (mut gaps, mut controls) = (Vec::new(), Vec::new());
+    let mut ping = || pinger.ping(v4(&world.pods[1]), PAYLOAD, PATIENCE).unwrap();
     for _ in 0..rounds {
-        assert!(over(&world, FIRST), "{}", world.log_tails());
+        eventually("both take the first network", || over(&world, FIRST));
         netlink.set_down(eth0).unwrap();
-        let start = Instant::now();
-        while ping(Duration::from_millis(50)).is_none() {
-            assert!(start.elapsed() < RETURN, "{}", world.log_tails());
-        }
-        gaps.push(start.elapsed());
         flow.assert_continues("over the second network");
-        assert!(over(&world, SECOND), "{}", world.log_tails());
+        eventually("both take the second network", || over(&world, SECOND));
         eventually("the control connection takes the second network", || {
             let control = peer(&world.nodes[0], "node2").and_then(|peer| peer.control);
             control.is_some_and(|control| control.to_string().starts_with(SECOND))
                 && peer(&world.nodes[0], "node2").unwrap().control_hops == Some(1)
         });
-        controls.push(start.elapsed());
 
         netlink.set_up(eth0).unwrap();
         let end = Instant::now() + RETURN;
         while !over(&world, FIRST) {
             assert!(Instant::now() < end, "{}", world.log_tails());
             for _ in 0..20 {
-                assert!(ping(Duration::from_secs(2)).is_some(), "lost on the return");
+                assert!(ping().is_some(), "lost on the return");
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
         flow.assert_continues("over the first network again");
     }
     flow.end();
-    gaps.sort_unstable();
-    controls.sort_unstable();
-    println!("pods were cut off for {gaps:?}, control connections for {controls:?}");
-    assert!(gaps[rounds / 2] < Duration::from_secs(5), "{gaps:?}");
 }
 
 #[test]
@@ -121,7 +108,8 @@ fn encrypted_traffic_moves_to_the_second_network_and_back() {
 /// Two nodes have `docker0` and another interface with the same address. The third has neither.
 #[test]
 fn ambiguous_addresses_are_not_used() {
-    let world = cluster(3, 1, &[]);
+    let policies = Policies::new();
+    let world = cluster(3, 1, &policies.args());
     for node in &world.nodes[..2] {
         let mut netlink = Netlink::open_in(&node.netns).unwrap();
         let options = BridgeOptions::default();

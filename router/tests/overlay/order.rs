@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 use hostnet::affinity;
 use hostnet::netlink::Netlink;
@@ -13,6 +13,7 @@ use lab::world::{Pod, World};
 
 use crate::cluster::{counter, eventually, switched};
 use crate::encrypted::Password;
+use crate::hostile::StopOnDrop;
 
 /// Flows per pod and family.
 const FLOWS: usize = 12;
@@ -20,8 +21,8 @@ const LOAD: Duration = Duration::from_secs(2);
 /// A flow can join the express worker and leave it. A worker that writes one of its frames just then
 /// can undo either for a moment.
 const MOST_MOVES: usize = 6;
-/// After this time without a packet, a receiver is done.
-const QUIET: Duration = Duration::from_millis(300);
+/// The load lasts until each flow has brought this many packets.
+const FEWEST: usize = 100;
 
 /// Workers and senders are pinned to CPUs. A veth queues packets by the sender's CPU, so a thread
 /// that moves reorders its packets even without an overlay.
@@ -36,10 +37,10 @@ fn packets_of_a_flow_stay_in_order() {
     ] {
         let world = switched(2, 1, args);
         let families = [addresses(&world, v4), addresses(&world, v6)];
-        let stop = AtomicBool::new(false);
+        let (stop, complete) = (AtomicBool::new(false), AtomicUsize::new(0));
         std::thread::scope(|scope| {
             let mut receiving = Vec::new();
-            let mut sending = Vec::new();
+            let stopping = StopOnDrop(&stop);
             for [a, b] in families {
                 // Both directions use the same ports, so they are one flow. The kernel may then
                 // move it to another queue.
@@ -54,20 +55,19 @@ fn packets_of_a_flow_stay_in_order() {
                 for (sockets, to) in [(of_a, b), (of_b, a)] {
                     let receivers: Vec<_> =
                         sockets.iter().map(|s| s.try_clone().unwrap()).collect();
-                    let stop = &stop;
-                    receiving.push(scope.spawn(move || receive(&receivers, stop)));
-                    sending.push(scope.spawn(move || send(&sockets, to)));
+                    let (stop, complete) = (&stop, &complete);
+                    receiving.push(scope.spawn(move || receive(&receivers, stop, complete)));
+                    scope.spawn(move || send(&sockets, to, stop));
                 }
             }
-            for sender in sending {
-                sender.join().unwrap();
-            }
-            std::thread::sleep(QUIET);
-            stop.store(true, Relaxed);
+            std::thread::sleep(LOAD);
+            eventually("all flows bring packets", || {
+                complete.load(Relaxed) == receiving.len() * FLOWS
+            });
+            drop(stopping);
             for receiver in receiving {
                 for (flow, seen) in receiver.join().unwrap() {
-                    let (packets, moves) = (seen.len(), moves(&seen));
-                    assert!(packets > 100, "{args:?}: flow {flow} brought {packets}");
+                    let moves = moves(&seen);
                     assert!(
                         moves <= MOST_MOVES,
                         "{args:?}: flow {flow} moved {moves} times"
@@ -104,10 +104,9 @@ fn greet(first: &[UdpSocket], second: &[UdpSocket], [a, b]: [IpAddr; 2]) {
 }
 
 /// Sends numbered packets on all sockets in turn.
-fn send(sockets: &[UdpSocket], to: IpAddr) {
+fn send(sockets: &[UdpSocket], to: IpAddr, stop: &AtomicBool) {
     // All senders share one CPU with a worker.
     affinity::pin(affinity::allowed().unwrap()[0]).unwrap();
-    let end = Instant::now() + LOAD;
     let mut payload = [0u8; 200];
     for number in 1u64.. {
         for (flow, socket) in sockets.iter().enumerate() {
@@ -115,7 +114,7 @@ fn send(sockets: &[UdpSocket], to: IpAddr) {
             // A full buffer loses a number, which does not affect the order.
             let _ = socket.send_to(&payload, SocketAddr::new(to, port(flow)));
         }
-        if Instant::now() > end {
+        if stop.load(Relaxed) {
             break;
         }
         // In bursts, so that other threads get to run.
@@ -125,8 +124,13 @@ fn send(sockets: &[UdpSocket], to: IpAddr) {
     }
 }
 
-/// The numbers of each flow in the order of their arrival.
-fn receive(sockets: &[UdpSocket], stop: &AtomicBool) -> BTreeMap<usize, Vec<u64>> {
+/// The numbers of each flow in the order of their arrival. `complete` counts the flows with
+/// [`FEWEST`] packets.
+fn receive(
+    sockets: &[UdpSocket],
+    stop: &AtomicBool,
+    complete: &AtomicUsize,
+) -> BTreeMap<usize, Vec<u64>> {
     let mut flows: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
     let mut buffer = [0; 256];
     while !stop.load(Relaxed) {
@@ -138,7 +142,10 @@ fn receive(sockets: &[UdpSocket], stop: &AtomicBool) -> BTreeMap<usize, Vec<u64>
                 let number = u64::from_be_bytes(number.expect("packets are numbered"));
                 let seen = flows.entry(flow).or_default();
                 // Late greetings have no number.
-                seen.extend((number > 0).then_some(number));
+                if number > 0 {
+                    seen.push(number);
+                    complete.fetch_add(usize::from(seen.len() == FEWEST), Relaxed);
+                }
             }
         }
         if nothing {

@@ -5,7 +5,6 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::thread;
-use std::time::Duration;
 
 use hostnet::link::{BridgeOptions, VethRequest};
 use hostnet::netlink::Netlink;
@@ -21,7 +20,7 @@ use wire::Mac;
 use wire::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 
 use crate::cluster::{
-    Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, receive, udp, v4,
+    PATIENCE, Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, receive, udp, v4,
 };
 use crate::encrypted::{Password, capture, holding, is_up};
 use crate::runtime::{Call, PodNs};
@@ -167,7 +166,7 @@ fn machines_outside_cannot_send_from_addresses_of_pods() {
             send(web.address.addr(), b"forged").unwrap();
             send(outside, b"honest").unwrap();
             let texts: [&[u8]; 2] = [b"forged", b"honest"];
-            let found = receive(&mut receiver, Duration::from_secs(5), |frame| {
+            let found = receive(&mut receiver, PATIENCE, |frame| {
                 texts.iter().any(|text| frame.ends_with(text))
             });
             found.expect("a datagram arrives").ends_with(b"forged")
@@ -451,7 +450,7 @@ fn answered(pod: &NetNs, client: &NetNs, target: (Ipv4Addr, u16)) -> Ipv4Addr {
         stream.write_all(b"from the pod").unwrap();
         client
     });
-    let connect = || TcpStream::connect_timeout(&SocketAddr::from(target), Duration::from_secs(5));
+    let connect = || TcpStream::connect_timeout(&SocketAddr::from(target), PATIENCE);
     let mut stream = client.run(connect).unwrap().expect("the pod is reached");
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();

@@ -15,7 +15,8 @@ use wire::Mac;
 use wire::ethernet::header;
 
 use crate::cluster::{
-    Stranger, assert_all_reach, counter, eventually, nft, packets, pings, receive, switched, v4,
+    PATIENCE, Stranger, assert_all_reach, counter, eventually, nft, packets, pings, receive,
+    switched, v4,
 };
 use crate::flow::Flow;
 
@@ -123,11 +124,11 @@ fn i3_broadcasts_arrive_once_through_a_relay() {
             // In hairpin mode, the bridge returns the pod's own frame.
             let source = world.pods[from].mac.0;
             let ours = |frame: &[u8]| frame[12..14] == [0x88, 0xb6] && frame[6..12] == source;
-            let mut numbers: Vec<u8> = std::iter::from_fn(|| {
-                receive(socket, Duration::from_secs(1), ours)
-                    .and_then(|frame| frame.last().copied())
-            })
-            .collect();
+            // The last wait is for a duplicate.
+            let waits = [PATIENCE; 20].into_iter().chain([Duration::from_secs(1)]);
+            let mut numbers: Vec<u8> = waits
+                .map_while(|wait| receive(socket, wait, ours)?.pop())
+                .collect();
             numbers.sort_unstable();
             assert_eq!(numbers, (0..20).collect::<Vec<_>>(), "from {from} at {to}");
         }

@@ -5,17 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use hostnet::netlink::Netlink;
-use lab::interrupt::Interrupt;
 use lab::layout::IFNAME;
-use lab::probe::throughput;
 use lab::world::{Node, Pod};
 use wire::arp::{self, Arp};
 use wire::{Mac, ndp};
 
-use crate::cluster::{counter, eventually, packets, pings, receive, switched, v4};
+use crate::cluster::{PATIENCE, counter, eventually, packets, pings, receive, switched, v4};
 use crate::encrypted::Password;
+use crate::stream::{MB, assert_streams};
 
-const SOON: Duration = Duration::from_secs(5);
 const QUIET: Duration = Duration::from_millis(500);
 
 /// An ARP or neighbour request from a pod.
@@ -102,11 +100,11 @@ fn requests_only_reach_the_owner_of_an_address() {
             let before = count(&world.nodes[0], "asked_all");
             pod.send(&asks).unwrap();
             assert!(
-                receive(&mut taps[0], SOON, |frame| frame == asks).is_some(),
+                receive(&mut taps[0], PATIENCE, |frame| frame == asks).is_some(),
                 "{range}: the owner does not hear it"
             );
             assert!(
-                receive(&mut pod, SOON, |frame| answers(frame, asked)).is_some(),
+                receive(&mut pod, PATIENCE, |frame| answers(frame, asked)).is_some(),
                 "{range}: no answer"
             );
             assert!(
@@ -157,15 +155,7 @@ fn known_unicast_is_never_flooded() {
     let (a, b) = (&world.pods[0], &world.pods[1]);
     assert!(pings(&a.netns, v4(b), 56));
     let mut tap = packets(&world.nodes[2].netns, "weft-tap");
-    let half = Duration::from_millis(500);
-    let sent = throughput::tcp(
-        &a.netns,
-        &b.netns,
-        b.address.addr(),
-        half,
-        &Interrupt::default(),
-    );
-    assert!(sent.unwrap().bytes > 1_000_000);
+    assert_streams(a, b, b.address.addr(), 8 * MB);
     let between = |frame: &[u8]| {
         let pair = [a.mac.0, b.mac.0];
         frame.len() > 12

@@ -5,7 +5,7 @@ use hostnet::netlink::Netlink;
 use lab::layout::IFNAME;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
+use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, v4};
 use crate::firewalls::shell;
 
 /// A stopping router notifies its peers, which remove it at once. It removes its interfaces, but
@@ -52,8 +52,10 @@ fn router_ends_if_its_tap_is_deleted() {
     let tap = netlink.link("weft-tap").unwrap().unwrap();
     netlink.delete_link(tap.index).unwrap();
     eventually("the router has ended", || world.nodes[0].status().is_err());
-    let log = std::fs::read_to_string(&world.nodes[0].layout.log).unwrap();
-    assert!(log.contains("TAP deleted"), "{log}");
+    eventually("the log has the reason", || {
+        let log = std::fs::read_to_string(&world.nodes[0].layout.log).unwrap();
+        log.contains("TAP deleted")
+    });
     world.end_router(0, Signal::SIGKILL).unwrap();
     world.start_router_again(0, &[]).unwrap();
     eventually("it is back", || {
@@ -68,8 +70,8 @@ fn interfaces_return_while_the_router_runs() {
     let world = cluster(1, 2, &[]);
     let (node, pod) = (&world.nodes[0].netns, &world.pods[0]);
     let port = AttachmentRef::new(&pod.layout.container_id, IFNAME).host_veth();
-    let reaches = || pings(node, v4(pod), 56) && pings(&world.pods[1].netns, v4(pod), 56);
-    assert!(reaches());
+    let reaches = || pings_soon(node, v4(pod), 56) && pings_soon(&world.pods[1].netns, v4(pod), 56);
+    eventually("the pod is reached", reaches);
     let address = v4(pod);
     let block = ipnet::Ipv4Net::new_assert(address, 24).trunc();
     for change in [

@@ -17,7 +17,7 @@ const VXLAN: u16 = 6784;
 const METRICS: u16 = 6782;
 
 fn connects(from: &NetNs, to: IpAddr, port: u16) -> bool {
-    let patience = Duration::from_secs(if port == MESH { 1 } else { 10 });
+    let patience = Duration::from_secs(1);
     let connect = || TcpStream::connect_timeout(&SocketAddr::new(to, port), patience);
     from.run(connect).unwrap().is_ok()
 }
@@ -32,7 +32,9 @@ fn pods_only_reach_router_ports_of_other_pods() {
     let underlay = world.nodes.iter().map(|node| node.layout.address.into());
     let pod = &world.pods[0].netns;
     for router in bridges.chain(underlay) {
-        assert!(connects(pod, router, METRICS), "{router}");
+        eventually(&format!("{router} is reached"), || {
+            connects(pod, router, METRICS)
+        });
         assert!(!connects(pod, router, MESH), "{router}");
     }
 
@@ -50,7 +52,9 @@ fn pods_only_reach_router_ports_of_other_pods() {
 
     let (one, two) = (&world.pods[0], &world.pods[1]);
     let _listener = port::tcp(&two.netns, (Ipv4Addr::UNSPECIFIED, MESH)).unwrap();
-    assert!(connects(&one.netns, v4(two).into(), MESH));
+    eventually("the pod is reached", || {
+        connects(&one.netns, v4(two).into(), MESH)
+    });
     for port in [MESH, VXLAN] {
         let [from, to] = [one, two].map(|pod| udp(&pod.netns, (Ipv4Addr::UNSPECIFIED, port)));
         from.send_to(MARK, (v4(two), port)).unwrap();

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{cluster, eventually, v4};
 use crate::firewalls::shell;
-use crate::network_policy::{Policies, answers, connect, echo};
+use crate::network_policy::{Policies, answers, connect, echo, establish};
 
 const ONLY_SECOND: &str = "{podSelector: {matchLabels: {name: node1-pod1}}, \
     ingress: [{from: [{podSelector: {matchLabels: {name: node1-pod2}}}]}]}";
@@ -47,8 +47,7 @@ fn copy_opens_nothing_that_policies_close_and_is_replaced() {
     let is_closed = || isolated.iter().all(|to| connect(&forbidden, *to).is_none());
     let is_judged = || isolated.iter().all(|to| connect(&allowed, *to).is_some()) && is_closed();
     eventually("the policy applies", is_judged);
-    let mut connection = connect(&allowed, isolated[0]).unwrap();
-    assert!(answers(&mut connection));
+    let mut connection = establish(&allowed, isolated[0]);
     let saved = save(&world);
 
     load(&world, &saved);

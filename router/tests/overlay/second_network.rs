@@ -4,12 +4,11 @@
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::NextHop;
 use hostnet::netns::NetNs;
 use ipnet::IpNet;
-use lab::probe::ping::Pinger;
 use serde_json::{Value, json};
 
 use crate::cluster::{
@@ -144,6 +143,12 @@ fn guest_moves(settings: &str, is_kernel: bool) {
     let (mut server, _) = listener.accept().unwrap();
     server.set_read_timeout(Some(PATIENCE)).unwrap();
 
+    // Without ARP, only the announcement can tell the nodes where the guest is.
+    let pin = "ip -4 neigh show dev eth0 | grep lladdr | while read -r address _ mac _; do
+        ip neigh replace $address lladdr $mac dev eth0 nud permanent; done";
+    for pod in clients.iter().chain([&guest]) {
+        sh(&pod.netns, pin);
+    }
     let announcer = packets(&guest.netns, "eth0");
     for round in 0..6 {
         let (from, to) = (1 - round % 2, round % 2);
@@ -161,18 +166,12 @@ fn guest_moves(settings: &str, is_kernel: bool) {
         eventually("the guest has its cable", || {
             sh(&guest.netns, "ip link show eth0").contains("state UP")
         });
-        let mut pinger = Pinger::open(&clients[from].netns, 7).unwrap();
-        let announced = Instant::now();
         announcer.send(&rarp()).unwrap();
-        // Without the announcement's effect, the client would wait until its neighbour entry fails.
-        while !matches!(pinger.ping(own, 56, Duration::from_millis(10)), Ok(Some(_))) {
-            assert!(
-                announced.elapsed() < Duration::from_secs(5),
-                "{}",
-                nodes[from].log()
-            );
-        }
-        println!("reached after {:?}", announced.elapsed());
+        assert!(
+            pings(&clients[from].netns, own, 56),
+            "{}",
+            nodes[from].log()
+        );
         client.write_all(b"!").unwrap();
         server.read_exact(&mut [0]).unwrap();
         eventually("the expected path carries the guest's frames", || {

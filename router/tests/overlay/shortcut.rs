@@ -13,17 +13,17 @@ use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
 use lab::layout::Families;
 use lab::probe::port::tracked_packets;
-use lab::progress::Progress;
 use lab::world::{Node, Pod, WARM_UP_PACKETS, World};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use wire::NextHop;
 
 use crate::cluster::{PATIENCE, cluster_over, eventually, nft, sh};
+use crate::dual::settle;
 use crate::encrypted::Password;
 use crate::runtime::PodNs;
 
-/// Longer than a packet on one machine takes.
+/// Wait for a packet that need not arrive.
 const SOON: Duration = Duration::from_millis(200);
 /// The port of all Services.
 const SERVICE_PORT: u16 = 80;
@@ -38,16 +38,15 @@ fn fast_cluster(nodes: u16, datapath: &str, args: &[&str]) -> World {
         "--datapath",
         datapath,
     ];
-    let mut world = cluster_over(Families::Dual, (nodes, 2), 1500, &[&fixed, args].concat());
+    let world = cluster_over(Families::Dual, (nodes, 2), 1500, &[&fixed, args].concat());
     let interrupt = Interrupt::default();
     let hop = match datapath {
         "vxlan" => Some(NextHop::Vxlan),
         "direct" => Some(NextHop::Direct),
         _ => None,
     };
-    if let Some(hop) = hop {
-        let settled = world.settle(hop, &interrupt, &mut Progress::silent());
-        world = settled.unwrap();
+    if hop.is_some() && nodes > 1 {
+        settle(&world, [hop; 2]);
     }
     world.start_shortcut(&interrupt).unwrap();
     world

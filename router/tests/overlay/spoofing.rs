@@ -1,14 +1,15 @@
 //! Pods that send from forged addresses or pretend to be routers.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 use hostnet::netlink::Netlink;
 use hostnet::packet::PacketSocket;
 use lab::world::{Pod, World};
 use wire::Mac;
 
-use crate::cluster::{assert_all_reach, cluster, counter, eventually, packets, receive, v4};
+use crate::cluster::{
+    PATIENCE, assert_all_reach, cluster, counter, eventually, packets, receive, v4,
+};
 
 const MARK: &[u8] = b"are you sure that it was me?";
 const NOBODY: Mac = Mac([2, 0, 0, 0, 0, 0x99]);
@@ -87,7 +88,7 @@ fn try_everything(world: &World) {
         ),
     ] {
         sender.send(&frame).unwrap();
-        let found = receive(&mut receiver, Duration::from_secs(5), |f| f == frame);
+        let found = receive(&mut receiver, PATIENCE, |f| f == frame);
         assert!(found.is_some(), "{frame:02x?} did not arrive");
     }
 }
@@ -146,7 +147,7 @@ fn pods_cannot_claim_addresses_of_others() {
         let arrived = arrives(&mut receiver, &mut sender, &frame, &own);
         assert!(arrived, "{frame:02x?}");
         // The frame that `arrives` has sent.
-        receive(&mut receiver, Duration::from_secs(5), |f| f == own).unwrap();
+        receive(&mut receiver, PATIENCE, |f| f == own).unwrap();
     }
 }
 
@@ -239,7 +240,7 @@ fn tags_with_vlan_id_0_hide_nothing() {
             sender.send(&frame).unwrap();
             sender.send(&own).unwrap();
             // The receiving kernel removes tags before the test sees the frame.
-            let first = receive(&mut receiver, Duration::from_secs(5), |f| {
+            let first = receive(&mut receiver, PATIENCE, |f| {
                 f.ends_with(&lie[14..]) || f == own
             });
             let what = format!("guard {guard}, {tags} tags, {outer:#x}: {frame:02x?}");
@@ -249,7 +250,7 @@ fn tags_with_vlan_id_0_hide_nothing() {
         // Pods may use other VLANs.
         let frame = tagged(&other(bad.mac, good.mac), &[(0x8100, 42), (0x8100, 0)]);
         sender.send(&frame).unwrap();
-        let found = receive(&mut receiver, Duration::from_secs(5), |f| f.ends_with(MARK));
+        let found = receive(&mut receiver, PATIENCE, |f| f.ends_with(MARK));
         assert!(found.is_some(), "VLAN 42 does not pass");
     }
 }
@@ -270,9 +271,7 @@ fn arrives(
     good: &[u8],
 ) -> bool {
     sender.send(good).unwrap();
-    let first = receive(receiver, Duration::from_secs(5), |f| {
-        f == frame || f == good
-    });
+    let first = receive(receiver, PATIENCE, |f| f == frame || f == good);
     first.expect("the good frame arrives") == frame
 }
 

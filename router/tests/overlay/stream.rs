@@ -1,16 +1,16 @@
 //! A byte stream arrives unchanged over underlays with different MTUs that lose packets.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 
 use hostnet::netns::NetNs;
-use lab::world::World;
+use lab::world::Pod;
 use mesh::SplitMix64;
-use ring::digest::{Context, Digest, SHA256};
+use ring::digest::{Context, SHA256};
 
 use crate::cluster::{PATIENCE, cluster_on, counter, nft};
 
-const MB: usize = 1 << 20;
+pub(crate) const MB: usize = 1 << 20;
 
 /// Transfers 1 GB in total, with a loss of one in a thousand datagrams in each direction.
 #[test]
@@ -25,8 +25,9 @@ fn stream_survives_packet_loss_on_every_mtu() {
         for node in &world.nodes {
             lose(&node.netns);
         }
-        let (sent, received) = carry(&world, len);
-        assert_eq!(sent.as_ref(), received.as_ref(), "underlay MTU {mtu}");
+        println!("underlay MTU {mtu}");
+        let (from, to) = (&world.pods[0], &world.pods[1]);
+        assert_streams(from, to, to.address.addr(), len);
         let status = world.nodes[1].status().unwrap();
         assert_eq!(counter(&status, "bad_checksums"), 0, "underlay MTU {mtu}");
         let state = &status.peers[0].state;
@@ -34,10 +35,8 @@ fn stream_survives_packet_loss_on_every_mtu() {
     }
 }
 
-/// Sends `len` bytes from the first pod to the second. Returns the digests of both ends.
-fn carry(world: &World, len: usize) -> (Digest, Digest) {
-    let (from, to) = (&world.pods[0], &world.pods[1]);
-    let address = to.address.addr();
+/// Asserts that a TCP connection carries `len` bytes unchanged. `len` is a multiple of [`MB`].
+pub(crate) fn assert_streams(from: &Pod, to: &Pod, address: IpAddr, len: usize) {
     let listener = to
         .netns
         .run(|| TcpListener::bind((address, 0)))
@@ -72,8 +71,8 @@ fn carry(world: &World, len: usize) -> (Digest, Digest) {
             sender.write_all(&block).unwrap();
         }
         drop(sender);
-        (digest.finish(), receiving.join().unwrap())
-    })
+        assert_eq!(digest.finish().as_ref(), receiving.join().unwrap().as_ref());
+    });
 }
 
 /// Drops one in a thousand of the overlay's datagrams that a node receives.

@@ -20,15 +20,13 @@ use crate::cluster::{PATIENCE, cluster, eventually, nft, v4};
 const MB: usize = 1 << 20;
 /// Nodes do not read their connections more often.
 const BETWEEN_READINGS: Duration = Duration::from_millis(2100);
-/// A request of the API may take longer on a busy machine.
-const LIMIT: Duration = Duration::from_secs(30);
 
 fn survey(node: &Node, flows: Option<FlowQuery>) -> Survey {
     let request = SurveyRequest {
         flows,
         ..SurveyRequest::default()
     };
-    Client::new(&node.layout.socket, LIMIT)
+    Client::new(&node.layout.socket, PATIENCE)
         .survey(&request)
         .unwrap()
 }
@@ -73,47 +71,53 @@ fn traffic_of_known_size_is_found() {
             ..FlowQuery::default()
         })
     };
-    // From now on, the nodes measure.
-    survey(&world.nodes[1], by_pod());
-    let at = |address, port| SocketAddr::from((address, port));
-    let direct = at(v4(two), 5201);
-    send(&one.netns, &two.netns, direct, direct, 20 * MB);
-    let service = at(Ipv4Addr::new(10, 96, 0, 10), 80);
-    let backend = at(v4(three), 8080);
-    send(&one.netns, &three.netns, backend, service, 20 * MB);
-    for _ in 0..100 {
-        let web = at(v4(two), 80);
-        send(&three.netns, &two.netns, web, web, 1);
-    }
-    let syslog = at(v4(three), 514);
-    let _receiver = port::udp(&three.netns, syslog).unwrap();
-    let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-    for _ in 0..10_000 {
-        sender.send_to(&[7; 100], syslog).unwrap();
-    }
-    // Now all nodes read again, and find everything since the last question.
-    thread::sleep(BETWEEN_READINGS);
-    let found = survey(&world.nodes[1], by_pod());
-    // Each node has measured for a time of its own.
-    let secs = |node: usize| found.reports[node - 1].flows.measured_secs.unwrap();
-    let row = |port: u16| -> &Flow {
-        let row = found.flows.rows.iter().find(|row| row.port == port);
-        row.unwrap_or_else(|| panic!("no flow to port {port}: {:?}", found.flows))
+    let measure = || {
+        // From now on, the nodes measure.
+        survey(&world.nodes[1], by_pod());
+        let at = |address, port| SocketAddr::from((address, port));
+        let direct = at(v4(two), 5201);
+        send(&one.netns, &two.netns, direct, direct, 20 * MB);
+        let service = at(Ipv4Addr::new(10, 96, 0, 10), 80);
+        let backend = at(v4(three), 8080);
+        send(&one.netns, &three.netns, backend, service, 20 * MB);
+        for _ in 0..100 {
+            let web = at(v4(two), 80);
+            send(&three.netns, &two.netns, web, web, 1);
+        }
+        let syslog = at(v4(three), 514);
+        let _receiver = port::udp(&three.netns, syslog).unwrap();
+        let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+        for _ in 0..10_000 {
+            sender.send_to(&[7; 100], syslog).unwrap();
+        }
+        // Now all nodes read again, and find everything since the last question.
+        thread::sleep(BETWEEN_READINGS);
+        survey(&world.nodes[1], by_pod())
     };
-    let ends = |flow: &Flow| (flow.from.name.clone(), flow.to.name.clone());
-    let name = |number: usize| format!("lab/node{number}-pod1");
-    for (port, from, to) in [(5201, 1, 2), (8080, 1, 3)] {
-        let flow = row(port);
-        assert_eq!(ends(flow), (name(from), name(to)));
-        let is_right = is_about(flow.sent as f64, secs(from), 20.0 * MB as f64);
-        assert!(is_right, "{found:?}");
-    }
-    assert_eq!(ends(row(80)), (name(3), name(2)));
-    assert!(is_about(row(80).opened, secs(3), 100.0), "{found:?}");
-    assert_eq!(ends(row(514)), (name(2), name(3)));
-    // The headers of IPv4 and UDP are counted, too.
-    let datagrams = row(514).sent as f64;
-    assert!(is_about(datagrams, secs(2), 10_000.0 * 128.0), "{found:?}");
+    // Rates cover the time between two readings. On a slow machine, a node reads in the middle of
+    // the traffic, or answers before its reading has ended.
+    let (mut found, mut rounds) = (Survey::default(), 0.0);
+    eventually("one reading has all the traffic", || {
+        (found, rounds) = (measure(), rounds + 1.0);
+        println!("{:?}", found.flows);
+        let has = |port, [from, to]: [usize; 2], rate: fn(&Flow) -> f64, expected| {
+            let row = found.flows.rows.iter().find(|row| row.port == port);
+            // Each node has measured for a time of its own.
+            let report = found.reports.get(from - 1);
+            let secs = report.and_then(|report| report.flows.measured_secs);
+            let ends = [from, to].map(|number| format!("lab/node{number}-pod1"));
+            row.zip(secs).is_some_and(|(row, secs)| {
+                [&row.from.name, &row.to.name] == ends.each_ref()
+                    && is_about(rate(row), secs, expected)
+            })
+        };
+        let bytes = |flow: &Flow| flow.sent as f64;
+        // The headers of IPv4 and UDP are counted, too.
+        has(514, [2, 3], bytes, 10_000.0 * 128.0)
+            && has(5201, [1, 2], bytes, 20.0 * MB as f64)
+            && has(8080, [1, 3], bytes, 20.0 * MB as f64)
+            && has(80, [3, 2], |flow| flow.opened, 100.0)
+    });
     // The page shows these rows.
     let seen = Seen {
         survey: &found,
@@ -137,7 +141,7 @@ fn traffic_of_known_size_is_found() {
     };
     for to in ["node2", "node3"] {
         eventually("the kernel's counters are read", || {
-            is_about(sent(&world.nodes[0], to), 1.0, 20.0 * MB as f64)
+            is_about(sent(&world.nodes[0], to), 1.0, rounds * 20.0 * MB as f64)
         });
     }
 }

@@ -2,14 +2,15 @@
 //! between them.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use control::Encapsulation;
 use lab::world::World;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{assert_all_reach, cluster, counter, eventually};
-use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
+use crate::encrypted::{
+    MARK, Password, capture, holding, is_up, send_many_marks, send_marks, status,
+};
 use crate::flow::Flow;
 use crate::relay::{part, peer, relayed_by, reunite, way};
 use crate::verbs::weft;
@@ -30,13 +31,6 @@ fn start_again(world: &mut World, node: usize, trusted: &str) {
     let args = ["--trusted-subnets", trusted];
     let args = if trusted.is_empty() { &[][..] } else { &args };
     world.start_router_again(node, args).unwrap();
-}
-
-fn marks(world: &World) {
-    for _ in 0..40 {
-        send_marks(world);
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// Captured frames between these two addresses.
@@ -69,7 +63,7 @@ fn frames_in_trusted_subnets_are_not_encrypted() {
     let addresses = [0, 1, 2].map(|node: usize| world.nodes[node].layout.address);
     let [first, second, third] = addresses;
     // From the first pod to the last, and as broadcast.
-    let frames = capture(&mut world, 0, |world| marks(world));
+    let frames = capture(&mut world, 0, |world| send_many_marks(world, 40));
     assert!(holding(&between(&frames, first, second), MARK) > 0);
     let sealed = between(&frames, first, third);
     assert!(sealed.len() > 20, "{} datagrams", sealed.len());
@@ -106,7 +100,7 @@ fn frames_in_trusted_subnets_are_not_encrypted() {
         let through = relayed_by(&world, 2);
         way(&world, 0, 1) == through && way(&world, 1, 0) == through
     });
-    let frames = capture(&mut world, 2, |world| marks(world));
+    let frames = capture(&mut world, 2, |world| send_many_marks(world, 40));
     assert_eq!(holding(&frames, MARK), 0);
     flow.assert_continues("through the relay");
     reunite(&world, [0, 1]);
@@ -139,9 +133,7 @@ fn i4_both_sides_have_to_trust_a_subnet() {
             });
             assert_all_reach(world);
             // After several probes.
-            for _ in 0..5 {
-                marks(world);
-            }
+            send_many_marks(world, 200);
         });
         assert!(frames.len() > 100, "{} frames crossed", frames.len());
         assert_eq!(holding(&frames, MARK), 0);

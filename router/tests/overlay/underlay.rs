@@ -106,6 +106,10 @@ fn node_with_a_wrong_mtu_is_not_ready() {
     let mut world = cluster(1, 1, &[]);
     world.end_router(0, Signal::SIGTERM).unwrap();
     world.start_router_again(0, &["--mtu=9000"]).unwrap();
+    eventually("the router has noticed", || {
+        let status = world.nodes[0].status();
+        status.is_ok_and(|status| status.ipam.ready && !status.conditions.is_empty())
+    });
     let wait = try_weft(&world.nodes[0], &["status", "--wait=2s"]);
     let said = String::from_utf8_lossy(&wait.stderr);
     assert!(

@@ -14,6 +14,7 @@ use hostnet::netns::NetNs;
 use hostnet::packet::PacketSocket;
 use hostnet::{affinity, sysctl};
 use ipnet::IpNet;
+pub(crate) use lab::probe::PATIENCE;
 use policy::{Cluster, Connection};
 use router::policies::keeper::PolicyKeeper;
 use router::policies::rules::{Enforced, PolicyRules};
@@ -24,9 +25,7 @@ use crate::frames;
 
 /// Frames between two markers. More would overflow a socket's buffer.
 const BATCH: usize = 100;
-/// How long a frame may take.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-/// Longer than a frame takes.
+/// Wait for a frame that must not arrive.
 pub(crate) const SOON: Duration = Duration::from_millis(300);
 /// How often a missing frame is sent again. The kernel may drop one on a busy machine.
 const ATTEMPTS: usize = 3;

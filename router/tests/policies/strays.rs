@@ -7,7 +7,7 @@ use wire::Mac;
 use wire::ethernet::header;
 
 use crate::frames::{ipv4, ipv6, udp};
-use crate::node::Node;
+use crate::node::{Node, PATIENCE};
 use crate::verdicts::{cluster, cluster6, policy};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 2);
@@ -167,6 +167,13 @@ fn frames6(dst: Mac, src: Mac) -> Vec<Case> {
     ]
 }
 
+const fn patience(passes: bool) -> Duration {
+    match passes {
+        true => PATIENCE,
+        false => Duration::from_millis(30),
+    }
+}
+
 /// After a forged RST, the kernel forgets a forbidden connection. The server's next packet must not
 /// open it in the other direction.
 #[test]
@@ -183,7 +190,7 @@ fn closed_server_cannot_revive_a_connection() {
         let packet = ipv4(SERVER, CLIENT, 6, 8, &[&ports[..], &rest].concat());
         let frame = [&header(dst, src, 0x0800)[..], &packet].concat();
         node.send_frame(server, &frame);
-        let arrived = node.receives(client, &frame, Duration::from_millis(30));
+        let arrived = node.receives(client, &frame, patience(passes));
         assert_eq!(arrived, passes, "flags {flags}");
     }
 }
@@ -199,7 +206,7 @@ fn closed_pods_get_no_strays() {
             let [src, dst] = ends.map(|address| node.mac(address));
             for (name, frame, passes_closed) in frames(dst, src) {
                 node.send_frame(ends[0], &frame);
-                let arrived = node.receives(ends[1], &frame, Duration::from_millis(30));
+                let arrived = node.receives(ends[1], &frame, patience(is_open || passes_closed));
                 assert_eq!(arrived, is_open || passes_closed, "{what}: {name}");
             }
         };

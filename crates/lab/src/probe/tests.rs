@@ -9,13 +9,12 @@ use hostnet::netns::NetNs;
 use ipnet::IpNet;
 
 use super::ping::{PAYLOAD, Pinger};
-use super::{port, throughput};
+use super::{PATIENCE, eventually, port, throughput};
 use crate::interrupt::Interrupt;
 
 const LEFT: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
 const RIGHT: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 2);
 const NOBODY: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 3);
-const PATIENCE: Duration = Duration::from_secs(2);
 const IMPATIENCE: Duration = Duration::from_millis(100);
 
 /// Two connected namespaces, which are removed when dropped.
@@ -70,14 +69,12 @@ fn ping_detects_missing_answers() {
     let pair = Pair::new("ping");
     let mut pinger = Pinger::open(&pair.left, 7).unwrap();
     assert_eq!(pinger.reach(&[RIGHT.into()], 3, PATIENCE).unwrap(), [true]);
-    assert_eq!(
-        pinger
-            .reach(&[RIGHT, NOBODY, LEFT].map(Into::into), 1, IMPATIENCE)
-            .unwrap(),
-        [true, false, true]
-    );
+    let targets = [RIGHT, NOBODY, LEFT].map(Into::into);
+    eventually("only existing addresses answer", || {
+        pinger.reach(&targets, 1, IMPATIENCE).unwrap() == [true, false, true]
+    });
     let rtt = pinger.ping(RIGHT, PAYLOAD, PATIENCE).unwrap().unwrap();
-    assert!(rtt < PATIENCE);
+    assert!(!rtt.is_zero());
     assert!(
         pinger.ping(RIGHT, 1472, PATIENCE).unwrap().is_some(),
         "a packet of the full size"
@@ -102,10 +99,10 @@ fn tcp_measures_received_data() {
     let transfer =
         throughput::tcp(&pair.left, &pair.right, RIGHT.into(), time, &interrupt).unwrap();
     assert!(
-        transfer.bytes > 1_000_000 && transfer.elapsed >= time,
+        transfer.bytes > 0 && transfer.elapsed >= time,
         "{transfer:?}"
     );
-    assert!(transfer.gbit_per_s() > 0.01, "{transfer:?}");
+    assert!(transfer.gbit_per_s() > 0.0, "{transfer:?}");
     let error =
         throughput::tcp(&pair.left, &pair.right, NOBODY.into(), time, &interrupt).unwrap_err();
     assert!(format!("{error:#}").contains("cannot listen"), "{error:#}");

@@ -1,9 +1,8 @@
 //! What the kernel would do differently now, the shortcut does not repeat.
 
-use std::mem::MaybeUninit;
 use std::time::{Duration, Instant};
 
-use nix::libc::MSG_DONTWAIT;
+use lab::probe::port::tracked_packets;
 use socket2::Type;
 
 use super::{SOON, Talk, Via, address, fast_cluster, receives};
@@ -47,47 +46,52 @@ fn spoof_guard_holds() {
     }
 }
 
-/// As soon as the policy stops a flow on the kernel's path, it stops the one on the shortcut too.
+/// A policy stops a flow that has taken the shortcut.
 #[test]
 fn new_policy_ends_a_flow() {
     let policies = Policies::new();
     let world = fast_cluster(2, "vxlan", &policies.args());
     let (client, server) = (&world.pods[0], &world.pods[2]);
     for (pod, direction) in [("node2-pod1", "Ingress"), ("node1-pod1", "Egress")] {
-        let [fast, slow] = [(); 2].map(|()| Talk::between(Type::DGRAM, client, server));
+        let fast = Talk::between(Type::DGRAM, client, server);
         fast.speed_up(&world.nodes);
         let deny = format!(
             "{{podSelector: {{matchLabels: {{name: {pod}}}}}, policyTypes: [{direction}]}}"
         );
         policies.apply("deny", &deny);
-        // Far shorter than a recording lasts, and than the pause between two polls of nftables.
-        let pace = Duration::from_millis(10);
-        let [mut of_fast, mut of_slow] = [0, 0];
-        let (mut sent, started) = (0, Instant::now());
-        while sent - of_fast.max(of_slow) < 30 {
-            assert!(started.elapsed() < PATIENCE, "the policy does not apply");
-            sent += 1;
-            // A packet with another TTL than the last one takes the kernel's path.
-            slow.client.set_ttl_v4(60 + sent % 2).unwrap();
-            for (talk, received) in [(&fast, &mut of_fast), (&slow, &mut of_slow)] {
-                talk.client.send(&[0]).unwrap();
-                let mut byte = [MaybeUninit::uninit()];
-                while talk.server.recv_with_flags(&mut byte, MSG_DONTWAIT).is_ok() {
-                    *received += 1;
-                }
-            }
-            std::thread::sleep(pace);
-        }
-        assert!(
-            of_fast <= of_slow + 10,
-            "{direction}: {of_fast} and {of_slow}"
-        );
+        eventually(&format!("{direction}: the flow ends"), || !fast.arrives());
         policies.delete("deny");
         eventually("the policy is gone", || fast.arrives());
     }
 }
 
-/// The pod's successor has its addresses, and gets the next packet.
+/// Recordings also expire each second, so the end of a flow does not show that the router has seen
+/// a change. Here conntrack sees more packets than their expiry explains.
+#[test]
+fn notifications_void_the_recordings() {
+    let world = fast_cluster(1, "vxlan", &[]);
+    let node = &world.nodes[0].netns;
+    let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[1]);
+    for change in [
+        "ip route $verb blackhole 192.0.2.1",
+        "ip neigh $verb 10.32.0.9 lladdr 02:00:00:00:00:09 dev weft",
+        "bridge fdb $verb 02:00:00:00:00:09 dev weft-tap master static",
+        "ip link $verb other type bridge",
+    ] {
+        talk.speed_up(&world.nodes);
+        let (started, before) = (Instant::now(), tracked_packets(node, talk.port).unwrap());
+        eventually(change, || {
+            for verb in ["add", "delete"] {
+                sh(node, &change.replace("$verb", verb));
+                talk.round_trip(b"next");
+            }
+            let each_way = (tracked_packets(node, talk.port).unwrap() - before) / 2;
+            each_way > 2 * started.elapsed().as_secs() + 10
+        });
+    }
+}
+
+/// The pod's successor has its addresses, and gets its packets.
 #[test]
 fn deleted_pod_ends_a_flow() {
     let world = fast_cluster(2, "vxlan", &["--spoof-guard", "off"]);
@@ -103,11 +107,10 @@ fn deleted_pod_ends_a_flow() {
         address(server, 0)
     );
     sh(&successor.netns, &take);
-    let socket = udp(&successor.netns, (address(server, 0), talk.port));
-    // The router has to read the kernel's notification.
-    std::thread::sleep(SOON);
-    talk.client.send(&[0]).unwrap();
-    socket.recv(&mut [0]).unwrap();
+    let socket = udp(&successor.netns, (address(server, 0), talk.port)).into();
+    eventually("the successor gets a packet", || {
+        talk.client.send(&[0]).is_ok() && receives(&socket)
+    });
 }
 
 /// An address moves to another pod, with and without its MAC address. Nothing goes to the old one.
@@ -126,15 +129,15 @@ fn moved_address_ends_a_flow() {
             address(old, 0),
             if with_mac { old.mac } else { new.mac }
         );
-        let moved = udp(&new.netns, ([0; 4], talk.port));
+        let moved = udp(&new.netns, ([0; 4], talk.port)).into();
         talk.speed_up(&world.nodes);
         // Any frame of the old pod would take the address back.
         sh(&old.netns, "tc qdisc replace dev eth0 root bfifo limit 1");
         sh(&new.netns, &take);
-        // The router has to read the kernel's notification.
-        assert!(!receives(&talk.server));
-        assert!(!talk.arrives(), "{datapath}: the old pod gets the packet");
-        moved.recv(&mut [0]).unwrap();
+        eventually(
+            &format!("{datapath}: only the new pod gets a packet"),
+            || !talk.arrives() && receives(&moved),
+        );
     }
 }
 
@@ -152,7 +155,7 @@ fn changed_path_ends_a_flow() {
         );
         talk.speed_up(&world.nodes);
         sh(node, &format!("ip route add blackhole {to}"));
-        assert!(!receives(&talk.server) && !talk.arrives());
+        eventually("the flow ends", || !talk.arrives());
         sh(node, &format!("ip route delete blackhole {to}"));
         talk.speed_up(&world.nodes);
     }
