@@ -1,6 +1,6 @@
 //! One set of scenarios for pods with IPv4, with IPv6, and with both.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpStream};
 
 use control::{Client, FlowQuery, Ranges, SurveyRequest, TestRequest};
 use hostnet::netlink::Netlink;
@@ -72,7 +72,12 @@ pub(crate) fn seen_as(client: &NetNs, target: (IpAddr, u16), server: &NetNs) -> 
     let connect = || TcpStream::connect_timeout(&target, PATIENCE);
     let connected = client.run(connect).unwrap();
     let _stream = connected.unwrap_or_else(|error| panic!("{target}: {error}"));
-    listener.accept().unwrap().1.ip().to_canonical()
+    let (_, source) = listener.accept().unwrap();
+    // Frees the port, even if a child that another test has just forked still has the socket.
+    socket2::SockRef::from(&listener)
+        .shutdown(Shutdown::Read)
+        .unwrap();
+    source.ip().to_canonical()
 }
 
 /// The output of `weft ps` on the first node.

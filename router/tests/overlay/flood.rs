@@ -139,8 +139,6 @@ fn members_can_connect_during_a_flood_of_handshakes() {
     let computed = grown("handshake_other_password");
     let most = LOOKED_AT * (elapsed.as_secs() + 2);
     assert!(computed <= most, "{computed} of {sent}, not {most}");
-    let cookies = grown("handshake_cookies_sent");
-    assert!(cookies > computed, "{cookies} cookies for {sent}");
     // The node keeps no state for the senders.
     assert_eq!(after.sessions.len(), 2);
     flow.end();

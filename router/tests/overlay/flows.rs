@@ -1,13 +1,12 @@
 //! What nodes track of real traffic, and who reports it.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use control::{AttachmentRef, FlowQuery, FlowsBy, PodRef};
 use hostnet::netns::NetNs;
 use hostnet::nft::Nft;
-use lab::probe::port;
 use lab::world::World;
 use policy::{Cluster, Labels, Node, Pod};
 use router::flows::reader::FlowReader;
@@ -18,21 +17,16 @@ use router::rules::PodInterface;
 use router::settings::{self, Options};
 use tokio::runtime::Runtime;
 
-use crate::cluster::{PATIENCE, Stranger, cluster, eventually, nft, v4};
+use crate::cluster::{Stranger, cluster, eventually, nft, udp, v4};
 
 const REQUEST: usize = 1000;
 const ANSWER: usize = 500;
 /// The headers of IPv4 and UDP, which the kernel counts too.
 const HEADERS: u64 = 20 + 8;
 
-/// Sends one datagram each way. The server has this address and port; the client uses another one
-/// for a Service.
-fn exchange(client: &NetNs, server: &NetNs, address: (Ipv4Addr, u16), service: (Ipv4Addr, u16)) {
-    let server = port::udp(server, address).unwrap();
-    let client = port::udp(client, (Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-    for socket in [&server, &client] {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    }
+/// Sends one datagram each way. The client sends to `service`, which leads to the server.
+fn exchange(client: &NetNs, server: &UdpSocket, service: (Ipv4Addr, u16)) {
+    let client = udp(client, (Ipv4Addr::UNSPECIFIED, 0));
     let mut buffer = [0; REQUEST];
     client.send_to(&[1; REQUEST], service).unwrap();
     let (_, from) = server.recv_from(&mut buffer).unwrap();
@@ -101,13 +95,17 @@ fn real_connections_are_reported_once_with_their_bytes() {
     };
     read(1);
     let direct = |client, server, address: Ipv4Addr, port| {
-        exchange(client, server, (address, port), (address, port));
+        exchange(client, &udp(server, (address, port)), (address, port));
     };
     direct(&one.netns, &two.netns, v4(two), 7001);
     direct(&one.netns, &stranger.netns, stranger.address, 7002);
     direct(&here.netns, &two.netns, v4(two), 7003);
     let node_port = (here.layout.address, 30080);
-    exchange(&stranger.netns, &two.netns, (v4(two), 7004), node_port);
+    exchange(
+        &stranger.netns,
+        &udp(&two.netns, (v4(two), 7004)),
+        node_port,
+    );
     direct(&two.netns, &here.netns, here.layout.address, 7005);
     read(2);
 
@@ -187,10 +185,11 @@ fn connections_are_read_while_somebody_asks() {
         let first = ask();
         assert_eq!((first.problem, first.measured_secs), (None, None));
         let server = (v4(two), 7001);
+        let socket = udp(&two.netns, server);
         let mut answer = ask();
         eventually("there are rates", || {
             // Rates cover only the time between the last two readings.
-            exchange(&one.netns, &two.netns, server, server);
+            exchange(&one.netns, &socket, server);
             answer = ask();
             answer.measured_secs.is_some() && answer.rows.iter().any(|flow| flow.opened > 0.0)
         });

@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use control::{AttachRequest, AttachmentRef, Client};
 use hostnet::netns::NetNs;
-use lab::probe::port;
 use mesh::SplitMix64;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 

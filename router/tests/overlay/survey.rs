@@ -1,7 +1,7 @@
 //! One node asks all others what they see.
 
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
@@ -32,8 +32,7 @@ fn survey(node: &Node, flows: Option<FlowQuery>) -> Survey {
 }
 
 /// Sends `len` bytes to an address, which may be that of a Service.
-fn send(from: &NetNs, to: &NetNs, listen: SocketAddr, target: SocketAddr, len: usize) {
-    let listener = port::tcp(to, listen).unwrap();
+fn send(from: &NetNs, listener: &TcpListener, target: SocketAddr, len: usize) {
     let connect = || TcpStream::connect_timeout(&target, PATIENCE);
     let mut client = from.run(connect).unwrap().unwrap();
     let (mut server, _) = listener.accept().unwrap();
@@ -71,21 +70,20 @@ fn traffic_of_known_size_is_found() {
             ..FlowQuery::default()
         })
     };
+    let at = |address, port| SocketAddr::from((address, port));
+    let [direct, backend, web] = [(two, 5201), (three, 8080), (two, 80)]
+        .map(|(pod, number)| port::tcp(&pod.netns, (v4(pod), number)).unwrap());
+    let syslog = at(v4(three), 514);
+    let _receiver = port::udp(&three.netns, syslog).unwrap();
     let measure = || {
         // From now on, the nodes measure.
         survey(&world.nodes[1], by_pod());
-        let at = |address, port| SocketAddr::from((address, port));
-        let direct = at(v4(two), 5201);
-        send(&one.netns, &two.netns, direct, direct, 20 * MB);
+        send(&one.netns, &direct, at(v4(two), 5201), 20 * MB);
         let service = at(Ipv4Addr::new(10, 96, 0, 10), 80);
-        let backend = at(v4(three), 8080);
-        send(&one.netns, &three.netns, backend, service, 20 * MB);
+        send(&one.netns, &backend, service, 20 * MB);
         for _ in 0..100 {
-            let web = at(v4(two), 80);
-            send(&three.netns, &two.netns, web, web, 1);
+            send(&three.netns, &web, at(v4(two), 80), 1);
         }
-        let syslog = at(v4(three), 514);
-        let _receiver = port::udp(&three.netns, syslog).unwrap();
         let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         for _ in 0..10_000 {
             sender.send_to(&[7; 100], syslog).unwrap();
