@@ -3,18 +3,19 @@
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NLMSG_ALIGNTO};
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
+use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use wire::Mac;
 
 use crate::addr::ip;
 use crate::link::ignore;
+use crate::netlink::socket::{Socket, Wait, is_overflow};
 use crate::netlink::{Answer, Netlink, NetlinkError};
 use crate::sockaddr::field;
 
@@ -150,20 +151,17 @@ impl Netlink {
 #[derive(Debug)]
 pub struct FdbMonitor {
     socket: Socket,
-    buffer: Vec<u8>,
 }
 
 impl FdbMonitor {
     /// Opens a socket, which queues changes from now on.
     pub fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
-        socket.bind_auto()?;
-        socket.add_membership(libc::RTNLGRP_NEIGH)?;
+        let socket = Socket::open(NETLINK_ROUTE, 8192)?;
+        socket.join(libc::RTNLGRP_NEIGH)?;
         // Root of a user namespace gets no more than `rmem_max`.
         setsockopt(&socket, sockopt::RcvBufForce, &QUEUE)
             .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &QUEUE))?;
-        let buffer = vec![0; 8192];
-        Ok(Self { socket, buffer })
+        Ok(Self { socket })
     }
 
     /// Waits for changes, and returns those that are queued. `None`: the kernel has dropped some,
@@ -171,25 +169,21 @@ impl FdbMonitor {
     pub fn receive(&mut self) -> io::Result<Option<Vec<FdbChange>>> {
         let mut changes = Vec::new();
         while changes.len() < BATCH {
-            let flags = if changes.is_empty() {
-                0
+            let wait = if changes.is_empty() {
+                Wait::Yes
             } else {
-                libc::MSG_DONTWAIT
+                Wait::No
             };
-            let len = match self.socket.recv(&mut &mut self.buffer[..], flags) {
+            let answers = match self.socket.receive(wait) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => return Ok(None),
+                Err(error) if is_overflow(&error) => return Ok(None),
                 received => received?,
             };
-            let mut rest = self.buffer.get(..len).unwrap_or_default();
-            while let Some(answer) = Answer::first(rest) {
+            for answer in answers.flatten() {
                 changes.extend(read(&answer).map(match answer.kind {
                     libc::RTM_DELNEIGH => FdbChange::Delete,
                     _ => FdbChange::Add,
                 }));
-                let next = answer.len.next_multiple_of(NLMSG_ALIGNTO.into());
-                rest = rest.get(next..).unwrap_or_default();
             }
         }
         Ok(Some(changes))

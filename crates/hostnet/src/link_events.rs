@@ -1,10 +1,12 @@
 //! The kernel's notifications about interfaces and their addresses.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 
-use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
+use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
+
+use crate::netlink::socket::Socket;
 
 /// Most notifications that are read at once. The others stay queued.
 const BATCH: usize = 10_000;
@@ -17,11 +19,10 @@ pub struct LinkEvents(Socket);
 impl LinkEvents {
     /// Opens a socket, which queues notifications from now on.
     pub fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
-        socket.bind_auto()?;
-        socket.add_membership(libc::RTNLGRP_LINK)?;
-        socket.add_membership(libc::RTNLGRP_IPV4_IFADDR)?;
-        socket.add_membership(libc::RTNLGRP_IPV6_IFADDR)?;
+        let socket = Socket::open(NETLINK_ROUTE, 0)?;
+        socket.join(libc::RTNLGRP_LINK)?;
+        socket.join(libc::RTNLGRP_IPV4_IFADDR)?;
+        socket.join(libc::RTNLGRP_IPV6_IFADDR)?;
         Ok(Self(socket))
     }
 
@@ -35,7 +36,7 @@ impl LinkEvents {
             libc::RTNLGRP_IPV6_RULE,
             libc::RTNLGRP_NEIGH,
         ] {
-            events.0.add_membership(group)?;
+            events.0.join(group)?;
         }
         Ok(events)
     }
@@ -43,17 +44,12 @@ impl LinkEvents {
     /// Discards the queued notifications. Returns whether there were any, or may have been: the
     /// kernel drops them if the queue is full.
     pub fn take(&self) -> bool {
-        let mut header = [0; 16];
-        let mut next = || self.0.recv(&mut &mut header[..], libc::MSG_DONTWAIT);
-        let is_event = |read: io::Result<usize>| {
-            !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-        };
-        (0..BATCH).take_while(|_| is_event(next())).count() > 0
+        (0..BATCH).take_while(|_| self.0.discard()).count() > 0
     }
 }
 
 impl AsRawFd for LinkEvents {
     fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+        self.0.as_fd().as_raw_fd()
     }
 }

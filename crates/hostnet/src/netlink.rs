@@ -4,6 +4,8 @@
 //! only the needed attributes are read. So a reply stays readable if a newer kernel adds or extends
 //! other attributes, and parsing is fast enough for CNI calls.
 
+pub(crate) mod socket;
+
 use std::fmt;
 use std::io;
 use std::time::Duration;
@@ -13,12 +15,11 @@ use netlink_packet_core::{
     NLMSG_ALIGNTO, NetlinkHeader, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
 use nix::libc;
-use nix::sys::socket::{setsockopt, sockopt};
-use nix::sys::time::{TimeVal, TimeValLike};
 
+use self::socket::{Fault, Socket};
 use crate::netns::{NetNs, NetNsError};
 use crate::sockaddr::field;
 
@@ -29,7 +30,6 @@ pub struct Netlink {
     /// Sequence number of the last request, which is repeated in its replies.
     sequence: u32,
     request: Vec<u8>,
-    answer: Vec<u8>,
 }
 
 /// The reason why a netlink request failed.
@@ -111,17 +111,8 @@ impl Netlink {
     /// Opens a socket in the calling thread's namespace.
     pub fn open() -> Result<Self, NetlinkError> {
         let open = || {
-            let socket = Socket::new(NETLINK_ROUTE)?;
-            // Port 0 is the kernel.
-            socket.connect(&SocketAddr::new(0, 0))?;
-            socket.set_ext_ack(true)?;
-            // Optional: errors without a copy of the request, and dumps filtered by the kernel
-            // (Linux 4.20).
-            let _ = socket.set_cap_ack(true);
-            let _ = socket.set_netlink_get_strict_chk(true);
-            let timeout =
-                TimeVal::seconds(i64::try_from(TIMEOUT.as_secs()).expect("a few seconds"));
-            setsockopt(&socket, sockopt::ReceiveTimeout, &timeout)?;
+            let socket = Socket::for_requests(NETLINK_ROUTE)?;
+            socket.set_strict()?;
             Ok(socket)
         };
         let socket = open().map_err(|source| NetlinkError::Open { source })?;
@@ -129,7 +120,6 @@ impl Netlink {
             socket,
             sequence: 0,
             request: Vec::new(),
-            answer: vec![0; ANSWER_LEN],
         })
     }
 
@@ -205,45 +195,33 @@ impl Netlink {
         self.request.clear();
         self.request.resize(message.buffer_len(), 0);
         message.serialize(&mut self.request);
-        retry(|| self.socket.send(&self.request, 0)).map_err(failed)?;
 
         let mut consistent = true;
-        loop {
-            let len = retry(|| self.socket.recv(&mut &mut self.answer[..], libc::MSG_TRUNC))
-                .map_err(failed)?;
-            let mut rest = self
-                .answer
-                .get(..len)
-                .ok_or_else(|| malformed("truncated"))?;
-            while !rest.is_empty() {
-                let answer = Answer::first(rest).ok_or_else(|| malformed("header"))?;
-                rest = rest
-                    .get(answer.len.next_multiple_of(ALIGN)..)
-                    .unwrap_or_default();
-                // A late reply to a request that timed out.
-                if answer.sequence != self.sequence {
-                    continue;
-                }
-                consistent &= !answer.is_interrupted();
-                match answer.kind {
-                    NLMSG_ERROR | NLMSG_DONE => {
-                        let code = answer.code().ok_or_else(|| malformed("error code"))?;
-                        return if code == 0 {
-                            Ok(consistent)
-                        } else {
-                            Err(NetlinkError::Refused {
-                                operation: operation.to_string(),
-                                errno: Errno::from_raw(-code),
-                                detail: answer.detail(),
-                            })
-                        };
-                    }
-                    NLMSG_NOOP => {}
-                    NLMSG_OVERRUN => return Err(malformed("overrun")),
-                    _ => each(&answer).map_err(malformed)?,
-                }
+        let outcome = self.socket.exchange(&self.request, |answer| {
+            // A late reply to a request that timed out.
+            if answer.sequence != self.sequence {
+                return None;
             }
-        }
+            consistent &= !answer.is_interrupted();
+            match answer.kind {
+                NLMSG_ERROR | NLMSG_DONE => Some(match answer.code() {
+                    None => Err(malformed("error code")),
+                    Some(0) => Ok(consistent),
+                    Some(code) => Err(NetlinkError::Refused {
+                        operation: operation.to_string(),
+                        errno: Errno::from_raw(-code),
+                        detail: answer.detail(),
+                    }),
+                }),
+                NLMSG_NOOP => None,
+                NLMSG_OVERRUN => Some(Err(malformed("overrun"))),
+                _ => each(answer).err().map(|field| Err(malformed(field))),
+            }
+        });
+        outcome.map_err(|fault| match fault {
+            Fault::Io(source) => failed(source),
+            Fault::Malformed(field) => malformed(field),
+        })?
     }
 }
 
@@ -255,14 +233,14 @@ pub(crate) struct Answer<'a> {
     /// Sequence number of the request.
     pub(crate) sequence: u32,
     /// Length in bytes, without padding.
-    pub(crate) len: usize,
+    len: usize,
     /// The bytes after the header.
     pub(crate) payload: &'a [u8],
 }
 
 impl<'a> Answer<'a> {
     /// Parses the first message in a buffer (`struct nlmsghdr`, host byte order).
-    pub(crate) fn first(bytes: &'a [u8]) -> Option<Self> {
+    fn first(bytes: &'a [u8]) -> Option<Self> {
         let len = usize::try_from(u32::from_ne_bytes(field(bytes, 0)?)).ok()?;
         Some(Self {
             kind: u16::from_ne_bytes(field(bytes, 4)?),
@@ -349,8 +327,6 @@ pub(crate) fn check_name(name: &str) -> Result<(), NetlinkError> {
 /// Timeout of a request. The kernel usually replies at once, but on a busy node it can wait for its
 /// lock for seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Larger than the 32 KiB that the kernel uses per message of a dump (`NLMSG_GOODSIZE`).
-const ANSWER_LEN: usize = 64 * 1024;
 /// Maximum number of attempts for a consistent dump.
 const DUMP_ATTEMPTS: usize = 5;
 
@@ -364,16 +340,6 @@ pub(crate) const NLMSG_ERROR: u16 = 2;
 pub(crate) const NLMSG_DONE: u16 = 3;
 const NLMSG_OVERRUN: u16 = 4;
 const ATTR_MSG: u16 = 1;
-
-/// Repeats a call that was interrupted by a signal.
-pub(crate) fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
-    }
-}
 
 /// Formats the kernel's message in parentheses, if any.
 struct Detail<'a>(Option<&'a str>);

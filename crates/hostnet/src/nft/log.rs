@@ -5,20 +5,19 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 use netlink_packet_core::NLM_F_ACK;
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
-use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::message::{Kind, Messages};
 use super::socket::{NFGENMSG, NftError};
-use crate::netlink::{Answer, text};
+use crate::netlink::socket::{Socket, Wait, is_overflow};
+use crate::netlink::text;
 
 /// The packets of a group. There can be one reader in a network namespace. It can be polled.
 #[derive(Debug)]
 pub struct PacketLog {
     socket: Socket,
-    buffer: Vec<u8>,
 }
 
 /// A packet that [`Expr::Log`](super::Expr::Log) has sent.
@@ -48,14 +47,12 @@ impl PacketLog {
     pub fn bind(group: u16, len: u32) -> Result<Self, NftError> {
         const OPERATION: &str = "read logged packets";
         let open = || {
-            let mut socket = Socket::new(NETLINK_NETFILTER)?;
-            socket.bind_auto()?;
-            socket.connect(&SocketAddr::new(0, 0))?;
+            let socket = Socket::open(NETLINK_NETFILTER, BUFFER)?;
             // Without the privilege, the default size suffices for some packets.
             let _ = setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG);
             Ok(socket)
         };
-        let socket = open().map_err(|source| NftError::Open { source })?;
+        let mut socket = open().map_err(|source| NftError::Open { source })?;
         let mut messages = Messages::starting_at(1);
         messages.header(Kind::ConfigureLog as u16, NLM_F_ACK, 0, group, |a| {
             a.bytes(1, &[BIND])
@@ -69,33 +66,15 @@ impl PacketLog {
         messages.header(Kind::ConfigureLog as u16, NLM_F_ACK, 0, group, |a| {
             a.be32(5, 1);
         });
-        let failed = |source| NftError::Io {
-            operation: OPERATION,
-            source,
-        };
-        socket.send(&messages.bytes, 0).map_err(failed)?;
-        let mut log = Self {
-            socket,
-            buffer: vec![0; BUFFER],
-        };
-        let mut acknowledged = 0;
-        while acknowledged < 3 {
-            let len = log
-                .socket
-                .recv(&mut &mut log.buffer[..], 0)
-                .map_err(failed)?;
-            log.each(len, |answer| {
-                acknowledged += 1;
-                match answer.code() {
-                    None | Some(0) => Ok(()),
-                    Some(code) => Err(NftError::Refused {
-                        operation: OPERATION,
-                        errno: Errno::from_raw(-code),
-                    }),
-                }
-            })?;
-        }
-        Ok(log)
+        let outcome = socket.exchange(&messages.bytes, |answer| match answer.error()? {
+            0 => (answer.sequence == messages.sequence()).then_some(Ok(())),
+            code => Some(Err(NftError::Refused {
+                operation: OPERATION,
+                errno: Errno::from_raw(-code),
+            })),
+        });
+        outcome.map_err(|fault| NftError::of(OPERATION, fault))??;
+        Ok(Self { socket })
     }
 
     /// Waits for packets.
@@ -103,26 +82,25 @@ impl PacketLog {
     /// # Errors
     /// Some were lost, because there are too many (ENOBUFS), or the kernel fails.
     pub fn recv(&mut self) -> io::Result<Vec<LoggedPacket>> {
-        self.receive(0)
+        self.receive(Wait::Yes)
     }
 
     /// The packets that wait, up to about this number. Those that the kernel has lost are skipped.
     pub fn waiting(&mut self, most: usize) -> Vec<LoggedPacket> {
         let mut packets = Vec::new();
         while packets.len() < most {
-            match self.receive(libc::MSG_DONTWAIT) {
+            match self.receive(Wait::No) {
                 Ok(more) => packets.extend(more),
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
+                Err(error) if is_overflow(&error) => {}
                 Err(_) => break,
             }
         }
         packets
     }
 
-    fn receive(&mut self, flags: i32) -> io::Result<Vec<LoggedPacket>> {
-        let len = self.socket.recv(&mut &mut self.buffer[..], flags)?;
+    fn receive(&mut self, wait: Wait) -> io::Result<Vec<LoggedPacket>> {
         let mut packets = Vec::new();
-        let _ = self.each(len, |answer| {
+        for answer in self.socket.receive(wait)?.flatten() {
             if answer.kind == Kind::LoggedPacket as u16 {
                 let all: BTreeMap<u16, &[u8]> = answer.attributes(NFGENMSG).collect();
                 let part = |kind| all.get(&kind).copied().unwrap_or_default();
@@ -132,24 +110,8 @@ impl PacketLog {
                     header: part(16).to_vec(),
                 });
             }
-            Ok(())
-        });
-        Ok(packets)
-    }
-
-    fn each(
-        &self,
-        len: usize,
-        mut take: impl FnMut(&Answer<'_>) -> Result<(), NftError>,
-    ) -> Result<(), NftError> {
-        let mut rest = &self.buffer[..len.min(BUFFER)];
-        while let Some(answer) = Answer::first(rest).filter(|answer| answer.len > 0) {
-            rest = rest
-                .get(answer.len.next_multiple_of(4)..)
-                .unwrap_or_default();
-            take(&answer)?;
         }
-        Ok(())
+        Ok(packets)
     }
 }
 
@@ -161,6 +123,6 @@ impl AsFd for PacketLog {
 
 impl AsRawFd for PacketLog {
     fn as_raw_fd(&self) -> RawFd {
-        self.socket.as_raw_fd()
+        self.as_fd().as_raw_fd()
     }
 }

@@ -205,13 +205,11 @@ impl Nft {
 
     /// nfnetlink answers `EINVAL` for a subsystem that it does not have.
     fn lacks_nftables(&mut self) -> bool {
-        self.discard_replies();
         let errno = Errno::EINVAL;
         matches!(self.read_generation(), Err(NftError::Refused { errno: found, .. }) if found == errno)
     }
 
     fn lacks(&mut self, family: Family, feature: Feature) -> bool {
-        self.discard_replies();
         let tried = self.transaction(false, |messages| feature.encode(family, messages));
         // `EOPNOTSUPP` is for an unknown family, but also for an expression without attributes.
         let is_chain = matches!(feature, Feature::Chain(_));

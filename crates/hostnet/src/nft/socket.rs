@@ -5,17 +5,17 @@ use std::fmt;
 use std::io;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
-use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::change::{DYNAMIC, MAP, RANGE_END, RANGES, encode, number};
 use super::message::{Attributes, HEADERS, Kind, Messages};
 use super::rule::{COUNTER, DATA_VALUE};
 use super::{Element, Family, HookPoint, Missing, Observed, ObservedSet, Step};
-use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, retry, text};
+use crate::netlink::socket::{Fault, Socket};
+use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, text};
 use crate::netns::{NetNs, NetNsError};
 use crate::sockaddr::field;
 
@@ -24,7 +24,6 @@ use crate::sockaddr::field;
 pub struct Nft {
     socket: Socket,
     sequence: u32,
-    answer: Vec<u8>,
 }
 
 /// The reason why an nftables request failed.
@@ -70,6 +69,13 @@ pub enum NftError {
 }
 
 impl NftError {
+    pub(super) fn of(operation: &'static str, fault: Fault) -> Self {
+        match fault {
+            Fault::Io(source) => Self::Io { operation, source },
+            Fault::Malformed(_) => Self::Malformed { operation },
+        }
+    }
+
     /// Whether the kernel does not know this kind of rule, or not in this chain.
     pub fn is_unsupported(&self) -> bool {
         let errno = Errno::EOPNOTSUPP;
@@ -97,9 +103,6 @@ pub struct Counted {
     pub bytes: u64,
 }
 
-const TIMEOUT: i64 = 10;
-/// Larger than the 32 KiB that the kernel uses per message of a dump.
-const ANSWER_LEN: usize = 64 * 1024;
 /// Send buffer for a transaction. 10,000 pods and their policies have about 1 MiB of elements.
 const SEND_BUFFER: usize = 64 << 20;
 /// Maximum number of attempts for a consistent dump.
@@ -112,10 +115,7 @@ impl Nft {
     /// If the socket cannot be opened.
     pub fn open() -> Result<Self, NftError> {
         let open = || {
-            let socket = Socket::new(NETLINK_NETFILTER)?;
-            socket.connect(&SocketAddr::new(0, 0))?;
-            let _ = socket.set_cap_ack(true);
-            setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(TIMEOUT))?;
+            let socket = Socket::for_requests(NETLINK_NETFILTER)?;
             // Without the privilege, the default size suffices for some thousand elements.
             let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
             Ok(socket)
@@ -127,7 +127,6 @@ impl Nft {
         Ok(Self {
             socket,
             sequence: 1,
-            answer: vec![0; ANSWER_LEN],
         })
     }
 
@@ -181,9 +180,8 @@ impl Nft {
             messages.end_batch();
         }
         self.sequence = messages.sequence().wrapping_add(1);
-        self.send(OPERATION, &messages.bytes)?;
         let ours = first..=last;
-        self.receive(OPERATION, |answer| {
+        self.exchange(OPERATION, &messages, |answer| {
             // A late reply to a request that timed out.
             if !ours.contains(&answer.sequence) {
                 return Ok(false);
@@ -418,9 +416,8 @@ impl Nft {
         messages.add(kind, NLM_F_DUMP, family, about);
         let sequence = messages.sequence();
         self.sequence = sequence.wrapping_add(1);
-        self.send(operation, &messages.bytes)?;
         let mut consistent = true;
-        self.receive(operation, |answer| {
+        self.exchange(operation, &messages, |answer| {
             if answer.sequence != sequence {
                 return Ok(false);
             }
@@ -477,8 +474,7 @@ impl Nft {
         add(&mut messages);
         let (first, last) = (self.sequence, messages.sequence());
         self.sequence = last.wrapping_add(1);
-        self.send(operation, &messages.bytes)?;
-        self.receive(operation, |answer| {
+        self.exchange(operation, &messages, |answer| {
             if !(first..=last).contains(&answer.sequence) {
                 return Ok(false);
             }
@@ -494,46 +490,29 @@ impl Nft {
         })
     }
 
-    /// Makes room in the socket after a failed transaction.
-    pub(super) fn discard_replies(&mut self) {
-        let mut read = || (self.socket).recv(&mut &mut self.answer[..], libc::MSG_DONTWAIT);
-        while retry(&mut read).is_ok() {}
-    }
-
-    fn send(&mut self, operation: &'static str, bytes: &[u8]) -> Result<(), NftError> {
-        let sent = retry(|| self.socket.send(bytes, 0));
-        sent.map(drop)
-            .map_err(|source| NftError::Io { operation, source })
-    }
-
-    /// Calls `each` for every reply until it returns true or an error.
-    fn receive(
+    /// Sends the messages, and calls `each` for every reply until it returns true or an error.
+    fn exchange(
         &mut self,
         operation: &'static str,
+        messages: &Messages,
         mut each: impl FnMut(&Answer<'_>) -> Result<bool, NftError>,
     ) -> Result<(), NftError> {
-        loop {
-            let len = retry(|| self.socket.recv(&mut &mut self.answer[..], libc::MSG_TRUNC))
-                .map_err(|source| NftError::Io { operation, source })?;
-            let malformed = || NftError::Malformed { operation };
-            let mut rest = self.answer.get(..len).ok_or_else(malformed)?;
-            while !rest.is_empty() {
-                let answer = Answer::first(rest).ok_or_else(malformed)?;
-                rest = rest
-                    .get(answer.len.next_multiple_of(4)..)
-                    .unwrap_or_default();
-                if each(&answer)? {
-                    return Ok(());
-                }
-            }
-        }
+        let outcome = self.socket.exchange(&messages.bytes, |answer| {
+            each(answer)
+                .map(|is_last| is_last.then_some(()))
+                .transpose()
+        });
+        let outcome = outcome.unwrap_or_else(|fault| Err(NftError::of(operation, fault)));
+        // Each message that fails has a reply. These would leave no room for the next request's.
+        while outcome.is_err() && self.socket.discard() {}
+        outcome
     }
 }
 
 impl Answer<'_> {
     /// The code of an acknowledgement, an error or the end of a dump: zero or a negative error
     /// number. `None` for other messages.
-    fn error(&self) -> Option<i32> {
+    pub(super) fn error(&self) -> Option<i32> {
         match self.kind {
             NLMSG_ERROR | NLMSG_DONE => Some(self.code().unwrap_or(0)),
             _ => None,

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
-use nix::errno::Errno;
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::message::Kind;
 use super::rule::{Base, Expr, Meta, Operator, Register, Rule};
 use super::socket::{NFGENMSG, Nft, NftError};
 use super::{Chain, ChainKind, ChainRef, Family, Hook, HookPoint, Step, Table};
+use crate::netlink::socket::{DATAGRAM_LEN, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, attributes, text};
 use crate::sockaddr::field;
 
@@ -58,12 +58,10 @@ impl Trace {
     /// The kernel refuses.
     pub fn start(table: &str, address: IpAddr) -> Result<Self, NftError> {
         let open = || {
-            let mut events = Socket::new(NETLINK_NETFILTER)?;
-            events.bind(&SocketAddr::new(0, 0))?;
+            let events = Socket::open(NETLINK_NETFILTER, DATAGRAM_LEN)?;
             // Without the privilege, the default size suffices for some packets.
             let _ = setsockopt(&events, sockopt::RcvBufForce, &BUFFER);
-            events.add_membership(GROUP)?;
-            events.set_non_blocking(true)?;
+            events.join(GROUP)?;
             Ok(events)
         };
         let events = open().map_err(|source: io::Error| NftError::Open { source })?;
@@ -88,22 +86,13 @@ impl Trace {
     pub fn dropped(&mut self) -> Result<BTreeSet<DroppedPacket>, NftError> {
         let mut packets = BTreeMap::new();
         let mut found = BTreeSet::new();
-        let mut buffer = vec![0; 64 * 1024];
         loop {
-            let len = match self.events.recv(&mut &mut buffer[..], 0) {
-                Ok(len) => len,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Err(error) => match error.raw_os_error().map(Errno::from_raw) {
-                    // Some events were lost.
-                    Some(Errno::ENOBUFS | Errno::EINTR) => continue,
-                    _ => break,
-                },
+            let answers = match self.events.receive(Wait::No) {
+                Ok(answers) => answers,
+                Err(error) if is_overflow(&error) => continue,
+                Err(_) => break,
             };
-            let mut rest = &buffer[..len.min(buffer.len())];
-            while let Some(answer) = Answer::first(rest).filter(|answer| answer.len > 0) {
-                rest = rest
-                    .get(answer.len.next_multiple_of(4)..)
-                    .unwrap_or_default();
+            for answer in answers.flatten() {
                 if answer.kind == Kind::Traced as u16 {
                     found.extend(read(&answer, &mut packets));
                 }
