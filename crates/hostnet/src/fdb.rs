@@ -10,10 +10,10 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
-use nix::sys::socket::{setsockopt, sockopt};
 use wire::Mac;
 
 use crate::addr::ip;
+use crate::buffers;
 use crate::link::ignore;
 use crate::netlink::socket::{Socket, Wait, is_overflow};
 use crate::netlink::{Answer, Netlink, NetlinkError};
@@ -158,9 +158,7 @@ impl FdbMonitor {
     pub fn open() -> io::Result<Self> {
         let socket = Socket::open(NETLINK_ROUTE, 8192)?;
         socket.join(libc::RTNLGRP_NEIGH)?;
-        // Root of a user namespace gets no more than `rmem_max`.
-        setsockopt(&socket, sockopt::RcvBufForce, &QUEUE)
-            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &QUEUE))?;
+        buffers::set_receive(&socket, QUEUE)?;
         Ok(Self { socket })
     }
 

@@ -10,6 +10,7 @@
 //! - [`plan`] computes and applies the steps that bring the node's bridge into a wanted state.
 //! - [`nft`] manages nftables tables, and [`tc`] BPF filters of interfaces.
 //! - [`tap`], [`udp`] and [`poll`] are for the data path. They do not allocate per call.
+//! - [`buffers`] enlarges the buffers of sockets, also in a user namespace.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
 //! - [`environment`] removes secrets from the environment, and [`memory`] returns freed pages.
 //! - [`nss`] keeps name lookups from loading plugins.
@@ -27,6 +28,7 @@
 pub mod addr;
 pub mod affinity;
 pub mod boot;
+pub mod buffers;
 pub mod caps;
 pub mod conntrack;
 pub mod environment;

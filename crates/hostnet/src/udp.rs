@@ -14,6 +14,7 @@ use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::buffers;
 use crate::sockaddr::{Control, SockAddr};
 use crate::sys::message::{self, MAX_MESSAGES, Outgoing};
 use crate::sys::socket::{self, option, set_option};
@@ -572,15 +573,11 @@ const MAX_ERRORS: usize = 64;
 
 /// Sets the buffer sizes, beyond the system's limits if allowed.
 fn set_buffers(socket: &Socket, options: &UdpOptions) -> io::Result<()> {
-    if options.recv_buffer != 0
-        && setsockopt(socket, sockopt::RcvBufForce, &options.recv_buffer).is_err()
-    {
-        socket.set_recv_buffer_size(options.recv_buffer)?;
+    if options.recv_buffer != 0 {
+        buffers::set_receive(socket, options.recv_buffer)?;
     }
-    if options.send_buffer != 0
-        && setsockopt(socket, sockopt::SndBufForce, &options.send_buffer).is_err()
-    {
-        socket.set_send_buffer_size(options.send_buffer)?;
+    if options.send_buffer != 0 {
+        buffers::set_send(socket, options.send_buffer)?;
     }
     Ok(())
 }

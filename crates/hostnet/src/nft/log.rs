@@ -7,10 +7,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
-use nix::sys::socket::{setsockopt, sockopt};
 
 use super::message::{Kind, Messages};
 use super::socket::{NFGENMSG, NftError};
+use crate::buffers;
 use crate::netlink::socket::{Socket, Wait, is_overflow};
 use crate::netlink::text;
 
@@ -48,8 +48,7 @@ impl PacketLog {
         const OPERATION: &str = "read logged packets";
         let open = || {
             let socket = Socket::open(NETLINK_NETFILTER, BUFFER)?;
-            // Without the privilege, the default size suffices for some packets.
-            let _ = setsockopt(&socket, sockopt::RcvBufForce, &BACKLOG);
+            buffers::set_receive(&socket, BACKLOG)?;
             Ok(socket)
         };
         let mut socket = open().map_err(|source| NftError::Open { source })?;

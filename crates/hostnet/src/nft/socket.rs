@@ -8,12 +8,12 @@ use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 use nix::libc;
-use nix::sys::socket::{setsockopt, sockopt};
 
 use super::change::{DYNAMIC, MAP, RANGE_END, RANGES, encode, number};
 use super::message::{Attributes, HEADERS, Kind, Messages};
 use super::rule::{COUNTER, DATA_VALUE};
 use super::{Element, Family, HookPoint, Missing, Observed, ObservedSet, Step};
+use crate::buffers;
 use crate::netlink::socket::{Fault, Socket};
 use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, text};
 use crate::netns::{NetNs, NetNsError};
@@ -116,8 +116,7 @@ impl Nft {
     pub fn open() -> Result<Self, NftError> {
         let open = || {
             let socket = Socket::for_requests(NETLINK_NETFILTER)?;
-            // Without the privilege, the default size suffices for some thousand elements.
-            let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
+            buffers::set_send(&socket, SEND_BUFFER)?;
             Ok(socket)
         };
         let socket = open().map_err(|source: io::Error| match source.raw_os_error() {

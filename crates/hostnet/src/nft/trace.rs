@@ -5,12 +5,12 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use nix::sys::socket::{setsockopt, sockopt};
 
 use super::message::Kind;
 use super::rule::{Base, Expr, Meta, Operator, Register, Rule};
 use super::socket::{NFGENMSG, Nft, NftError};
 use super::{Chain, ChainKind, ChainRef, Family, Hook, HookPoint, Step, Table};
+use crate::buffers;
 use crate::netlink::socket::{DATAGRAM_LEN, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, attributes, text};
 use crate::sockaddr::field;
@@ -59,8 +59,7 @@ impl Trace {
     pub fn start(table: &str, address: IpAddr) -> Result<Self, NftError> {
         let open = || {
             let events = Socket::open(NETLINK_NETFILTER, DATAGRAM_LEN)?;
-            // Without the privilege, the default size suffices for some packets.
-            let _ = setsockopt(&events, sockopt::RcvBufForce, &BUFFER);
+            buffers::set_receive(&events, BUFFER)?;
             events.join(GROUP)?;
             Ok(events)
         };
