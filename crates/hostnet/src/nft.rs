@@ -22,6 +22,7 @@ mod notes;
 mod plan;
 mod rule;
 mod socket;
+mod stages;
 mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};

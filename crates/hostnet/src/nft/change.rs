@@ -1,13 +1,14 @@
 //! Encodes steps as messages (`enum nft_*_attributes` in linux/netfilter/nf_tables.h).
 
+use std::collections::BTreeSet;
+
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 
 use super::message::{Attributes, Kind, Messages};
 use super::notes;
 use super::rule::{COUNTER, DATA_VALUE, LIST_ELEM};
 use super::{
-    Chain, ChainKind, ChainRef, Element, Elements, Family, Field, HookPoint, Rule, Set, Step,
-    Table, TableRef,
+    Chain, ChainKind, ChainRef, Element, Family, Field, HookPoint, Rule, Set, Step, Table, TableRef,
 };
 
 /// Maximum number of elements per message. An attribute is limited to 64 KiB.
@@ -54,8 +55,12 @@ pub(super) fn encode(step: &Step, messages: &mut Messages) {
             a.text(1, &table.name);
             a.text(2, set);
         }),
-        Step::AddElements(elements) => encode_elements(Kind::NewSetElem, elements, messages),
-        Step::DelElements(elements) => encode_elements(Kind::DelSetElem, elements, messages),
+        Step::AddElements(of) => {
+            encode_elements(Kind::NewSetElem, &of.table, &of.set, &of.elements, messages)
+        }
+        Step::DelElements(of) => {
+            encode_elements(Kind::DelSetElem, &of.table, &of.set, &of.elements, messages)
+        }
         Step::AddChain(chain) => encode_chain(chain, None, messages),
         Step::DelChain(chain) => messages.add(Kind::DelChain, 0, number(chain.family), |a| {
             a.text(1, &chain.table);
@@ -95,7 +100,7 @@ pub(super) fn encode(step: &Step, messages: &mut Messages) {
     }
 }
 
-fn encode_table_name(kind: Kind, table: &TableRef, messages: &mut Messages) {
+pub(super) fn encode_table_name(kind: Kind, table: &TableRef, messages: &mut Messages) {
     let flags = if kind == Kind::NewTable {
         NLM_F_CREATE
     } else {
@@ -106,7 +111,7 @@ fn encode_table_name(kind: Kind, table: &TableRef, messages: &mut Messages) {
     });
 }
 
-fn encode_table(table: &Table, messages: &mut Messages) {
+pub(super) fn encode_table(table: &Table, messages: &mut Messages) {
     let reference = table.reference();
     encode_counters(&reference, &table.counters, messages);
     for set in &table.sets {
@@ -165,12 +170,7 @@ fn encode_set(table: &TableRef, set: &Set, messages: &mut Messages) {
             });
         }
     });
-    let elements = Elements {
-        table: table.clone(),
-        set: set.name.clone(),
-        elements: set.elements.clone(),
-    };
-    encode_elements(Kind::NewSetElem, &elements, messages);
+    encode_elements(Kind::NewSetElem, table, &set.name, &set.elements, messages);
 }
 
 /// The data type for display by `nft`: six bits per field (`TYPE_BITS`).
@@ -204,29 +204,48 @@ fn encode_chain(chain: &ChainRef, described: Option<&Chain>, messages: &mut Mess
 
 fn encode_rules(chain: &ChainRef, rules: &[Rule], messages: &mut Messages) {
     for rule in rules {
-        // Without NLM_F_APPEND the rules would be in reverse order.
-        let flags = NLM_F_CREATE | NLM_F_APPEND;
-        messages.add(Kind::NewRule, flags, number(chain.family), |a| {
-            a.text(1, &chain.table);
-            a.text(2, &chain.chain);
-            a.nest(4, |list| rule.encode(list));
-            a.bytes(7, &notes::of_rule(rule));
-        });
+        encode_rule(
+            chain,
+            |list| rule.encode(list),
+            &notes::of_rule(rule),
+            messages,
+        );
     }
 }
 
-fn encode_elements(kind: Kind, elements: &Elements, messages: &mut Messages) {
-    let all: Vec<_> = elements.elements.iter().collect();
+pub(super) fn encode_rule(
+    chain: &ChainRef,
+    exprs: impl FnOnce(&mut Attributes<'_>),
+    notes: &[u8],
+    messages: &mut Messages,
+) {
+    // Without NLM_F_APPEND the rules would be in reverse order.
+    let flags = NLM_F_CREATE | NLM_F_APPEND;
+    messages.add(Kind::NewRule, flags, number(chain.family), |a| {
+        a.text(1, &chain.table);
+        a.text(2, &chain.chain);
+        a.nest(4, exprs);
+        a.bytes(7, notes);
+    });
+}
+
+pub(super) fn encode_elements(
+    kind: Kind,
+    table: &TableRef,
+    set: &str,
+    elements: &BTreeSet<Element>,
+    messages: &mut Messages,
+) {
+    let all: Vec<_> = elements.iter().collect();
     let flags = if kind == Kind::NewSetElem {
         NLM_F_CREATE
     } else {
         0
     };
-    let table = &elements.table;
     for some in all.chunks(ELEMENTS) {
         messages.add(kind, flags, number(table.family), |a| {
             a.text(1, &table.name);
-            a.text(2, &elements.set);
+            a.text(2, set);
             a.nest(3, |list| {
                 some.iter()
                     .for_each(|element| encode_element(list, element));

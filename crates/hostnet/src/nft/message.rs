@@ -10,8 +10,9 @@ const BATCH_END: u16 = 0x11;
 pub(super) const NESTED: u16 = 1 << 15;
 /// `struct nlmsghdr` and `struct nfgenmsg`.
 pub(super) const HEADERS: usize = 20;
-/// Offset of the flags in `struct nlmsghdr`.
+/// Offsets of the flags and the sequence number in `struct nlmsghdr`.
 const FLAGS_AT: usize = 6;
+const SEQUENCE_AT: usize = 8;
 
 /// The type of a message: the subsystem, and its number there (`enum nf_tables_msg_types` and
 /// others).
@@ -42,6 +43,7 @@ pub(super) enum Kind {
     Traced = 0x0a11,
     NewObj = 0x0a12,
     GetObj = 0x0a13,
+    DelObj = 0x0a14,
 }
 
 /// Builds a sequence of messages.
@@ -94,6 +96,23 @@ impl Messages {
     ) {
         self.last = self.bytes.len();
         self.header(kind as u16, flags, family, 0, attributes);
+    }
+
+    /// The bytes of each message.
+    pub(super) fn each(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = &self.bytes[..];
+        std::iter::from_fn(move || {
+            let len = u32::from_ne_bytes(*rest.first_chunk()?);
+            rest.split_off(..usize::try_from(len).ok()?)
+        })
+    }
+
+    /// Adds a message from [`Self::each`], with the next sequence number.
+    pub(super) fn append(&mut self, message: &[u8]) {
+        self.last = self.bytes.len();
+        self.bytes.extend(message);
+        self.bytes[self.last + SEQUENCE_AT..][..4].copy_from_slice(&self.sequence.to_ne_bytes());
+        self.sequence = self.sequence.wrapping_add(1);
     }
 
     /// Adds a message with a resource ID (`struct nfgenmsg`).

@@ -167,12 +167,7 @@ impl fmt::Display for Missing {
 impl Nft {
     /// Replaces the error of these steps by its cause, if that is a missing module.
     pub(super) fn explain(&mut self, error: NftError, steps: &[Step]) -> NftError {
-        let is_possible = match &error {
-            NftError::Refused { errno, .. } => *errno != Errno::EPERM,
-            // Each rule that fails has a reply, so the socket may overflow.
-            NftError::Io { source, .. } => source.raw_os_error() == Some(Errno::ENOBUFS as i32),
-            _ => false,
-        };
+        let is_possible = matches!(error, NftError::Refused { errno, .. } if errno != Errno::EPERM);
         let features = features(steps);
         // An element or a rule that another program has deleted is common, and needs no probes.
         if !is_possible || (error.is_missing() && features.is_empty()) {

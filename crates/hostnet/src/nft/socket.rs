@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 use nix::libc;
+use nix::sys::socket::{getsockopt, sockopt};
 
 use super::change::{DYNAMIC, MAP, RANGE_END, RANGES, encode, number};
 use super::message::{Attributes, HEADERS, Kind, Messages};
 use super::rule::{COUNTER, DATA_VALUE};
 use super::{Element, Family, HookPoint, Missing, Observed, ObservedSet, Step};
 use crate::buffers;
-use crate::netlink::socket::{Fault, Socket};
+use crate::netlink::socket::{Fault, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, text};
 use crate::netns::{NetNs, NetNsError};
 use crate::sockaddr::field;
@@ -45,6 +47,16 @@ pub enum NftError {
         operation: &'static str,
         /// The error number.
         errno: Errno,
+    },
+    /// A part of the change that cannot be divided exceeds the send buffer.
+    #[error(
+        "{CHANGE}: a transaction of {bytes} bytes exceeds the socket's send buffer: run `sysctl -w \
+        net.core.wmem_max={}` on the host, outside any container, and restart weft",
+        (bytes + OVERHEAD).div_ceil(2)
+    )]
+    TooLarge {
+        /// The size of that part.
+        bytes: usize,
     },
     /// The kernel lacks a module.
     #[error("{0}")]
@@ -106,7 +118,11 @@ pub struct Counted {
 /// Send buffer for a transaction. 10,000 pods and their policies have about 1 MiB of elements.
 const SEND_BUFFER: usize = 64 << 20;
 /// Maximum number of attempts for a consistent dump.
-const DUMP_ATTEMPTS: usize = 5;
+pub(super) const DUMP_ATTEMPTS: usize = 5;
+/// Bytes of the messages that begin and end a transaction, and those of the send buffer that the
+/// kernel reserves (`netlink_sendmsg`, net/netlink/af_netlink.c).
+const OVERHEAD: usize = 2 * HEADERS + 32;
+pub(super) const CHANGE: &str = "change nftables";
 
 impl Nft {
     /// Opens a socket in the calling thread's namespace.
@@ -139,6 +155,10 @@ impl Nft {
 
     /// Executes all steps in one transaction. If one fails, none has an effect.
     ///
+    /// In a user namespace, the steps may exceed the send buffer. They then take several
+    /// transactions, of which only one affects packets. If a later one fails, the steps are in
+    /// force despite the error, and the next [`plan`](super::plan()) completes them.
+    ///
     /// # Errors
     /// If the kernel rejects a step, for example because it lacks a module or an element does not
     /// exist.
@@ -156,12 +176,19 @@ impl Nft {
     }
 
     fn execute(&mut self, commits: bool, steps: &[Step]) -> Result<(), NftError> {
-        if steps.is_empty() {
-            return Ok(());
-        }
         let add = |messages: &mut Messages| steps.iter().for_each(|step| encode(step, messages));
-        let executed = self.transaction(commits, add);
+        let executed = match self.transaction(commits, add) {
+            Err(NftError::TooLarge { bytes }) if commits => self.apply_in_stages(steps, bytes),
+            executed => executed,
+        };
         executed.map_err(|error| self.explain(error, steps))
+    }
+
+    /// The most bytes of messages in a transaction.
+    pub(super) fn room(&self) -> Result<usize, NftError> {
+        let buffer = getsockopt(self, sockopt::SndBuf);
+        let buffer = buffer.map_err(|errno| NftError::of(CHANGE, Fault::Io(errno.into())))?;
+        Ok(buffer.saturating_sub(OVERHEAD))
     }
 
     pub(super) fn transaction(
@@ -169,10 +196,14 @@ impl Nft {
         commits: bool,
         add: impl FnOnce(&mut Messages),
     ) -> Result<(), NftError> {
-        const OPERATION: &str = "change nftables";
         let mut messages = Messages::starting_at(self.sequence);
         messages.begin_batch();
         add(&mut messages);
+        match messages.bytes.len() - HEADERS {
+            0 => return Ok(()),
+            bytes if bytes > self.room()? => return Err(NftError::TooLarge { bytes }),
+            _ => {}
+        }
         let first = self.sequence;
         let last = messages.acknowledge(NLM_F_ACK);
         if commits {
@@ -180,7 +211,7 @@ impl Nft {
         }
         self.sequence = messages.sequence().wrapping_add(1);
         let ours = first..=last;
-        self.exchange(OPERATION, &messages, |answer| {
+        self.exchange(CHANGE, &messages, |answer| {
             // A late reply to a request that timed out.
             if !ours.contains(&answer.sequence) {
                 return Ok(false);
@@ -188,7 +219,7 @@ impl Nft {
             match answer.error() {
                 Some(0) => Ok(answer.sequence == last),
                 Some(code) => Err(NftError::Refused {
-                    operation: OPERATION,
+                    operation: CHANGE,
                     errno: Errno::from_raw(-code),
                 }),
                 None => Ok(false),
@@ -269,15 +300,28 @@ impl Nft {
             observed.rules.entry(chain).or_default().push(digest);
         }
         for (name, mut set, is_dynamic) in sets {
-            set.elements = match (self.edges(family, table, &name)?, set.ranges) {
-                // Packets decide what it holds.
-                _ if is_dynamic => BTreeSet::new(),
-                (edges, true) => ranges(edges),
-                (edges, false) => edges.into_iter().map(|edge| edge.element).collect(),
-            };
+            // Packets decide what a dynamic set holds.
+            if !is_dynamic {
+                set.elements = self.contents(family, table, &name, set.ranges)?;
+            }
             observed.sets.insert(name, set);
         }
         Ok(Some(observed))
+    }
+
+    /// The elements of one of weft's sets.
+    pub(super) fn contents(
+        &mut self,
+        family: Family,
+        table: &str,
+        set: &str,
+        has_ranges: bool,
+    ) -> Result<BTreeSet<Element>, NftError> {
+        let edges = self.edges(family, table, set)?;
+        Ok(match has_ranges {
+            true => ranges(edges),
+            false => edges.into_iter().map(|edge| edge.element).collect(),
+        })
     }
 
     /// The keys of another program's set. The value says whether an interval ends before the key.
@@ -501,10 +545,26 @@ impl Nft {
                 .map(|is_last| is_last.then_some(()))
                 .transpose()
         });
-        let outcome = outcome.unwrap_or_else(|fault| Err(NftError::of(operation, fault)));
+        let outcome = outcome.unwrap_or_else(|fault| {
+            // If errors have filled the queue, the first one is the cause.
+            if matches!(&fault, Fault::Io(error) if is_overflow(error))
+                && let Ok(answers) = self.socket.receive(Wait::No)
+            {
+                answers
+                    .flatten()
+                    .try_for_each(|answer| each(&answer).map(drop))?;
+            }
+            Err(NftError::of(operation, fault))
+        });
         // Each message that fails has a reply. These would leave no room for the next request's.
         while outcome.is_err() && self.socket.discard() {}
         outcome
+    }
+}
+
+impl AsFd for Nft {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
     }
 }
 

@@ -12,6 +12,7 @@ mod nft;
 mod packets;
 mod plans;
 mod routes;
+mod stages;
 mod taps;
 mod udp;
 mod world;

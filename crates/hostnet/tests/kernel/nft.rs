@@ -59,13 +59,13 @@ fn nft(world: &World) -> Nft {
     Nft::open_in(&world.ns).unwrap()
 }
 
-fn planned(nft: &mut Nft, table: &Table) -> Vec<Step> {
+pub(crate) fn planned(nft: &mut Nft, table: &Table) -> Vec<Step> {
     let observed = nft.observe(table.family, &table.name).unwrap();
     plan(observed.as_ref(), table)
 }
 
 /// The ruleset as displayed by the `nft` program.
-fn shown(world: &World) -> String {
+pub(crate) fn shown(world: &World) -> String {
     let list = || {
         Command::new("nft")
             .args(["list", "ruleset"])
