@@ -1,7 +1,7 @@
 //! Chains `portmap` and `bandwidth` from Debian's `containernetworking-plugins` after `weft-cni`.
 //! They must accept its result, and it must accept theirs.
 //!
-//! The plugins are expected in `/usr/lib/cni` or `CNI_PATH`. They support versions up to 1.0.0.
+//! The plugins support versions up to 1.0.0.
 
 mod common;
 
@@ -11,6 +11,16 @@ use std::process::{Command, Stdio};
 
 use common::{BRIDGE, Namespace, Node};
 use serde_json::{Value, json};
+
+/// The directory with a reference plugin: in `CNI_PATH`, or where distributions install it.
+fn directory_of(plugin: &str) -> PathBuf {
+    let usual = "/usr/lib/cni:/usr/libexec/cni:/opt/cni/bin";
+    let path = std::env::var("CNI_PATH").unwrap_or_else(|_| usual.to_owned());
+    let found = std::env::split_paths(&path).find(|dir| dir.join(plugin).is_file());
+    found.unwrap_or_else(|| {
+        panic!("no {plugin} in {path}: install containernetworking-plugins, or set CNI_PATH")
+    })
+}
 
 #[test]
 fn portmap_and_bandwidth_accept_the_result() {
@@ -69,7 +79,7 @@ fn foreign(
     capabilities: &Value,
     prev: &Value,
 ) -> String {
-    let dir = std::env::var_os("CNI_PATH").map_or("/usr/lib/cni".into(), PathBuf::from);
+    let dir = directory_of(name);
     let config = json!({
         "cniVersion": version, "name": "pods", "type": name, "snat": true,
         "runtimeConfig": capabilities, "prevResult": prev,
@@ -84,9 +94,7 @@ fn foreign(
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect(
-                "install Debian's containernetworking-plugins, or set CNI_PATH to its directory",
-            )
+            .expect("start the plugin")
     };
     let mut child = node
         .host
@@ -134,14 +142,16 @@ fn loopback_works_in_every_version() {
             _ => assert_eq!(result["ips"][0]["version"] == "4", version < "1.0.0"),
         }
         if version == "1.0.0" {
-            let mut reference = Command::new("/usr/lib/cni/loopback")
+            let dir = directory_of("loopback");
+            let mut reference = Command::new(dir.join("loopback"))
                 .envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "c1")])
-                .envs([("CNI_IFNAME", "lo"), ("CNI_PATH", "/usr/lib/cni")])
+                .env("CNI_IFNAME", "lo")
+                .env("CNI_PATH", &dir)
                 .env("CNI_NETNS", pod.path())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
-                .expect("the package containernetworking-plugins is installed");
+                .expect("start the plugin");
             let config = json!({"cniVersion": version, "name": "lo", "type": "loopback"});
             write!(reference.stdin.take().unwrap(), "{config}").unwrap();
             assert_eq!(result, common::finish(reference).result());
