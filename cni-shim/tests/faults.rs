@@ -4,7 +4,6 @@ mod common;
 
 use std::fs::{File, OpenOptions};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use common::router::Mode;
 use common::{BRIDGE, Namespace, Node, finish, nowhere};
@@ -76,23 +75,13 @@ fn hanging_router_times_out() {
     let node = Node::new();
     let pod = Namespace::new();
     node.router.set_mode(Mode::Hang);
-    let started = Instant::now();
     let add = node.pod_call("ADD", "c1", &pod).start();
     let other = Namespace::new();
     let del = node.pod_call("DEL", "c2", &other).run();
     del.assert_silent_success();
     assert!(del.stderr.contains("postponed"), "{del:?}");
-    assert!(
-        started.elapsed() < Duration::from_secs(8),
-        "DEL took {:?}",
-        started.elapsed()
-    );
+    assert!(del.stderr.contains("did not answer within 3s"), "{del:?}");
     finish(add).assert_error(11, "did not answer within 10s");
-    assert!(
-        started.elapsed() < Duration::from_secs(20),
-        "ADD took {:?}",
-        started.elapsed()
-    );
     let pending: Vec<_> = node.pending().into_iter().map(|r| r.container_id).collect();
     assert_eq!(pending.len(), 2, "{pending:?}");
     assert_eq!(

@@ -4,6 +4,7 @@ mod common;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
+use std::os::unix::net::UnixListener;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -12,6 +13,9 @@ use control::AttachmentRef;
 use hostnet::{LinkKind, Netlink, PacketSocket};
 use serde_json::{Value, json};
 use wire::Mac;
+
+/// Ends a wait for something that never happens. No working machine is this slow.
+const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
 fn version_lists_what_is_supported() {
@@ -119,7 +123,7 @@ fn pods_reach_each_other_and_the_broadcast_address() {
             .unwrap()
     };
     let (a, b) = (bind(&one), bind(&two));
-    b.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    b.set_read_timeout(Some(PATIENCE)).unwrap();
     a.set_broadcast(true).unwrap();
     let mut buffer = [0; 16];
     for destination in ["10.32.0.8:9000", "10.47.255.255:9000"] {
@@ -159,7 +163,7 @@ fn add_announces_its_addresses() {
     let na = wire::ndp::unsolicited_na(mac, "fd00:77::8".parse().unwrap()).to_vec();
     let mut missing = vec![arp, na];
     while !missing.is_empty() {
-        let packet = socket.recv(Duration::from_secs(2)).unwrap();
+        let packet = socket.recv(PATIENCE).unwrap();
         // The kernel also sends other packets when an interface comes up.
         let packet = packet.expect("the announcement reaches the other pod");
         missing.retain(|frame| packet.outgoing || !packet.bytes.starts_with(frame));
@@ -182,7 +186,12 @@ fn hairpin_mode_is_on_by_default() {
         let frame = wire::arp::announcement(Mac::local([1; 6]), "10.32.9.9".parse().unwrap());
         socket.send(&frame).unwrap();
         let mut returned = false;
-        while let Some(packet) = socket.recv(Duration::from_millis(300)).unwrap() {
+        let wait = if expected {
+            PATIENCE
+        } else {
+            Duration::from_millis(300)
+        };
+        while !returned && let Some(packet) = socket.recv(wait).unwrap() {
             returned |= !packet.outgoing && packet.bytes.starts_with(&frame);
         }
         assert_eq!(returned, expected, "hairpinMode {setting:?}");
@@ -574,12 +583,16 @@ fn status_shows_whether_pods_can_be_added() {
         .assert_error(51, "is `weft run` running?");
 }
 
-/// Stops the router and starts it again after a moment.
+/// Stops the router at the next call, which it does not read, and starts it again after a moment.
 fn restart_router(node: &Node) -> JoinHandle<Router> {
     let socket = node.socket();
     std::fs::write(socket.with_extension("sock.lock"), "process 7").expect("write the lock file");
     node.router.stop();
-    std::thread::spawn(|| {
+    let last = UnixListener::bind(&socket).expect("bind the socket");
+    std::thread::spawn(move || {
+        let call = last.accept().expect("accept the call");
+        std::fs::remove_file(&socket).expect("remove the socket");
+        drop(call);
         std::thread::sleep(Duration::from_millis(500));
         Router::start(socket)
     })

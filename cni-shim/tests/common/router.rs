@@ -6,7 +6,6 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
 
 use control::{ApiError, Attachment, AttachmentRef, ErrorCode, GcRequest, path};
 use serde_json::{Value, json};
@@ -227,7 +226,8 @@ fn serve(stream: &UnixStream, state: &Mutex<State>) {
         Err(error) => (error.code.http_status(), json!(error).to_string()),
     };
     match mode {
-        Mode::Hang => thread::sleep(Duration::from_secs(30)),
+        // Until the caller gives up.
+        Mode::Hang => drop(reader.read_to_end(&mut Vec::new())),
         Mode::HangUp => {}
         Mode::Well | Mode::Refuse(_) => {
             let head = format!(

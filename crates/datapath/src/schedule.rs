@@ -51,7 +51,9 @@ mod tests {
     #[test]
     fn a_denied_nice_value_falls_back_to_zero() {
         let with = |nice| Schedule { nice, slice: SLICE };
-        assert_eq!(granted(-3), Some(with(-3)));
+        // Every user may ask for the smallest share.
+        assert_eq!(granted(19), Some(with(19)));
+        assert_eq!(lowered(-3, |_| Ok(())), Some(with(-3)));
         let refused = || Err(std::io::ErrorKind::PermissionDenied.into());
         let without_capability = |schedule: Schedule| match schedule.nice {
             0 => Ok(()),

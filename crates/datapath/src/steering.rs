@@ -86,7 +86,7 @@ mod tests {
         sender.send_to(&datagram, sockets[0].local_addr()).unwrap();
         let readable = |socket| PollFd::new(UdpSocket::as_fd(socket), PollFlags::POLLIN);
         let mut polled: Vec<_> = sockets.iter().map(readable).collect();
-        poll(&mut polled, Some(Duration::from_secs(10))).unwrap();
+        poll(&mut polled, Some(Duration::from_secs(120))).unwrap();
         let has_it = |socket: &UdpSocket| socket.recv_batch(&mut RecvBatch::new(1)).is_ok();
         sockets.iter().position(has_it).unwrap()
     }

@@ -76,7 +76,7 @@ mod tests {
                 waker.wake();
                 waker.wake();
             });
-            assert_eq!(ready(Duration::from_secs(10)), 1);
+            assert_eq!(ready(Duration::from_secs(120)), 1);
         });
         assert!(waker.reset());
         assert!(!waker.reset());

@@ -116,11 +116,13 @@ fn a_connection_without_an_answer_says_how_long_it_waits() {
         &world,
         "table inet track { chain out { type filter hook output priority 0; ct state new; }; }",
     );
+    let timeout = "net/netfilter/nf_conntrack_udp_timeout";
+    world.run(|| hostnet::sysctl::write(timeout, "1000").unwrap());
     let port = exchange(&world, "127.0.0.1:53", "127.0.0.1:53", &[100]);
     let waited = || world.run(|| tracked(&world, UDP, port).idle);
     let before = waited();
     std::thread::sleep(std::time::Duration::from_secs(3));
-    assert!((before + 2..30).contains(&waited()), "{before}");
+    assert!((before + 2..500).contains(&waited()), "{before}");
 }
 
 #[test]

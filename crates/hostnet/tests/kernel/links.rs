@@ -1,12 +1,11 @@
 use std::net::{SocketAddr, UdpSocket};
-use std::time::Duration;
 
 use hostnet::fdb::{FdbChange, FdbEntry, FdbMonitor};
 use hostnet::{BridgeOptions, LinkKind, NetNs, NetlinkError, VxlanOptions};
 use nix::errno::Errno;
 use wire::{Mac, Vni};
 
-use crate::world::{World, ip, net, pair, veth, wait_for};
+use crate::world::{PATIENCE, World, ip, net, pair, veth, wait_for};
 
 const MAC_A: Mac = Mac([2, 0, 0, 0, 0, 0xa]);
 const MAC_B: Mac = Mac([2, 0, 0, 0, 0, 0xb]);
@@ -99,13 +98,9 @@ fn datagrams_cross_a_veth_between_namespaces() {
     );
     for (from, to) in [("10.9.0.1", "10.9.0.2"), ("fd09::1", "fd09::2")] {
         let server = b.run(|| UdpSocket::bind(SocketAddr::new(ip(to), 7)).unwrap());
-        server
-            .set_read_timeout(Some(Duration::from_secs(5)))
-            .unwrap();
+        server.set_read_timeout(Some(PATIENCE)).unwrap();
         let client = a.run(|| UdpSocket::bind(SocketAddr::new(ip(from), 0)).unwrap());
-        client
-            .set_read_timeout(Some(Duration::from_secs(5)))
-            .unwrap();
+        client.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut buffer = [0; 16];
         client
             .send_to(b"ping", server.local_addr().unwrap())
@@ -240,9 +235,7 @@ fn kernel_vxlan_devices_talk_to_each_other() {
             netlink.set_up(index).unwrap();
         }
         let server = b.run(|| UdpSocket::bind("10.10.0.2:7").unwrap());
-        server
-            .set_read_timeout(Some(Duration::from_secs(5)))
-            .unwrap();
+        server.set_read_timeout(Some(PATIENCE)).unwrap();
         let client = a.run(|| UdpSocket::bind("10.10.0.1:0").unwrap());
         client
             .send_to(b"through the tunnel", "10.10.0.2:7")

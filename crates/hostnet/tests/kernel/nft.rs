@@ -1,7 +1,6 @@
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
 use std::process::Command;
-use std::time::Duration;
 
 use hostnet::iptables;
 use hostnet::nft::{
@@ -10,7 +9,7 @@ use hostnet::nft::{
 };
 use hostnet::{Conntrack, Offloads, Tap, TapOptions};
 
-use crate::world::{World, pair};
+use crate::world::{PATIENCE, World, pair};
 
 /// A table that drops and counts packets from a set of addresses.
 fn block(addresses: &[[u8; 4]]) -> Table {
@@ -110,9 +109,7 @@ fn rules_drop_and_count_packets() {
         |world: &World, address: &'static str| world.run(move || UdpSocket::bind(address).unwrap());
     let (good, bad) = (bind(&a, "192.0.2.1:0"), bind(&a, "192.0.2.3:0"));
     let receiver = bind(&b, "192.0.2.2:7");
-    receiver
-        .set_read_timeout(Some(Duration::from_secs(5)))
-        .unwrap();
+    receiver.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut nft = nft(&b);
     nft.apply(&[Step::Replace(block(&[[192, 0, 2, 3]]))])
         .unwrap();

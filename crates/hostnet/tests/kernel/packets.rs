@@ -2,9 +2,7 @@ use std::time::Duration;
 
 use hostnet::PacketSocket;
 
-use crate::world::pair;
-
-const WAIT: Duration = Duration::from_secs(5);
+use crate::world::{PATIENCE, pair};
 
 /// An ethertype for experiments (IEEE 802 local experimental 1).
 const EXPERIMENT: [u8; 2] = [0x88, 0xb5];
@@ -35,7 +33,7 @@ fn frames_are_unchanged_and_have_a_direction() {
         from.send(&sent).unwrap();
         for (socket, outgoing) in [(&mut to, false), (&mut beside, true)] {
             loop {
-                let packet = socket.recv(WAIT).unwrap().expect("the frame comes");
+                let packet = socket.recv(PATIENCE).unwrap().expect("the frame comes");
                 // Ignore the kernel's own multicast.
                 if packet.bytes.get(6..12) == sent.get(6..12) {
                     assert_eq!(packet.bytes, sent);

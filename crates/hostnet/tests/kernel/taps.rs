@@ -13,7 +13,7 @@ use hostnet::{
 };
 use wire::Mac;
 
-use crate::world::{World, ip, net, wait_for};
+use crate::world::{PATIENCE, World, ip, net, wait_for};
 
 const OPTIONS: TapOptions<'static> = TapOptions {
     name: "tap0",
@@ -143,15 +143,12 @@ fn super_frames_are_read_and_written_back() {
             let sent: Vec<u8> = (0..4_000_000u32)
                 .map(|i| i.to_le_bytes()[(i % 3) as usize])
                 .collect();
-            let mut client =
-                a.run(|| TcpStream::connect_timeout(&server, Duration::from_secs(5)).unwrap());
+            let mut client = a.run(|| TcpStream::connect_timeout(&server, PATIENCE).unwrap());
             let (mut accepted, _) = listener.accept().unwrap();
             let copy = sent.clone();
             let writer = scope.spawn(move || client.write_all(&copy).unwrap());
             let mut received = Vec::new();
-            accepted
-                .set_read_timeout(Some(Duration::from_secs(10)))
-                .unwrap();
+            accepted.set_read_timeout(Some(PATIENCE)).unwrap();
             let result = accepted.read_to_end(&mut received);
             done.store(true, Ordering::Relaxed);
             writer.join().unwrap();

@@ -1,7 +1,7 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hostnet::poll::{PollFd, PollFlags, poll};
 use hostnet::udp::assert_port_free;
@@ -9,7 +9,7 @@ use hostnet::{BindError, Datagram, RecvBatch, UdpOptions, UdpSocket, VxlanOption
 use nix::errno::Errno;
 use wire::Vni;
 
-use crate::world::{World, net, pair, wait_for};
+use crate::world::{PATIENCE, World, net, pair, wait_for};
 
 const A: [&str; 2] = ["10.9.0.1/24", "fd09::1/64"];
 const B: [&str; 2] = ["10.9.0.2/24", "fd09::2/64"];
@@ -169,6 +169,7 @@ fn a_full_buffer_causes_no_duplicates() {
     let sender = a.run(|| UdpSocket::bind(&options).unwrap());
     sender.disable_gso();
     // The destination does not exist, so datagrams wait in the send buffer for address resolution.
+    a.run(|| sysctl::write("net/ipv4/neigh/a0/mcast_solicit", "1000").unwrap());
     let nobody = "10.9.0.99:6784".parse().unwrap();
     let train = [7; 60_000];
     sender.send_train(nobody, &train, 1000).unwrap();
@@ -192,7 +193,7 @@ fn a_datagram_that_the_devices_queue_drops_is_reported() {
         sender.send_train(receiver.local_addr(), &[1], 0).unwrap();
         receive(&receiver, 1);
     }
-    let shape = "qdisc add dev a0 root tbf rate 8kbit burst 2kb limit 4kb";
+    let shape = "qdisc add dev a0 root tbf rate 400bit burst 2kb limit 4kb";
     let tc = a.run(|| {
         std::process::Command::new("tc")
             .args(shape.split(' '))
@@ -229,19 +230,20 @@ fn an_icmp_error_is_reported_and_cleared() {
             ..UdpOptions::new(SocketAddr::new(net(from).addr(), 0))
         };
         let socket = a.run(|| UdpSocket::bind(&options).unwrap());
+        let wait_for_error = || {
+            let mut failed = [PollFd::new(socket.as_fd(), PollFlags::POLLERR)];
+            assert_eq!(poll(&mut failed, Some(PATIENCE)).unwrap(), 1);
+        };
         // No socket uses this port.
         let dest = SocketAddr::new(net(to).addr(), 6784);
         assert_eq!(socket.clear_errors(), 0);
         socket.send_train(dest, &[1], 0).unwrap();
-        // On a busy machine the ICMP error can arrive after the send buffer is full.
-        let refused = wait_for("the port is refused", || {
-            let error = socket.send_train(dest, &[2], 0).err();
-            error.filter(|error| error.kind() != ErrorKind::WouldBlock)
-        });
+        wait_for_error();
+        let refused = socket.send_train(dest, &[2], 0).unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         assert!(socket.clear_errors() > 0);
         socket.send_train(dest, &[2], 0).unwrap();
-        std::thread::sleep(Duration::from_millis(20));
+        wait_for_error();
         let receiver = b.run(|| UdpSocket::bind(&UdpOptions::new(dest)).unwrap());
         socket.send_train_retrying(dest, &[3], 0).unwrap();
         assert_eq!(socket.clear_errors(), 0);
@@ -383,7 +385,7 @@ fn receive(socket: &UdpSocket, wanted: usize) -> Got {
         joined: 0,
         source: any(0),
     };
-    let end = Instant::now() + Duration::from_secs(5);
+    let end = Instant::now() + PATIENCE;
     while got.datagrams.len() < wanted {
         let left = end.saturating_duration_since(Instant::now());
         assert!(

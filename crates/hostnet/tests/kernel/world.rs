@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 use hostnet::{NetNs, Netlink, VethPair, VethRequest};
 use ipnet::IpNet;
 
+/// Ends a wait for something that never happens. No working machine is this slow.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+
 /// A namespace that is removed when this value is dropped.
 pub(crate) struct World {
     pub(crate) name: String,
@@ -93,7 +96,7 @@ pub(crate) fn ip(text: &str) -> IpAddr {
 
 /// Repeats a check until it returns a value. Panics with `what` after a timeout.
 pub(crate) fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(5);
+    let end = Instant::now() + PATIENCE;
     loop {
         if let Some(answer) = ask() {
             return answer;
