@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub mod random;
+pub(crate) mod readable;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -1,7 +1,6 @@
 //! Reads the tracked connections: often while somebody asks, and otherwise now and then.
 
 use std::collections::BTreeMap;
-use std::future::pending;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -12,7 +11,6 @@ use control::{DeniedConnection, FailedFlow, FlowQuery, Flows};
 use hostnet::NetNs;
 use hostnet::nft::{self, Nft, NftError, PacketLog};
 use hostnet::tcp_queues::TcpQueues;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -25,6 +23,7 @@ use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::refusals::{self, Refusal};
 use crate::shared::Shared;
 use crate::shared::clock::thread_time;
+use crate::shared::readable::Readable;
 use crate::shortcuts::Shortcut;
 
 /// After this time without a question, rates are not those of the last seconds. The memory is freed
@@ -253,7 +252,7 @@ impl Reconciler for Readings {
 
 /// Keeps the rules that log refusals, and passes on what they log.
 struct RefusalLog {
-    log: AsyncFd<PacketLog>,
+    log: Readable<PacketLog>,
     tables: [nft::Table; 2],
     installed: Shared<InstalledTables>,
     lost_tables: watch::Receiver<()>,
@@ -275,13 +274,8 @@ impl RefusalLog {
         let (group, log) = groups
             .find(Result::is_ok)
             .unwrap_or_else(|| bind(*GROUPS.start()))?;
-        #[expect(
-            deprecated,
-            reason = "its successor is unsafe only if the socket is replaced"
-        )]
-        let log = AsyncFd::with_interest(log, tokio::io::Interest::READABLE)?;
         Ok(Self {
-            log,
+            log: Readable::new(log)?,
             tables: refusals::tables(bridge, group),
             installed: Shared::new(InstalledTables::open()?),
             lost_tables,
@@ -302,14 +296,8 @@ impl Reconciler for RefusalLog {
     }
 
     async fn woken(&mut self) {
-        let logged = async {
-            match self.log.readable().await {
-                Ok(mut ready) => ready.clear_ready(),
-                Err(_) => pending().await,
-            }
-        };
         tokio::select! {
-            () = logged => {}
+            () = self.log.wait() => {}
             () = changed(&mut self.lost_tables) => self.checked = None,
         }
     }

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use hostnet::{Link, LinkEvents, NetlinkError};
 use ipnet::IpNet;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Host;
 use crate::reconcile::{Findings, Reconciler};
 use crate::shared::Shared;
+use crate::shared::readable::Readable;
 
 /// All interfaces are read again after this time. Some changes have no notification, such as a new
 /// alias of an interface that is down.
@@ -74,7 +73,7 @@ struct Outer {
 #[derive(Debug)]
 pub struct Monitor {
     host: Shared<Host>,
-    events: AsyncFd<LinkEvents>,
+    events: Readable<LinkEvents>,
     outer: Vec<Outer>,
     changes: watch::Sender<()>,
 }
@@ -84,14 +83,10 @@ impl Monitor {
     ///
     /// # Errors
     /// The kernel does not open a socket.
-    #[expect(
-        deprecated,
-        reason = "its successor is unsafe only if the socket is replaced"
-    )]
     pub fn open(host: Shared<Host>) -> io::Result<Self> {
         Ok(Self {
             host,
-            events: AsyncFd::with_interest(LinkEvents::open()?, Interest::READABLE)?,
+            events: Readable::new(LinkEvents::open()?)?,
             outer: Vec::new(),
             changes: watch::Sender::new(()),
         })
@@ -112,15 +107,11 @@ impl Reconciler for Monitor {
     }
 
     async fn woken(&mut self) {
-        match self.events.readable().await {
-            Ok(mut ready) => ready.clear_ready(),
-            // The runtime stops.
-            Err(_) => std::future::pending().await,
-        }
+        self.events.wait().await;
     }
 
     async fn run(&mut self) -> Findings {
-        self.events.get_ref().take();
+        self.events.get_mut().take();
         let outer = self.host.blocking(Host::outer).await??;
         if outer != self.outer {
             self.outer = outer;

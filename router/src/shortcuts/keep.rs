@@ -1,7 +1,5 @@
 //! The shortcut's tasks. They are apart, so that a slow one does not delay the end of a flow.
 
-use std::future::pending;
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,14 +7,13 @@ use anyhow::Context as _;
 use hostnet::LinkEvents;
 use hostnet::nft::{Family, Nft};
 use shortcut::{Connections, Hooks, Requests};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::task::spawn_blocking;
 
 use super::Shortcut;
 use crate::reconcile::{Findings, RARELY, Reconciler, Tasks};
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::shared::readable::Readable;
 
 /// The start of the names of the tables of `weft capture`.
 pub const CAPTURE_TABLE: &str = "weft_capture_";
@@ -46,13 +43,13 @@ async fn start(
     };
     let changes = Changes {
         shortcut: shortcut.clone(),
-        events: watched(LinkEvents::with_paths()?)?,
+        events: Readable::new(LinkEvents::with_paths()?)?,
         nft: Shared::new(Nft::open()?),
         transaction: None,
     };
     let admission = Admission {
         shortcut: shortcut.clone(),
-        requests: watched(parts.requests)?,
+        requests: Readable::new(parts.requests)?,
     };
     *shortcut.connections.lock() = Some(parts.connections);
     *shortcut.generation.lock() = Some(parts.generation);
@@ -79,26 +76,10 @@ fn replace(settings: &Settings) -> anyhow::Result<Option<shortcut::Parts>> {
     Ok(loaded?)
 }
 
-#[expect(
-    deprecated,
-    reason = "its successor is unsafe only if the descriptor is replaced"
-)]
-fn watched<T: AsRawFd>(inner: T) -> std::io::Result<AsyncFd<T>> {
-    AsyncFd::with_interest(inner, Interest::READABLE)
-}
-
-async fn readable<T: AsRawFd>(watched: &AsyncFd<T>) {
-    match watched.readable().await {
-        Ok(mut ready) => ready.clear_ready(),
-        // The runtime stops.
-        Err(_) => pending().await,
-    }
-}
-
 /// Invalidates the shortcut when the kernel reports a change, and pauses it for captures.
 struct Changes {
     shortcut: Shortcut,
-    events: AsyncFd<LinkEvents>,
+    events: Readable<LinkEvents>,
     nft: Shared<Nft>,
     /// The last one of nftables, by any program. Notifications would cost memory for each element.
     transaction: Option<u32>,
@@ -113,11 +94,11 @@ impl Reconciler for Changes {
     }
 
     async fn woken(&mut self) {
-        readable(&self.events).await;
+        self.events.wait().await;
     }
 
     async fn run(&mut self) -> Findings {
-        if self.events.get_ref().take() {
+        if self.events.get_mut().take() {
             self.shortcut.invalidate();
         }
         // The kernel answers this without a lock, so it needs no thread.
@@ -138,7 +119,7 @@ impl Reconciler for Changes {
 /// Answers the program's requests.
 struct Admission {
     shortcut: Shortcut,
-    requests: AsyncFd<Requests>,
+    requests: Readable<Requests>,
 }
 
 impl Reconciler for Admission {
@@ -150,7 +131,7 @@ impl Reconciler for Admission {
     }
 
     async fn woken(&mut self) {
-        readable(&self.requests).await;
+        self.requests.wait().await;
     }
 
     async fn run(&mut self) -> Findings {
