@@ -8,7 +8,6 @@ mod servers;
 mod shutdown;
 mod signals;
 mod start;
-mod supervisor;
 mod tasks;
 
 use std::fs;
@@ -36,12 +35,12 @@ use crate::state::lock::{Lock, LockError};
 use crate::state::{self, StateDir, durable};
 use crate::status::Reporter;
 use crate::status::metrics::Observed as _;
+use crate::supervisor::{RESTARTS, Supervised, TRIAL};
 use resources::{Listeners, Resources, api_socket, remove_socket};
 use shutdown::{hand_over, shut_down, stop_at_last, wind_down};
 pub use signals::Stop;
 use signals::{Signalled, Signals};
 use start::{OtherOwner, Router, Started, Succession, start};
-pub use supervisor::{CRASHED, LastError, Origin, RESTARTS, Role, Supervised, supervise};
 
 /// Threads of the control plane. The data path has its own.
 const CONTROL_THREADS: usize = 2;
@@ -317,7 +316,7 @@ async fn report_readiness(reporter: Arc<Reporter>, supervisor: Supervisor) -> En
         }
         supervisor.ready();
     };
-    let _ = tokio::time::timeout(supervisor::TRIAL, report).await;
+    let _ = tokio::time::timeout(TRIAL, report).await;
     std::future::pending().await
 }
 

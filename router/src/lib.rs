@@ -31,4 +31,5 @@ pub mod shared;
 pub mod shortcuts;
 pub mod state;
 pub mod status;
+pub mod supervisor;
 pub mod survey;

@@ -8,10 +8,11 @@ use tracing_subscriber::EnvFilter;
 use zeroize::Zeroizing;
 
 use super::{EXIT_USAGE, print_error};
-use crate::daemon::{self, CRASHED, Failure, LastError, Origin, RESTARTS, Role, Stop};
+use crate::daemon::{self, Failure, Stop};
 use crate::password::host::{self, HostPassword};
 use crate::password::{self, PasswordError, Passwords};
 use crate::settings::{self, Options, Settings};
+use crate::supervisor::{CRASHED, LastError, Origin, RESTARTS, Role, supervise};
 
 /// Flags of `weft run`. Those of [`Options`] can also be set in the environment and the
 /// configuration file.
@@ -115,7 +116,7 @@ pub(super) fn run(args: Args) -> ExitCode {
         };
         // The Node keeps its network.
         node.take_if(|_| origin.has_fallback());
-        daemon::supervise(origin, password.clone(), &settings)
+        supervise(origin, password.clone(), &settings)
     };
     // Whoever holds standard input open supervises the router.
     let (last, supervised) = match (!stop.with_stdin).then(supervise).transpose() {

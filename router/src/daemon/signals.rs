@@ -3,12 +3,11 @@
 use std::io::Read as _;
 
 use anyhow::Context as _;
-use nix::sys::signal::{SigSet, Signal::SIGUSR1};
+use nix::sys::signal::SigSet;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
-/// Tells a router to hand over. The supervisor blocks it, and the router unblocks it once it can.
-pub(super) const HAND_OVER: nix::sys::signal::Signal = SIGUSR1;
+use crate::supervisor::HAND_OVER;
 
 /// Events that stop the router besides signals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

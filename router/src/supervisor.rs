@@ -26,7 +26,6 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
 use zeroize::Zeroizing;
 
-use super::signals::HAND_OVER;
 use crate::handover::{self, Kit, Message, Supervisor};
 use crate::settings::Settings;
 pub use ending::{CRASHED, LastError, RESTARTS};
@@ -45,11 +44,13 @@ const HANDOVER: Duration = Duration::from_secs(5);
 /// Time for a successor's router to become ready. Afterwards the replaced one goes on, before
 /// Kubernetes takes its pod for not ready or the new one for available (deploy/surge.yaml). After a
 /// reload, the router only has to start in this time.
-pub(super) const TRIAL: Duration = Duration::from_secs(20);
+pub(crate) const TRIAL: Duration = Duration::from_secs(20);
 /// Time for a successor to say that it is one.
 const GREETING: Duration = Duration::from_secs(1);
 /// Signals for the router.
 const PASSED_ON: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
+/// Tells a router to hand over. The supervisor blocks it, and the router unblocks it once it can.
+pub(crate) const HAND_OVER: Signal = Signal::SIGUSR1;
 /// The signal for a reload. It stays blocked in the router.
 const RELOAD: Signal = Signal::SIGUSR2;
 
@@ -65,9 +66,9 @@ pub enum Role {
 /// What a router has from its supervisor.
 #[derive(Debug)]
 pub struct Supervised {
-    pub(super) supervisor: Supervisor,
+    pub(crate) supervisor: Supervisor,
     /// The last router's kit; empty if there is none.
-    pub(super) kit: Vec<OwnedFd>,
+    pub(crate) kit: Vec<OwnedFd>,
 }
 
 /// What routers have sent.
