@@ -18,7 +18,7 @@ use policy::{Cluster, Labels, NetworkPolicy, Peer, Pod, PodSelector, Rule, Selec
 use router::policies::keeper::PolicyKeeper;
 use router::policies::rules::{Enforced, PolicyRules};
 use router::rules::keeper::RulesKeeper;
-use router::rules::{PodInterface, RuleSettings, policy_table_of};
+use router::rules::{PodInterface, RuleSettings, TableKind};
 use wire::Mac;
 
 use crate::pods::{self, Pods};
@@ -216,7 +216,7 @@ impl Node {
         let elements = Elements {
             table: TableRef {
                 family: Family::Inet,
-                name: policy_table_of(BRIDGE),
+                name: TableKind::Policy.name(BRIDGE),
             },
             set: "peers".to_owned(),
             elements: [element].into(),

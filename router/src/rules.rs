@@ -21,6 +21,7 @@ pub mod probes;
 pub mod refusals;
 pub mod route_counters;
 pub mod switch;
+mod table_kind;
 pub mod table_watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,7 @@ use hostnet::nft::{
 use ipnet::IpNet;
 use wire::Mac;
 
-pub use containers::{ContainerRules, containers_table_of};
+pub use containers::ContainerRules;
 pub use docker::{DockerShare, is_docker_port};
 pub use drops::{
     CLOSED_NETWORK, DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT,
@@ -46,6 +47,7 @@ pub use family::IpFamily;
 pub(crate) use family::Side;
 pub use peer_routes::{NETWORKS, OWN, PeerRoutes, ROUTED, SELECTED};
 pub use switch::{SwitchedPeers, vxlan_device_of};
+pub use table_kind::TableKind;
 
 /// The settings that the rules depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,57 +96,6 @@ pub struct ForPods {
     pub bridges: BTreeSet<String>,
 }
 
-/// The name of both tables for the router with this bridge.
-pub fn table_of(bridge: &str) -> String {
-    match bridge {
-        "weft" => "weft".to_owned(),
-        other => {
-            // `nft` lists the name without quotes, and reads only these characters back.
-            let escaped = other.bytes().map(|byte| match byte {
-                b'-' | b'_' | b'.' => char::from(byte).to_string(),
-                _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
-                _ => format!("/{byte:02x}"),
-            });
-            format!("weft_{}", escaped.collect::<String>())
-        }
-    }
-}
-
-/// The bridge and the kind of a table, if it has the name of one of the default network or of a
-/// `--network`. The kind is empty for [`table_of`].
-pub fn network_of_table(table: &str) -> Option<(&str, &str)> {
-    const KINDS: [&str; 7] = [
-        "",
-        "policy",
-        "containers",
-        "names",
-        "refusals",
-        "trace",
-        "trace6",
-    ];
-    // No network's name has an underscore.
-    let named = table.strip_prefix("weft_");
-    let named = named.filter(|rest| rest.starts_with("weft-"));
-    let rest = named.unwrap_or(table);
-    let (bridge, kind) = rest.split_once('_').unwrap_or((rest, ""));
-    ((named.is_some() || bridge == "weft") && KINDS.contains(&kind)).then_some((bridge, kind))
-}
-
-/// The name of the tables of the network policies, for the router with this bridge.
-pub fn policy_table_of(bridge: &str) -> String {
-    table_of(bridge) + "_policy"
-}
-
-/// The name of the table, for the router with this bridge.
-pub fn names_table_of(bridge: &str) -> String {
-    table_of(bridge) + "_names"
-}
-
-/// The name of the tables of [`refusals`], for the router with this bridge.
-pub fn refusals_table_of(bridge: &str) -> String {
-    table_of(bridge) + "_refusals"
-}
-
 /// A pod's interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodInterface {
@@ -173,7 +124,7 @@ impl PodInterface {
 impl RuleSettings {
     /// The name of both tables.
     pub fn table(&self) -> String {
-        table_of(&self.bridge)
+        TableKind::Main.name(&self.bridge)
     }
 
     /// The complete tables. `knows_way_back`: the kernel can look up the route to a packet's source
@@ -440,18 +391,6 @@ mod tests {
             let mut rules = chains.flat_map(|chain| &chain.rules);
             let looks_up = rules.any(|Rule(rule)| rule.contains(&Expr::SourceInterface));
             assert_eq!(looks_up, knows_way_back);
-        }
-    }
-
-    #[test]
-    fn only_tables_of_weft_have_a_network() {
-        for bridge in ["weft", "weft-shop"] {
-            assert_eq!(network_of_table(&table_of(bridge)), Some((bridge, "")));
-            let policy = policy_table_of(bridge);
-            assert_eq!(network_of_table(&policy), Some((bridge, "policy")));
-        }
-        for table in ["filter", "weft_mine", "weft-shop", "my_policy", "wefts"] {
-            assert_eq!(network_of_table(table), None, "{table}");
         }
     }
 

@@ -12,7 +12,7 @@ use crate::driver::forwarder::{Forwarder, LinkNotes};
 use crate::host::{Host, devices, put_back};
 use crate::kernel_path::routes;
 use crate::reconcile::Tasks;
-use crate::rules::refusals;
+use crate::rules::TableKind;
 
 /// Time limit for each step.
 const STEP: Duration = Duration::from_secs(3);
@@ -96,7 +96,7 @@ pub(super) async fn shut_down(router: &Router) {
     }
     // Nobody reads their log now, and an earlier release would never delete them.
     let bridge = router.settings.bridge.clone();
-    let withdraw = move || refusals::withdraw(&mut Nft::open()?, &bridge);
+    let withdraw = move || Nft::open()?.apply(&TableKind::Refusals.deletion(&bridge));
     drop(timeout(STEP, spawn_blocking(withdraw)).await);
 }
 

@@ -38,7 +38,7 @@ use crate::password::snapshots::Snapshots;
 use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
 use crate::rules::DockerShare;
-use crate::rules::table_watch::LostTables;
+use crate::rules::table_watch::{LostTables, TableEvents};
 use crate::settings::DockerChoice;
 use crate::shared::Shared;
 use crate::state::durable;
@@ -79,10 +79,12 @@ pub(super) async fn start(
         rules: rules.clone(),
         inventory: router.inventory.clone(),
     };
+    let tables = TableEvents::default();
     let of_shortcut = Tasks::new(conditions.clone(), router.loops.clone());
     tasks.spawn(shortcuts::keep::keep(
         router.shortcut.clone(),
         Arc::clone(settings),
+        tables.generation.subscribe(),
         of_shortcut,
     ));
     // The first rules already have what the last run has left.
@@ -97,7 +99,7 @@ pub(super) async fn start(
             .keep_now(RoutedNodes::new(settings, &router.inventory, rules))
             .await;
     }
-    let lost_tables = keep_host(tasks, router, underlay).await?;
+    let lost_tables = keep_host(tasks, router, underlay, tables).await?;
     keep_node(tasks, router, paths.subscribe());
     tasks.spawn(groups::pass_on(node.clone(), started.group_messages));
     let (failed_checks, failed) = broadcast::channel(FAILED_CHECKS);
@@ -236,11 +238,12 @@ async fn keep_host(
     tasks: &mut Tasks,
     router: &Router,
     underlay: watch::Sender<Underlay>,
+    tables: TableEvents,
 ) -> anyhow::Result<watch::Receiver<()>> {
     let (settings, host) = (&router.settings, &router.host);
     let monitor = Monitor::open(host.clone())?;
     let interfaces = monitor.changes();
-    let (lost, lost_tables) = watch::channel(());
+    let lost_tables = tables.lost.subscribe();
     let forwarding = Forwarding {
         settings: Arc::clone(settings),
         host: host.clone(),
@@ -250,7 +253,7 @@ async fn keep_host(
     };
     tasks.keep_now(forwarding).await;
     // Without nftables, the rules have raised a condition.
-    if let Ok(tables) = LostTables::open(&settings.bridge, lost) {
+    if let Ok(tables) = LostTables::open(&settings.bridge, tables) {
         tasks.keep(tables);
     }
     let addresses = OwnAddresses {

@@ -10,7 +10,7 @@ use hostnet::nft::{Elements, Family, Nft, NftError, Step, plan};
 use super::Directory;
 use super::firewall::Queries;
 use super::rules::{AROUND_FIREWALL, HostAskers, NameRules, counter, name_hashes};
-use crate::rules::{TCP, UDP, names_table_of};
+use crate::rules::{TCP, TableKind, UDP};
 
 /// A change also fails if another program deletes the table at that moment.
 const ATTEMPTS: u32 = 3;
@@ -38,7 +38,7 @@ impl NamesKeeper {
     /// For the router with this bridge. Changes nothing yet.
     pub fn new(bridge: &str) -> Self {
         Self {
-            table: names_table_of(bridge),
+            table: TableKind::Names.name(bridge),
             nft: None,
             installed: None,
             lacks_groups: false,

@@ -22,8 +22,8 @@ use hostnet::nft::{
 
 use crate::inventory::LONGEST_NAME;
 use crate::rules::{
-    DST_NAT, IpFamily, QUERIES, ROUTER_PORT, SECOND, Side, TCP, UDP, accept, chain, constant,
-    drop_as, flags, is, is_not, jump, load, lookup, names_table_of, octets, rule, set,
+    DST_NAT, IpFamily, QUERIES, ROUTER_PORT, SECOND, Side, TCP, TableKind, UDP, accept, chain,
+    constant, drop_as, flags, is, is_not, jump, load, lookup, octets, rule, set,
 };
 
 /// The mark of the router's own packets. Kubernetes, Calico, Cilium and Tailscale use other bits.
@@ -141,7 +141,7 @@ pub struct NameRules {
 impl NameRules {
     /// The elements of the set for these values of [`name_hashes`].
     pub fn elements(&self, hashes: impl Iterator<Item = u32>) -> Elements {
-        let name = names_table_of(&self.bridge);
+        let name = TableKind::Names.name(&self.bridge);
         let family = Family::Inet;
         Elements {
             table: TableRef { family, name },
@@ -194,7 +194,7 @@ impl NameRules {
         let counters = counters.flat_map(|(place, _)| [UDP, TCP].map(|one| counter(place, one)));
         Table {
             family: Family::Inet,
-            name: names_table_of(&self.bridge),
+            name: TableKind::Names.name(&self.bridge),
             counters: counters.chain([ROUTER_PORT.to_owned()]).collect(),
             sets,
             chains,

@@ -27,8 +27,7 @@ use crate::inventory::Inventory;
 use crate::policies::Policies;
 use crate::policies::keeper::PolicyKeeper;
 use crate::policies::rules::{Enforced, PolicyRules};
-use crate::rules::PodInterface;
-use crate::rules::keeper::withdraw_policies;
+use crate::rules::{PodInterface, TableKind};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
@@ -102,7 +101,7 @@ impl Enforcement {
             true => PolicyKeeper::open(rules).map(Some),
             // There may be rules of an earlier run.
             false => Nft::open()
-                .and_then(|mut nft| withdraw_policies(&mut nft, &settings.bridge))
+                .and_then(|mut nft| nft.apply(&TableKind::Policy.deletion(&settings.bridge)))
                 .map(|()| None),
         };
         let keeper = match keeper {

@@ -32,7 +32,7 @@ use policy::Tables;
 
 use crate::rules::{
     ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
-    PodInterface, SYN, Side, TCP, accept, drop_as, is, is_not, load, lookup, policy_table_of, rule,
+    PodInterface, SYN, Side, TCP, TableKind, accept, drop_as, is, is_not, load, lookup, rule,
 };
 
 /// The group of logged packets for [`PacketLog`](hostnet::nft::PacketLog).
@@ -174,7 +174,7 @@ const NEIGHBOUR_SOLICIT: u8 = 135;
 impl PolicyRules {
     /// The name of both tables.
     pub fn table(&self) -> String {
-        policy_table_of(&self.bridge)
+        TableKind::Policy.name(&self.bridge)
     }
 
     /// The complete tables.

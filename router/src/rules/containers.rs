@@ -14,8 +14,8 @@ use ipnet::IpNet;
 use super::Side::{Destination, Source};
 use super::{
     DST_NAT, DockerShare, IpFamily, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings, SECOND,
-    UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4, is_not, jump, load,
-    octets, rule, table_of, within,
+    TableKind, UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4, is_not,
+    jump, load, octets, rule, within,
 };
 
 /// The chain for connections to this machine.
@@ -32,11 +32,6 @@ pub struct ContainerRules {
     pub docker: DockerShare,
     /// Whether any node has containers of Docker or Podman.
     pub is_used: bool,
-}
-
-/// The name of this table and of Docker's guard, for the router with this bridge.
-pub fn containers_table_of(bridge: &str) -> String {
-    table_of(bridge) + "_containers"
 }
 
 impl RuleSettings {
@@ -100,7 +95,7 @@ impl RuleSettings {
         ];
         Table {
             family: Family::Inet,
-            name: containers_table_of(&self.bridge),
+            name: TableKind::Containers.name(&self.bridge),
             counters: [UNPUBLISHED, LOOPBACK].map(str::to_owned).to_vec(),
             sets: Vec::new(),
             chains: if is_wanted { chains } else { Vec::new() },

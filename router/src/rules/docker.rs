@@ -9,9 +9,8 @@ use ipnet::IpNet;
 
 use super::guard::{of_interface, router_advertisements};
 use super::{
-    PodInterface, ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, accept, chain,
-    containers_table_of, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, lookup, octets, rule,
-    set, within,
+    PodInterface, ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, TableKind, accept, chain,
+    drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, lookup, octets, rule, set, within,
 };
 
 /// Docker calls its ports `veth` and seven hexadecimal digits. Other programs have other lengths.
@@ -126,7 +125,7 @@ impl RuleSettings {
         ];
         Table {
             family: Family::Bridge,
-            name: containers_table_of(&self.bridge),
+            name: TableKind::Containers.name(&self.bridge),
             counters: [SPOOFED_ADDRESS, ROUTER_ADVERTISEMENT]
                 .map(str::to_owned)
                 .to_vec(),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use control::AttachmentRef;
 use hostnet::netlink::Netlink;
-use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table, TableRef};
+use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Table};
 use hostnet::{iptables, sysctl};
 use ipnet::IpNet;
 use shortcut::Routed;
@@ -21,8 +21,8 @@ use super::route_counters::{RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, USED};
 use crate::rules::{
     ContainerRules, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces, PeerRoutes,
-    PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, VETH_PREFIX, containers_table_of,
-    names_table_of, network_of_table, peer_routes, policy_table_of, refusals, table_of,
+    PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, TableKind, VETH_PREFIX,
+    peer_routes,
 };
 
 /// The packet rules of a node.
@@ -53,11 +53,8 @@ type Scan<K, T> = Option<(K, T)>;
 /// The kernel refuses.
 pub fn withdraw(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
     log::clear(nft)?;
-    withdraw_policies(nft, bridge)?;
-    refusals::withdraw(nft, bridge)?;
-    for table in [table_of, containers_table_of, names_table_of] {
-        let delete = |family| Step::Delete(family, table(bridge));
-        nft.apply(&[Family::Bridge, Family::Inet].map(delete))?;
+    for kind in TableKind::ALL {
+        nft.apply(&kind.deletion(bridge))?;
     }
     for step in nft.remove_accept_rules(bridge)? {
         // Separately, because another program may have deleted one of them.
@@ -68,21 +65,12 @@ pub fn withdraw(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
     Ok(())
 }
 
-/// Removes the rules that enforce network policies.
-///
-/// # Errors
-/// The kernel refuses.
-pub fn withdraw_policies(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
-    let delete = |family| Step::Delete(family, policy_table_of(bridge));
-    nft.apply(&[Family::Bridge, Family::Inet].map(delete))
-}
-
 /// What the rules of the last run with this bridge knew of kernel paths.
 ///
 /// # Errors
 /// The kernel does not answer.
 pub fn left(bridge: &str) -> Result<PeerRoutes, NftError> {
-    let (mut nft, table) = (Nft::open()?, table_of(bridge));
+    let (mut nft, table) = (Nft::open()?, TableKind::Main.name(bridge));
     let [frames, packets] =
         [Family::Bridge, Family::Inet].map(|family| nft.observe(family, &table));
     let (frames, packets) = (frames?, packets?);
@@ -198,10 +186,10 @@ impl RulesKeeper {
     fn delete_unowned_copies(&mut self) -> anyhow::Result<()> {
         let mut netlink = Netlink::open()?;
         for table in self.installed.nft.tables(Family::Inet)?.into_keys() {
-            let Some((bridge, kind)) = network_of_table(&table) else {
+            let Some((bridge, kind)) = TableKind::parse(&table) else {
                 continue;
             };
-            let is_unowned = kind.starts_with("trace") || netlink.link(bridge)?.is_none();
+            let is_unowned = kind.is_temporary() || netlink.link(bridge)?.is_none();
             if is_unowned && self.installed.delete_copies(&table)? {
                 tracing::info!(table, "saved copy of nftables rules deleted");
             }
@@ -437,18 +425,7 @@ impl RulesKeeper {
     /// # Errors
     /// The kernel does not answer.
     pub fn dropped(&mut self) -> Result<BTreeMap<String, u64>, NftError> {
-        let names = [
-            self.settings.table(),
-            policy_table_of(&self.settings.bridge),
-            containers_table_of(&self.settings.bridge),
-            names_table_of(&self.settings.bridge),
-        ];
-        let tables = names.into_iter().flat_map(|name| {
-            [Family::Bridge, Family::Inet].map(|family| TableRef {
-                family,
-                name: name.clone(),
-            })
-        });
+        let tables = TableKind::restored().flat_map(|kind| kind.tables(&self.settings.bridge));
         let mut counted = self.installed.counted(tables)?;
         counted.retain(|name, _| !name.starts_with(LEFT) && !name.starts_with(super::QUERIES));
         Ok(counted)

@@ -8,11 +8,10 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use etherparse::LaxSlicedPacket;
 use hostnet::nft::{
-    Base, Expr, Family, HookPoint, LoggedPacket, Meta, Nft, NftError, Register, Step, Table,
-    Tracked, padded,
+    Base, Expr, Family, HookPoint, LoggedPacket, Meta, Register, Table, Tracked, padded,
 };
 
-use super::{ACK, ICMPV6, TCP, UDP, chain, filter, is, is_ipv6, load, refusals_table_of, rule};
+use super::{ACK, ICMPV6, TCP, TableKind, UDP, chain, filter, is, is_ipv6, load, rule};
 
 /// Bytes of a packet that are logged: two IPv6 headers, ICMPv6 and ports.
 pub const LOGGED: u32 = 96;
@@ -84,7 +83,7 @@ pub fn tables(bridge: &str, group: u16) -> [Table; 2] {
     ];
     let table = |family, chain| Table {
         family,
-        name: refusals_table_of(bridge),
+        name: TableKind::Refusals.name(bridge),
         counters: Vec::new(),
         sets: Vec::new(),
         chains: vec![chain],
@@ -98,15 +97,6 @@ pub fn tables(bridge: &str, group: u16) -> [Table; 2] {
             chain("asked", filter(HookPoint::Input, 0), asked),
         ),
     ]
-}
-
-/// Deletes the tables.
-///
-/// # Errors
-/// The kernel refuses that.
-pub fn withdraw(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
-    let delete = |family| Step::Delete(family, refusals_table_of(bridge));
-    nft.apply(&[Family::Bridge, Family::Inet].map(delete))
 }
 
 impl Refusal {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use hostnet::nft::{Family, Nft, NftError, TableRef};
 use tokio::sync::watch;
 
-use super::{containers_table_of, names_table_of, policy_table_of, refusals_table_of, table_of};
+use super::TableKind;
 use crate::reconcile::{Findings, Reconciler};
 use crate::shared::Shared;
 
@@ -61,25 +61,28 @@ impl TableWatch {
     }
 }
 
-/// Wakes the owners of the tables when one is lost.
+/// The events of [`LostTables`]. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TableEvents {
+    /// A table of the router is gone or was replaced.
+    pub(crate) lost: watch::Sender<()>,
+    /// The number of the last transaction, by any program.
+    pub(crate) generation: watch::Sender<u32>,
+}
+
+/// Publishes the generation, and wakes the owners of the tables when one is lost.
 #[derive(Debug)]
 pub(crate) struct LostTables {
     tables: Shared<TableWatch>,
-    lost: watch::Sender<()>,
+    events: TableEvents,
 }
 
 impl LostTables {
     /// Watches all tables of the router with this bridge.
-    pub(crate) fn open(bridge: &str, lost: watch::Sender<()>) -> Result<Self, NftError> {
-        let tables = [
-            table_of,
-            policy_table_of,
-            containers_table_of,
-            names_table_of,
-            refusals_table_of,
-        ];
-        let tables = Shared::new(TableWatch::open(tables.map(|of| of(bridge)).into())?);
-        Ok(Self { tables, lost })
+    pub(crate) fn open(bridge: &str, events: TableEvents) -> Result<Self, NftError> {
+        let names = TableKind::restored().map(|kind| kind.name(bridge));
+        let tables = Shared::new(TableWatch::open(names.collect())?);
+        Ok(Self { tables, events })
     }
 }
 
@@ -91,13 +94,13 @@ impl Reconciler for LostTables {
     }
 
     async fn run(&mut self) -> Findings {
-        let is_same = {
-            // The kernel answers this without a lock, so it needs no thread.
-            let mut tables = self.tables.lock();
-            Some(tables.nft.generation()?) == tables.generation
-        };
+        // The kernel answers this without a lock, so it needs no thread.
+        let generation = self.tables.lock().nft.generation()?;
+        let replace = |last: &mut u32| std::mem::replace(last, generation) != generation;
+        self.events.generation.send_if_modified(replace);
+        let is_same = self.tables.lock().generation == Some(generation);
         if !is_same && self.tables.blocking(TableWatch::lost).await?? {
-            self.lost.send_replace(());
+            self.events.lost.send_replace(());
         }
         Ok(Vec::new())
     }

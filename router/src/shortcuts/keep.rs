@@ -7,10 +7,11 @@ use anyhow::Context as _;
 use hostnet::LinkEvents;
 use hostnet::nft::{Family, Nft};
 use shortcut::{Connections, Hooks, Requests};
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::Shortcut;
-use crate::reconcile::{Findings, RARELY, Reconciler, Tasks};
+use crate::reconcile::{Findings, RARELY, Reconciler, Tasks, changed};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shared::readable::Readable;
@@ -19,13 +20,15 @@ use crate::shared::readable::Readable;
 pub const CAPTURE_TABLE: &str = "weft_capture_";
 
 /// Replaces the program of the last router, or removes it if the setting is off. Then runs the tasks
-/// in `tasks`, and never returns unless one of them ends.
+/// in `tasks`, and never returns unless one of them ends. `transactions` has the number of the last
+/// transaction of nftables, by any program.
 pub async fn keep(
     shortcut: Shortcut,
     settings: Arc<Settings>,
+    transactions: watch::Receiver<u32>,
     mut tasks: Tasks,
 ) -> crate::reconcile::Ended {
-    if let Err(error) = start(&shortcut, settings, &mut tasks).await {
+    if let Err(error) = start(&shortcut, settings, transactions, &mut tasks).await {
         let error = format!("{error:#}");
         tracing::warn!(error, "the shortcut is unavailable");
         shortcut.report.lock().failure = Some(error);
@@ -36,6 +39,7 @@ pub async fn keep(
 async fn start(
     shortcut: &Shortcut,
     settings: Arc<Settings>,
+    transactions: watch::Receiver<u32>,
     tasks: &mut Tasks,
 ) -> anyhow::Result<()> {
     let Some(parts) = spawn_blocking(move || replace(&settings)).await?? else {
@@ -45,6 +49,7 @@ async fn start(
         shortcut: shortcut.clone(),
         events: Readable::new(LinkEvents::with_paths()?)?,
         nft: Shared::new(Nft::open()?),
+        transactions,
         transaction: None,
     };
     let admission = Admission {
@@ -81,7 +86,8 @@ struct Changes {
     shortcut: Shortcut,
     events: Readable<LinkEvents>,
     nft: Shared<Nft>,
-    /// The last one of nftables, by any program. Notifications would cost memory for each element.
+    transactions: watch::Receiver<u32>,
+    /// The last one that was handled. `None` during a capture.
     transaction: Option<u32>,
 }
 
@@ -94,15 +100,17 @@ impl Reconciler for Changes {
     }
 
     async fn woken(&mut self) {
-        self.events.wait().await;
+        tokio::select! {
+            () = self.events.wait() => {}
+            () = changed(&mut self.transactions) => {}
+        }
     }
 
     async fn run(&mut self) -> Findings {
         if self.events.get_mut().take() {
             self.shortcut.invalidate();
         }
-        // The kernel answers this without a lock, so it needs no thread.
-        let transaction = Some(self.nft.lock().generation()?);
+        let transaction = Some(*self.transactions.borrow_and_update());
         if transaction != self.transaction {
             let tables = self.nft.blocking(|nft| nft.tables(Family::Inet)).await??;
             let is_captured = tables.keys().any(|name| name.starts_with(CAPTURE_TABLE));

@@ -11,7 +11,7 @@ use policy::{Block, Cluster, Connection, Peer, Protocol, Rule};
 use router::conditions::Conditions;
 use router::inventory::{Inventory, OwnPod};
 use router::policies::enforcement::Enforcement;
-use router::rules::policy_table_of;
+use router::rules::TableKind;
 use router::rules::table_watch::TableWatch;
 use router::settings::{self, Options, Settings};
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ fn deleted_rules_are_noticed_and_restored() {
     let mut cluster = cluster();
     cluster.network_policies = vec![policy("{podSelector: {}}")];
     let mut node = Node::new(&cluster, "node0");
-    let names = || vec![policy_table_of(BRIDGE)];
+    let names = || vec![TableKind::Policy.name(BRIDGE)];
     let mut watch = node
         .netns
         .run(|| TableWatch::open(names()))

@@ -13,7 +13,7 @@ use crate::host::forwarding_off;
 use crate::rules::firewall::{Blocked, Effect, dropped_by};
 use crate::rules::keeper::firewalls;
 use crate::rules::probes::beyond;
-use crate::rules::{IpFamily, table_of};
+use crate::rules::{IpFamily, TableKind};
 
 /// Where the packets get lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Path {
 
 /// The tables of a trace.
 fn table(handles: &Handles, family: IpFamily) -> String {
-    family.name(&format!("{}_trace", table_of(&handles.settings.bridge)))
+    TableKind::Trace(family).name(&handles.settings.bridge)
 }
 
 /// Removes what a killed router has left.
@@ -91,7 +91,7 @@ pub(super) async fn traced(handles: &Handles, trace: Option<Trace>) -> Vec<Dropp
     };
     let read = move || trace.dropped().unwrap_or_default();
     let dropped = tokio::task::spawn_blocking(read).await;
-    let own = table_of(&handles.settings.bridge);
+    let own = TableKind::Main.name(&handles.settings.bridge);
     let dropped = dropped.unwrap_or_default().into_iter();
     // weft's rules drop only what they should, such as the packet that shows the way out.
     dropped.filter(|packet| packet.chain.table != own).collect()

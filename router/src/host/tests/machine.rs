@@ -10,7 +10,7 @@ use super::*;
 use crate::host::forwarding::keep::Forwarding;
 use crate::reconcile::tests::{Bench, paused};
 use crate::rules::packet_rules::PacketRules;
-use crate::rules::table_watch::LostTables;
+use crate::rules::table_watch::{LostTables, TableEvents};
 use crate::shared::Shared;
 
 pub(crate) struct Machine {
@@ -48,9 +48,10 @@ pub(crate) fn on_machine(name: &str, flags: &[&str], test: impl AsyncFnOnce(Mach
             let conditions = bench.conditions.clone();
             let rules = PacketRules::new(&settings, (mac, false), BTreeMap::new(), conditions);
             let monitor = Monitor::open(host.clone()).unwrap();
-            let (mut interfaces, (lost, lost_tables)) = (monitor.changes(), watch::channel(()));
+            let (mut interfaces, tables) = (monitor.changes(), TableEvents::default());
+            let lost_tables = tables.lost.subscribe();
             bench.tasks.keep_now(monitor).await;
-            bench.tasks.keep(LostTables::open("br", lost).unwrap());
+            bench.tasks.keep(LostTables::open("br", tables).unwrap());
             interfaces.mark_unchanged();
             let machine = Machine {
                 bench,
