@@ -249,8 +249,8 @@ async fn run_tasks(
     signals: &mut Signals,
     crash: Option<String>,
 ) -> Result<(), Failure> {
-    let settings = &router.settings;
-    let mut tasks = Tasks::new(router.conditions.clone(), router.loops.clone());
+    let settings = &router.base.settings;
+    let mut tasks = Tasks::new(router.base.conditions.clone(), router.base.loops.clone());
     let mut servers = JoinSet::new();
     let api = match tasks::start(&mut tasks, router, started, crash).await {
         Ok(api) => api,
@@ -272,7 +272,7 @@ async fn run_tasks(
     let (closing, closed) = watch::channel(false);
     let socket = api_socket(settings.socket.clone(), listeners.api);
     servers.spawn(async move { servers::serve_api(Arc::new(api), socket.await, closed).await });
-    settings::keep(settings, &router.state);
+    settings::keep(settings, &router.base.state);
     if let Some(supervisor) = &router.supervisor {
         supervisor.listen(&settings.state_dir);
     }

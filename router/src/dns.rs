@@ -3,7 +3,7 @@
 //! [`rules`] redirect only queries for weft's names, so other lookups do not depend on the router.
 //! [`resolver`] finds out who asks, and [`Directory`] says what the name means to that client.
 
-pub(crate) mod activity;
+mod activity;
 pub mod askers;
 mod conflicts;
 mod directory;

@@ -3,11 +3,12 @@
 
 mod absent;
 pub(crate) mod addresses;
-pub(crate) mod annotations;
+mod annotations;
 mod attachments;
-pub(crate) mod cleanup;
+mod cleanup;
 mod docker;
 mod fixed;
+pub(crate) mod follow;
 mod found;
 mod gateway;
 pub(crate) mod ipv6;
@@ -15,9 +16,9 @@ pub(crate) mod range;
 #[cfg(test)]
 mod reconciler_tests;
 mod requested;
-pub(crate) mod routed;
+mod routed;
 mod unknown;
-pub(crate) mod upkeep;
+mod upkeep;
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -47,8 +48,6 @@ pub use attachments::Attachments;
 pub use docker::Container;
 pub use found::find as find_pods;
 pub use gateway::Gateway;
-pub(crate) use gateway::GatewayUpkeep;
-pub use unknown::identify as identify_pods;
 
 /// Time limit for a request to attach a pod. Shorter than the API's own deadline, so that the
 /// caller gets the reason.
@@ -75,24 +74,31 @@ pub struct Endpoints {
     shards: [Mutex<()>; SHARDS],
 }
 
+/// The other features that the endpoints use.
+#[derive(Debug)]
+pub(crate) struct Handles {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) node: NodeHandle,
+    pub(crate) rules: PacketRules,
+    pub(crate) inventory: Inventory,
+    pub(crate) enforcement: Enforcement,
+}
+
 impl Endpoints {
     /// Continues with the endpoints of an earlier run.
-    pub fn new(
-        settings: Arc<Settings>,
+    pub(crate) fn new(
+        handles: Handles,
         mtu: u16,
-        node: NodeHandle,
         gateway: Gateway,
-        rules: PacketRules,
-        enforcement: Enforcement,
         attachments: Attachments,
     ) -> Self {
         Self {
-            settings,
+            settings: handles.settings,
             mtu,
-            node,
-            rules,
-            inventory: enforcement.inventory().clone(),
-            enforcement,
+            node: handles.node,
+            rules: handles.rules,
+            inventory: handles.inventory,
+            enforcement: handles.enforcement,
             gateway,
             state: attachments.state(),
             attachments: Shared::new(attachments),

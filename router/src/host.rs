@@ -3,10 +3,11 @@
 //! All changes go through plans (`hostnet::plan`). A plan is the list of steps from the current to
 //! the wanted state, and may be empty. So a restarted router adopts existing interfaces (I7).
 
-pub(crate) mod conntrack;
+mod conntrack;
 pub mod devices;
 mod docker;
-pub(crate) mod forwarding;
+pub(crate) mod follow;
+mod forwarding;
 mod monitor;
 mod network;
 pub mod overlap;
@@ -33,7 +34,6 @@ use wire::{Mac, PeerId};
 use crate::rules::LOOPBACK_INDEX;
 use crate::settings::Settings;
 pub use forwarding::{advertised_settings, dotted, forwarding_off, put_back};
-pub use monitor::Monitor;
 pub use network::network;
 pub use ports::Ports;
 pub use routes::{PROTOCOL, forget_exceptions};

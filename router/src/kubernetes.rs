@@ -23,7 +23,7 @@ use crate::conditions::{Conditions, unix_now};
 use crate::driver::names::STARTUP_TIMEOUT;
 use crate::driver::targets::Targets;
 use crate::driver::{NodeHandle, refusal};
-use crate::inventory::Nodes;
+use crate::inventory::{Inventory, Nodes};
 use crate::kube::{ApiFailure, Cluster};
 use crate::kubernetes::cluster::{GRACE, wrong_network};
 use crate::kubernetes::events::Events;
@@ -56,6 +56,7 @@ pub(crate) struct Handles {
     pub(crate) node: NodeHandle,
     pub(crate) targets: Arc<Targets>,
     pub(crate) enforcement: Enforcement,
+    pub(crate) inventory: Inventory,
     pub(crate) reporter: Arc<Reporter>,
 }
 
@@ -81,7 +82,14 @@ pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
     let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
     let policies = async {
         if settings.is_pod_network() {
-            follow_policies(cluster.clone(), node, &handles.enforcement, conditions).await;
+            follow_policies(
+                cluster.clone(),
+                node,
+                &handles.enforcement,
+                &handles.inventory,
+                conditions,
+            )
+            .await;
         }
     };
     let events = publish_events(node, &handles.reporter, &cluster);
@@ -255,8 +263,7 @@ impl RouterActions for NodeActions<'_> {
     }
 
     fn nodes(&self, nodes: &Nodes) {
-        let enforcement = &self.handles.enforcement;
-        enforcement.inventory().update(|all| all.set_nodes(nodes));
+        self.handles.inventory.update(|all| all.set_nodes(nodes));
         let handles = self.handles;
         let me = handles.settings.name.as_str();
         match self.within.and_then(|net| wrong_network(me, nodes, net)) {

@@ -29,7 +29,7 @@ pub(super) async fn wind_down(router: &Router, mut servers: JoinSet<&'static str
     let saved = async {
         tokio::join!(
             router.targets.remember_peers(),
-            router.enforcement.save(&router.state)
+            router.enforcement.save(&router.base.state)
         )
     };
     if timeout(STEP, saved).await.is_err() {
@@ -42,7 +42,7 @@ pub(super) async fn wind_down(router: &Router, mut servers: JoinSet<&'static str
 
 /// Leaves everything to the next router. Peers are not told, so they go on sending.
 pub(super) async fn hand_over(router: &Router, notes: &LinkNotes) {
-    let queue = router.host.blocking(Host::lengthen_queue);
+    let queue = router.base.host.blocking(Host::lengthen_queue);
     let (noted, _) = tokio::join!(timeout(STEP, notes.write(true)), timeout(STEP, queue));
     if let Err(error) = noted.unwrap_or_else(|late| Err(late.into())) {
         tracing::warn!(%error, "cannot leave the links to the next router");
@@ -70,15 +70,15 @@ pub(super) async fn shut_down(router: &Router) {
     match timeout(STEP, stop_forwarding(router)).await {
         Ok(Ok(Ok(true))) => {
             tracing::info!("bridge removed");
-            let bridge = router.settings.bridge.clone();
-            let networks: Vec<_> = router.settings.ranges.networks().collect();
+            let bridge = router.base.settings.bridge.clone();
+            let networks: Vec<_> = router.base.settings.ranges.networks().collect();
             let withdraw =
                 move |_: &mut Host| routes::withdraw(&mut Netlink::open()?, &bridge, &networks);
-            if let Ok(Err(error)) = router.host.blocking(withdraw).await {
+            if let Ok(Err(error)) = router.base.host.blocking(withdraw).await {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "cannot delete the routes to pods of other nodes");
             }
-            let bridge = router.settings.bridge.clone();
+            let bridge = router.base.settings.bridge.clone();
             if let Ok(Err(error)) =
                 spawn_blocking(move || shortcut::remove(&bridge, &[], true)).await
             {
@@ -95,7 +95,7 @@ pub(super) async fn shut_down(router: &Router) {
         Err(_) => tracing::error!("stopping the data path timed out"),
     }
     // Nobody reads their log now, and an earlier release would never delete them.
-    let bridge = router.settings.bridge.clone();
+    let bridge = router.base.settings.bridge.clone();
     let withdraw = move || Nft::open()?.apply(&TableKind::Refusals.deletion(&bridge));
     drop(timeout(STEP, spawn_blocking(withdraw)).await);
 }
@@ -105,11 +105,11 @@ pub(super) async fn shut_down(router: &Router) {
 /// If pods' frames are encrypted, the bridge stays until this node has left the network. Without
 /// the bridge's route, the machine would send its own packets for pods in the clear.
 async fn stop_forwarding(router: &Router) -> Result<anyhow::Result<bool>, JoinError> {
-    let forwarder = router.forwarder.clone();
+    let forwarder = router.base.forwarder.clone();
     spawn_blocking(move || forwarder.stop()).await?;
-    let bridge = router.settings.bridge.clone();
+    let bridge = router.base.settings.bridge.clone();
     let take_over = move |_: &mut Host| devices::take_over_floods(&mut Netlink::open()?, &bridge);
-    if let Err(error) = router.host.blocking(take_over).await? {
+    if let Err(error) = router.base.host.blocking(take_over).await? {
         let error = format!("{error:#}");
         tracing::warn!(error, "cannot let the VXLAN device flood unknown unicast");
     }
@@ -117,5 +117,5 @@ async fn stop_forwarding(router: &Router) -> Result<anyhow::Result<bool>, JoinEr
         tracing::info!("keeping the bridge, because there is a password");
         return Ok(Ok(false));
     }
-    router.host.blocking(Host::lower_bridge).await
+    router.base.host.blocking(Host::lower_bridge).await
 }

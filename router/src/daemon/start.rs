@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use mesh::Target;
 use mesh::noise::{Fingerprint, Psk};
+use node::AddressConfig;
 use node::links::LinkTable;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -21,11 +22,11 @@ use crate::driver::ipam_store;
 use crate::driver::mesh_config::{link_config, mesh_config};
 use crate::driver::questions::{SurveyEvent, SurveyQueue, TestEvent, TestQueue};
 use crate::driver::targets::{self, Remembered, Targets};
-use crate::driver::{self, NodeHandle, Opening, Outlets};
+use crate::driver::{self, ControlKeys, NodeHandle, Opening, Outlets, UnderlaySockets};
 use crate::driver::{names, underlay};
-use crate::endpoints::addresses::{self, Pool};
+use crate::endpoints::addresses;
 use crate::endpoints::range;
-use crate::endpoints::{Attachments, Endpoints, Gateway, find_pods};
+use crate::endpoints::{self, Attachments, Endpoints, Gateway, find_pods};
 use crate::handover::{Owner, Supervisor, Vault};
 use crate::host::preflight::listen_address;
 use crate::host::{Host, Underlay};
@@ -39,6 +40,7 @@ use crate::reconcile::liveness::Loops;
 use crate::rules::PeerRoutes;
 use crate::rules::keeper;
 use crate::rules::packet_rules::PacketRules;
+use crate::rules::table_watch::TableEvents;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shared::clock::unix_ms;
@@ -50,19 +52,25 @@ use crate::status::Facts;
 /// Time limit for the kernel to remove the TAP of a killed router.
 const TAP_GONE: Duration = Duration::from_secs(1);
 
-/// The handles of what runs. Each task gets only those that it needs.
-pub(super) struct Router {
+/// The handles that exist before any part starts.
+pub(super) struct Base {
     pub(super) settings: Arc<Settings>,
     pub(super) state: StateDir,
-    pub(super) facts: Facts,
+    pub(super) host: Shared<Host>,
+    pub(super) forwarder: Forwarder,
     pub(super) conditions: Conditions,
     pub(super) loops: Loops,
-    pub(super) node: NodeHandle,
-    pub(super) forwarder: Forwarder,
-    pub(super) host: Shared<Host>,
-    pub(super) rules: PacketRules,
-    pub(super) shortcut: Shortcut,
     pub(super) inventory: Inventory,
+    pub(super) shortcut: Shortcut,
+    pub(super) tables: TableEvents,
+}
+
+/// The handles of what runs. Each task gets only those that it needs.
+pub(super) struct Router {
+    pub(super) base: Base,
+    pub(super) facts: Facts,
+    pub(super) node: NodeHandle,
+    pub(super) rules: PacketRules,
     pub(super) enforcement: Enforcement,
     pub(super) endpoints: Arc<Endpoints>,
     pub(super) targets: Arc<Targets>,
@@ -83,6 +91,22 @@ pub(super) struct Succession {
     pub(super) resumed: Option<Running>,
 }
 
+impl Succession {
+    /// This router as the owner of a data path. A resumed one must have the same owner.
+    fn owner(&self, identity: &Identity, has_password: bool) -> Result<Owner, OtherOwner> {
+        let owner = Owner {
+            terms: self.terms.clone(),
+            id: identity.id,
+            public: identity.public,
+            has_password,
+        };
+        match &self.resumed {
+            Some(last) if last.owner != owner => Err(OtherOwner),
+            _ => Ok(owner),
+        }
+    }
+}
+
 /// The last router's data path cannot go on.
 #[derive(Debug, thiserror::Error)]
 #[error("the last router had another identity, or differed in having a password")]
@@ -98,14 +122,34 @@ pub(super) struct Started {
     pub(super) keys: Vec<Psk>,
     pub(super) cluster: Option<Cluster>,
     pub(super) docker: DockerState,
-    pub(super) group_messages: mpsc::Receiver<Vec<u8>>,
+    pub(super) questions: Questions,
+    pub(super) paths: Paths,
+}
+
+/// The queues of `weft test` and of surveys.
+pub(super) struct Questions {
     pub(super) tests: (TestQueue, mpsc::Receiver<TestEvent>),
     pub(super) surveys: (SurveyQueue, mpsc::Receiver<SurveyEvent>),
+}
+
+/// The inputs of the tasks that keep frames moving.
+pub(super) struct Paths {
     pub(super) underlay: Underlay,
+    pub(super) group_messages: mpsc::Receiver<Vec<u8>>,
     pub(super) switch: KernelSwitch,
     pub(super) kernel_probes: mpsc::Receiver<(IpAddr, KernelProbe)>,
     /// What the packet rules of the last run knew of kernel paths.
     pub(super) left: PeerRoutes,
+}
+
+/// The machine, once it has the bridge.
+struct Machine {
+    is_new: bool,
+    peer_addresses: Vec<IpAddr>,
+    addresses: AddressConfig,
+    underlay: Underlay,
+    /// The pods' MTU.
+    mtu: u16,
 }
 
 /// Starts all parts. The caller removes the bridge if this fails.
@@ -113,7 +157,7 @@ pub(super) async fn start(
     settings: &Arc<Settings>,
     state: &StateDir,
     identity: &Identity,
-    mut passwords: StartPasswords,
+    passwords: StartPasswords,
     host: &Shared<Host>,
     succession: Succession,
 ) -> anyhow::Result<(Router, Started)> {
@@ -124,221 +168,274 @@ pub(super) async fn start(
     let mut attachments = Attachments::load(state);
     attachments.complete(find_pods(&settings.bridge)?);
     Enforcement::resume(settings, attachments.pods()).await;
-    let mut cluster = None;
-    if settings.kubernetes {
-        let found = Cluster::infer(&settings.network).await?;
-        let has_pods = host.lock().has_pods()?;
-        passwords = passwords
-            .or_from_cluster(settings, &found, has_pods)
-            .await?;
-        cluster = Some(found);
-    }
+    let base = Base::new(settings, state, host, &succession.forwarder, &attachments);
+
+    let (cluster, passwords) = base.find_cluster(passwords).await?;
     let keys = passwords.keys(state)?;
     let control_keys = sessions::control_keys(settings, identity, keys.clone());
     let has_password = control_keys.is_some();
-    let Succession {
-        terms,
-        forwarder,
-        supervisor,
-        resumed,
-    } = succession;
-    let owner = Owner {
-        terms,
-        id: identity.id,
-        public: identity.public,
-        has_password,
-    };
-    if resumed.as_ref().is_some_and(|last| last.owner != owner) {
-        return Err(OtherOwner.into());
-    }
-
-    let (peers, vteps) = tokio::join!(
-        names::look_up(&settings.peers),
-        names::look_up(&settings.vteps)
-    );
-    let peer_addresses: Vec<_> = peers.iter().chain(&vteps).map(SocketAddr::ip).collect();
-    let is_new = !ipam_store::exists(&settings.state_dir) && !host.lock().has_pods()?;
-    range::check_start(settings, host, is_new, &peer_addresses, cluster.as_ref()).await?;
-    let Pool {
-        config: addresses,
-        gateways,
-    } = addresses::config(settings, host)?;
-
-    if resumed.is_none() {
-        wait_for_tap(settings, host).await?;
-    }
-    let (underlay, mtu) = underlay::detect(settings, host, &peer_addresses, has_password)?;
-    host.lock().raise_bridge(mtu, gateways)?;
-    if !settings.ranges.has_ipv6() {
-        host.lock().end_ipv6_forwarding()?;
-    }
-    let targets = targets::file::load(&settings.state_dir);
-    let targets = node::Targets::new(peer_targets(settings)?, targets);
-    let has_left = targets.has_left();
-    let remembered = Remembered::load(state);
-    let mut mesh = mesh_config(settings, identity, mtu)?;
-    mesh.known = remembered.nodes();
-    if settings.discovery {
-        mesh.remembered = remembered.addresses().to_vec();
-    }
-    if settings.has_kernel_path(has_password) {
-        mesh.kernel_port = settings.kernel_vxlan_port();
-    }
+    let owner = succession.owner(identity, has_password)?;
+    let (resumed, supervisor) = (succession.resumed, succession.supervisor);
+    let machine = base.raise_bridge(cluster.as_ref(), &owner, resumed.as_ref());
+    let machine = machine.await?;
     let running = match resumed {
         Some(running) => running,
-        None => forwarder.start(settings, owner, supervisor.as_ref())?,
+        None => base.forwarder.start(settings, owner, supervisor.as_ref())?,
     };
-    let received = running.received;
-    // Without nftables there are no kernel paths.
-    let left = keeper::left(&settings.bridge).unwrap_or_default();
-    let (me, port_mtu) = ((identity.id, has_password), host.lock().port_mtu()?);
-    let adopt = |datapath: &_| vxlan::adopt(settings, me, port_mtu, &left.switched, datapath);
-    let switch = forwarder
-        .with(adopt)
-        .context("the data path has stopped")??;
-    host.lock().join_tap()?;
-    let bridge_mac = host.lock().bridge_mac()?;
-    let own = host.lock().own_addresses()?;
-    let sessions = control_keys.as_ref();
-    let sessions = sessions.map(|keys| sessions::config(settings, identity, keys, state));
-    let peer_links = link_config(settings, &mesh.me, &underlay, has_password)?;
-    let config = node::Config {
-        unix_ms: unix_ms(),
-        mesh,
-        addresses: Some(addresses),
-        sessions: sessions.transpose()?,
-        targets,
-        peer_links: Some(peer_links),
-        links: link_table(settings, underlay.mtu, &own),
-        bridge: Some(bridge_mac),
-        announces: true,
-    };
-    let probed = driver::UnderlaySockets {
-        prober: running.prober,
-        probes: received.probes,
-        seal_events: received.seal_events,
-        seals: running.keys,
-    };
-    let notes = running.kit.as_ref().map(|kit| LinkNotes {
-        forwarder: forwarder.clone(),
-        owner: running.owner,
-        file: Shared::new(kit.notes.clone()),
-    });
-    let (conditions, loops) = (Conditions::default(), Loops::default());
-    let (tests, test_events) = TestQueue::new();
-    let (surveys, survey_events) = SurveyQueue::new();
-    let inventory = Inventory::new(settings, attachments.pods());
-    let shortcut = Shortcut::default();
-    // It adds the saved pods of other nodes, which the driver needs.
-    let enforcement = Enforcement::new(settings, inventory.clone(), conditions.clone())
-        .with_shortcut(shortcut.clone());
-    let outlets = Outlets {
-        ranges: Some(settings.ranges),
-        forwarder: forwarder.clone(),
-        conditions: conditions.clone(),
-        tests: tests.clone(),
-        surveys: surveys.clone(),
-        inventory: Some(inventory.clone()),
-        loops: loops.clone(),
-    };
-    let control = SocketAddr::new(listen_address(settings), settings.control_port);
-    let started = driver::start(
-        config,
-        control,
-        state.clone(),
-        control_keys,
-        Some(probed),
-        outlets,
-    );
-    let (node, opening) = started?;
-    let targets = Targets::new(
-        remembered,
-        settings.control_port,
-        node.clone(),
-        conditions.clone(),
-        has_left,
-    );
-    let pods = attachments.iter();
-    let pods = pods.filter_map(|(of, entry)| Some((of.clone(), entry.interface(of)?)));
-    let rules = PacketRules::new(
-        settings,
-        (
-            bridge_mac,
-            has_password && settings.encryption != Some(false),
-        ),
-        pods.collect(),
-        conditions.clone(),
-    )
-    .with_shortcut(shortcut.clone());
+    let (switch, left) = base.join_ports(&running.owner)?;
     let facts = Facts {
         id: identity.id,
         fingerprint: Fingerprint::of(&identity.public),
-        bridge_mac,
-        mtu,
+        bridge_mac: host.lock().bridge_mac()?,
+        mtu: machine.mtu,
         has_password,
-        control,
+        control: SocketAddr::new(listen_address(settings), settings.control_port),
         started_unix,
     };
-    let gateway = Gateway::new(
-        settings,
-        bridge_mac,
-        host.clone(),
-        node.clone(),
-        forwarder.clone(),
-    );
-    let endpoints = Endpoints::new(
-        Arc::clone(settings),
-        mtu,
-        node.clone(),
-        gateway,
-        rules.clone(),
-        enforcement.clone(),
-        attachments,
-    );
-    if let Some(error) = &settings.refused {
-        let error = error.split_whitespace().collect::<Vec<_>>().join(" ");
-        let message = format!(
-            "{error}. The router continues with the settings of its last start: correct them, and \
-             restart it"
-        );
-        conditions.raise(Trouble::SettingsInvalid, message);
-    }
+
+    let remembered = Remembered::load(state);
+    let config = base.node_config(identity, &machine, &remembered, control_keys.as_ref())?;
+    let has_left = config.targets.has_left();
+    let notes = LinkNotes::new(&base.forwarder, &running);
+    let sockets = UnderlaySockets {
+        prober: running.prober,
+        probes: running.received.probes,
+        seal_events: running.received.seal_events,
+        seals: running.keys,
+    };
+    // It adds the saved pods of other nodes, which the driver needs.
+    let enforcement = base.enforcement();
+    let (node, opening, questions) = base.start_node(config, &facts, control_keys, sockets)?;
+    let (port, conditions) = (settings.control_port, base.conditions.clone());
+    let targets = Targets::new(remembered, port, node.clone(), conditions, has_left);
+    let rules = base.rules(&facts, &attachments);
+    let endpoints = base.endpoints(&facts, &node, &rules, &enforcement, attachments);
+    base.report_refused_settings();
+
     let router = Router {
-        settings: Arc::clone(settings),
-        state: state.clone(),
+        base,
         facts,
-        conditions,
-        loops,
         node,
-        forwarder,
-        host: host.clone(),
         rules,
-        shortcut,
-        inventory,
         enforcement,
         endpoints: Arc::new(endpoints),
         targets: Arc::new(targets),
-        peer_addresses,
+        peer_addresses: machine.peer_addresses,
         notes,
         vault: running.kit.map(|kit| kit.vault),
         supervisor,
     };
     let started = Started {
-        is_new,
+        is_new: machine.is_new,
         opening,
         passwords,
         keys,
         cluster,
         docker,
-        group_messages: received.group_messages,
-        tests: (tests, test_events),
-        surveys: (surveys, survey_events),
-        underlay,
-        switch,
-        kernel_probes: received.kernel_probes,
-        left,
+        questions,
+        paths: Paths {
+            underlay: machine.underlay,
+            group_messages: running.received.group_messages,
+            switch,
+            kernel_probes: running.received.kernel_probes,
+            left,
+        },
     };
     Ok((router, started))
+}
+
+impl Base {
+    fn new(
+        settings: &Arc<Settings>,
+        state: &StateDir,
+        host: &Shared<Host>,
+        forwarder: &Forwarder,
+        attachments: &Attachments,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            state: state.clone(),
+            host: host.clone(),
+            forwarder: forwarder.clone(),
+            conditions: Conditions::default(),
+            loops: Loops::default(),
+            inventory: Inventory::new(settings, attachments.pods()),
+            shortcut: Shortcut::default(),
+            tables: TableEvents::default(),
+        }
+    }
+
+    /// With `--kubernetes`, finds the cluster and adds its password.
+    async fn find_cluster(
+        &self,
+        passwords: StartPasswords,
+    ) -> anyhow::Result<(Option<Cluster>, StartPasswords)> {
+        if !self.settings.kubernetes {
+            return Ok((None, passwords));
+        }
+        let cluster = Cluster::infer(&self.settings.network).await?;
+        let has_pods = self.host.lock().has_pods()?;
+        let passwords = passwords
+            .or_from_cluster(&self.settings, &cluster, has_pods)
+            .await?;
+        Ok((Some(cluster), passwords))
+    }
+
+    /// Checks the range, detects the underlay, and creates or adopts the bridge.
+    async fn raise_bridge(
+        &self,
+        cluster: Option<&Cluster>,
+        owner: &Owner,
+        resumed: Option<&Running>,
+    ) -> anyhow::Result<Machine> {
+        let Self { settings, host, .. } = self;
+        let (peers, vteps) = tokio::join!(
+            names::look_up(&settings.peers),
+            names::look_up(&settings.vteps)
+        );
+        let peers: Vec<_> = peers.iter().chain(&vteps).map(SocketAddr::ip).collect();
+        let is_new = !ipam_store::exists(&settings.state_dir) && !host.lock().has_pods()?;
+        range::check_start(settings, host, is_new, &peers, cluster).await?;
+        let pool = addresses::config(settings, host)?;
+        if resumed.is_none() {
+            wait_for_tap(settings, host).await?;
+        }
+        let (underlay, mtu) = underlay::detect(settings, host, &peers, owner.has_password)?;
+        host.lock().raise_bridge(mtu, pool.gateways)?;
+        if !settings.ranges.has_ipv6() {
+            host.lock().end_ipv6_forwarding()?;
+        }
+        Ok(Machine {
+            is_new,
+            peer_addresses: peers,
+            addresses: pool.config,
+            underlay,
+            mtu,
+        })
+    }
+
+    /// Adopts the VXLAN devices of the last run, then adds the TAP to the bridge.
+    fn join_ports(&self, owner: &Owner) -> anyhow::Result<(KernelSwitch, PeerRoutes)> {
+        let Self { settings, host, .. } = self;
+        // Without nftables there are no kernel paths.
+        let left = keeper::left(&settings.bridge).unwrap_or_default();
+        let (me, port_mtu) = ((owner.id, owner.has_password), host.lock().port_mtu()?);
+        let adopt = |datapath: &_| vxlan::adopt(settings, me, port_mtu, &left.switched, datapath);
+        let switch = self.forwarder.with(adopt);
+        let switch = switch.context("the data path has stopped")??;
+        host.lock().join_tap()?;
+        Ok((switch, left))
+    }
+
+    fn node_config(
+        &self,
+        identity: &Identity,
+        machine: &Machine,
+        remembered: &Remembered,
+        keys: Option<&ControlKeys>,
+    ) -> anyhow::Result<node::Config> {
+        let (settings, has_password) = (&self.settings, keys.is_some());
+        let targets = targets::file::load(&settings.state_dir);
+        let targets = node::Targets::new(peer_targets(settings)?, targets);
+        let mut mesh = mesh_config(settings, identity, machine.mtu)?;
+        mesh.known = remembered.nodes();
+        if settings.discovery {
+            mesh.remembered = remembered.addresses().to_vec();
+        }
+        if settings.has_kernel_path(has_password) {
+            mesh.kernel_port = settings.kernel_vxlan_port();
+        }
+        let own = self.host.lock().own_addresses()?;
+        let sessions = keys.map(|keys| sessions::config(settings, identity, keys, &self.state));
+        let peer_links = link_config(settings, &mesh.me, &machine.underlay, has_password)?;
+        Ok(node::Config {
+            unix_ms: unix_ms(),
+            mesh,
+            addresses: Some(machine.addresses.clone()),
+            sessions: sessions.transpose()?,
+            targets,
+            peer_links: Some(peer_links),
+            links: link_table(settings, machine.underlay.mtu, &own),
+            bridge: Some(self.host.lock().bridge_mac()?),
+            announces: true,
+        })
+    }
+
+    fn enforcement(&self) -> Enforcement {
+        let (inventory, conditions) = (self.inventory.clone(), self.conditions.clone());
+        Enforcement::new(&self.settings, inventory, conditions, self.shortcut.clone())
+    }
+
+    fn start_node(
+        &self,
+        config: node::Config,
+        facts: &Facts,
+        keys: Option<ControlKeys>,
+        sockets: UnderlaySockets,
+    ) -> anyhow::Result<(NodeHandle, Opening, Questions)> {
+        let (tests, surveys) = (TestQueue::new(), SurveyQueue::new());
+        let outlets = Outlets {
+            ranges: Some(self.settings.ranges),
+            forwarder: self.forwarder.clone(),
+            conditions: self.conditions.clone(),
+            tests: tests.0.clone(),
+            surveys: surveys.0.clone(),
+            inventory: Some(self.inventory.clone()),
+            loops: self.loops.clone(),
+        };
+        let (control, state) = (facts.control, self.state.clone());
+        let (node, opening) = driver::start(config, control, state, keys, Some(sockets), outlets)?;
+        Ok((node, opening, Questions { tests, surveys }))
+    }
+
+    fn rules(&self, facts: &Facts, attachments: &Attachments) -> PacketRules {
+        let pods = attachments.iter();
+        let pods = pods.filter_map(|(of, entry)| Some((of.clone(), entry.interface(of)?)));
+        let seals = facts.has_password && self.settings.encryption != Some(false);
+        PacketRules::new(
+            &self.settings,
+            (facts.bridge_mac, seals),
+            pods.collect(),
+            self.conditions.clone(),
+            self.shortcut.clone(),
+        )
+    }
+
+    fn endpoints(
+        &self,
+        facts: &Facts,
+        node: &NodeHandle,
+        rules: &PacketRules,
+        enforcement: &Enforcement,
+        attachments: Attachments,
+    ) -> Endpoints {
+        let gateway = Gateway::new(
+            &self.settings,
+            facts.bridge_mac,
+            self.host.clone(),
+            node.clone(),
+            self.forwarder.clone(),
+        );
+        let handles = endpoints::Handles {
+            settings: Arc::clone(&self.settings),
+            node: node.clone(),
+            rules: rules.clone(),
+            inventory: self.inventory.clone(),
+            enforcement: enforcement.clone(),
+        };
+        Endpoints::new(handles, facts.mtu, gateway, attachments)
+    }
+
+    fn report_refused_settings(&self) {
+        if let Some(error) = &self.settings.refused {
+            let error = error.split_whitespace().collect::<Vec<_>>().join(" ");
+            let message = format!(
+                "{error}. The router continues with the settings of its last start: correct them, \
+                 and restart it"
+            );
+            self.conditions.raise(Trouble::SettingsInvalid, message);
+        }
+    }
 }
 
 /// Waits until the kernel has removed the TAP of a router that was just killed.

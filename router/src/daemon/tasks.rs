@@ -1,49 +1,37 @@
-//! Gives each task its handles, and starts it.
+//! Gives each feature its handles, and lets it start its tasks.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep;
 use wire::Trouble;
 
-use super::start::{Router, Started};
+use super::start::{Paths, Router, Started};
 use crate::api::Api;
 use crate::conditions::Conditions;
-use crate::dns::follow::NameService;
-use crate::driver::forwarder::Expiry;
-use crate::driver::names::VtepNames;
-use crate::driver::refusal::Refusal;
-use crate::driver::traffic::TrafficMonitor;
-use crate::driver::underlay::UnderlayMonitor;
-use crate::driver::{Opening, groups};
-use crate::endpoints::addresses::{BlockNames, OwnAddresses, release_ended};
-use crate::endpoints::annotations::AnnotationCheck;
-use crate::endpoints::cleanup::Cleanup;
-use crate::endpoints::ipv6::Ipv6Check;
-use crate::endpoints::range::RangeCheck;
-use crate::endpoints::routed::{ExportedRoutes, RoutedNodes};
-use crate::endpoints::upkeep::Upkeep;
-use crate::endpoints::{GatewayUpkeep, identify_pods};
+use crate::connectivity::task::CutOff;
+use crate::docker::state::DockerState;
+use crate::driver::Opening;
+use crate::driver::questions::{SurveyEvent, TestEvent};
 use crate::flows::reader::FlowReader;
-use crate::host::forwarding::keep::Forwarding;
-use crate::host::{Monitor, Underlay, conntrack};
-use crate::install::Installer;
+use crate::host::Underlay;
 use crate::install::keep::{Plugin, PodmanNetwork};
-use crate::kernel_path::{self, Report, direct, vxlan};
+use crate::kernel_path::direct::{self, DirectRoutes};
+use crate::kernel_path::{self, Report, vxlan};
 use crate::kube::Services;
 use crate::password::follow::Keys;
 use crate::password::snapshots::Snapshots;
 use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
 use crate::rules::DockerShare;
-use crate::rules::table_watch::{LostTables, TableEvents};
-use crate::settings::DockerChoice;
-use crate::shared::Shared;
-use crate::state::durable;
+use crate::state::{StateDir, durable};
 use crate::status::Reporter;
-use crate::{connectivity, dns, docker, kubernetes, password, policies, shortcuts, survey};
+use crate::{
+    connectivity, dns, docker, driver, endpoints, host, kubernetes, password, policies, shortcuts,
+    survey,
+};
 
 /// Queue for failed checks of kernel paths. A check that still fails is reported again.
 const FAILED_CHECKS: usize = 16;
@@ -57,126 +45,41 @@ pub(super) async fn start(
     started: Started,
     crash: Option<String>,
 ) -> anyhow::Result<Api> {
-    let Router {
-        settings,
-        facts,
-        conditions,
-        node,
-        rules,
-        enforcement,
-        endpoints,
-        ..
-    } = router;
-    let (underlay, paths) = (
-        watch::Sender::new(started.underlay),
-        watch::Sender::default(),
-    );
-    let reporter = Arc::new(reporter(router, underlay.subscribe(), paths.subscribe()));
-    let kernel = kernel_path::Handles {
-        settings: Arc::clone(settings),
-        conditions: conditions.clone(),
-        node: node.clone(),
-        rules: rules.clone(),
-        inventory: router.inventory.clone(),
-    };
-    let tables = TableEvents::default();
-    let of_shortcut = Tasks::new(conditions.clone(), router.loops.clone());
+    let Router { base, node, .. } = router;
+    let (settings, conditions) = (&base.settings, &base.conditions);
     tasks.spawn(shortcuts::keep::keep(
-        router.shortcut.clone(),
+        base.shortcut.clone(),
         Arc::clone(settings),
-        tables.generation.subscribe(),
-        of_shortcut,
+        base.tables.generation.subscribe(),
+        Tasks::new(conditions.clone(), base.loops.clone()),
     ));
-    // The first rules already have what the last run has left.
-    let me = (facts.id, facts.has_password);
-    let routes = direct::adopt(&kernel, me, &started.left, paths.clone()).await?;
-    rules.set_switched(started.switch.for_rules()).await;
-    rules
-        .set_docker(DockerShare::of(started.docker.addresses))
-        .await;
-    if !settings.masquerade_except.is_empty() {
-        tasks
-            .keep_now(RoutedNodes::new(settings, &router.inventory, rules))
-            .await;
-    }
-    let lost_tables = keep_host(tasks, router, underlay, tables).await?;
-    keep_node(tasks, router, paths.subscribe());
-    tasks.spawn(groups::pass_on(node.clone(), started.group_messages));
-    let (failed_checks, failed) = broadcast::channel(FAILED_CHECKS);
-    let channels = vxlan::Channels {
-        probes: started.kernel_probes,
-        failed,
-        report: paths,
-        forwarder: router.forwarder.clone(),
-        host: router.host.clone(),
-        loops: router.loops.clone(),
-    };
-    tasks.spawn(vxlan::keep(kernel.clone(), started.switch, channels));
-    keep_policies(tasks, router, lost_tables.clone());
+    let (reporter, kernel) = keep_paths(tasks, router, started.paths, &started.docker).await?;
+    keep_policies(tasks, router);
     tasks.spawn(show_crash(conditions.clone(), crash));
-    tasks.spawn(router.state.clone().keep(conditions.clone()));
+    tasks.spawn(base.state.clone().keep(conditions.clone()));
 
     // From here on frames are forwarded, even while the address store is still opening.
-    open_pool(tasks, router, started.opening).await?;
+    open_store(&base.state, started.opening).await?;
     let cluster = started.cluster;
     // A second network may not read pods and Services.
     let of_pods = cluster.clone().filter(|_| settings.is_pod_network());
-    tasks.spawn(identify_pods(
-        Arc::clone(endpoints),
-        of_pods.clone(),
-        conditions.clone(),
-    ));
-    let keys = Keys::new(node.clone(), router.state.clone(), started.keys);
-    let passwords = started.passwords;
-    password::follow::follow(
-        tasks,
-        (settings, conditions),
-        passwords,
-        keys,
-        cluster.clone(),
-    );
-
-    let handles = connectivity::task::Handles {
-        settings: Arc::clone(settings),
-        id: facts.id,
+    let handles = endpoints::follow::Handles {
         conditions: conditions.clone(),
-        node: node.clone(),
-        rules: rules.clone(),
-        endpoints: Arc::clone(endpoints),
-        failed: failed_checks,
+        host: base.host.clone(),
+        targets: Arc::clone(&router.targets),
+        peers: router.peer_addresses.clone(),
+        cluster: of_pods.clone(),
     };
-    let (channels, endpoint) = connectivity::task::take_part(handles, started.tests.1);
-    let bridge = facts.bridge_mac;
-    tasks.spawn(async move {
-        let routes = direct::keep(&kernel, routes, bridge, channels);
-        tokio::join!(endpoint, routes).0
-    });
-    let (flows, services) = (reporter.flows.clone(), Services::new(of_pods));
-    let pods = Arc::clone(endpoints);
-    let netns = move |address| pods.netns(address);
-    let tables = (&settings.bridge[..], lost_tables.clone());
-    flows.read(
-        tasks,
-        tables,
-        (router.inventory.clone(), router.shortcut.clone()),
-        netns,
-    );
-    let handles = survey::task::Handles {
-        id: facts.id,
-        name: settings.name.clone(),
-        node: node.clone(),
-        reporter: Arc::clone(&reporter),
-        enforcement: enforcement.clone(),
-        flows,
-        services: services.clone(),
-    };
-    tasks.spawn(survey::task::take_part(handles, started.surveys.1));
+    endpoints::follow::after_store(tasks, &router.endpoints, handles).await;
+    let keys = Keys::new(node.clone(), base.state.clone(), started.keys);
+    let own = (settings, conditions);
+    password::follow::follow(tasks, own, started.passwords, keys, cluster.clone());
+
+    let (questions, services) = (started.questions, Services::new(of_pods));
+    keep_checks(tasks, router, kernel, questions.tests.1);
+    keep_surveys(tasks, router, &reporter, &services, questions.surveys.1);
     if let Some(dirs) = settings.cni_dirs.clone() {
-        tasks.keep(Plugin {
-            installer: Shared::new(Installer::new(dirs, &settings.socket)),
-            is_only_network: settings.kubernetes,
-            awaited: Some(Arc::clone(&reporter)),
-        });
+        tasks.keep(Plugin::new(settings, dirs, Arc::clone(&reporter)));
     }
     if let Some(cluster) = cluster {
         let handles = kubernetes::Handles {
@@ -184,25 +87,25 @@ pub(super) async fn start(
             conditions: conditions.clone(),
             node: node.clone(),
             targets: Arc::clone(&router.targets),
-            enforcement: enforcement.clone(),
+            enforcement: router.enforcement.clone(),
+            inventory: base.inventory.clone(),
             reporter: Arc::clone(&reporter),
         };
         tasks.spawn(kubernetes::follow(handles, cluster));
     } else {
-        let docker = (started.docker, started.is_new);
-        keep_containers(tasks, router, &reporter, docker, lost_tables);
+        keep_containers(tasks, router, &reporter, started.docker, started.is_new);
     }
     Ok(Api {
         settings: Arc::clone(settings),
         conditions: conditions.clone(),
         node: node.clone(),
         targets: Arc::clone(&router.targets),
-        endpoints: Arc::clone(endpoints),
-        enforcement: enforcement.clone(),
+        endpoints: Arc::clone(&router.endpoints),
+        enforcement: router.enforcement.clone(),
         names: reporter.names.clone(),
         services,
-        tests: started.tests.0,
-        surveys: started.surveys.0,
+        tests: questions.tests.0,
+        surveys: questions.surveys.0,
         reporter,
     })
 }
@@ -213,126 +116,103 @@ fn reporter(
     kernel_paths: watch::Receiver<Arc<Report>>,
 ) -> Reporter {
     Reporter {
-        settings: Arc::clone(&router.settings),
+        settings: Arc::clone(&router.base.settings),
         facts: router.facts.clone(),
-        conditions: router.conditions.clone(),
-        loops: router.loops.clone(),
+        conditions: router.base.conditions.clone(),
+        loops: router.base.loops.clone(),
         node: router.node.clone(),
-        forwarder: router.forwarder.clone(),
+        forwarder: router.base.forwarder.clone(),
         underlay,
         kernel_paths,
         rules: router.rules.clone(),
-        shortcut: router.shortcut.clone(),
+        shortcut: router.base.shortcut.clone(),
         enforcement: router.enforcement.clone(),
         names: dns::resolver::Names::default(),
         endpoints: Arc::clone(&router.endpoints),
         awaits_docker: Arc::default(),
         http_dropped: Arc::default(),
         surveys_refused: 0.into(),
-        flows: FlowReader::new(router.settings.name.as_str()),
+        flows: FlowReader::new(router.base.settings.name.as_str()),
     }
 }
 
-/// The machine's interfaces, rules and settings. Returns the signal of lost nftables tables.
-async fn keep_host(
+/// The parts of the kernel paths that need the test endpoint.
+struct KernelPaths {
+    handles: kernel_path::Handles,
+    routes: DirectRoutes,
+    failed: broadcast::Sender<CutOff>,
+}
+
+/// The nftables rules, the bridge, the data path and the VXLAN devices.
+async fn keep_paths(
     tasks: &mut Tasks,
     router: &Router,
-    underlay: watch::Sender<Underlay>,
-    tables: TableEvents,
-) -> anyhow::Result<watch::Receiver<()>> {
-    let (settings, host) = (&router.settings, &router.host);
-    let monitor = Monitor::open(host.clone())?;
-    let interfaces = monitor.changes();
-    let lost_tables = tables.lost.subscribe();
-    let forwarding = Forwarding {
+    paths: Paths,
+    docker: &DockerState,
+) -> anyhow::Result<(Arc<Reporter>, KernelPaths)> {
+    let Router { base, node, .. } = router;
+    let (settings, host, rules) = (&base.settings, &base.host, &router.rules);
+    let (underlay, report) = (watch::Sender::new(paths.underlay), watch::Sender::default());
+    let reporter = Arc::new(reporter(router, underlay.subscribe(), report.subscribe()));
+    let handles = kernel_path::Handles {
         settings: Arc::clone(settings),
-        host: host.clone(),
-        rules: router.rules.clone(),
-        interfaces: interfaces.clone(),
-        lost_tables: lost_tables.clone(),
+        conditions: base.conditions.clone(),
+        node: node.clone(),
+        rules: rules.clone(),
+        inventory: base.inventory.clone(),
     };
-    tasks.keep_now(forwarding).await;
-    // Without nftables, the rules have raised a condition.
-    if let Ok(tables) = LostTables::open(&settings.bridge, tables) {
-        tasks.keep(tables);
-    }
-    let addresses = OwnAddresses {
-        settings: Arc::clone(settings),
-        underlay: underlay.subscribe(),
-        gateways: router.endpoints.follow_gateways(),
-        inventory: router.inventory.clone(),
+    // The first rules already have what the last run has left.
+    let me = (router.facts.id, router.facts.has_password);
+    let kernel = KernelPaths {
+        routes: direct::adopt(&handles, me, &paths.left, report.clone()).await?,
+        handles,
+        failed: broadcast::Sender::new(FAILED_CHECKS),
     };
-    tasks.keep_now(addresses).await;
-    let underlay = UnderlayMonitor {
+    rules.set_switched(paths.switch.for_rules()).await;
+    rules.set_docker(DockerShare::of(docker.addresses)).await;
+    endpoints::follow::before_rules(tasks, &router.endpoints).await;
+    let interfaces = host::follow::follow(tasks, settings, host, rules, &base.tables).await?;
+    endpoints::follow::after_rules(tasks, &router.endpoints, host, underlay.subscribe()).await;
+
+    let handles = driver::follow::Handles {
         settings: Arc::clone(settings),
+        conditions: base.conditions.clone(),
         host: host.clone(),
-        node: router.node.clone(),
-        interfaces,
+        node: node.clone(),
+        forwarder: base.forwarder.clone(),
+        targets: Arc::clone(&router.targets),
+        notes: router.notes.clone(),
         peers: router.peer_addresses.clone(),
         mtu: router.facts.mtu,
+        interfaces,
         underlay,
+        group_messages: paths.group_messages,
     };
-    tasks.keep_now(underlay).await;
-    tasks.keep(monitor);
-    tasks.keep(conntrack::Watch::default());
-    tasks.keep(Upkeep {
-        host: host.clone(),
-        endpoints: Arc::clone(&router.endpoints),
-        last: Shared::default(),
-    });
-    Ok(lost_tables)
-}
-
-/// What the node and the data path need from time to time.
-fn keep_node(tasks: &mut Tasks, router: &Router, paths: watch::Receiver<Arc<Report>>) {
-    let (settings, node) = (&router.settings, &router.node);
-    tasks.keep(TrafficMonitor {
-        forwarder: router.forwarder.clone(),
-        node: node.clone(),
-        by_kernel: move |id| paths.borrow().carried(id),
-        traffic: Default::default(),
-    });
-    tasks.keep(Expiry {
-        forwarder: router.forwarder.clone(),
-        mac_age: settings.mac_age,
-        heaps: Default::default(),
-    });
-    tasks.keep(Refusal {
-        node: node.clone(),
-        conditions: router.conditions.clone(),
-        since: None,
-    });
-    tasks.keep(VtepNames {
-        vteps: settings.vteps.clone(),
-        node: node.clone(),
-    });
-    tasks.keep(Arc::clone(&router.targets));
-    tasks.keep(GatewayUpkeep {
-        endpoints: Arc::clone(&router.endpoints),
-        failure: None,
-    });
-    tasks.keep(BlockNames {
-        blocks: node.blocks(),
-        range: settings.ranges.ring(),
-        host: router.host.clone(),
-    });
+    let latest = report.subscribe();
+    driver::follow::follow(tasks, handles, move |id| latest.borrow().carried(id)).await;
     if router.facts.has_password {
-        tasks.keep(Snapshots::new(
-            node.clone(),
-            router.state.clone(),
-            router.vault.clone(),
-        ));
+        let vault = router.vault.clone();
+        tasks.keep(Snapshots::new(node.clone(), base.state.clone(), vault));
     }
-    if let Some(notes) = &router.notes {
-        tasks.keep(notes.clone());
-    }
+    let channels = vxlan::Channels {
+        probes: paths.kernel_probes,
+        failed: kernel.failed.subscribe(),
+        report,
+        forwarder: base.forwarder.clone(),
+        host: host.clone(),
+        loops: base.loops.clone(),
+    };
+    tasks.spawn(vxlan::keep(kernel.handles.clone(), paths.switch, channels));
+    Ok((reporter, kernel))
 }
 
-fn keep_policies(tasks: &mut Tasks, router: &Router, lost_tables: watch::Receiver<()>) {
-    let (enforcement, state) = (router.enforcement.clone(), router.state.clone());
-    let own = (&router.settings, &router.conditions);
-    let node = (&router.node, &router.forwarder);
-    policies::follow::follow(tasks, own, &enforcement, node, lost_tables);
+fn keep_policies(tasks: &mut Tasks, router: &Router) {
+    let base = &router.base;
+    let (enforcement, state) = (router.enforcement.clone(), base.state.clone());
+    let own = (&base.settings, &base.conditions);
+    let node = (&router.node, &base.forwarder);
+    let lost_tables = base.tables.lost.subscribe();
+    policies::follow::follow(tasks, own, &enforcement, &base.inventory, node, lost_tables);
     tasks.spawn(follow_denied(enforcement.clone()));
     tasks.spawn(async move {
         enforcement.keep_saved(&state).await;
@@ -340,10 +220,10 @@ fn keep_policies(tasks: &mut Tasks, router: &Router, lost_tables: watch::Receive
     });
 }
 
-/// Waits for the address store, and releases what the next request may ask for.
-async fn open_pool(tasks: &mut Tasks, router: &Router, opening: Opening) -> anyhow::Result<()> {
+/// Waits for the address store. A failing disk does not stop the router.
+async fn open_store(state: &StateDir, opening: Opening) -> anyhow::Result<()> {
     if let Err(error) = opening.finish().await {
-        let disk = durable::unless_hanging(router.state.path(), |dir| durable::probe(dir, true));
+        let disk = durable::unless_hanging(state.path(), |dir| durable::probe(dir, true));
         if !disk.is_err_and(|error| durable::is_of_disk(&error)) {
             return Err(error);
         }
@@ -353,39 +233,57 @@ async fn open_pool(tasks: &mut Tasks, router: &Router, opening: Opening) -> anyh
             "no addresses for new pods until the disk works again"
         );
     }
-    let (endpoints, host) = (&router.endpoints, &router.host);
-    let cleanup = Cleanup {
-        endpoints: Arc::clone(endpoints),
-        host: host.clone(),
-    };
-    tasks.keep_now(cleanup).await;
-    release_ended(endpoints, &router.state, host).await;
-    router.enforcement.pods_checked();
-    let range = RangeCheck {
-        ranges: router.settings.ranges,
-        peers: router.peer_addresses.clone(),
-        node: router.node.clone(),
-        host: host.clone(),
-    };
-    tasks.keep_now(range).await;
-    let ipv6 = Ipv6Check {
-        endpoints: Arc::clone(endpoints),
-        inventory: router.inventory.clone(),
-    };
-    tasks.keep_now(ipv6).await;
-    tasks.keep(ExportedRoutes {
-        settings: Arc::clone(&router.settings),
-        host: host.clone(),
-        node: router.node.clone(),
-        targets: Arc::clone(&router.targets),
-        blocks: router.node.blocks(),
-        changes: router.inventory.changes(),
-        inventory: router.inventory.clone(),
-    });
-    if router.settings.is_pod_network() {
-        tasks.keep(AnnotationCheck(Arc::clone(endpoints)));
-    }
     Ok(())
+}
+
+/// The test endpoint, and the direct routes that it probes.
+fn keep_checks(
+    tasks: &mut Tasks,
+    router: &Router,
+    kernel: KernelPaths,
+    requests: mpsc::Receiver<TestEvent>,
+) {
+    let handles = connectivity::task::Handles {
+        settings: Arc::clone(&router.base.settings),
+        id: router.facts.id,
+        conditions: router.base.conditions.clone(),
+        node: router.node.clone(),
+        rules: router.rules.clone(),
+        endpoints: Arc::clone(&router.endpoints),
+        failed: kernel.failed,
+    };
+    let (channels, endpoint) = connectivity::task::take_part(handles, requests);
+    let bridge = router.facts.bridge_mac;
+    tasks.spawn(async move {
+        let routes = direct::keep(&kernel.handles, kernel.routes, bridge, channels);
+        tokio::join!(endpoint, routes).0
+    });
+}
+
+/// The flows, and the surveys that report them.
+fn keep_surveys(
+    tasks: &mut Tasks,
+    router: &Router,
+    reporter: &Arc<Reporter>,
+    services: &Services,
+    events: mpsc::Receiver<SurveyEvent>,
+) {
+    let (base, flows) = (&router.base, reporter.flows.clone());
+    let pods = Arc::clone(&router.endpoints);
+    let tables = (&base.settings.bridge[..], base.tables.lost.subscribe());
+    let sources = (base.inventory.clone(), base.shortcut.clone());
+    flows.read(tasks, tables, sources, move |address| pods.netns(address));
+    let handles = survey::task::Handles {
+        id: router.facts.id,
+        name: base.settings.name.clone(),
+        node: router.node.clone(),
+        reporter: Arc::clone(reporter),
+        enforcement: router.enforcement.clone(),
+        inventory: base.inventory.clone(),
+        flows,
+        services: services.clone(),
+    };
+    tasks.spawn(survey::task::take_part(handles, events));
 }
 
 /// Docker, Podman and the names of their containers.
@@ -393,38 +291,36 @@ fn keep_containers(
     tasks: &mut Tasks,
     router: &Router,
     reporter: &Reporter,
-    (state, is_new): (docker::state::DockerState, bool),
-    lost_tables: watch::Receiver<()>,
+    state: DockerState,
+    is_new: bool,
 ) {
-    let settings = &router.settings;
+    let settings = &router.base.settings;
     let handles = docker::follow::Handles {
         settings: Arc::clone(settings),
-        state: router.state.clone(),
-        conditions: router.conditions.clone(),
+        state: router.base.state.clone(),
+        conditions: router.base.conditions.clone(),
         node: router.node.clone(),
-        host: router.host.clone(),
+        host: router.base.host.clone(),
         rules: router.rules.clone(),
         endpoints: Arc::clone(&router.endpoints),
-        loops: router.loops.clone(),
+        loops: router.base.loops.clone(),
         awaits_docker: Arc::clone(&reporter.awaits_docker),
         askers: reporter.names.docker.clone(),
         mtu: router.facts.mtu,
         is_new,
     };
     tasks.spawn(docker::follow::follow(handles, state));
-    tasks.keep(NameService::new(dns::follow::Handles {
+    let handles = dns::follow::Handles {
         settings: Arc::clone(settings),
-        inventory: router.inventory.clone(),
+        inventory: router.base.inventory.clone(),
         names: reporter.names.clone(),
         rules: router.rules.clone(),
         gateways: router.endpoints.follow_gateways(),
-        host: router.host.clone(),
+        host: router.base.host.clone(),
         enforcement: router.enforcement.clone(),
-        lost_tables,
-    }));
-    if settings.docker != DockerChoice::Off {
-        tasks.keep(dns::activity::Sampler::new(reporter.names.clone()));
-    }
+        lost_tables: router.base.tables.lost.subscribe(),
+    };
+    dns::follow::follow(tasks, handles);
     // The plugin finds the router by the network's name, so it serves no router with another
     // socket, such as those of the lab.
     if settings.socket == settings.network.socket() {

@@ -93,14 +93,14 @@ pub(super) fn counters(pid: u32) -> Option<[u64; 2]> {
 
 /// Reads the counters between queries, so that a query finds them still.
 #[derive(Debug)]
-pub(crate) struct Sampler {
+pub(super) struct Sampler {
     names: Names,
     searched: Option<Instant>,
     has_old_sockets: bool,
 }
 
 impl Sampler {
-    pub(crate) const fn new(names: Names) -> Self {
+    pub(super) const fn new(names: Names) -> Self {
         Self {
             names,
             searched: None,

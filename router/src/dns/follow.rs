@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use wire::Trouble;
 
 use super::Directory;
+use super::activity::Sampler;
 use super::askers::DockerAskers;
 use super::conflicts::Conflicts;
 use super::firewall::{Losses, Queries};
@@ -27,11 +28,11 @@ use super::server::{Server, Service};
 use crate::host::Host;
 use crate::inventory::Inventory;
 use crate::policies::enforcement::Enforcement;
-use crate::reconcile::{Finding, Findings, Reconciler, changed, found};
+use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
 use crate::rules::firewall::Effect;
 use crate::rules::keeper::firewalls;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
-use crate::settings::Settings;
+use crate::settings::{DockerChoice, Settings};
 use crate::shared::Shared;
 
 /// A new container may get further networks during this time.
@@ -50,9 +51,17 @@ pub(crate) struct Handles {
     pub(crate) lost_tables: watch::Receiver<()>,
 }
 
+/// Starts the tasks.
+pub(crate) fn follow(tasks: &mut Tasks, handles: Handles) {
+    if handles.settings.docker != DockerChoice::Off {
+        tasks.keep(Sampler::new(handles.names.clone()));
+    }
+    tasks.keep(NameService::new(handles));
+}
+
 /// Serves names once any container has one, or this node's Docker has the network.
 #[derive(Debug)]
-pub(crate) struct NameService {
+struct NameService {
     handles: Handles,
     changes: watch::Receiver<u64>,
     docker: watch::Receiver<Arc<DockerAskers>>,
@@ -130,7 +139,7 @@ impl Reconciler for NameService {
 }
 
 impl NameService {
-    pub(crate) fn new(handles: Handles) -> Self {
+    fn new(handles: Handles) -> Self {
         let settings = &handles.settings;
         let service = Service {
             names: handles.names.clone(),
@@ -304,7 +313,12 @@ mod tests {
             };
             let inventory = Inventory::new(&settings, std::iter::empty());
             machine.bench.tasks.keep(NameService::new(Handles {
-                enforcement: Enforcement::new(&settings, inventory.clone(), <_>::default()),
+                enforcement: Enforcement::new(
+                    &settings,
+                    inventory.clone(),
+                    <_>::default(),
+                    <_>::default(),
+                ),
                 inventory,
                 host: machine.host,
                 settings: Arc::clone(&settings),

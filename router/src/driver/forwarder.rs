@@ -231,13 +231,22 @@ fn auto_queues() -> usize {
 /// Keeps the links in the kit up to date.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkNotes {
-    pub(crate) forwarder: Forwarder,
-    pub(crate) owner: Owner,
+    forwarder: Forwarder,
+    owner: Owner,
     /// Locked while it is written.
-    pub(crate) file: Shared<NoteFile>,
+    file: Shared<NoteFile>,
 }
 
 impl LinkNotes {
+    /// `None` if the data path has no kit.
+    pub(crate) fn new(forwarder: &Forwarder, running: &Running) -> Option<Self> {
+        Some(Self {
+            forwarder: forwarder.clone(),
+            owner: running.owner.clone(),
+            file: Shared::new(running.kit.as_ref()?.notes.clone()),
+        })
+    }
+
     /// Writes them now. `is_end` adds the MAC addresses.
     pub(crate) async fn write(&self, is_end: bool) -> anyhow::Result<()> {
         let own = self.clone();
@@ -267,10 +276,10 @@ impl Reconciler for LinkNotes {
 
 /// Forgets silent MAC addresses, and returns freed memory to the kernel.
 #[derive(Debug)]
-pub(crate) struct Expiry {
-    pub(crate) forwarder: Forwarder,
-    pub(crate) mac_age: Duration,
-    pub(crate) heaps: Heaps,
+pub(super) struct Expiry {
+    pub(super) forwarder: Forwarder,
+    pub(super) mac_age: Duration,
+    pub(super) heaps: Heaps,
 }
 
 impl Reconciler for Expiry {

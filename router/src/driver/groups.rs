@@ -13,7 +13,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Messages that are passed on at once.
 const BURST: usize = 1024;
 
-pub(crate) async fn pass_on(node: NodeHandle, mut messages: mpsc::Receiver<Vec<u8>>) -> Ended {
+pub(super) async fn pass_on(node: NodeHandle, mut messages: mpsc::Receiver<Vec<u8>>) -> Ended {
     let mut burst = Vec::new();
     while messages.recv_many(&mut burst, BURST).await > 0 {
         node.group_messages(std::mem::take(&mut burst)).await;

@@ -58,9 +58,9 @@ async fn resolve(endpoint: &Endpoint, limit: Duration) -> Result<SocketAddr, Str
 
 /// Looks up VTEPs that were given by name. Their addresses may change.
 #[derive(Debug)]
-pub(crate) struct VtepNames {
-    pub(crate) vteps: Vec<Endpoint>,
-    pub(crate) node: NodeHandle,
+pub(super) struct VtepNames {
+    pub(super) vteps: Vec<Endpoint>,
+    pub(super) node: NodeHandle,
 }
 
 impl Reconciler for VtepNames {

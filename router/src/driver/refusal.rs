@@ -18,10 +18,10 @@ const MOST_UNANSWERED: usize = 3;
 
 /// Finds that a peer refuses this node for its password, and no peer accepts it.
 #[derive(Debug)]
-pub(crate) struct Refusal {
-    pub(crate) node: NodeHandle,
-    pub(crate) conditions: Conditions,
-    pub(crate) since: Option<Instant>,
+pub(super) struct Refusal {
+    pub(super) node: NodeHandle,
+    pub(super) conditions: Conditions,
+    pub(super) since: Option<Instant>,
 }
 
 impl Reconciler for Refusal {

@@ -15,12 +15,12 @@ use super::forwarder::Forwarder;
 use crate::reconcile::{Ended, Findings, Reconciler};
 
 /// Tells the node about the traffic, and ends the router if the data path has died.
-pub(crate) struct TrafficMonitor<F> {
-    pub(crate) forwarder: Forwarder,
-    pub(crate) node: NodeHandle,
+pub(super) struct TrafficMonitor<F> {
+    pub(super) forwarder: Forwarder,
+    pub(super) node: NodeHandle,
     /// What the kernel has sent to a peer, and received from it.
-    pub(crate) by_kernel: F,
-    pub(crate) traffic: Traffic,
+    pub(super) by_kernel: F,
+    pub(super) traffic: Traffic,
 }
 
 impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonitor<F> {

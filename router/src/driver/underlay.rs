@@ -70,16 +70,16 @@ fn largest_mtu(ranges: Ranges, underlay: &Underlay) -> u16 {
 
 /// Follows the underlay's interfaces. The data path notices only a smaller MTU, not a larger one.
 #[derive(Debug)]
-pub(crate) struct UnderlayMonitor {
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) host: Shared<Host>,
-    pub(crate) node: NodeHandle,
-    pub(crate) interfaces: watch::Receiver<()>,
+pub(super) struct UnderlayMonitor {
+    pub(super) settings: Arc<Settings>,
+    pub(super) host: Shared<Host>,
+    pub(super) node: NodeHandle,
+    pub(super) interfaces: watch::Receiver<()>,
     /// The addresses whose routes select the interfaces.
-    pub(crate) peers: Vec<IpAddr>,
+    pub(super) peers: Vec<IpAddr>,
     /// The pods' MTU.
-    pub(crate) mtu: u16,
-    pub(crate) underlay: watch::Sender<Underlay>,
+    pub(super) mtu: u16,
+    pub(super) underlay: watch::Sender<Underlay>,
 }
 
 impl Reconciler for UnderlayMonitor {

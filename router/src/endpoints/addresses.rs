@@ -68,7 +68,7 @@ pub(crate) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
 
 /// Releases the addresses of the containers that ended with the last boot. Call this before the API
 /// answers, because a new container may need one of them.
-pub(crate) async fn release_ended(endpoints: &Endpoints, state: &StateDir, host: &Shared<Host>) {
+pub(super) async fn release_ended(endpoints: &Endpoints, state: &StateDir, host: &Shared<Host>) {
     let released = timeout(2 * PATIENCE, try_release_ended(endpoints, state, host)).await;
     if let Err(error) = released.unwrap_or_else(|_| Err(durable::hangs().into())) {
         let error = format!("{error:#}");
@@ -118,10 +118,10 @@ async fn try_release_ended(
 
 /// Publishes this node's blocks on the bridge, which outlives the state directory.
 #[derive(Debug)]
-pub(crate) struct BlockNames {
-    pub(crate) blocks: watch::Receiver<Vec<NodeBlock>>,
-    pub(crate) range: IpNet,
-    pub(crate) host: Shared<Host>,
+pub(super) struct BlockNames {
+    pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
+    pub(super) range: IpNet,
+    pub(super) host: Shared<Host>,
 }
 
 impl Reconciler for BlockNames {
@@ -148,11 +148,11 @@ impl Reconciler for BlockNames {
 
 /// Gives the inventory this node's addresses, which other nodes' policies may name.
 #[derive(Debug)]
-pub(crate) struct OwnAddresses {
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) underlay: watch::Receiver<Underlay>,
-    pub(crate) gateways: watch::Receiver<Vec<IpNet>>,
-    pub(crate) inventory: Inventory,
+pub(super) struct OwnAddresses {
+    pub(super) settings: Arc<Settings>,
+    pub(super) underlay: watch::Receiver<Underlay>,
+    pub(super) gateways: watch::Receiver<Vec<IpNet>>,
+    pub(super) inventory: Inventory,
 }
 
 impl Reconciler for OwnAddresses {

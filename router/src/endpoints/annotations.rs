@@ -151,7 +151,7 @@ impl Endpoints {
 
 /// Reports pods whose annotations have changed since they started, or were not known then.
 #[derive(Debug)]
-pub(crate) struct AnnotationCheck(pub(crate) Arc<Endpoints>);
+pub(super) struct AnnotationCheck(pub(super) Arc<Endpoints>);
 
 impl Reconciler for AnnotationCheck {
     const NAME: &str = "the check of pods' annotations";

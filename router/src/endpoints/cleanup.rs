@@ -12,9 +12,9 @@ use crate::shared::Shared;
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Cleanup {
-    pub(crate) endpoints: Arc<Endpoints>,
-    pub(crate) host: Shared<Host>,
+pub(super) struct Cleanup {
+    pub(super) endpoints: Arc<Endpoints>,
+    pub(super) host: Shared<Host>,
 }
 
 impl Reconciler for Cleanup {

@@ -196,10 +196,10 @@ impl Endpoints {
 
 /// Gives the bridge its address when one is available, and a new one if that is lost.
 #[derive(Debug)]
-pub(crate) struct GatewayUpkeep {
-    pub(crate) endpoints: Arc<Endpoints>,
+pub(super) struct GatewayUpkeep {
+    pub(super) endpoints: Arc<Endpoints>,
     /// Why the last run has failed.
-    pub(crate) failure: Option<ErrorCode>,
+    pub(super) failure: Option<ErrorCode>,
 }
 
 impl Reconciler for GatewayUpkeep {

@@ -54,9 +54,9 @@ fn ending(settings: &Settings) -> Result<Option<Ranges>, NetlinkError> {
 
 /// Finds pods that lack IPv6, have addresses of another IPv6 range, or too small an MTU.
 #[derive(Debug)]
-pub(crate) struct Ipv6Check {
-    pub(crate) endpoints: Arc<Endpoints>,
-    pub(crate) inventory: Inventory,
+pub(super) struct Ipv6Check {
+    pub(super) endpoints: Arc<Endpoints>,
+    pub(super) inventory: Inventory,
 }
 
 impl Reconciler for Ipv6Check {

@@ -52,12 +52,12 @@ pub(crate) async fn check_start(
 
 /// Finds another network of the machine that has addresses of the range.
 #[derive(Debug)]
-pub(crate) struct RangeCheck {
-    pub(crate) ranges: Ranges,
+pub(super) struct RangeCheck {
+    pub(super) ranges: Ranges,
     /// The addresses of the nodes in the settings.
-    pub(crate) peers: Vec<IpAddr>,
-    pub(crate) node: NodeHandle,
-    pub(crate) host: Shared<Host>,
+    pub(super) peers: Vec<IpAddr>,
+    pub(super) node: NodeHandle,
+    pub(super) host: Shared<Host>,
 }
 
 impl Reconciler for RangeCheck {

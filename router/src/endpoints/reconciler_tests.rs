@@ -5,6 +5,7 @@ use wire::Trouble;
 
 use super::addresses::{BlockNames, OwnAddresses};
 use super::cleanup::Cleanup;
+use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
 use super::range::RangeCheck;
 use super::upkeep::Upkeep;
@@ -25,13 +26,18 @@ fn endpoints(machine: &Machine, node: NodeHandle) -> Arc<Endpoints> {
         machine.host.clone(),
     );
     let inventory = Inventory::new(settings, std::iter::empty());
+    let conditions = machine.bench.conditions.clone();
+    let handles = Handles {
+        settings: Arc::clone(settings),
+        node: node.clone(),
+        rules: machine.rules.clone(),
+        inventory: inventory.clone(),
+        enforcement: Enforcement::new(settings, inventory, conditions, <_>::default()),
+    };
     Arc::new(Endpoints::new(
-        Arc::clone(settings),
+        handles,
         1450,
-        node.clone(),
         Gateway::new(settings, mac, host, node, Forwarder::default()),
-        machine.rules.clone(),
-        Enforcement::new(settings, inventory, machine.bench.conditions.clone()),
         Attachments::load(&StateDir::new(&settings.state_dir)),
     ))
 }

@@ -21,14 +21,14 @@ use crate::shared::Shared;
 /// Keeps this node's blocks in the table of `--route-table`, and its pods' other addresses. No rule
 /// selects the table: only a routing daemon reads it.
 #[derive(Debug)]
-pub(crate) struct ExportedRoutes {
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) host: Shared<Host>,
-    pub(crate) node: NodeHandle,
-    pub(crate) targets: Arc<Targets>,
-    pub(crate) blocks: watch::Receiver<Vec<NodeBlock>>,
-    pub(crate) changes: watch::Receiver<u64>,
-    pub(crate) inventory: Inventory,
+pub(super) struct ExportedRoutes {
+    pub(super) settings: Arc<Settings>,
+    pub(super) host: Shared<Host>,
+    pub(super) node: NodeHandle,
+    pub(super) targets: Arc<Targets>,
+    pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
+    pub(super) changes: watch::Receiver<u64>,
+    pub(super) inventory: Inventory,
 }
 
 impl Reconciler for ExportedRoutes {
@@ -88,7 +88,7 @@ impl ExportedRoutes {
 
 /// Tells the rules which addresses in the networks of `--masquerade-except` are those of nodes.
 #[derive(Debug)]
-pub(crate) struct RoutedNodes {
+pub(super) struct RoutedNodes {
     networks: Vec<IpNet>,
     inventory: Inventory,
     changes: watch::Receiver<u64>,
@@ -96,7 +96,7 @@ pub(crate) struct RoutedNodes {
 }
 
 impl RoutedNodes {
-    pub(crate) fn new(settings: &Settings, inventory: &Inventory, rules: &PacketRules) -> Self {
+    pub(super) fn new(settings: &Settings, inventory: &Inventory, rules: &PacketRules) -> Self {
         Self {
             networks: settings.masquerade_except.clone(),
             inventory: inventory.clone(),

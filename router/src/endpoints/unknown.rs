@@ -21,7 +21,7 @@ const PAUSES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 
 /// Identifies pods without a record. Until then, policies isolate them. Only a start finds such
 /// pods, so this ends when all are known.
-pub async fn identify(
+pub(super) async fn identify(
     endpoints: Arc<Endpoints>,
     cluster: Option<Cluster>,
     conditions: Conditions,

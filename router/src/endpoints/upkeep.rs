@@ -12,11 +12,11 @@ use crate::shared::Shared;
 /// See the module. Notifications do not wake it, because a plugin or Docker that is setting up a
 /// port would look like damage.
 #[derive(Debug)]
-pub(crate) struct Upkeep {
-    pub(crate) host: Shared<Host>,
-    pub(crate) endpoints: Arc<Endpoints>,
+pub(super) struct Upkeep {
+    pub(super) host: Shared<Host>,
+    pub(super) endpoints: Arc<Endpoints>,
     /// The last messages about ports and routes. They stay if the kernel does not answer.
-    pub(crate) last: Shared<[Option<String>; 2]>,
+    pub(super) last: Shared<[Option<String>; 2]>,
 }
 
 impl Reconciler for Upkeep {

@@ -12,7 +12,7 @@ const LOW: u64 = 80;
 
 /// Follows how full the table is.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(super) struct Watch {
     level: Level,
     last: Option<Conntrack>,
 }

@@ -71,7 +71,7 @@ struct Outer {
 
 /// Wakes others when an interface that leads out of the overlay changes. Pods wake nobody.
 #[derive(Debug)]
-pub struct Monitor {
+pub(super) struct Monitor {
     host: Shared<Host>,
     events: Readable<LinkEvents>,
     outer: Vec<Outer>,
@@ -83,7 +83,7 @@ impl Monitor {
     ///
     /// # Errors
     /// The kernel does not open a socket.
-    pub fn open(host: Shared<Host>) -> io::Result<Self> {
+    pub(super) fn open(host: Shared<Host>) -> io::Result<Self> {
         Ok(Self {
             host,
             events: Readable::new(LinkEvents::open()?)?,
@@ -93,7 +93,7 @@ impl Monitor {
     }
 
     /// Changes with the interfaces.
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 }

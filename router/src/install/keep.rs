@@ -12,8 +12,9 @@ use control::Network;
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
-use crate::install::{InstallError, Installer, podman};
+use crate::install::{CniDirs, InstallError, Installer, podman};
 use crate::reconcile::{Findings, Reconciler, found};
+use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::status::Reporter;
 
@@ -21,10 +22,20 @@ use crate::status::Reporter;
 /// still have to be detached.
 #[derive(Debug)]
 pub(crate) struct Plugin {
-    pub(crate) installer: Shared<Installer>,
-    pub(crate) is_only_network: bool,
+    installer: Shared<Installer>,
+    is_only_network: bool,
     /// Tells when pods can be attached; `None` once they could.
-    pub(crate) awaited: Option<Arc<Reporter>>,
+    awaited: Option<Arc<Reporter>>,
+}
+
+impl Plugin {
+    pub(crate) fn new(settings: &Settings, dirs: CniDirs, reporter: Arc<Reporter>) -> Self {
+        Self {
+            installer: Shared::new(Installer::new(dirs, &settings.socket)),
+            is_only_network: settings.kubernetes,
+            awaited: Some(reporter),
+        }
+    }
 }
 
 impl Reconciler for Plugin {

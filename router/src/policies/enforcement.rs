@@ -90,7 +90,12 @@ pub enum Progress {
 
 impl Enforcement {
     /// Knows the pods that exist already, and what the last run has saved. Changes nothing yet.
-    pub fn new(settings: &Settings, inventory: Inventory, conditions: Conditions) -> Self {
+    pub fn new(
+        settings: &Settings,
+        inventory: Inventory,
+        conditions: Conditions,
+        shortcut: Shortcut,
+    ) -> Self {
         let mut policies = Policies::new(inventory.clone());
         let is_restored = saved::load(&settings.state_dir, &mut policies);
         let rules = PolicyRules {
@@ -125,19 +130,8 @@ impl Enforcement {
             enforced: Shared::default(),
             closed: Shared::default(),
             conditions,
-            shortcut: Shortcut::default(),
+            shortcut,
         }
-    }
-
-    /// Makes each change apply to connections on the shortcut too.
-    #[must_use]
-    pub fn with_shortcut(self, shortcut: Shortcut) -> Self {
-        Self { shortcut, ..self }
-    }
-
-    /// The pods and nodes that the policies apply to.
-    pub const fn inventory(&self) -> &Inventory {
-        &self.inventory
     }
 
     /// Whether policies are enforced on this node.

@@ -15,6 +15,7 @@ use super::files::PolicyFiles;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
+use crate::inventory::Inventory;
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::Settings;
@@ -35,6 +36,7 @@ pub(crate) fn follow(
     tasks: &mut Tasks,
     (settings, conditions): (&Arc<Settings>, &Conditions),
     enforcement: &Enforcement,
+    inventory: &Inventory,
     (node, forwarder): (&NodeHandle, &Forwarder),
     lost_tables: watch::Receiver<()>,
 ) {
@@ -49,6 +51,7 @@ pub(crate) fn follow(
     }
     tasks.keep(Enforcer {
         enforcement: enforcement.clone(),
+        inventory: inventory.clone(),
         node: node.clone(),
         changes: enforcement.changes(),
         progress: enforcement.follow_progress(),
@@ -56,6 +59,7 @@ pub(crate) fn follow(
     });
     tasks.keep(Meeting {
         enforcement: enforcement.clone(),
+        inventory: inventory.clone(),
         node: node.clone(),
         forwarder: forwarder.clone(),
         progress: enforcement.follow_progress(),
@@ -94,6 +98,7 @@ impl Reconciler for Files {
 /// Passes each change on: to the other nodes, and to the kernel.
 struct Enforcer {
     enforcement: Enforcement,
+    inventory: Inventory,
     node: NodeHandle,
     changes: watch::Receiver<u64>,
     progress: watch::Receiver<Progress>,
@@ -121,7 +126,7 @@ impl Reconciler for Enforcer {
         self.is_announcing = self.is_announcing || enforcement.may_announce();
         let mut left_out = 0;
         if self.is_announcing {
-            let records = enforcement.inventory().snapshot().announcements();
+            let records = self.inventory.snapshot().announcements();
             left_out = node::left_out(&records);
             self.node.announce(records).await;
         }
@@ -147,6 +152,7 @@ impl Reconciler for Enforcer {
 /// Finds out who else is there: the other nodes after a start, and machines without weft.
 struct Meeting {
     enforcement: Enforcement,
+    inventory: Inventory,
     node: NodeHandle,
     forwarder: Forwarder,
     progress: watch::Receiver<Progress>,
@@ -199,9 +205,8 @@ impl Meeting {
         let is_seeking = !view.targets.is_empty() && !is_connected;
         let mut unannounced = view.unannounced;
         if enforcement.is_restored() {
-            let lacks_peers = is_seeking
-                || !unannounced.is_empty()
-                || enforcement.inventory().snapshot().has_away_peers();
+            let lacks_peers =
+                is_seeking || !unannounced.is_empty() || self.inventory.snapshot().has_away_peers();
             if has_policies && lacks_peers && time < RETURNED {
                 return None;
             }
@@ -306,7 +311,7 @@ mod tests {
     use crate::driver::tests::lone_node;
     use crate::host::tests::machine::{on_machine, pass};
     use crate::host::tests::shell;
-    use crate::inventory::{Inventory, OwnPod};
+    use crate::inventory::OwnPod;
     use crate::rules::PodInterface;
 
     #[test]
@@ -323,7 +328,12 @@ mod tests {
                 names: Vec::new(),
             };
             let inventory = Inventory::new(settings, [(attachment, pod)].into_iter());
-            let enforcement = Enforcement::new(settings, inventory, bench.conditions.clone());
+            let enforcement = Enforcement::new(
+                settings,
+                inventory.clone(),
+                bench.conditions.clone(),
+                <_>::default(),
+            );
             let (own, node) = (
                 (settings, &bench.conditions),
                 (&lone_node(), &Forwarder::default()),
@@ -332,6 +342,7 @@ mod tests {
                 &mut bench.tasks,
                 own,
                 &enforcement,
+                &inventory,
                 node,
                 machine.lost_tables,
             );

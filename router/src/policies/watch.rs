@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use wire::Trouble;
 
 use crate::conditions::Conditions;
-use crate::inventory::PodDescription;
+use crate::inventory::{Inventory, PodDescription};
 use crate::kube::{ApiFailure, Cluster, Watched, watched};
 use crate::policies::enforcement::{Enforcement, Progress};
 use crate::policies::{Kind, Name};
@@ -45,11 +45,13 @@ pub async fn follow_policies(
     cluster: Cluster,
     node: &str,
     enforcement: &Enforcement,
+    inventory: &Inventory,
     conditions: &Conditions,
 ) {
     let follower = Follower {
         client: cluster.client(),
         enforcement,
+        inventory,
         conditions,
         listed: AtomicUsize::new(0),
     };
@@ -70,6 +72,7 @@ pub async fn follow_policies(
 struct Follower<'a> {
     client: Client,
     enforcement: &'a Enforcement,
+    inventory: &'a Inventory,
     conditions: &'a Conditions,
     /// Watches that have listed their objects.
     listed: AtomicUsize,
@@ -162,9 +165,7 @@ impl Follower<'_> {
                     self.describe(&pod, Some(description(&pod)));
                 }
                 Ok(Event::InitDone) => {
-                    self.enforcement
-                        .inventory()
-                        .update(|all| all.keep_descriptions(&names));
+                    self.inventory.update(|all| all.keep_descriptions(&names));
                     self.has_listed(&mut is_listed);
                 }
                 Ok(Event::Apply(pod)) => self.describe(&pod, Some(description(&pod))),
@@ -176,8 +177,7 @@ impl Follower<'_> {
 
     fn describe(&self, pod: &Pod, description: Option<PodDescription>) {
         let (namespace, name) = name(pod);
-        self.enforcement
-            .inventory()
+        self.inventory
             .update(|all| all.describe(&namespace, &name, description));
     }
 

@@ -43,6 +43,7 @@ impl PacketRules {
         (bridge_mac, seals): (Mac, bool),
         pods: BTreeMap<AttachmentRef, PodInterface>,
         conditions: Conditions,
+        shortcut: Shortcut,
     ) -> Self {
         let rules = RuleSettings {
             bridge: settings.bridge.clone(),
@@ -72,14 +73,8 @@ impl PacketRules {
             keeper,
             tap: settings.tap.clone(),
             conditions,
-            shortcut: Shortcut::default(),
+            shortcut,
         }
-    }
-
-    /// Makes each change apply to connections on the shortcut too.
-    #[must_use]
-    pub fn with_shortcut(self, shortcut: Shortcut) -> Self {
-        Self { shortcut, ..self }
     }
 
     /// Restores the rules and the exceptions if another program has changed them. Returns whether

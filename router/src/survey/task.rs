@@ -17,7 +17,7 @@ use crate::connectivity::task::{forget_removed, nodes};
 use crate::driver::NodeHandle;
 use crate::driver::questions::{SURVEYS, SurveyEvent};
 use crate::flows::reader::{COLD, FlowReader};
-use crate::inventory::workload;
+use crate::inventory::{Inventory, workload};
 use crate::kube::Services;
 use crate::policies::enforcement::Enforcement;
 use crate::shared::Shared;
@@ -54,6 +54,7 @@ pub(crate) struct Handles {
     pub(crate) node: NodeHandle,
     pub(crate) reporter: Arc<Reporter>,
     pub(crate) enforcement: Enforcement,
+    pub(crate) inventory: Inventory,
     pub(crate) flows: FlowReader,
     pub(crate) services: Services,
 }
@@ -158,7 +159,7 @@ impl Surveys {
             .as_mut()
             .filter(|query| query.names().count() > 0)
         {
-            let cluster = handles.enforcement.inventory().snapshot().cluster();
+            let cluster = handles.inventory.snapshot().cluster();
             add_aliases(query, &cluster, &handles.services).await;
         }
         let request = &request;
@@ -315,7 +316,7 @@ impl Surveys {
 
     /// This node's pods, with the counters of their interfaces.
     async fn pods(&self) -> Vec<PodCounters> {
-        let own = self.handles.enforcement.inventory().snapshot().own_pods();
+        let own = self.handles.inventory.snapshot().own_pods();
         let links = spawn_blocking(|| Netlink::open()?.links()).await;
         let links = match links {
             Ok(Ok(links)) => links,

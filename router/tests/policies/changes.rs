@@ -201,6 +201,7 @@ fn saved_policies_apply_again_whenever_rules_are_lost() {
                 &settings,
                 Inventory::new(&settings, pods),
                 Conditions::default(),
+                Default::default(),
             )
         })
         .unwrap();
@@ -236,6 +237,7 @@ fn policy_that_is_too_large_is_closed_and_named() {
                 &settings,
                 Inventory::new(&settings, pods),
                 conditions.clone(),
+                Default::default(),
             )
         })
         .unwrap();

@@ -17,13 +17,13 @@ use crate::shared::Shared;
 /// Restores the rules, and then enables forwarding, also after somebody has reloaded the machine's
 /// settings.
 #[derive(Debug)]
-pub(crate) struct Forwarding {
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) host: Shared<Host>,
-    pub(crate) rules: PacketRules,
+pub(in crate::host) struct Forwarding {
+    pub(in crate::host) settings: Arc<Settings>,
+    pub(in crate::host) host: Shared<Host>,
+    pub(in crate::host) rules: PacketRules,
     /// With the old name of an interface, the rules would let other machines pass.
-    pub(crate) interfaces: watch::Receiver<()>,
-    pub(crate) lost_tables: watch::Receiver<()>,
+    pub(in crate::host) interfaces: watch::Receiver<()>,
+    pub(in crate::host) lost_tables: watch::Receiver<()>,
 }
 
 impl Reconciler for Forwarding {

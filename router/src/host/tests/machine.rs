@@ -8,6 +8,7 @@ use wire::Trouble;
 
 use super::*;
 use crate::host::forwarding::keep::Forwarding;
+use crate::host::monitor::Monitor;
 use crate::reconcile::tests::{Bench, paused};
 use crate::rules::packet_rules::PacketRules;
 use crate::rules::table_watch::{LostTables, TableEvents};
@@ -46,7 +47,13 @@ pub(crate) fn on_machine(name: &str, flags: &[&str], test: impl AsyncFnOnce(Mach
         paused(async {
             let (mut bench, host) = (Bench::new(), Shared::new(host));
             let conditions = bench.conditions.clone();
-            let rules = PacketRules::new(&settings, (mac, false), BTreeMap::new(), conditions);
+            let rules = PacketRules::new(
+                &settings,
+                (mac, false),
+                BTreeMap::new(),
+                conditions,
+                <_>::default(),
+            );
             let monitor = Monitor::open(host.clone()).unwrap();
             let (mut interfaces, tables) = (monitor.changes(), TableEvents::default());
             let lost_tables = tables.lost.subscribe();

@@ -13,6 +13,7 @@ use crate::conditions::Conditions;
 use crate::inventory::{Inventory, OwnPod};
 use crate::policies::Policies;
 use crate::settings::Settings;
+use crate::shortcuts::Shortcut;
 use crate::state::{StateDir, StateFile};
 
 /// Shortest and longest pause between two writes.
@@ -38,7 +39,12 @@ impl Enforcement {
             return;
         }
         let inventory = Inventory::new(settings, pods);
-        let enforcement = Self::new(settings, inventory, Conditions::default());
+        let enforcement = Self::new(
+            settings,
+            inventory,
+            Conditions::default(),
+            Shortcut::default(),
+        );
         if enforcement.is_restored() {
             enforcement.enforce_saved().await;
         }

@@ -1,0 +1,42 @@
+//! Starts the tasks that follow the machine's interfaces, rules and settings.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::forwarding::keep::Forwarding;
+use super::monitor::Monitor;
+use super::{Host, conntrack};
+use crate::reconcile::Tasks;
+use crate::rules::packet_rules::PacketRules;
+use crate::rules::table_watch::{LostTables, TableEvents};
+use crate::settings::Settings;
+use crate::shared::Shared;
+
+/// Installs the nftables rules and starts the tasks. Returns the signal of changed interfaces.
+pub(crate) async fn follow(
+    tasks: &mut Tasks,
+    settings: &Arc<Settings>,
+    host: &Shared<Host>,
+    rules: &PacketRules,
+    tables: &TableEvents,
+) -> io::Result<watch::Receiver<()>> {
+    let monitor = Monitor::open(host.clone())?;
+    let interfaces = monitor.changes();
+    let forwarding = Forwarding {
+        settings: Arc::clone(settings),
+        host: host.clone(),
+        rules: rules.clone(),
+        interfaces: interfaces.clone(),
+        lost_tables: tables.lost.subscribe(),
+    };
+    tasks.keep_now(forwarding).await;
+    // Without nftables, the rules have raised a condition.
+    if let Ok(tables) = LostTables::open(&settings.bridge, tables.clone()) {
+        tasks.keep(tables);
+    }
+    tasks.keep(monitor);
+    tasks.keep(conntrack::Watch::default());
+    Ok(interfaces)
+}
