@@ -38,6 +38,7 @@ use crate::conditions::Conditions;
 use crate::connectivity::task::CutOff;
 use crate::driver::NodeHandle;
 use crate::inventory::Inventory;
+use crate::reconcile::liveness::Loops;
 use crate::rules::IpFamily;
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
@@ -100,6 +101,7 @@ fn backoff(first: Duration, failures: u32) -> Duration {
 pub(crate) struct Handles {
     pub(crate) settings: Arc<Settings>,
     pub(crate) conditions: Conditions,
+    pub(crate) loops: Loops,
     pub(crate) node: NodeHandle,
     pub(crate) rules: PacketRules,
     pub(crate) inventory: Inventory,

@@ -27,8 +27,9 @@ use crate::connectivity::watch::{Own, Turn};
 use crate::driver::questions::TestEvent;
 use crate::driver::{NodeHandle, reports};
 use crate::endpoints::Endpoints;
+use crate::reconcile::liveness::Loops;
 use crate::rules::IpFamily;
-use crate::rules::packet_rules::PacketRules;
+use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::random;
 use endpoint::keep_endpoint;
@@ -79,6 +80,7 @@ pub(crate) struct Handles {
     pub(crate) settings: Arc<Settings>,
     pub(crate) id: PeerId,
     pub(crate) conditions: Conditions,
+    pub(crate) loops: Loops,
     pub(crate) node: NodeHandle,
     pub(crate) rules: PacketRules,
     pub(crate) endpoints: Arc<Endpoints>,
@@ -146,6 +148,9 @@ async fn decide(
     let started = Instant::now();
     let (me, name) = (handles.id, handles.settings.name.clone());
     let mut tester = Tester::new(me, name, env!("CARGO_PKG_VERSION"));
+    let ticker = handles
+        .loops
+        .register_slow("the task of weft test", SLOW_COMMIT);
     let mut waiting: Option<Reply> = None;
     loop {
         while let Some(output) = tester.poll_output() {
@@ -183,7 +188,7 @@ async fn decide(
         let due = tester.poll_timeout();
         let due = due.map(|due| due.saturating_sub(started.elapsed()));
         let input = tokio::select! {
-            Some(event) = requests.recv() => match event {
+            Some(event) = ticker.idle(requests.recv()) => match event {
                 TestEvent::Gossip {
                     from,
                     name,

@@ -157,6 +157,7 @@ async fn keep_paths(
     let handles = kernel_path::Handles {
         settings: Arc::clone(settings),
         conditions: base.conditions.clone(),
+        loops: base.loops.clone(),
         node: node.clone(),
         rules: rules.clone(),
         inventory: base.inventory.clone(),
@@ -200,7 +201,6 @@ async fn keep_paths(
         report,
         forwarder: base.forwarder.clone(),
         host: host.clone(),
-        loops: base.loops.clone(),
     };
     tasks.spawn(vxlan::keep(kernel.handles.clone(), paths.switch, channels));
     Ok((reporter, kernel))
@@ -247,6 +247,7 @@ fn keep_checks(
         settings: Arc::clone(&router.base.settings),
         id: router.facts.id,
         conditions: router.base.conditions.clone(),
+        loops: router.base.loops.clone(),
         node: router.node.clone(),
         rules: router.rules.clone(),
         endpoints: Arc::clone(&router.endpoints),
@@ -276,6 +277,7 @@ fn keep_surveys(
     let handles = survey::task::Handles {
         id: router.facts.id,
         name: base.settings.name.clone(),
+        loops: base.loops.clone(),
         node: router.node.clone(),
         reporter: Arc::clone(reporter),
         enforcement: router.enforcement.clone(),
@@ -309,7 +311,7 @@ fn keep_containers(
         mtu: router.facts.mtu,
         is_new,
     };
-    tasks.spawn(docker::follow::follow(handles, state));
+    docker::follow::follow(tasks, handles, state);
     let handles = dns::follow::Handles {
         settings: Arc::clone(settings),
         inventory: router.base.inventory.clone(),

@@ -3,6 +3,7 @@
 mod addresses;
 mod members;
 mod network;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,7 +25,8 @@ use crate::dns::rules::HostAskers;
 use crate::driver::NodeHandle;
 use crate::endpoints::Endpoints;
 use crate::host::Host;
-use crate::reconcile::liveness::Loops;
+use crate::reconcile::Tasks;
+use crate::reconcile::liveness::{Loops, Ticker};
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::{DockerChoice, Settings};
 use crate::shared::Shared;
@@ -65,6 +67,7 @@ pub(crate) struct Handles {
 /// The task's state.
 struct Follower {
     handles: Handles,
+    ticker: Ticker,
     state: DockerState,
     /// The running containers in all networks; `None` until Docker has listed them.
     clients: Option<Vec<Client>>,
@@ -81,14 +84,15 @@ struct Follower {
     announced: BTreeSet<String>,
 }
 
-/// Returns the task.
-pub(crate) fn follow(handles: Handles, state: DockerState) -> impl Future<Output = &'static str> {
+/// Starts the task.
+pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, state: DockerState) {
     let follower = Follower {
         dockerd: (handles.settings.docker != DockerChoice::Off)
             .then(Dockerd::find)
             .flatten(),
         presence: addresses::Presence::new(handles.is_new),
         handles,
+        ticker: watchdog::start(tasks),
         state,
         clients: None,
         is_refused: false,
@@ -102,7 +106,7 @@ pub(crate) fn follow(handles: Handles, state: DockerState) -> impl Future<Output
         let awaits = follower.state.addresses.is_none();
         follower.handles.awaits_docker.store(awaits, Relaxed);
     }
-    run(follower)
+    tasks.spawn(run(follower));
 }
 
 async fn run(mut follower: Follower) -> &'static str {
@@ -111,6 +115,7 @@ async fn run(mut follower: Follower) -> &'static str {
         // The router may be in a container, and not see the host's processes.
         DockerChoice::Socket(socket) => (socket.clone(), false),
         DockerChoice::Off => {
+            follower.ticker.rest();
             if let Err(error) = follower.retire().await {
                 tracing::warn!(%error, "cannot release Docker's addresses");
             }
@@ -120,6 +125,7 @@ async fn run(mut follower: Follower) -> &'static str {
     let mut stopping: Option<(Dockerd, Instant)> = None;
     let mut has_containers = true;
     loop {
+        follower.ticker.tick();
         let path = socket.clone();
         // `/run` is in memory, so a host without Docker needs no thread for this.
         let found = match needs_process && !socket.exists() {
@@ -190,6 +196,7 @@ impl Follower {
         let mut blocks = self.handles.node.owned_blocks();
         let ended = |error| (error, true);
         loop {
+            self.ticker.tick();
             let is_settled = self.update(&mut docker).await.map_err(ended)?;
             self.handles.awaits_docker.fetch_and(!is_settled, Relaxed);
             sleep(GATHER).await;

@@ -21,6 +21,7 @@ use crate::driver::NodeView;
 use crate::kernel_path::paths::{Facts, HopState, Output};
 use crate::kernel_path::routes::KernelRoutes;
 use crate::kernel_path::{Carried, Paths, Report, Table, add_frames, log_changes};
+use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::route_counters::Totals;
 use crate::rules::{IpFamily, PeerRoutes};
 use crate::shared::Shared;
@@ -134,13 +135,17 @@ pub(crate) async fn keep(
         own: Vec::new(),
         turn: 0,
     };
+    let ticker = handles
+        .loops
+        .register_slow("the upkeep of direct routes", SLOW_COMMIT);
     let (mut next_turn, mut next_step) = (Instant::now(), Instant::now());
     loop {
+        ticker.tick();
         let Some(own) = *channels.own.borrow_and_update() else {
             // It returns at once, unless pods need all addresses. Then nobody watches the paths.
             if timeout(UNWATCHED, channels.own.changed()).await.is_err() {
                 keeper.pause().await;
-                if channels.own.changed().await.is_err() {
+                if ticker.idle(channels.own.changed()).await.is_err() {
                     return;
                 }
             }

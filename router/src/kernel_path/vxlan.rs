@@ -28,7 +28,6 @@ use crate::kernel_path::device::{Devices, Kept};
 use crate::kernel_path::fdb::{Mirror, Plan};
 use crate::kernel_path::switch::Members;
 use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, log_changes};
-use crate::reconcile::liveness::Loops;
 use crate::rules::firewall::Blocked;
 use crate::rules::{IpFamily, SwitchedPeers};
 use crate::settings::Settings;
@@ -183,7 +182,6 @@ pub(crate) struct Channels {
     pub(crate) report: watch::Sender<Arc<Report>>,
     pub(crate) forwarder: Forwarder,
     pub(crate) host: Shared<Host>,
-    pub(crate) loops: Loops,
 }
 
 /// Keeps the devices for as long as the router runs.
@@ -198,8 +196,8 @@ pub(crate) async fn keep(
         report,
         forwarder,
         host,
-        loops,
     } = channels;
+    let loops = handles.loops.clone();
     let ticker = loops.register("the kernel path");
     let now = Instant::now();
     let mut keeper = Keeper {

@@ -2,7 +2,7 @@
 //! nodes does not help.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,13 +18,15 @@ pub struct Loops {
 }
 
 /// A loop's name and the time of its last turn, in milliseconds since the start.
-type Ticking = (&'static str, Arc<AtomicU64>);
+type Ticking = (&'static str, Weak<AtomicU64>);
 
-/// The handle with which a loop reports each turn.
+/// The handle with which a loop reports each turn. A loop that drops it has ended, and is not
+/// stuck.
 #[derive(Debug, Clone)]
 pub struct Ticker {
     started: Instant,
     last: Arc<AtomicU64>,
+    waits: Duration,
 }
 
 impl Default for Loops {
@@ -39,14 +41,20 @@ impl Default for Loops {
 impl Loops {
     /// Registers a loop. It has to call [`Ticker::tick`] every few seconds.
     pub fn register(&self, name: &'static str) -> Ticker {
+        self.register_slow(name, Duration::ZERO)
+    }
+
+    /// Registers a loop whose turns may wait this long for others, before the probe begins to count.
+    pub fn register_slow(&self, name: &'static str, waits: Duration) -> Ticker {
         let ticker = Ticker {
             started: self.started,
             last: Arc::default(),
+            waits,
         };
         ticker.tick();
         // A panic cannot leave the list half-changed.
         let mut loops = self.loops.lock().unwrap_or_else(PoisonError::into_inner);
-        loops.push((name, Arc::clone(&ticker.last)));
+        loops.push((name, Arc::downgrade(&ticker.last)));
         ticker
     }
 
@@ -64,11 +72,9 @@ impl Loops {
         let loops = self.loops.lock().unwrap_or_else(PoisonError::into_inner);
         loops
             .iter()
-            .map(|(name, last)| {
-                (
-                    *name,
-                    now.saturating_sub(Duration::from_millis(last.load(Relaxed))),
-                )
+            .filter_map(|(name, last)| {
+                let last = Duration::from_millis(last.upgrade()?.load(Relaxed));
+                Some((*name, now.saturating_sub(last)))
             })
             .filter(|(_, silence)| *silence > patience)
             .collect()
@@ -78,7 +84,7 @@ impl Loops {
 impl Ticker {
     /// Reports a turn.
     pub fn tick(&self) {
-        self.tick_in(Duration::ZERO);
+        self.tick_in(self.waits);
     }
 
     /// Reports a turn, after which the loop may wait this long.
@@ -91,6 +97,23 @@ impl Ticker {
     /// Reports that the loop waits for work. That may take any time.
     pub fn rest(&self) {
         self.tick_in(Duration::MAX);
+    }
+
+    /// Rests while `work` is awaited. A turn begins when it is ready or cancelled, so one branch of a
+    /// `select!` covers the handlers of all branches.
+    pub fn idle<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
+        struct TickOnDrop<'a>(&'a Ticker);
+        impl Drop for TickOnDrop<'_> {
+            fn drop(&mut self) {
+                self.0.tick();
+            }
+        }
+        self.rest();
+        let tick = TickOnDrop(self);
+        async move {
+            let _tick = tick;
+            work.await
+        }
     }
 }
 
@@ -119,14 +142,16 @@ impl Health {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
 
-    #[test]
-    fn stalled_loop_is_named() {
+    #[tokio::test(start_paused = true)]
+    async fn stalled_loop_is_named() {
         let loops = Loops::default();
         let (a, _b) = (loops.register("a"), loops.register("b"));
         assert_eq!(loops.stalled(STALL_TIMEOUT), []);
-        std::thread::sleep(Duration::from_millis(30));
+        sleep(Duration::from_millis(30)).await;
         a.tick();
         let names: Vec<_> = loops
             .stalled(Duration::from_millis(20))
@@ -134,6 +159,25 @@ mod tests {
             .map(|(name, _)| name)
             .collect();
         assert_eq!(names, ["b"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_turn_can_be_stuck() {
+        let loops = Loops::default();
+        let is_stuck_after = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
+            !loops.stalled(STALL_TIMEOUT).is_empty()
+        };
+        let ticker = loops.register_slow("a", Duration::from_secs(60));
+        tokio::select! {
+            () = ticker.idle(std::future::pending()) => unreachable!(),
+            is_stuck = is_stuck_after(3600) => {
+                assert!(!is_stuck, "it was idle");
+                assert!(!is_stuck_after(69).await && is_stuck_after(2).await);
+            }
+        }
+        drop(ticker);
+        assert!(!is_stuck_after(0).await, "it has ended");
     }
 
     #[test]

@@ -20,6 +20,8 @@ use crate::flows::reader::{COLD, FlowReader};
 use crate::inventory::{Inventory, workload};
 use crate::kube::Services;
 use crate::policies::enforcement::Enforcement;
+use crate::reconcile::liveness::Loops;
+use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::shared::Shared;
 use crate::shared::random;
 use crate::status::Reporter;
@@ -51,6 +53,7 @@ const LOOKS: u32 = 6;
 pub(crate) struct Handles {
     pub(crate) id: PeerId,
     pub(crate) name: PeerName,
+    pub(crate) loops: Loops,
     pub(crate) node: NodeHandle,
     pub(crate) reporter: Arc<Reporter>,
     pub(crate) enforcement: Enforcement,
@@ -64,6 +67,8 @@ pub(crate) async fn take_part(
     handles: Handles,
     mut events: mpsc::Receiver<SurveyEvent>,
 ) -> &'static str {
+    // The status waits for the nftables rules.
+    let ticker = handles.loops.register_slow("the survey task", SLOW_COMMIT);
     let surveys = Surveys {
         handles: Arc::new(handles),
         started: Instant::now(),
@@ -91,7 +96,7 @@ pub(crate) async fn take_part(
             Some(ended) = answers.join_next_with_id() => {
                 askers.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
             }
-            event = events.recv() => match event {
+            event = ticker.idle(events.recv()) => match event {
                 Some(SurveyEvent::Ask(_, reply)) if tasks.len() >= MOST_AT_ONCE => {
                     refused();
                     let error = ApiError::conflict(

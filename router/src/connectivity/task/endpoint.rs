@@ -22,9 +22,11 @@ use crate::connectivity::tap::EndpointTap;
 use crate::connectivity::tester::{GATHERING, Input};
 use crate::connectivity::watch::Own;
 use crate::driver::{refusal, reports};
+use crate::reconcile::liveness::Ticker;
 use crate::rules::PodInterface;
 use crate::rules::firewall::Effect;
 use crate::rules::keeper::firewalls;
+use crate::rules::packet_rules::SLOW_COMMIT;
 
 /// Owner of the endpoint's address. The colon distinguishes it from containers.
 const HOLDER: &str = "weft:test";
@@ -120,6 +122,9 @@ pub(super) async fn keep_endpoint(
     events: mpsc::Sender<Input>,
     (attached, pings): (latest::Sender<Option<Own>>, mpsc::Sender<Ping>),
 ) {
+    let ticker = handles
+        .loops
+        .register_slow("the test endpoint", SLOW_COMMIT);
     // The test that needs the endpoint.
     let mut run = None;
     loop {
@@ -131,7 +136,8 @@ pub(super) async fn keep_endpoint(
                     // Fails only when the router stops.
                     let _ = events.send(Input::Attached { run, result }).await;
                 }
-                let end = serve(handles, ports, &mut run, &mut commands, (&events, &pings)).await;
+                let outputs = (&events, &pings);
+                let end = serve(handles, &ticker, ports, &mut run, &mut commands, outputs).await;
                 attached.send_replace(None);
                 match end {
                     End::Stopped => return,
@@ -151,7 +157,7 @@ pub(super) async fn keep_endpoint(
         let retry = Instant::now() + RETRY;
         while run.is_none() {
             let left = retry.saturating_duration_since(Instant::now());
-            match timeout(left, commands.recv()).await {
+            match timeout(left, ticker.idle(commands.recv())).await {
                 Ok(Some(Command::Attach(needed))) => run = Some(needed),
                 // It is for an endpoint that does not exist any more.
                 Ok(Some(_)) => {}
@@ -261,6 +267,7 @@ fn is_lost(handles: &Handles, ipam: &IpamStatus) -> bool {
 /// Moves frames between the TAPs and the endpoint until it is removed.
 async fn serve(
     handles: &Handles,
+    ticker: &Ticker,
     ports: Ports,
     run: &mut Option<u64>,
     commands: &mut mpsc::Receiver<Command>,
@@ -312,7 +319,7 @@ async fn serve(
             .min();
         let due = due.map(|due| due.saturating_sub(started.elapsed()));
         tokio::select! {
-            command = commands.recv() => match command {
+            command = ticker.idle(commands.recv()) => match command {
                 Some(Command::Attach(needed)) => {
                     *run = Some(needed);
                     let (run, result) = (needed, Ok(own.ready));

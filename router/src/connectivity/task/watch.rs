@@ -22,6 +22,7 @@ use crate::connectivity::endpoint::{CLOSED_PORT, ECHO_PORT, ROUND, ROUNDS};
 use crate::connectivity::message::{CHANNEL, Message};
 use crate::connectivity::packet::Station;
 use crate::connectivity::watch::{Faults, Linked, Own, Seen, Turn, Watch};
+use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, probes};
 
 /// Time limit for other nodes to tell their endpoints. Late answers count in the next turn.
@@ -48,9 +49,12 @@ pub(super) async fn keep_watch(
     let (started, me) = (Instant::now(), &handles.settings.name);
     let mut watch = Watch::default();
     let v4 = range.addr().is_ipv4();
+    let ticker = handles
+        .loops
+        .register_slow("the check of connectivity", SLOW_COMMIT);
     clear_trace(handles, range.into()).await;
     loop {
-        sleep(watch.interval()).await;
+        ticker.idle(sleep(watch.interval())).await;
         let current = own.borrow().and_then(|own| {
             let ready = own.ready.for_family(range.addr())?;
             Some(Own { ready, ..own })
