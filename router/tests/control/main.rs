@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod host;
+mod tables;
 mod uninstall;
 
 use std::fs::Permissions;
