@@ -14,7 +14,7 @@ mod gateway;
 pub(crate) mod ipv6;
 pub(crate) mod range;
 #[cfg(test)]
-mod reconciler_tests;
+pub(crate) mod reconciler_tests;
 mod requested;
 mod routed;
 mod unknown;

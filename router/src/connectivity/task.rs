@@ -319,3 +319,35 @@ fn candidate(peer: PeerView) -> Candidate {
         unreachable,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::tests::stuck_node;
+    use crate::endpoints::reconciler_tests::endpoints;
+    use crate::host::tests::machine::{on_machine, pass};
+
+    #[test]
+    fn stuck_test_fails_the_liveness_probe_and_a_missing_address_does_not() {
+        on_machine("stuck-test", &[], async |mut machine| {
+            let handles = Handles {
+                endpoints: endpoints(&machine, stuck_node()),
+                settings: machine.settings,
+                id: PeerId([1; 8]),
+                conditions: Conditions::default(),
+                loops: machine.bench.loops.clone(),
+                node: stuck_node(),
+                rules: machine.rules,
+                failed: broadcast::Sender::new(1),
+            };
+            let (requests, inbox) = mpsc::channel(1);
+            machine.bench.tasks.spawn(take_part(handles, inbox).1);
+            pass(100_000).await;
+            assert_eq!(machine.bench.stuck(), [""; 0]);
+            let ask = TestEvent::Ask(TestRequest::default(), oneshot::channel().0);
+            requests.send(ask).await.unwrap();
+            pass(100_000).await;
+            assert_eq!(machine.bench.stuck(), ["the task of weft test"]);
+        });
+    }
+}

@@ -65,6 +65,23 @@ pub(crate) fn lone_node() -> NodeHandle {
     Running::start(1, &[]).handle
 }
 
+/// A node that never answers.
+pub(crate) fn stuck_node() -> NodeHandle {
+    let (requests, unread) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let _unread = unread;
+        std::future::pending::<()>().await;
+    });
+    NodeHandle {
+        requests,
+        address: ANY_PORT,
+        started: std::time::Instant::now(),
+        owned_blocks: watch::channel(Vec::new()).1,
+        blocks: watch::channel(Vec::new()).1,
+        pool_reset: Default::default(),
+    }
+}
+
 struct Running {
     handle: NodeHandle,
     conditions: Conditions,

@@ -8,9 +8,11 @@ use super::cleanup::Cleanup;
 use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
 use super::range::RangeCheck;
+use super::routed::{ExportedRoutes, RoutedNodes};
 use super::upkeep::Upkeep;
 use super::*;
 use crate::driver::forwarder::Forwarder;
+use crate::driver::targets::{Remembered, Targets};
 use crate::driver::tests::addresses::{open, pool};
 use crate::driver::tests::lone_node;
 use crate::host::tests::machine::{Machine, on_machine, pass};
@@ -19,7 +21,7 @@ use crate::inventory::Inventory;
 use crate::reconcile::tests::held;
 use crate::state::StateDir;
 
-fn endpoints(machine: &Machine, node: NodeHandle) -> Arc<Endpoints> {
+pub(crate) fn endpoints(machine: &Machine, node: NodeHandle) -> Arc<Endpoints> {
     let settings = &machine.settings;
     let (mac, host) = (
         machine.host.lock().bridge_mac().unwrap(),
@@ -217,5 +219,59 @@ fn a_pod_whose_port_is_renamed_is_not_absent() {
                 .unwrap()
                 .contains(&pod.host_veth())
         );
+    });
+}
+
+#[test]
+fn exported_routes_follow_the_blocks_and_are_restored() {
+    on_machine("exported", &["--route-table=77"], async |mut machine| {
+        let block = |network: &str| {
+            let range = ipam::Range::of(network.parse().unwrap());
+            vec![ipam::NodeBlock { range, number: 1 }]
+        };
+        let (node, blocks) = (lone_node(), watch::Sender::new(block("10.40.0.0/24")));
+        let inventory = Inventory::new(&machine.settings, std::iter::empty());
+        let remembered = Remembered::load(&StateDir::new(&machine.settings.state_dir));
+        let targets = Targets::new(remembered, 1, node.clone(), <_>::default(), false);
+        machine.bench.tasks.keep(ExportedRoutes {
+            settings: machine.settings,
+            host: machine.host,
+            node,
+            targets: Arc::new(targets),
+            blocks: blocks.subscribe(),
+            changes: inventory.changes(),
+            inventory,
+        });
+        let after = async |milliseconds| {
+            pass(milliseconds).await;
+            shell("ip route show table 77 | cut -d' ' -f1")
+        };
+        assert_eq!(after(0).await, "10.40.0.0/24\n");
+        blocks.send_replace(block("10.41.0.0/24"));
+        assert_eq!(after(20).await, "10.41.0.0/24\n");
+        shell("ip link set dev br down");
+        assert_eq!(after(5000).await, "");
+        assert_eq!(machine.bench.kinds(), [Trouble::RouteTable]);
+        shell("ip link set dev br up");
+        assert_eq!(after(5000).await, "10.41.0.0/24\n");
+        assert_eq!(machine.bench.kinds(), []);
+    });
+}
+
+#[test]
+fn rules_follow_the_nodes_in_routed_networks() {
+    let flags = ["--masquerade-except=192.0.2.0/24"];
+    on_machine("routed", &flags, async |mut machine| {
+        let inventory = Inventory::new(&machine.settings, std::iter::empty());
+        assert!(machine.rules.restore(None).await);
+        let nodes = RoutedNodes::new(&machine.settings, &inventory, &machine.rules);
+        machine.bench.tasks.keep_now(nodes).await;
+        for address in ["192.0.2.7", "192.0.2.8"] {
+            let underlay = [address, "198.51.100.1"].map(|one| one.parse().unwrap());
+            inventory.set_addresses(underlay, []);
+            pass(20).await;
+            let set = shell("nft list set inet weft_br routed_nodes");
+            assert!(set.contains(&format!("{{ {address} }}")), "{set}");
+        }
     });
 }

@@ -322,3 +322,24 @@ impl Reconciler for RefusalLog {
         Ok(Vec::new())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::tests::machine::{on_machine, pass};
+    use crate::host::tests::shell;
+
+    #[test]
+    fn rules_that_log_refusals_are_restored_without_delay() {
+        on_machine("refusals", &[], async |mut machine| {
+            let table = Shared::new(Table::new("a"));
+            let log = RefusalLog::open("br", machine.lost_tables, table, Instant::now());
+            machine.bench.tasks.keep(log.unwrap());
+            for _ in 0..3 {
+                pass(500).await;
+                assert_eq!(shell("nft list tables").matches("refusals").count(), 2);
+                shell("nft flush ruleset");
+            }
+        });
+    }
+}

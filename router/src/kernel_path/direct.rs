@@ -524,3 +524,50 @@ impl Network {
         self.paths.update(known, &blocks_of(Owner::Me), now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::{broadcast, mpsc};
+
+    use super::*;
+    use crate::driver::tests::stuck_node;
+    use crate::host::tests::machine::{on_machine, pass};
+    use crate::inventory::Inventory;
+
+    #[test]
+    fn stuck_turn_fails_the_liveness_probe_and_a_missing_endpoint_does_not() {
+        on_machine("stuck-routes", &[], async |machine| {
+            let handles = Handles {
+                inventory: Inventory::new(&machine.settings, std::iter::empty()),
+                settings: machine.settings,
+                conditions: <_>::default(),
+                loops: machine.bench.loops.clone(),
+                node: stuck_node(),
+                rules: machine.rules,
+            };
+            let (me, mac) = ((PeerId([1; 8]), false), Mac([2; 6]));
+            let routes = adopt(&handles, me, &<_>::default(), <_>::default()).await;
+            let (attached, own) = watch::channel(None);
+            let channels = EndpointChannels {
+                own,
+                commands: mpsc::channel(1).0,
+                found: mpsc::channel(1).1,
+                pings: mpsc::channel(1).1,
+                failed: broadcast::channel(1).1,
+            };
+            tokio::spawn(async move { keep(&handles, routes.unwrap(), mac, channels).await });
+            pass(100_000).await;
+            assert_eq!(machine.bench.stuck(), [""; 0]);
+            let ready = Ready {
+                address: [10, 32, 0, 2].into(),
+                host: [10, 32, 0, 1].into(),
+                mtu: 1450,
+                direct: true,
+                counterparts: None,
+            };
+            attached.send_replace(Some(Own { ready, twin: mac }));
+            pass(100_000).await;
+            assert_eq!(machine.bench.stuck(), ["the upkeep of direct routes"]);
+        });
+    }
+}

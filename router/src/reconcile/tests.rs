@@ -28,6 +28,12 @@ impl Bench {
         }
     }
 
+    /// The loops that fail the liveness probe.
+    pub(crate) fn stuck(&self) -> Vec<&'static str> {
+        let stalled = self.loops.stalled(STALL_TIMEOUT).into_iter();
+        stalled.map(|(name, _)| name).collect()
+    }
+
     pub(crate) fn kinds(&self) -> Vec<Trouble> {
         self.conditions.kinds().into_iter().collect()
     }

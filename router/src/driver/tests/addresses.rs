@@ -236,15 +236,7 @@ async fn errors_on_the_api_socket() {
 /// Also when the driver's queue is full.
 #[tokio::test]
 async fn unresponsive_pool_is_an_error_at_the_deadline() {
-    let (requests, _unread) = mpsc::channel(1);
-    let ipam = NodeHandle {
-        requests,
-        address: ANY_PORT,
-        started: std::time::Instant::now(),
-        owned_blocks: watch::channel(Vec::new()).1,
-        blocks: watch::channel(Vec::new()).1,
-        pool_reset: Default::default(),
-    };
+    let ipam = stuck_node();
     for _ in 0..3 {
         let asked = ipam.allocate(key(1), None, None, Duration::from_millis(10));
         let error = asked.await.unwrap_err();

@@ -4,13 +4,13 @@ use futures::FutureExt as _;
 use wire::{Link, Mac};
 
 use super::*;
-use crate::driver::forwarder::{Expiry, Forwarder};
+use crate::driver::forwarder::{self, Expiry, Forwarder, LinkNotes};
 use crate::driver::names::VtepNames;
 use crate::driver::refusal::Refusal;
 use crate::driver::targets::{Remembered, Targets};
 use crate::driver::traffic::TrafficMonitor;
 use crate::driver::underlay::UnderlayMonitor;
-use crate::handover::Owner;
+use crate::handover::{Kit, Owner};
 use crate::host::tests::machine::{Machine, on_machine, pass};
 use crate::host::tests::shell;
 use crate::reconcile::Ended;
@@ -72,7 +72,7 @@ async fn a_refusal_counts_once_it_lasts() {
 }
 
 /// A data path on a TAP of its own.
-fn data_path(machine: &Machine) -> Forwarder {
+fn data_path(machine: &Machine) -> (Forwarder, forwarder::Running) {
     let mut settings = (*machine.settings).clone();
     settings.tap = "second".to_owned();
     let (forwarder, terms) = (Forwarder::default(), Vec::new());
@@ -82,14 +82,14 @@ fn data_path(machine: &Machine) -> Forwarder {
         public: [1; 32],
         has_password: false,
     };
-    forwarder.start(&settings, owner, None).unwrap();
-    forwarder
+    let running = forwarder.start(&settings, owner, None).unwrap();
+    (forwarder, running)
 }
 
 #[test]
 fn silent_mac_addresses_are_forgotten_at_the_next_run() {
     on_machine("expiry", &[], async |mut machine| {
-        let (forwarder, silent) = (data_path(&machine), Mac([2, 0, 0, 0, 0, 9]));
+        let (forwarder, silent) = (data_path(&machine).0, Mac([2, 0, 0, 0, 0, 9]));
         machine.bench.tasks.keep(Expiry {
             forwarder: forwarder.clone(),
             mac_age: Duration::ZERO,
@@ -114,7 +114,7 @@ fn silent_mac_addresses_are_forgotten_at_the_next_run() {
 #[test]
 fn router_ends_a_second_after_its_data_path() {
     on_machine("traffic", &[], async |mut machine| {
-        let forwarder = data_path(&machine);
+        let forwarder = data_path(&machine).0;
         machine.bench.tasks.keep(TrafficMonitor {
             forwarder: forwarder.clone(),
             node: lone_node(),
@@ -172,4 +172,22 @@ async fn peers_are_saved_for_the_next_start() {
     assert!(saved.addresses().contains(&a.address()), "{saved:?}");
     let names = saved.nodes().into_iter().map(|node| node.entry.id);
     assert_eq!(names.collect::<Vec<_>>(), [id(1)]);
+}
+
+#[test]
+fn links_are_noted_for_the_next_router_without_delay() {
+    on_machine("notes", &[], async |mut machine| {
+        let ((forwarder, mut running), kit) = (data_path(&machine), Kit::create().unwrap());
+        running.kit = Some(kit.clone());
+        let notes = LinkNotes::new(&forwarder, &running).unwrap();
+        machine.bench.tasks.keep_now(notes).await;
+        let peer = SocketAddr::from(([192, 0, 2, 2], 6784));
+        for links in [vec![Link::vxlan(Some(id(2)), peer, 1450)], Vec::new()] {
+            forwarder.with(|datapath| datapath.set_links(&links));
+            pass(20).await;
+            let files = kit.descriptors(&[]).into_iter();
+            let files = files.map(|file| file.try_clone_to_owned().unwrap());
+            assert_eq!(Kit::open(files.collect(), &[]).unwrap().1.links, links);
+        }
+    });
 }

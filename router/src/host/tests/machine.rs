@@ -21,6 +21,7 @@ pub(crate) struct Machine {
     pub(crate) rules: PacketRules,
     pub(crate) interfaces: watch::Receiver<()>,
     pub(crate) lost_tables: watch::Receiver<()>,
+    pub(crate) transactions: watch::Receiver<u32>,
 }
 
 /// Runs a test on a machine with the card `eth0`, the bridge `br` and both monitors. `DIR` in the
@@ -57,6 +58,7 @@ pub(crate) fn on_machine(name: &str, flags: &[&str], test: impl AsyncFnOnce(Mach
             let monitor = Monitor::open(host.clone()).unwrap();
             let (mut interfaces, tables) = (monitor.changes(), TableEvents::default());
             let lost_tables = tables.lost.subscribe();
+            let transactions = tables.generation.subscribe();
             bench.tasks.keep_now(monitor).await;
             bench.tasks.keep(LostTables::open("br", tables).unwrap());
             interfaces.mark_unchanged();
@@ -67,6 +69,7 @@ pub(crate) fn on_machine(name: &str, flags: &[&str], test: impl AsyncFnOnce(Mach
                 rules,
                 interfaces,
                 lost_tables,
+                transactions,
             };
             test(machine).await;
         });
