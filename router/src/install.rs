@@ -458,6 +458,9 @@ mod tests {
         let whole = fs::read(&file).unwrap();
         for half in [&whole[..0], &whole[..whole.len() / 2], b"[]", b"\xff"] {
             fs::write(&file, half).unwrap();
+            // It stays new, however long the next step takes.
+            let later = SystemTime::now() + 100 * conflist::UNFINISHED;
+            fs::File::open(&file).unwrap().set_modified(later).unwrap();
             assert!(!first.install().unwrap() && first.is_waiting());
             assert_eq!(fs::read(&file).unwrap(), half);
             age(&file);

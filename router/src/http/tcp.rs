@@ -64,6 +64,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::reconcile::tests::step_clock;
 
     async fn server() -> (std::net::SocketAddr, Arc<AtomicU64>) {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -75,8 +76,9 @@ mod tests {
     }
 
     /// Even if the client has the same address as those that flood the port.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn i6_idle_connections_do_not_delay_others() {
+        step_clock();
         let (address, dropped) = server().await;
         let mut idle = Vec::new();
         for _ in 0..300 {
@@ -93,8 +95,9 @@ mod tests {
         assert!(dropped.load(Relaxed) >= 300 - 16);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn incomplete_request_times_out() {
+        step_clock();
         let (address, _) = server().await;
         let start = Instant::now();
         let mut stream = TcpStream::connect(address).await.unwrap();

@@ -4,10 +4,10 @@
 //! If the record is missing later, a node with a range writes it again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
 
 use ipam::RangeId;
 use node::addresses::AddressView;
+use tokio::time::Instant;
 use wire::PeerName;
 
 use super::cluster::{BlockTask, Search, block_task, deleted_key, freed_key, node_key, taken_over};

@@ -13,10 +13,11 @@ use wire::PeerName;
 
 use super::{RangeView, ReconcilerOptions, Report, RouterActions, keep};
 use crate::kube::*;
+use crate::reconcile::tests::step_clock;
 use apiserver::{ApiServer, Fault};
 
 /// Time limit for things that take milliseconds on an idle machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const GRACE: Duration = Duration::from_millis(300);
 
 /// A router that records its calls.
@@ -209,8 +210,9 @@ fn without(names: &[&str]) -> RangeView {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn targets_follow_the_nodes_of_the_cluster() {
+    step_clock();
     let server = three_nodes();
     let running = Running::start(&server, "a", &[]);
     running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
@@ -270,8 +272,9 @@ async fn i5_api_server_errors_remove_no_peer() {
 }
 
 /// Without RBAC. The watcher reports the start of each attempt, which does not mean success.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refused_list_is_reported_until_one_succeeds() {
+    step_clock();
     let server = three_nodes();
     server.fail("list", Fault::Status(403));
     server.fail("list", Fault::Hang);
@@ -287,8 +290,9 @@ async fn refused_list_is_reported_until_one_succeeds() {
 }
 
 /// A restarted API server answers so. The list that follows may take a while.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_old_version_is_not_reported() {
+    step_clock();
     let server = three_nodes();
     server.fail("watch", Fault::Gone);
     // Lets the first list pass, because only watches have this fault.
@@ -319,8 +323,9 @@ async fn hanging_watch_is_replaced() {
     assert!(server.requests("watch") > 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn i5_peers_stay_without_an_api_server() {
+    step_clock();
     let mut server = three_nodes();
     let running = Running::start(&server, "a", &["b", "c", "x"]);
     running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
@@ -343,8 +348,9 @@ async fn i5_peers_stay_without_an_api_server() {
 }
 
 /// Such a list must be wrong.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn list_without_this_node_is_ignored() {
+    step_clock();
     let server = three_nodes();
     let running = Running::start(&server, "a", &["b", "c"]);
     running.until_connected(&["192.0.2.2", "192.0.2.3"]).await;
@@ -356,8 +362,9 @@ async fn list_without_this_node_is_ignored() {
     assert!(running.removed().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn node_is_registered_and_accepts_pods() {
+    step_clock();
     let server = three_nodes();
     for status in [500, 409] {
         server.fail("patch", Fault::Status(status));
@@ -393,8 +400,9 @@ async fn node_is_registered_and_accepts_pods() {
 }
 
 /// The scheduler keeps new pods away, and the Node shows the reason.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refused_node_accepts_no_pods() {
+    step_clock();
     let server = three_nodes();
     let running = Running::start(&server, "a", &[]);
     running.actions.ready.store(true, Relaxed);
@@ -408,8 +416,9 @@ async fn refused_node_accepts_no_pods() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleted_node_has_exactly_one_successor() {
+    step_clock();
     let server = three_nodes();
     let mut running = Vec::new();
     for name in ["a", "b", "c"] {
@@ -444,8 +453,9 @@ async fn deleted_node_has_exactly_one_successor() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleted_successor_is_replaced() {
+    step_clock();
     let server = three_nodes_with_record().await;
     server.set_node("d", "uid-d", "192.0.2.4");
     let cluster = client(&server);
@@ -462,8 +472,9 @@ async fn deleted_successor_is_replaced() {
     eventually("a takes it upon itself", || running.removed() == ["c"]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn returning_node_keeps_its_addresses() {
+    step_clock();
     let server = three_nodes_with_record().await;
     let running = Running::start(&server, "a", &["b", "c"]);
     let cluster = client(&server);
@@ -488,8 +499,9 @@ async fn returning_node_keeps_its_addresses() {
 }
 
 /// The watch hangs, so the node seems deleted, but the server still has it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removal_first_checks_that_the_node_is_absent() {
+    step_clock();
     let server = three_nodes_with_record().await;
     let cluster = client(&server);
     let write = [("node.c".to_owned(), Some("uid-c"))];
@@ -507,8 +519,9 @@ async fn removal_first_checks_that_the_node_is_absent() {
 }
 
 /// All routers of a new cluster start at once, and requests sometimes fail.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn exactly_one_node_starts_the_range() {
+    step_clock();
     let server = three_nodes();
     for kind in ["get", "create", "get"] {
         server.fail(kind, Fault::Status(500));
@@ -532,8 +545,9 @@ async fn exactly_one_node_starts_the_range() {
 }
 
 /// Without its entry in the record, a deleted node would have no successor.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nodes_register_again_after_the_record_was_deleted() {
+    step_clock();
     let server = three_nodes();
     let _running = ["a", "b"].map(|name| Running::start(&server, name, &[]));
     let written = || {
@@ -548,8 +562,9 @@ async fn nodes_register_again_after_the_record_was_deleted() {
 }
 
 /// The router was killed after it had taken over a deleted node's addresses.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn restarted_successor_removes_finished_entries() {
+    step_clock();
     let server = three_nodes_with_record().await;
     server.write_record("node.x", "uid-x");
     server.write_record("heir.uid-x", "a");
@@ -562,8 +577,9 @@ async fn restarted_successor_removes_finished_entries() {
 }
 
 /// The record was deleted, or names the range that lost when two met.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_or_outdated_record_is_written_again() {
+    step_clock();
     let server = three_nodes();
     let running = Running::start(&server, "a", &[]);
     eventually("there is a record", || server.record().contains_key("id")).await;
@@ -581,8 +597,9 @@ async fn missing_or_outdated_record_is_written_again() {
 }
 
 /// `weft rmpeer --reset-pool`
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn record_follows_a_pool_reset() {
+    step_clock();
     let server = three_nodes();
     let old = RangeId::new(1, 1);
     let view = RangeView {
@@ -624,8 +641,9 @@ fn known(text: &str) -> ClusterPassword {
     ClusterPassword::Known(text.to_owned().into())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn password_is_generated_once_and_restored_only_by_its_owners() {
+    step_clock();
     let server = three_nodes();
     server.empty_secret();
     let (a, b, c) = tokio::join!(
@@ -652,8 +670,9 @@ async fn password_is_generated_once_and_restored_only_by_its_owners() {
     assert_eq!(search(&server, None, "e").await, known(&first));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn first_password_of_a_running_cluster_needs_the_transition() {
+    step_clock();
     let server = three_nodes_with_record().await;
     server.empty_secret();
     assert_eq!(search(&server, None, "a").await, ClusterPassword::None);
@@ -662,8 +681,9 @@ async fn first_password_of_a_running_cluster_needs_the_transition() {
     assert_eq!(search(&server, None, "c").await, known("b"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn different_range_is_refused() {
+    step_clock();
     let server = three_nodes();
     let client = client(&server);
     let data = [("range", "10.64.0.0/12"), ("seeds", "b")];
@@ -681,8 +701,9 @@ async fn different_range_is_refused() {
 
 /// A deleted node's block returns to the pool after a day, and a node that returns later learns
 /// that.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn block_of_a_deleted_node_is_freed_after_a_day() {
+    step_clock();
     let server = three_nodes();
     let client = client(&server);
     let data = [("range", "10.32.0.0/12"), ("deleted.x", "1000")];
@@ -710,8 +731,9 @@ async fn block_of_a_deleted_node_is_freed_after_a_day() {
 }
 
 /// The block was freed shortly before.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn returning_node_learns_that_its_block_was_freed() {
+    step_clock();
     let server = three_nodes_with_record().await;
     server.write_record("deleted.a", "1000");
     server.write_record("freed.a", "3");
@@ -721,8 +743,9 @@ async fn returning_node_learns_that_its_block_was_freed() {
 }
 
 /// Until the record shows that the node is back, another node may free its block.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn returning_node_registers_before_it_uses_its_block() {
+    step_clock();
     let server = three_nodes_with_record().await;
     server.write_record("deleted.a", "1000");
     for _ in 0..3 {

@@ -53,6 +53,18 @@ pub(crate) async fn held<T>(future: impl Future<Output = T>) -> T {
     future.await
 }
 
+/// Lets the paused clock advance by a millisecond at a time, and only while all tasks wait. Tasks
+/// that talk over sockets then answer each other before their timers end, even on a slow machine.
+pub(crate) fn step_clock() {
+    tokio::spawn(async {
+        loop {
+            // Time for the kernel to deliver what was sent.
+            std::thread::sleep(MS(1));
+            sleep(MS(1)).await;
+        }
+    });
+}
+
 /// What the next run does.
 #[derive(Debug, Clone, Default)]
 struct Script {

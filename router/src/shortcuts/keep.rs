@@ -36,7 +36,7 @@ pub async fn keep(
     tasks.ended().await
 }
 
-async fn start(
+pub(crate) async fn start(
     shortcut: &Shortcut,
     settings: Arc<Settings>,
     transactions: watch::Receiver<u32>,
@@ -184,59 +184,5 @@ impl Reconciler for Upkeep {
             anyhow::Ok(Vec::new())
         };
         self.hooks.blocking(keep).await?
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use control::ShortcutState;
-    use hostnet::nft::{Step, Table};
-
-    use super::*;
-    use crate::host::tests::machine::{Machine, on_machine, pass};
-    use crate::host::tests::shell;
-
-    async fn started(machine: &mut Machine) -> Shortcut {
-        let (shortcut, settings) = (Shortcut::default(), Arc::clone(&machine.settings));
-        let transactions = machine.transactions.clone();
-        let started = start(&shortcut, settings, transactions, &mut machine.bench.tasks).await;
-        started.expect("this test needs root: it loads a BPF program");
-        pass(0).await;
-        shortcut
-    }
-
-    #[test]
-    fn capture_pauses_the_shortcut_until_it_is_killed() {
-        on_machine("captured", &["--shortcut=on"], async |mut machine| {
-            let shortcut = started(&mut machine).await;
-            assert_eq!(shortcut.status().state, ShortcutState::On);
-            let table = Table {
-                family: Family::Inet,
-                name: format!("{CAPTURE_TABLE}1"),
-                counters: Vec::new(),
-                sets: Vec::new(),
-                chains: Vec::new(),
-            };
-            let mut capture = Nft::open().unwrap();
-            capture.apply(&[Step::CreateOwned(table)]).unwrap();
-            pass(260).await;
-            assert_eq!(shortcut.status().state, ShortcutState::Paused);
-            drop(capture);
-            // A program that another test is starting may have the socket for a moment.
-            shell("while nft list tables | grep -q capture; do :; done");
-            pass(260).await;
-            assert_eq!(shortcut.status().state, ShortcutState::On);
-        });
-    }
-
-    #[test]
-    fn new_port_gets_the_program_within_a_second() {
-        on_machine("hooks", &["--shortcut=on"], async |mut machine| {
-            let shortcut = started(&mut machine).await;
-            assert_eq!(shortcut.status().interfaces, 1);
-            shell("ip link add port up master br type vxlan id 1 dstport 1");
-            pass(1000).await;
-            assert_eq!(shortcut.status().interfaces, 2);
-        });
     }
 }

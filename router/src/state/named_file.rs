@@ -161,12 +161,12 @@ mod tests {
         });
         // An unopened pipe reads as empty.
         let text = loop {
-            match read(&pipe, most).unwrap() {
+            match read_within(&pipe, most, Duration::from_secs(120)).unwrap() {
                 text if text.is_empty() => sleep(POLL_INTERVAL),
                 text => break text,
             }
         };
         writer.join().unwrap();
-        assert_eq!(*text, "one\ntwo\n");
+        assert_eq!(*text, b"one\ntwo\n");
     }
 }

@@ -63,8 +63,9 @@ fn store(state: &StateDir, changes: &TargetChanges) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reconcile::tests::held;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn changes_survive_and_a_damaged_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let (state, none) = (StateDir::new(dir.path()), TargetChanges::default());
@@ -73,20 +74,20 @@ mod tests {
             connect: BTreeSet::from(["a".parse().unwrap()]),
             forget: BTreeSet::from(["b:1".parse().unwrap()]),
         };
-        replace(&state, &none, &changes).await.unwrap();
+        held(replace(&state, &none, &changes)).await.unwrap();
         assert_eq!(load(dir.path()), changes);
         std::fs::write(StateFile::Targets.path(dir.path()), "{\"connect\": [1").unwrap();
         assert_eq!(load(dir.path()), TargetChanges::default());
-        replace(&state, &none, &changes).await.unwrap();
+        held(replace(&state, &none, &changes)).await.unwrap();
         assert_eq!(load(dir.path()), changes);
 
         // A refused change must not reach the disk when that works again.
         let draft = StateFile::Targets.draft(dir.path());
         std::fs::create_dir(&draft).unwrap();
-        let error = replace(&state, &changes, &none).await.unwrap_err();
+        let error = held(replace(&state, &changes, &none)).await.unwrap_err();
         assert!(error.contains("/targets.json: "), "{error}");
         std::fs::remove_dir(&draft).unwrap();
-        state.flush(PATIENCE).await.unwrap();
+        held(state.flush(PATIENCE)).await.unwrap();
         assert_eq!(load(dir.path()), changes);
     }
 }

@@ -14,15 +14,13 @@ use crate::driver::ipam_store::FILE;
 use crate::shared::clock::unix_ms;
 use crate::state::small_disk::on_small_disk;
 
-const MINUTE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(20);
 /// Deadline for requests that cannot succeed.
 const SHORT: Duration = Duration::from_millis(300);
 
 pub(crate) fn pool() -> AddressConfig {
     AddressConfig {
         start: FIRST,
-        hold_down: MINUTE,
+        hold_down: Duration::from_secs(3600),
         ..AddressConfig::new("a".parse().unwrap(), net("10.32.0.0/12"))
     }
 }
@@ -65,7 +63,7 @@ pub(crate) async fn open(pool: AddressConfig, dir: &Path) -> anyhow::Result<Node
 }
 
 async fn get(ipam: &NodeHandle, i: usize) -> Result<IpNet, ApiError> {
-    ipam.allocate(key(i), None, None, SOON).await
+    ipam.allocate(key(i), None, None, TIMEOUT).await
 }
 
 #[tokio::test]
@@ -213,7 +211,7 @@ async fn errors_on_the_api_socket() {
     let dir = tempfile::tempdir().unwrap();
     let ipam = open(pool(), dir.path()).await.unwrap();
     let claim =
-        |i, address: &str| ipam.allocate(key(i), None, Some(address.parse().unwrap()), SOON);
+        |i, address: &str| ipam.allocate(key(i), None, Some(address.parse().unwrap()), TIMEOUT);
     claim(1, "10.32.0.7").await.unwrap();
     for (refused, code, remedy) in [
         (
@@ -253,7 +251,13 @@ async fn without_a_range_no_address_is_allocated() {
         ..pool()
     };
     let ipam = open(undecided(), dir.path()).await.unwrap();
-    let asked = ipam.allocate(key(1), None, None, SHORT).await;
+    // The node counts real time. Its timer has to end before that of the caller.
+    tokio::time::pause();
+    let (asked, ()) = tokio::join!(ipam.allocate(key(1), None, None, SHORT), async {
+        ipam.view().await;
+        std::thread::sleep(SHORT);
+    });
+    tokio::time::resume();
     let error = asked.unwrap_err();
     assert_eq!(error.code, ErrorCode::NotReady);
     let status = ipam.pool_status().await.unwrap();
@@ -274,7 +278,7 @@ async fn changed_range_or_name_keeps_existing_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let ipam = open(pool(), dir.path()).await.unwrap();
     let bridge = AllocationKey::new("weft:bridge", "weft").unwrap();
-    ipam.allocate(bridge.clone(), None, None, SOON)
+    ipam.allocate(bridge.clone(), None, None, TIMEOUT)
         .await
         .unwrap();
     let address = get(&ipam, 1).await.unwrap();
@@ -487,7 +491,7 @@ async fn i7_deleted_file_is_restored() {
         if file.exists() {
             break;
         }
-        assert!(start.elapsed() < SOON);
+        assert!(start.elapsed() < TIMEOUT);
     }
 }
 

@@ -8,7 +8,7 @@ use control::AttachmentRef;
 use super::*;
 
 /// Time for the kernel to finish what a change has started, such as a new carrier.
-const SETTLED: Duration = Duration::from_secs(5);
+const SETTLED: Duration = Duration::from_secs(60);
 
 /// Single changes of everything that weft sets or needs. `port` is a pod's.
 const CHANGES: &[&str] = &[

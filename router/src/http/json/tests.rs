@@ -9,6 +9,7 @@ use tokio::net::UnixStream;
 use super::super::bounded::Bounded;
 use super::super::socket;
 use super::*;
+use crate::reconcile::tests::step_clock;
 
 /// An API with one request, and one that is never answered.
 fn router(own_uid: u32, limit: Duration) -> Router {
@@ -86,8 +87,9 @@ async fn post_raw(path: &Path, target: &str, body: &str) -> String {
     raw(path, (head + body).as_bytes()).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn errors_are_json_with_a_remedy() {
+    step_clock();
     let server = serve(8);
     for (target, body, status, says) in [
         ("/v1/attach", "{", 400, "send the JSON object"),
@@ -109,8 +111,9 @@ async fn errors_are_json_with_a_remedy() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn browsers_are_refused() {
+    step_clock();
     let server = serve(4);
     for header in ["Origin: http://evil.example", "sec-fetch-site: cross-site"] {
         let request = format!("GET /v1/status HTTP/1.1\r\nhost: w\r\n{header}\r\n\r\n");
@@ -123,8 +126,9 @@ async fn browsers_are_refused() {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn i6_oversized_request_is_refused_unread() {
+    step_clock();
     let server = serve(8);
     let body = "x".repeat(MAX_REQUEST + 1);
     let answer = post_raw(&server.path, "/v1/attach", &body).await;
@@ -135,8 +139,9 @@ async fn i6_oversized_request_is_refused_unread() {
     assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn i6_invalid_http_closes_only_its_own_connection() {
+    step_clock();
     let server = serve(8);
     for bytes in [&b"\0\x01\x02\r\n\r\n"[..], b"GET", b"", &[0xff; 70_000]] {
         let mut stream = UnixStream::connect(&server.path).await.unwrap();
@@ -147,8 +152,9 @@ async fn i6_invalid_http_closes_only_its_own_connection() {
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn other_users_get_403() {
+    step_clock();
     let (_dir, path, listener) = listen(8);
     let app = router(1000, DEADLINE).layer(MockConnectInfo(PeerUid(Some(1001))));
     let task = tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
@@ -168,16 +174,18 @@ async fn other_users_get_403() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slow_request_is_answered_at_its_deadline() {
+    step_clock();
     let server = serve_within(8, Duration::from_millis(100));
     let answer = post_raw(&server.path, "/v1/slow", "{}").await;
     assert!(answer.starts_with("HTTP/1.1 504 "), "{answer}");
     assert!(answer.contains("\"code\":\"deadline\""), "{answer}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn i6_idle_connections_are_closed() {
+    step_clock();
     let server = serve(2);
     let mut idle = Vec::new();
     for _ in 0..3 {

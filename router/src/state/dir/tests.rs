@@ -8,14 +8,15 @@ use nix::unistd::mkfifo;
 use proptest::prelude::*;
 
 use super::*;
+use crate::reconcile::tests::{held, paused};
 use crate::state::small_disk::on_small_disk;
 
 /// Time limit for a write that cannot end.
 const SHORT: Duration = Duration::from_millis(20);
 
+/// The clock stands still, so a slow disk does not count as one that hangs.
 fn block_on<T>(test: impl Future<Output = T>) -> T {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.enable_time().build().unwrap().block_on(test)
+    paused(held(test))
 }
 
 impl StateDir {
@@ -62,7 +63,7 @@ async fn end_hang(state: &StateDir, file: StateFile) {
     slot.wait_for(|slot| slot.writing.is_none()).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn file_that_hangs_is_a_condition_and_delays_no_other() {
     for hanging in StateFile::ALL {
         let dir = tempfile::tempdir().unwrap();
@@ -75,7 +76,7 @@ async fn file_that_hangs_is_a_condition_and_delays_no_other() {
             }
         }
         for file in StateFile::ALL.into_iter().filter(|file| *file != hanging) {
-            state.saved(file, PATIENCE).await.unwrap();
+            held(state.saved(file, PATIENCE)).await.unwrap();
             assert_eq!(watched.content(file).unwrap(), b"latest");
         }
         let error = state.saved(hanging, SHORT).await.unwrap_err();
@@ -86,22 +87,22 @@ async fn file_that_hangs_is_a_condition_and_delays_no_other() {
         assert!(message.contains(&cause), "{message}");
 
         end_hang(&state, hanging).await;
-        assert_eq!(watched.turn(PATIENCE).await, []);
+        assert_eq!(held(watched.turn(PATIENCE)).await, []);
         assert_eq!(watched.content(hanging).unwrap(), b"latest");
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nobody_waits_for_a_file_that_is_known_to_hang() {
     let state = StateDir::new(Path::new("/nowhere"));
     state.slot(StateFile::Attachments).send_modify(|slot| {
         slot.writing = Instant::now().checked_sub(PATIENCE);
     });
     state.store(StateFile::Attachments, Vec::new());
-    let began = Instant::now();
+    let began = tokio::time::Instant::now();
     let saved = state.saved(StateFile::Attachments, PATIENCE).await;
     assert_eq!(saved.unwrap_err().kind(), io::ErrorKind::TimedOut);
-    assert!(began.elapsed() < PATIENCE / 2);
+    assert_eq!(began.elapsed(), Duration::ZERO);
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn full_disk_keeps_the_old_content_until_there_is_space() {
     });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleted_directory_is_a_condition_until_it_is_restored() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("state");
@@ -141,12 +142,12 @@ async fn deleted_directory_is_a_condition_until_it_is_restored() {
         fs::write(file.path(&dir), file.name()).unwrap();
     }
     let mut watched = Watched::new(&dir);
-    assert_eq!(watched.turn(PATIENCE).await, []);
+    assert_eq!(held(watched.turn(PATIENCE)).await, []);
     fs::remove_dir_all(&dir).unwrap();
     fs::write(&dir, "in the way").unwrap();
-    assert_eq!(watched.turn(PATIENCE).await, [Trouble::StateLost]);
+    assert_eq!(held(watched.turn(PATIENCE)).await, [Trouble::StateLost]);
     fs::remove_file(&dir).unwrap();
-    assert_eq!(watched.turn(PATIENCE).await, []);
+    assert_eq!(held(watched.turn(PATIENCE)).await, []);
     for file in StateFile::ALL {
         assert_eq!(watched.content(file).unwrap(), file.name().as_bytes());
         let is_private = fs::metadata(file.path(&dir)).unwrap().mode() & 0o777 == 0o600;
@@ -156,7 +157,7 @@ async fn deleted_directory_is_a_condition_until_it_is_restored() {
 
     fs::remove_file(StateFile::Keys.path(&dir)).unwrap();
     fs::write(dir.join("ipam.redb.damaged"), "").unwrap();
-    assert_eq!(watched.turn(PATIENCE).await, [Trouble::StateDamaged]);
+    assert_eq!(held(watched.turn(PATIENCE)).await, [Trouble::StateDamaged]);
     assert_eq!(watched.content(StateFile::Keys), None);
 }
 

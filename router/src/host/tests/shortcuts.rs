@@ -1,0 +1,55 @@
+//! The shortcut's reconcilers on a machine with a bridge, on tokio's paused clock.
+
+use std::sync::Arc;
+
+use control::ShortcutState;
+use hostnet::nft::{Family, Nft, Step, Table};
+
+use super::machine::{Machine, on_machine, pass};
+use super::shell;
+use crate::shortcuts::Shortcut;
+use crate::shortcuts::keep::{CAPTURE_TABLE, start};
+
+async fn started(machine: &mut Machine) -> Shortcut {
+    let (shortcut, settings) = (Shortcut::default(), Arc::clone(&machine.settings));
+    let transactions = machine.transactions.clone();
+    let started = start(&shortcut, settings, transactions, &mut machine.bench.tasks).await;
+    started.expect("this test needs root: it loads a BPF program");
+    pass(0).await;
+    shortcut
+}
+
+#[test]
+fn capture_pauses_the_shortcut_until_it_is_killed() {
+    on_machine("captured", &["--shortcut=on"], async |mut machine| {
+        let shortcut = started(&mut machine).await;
+        assert_eq!(shortcut.status().state, ShortcutState::On);
+        let table = Table {
+            family: Family::Inet,
+            name: format!("{CAPTURE_TABLE}1"),
+            counters: Vec::new(),
+            sets: Vec::new(),
+            chains: Vec::new(),
+        };
+        let mut capture = Nft::open().unwrap();
+        capture.apply(&[Step::CreateOwned(table)]).unwrap();
+        pass(260).await;
+        assert_eq!(shortcut.status().state, ShortcutState::Paused);
+        drop(capture);
+        // A program that another test is starting may have the socket for a moment.
+        shell("while nft list tables | grep -q capture; do :; done");
+        pass(260).await;
+        assert_eq!(shortcut.status().state, ShortcutState::On);
+    });
+}
+
+#[test]
+fn new_port_gets_the_program_within_a_second() {
+    on_machine("hooks", &["--shortcut=on"], async |mut machine| {
+        let shortcut = started(&mut machine).await;
+        assert_eq!(shortcut.status().interfaces, 1);
+        shell("ip link add port up master br type vxlan id 1 dstport 1");
+        pass(1000).await;
+        assert_eq!(shortcut.status().interfaces, 2);
+    });
+}
