@@ -1,5 +1,5 @@
-//! Renders the Helm chart in `deploy/helm` with many values. Without `helm`, the tests are listed as
-//! ignored. `kubernetes/helm.rs` tests what depends on a running cluster.
+//! Renders the Helm chart in `deploy/helm` with many values. `kubernetes/helm.rs` tests what depends
+//! on a running cluster.
 
 #![expect(
     clippy::unwrap_used,
@@ -10,11 +10,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::DaemonSet;
-use libtest_mimic::{Arguments, Completion, Trial};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use router::settings::Options;
@@ -27,44 +26,8 @@ const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef012
 /// Kubernetes objects by kind and name.
 type Objects = BTreeMap<String, Value>;
 
-fn main() -> ExitCode {
-    let trials = vec![
-        trial(chart_equals_the_manifest),
-        trial(second_network_equals_its_manifest_and_shares_no_name),
-        trial(values_change_the_manifest),
-        trial(empty_values_change_nothing),
-        trial(unknown_keys_are_refused),
-        trial(any_text_arrives_as_written),
-        trial(bare_words_arrive_as_written_or_are_refused),
-        trial(each_setting_reaches_the_router),
-        trial(null_removes_an_entry),
-        trial(limits_keep_valid_requests),
-        trial(new_nodes_are_tolerated),
-        trial(password_is_a_file_and_restarts_the_routers),
-        trial(pod_follows_the_settings),
-        trial(harmful_values_are_refused_with_a_remedy),
-        trial(values_of_the_first_chart_work),
-        trial(chart_works_as_a_subchart),
-        trial(chart_adds_monitoring),
-        trial(surge_equals_the_patch),
-        trial(notes_say_what_to_run),
-        trial(platforms_have_their_documented_ranges),
-    ];
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
-}
-
-/// A test that is named after the function.
-fn trial<F: Fn() + Send + 'static>(run: F) -> Trial {
-    let name = std::any::type_name::<F>().rsplit("::").next().unwrap();
-    Trial::ignorable_test(name, move || {
-        if Command::new("helm").arg("version").output().is_err() {
-            return Ok(Completion::ignored_with("helm is not installed"));
-        }
-        run();
-        Ok(Completion::Completed)
-    })
-}
-
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn chart_equals_the_manifest() {
     let manifest = fs::read_to_string(format!("{DEPLOY}/weft.yaml")).unwrap();
     assert_eq!(chart(&json!({})), objects(&manifest));
@@ -74,6 +37,8 @@ fn chart_equals_the_manifest() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn second_network_equals_its_manifest_and_shares_no_name() {
     let manifest = fs::read_to_string(format!("{DEPLOY}/second-network.yaml")).unwrap();
     let first = chart(&json!({ "secondNetwork": "vms" }));
@@ -104,6 +69,8 @@ fn second_network_equals_its_manifest_and_shares_no_name() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn values_change_the_manifest() {
     let mut expected = chart(&json!({}));
     let daemonset = expected.get_mut("DaemonSet weft").unwrap();
@@ -146,6 +113,8 @@ fn values_change_the_manifest() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn surge_equals_the_patch() {
     // The only list is that of the containers, and has one item.
     fn merge(into: &mut Value, patch: &Value) {
@@ -182,6 +151,8 @@ fn defaults() -> Vec<(String, Value)> {
     found
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn empty_values_change_nothing() {
     let expected = chart(&json!({}));
     for (path, default) in defaults() {
@@ -194,6 +165,8 @@ fn empty_values_change_nothing() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn unknown_keys_are_refused() {
     let inner = [
         "imagePullSecrets[0].name",
@@ -248,6 +221,8 @@ fn texts(found: &Objects) -> [Value; 9] {
     .map(Value::clone)
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn any_text_arrives_as_written() {
     // What YAML, templates and Helm's splitting of documents treat specially.
     let word = r#"(off|y|null|~|007|1e3|1\.10|---|\{\{ \. \}\}|: | #|[-!&*|>%@'"\\,\[{é\t ]|a)"#;
@@ -263,6 +238,8 @@ fn any_text_arrives_as_written() {
     );
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn bare_words_arrive_as_written_or_are_refused() {
     for_all(4, &"[1-9][0-9]{6,14}", |digits| {
         let values = TEXTS.join("\n").replace('$', &digits);
@@ -281,6 +258,8 @@ fn bare_words_arrive_as_written_or_are_refused() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn each_setting_reaches_the_router() {
     let all = Options::keys().map(|key| {
         let value = match key {
@@ -316,6 +295,8 @@ fn each_setting_reaches_the_router() {
     assert_ne!(checksum(&found), checksum(&other));
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn null_removes_an_entry() {
     let mut expected = chart(&json!({}))["ConfigMap weft-settings"].clone();
     let data = expected["data"].as_object_mut().unwrap();
@@ -339,6 +320,8 @@ fn null_removes_an_entry() {
     assert_eq!(container(&found)["resources"], expected);
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn limits_keep_valid_requests() {
     let units = prop::sample::select(vec![("Mi", 1 << 20), ("M", 1_000_000), ("Gi", 1 << 30)]);
     for_all(12, &(1..200_u32, 1..128_u64, units), |limits| {
@@ -360,6 +343,8 @@ fn limits_keep_valid_requests() {
     });
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn new_nodes_are_tolerated() {
     let not_ready = "node.kubernetes.io/not-ready";
     for own in [
@@ -381,6 +366,8 @@ fn new_nodes_are_tolerated() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn password_is_a_file_and_restarts_the_routers() {
     let [first, again, second] = [
         json!({ "password": "first" }),
@@ -415,6 +402,8 @@ fn password_is_a_file_and_restarts_the_routers() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn pod_follows_the_settings() {
     for (address, host) in [("[::1]:7000", "::1"), ("0.0.0.0:7000", "127.0.0.1")] {
         let found = chart(&json!({
@@ -444,6 +433,8 @@ fn pod_follows_the_settings() {
     }
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn harmful_values_are_refused_with_a_remedy() {
     let long = format!("password: {}", "a".repeat(1025));
     for (values, remedy) in [
@@ -489,6 +480,8 @@ fn harmful_values_are_refused_with_a_remedy() {
 }
 
 /// `helm upgrade --reuse-values` replaces `values.yaml` with the values of the installed chart.
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn values_of_the_first_chart_work() {
     let values = json!({
         "image": { "repository": "", "tag": format!("1@{DIGEST}"), "pullPolicy": "" },
@@ -509,6 +502,8 @@ fn values_of_the_first_chart_work() {
     assert_eq!(container(&found)["image"], format!("weft:1@{DIGEST}"));
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn chart_works_as_a_subchart() {
     let dir = tempfile::tempdir().unwrap();
     let parent = dir.path();
@@ -526,6 +521,8 @@ fn chart_works_as_a_subchart() {
     assert_eq!(objects(&found), expected);
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn chart_adds_monitoring() {
     let read = |file| fs::read_to_string(format!("{DEPLOY}/monitoring/{file}")).unwrap();
     let mut expected = chart(&json!({}));
@@ -545,6 +542,8 @@ fn chart_adds_monitoring() {
     assert_eq!(found, expected);
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn notes_say_what_to_run() {
     // `helm template` omits the notes, and `helm install --dry-run` of Helm 3 calls a cluster.
     let dir = tempfile::tempdir().unwrap();
@@ -566,6 +565,8 @@ fn notes_say_what_to_run() {
     assert!(!notes("updateStrategy.type=OnDelete").contains("rollout status"));
 }
 
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn platforms_have_their_documented_ranges() {
     let page = fs::read_to_string(format!("{DEPLOY}/../docs/platforms.md")).unwrap();
     let mut files = 0;
@@ -640,7 +641,8 @@ fn set(flags: &[&str]) -> Result<Objects, String> {
 }
 
 fn helm(arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new("helm").args(arguments).output().unwrap();
+    let output = Command::new("helm").args(arguments).output();
+    let output = output.expect("cannot run helm: install it, or run .ci/run");
     match output.status.success() {
         true => Ok(String::from_utf8(output.stdout).unwrap()),
         false => Err(String::from_utf8(output.stderr).unwrap()),
