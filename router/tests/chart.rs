@@ -504,6 +504,26 @@ fn values_of_the_first_chart_work() {
 
 #[test]
 #[ignore = "needs Helm: .ci/run"]
+fn missing_file_is_an_error() {
+    for (file, value) in [
+        ("weft.yaml", "secondNetwork="),
+        ("second-network.yaml", "secondNetwork=vms"),
+        ("monitoring/alerts.yaml", "monitoring.enabled=true"),
+        ("monitoring/scrape.yaml", "monitoring.enabled=true"),
+        ("monitoring/weft-dashboard.json", "monitoring.enabled=true"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let copy = dir.path().join("weft");
+        copy_chart(&copy);
+        fs::remove_file(copy.join(file)).unwrap();
+        let error =
+            helm(&["template", "weft", copy.to_str().unwrap(), "--set", value]).unwrap_err();
+        assert!(error.contains(&format!("lacks its file {file}")), "{error}");
+    }
+}
+
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn chart_works_as_a_subchart() {
     let dir = tempfile::tempdir().unwrap();
     let parent = dir.path();
@@ -650,7 +670,7 @@ fn helm(arguments: &[&str]) -> Result<String, String> {
 }
 
 fn copy_chart(to: &Path) {
-    let copied = Command::new("cp").args(["-rL", CHART]).arg(to).status();
+    let copied = Command::new("cp").args(["-r", CHART]).arg(to).status();
     assert!(copied.unwrap().success());
 }
 

@@ -20,9 +20,26 @@ fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
 }
 
+/// The content of a file. A relative path begins in `deploy`.
+fn content(file: impl AsRef<Path>) -> String {
+    let path = deploy().join(file);
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path:?}: {error}"))
+}
+
+/// All files and symbolic links below a directory.
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = dir.read_dir().unwrap().map(Result::unwrap);
+    entries
+        .flat_map(|entry| match entry.file_type().unwrap().is_dir() {
+            true => files(&entry.path()),
+            false => vec![entry.path()],
+        })
+        .collect()
+}
+
 /// The objects of a manifest.
 fn objects(file: &str) -> Vec<Value> {
-    let text = std::fs::read_to_string(deploy().join(file)).unwrap();
+    let text = content(file);
     serde_saphyr::from_multiple(&text).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
@@ -397,4 +414,29 @@ fn units_of_all_networks_are_alike() {
         settings(&further),
         settings(include_str!("../../deploy/weft.service"))
     );
+}
+
+/// Flux leaves them out of its archive of a repository.
+#[test]
+fn no_file_is_a_symbolic_link() {
+    for file in files(&deploy()) {
+        assert!(!file.is_symlink(), "{file:?}");
+    }
+}
+
+/// Helm reads no file outside the chart.
+#[test]
+fn copies_in_the_chart_are_current() {
+    for file in [
+        "weft.yaml",
+        "second-network.yaml",
+        "monitoring/alerts.yaml",
+        "monitoring/scrape.yaml",
+        "monitoring/weft-dashboard.json",
+    ] {
+        assert!(
+            content(file) == content(format!("helm/{file}")),
+            "the copy differs: cp deploy/{file} deploy/helm/{file}"
+        );
+    }
 }

@@ -19,10 +19,10 @@
 {{- /* The manifest for kubectl. A second network gets its name, and a port that follows from it. */}}
 {{- define "weft.manifest" }}
   {{- with include "weft.secondNetwork" . }}
-    {{- $text := $.Files.Get "second-network.yaml" | replace "27034" (toString (add 26783 (mod (adler32sum .) 997))) }}
+    {{- $text := include "weft.file" (list $ "second-network.yaml") | replace "27034" (toString (add 26783 (mod (adler32sum .) 997))) }}
     {{- $text | replace ": vms\n" ": \"vms\"\n" | replace "vms" . }}
   {{- else }}
-    {{- .Files.Get "weft.yaml" }}
+    {{- include "weft.file" (list . "weft.yaml") }}
   {{- end }}
 {{- end }}
 

@@ -11,7 +11,7 @@
   {{- fail (printf "monitoring.enabled needs metrics, but settings.WEFT_METRICS_ADDRESS is %q: remove one of them" $address) }}
 {{- end }}
 {{- range list "scrape.yaml" "alerts.yaml" }}
-{{- range splitList "\n---\n" ($.Files.Get (print "monitoring/" .)) }}
+{{- range splitList "\n---\n" (include "weft.file" (list $ (print "monitoring/" .))) }}
 {{- $object := fromYaml . }}
 {{- $_ := set $object.metadata "labels" (merge $object.metadata.labels $labels) }}
 {{- if and $address (eq $object.kind "Service") }}
@@ -31,5 +31,5 @@ metadata:
     grafana_dashboard: "1"
 data:
   weft-dashboard.json: |
-    {{- .Files.Get "monitoring/weft-dashboard.json" | nindent 4 }}
+    {{- include "weft.file" (list . "monitoring/weft-dashboard.json") | nindent 4 }}
 {{- end }}
