@@ -1,13 +1,14 @@
 //! Tests weft in a real Kubernetes cluster. It is installed and removed with the commands in
 //! `docs/install.md`, first with Helm and then with the manifest.
 //!
-//! `CONTRIBUTING.md` explains how to provide a cluster. Without one, all steps are listed as
-//! ignored.
+//! `.ci/kubernetes` and `.ci/kind` provide a cluster. With the argument `--short`, the test installs
+//! the chart and tries only pods, a Service and a policy.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
 mod addresses;
 mod helm;
+mod pages;
 mod restart;
 mod second_network;
 
@@ -18,26 +19,20 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use libtest_mimic::{Arguments, Completion, Trial};
 use serde_json::Value;
 
-const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+use pages::{
+    CLEAN_NODE, DUAL_STACK, ENCRYPTION, HELM, INSTALL, REMOVE, REPOSITORY, SURGE, documented,
+    documented_in,
+};
+
 /// Path of the credentials for the cluster under test.
 const KUBECONFIG: &str = "WEFT_TEST_KUBECONFIG";
 /// A shell command that imports the image archive `$1` on all nodes.
 const LOAD: &str = "WEFT_TEST_LOAD";
 /// Path of an archive of weft's image. Without it the test builds one, with `deploy/image`.
 const IMAGE: &str = "WEFT_TEST_IMAGE";
-
-/// Commands in `docs/install.md`: the section, and the index of its code block.
-const HELM: (&str, usize) = ("Helm", 0);
-const INSTALL: (&str, usize) = ("The manifest", 0);
-const ENCRYPTION: (&str, usize) = ("Encryption", 0);
-const DUAL_STACK: (&str, usize) = ("Dual-stack", 0);
-const FIRST_PASSWORD: (&str, usize) = ("The first password of a running cluster", 0);
-const SURGE: (&str, usize) = ("Updating", 0);
-const REMOVE: (&str, usize) = ("Uninstall", 0);
-const CLEAN_NODE: (&str, usize) = ("Uninstall", 1);
 
 /// Held by the running step. A failed step poisons the lock, so that the next ones are skipped.
 static TURN: Mutex<()> = Mutex::new(());
@@ -58,18 +53,34 @@ tar --create --file busybox.tar config.json manifest.json layer.tar
 "#;
 
 fn main() -> ExitCode {
-    let mut arguments = Arguments::from_args();
+    let (short, others): (Vec<_>, Vec<_>) = std::env::args().partition(|word| word == "--short");
+    let mut arguments = Arguments::from_iter(others);
     arguments.test_threads = Some(1);
-    let trials = vec![
-        Trial::test(
-            "documented_commands_are_shell",
-            documented_commands_are_shell,
-        ),
+    let mut trials = vec![
         step(images_are_built_and_loaded),
         step(helm::chart_is_installed),
         step(nodes_become_ready),
         step(pods_start_on_all_nodes),
         step(pods_reach_pods),
+    ];
+    if short.is_empty() {
+        trials.extend(later_steps());
+    } else {
+        trials.extend([
+            step(pods_reach_a_service),
+            step(policies_decide_who_reaches_pods),
+        ]);
+    }
+    let conclusion = libtest_mimic::run(&arguments, trials);
+    assert!(
+        arguments.list || conclusion.num_passed + conclusion.num_failed > 0,
+        "no step matches the arguments: --list shows the names"
+    );
+    conclusion.exit_code()
+}
+
+fn later_steps() -> Vec<Trial> {
+    vec![
         step(helm::password_is_changed_and_rolled_back),
         step(helm::only_a_sudden_password_change_restarts_all_routers),
         step(helm::forgotten_range_is_refused),
@@ -93,43 +104,25 @@ fn main() -> ExitCode {
         step(addresses_of_a_deleted_node_come_back),
         step(uninstalling_leaves_nothing),
         step(second_network::pods_get_a_second_network),
-    ];
-    libtest_mimic::run(&arguments, trials).exit_code()
+    ]
 }
 
 /// A test that continues with the state of the previous steps. It is named after the function.
 fn step<F: Fn() + Send + 'static>(run: F) -> Trial {
     let name = std::any::type_name::<F>().rsplit("::").next().unwrap();
     Trial::ignorable_test(name, move || {
-        for variable in [KUBECONFIG, LOAD] {
-            if std::env::var_os(variable).is_none() {
-                return Ok(Completion::ignored_with(format!("{variable} is not set")));
-            }
-        }
         let Ok(_turn) = TURN.lock() else {
             return Ok(Completion::ignored_with("an earlier step failed"));
         };
+        for variable in [KUBECONFIG, LOAD] {
+            assert!(
+                std::env::var_os(variable).is_some(),
+                "{variable} is not set: run .ci/kubernetes or .ci/kind"
+            );
+        }
         run();
         Ok(Completion::Completed)
     })
-}
-
-/// Needs no cluster, so that changes of the page are checked early.
-fn documented_commands_are_shell() -> Result<(), Failed> {
-    for block in [
-        HELM,
-        INSTALL,
-        ENCRYPTION,
-        DUAL_STACK,
-        FIRST_PASSWORD,
-        SURGE,
-        REMOVE,
-        CLEAN_NODE,
-    ] {
-        // The shell parses all commands, but executes none.
-        sh(&format!("if false; then\n{}\nfi", documented(block)));
-    }
-    Ok(())
 }
 
 fn images_are_built_and_loaded() {
@@ -541,24 +534,10 @@ fn names(namespace: &str, selector: &str) -> Vec<String> {
     names.lines().map(str::to_owned).collect()
 }
 
-fn documented(block: (&str, usize)) -> String {
-    documented_in("install.md", block)
-}
-
 /// The commands of another page, with the test's image.
 fn example(page: &str, block: (&str, usize)) -> String {
     let commands = documented_in(page, block).replace("nginx", "weft-test:1");
     commands.split_once('\n').unwrap().1.to_owned()
-}
-
-fn documented_in(page: &str, (section, block): (&str, usize)) -> String {
-    let page = fs::read_to_string(format!("{REPOSITORY}/docs/{page}")).unwrap();
-    let start = format!("\n## {section}\n");
-    let (_, text) = page
-        .split_once(&start)
-        .unwrap_or_else(|| panic!("no {start}"));
-    let text = text.split("\n## ").next().unwrap();
-    text.split("\n```").nth(2 * block + 1).unwrap().to_owned()
 }
 
 /// Runs a shell script in the repository and returns its output. `kubectl` uses the cluster under
