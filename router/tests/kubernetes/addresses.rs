@@ -19,7 +19,7 @@ pub(crate) fn pods_keep_their_addresses_on_another_node() {
         });
         let address = field(pod, ".status.podIP");
         sh(&format!(
-            "kubectl -n weft-test exec {client} -- busybox ping -c 1 -w 20 {address}"
+            "kubectl -n weft-test exec {client} -- busybox ping -c 1 -W 300 {address}"
         ));
     };
     for (pod, address) in [

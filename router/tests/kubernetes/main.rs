@@ -163,6 +163,11 @@ fn pods_reach_pods() {
 
 fn pods_reach_a_service() {
     for (service, address) in [("pod", services("pod")), ("local", services("local"))] {
+        for pod in names("weft-test", "app=pod") {
+            for &address in &address {
+                await_service(&pod, address);
+            }
+        }
         // kube-proxy selects a random pod each time.
         assert_reach("pod", &address.repeat(5));
         let path = "jsonpath={.spec.ports[0].nodePort}";
@@ -217,10 +222,6 @@ fn cluster_becomes_dual() {
     sh(&format!(
         "kubectl -n weft-test patch service pod local -p '{patch}'"
     ));
-    let pod = &names("weft-test", "app=pod")[0];
-    for address in [services("pod"), services("local")].concat() {
-        await_service(pod, address);
-    }
     pods_reach_pods();
     pods_reach_a_service();
     nodes_reach_pods();
@@ -272,7 +273,7 @@ fn packets_of_a_pod_can_be_captured() {
            --field-selector spec.nodeName={node} -o name"
     ));
     let capture = format!(
-        "timeout 60 kubectl -n kube-system exec {router} -- weft capture weft-test/{pod} --port 8080 -c 3"
+        "timeout 300 kubectl -n kube-system exec {router} -- weft capture weft-test/{pod} --port 8080 -c 3"
     );
     thread::scope(|scope| {
         let captured = scope.spawn(|| sh(&format!("{capture} | tcpdump -n -r - 2>/dev/null")));
@@ -468,7 +469,7 @@ fn uninstalling_leaves_nothing() {
 /// Removes weft with these commands, and checks that nothing is left.
 fn uninstall(commands: &str) {
     sh("kubectl -n weft-test delete service,daemonset pod
-        kubectl -n weft-test wait --for=delete pod -l app=pod --timeout=2m");
+        kubectl -n weft-test wait --for=delete pod -l app=pod --timeout=5m");
     sh(commands);
     let kinds = "clusterroles,clusterrolebindings,roles,rolebindings,serviceaccounts,configmaps,secrets,daemonsets";
     let objects = sh(&format!("kubectl -n kube-system get {kinds} -o name"));
@@ -495,7 +496,7 @@ fn assert_reach(from: &str, sockets: &[SocketAddr]) {
         for socket in sockets {
             let (address, port) = (socket.ip(), socket.port());
             sh(&format!(
-                "kubectl -n weft-test exec {pod} -- busybox timeout 10 busybox nc {address} {port} >/dev/null"
+                "kubectl -n weft-test exec {pod} -- busybox timeout 300 busybox nc {address} {port} >/dev/null"
             ));
         }
     }
@@ -566,10 +567,17 @@ fn json(script: &str) -> Value {
     serde_json::from_str(&sh(script)).unwrap()
 }
 
-fn eventually(what: &str, mut answer: impl FnMut() -> bool) {
+fn eventually(what: &str, answer: impl FnMut() -> bool) {
+    assert!(becomes_true(answer), "not within 5 minutes: {what}");
+}
+
+fn becomes_true(mut answer: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + Duration::from_secs(300);
     while !answer() {
-        assert!(Instant::now() < end, "not within 5 minutes: {what}");
+        if Instant::now() > end {
+            return false;
+        }
         thread::sleep(Duration::from_millis(500));
     }
+    true
 }

@@ -2,14 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::Duration;
 
-use crate::{SURGE, all_routers_say, documented, eventually, names, pods_reach_pods, sh};
+use crate::{
+    SURGE, all_routers_say, becomes_true, documented, eventually, names, pods_reach_pods, sh,
+};
 
 /// The probes run in a pod for as long as this file exists.
 const RUNNING: &str = "/dev/shm/running";
+/// The output of `ping` goes to this file, with the destination appended.
+const ANSWERS: &str = "/dev/shm/answers-";
 /// The port of the TCP connection.
 const PORT: u16 = 9000;
+/// The pings that are counted after an update. They take at least 6 s, in which a new router takes
+/// over the policies' rules.
+const LATER_PINGS: i32 = 600;
 const ROLLED_OUT: &str = "kubectl -n kube-system rollout status daemonset weft";
 
 /// With the manifest's password, and a policy that allows the pods by a label.
@@ -76,13 +82,13 @@ fn loses_no_packet(prepare: impl FnOnce(), update: impl FnOnce()) {
     prepare();
 
     for pod in [first, second] {
-        exec(pod, &format!("touch {RUNNING}"));
+        exec(pod, &format!("rm -f {ANSWERS}*; touch {RUNNING}"));
     }
-    let (pings, lines) = thread::scope(|scope| {
+    let lines = thread::scope(|scope| {
         let stop = Stop([first, second]);
-        let pings = paths.iter();
-        let pings = pings.map(|(from, to)| scope.spawn(|| exec(from, &ping(to))));
-        let pings: Vec<_> = pings.collect();
+        for (from, to) in &paths {
+            scope.spawn(|| exec(from, &ping(to)));
+        }
         let receive = format!("timeout 900 nc -l -p {PORT} -e busybox cat");
         scope.spawn(move || exec(second, &receive));
         let has_socket = |state| {
@@ -95,21 +101,16 @@ fn loses_no_packet(prepare: impl FnOnce(), update: impl FnOnce()) {
         let lines = scope.spawn(|| exec(first, &send_lines(&paths[0].1)));
         eventually("the connection is open", || has_socket("ESTABLISHED"));
         eventually("all pings run", || {
-            let running = [first, second].map(|pod| exec(pod, "pidof ping || true"));
-            running.join(" ").split_whitespace().count() == paths.len()
+            paths
+                .iter()
+                .all(|(from, to)| !answered(from, to).is_empty())
         });
 
         leaves_pods_alone(update);
-        // A router takes over the policies' rules some seconds after its start.
-        thread::sleep(Duration::from_secs(6));
+        assert_no_ping_is_lost(&paths);
         drop(stop);
-        let pings = pings.into_iter().map(|ping| ping.join().unwrap());
-        (pings.collect::<Vec<_>>(), lines.join().unwrap())
+        lines.join().unwrap()
     });
-    for ((from, to), output) in paths.iter().zip(pings) {
-        let lost = lost(&output);
-        assert!(lost.is_empty(), "lost from {from} to {to}: {lost:?}");
-    }
     let numbers = lines
         .strip_suffix("\nend")
         .unwrap_or_else(|| panic!("the connection broke: {lines}"));
@@ -162,7 +163,10 @@ fn uses_kernel() -> bool {
 
 /// Sends 100 numbered datagrams a second. They are ICMP, because busybox has no client for UDP.
 fn ping(to: &str) -> String {
-    format!("ping -i 0.01 {to} & while [ -e {RUNNING} ]; do sleep 0.1; done; kill -INT $!; wait")
+    format!(
+        "ping -i 0.01 {to} >{ANSWERS}{to} &
+         while [ -e {RUNNING} ]; do sleep 0.1; done; kill -INT $!; wait"
+    )
 }
 
 /// Sends numbered lines on one connection, and prints those that come back.
@@ -173,17 +177,35 @@ fn send_lines(to: &str) -> String {
     )
 }
 
-/// The sequence numbers without an answer in the output of `ping`.
-fn lost(output: &str) -> Vec<u32> {
-    let number = |text: &str| text.split(' ').next()?.parse::<u32>().ok();
-    let answered = output.split("seq=").skip(1).filter_map(number);
-    let answered: BTreeSet<_> = answered.collect();
-    let summary = output.lines().find(|line| line.contains("transmitted"));
-    let sent = summary.and_then(number).unwrap_or_default();
-    assert!(sent > 100, "{output}");
-    // The answer to the last one may still be on its way.
-    (0..sent - 1)
-        .filter(|seq| !answered.contains(seq))
+/// Waits for the answer to each ping so far, and to [`LATER_PINGS`] more.
+fn assert_no_ping_is_lost(paths: &[(&String, String)]) {
+    let lasts = paths
+        .iter()
+        .map(|(from, to)| answered(from, to).last().unwrap() + LATER_PINGS);
+    for ((from, to), last) in paths.iter().zip(lasts.collect::<Vec<_>>()) {
+        let mut lost = Vec::new();
+        let is_complete = becomes_true(|| {
+            let answered = answered(from, to);
+            lost = (0..=last).filter(|seq| !answered.contains(seq)).collect();
+            lost.is_empty()
+        });
+        assert!(is_complete, "lost from {from} to {to}: {lost:?}");
+    }
+}
+
+/// The numbers of the pings that have an answer so far.
+fn answered(from: &str, to: &str) -> BTreeSet<i32> {
+    let output = exec(from, &format!("cat {ANSWERS}{to} || true"));
+    let parse = |text: &str| text.split_once(' ')?.0.parse::<u16>().ok();
+    let sequence = output.split("seq=").skip(1).filter_map(parse);
+    // ICMP's sequence number wraps after 11 minutes.
+    let (mut previous, mut number) = (0, 0);
+    sequence
+        .map(|seq| {
+            number += i32::from(seq.wrapping_sub(previous).cast_signed());
+            previous = seq;
+            number
+        })
         .collect()
 }
 

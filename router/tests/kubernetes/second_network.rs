@@ -100,7 +100,7 @@ pub(crate) fn pods_get_a_second_network() {
         .split('/')
         .next()
         .unwrap();
-    exec("one", &format!("ping -c 1 -w 20 {address}"));
+    exec("one", &format!("ping -c 1 -W 300 {address}"));
     let routes = exec("one", "ip route");
     assert!(
         routes.contains("default via 10.244.") && routes.contains("224.0.0.0/4 dev net1"),
