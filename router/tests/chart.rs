@@ -31,10 +31,6 @@ type Objects = BTreeMap<String, Value>;
 fn chart_equals_the_manifest() {
     let manifest = fs::read_to_string(format!("{DEPLOY}/weft.yaml")).unwrap();
     assert_eq!(chart(&json!({})), objects(&manifest));
-    let metadata = yaml(&format!("{CHART}/Chart.yaml"));
-    for version in ["version", "appVersion"] {
-        assert_eq!(metadata[version], env!("CARGO_PKG_VERSION"));
-    }
 }
 
 #[test]

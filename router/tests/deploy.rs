@@ -19,6 +19,8 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Ro
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
 }
@@ -395,9 +397,8 @@ fn image_is_reproducible_and_has_binaries_and_licences() {
         assert!(symbols.contains(".debug_line"), "{symbols}");
     }
     // The manifest names the image that the script builds.
-    let version = env!("CARGO_PKG_VERSION");
     let pod = pod(&one("DaemonSet"));
-    assert_eq!(pod.containers[0].image, Some(format!("weft:{version}")));
+    assert_eq!(pod.containers[0].image, Some(format!("weft:{VERSION}")));
 }
 
 #[test]
@@ -442,4 +443,50 @@ fn copies_in_the_chart_are_current() {
             "the copy differs: cp deploy/{file} deploy/helm/{file}"
         );
     }
+}
+
+/// With an equal version, package managers skip the update and nodes keep the old image.
+#[test]
+fn version_differs_from_the_last_release() {
+    let script = content("../.ci/last-release");
+    let last = script
+        .lines()
+        .find_map(|line| line.strip_prefix("version="));
+    let last = last
+        .expect("no line version= in .ci/last-release")
+        .trim_matches(['"', '\'']);
+    assert_ne!(last, VERSION, "raise the version in Cargo.toml");
+}
+
+#[test]
+fn all_places_name_this_version() {
+    let chart = &objects("helm/Chart.yaml")[0];
+    assert_eq!([&chart["version"], &chart["appVersion"]], [VERSION; 2]);
+    let changelog = content("../CHANGELOG.md");
+    let newest = changelog.lines().find_map(|line| line.strip_prefix("## "));
+    assert_eq!(newest.unwrap().split(',').next(), Some(VERSION));
+
+    // The names of images, packages and archives.
+    let mut pages = files(&deploy().join("../docs"));
+    pages.retain(|file| file.extension().is_some_and(|end| end == "md"));
+    pages.push("../README.md".into());
+    let mut count = 0;
+    for file in [pages, files(&deploy())].concat() {
+        let text = content(&file);
+        for start in ["weft:", "weft-", "weft_", "newTag: "] {
+            for rest in text.split(start).skip(1) {
+                if rest
+                    .split('.')
+                    .take(2)
+                    .all(|number| number.parse::<u32>().is_ok())
+                {
+                    // Packages write a pre-release with a tilde.
+                    let found = rest.lines().next().unwrap().replace('~', "-");
+                    assert!(found.starts_with(VERSION), "{file:?}: {start}{found}");
+                    count += 1;
+                }
+            }
+        }
+    }
+    assert_ne!(count, 0);
 }
