@@ -10,11 +10,11 @@ permissions:
 
 jobs:
   test:
-    uses: ./.github/workflows/ci.yaml
+    uses: ./.github/workflows/full.yaml
 
   publish:
     needs: test
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The executables get the glibc that the tests ran with.
     container: rust:1.95-bookworm
