@@ -10,8 +10,9 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use control::{
     AttachRequest, AttachmentRef, Client, Failure, FlowQuery, FlowVerdict, Health, SurveyRequest,
 };
+use lab::inside::shell;
 
-use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, shell, wait};
+use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, wait};
 use crate::dns::look_up;
 use crate::flow;
 use crate::probe::{Direction, Header, Probe, Seen, bridge_of};

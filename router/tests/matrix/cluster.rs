@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::process::{self, Command};
+use std::process::{self};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, thread};
@@ -11,6 +11,7 @@ use std::{env, fs, thread};
 use anyhow::{Context as _, Result, ensure};
 use control::{Client, Encapsulation, Fault, NextHop, PeerStatus, Status};
 use hostnet::netns::NetNs;
+use lab::inside::shell;
 use lab::interrupt::Interrupt;
 use lab::layout::{Families, Layout};
 use lab::policies::PolicyFile;
@@ -258,14 +259,6 @@ pub(crate) fn underlay(world: &World) -> Result<NetNs> {
 /// A pod's address of a family.
 pub(crate) fn address(pod: &Pod, family: usize) -> IpAddr {
     pod.addresses().nth(family).expect("the pod has the family")
-}
-
-/// Runs a script in a namespace, and returns its output.
-pub(crate) fn shell(netns: &NetNs, script: &str) -> Result<String> {
-    let output = netns.run(|| Command::new("bash").args(["-ec", script]).output())??;
-    let [out, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-    ensure!(output.status.success(), "{script}\nfailed: {out}{errors}");
-    Ok(out.into_owned())
 }
 
 /// Waits until a check passes. Returns its last error after [`PATIENCE`].

@@ -7,9 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use lab::inside::shell;
 use lab::world::WARM_UP_PACKETS;
 
-use crate::cluster::{Cluster, PATIENCE, shell, wait};
+use crate::cluster::{Cluster, PATIENCE, wait};
 use crate::datagrams::Datagrams;
 use crate::probe::Ends;
 use crate::values::Keeps;

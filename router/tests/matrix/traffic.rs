@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use hostnet::netns::NetNs;
+use lab::inside::shell;
 use lab::layout::IFNAME;
+use lab::plugin::Call;
 use lab::probe::neighbours::mtu;
 use lab::probe::port::tracked_packets;
 use lab::world::{Pod, WARM_UP_PACKETS, warm_up};
 use serde_json::json;
 
-use crate::cluster::{CLIENTS, Cluster, SERVERS, address, shell, status, underlay, wait};
+use crate::cluster::{CLIENTS, Cluster, SERVERS, address, status, underlay, wait};
 use crate::probe::{Direction, Ends, Probe, capture, marked};
 use crate::values::{Carrier, Settings};
 
@@ -106,12 +108,16 @@ fn fixed_address(probe: &mut Probe<'_>) -> Result<()> {
             "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": node.layout.socket,
             "runtimeConfig": { "ips": [FIXED[0]], "mac": "02:00:00:00:00:50" },
         });
-        let add = format!(
-            "export CNI_COMMAND=ADD CNI_CONTAINERID=fixed CNI_NETNS={path:?} CNI_IFNAME={IFNAME}
-            CNI_PATH=/opt/cni/bin exec -a weft-cni {:?} <<<'{config}'",
-            cluster.executables[SERVERS]
-        );
-        shell(&node.netns, &add)?;
+        let add = Call {
+            program: &cluster.executables[SERVERS],
+            verb: "ADD",
+            container_id: "fixed",
+            netns: &name,
+            args: "",
+            plugins: None,
+            config: &config,
+        };
+        node.netns.run(|| add.run())??;
         if cluster.case.path.shortcut {
             warm_up(&NetNs::open(&path)?, cluster.server().gateway)?;
             cluster.settle()?;

@@ -6,10 +6,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use lab::inside::shell;
 use lab::world::Node;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, shell, wait};
+use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, wait};
 use crate::datagrams::IN_FLIGHT;
 
 /// The first path, host and event are those of the oracle.

@@ -8,9 +8,8 @@ use lab::world::World;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::cluster::{WEFT, cluster, eventually, nft, udp, v4};
+use crate::cluster::{WEFT, cluster, eventually, nft, sh, udp, v4};
 use crate::encrypted::{MARK, Password};
-use crate::firewalls::shell;
 use crate::outside::delete_pod;
 use crate::verbs::{try_weft, weft};
 
@@ -77,7 +76,7 @@ fn exchange(client: &UdpSocket, server: &UdpSocket, known_as: Ipv4Addr) {
 }
 
 fn rules(world: &World) -> String {
-    shell(&world.nodes[0].netns, "nft list tables", "")
+    sh(&world.nodes[0].netns, "nft list tables")
 }
 
 #[test]
@@ -154,7 +153,7 @@ fn tcpdump_reads_what_is_encrypted_between_nodes() {
         .stdin(capture.stdout.take().unwrap())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("tcpdump is installed (.ci/test does it)");
+        .expect("tcpdump is installed");
     eventually("the rules are in place", || {
         rules(&world).contains("capture")
     });
@@ -235,7 +234,7 @@ fn weft_ps_names_the_nodes_interface_of_a_pod() {
     let address = v4(pod).to_string();
     let output = weft(node, &["ps", "--interface", &address]).stdout;
     let interface = String::from_utf8(output).unwrap();
-    let link = shell(&node.netns, &format!("ip link show {interface}"), "");
+    let link = sh(&node.netns, &format!("ip link show {interface}"));
     assert!(link.contains("master weft"), "{link}");
     let list = String::from_utf8(weft(node, &["ps"]).stdout).unwrap();
     let mut rows = list

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use lab::probe::port;
 use serde_json::json;
 
-use crate::cluster::{PATIENCE, Stranger, cluster, pings};
+use crate::cluster::{PATIENCE, Stranger, cluster, pings_soon};
 use crate::runtime::PodNs;
 
 /// Connections to a port of the node reach the pod, and the pod's veth has a rate limit.
@@ -64,5 +64,5 @@ fn portmap_and_bandwidth_work() {
     }
     let address = result["ips"][0]["address"].as_str().unwrap();
     let address: std::net::IpAddr = address.split('/').next().unwrap().parse().unwrap();
-    assert!(!pings(&world.pods[0].netns, address, 56));
+    assert!(!pings_soon(&world.pods[0].netns, address, 56));
 }

@@ -235,7 +235,7 @@ pub(crate) fn receive(
 /// Applies nftables rules in a namespace.
 pub(crate) fn nft(netns: &NetNs, rules: &str) {
     let run = netns.run(|| Command::new("nft").arg(rules).output());
-    let output = run.unwrap().expect("nft is installed (.ci/test does it)");
+    let output = run.unwrap().expect("nft is installed");
     assert!(
         output.status.success(),
         "{rules}: {}",
@@ -245,11 +245,7 @@ pub(crate) fn nft(netns: &NetNs, rules: &str) {
 
 /// Runs a script in a namespace, and returns its output.
 pub(crate) fn sh(netns: &NetNs, script: &str) -> String {
-    let run = netns.run(|| Command::new("bash").args(["-ec", script]).output());
-    let output = run.unwrap().unwrap();
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{script}: {errors}");
-    String::from_utf8(output.stdout).unwrap()
+    lab::inside::shell(netns, script).unwrap()
 }
 
 /// The source that a server sees of a TCP connection that carries data both ways.

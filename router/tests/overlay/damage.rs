@@ -9,8 +9,7 @@ use hostnet::netlink::Netlink;
 use lab::probe::ping::Pinger;
 use lab::world::World;
 
-use crate::cluster::{PATIENCE, Stranger, cluster, v4};
-use crate::firewalls::shell;
+use crate::cluster::{PATIENCE, Stranger, cluster, sh, v4};
 
 /// Clusters that are damaged at the same time.
 const CLUSTERS: usize = 5;
@@ -115,7 +114,7 @@ fn unnoticed(damages: &[(&str, &str)], number: u8) -> Vec<String> {
             let conditions = node.status().unwrap().conditions;
             assert!(Instant::now() < end, "before {damage}: {conditions:?}");
         }
-        shell(&node.netns, &format!("{port}{damage}"), "");
+        sh(&node.netns, &format!("{port}{damage}"));
         let end = Instant::now() + PATIENCE;
         // Repaired or reported: both will do.
         while !works(&world, outside.address) && is_good(&node.status().unwrap()) {
@@ -124,10 +123,9 @@ fn unnoticed(damages: &[(&str, &str)], number: u8) -> Vec<String> {
                 break;
             }
         }
-        shell(
+        sh(
             &node.netns,
-            &format!("{port}{{ {undo}; }} 2>/dev/null; true"),
-            "",
+            &format!("{port}{{ {undo}; }} 2>/dev/null || true"),
         );
     }
     unnoticed

@@ -17,7 +17,7 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use crate::cluster::{PATIENCE, WEFT, nft, v4};
+use crate::cluster::{PATIENCE, WEFT, nft, sh, v4};
 use crate::runtime::PodNs;
 use shop::{API, BULK, CACHE, DB, DNS, Mode, SERVICE, SPARE, Shop, WEB};
 
@@ -25,12 +25,6 @@ use shop::{API, BULK, CACHE, DB, DNS, Mode, SERVICE, SPARE, Shop, WEB};
 const DEADLINE: Duration = PATIENCE.saturating_mul(3);
 const LOOK: Duration = Duration::from_secs(1);
 const BUSY: &str = "busy router";
-
-fn run(netns: &NetNs, line: &str) {
-    let run = netns.run(|| Command::new("sh").args(["-c", line]).output());
-    let output = run.unwrap().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
-}
 
 fn text(problem: &Problem) -> String {
     format!("{}: {}", problem.summary(), problem.detail)
@@ -233,7 +227,7 @@ fn faults_of_links_and_nodes_are_found() {
         mend,
     );
 
-    run(
+    sh(
         &nodes[1].netns,
         "tc qdisc add dev eth0 root tbf rate 4mbit burst 16k latency 50ms",
     );
@@ -241,18 +235,18 @@ fn faults_of_links_and_nodes_are_found() {
     let sender = shop::sender(&pods[BULK], v4(&pods[DB]));
     shop.expect(&["node2", &format!("{} sends", shop.name(BULK))], || {
         drop(sender);
-        run(&nodes[1].netns, "tc qdisc del dev eth0 root");
+        sh(&nodes[1].netns, "tc qdisc del dev eth0 root");
     });
 
     let underlay = NetNs::open(&NetNs::path(&shop.world.layout().underlay_netns())).unwrap();
-    run(&underlay, "ip link set node3 mtu 1400");
+    sh(&underlay, "ip link set node3 mtu 1400");
     // A port also takes the four bytes of a VLAN tag.
     let narrow = [
         "node3 has an MTU of only 135",
         "on 2 of 2 links",
         "WEFT_MTU=135",
     ];
-    let problem = shop.expect(&narrow, || run(&underlay, "ip link set node3 mtu 1500"));
+    let problem = shop.expect(&narrow, || { sh(&underlay, "ip link set node3 mtu 1500"); });
     assert_eq!(problem.health, Health::Attention);
 
     shop.world.signal_router(1, Signal::SIGSTOP).unwrap();
@@ -260,7 +254,7 @@ fn faults_of_links_and_nodes_are_found() {
     shop.expect(&["node2 ", "does not answer"], resume);
 
     shop.world.end_router(2, Signal::SIGKILL).unwrap();
-    run(&underlay, "ip link set node3 down");
+    sh(&underlay, "ip link set node3 down");
     shop.expect_all(&[&["node3 does not answer any of 2 nodes"]]);
 }
 

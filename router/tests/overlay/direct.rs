@@ -13,11 +13,10 @@ use wire::Mac;
 
 use crate::cluster::{
     self, PATIENCE, Stranger, WEFT, assert_all_reach, counter, eventually, nft, packets, pings,
-    pings_soon, v4,
+    pings_soon, sh, v4,
 };
 use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
-use crate::firewalls::shell;
 use crate::flow::Flow;
 use crate::kernel_path::{VXLAN, await_carrier, path, send_marks, settle};
 
@@ -162,12 +161,12 @@ fn a_deleted_route_loses_nothing_and_returns() {
     let datagrams = Datagrams::start(&world.pods[0], &world.pods[1], 0).unwrap();
     let node = &world.nodes[0].netns;
     for _ in 0..3 {
-        shell(node, "ip route flush proto 67", "");
-        eventually("the route is back", || !shell(node, ROUTES, "").is_empty());
+        sh(node, "ip route flush proto 67");
+        eventually("the route is back", || !sh(node, ROUTES).is_empty());
     }
     datagrams.end(0).unwrap();
     // All routes of an interface go when it goes down.
-    shell(node, "ip link set eth0 down && ip link set eth0 up", "");
+    sh(node, "ip link set eth0 down && ip link set eth0 up");
     settle(&world, DIRECT);
     assert_all_reach(&world);
 }
@@ -195,7 +194,7 @@ fn i4_with_a_password_nothing_takes_the_kernels_routes() {
         let block = ipnet::Ipv4Net::new_assert(v4(&world.pods[1]), 24).trunc();
         let peer = world.nodes[1].layout.address;
         let add = format!("ip route add {block} via {peer} proto 67");
-        shell(&world.nodes[0].netns, &add, "");
+        sh(&world.nodes[0].netns, &add);
         let node = &world.nodes[0].netns;
         let socket = node.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
         for _ in 0..20 {
@@ -203,7 +202,7 @@ fn i4_with_a_password_nothing_takes_the_kernels_routes() {
             let _ = socket.send_to(MARK, (v4(&world.pods[1]), 9));
             send_marks(world);
         }
-        eventually("it is deleted", || shell(node, ROUTES, "").is_empty());
+        eventually("it is deleted", || sh(node, ROUTES).is_empty());
     });
     assert_eq!(holding(&frames, MARK), 0);
     let reason = path(&world, 0, 1).unwrap().reason.unwrap();
@@ -237,10 +236,9 @@ fn only_nodes_may_send_from_pods_addresses() {
 
     // Nor can it make a node send the packet to another one, which would trust it.
     let node = &world.nodes[1].netns;
-    shell(
+    sh(
         node,
         "sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0",
-        "",
     );
     let through = datagram(Mac::local([9; 6]), mac(&world, 1), v4(two), v4(one));
     outside.send(&through).unwrap();
@@ -251,7 +249,7 @@ fn only_nodes_may_send_from_pods_addresses() {
     // A node gets a new network card, and the old address is worth nothing any more.
     let peer = &world.nodes[1].netns;
     let old = mac(&world, 1);
-    shell(peer, "ip link set eth0 address 02:00:00:00:00:77", "");
+    sh(peer, "ip link set eth0 address 02:00:00:00:00:77");
     eventually("pods reach each other again", || {
         pings(&two.netns, v4(one), 56)
     });
@@ -284,7 +282,7 @@ fn paths_work_with_any_reverse_path_filter() {
         let world = cluster(2, 1);
         for (node, value) in world.nodes.iter().zip([one, two]) {
             let set = format!("sysctl -qw net.ipv4.conf.all.rp_filter={value}");
-            shell(&node.netns, &set, "");
+            sh(&node.netns, &set);
         }
         settle(&world, DIRECT);
         assert_all_reach(&world);
@@ -301,9 +299,7 @@ fn routes_end_without_loss_when_a_node_no_longer_wants_them() {
     world.start_router_as(1, WEFT.as_ref(), Vec::new()).unwrap();
     settle(&world, VXLAN);
     for node in &world.nodes {
-        eventually("the routes are gone", || {
-            shell(&node.netns, ROUTES, "").is_empty()
-        });
+        eventually("the routes are gone", || sh(&node.netns, ROUTES).is_empty());
     }
     datagrams.end(0).unwrap();
 }
@@ -316,7 +312,7 @@ fn an_address_of_a_block_may_be_on_another_node() {
     let [a, b, c, d] = v4(&world.pods[1]).octets();
     let target = Ipv4Addr::new(a, b, c, d ^ 0x80);
     let add = format!("ip address add {target}/12 dev eth0");
-    shell(&world.pods[2].netns, &add, "");
+    sh(&world.pods[2].netns, &add);
     eventually("all reach it", || {
         let mut others = world.pods[..2].iter();
         others.all(|pod| pings(&pod.netns, target, 56))
@@ -333,7 +329,7 @@ fn an_address_of_a_block_may_be_on_another_node() {
 fn closed_forward_chains_let_paths_through() {
     let world = cluster(2, 1);
     for node in &world.nodes {
-        shell(&node.netns, "iptables -P FORWARD DROP", "");
+        sh(&node.netns, "iptables -P FORWARD DROP");
     }
     settle(&world, DIRECT);
     assert_all_reach(&world);

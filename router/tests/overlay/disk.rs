@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
+use lab::inside::{METRICS, get};
 use lab::probe::ping::Pinger;
 use lab::world::Node;
 use nix::fcntl::OFlag;
@@ -193,18 +193,7 @@ fn i5_disk_that_hangs_only_affects_new_pods() {
 
 /// Whether the router's metrics port returns 200 for this path.
 fn answers(node: &Node, path: &str) -> bool {
-    let ask = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect("127.0.0.1:6782")?;
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n\r\n"
-        )?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
-    };
-    let answer = node.netns.run(ask).unwrap().unwrap();
-    answer.starts_with("HTTP/1.1 200 ")
+    get(&node.netns, METRICS, path).unwrap().0 == 200
 }
 
 /// What is wrong with the disk when the router starts.

@@ -15,11 +15,10 @@ use wire::Mac;
 
 use crate::cluster::{
     Stranger, assert_all_reach, cluster, cluster_over, counter, eventually, packets, pings,
-    pings_soon,
+    pings_soon, sh,
 };
 use crate::encrypted::Password;
 use crate::families::{machine, seen_as};
-use crate::firewalls::shell;
 use crate::multicast::wait_for_groups;
 use crate::network_policy::{Policies, connect, echo};
 use crate::runtime::{Call, PodNs};
@@ -107,7 +106,7 @@ fn assert_carries(world: &World, mtu: usize) {
                 world.log_tails()
             );
         }
-        assert_streams(from, to, address, MB);
+        assert_streams(&from.netns, &to.netns, address, MB);
     }
 }
 
@@ -206,7 +205,7 @@ fn pods_with_a_policy_are_told_of_a_narrow_link() {
     let world = cluster_over(Families::Ipv4, (2, 1), 1400, &args);
     let [from, to] = [&world.pods[0], &world.pods[1]];
     eventually("the policy applies", || {
-        shell(&world.nodes[0].netns, "nft list tables", "").contains("weft_policy")
+        sh(&world.nodes[0].netns, "nft list tables").contains("weft_policy")
     });
     let six = to.addresses().nth(1).unwrap();
     eventually("the pod sends smaller packets", || {
@@ -220,19 +219,19 @@ fn ipv6_may_be_disabled_on_the_node_and_in_the_pod() {
     let disable = "echo 1 | tee /proc/sys/net/ipv6/conf/all/disable_ipv6";
     let mut world = cluster(2, 0, &[]);
     for node in 0..2 {
-        shell(&world.nodes[node].netns, disable, "");
+        sh(&world.nodes[node].netns, disable);
         restart(&mut world, node, &DUAL);
     }
     let [one, two] = [0, 1].map(|node| {
         let ns = PodNs::new();
-        shell(&ns.netns, disable, "");
+        sh(&ns.netns, disable);
         NewPod::attach_as(ns, &world, node)
     });
     assert_eq!(two.addresses().len(), 2);
     settle(&world, [VXLAN; 2]);
     assert!(one.reaches(two.addresses()));
     // The machine's settings are loaded again.
-    shell(&world.nodes[0].netns, disable, "");
+    sh(&world.nodes[0].netns, disable);
     eventually("the node reaches the other one's pod", || {
         pings(&world.nodes[0].netns, two.addresses()[1], 56)
     });
@@ -286,7 +285,7 @@ fn a_start_floods_only_announcements_and_discovery_nothing() {
     let other = &world.pods[1];
     assert!(pod.reaches(other.addresses()));
     let link_local = other.mac.ipv6_link_local();
-    shell(&pod.ns.netns, "ip -6 neigh flush dev eth0", "");
+    sh(&pod.ns.netns, "ip -6 neigh flush dev eth0");
     assert!(pod.reaches([link_local.into()]));
     assert_eq!(flooded(1), Vec::<Vec<u8>>::new());
     assert!(counter(&world.nodes[0].status().unwrap(), "asked_owner") >= 3);
@@ -365,7 +364,7 @@ fn a_running_cluster_becomes_dual_and_returns() {
     let look =
         "nft list ruleset; ip -6 address; ip -6 route; cat /proc/sys/net/ipv6/conf/all/forwarding";
     eventually("nothing is left of IPv6", || {
-        let left = shell(&world.nodes[0].netns, look, "");
+        let left = sh(&world.nodes[0].netns, look);
         // The other node's pod is still announced.
         let mut lines = left.lines().filter(|line| !line.contains(&six.to_string()));
         left.ends_with("\n0\n") && !lines.any(|line| line.contains("fd32:") && line.contains("/1"))
@@ -408,7 +407,7 @@ fn damage_to_ipv6_alone_is_mended_or_reported() {
         "ip -6 route flush dev weft",
         "ip6tables -P FORWARD DROP",
     ] {
-        shell(&node.netns, change, "");
+        sh(&node.netns, change);
         eventually(change, || {
             let mut netlink = Netlink::open_in(&node.netns).unwrap();
             let bridge = netlink.link("weft").unwrap().unwrap().index;
@@ -419,13 +418,13 @@ fn damage_to_ipv6_alone_is_mended_or_reported() {
     }
     let firewall = "nft 'table ip6 firewall { chain output { type filter hook output priority 0; \
                     oifname weft tcp dport 7 drop; }; }'";
-    shell(&node.netns, firewall, "");
+    sh(&node.netns, firewall);
     eventually("the status names the family and the firewall", || {
         let conditions = node.status().unwrap().conditions;
         let mut messages = conditions.iter().map(|one| &one.message);
         messages.any(|text| text.starts_with("over IPv6") && text.contains("firewall"))
     });
-    shell(&node.netns, "nft delete table ip6 firewall", "");
+    sh(&node.netns, "nft delete table ip6 firewall");
     eventually("all is well", || {
         node.status().unwrap().conditions.is_empty()
     });
@@ -439,7 +438,7 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
         panic!("{owner:?}");
     };
     let stolen: [Ipv6Addr; 2] = [global, owner.mac.ipv6_link_local()];
-    shell(&owner.netns, "ip link set eth0 down", "");
+    sh(&owner.netns, "ip link set eth0 down");
     let dropped = || {
         counter(
             &world.nodes[0].status().unwrap(),
@@ -448,10 +447,9 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
     };
     for address in stolen {
         let before = dropped();
-        shell(
+        sh(
             &thief.netns,
             &format!("ip address add {address}/128 dev eth0"),
-            "",
         );
         assert!(!pings_soon(&client.netns, address, 56), "{address}");
         eventually("the guard has dropped the answer", || dropped() > before);

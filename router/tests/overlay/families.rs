@@ -10,8 +10,9 @@ use lab::probe::port;
 use lab::world::{Pod, World};
 use nix::sys::signal::Signal;
 
-use crate::cluster::{PATIENCE, Stranger, assert_all_reach, cluster_over, eventually, nft, pings};
-use crate::firewalls::shell;
+use crate::cluster::{
+    PATIENCE, Stranger, assert_all_reach, cluster_over, eventually, nft, pings, sh,
+};
 use crate::kernel_path;
 use crate::network_policy::{Policies, answers, connect, echo, establish, why};
 use crate::outside::delete_pod;
@@ -143,7 +144,7 @@ fn services_work(range: &str) {
     let (node, [here, there]) = (&world.nodes[0], [&world.pods[0], &world.pods[1]]);
     // Some distributions set this.
     let off = "echo 0 | tee /proc/sys/net/bridge/bridge-nf-call-ip*tables";
-    shell(&node.netns, off, "");
+    sh(&node.netns, off);
     let gateways = node.status().unwrap().overlay.bridge_addresses;
     for own in here.addresses() {
         let (ip, service) = match own {
@@ -263,7 +264,7 @@ fn removal_leaves_nothing(range: &str) {
     let node = NetNs::open(&NetNs::path(&world.nodes[0].layout.netns)).unwrap();
     kernel_path::settle(&world, kernel_path::VXLAN);
     let has = |address: IpAddr| {
-        let all = shell(&node, look, "") + &ps(&world);
+        let all = sh(&node, look) + &ps(&world);
         let mut words = all.split([' ', ',', '/', '\n']);
         words.any(|word| word == address.to_string())
     };
@@ -272,9 +273,9 @@ fn removal_leaves_nothing(range: &str) {
     assert!(!world.pods[0].addresses().any(has));
 
     world.end_router(0, Signal::SIGTERM).unwrap();
-    assert_eq!(shell(&node, look, ""), "");
+    assert_eq!(sh(&node, look), "");
     let links = Netlink::open_in(&node).unwrap().links().unwrap();
     assert!(links.iter().all(|link| !link.name.starts_with("weft")));
-    let forwarding = shell(&node, "cat /proc/sys/net/ipv?/conf/*/forwarding", "");
+    let forwarding = sh(&node, "cat /proc/sys/net/ipv?/conf/*/forwarding");
     assert!(!forwarding.contains(['2', '3']), "{forwarding}");
 }

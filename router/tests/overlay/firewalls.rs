@@ -4,10 +4,11 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use control::Encapsulation;
-use hostnet::netns::NetNs;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{Stranger, assert_all_reach, cluster, eventually, nft, pings, pings_soon, v4};
+use crate::cluster::{
+    Stranger, assert_all_reach, cluster, eventually, nft, pings, pings_soon, sh, v4,
+};
 use crate::relay::{move_behind, way};
 
 const SLEEVE: Option<(Encapsulation, Option<String>)> = Some((Encapsulation::Sleeve, None));
@@ -35,31 +36,15 @@ const DOCKER: &str = "*filter
 COMMIT
 ";
 
-pub(crate) fn shell(netns: &NetNs, command: &str, input: &str) -> String {
-    let run = || {
-        let mut child = Command::new("sh")
-            .args(["-c", command])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut stdin = child.stdin.take().unwrap();
-        stdin.write_all(input.as_bytes()).unwrap();
-        drop(stdin);
-        child.wait_with_output().unwrap()
-    };
-    let output = netns.run(run).unwrap();
-    assert!(output.status.success(), "{command}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 #[test]
 fn pods_pass_the_forward_chain_of_docker() {
     let mut world = cluster(1, 2, &[]);
     let stranger = Stranger::join(&world, 100);
     world.end_router(0, Signal::SIGKILL).unwrap();
-    shell(&world.nodes[0].netns, "iptables-restore", DOCKER);
+    sh(
+        &world.nodes[0].netns,
+        &format!("iptables-restore <<'END'\n{DOCKER}\nEND"),
+    );
     let (one, two) = (&world.pods[0].netns, v4(&world.pods[1]));
     assert!(!pings_soon(one, two, 56), "the chain does not drop here");
 
@@ -67,12 +52,15 @@ fn pods_pass_the_forward_chain_of_docker() {
     let pass = "-A FORWARD -i weft -j ACCEPT\n-A FORWARD -o weft -j ACCEPT\n";
     // Docker writes its rules again when it starts.
     for _ in 0..2 {
-        let forward = || shell(&world.nodes[0].netns, "iptables -S FORWARD", "");
+        let forward = || sh(&world.nodes[0].netns, "iptables -S FORWARD");
         eventually("the exception is there", || forward().ends_with(pass));
         let one = &world.pods[0].netns;
         assert!(pings(one, two, 56));
         assert!(pings(one, stranger.address, 56));
-        shell(&world.nodes[0].netns, "iptables-restore", DOCKER);
+        sh(
+            &world.nodes[0].netns,
+            &format!("iptables-restore <<'END'\n{DOCKER}\nEND"),
+        );
     }
     let status = world.nodes[0].status().unwrap();
     assert!(status.conditions.is_empty(), "{:?}", status.conditions);
@@ -84,7 +72,7 @@ fn other_firewalls_are_reported_with_a_command() {
     let node = &world.nodes[0];
     let (one, two) = (&world.pods[0].netns, v4(&world.pods[1]));
     // The last rule of older Red Hat releases.
-    shell(&node.netns, "iptables-legacy -A FORWARD -j REJECT", "");
+    sh(&node.netns, "iptables-legacy -A FORWARD -j REJECT");
     let mine =
         "table inet mine { chain forward { type filter hook forward priority 0; policy drop; }; }";
     nft(&node.netns, mine);
@@ -105,7 +93,7 @@ fn other_firewalls_are_reported_with_a_command() {
     let all = "iptables-legacy FORWARD, inet mine forward, bridge mine forward, netdev mine in";
     assert!(message.contains(all), "{message}");
     let (_, command) = message.split_once("run: ").unwrap();
-    shell(&node.netns, command, "");
+    sh(&node.netns, command);
     assert!(pings(one, two, 56));
     eventually("the condition is over", || told().is_none());
 }
@@ -139,13 +127,13 @@ fn i8_rules_that_cut_pods_off_are_named_with_a_remedy() {
             "(inet mine forged, rule 2)",
         ),
     ] {
-        shell(&node.netns, rule, "");
+        sh(&node.netns, rule);
         assert!(!pings_soon(one, two, 56), "{rule} drops nothing");
         eventually("the operator is told", || told().is_some());
         let message = told().unwrap();
         assert!(message.contains(name), "{message}");
         let (_, command) = message.split_once("run: ").unwrap();
-        shell(&node.netns, command, "");
+        sh(&node.netns, command);
         assert!(pings(one, two, 56), "{command} does not help");
         eventually("the condition is over", || told().is_none());
     }
@@ -156,7 +144,7 @@ fn i8_rules_that_cut_pods_off_are_named_with_a_remedy() {
 fn i8_lost_connections_of_pods_are_noticed_without_other_nodes() {
     let world = cluster(1, 1, &[]);
     let node = &world.nodes[0];
-    shell(&node.netns, "ip route add default dev eth0", "");
+    sh(&node.netns, "ip route add default dev eth0");
     let told = || {
         let conditions = node.status().unwrap().conditions.into_iter();
         let mut told = conditions.map(|told| format!("{}: {}", told.name, told.message));
@@ -195,14 +183,14 @@ fn i8_lost_connections_of_pods_are_noticed_without_other_nodes() {
             "(inet mine some, rule 1)",
         ),
     ] {
-        shell(&node.netns, damage, "");
+        sh(&node.netns, damage);
         eventually("the operator is told", || !told().is_empty());
         let message = told();
         assert!(
             message.starts_with(name) && message.contains(cause),
             "{message}"
         );
-        shell(&node.netns, undo, "");
+        sh(&node.netns, undo);
         eventually("the condition is over", || told().is_empty());
     }
 }

@@ -75,7 +75,7 @@ fn tcp_crosses_with_offloads_and_without() {
         let world = switched(2, 1, args);
         let (a, b) = (&world.pods[0], &world.pods[1]);
         for (from, to) in [(a, b), (b, a)] {
-            assert_streams(from, to, to.address.addr(), 8 * MB);
+            assert_streams(&from.netns, &to.netns, to.address.addr(), 8 * MB);
         }
         // A packet of the pods' MTU, and one that IP has to fragment.
         for payload in [1450 - 28, 4000] {
@@ -118,7 +118,7 @@ fn pods_adapt_to_a_smaller_mtu() {
     });
     let (a, b) = (&world.pods[0], &world.pods[1]);
     for (from, to) in [(a, b), (b, a)] {
-        assert_streams(from, to, to.address.addr(), 8 * MB);
+        assert_streams(&from.netns, &to.netns, to.address.addr(), 8 * MB);
     }
     assert!(counter(&world.nodes[0].status().unwrap(), "too_big_reports") > 0);
     // The node itself gets them too.
@@ -159,9 +159,7 @@ fn tcpdump_decodes_the_encapsulation() {
             .stderr(Stdio::piped())
             .spawn()
     });
-    let mut tcpdump = tcpdump
-        .unwrap()
-        .expect("tcpdump is installed (.ci/test does it)");
+    let mut tcpdump = tcpdump.unwrap().expect("tcpdump is installed");
     // It reports on standard error when it is ready.
     let mut listening = [0; 64];
     std::io::Read::read(tcpdump.stderr.as_mut().unwrap(), &mut listening).unwrap();

@@ -21,8 +21,9 @@ use wire::Mac;
 use wire::checksum::{self, PROTOCOL_ICMPV6};
 use wire::ethernet::{self, ETHERTYPE_IPV6};
 
-use crate::cluster::{Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, unique};
-use crate::firewalls::shell;
+use crate::cluster::{
+    Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, sh, unique,
+};
 use crate::outside::delete_pod;
 
 const V4: &str = "net/ipv4/ip_forward";
@@ -62,12 +63,12 @@ fn forwarding_is_restored_with_the_default_route() {
     eventually("the machine forwards", || is(node, V6, "2"));
     assert!(has_default() && is(node, &accept_ra, "2"));
     // Also for interfaces that come later.
-    shell(node, "ip link add late type veth", "");
+    sh(node, "ip link add late type veth");
     let late = sysctl::interface(sysctl::Family::V6, "late", "accept_ra");
     assert!(is(node, &late, "2"));
 
     // The host's settings are applied again. weft leaves alone what it has not made a router.
-    shell(node, "ip link add own type veth peer name off", "");
+    sh(node, "ip link add own type veth peer name off");
     let of = |name, setting| sysctl::interface(sysctl::Family::V6, name, setting);
     let untouched = [("own", "1"), ("off", "0")].map(|(name, forwarding)| {
         set(node, &of(name, "forwarding"), forwarding);
@@ -81,7 +82,7 @@ fn forwarding_is_restored_with_the_default_route() {
         restored.iter().all(|setting| is(node, setting, "2"))
     });
     assert!(untouched.iter().all(|setting| is(node, setting, "1")));
-    shell(node, "ip -6 route flush default", "");
+    sh(node, "ip -6 route flush default");
     packets(&gateway.netns, IFNAME)
         .send(&advertisement())
         .unwrap();

@@ -2,15 +2,15 @@
 //! forged addresses, `router_ports` for blocked ports, and `impostor` for hostile members.
 
 use std::collections::VecDeque;
-use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use hostnet::netns::NetNs;
+use lab::inside::get;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{PATIENCE, Stranger, assert_all_reach, cluster, counter, eventually};
+use crate::cluster::{Stranger, assert_all_reach, cluster, counter, eventually, sh};
 use crate::encrypted::{Password, status};
 
 /// Connections of a flood: more than any port accepts at once, but fewer than this process may
@@ -64,15 +64,8 @@ impl Drop for StopOnDrop<'_> {
 
 /// Asserts that `/healthz` reports a healthy router.
 fn assert_healthy(from: &NetNs, at: (&str, u16)) {
-    let ask = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect(at)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        write!(stream, "GET /healthz HTTP/1.1\r\nhost: weft\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).map(|_| answer)
-    };
-    let answer = from.run(ask).unwrap().unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{at:?}: {answer}");
+    let (code, body) = get(from, at, "/healthz").unwrap();
+    assert_eq!(code, 200, "{at:?}: {body}");
 }
 
 /// kubelet restarts a router whose probes take more than 5 s. So a new connection replaces an idle
@@ -139,13 +132,7 @@ fn pods_cannot_reach_loopback_ports_of_their_node() {
          ip route add 127.0.0.1 via {gateway} dev eth0 src {}",
         pod.address.addr()
     );
-    let run = || {
-        std::process::Command::new("sh")
-            .args(["-c", &script])
-            .output()
-    };
-    let output = pod.netns.run(run).unwrap().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    sh(&pod.netns, &script);
     let health = SocketAddr::from(([127, 0, 0, 1], 6785));
     let connect = || TcpStream::connect_timeout(&health, Duration::from_secs(1));
     assert!(pod.netns.run(connect).unwrap().is_err());

@@ -13,11 +13,10 @@ use wire::{Mac, Vni, ethernet, vxlan};
 
 use crate::cluster::{
     PATIENCE, Stranger, assert_all_reach, cluster, cluster_over, counter, eventually, nft, packets,
-    pings, pings_soon, receive, v4,
+    pings, pings_soon, receive, sh, v4,
 };
 use crate::datagrams::Datagrams;
 use crate::encrypted::{MARK, Password, capture, holding, status};
-use crate::firewalls::shell;
 use crate::flow::Flow;
 use crate::stream::{MB, assert_streams};
 use crate::verbs::try_weft;
@@ -163,7 +162,7 @@ fn i3_floods_arrive_once_with_and_without_routers() {
     for (signal, flooded) in [(Signal::SIGKILL, &GROUPS[..]), (Signal::SIGTERM, &FLOODED)] {
         world.end_router(0, signal).unwrap();
         eventually("the kernel floods", || {
-            shell(&world.pods[0].netns, "ip neigh flush all", "");
+            sh(&world.pods[0].netns, "ip neigh flush all");
             pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56)
         });
         assert_floods_once(&world, &[1], flooded);
@@ -256,7 +255,7 @@ fn the_router_carries_frames_while_the_devices_port_is_closed() {
 fn the_status_names_a_port_that_is_in_use() {
     let mut world = cluster(2, 1, &[]);
     world.end_router(0, Signal::SIGTERM).unwrap();
-    shell(&world.nodes[0].netns, "ip link delete weft-vx", "");
+    sh(&world.nodes[0].netns, "ip link delete weft-vx");
     let other = world.nodes[0].netns.run(|| UdpSocket::bind("0.0.0.0:6786"));
     let other = other.unwrap().unwrap();
     world.start_router_again(0, &[]).unwrap();
@@ -284,7 +283,7 @@ fn the_mark_of_a_packet_does_not_route_the_outer_one() {
         ip rule add fwmark 7 ipproto udp dport 6786 prohibit
         nft 'table ip own { chain own { type filter hook postrouting priority 200
             oifname weft meta mark set 7; }; }'";
-    shell(node, marking, "");
+    sh(node, marking);
     for from in [&world.pods[0].netns, node] {
         assert!(pings(from, v4(&world.pods[1]), 56));
     }
@@ -306,7 +305,7 @@ fn a_firewall_on_the_bridge_that_knows_only_the_tap_ends_the_path() {
     settle(&world, None);
     assert_all_reach(&world);
     let reason = reason(&world, 0, 1);
-    shell(node, reason.split_once("run: ").expect(&reason).1, "");
+    sh(node, reason.split_once("run: ").expect(&reason).1);
     settle(&world, VXLAN);
     assert_all_reach(&world);
 }
@@ -322,9 +321,9 @@ fn gso_frames_arrive_without_br_netfilter() {
     world.signal_router(1, Signal::SIGSTOP).unwrap();
     let without = "sysctl -qe net.bridge.bridge-nf-call-iptables=0
         ip link set weft type bridge nf_call_iptables 0";
-    shell(node, without, "");
+    sh(node, without);
     let before = dropped_at_pods(node).unwrap();
-    assert_streams(from, to, v4(to).into(), MB);
+    assert_streams(&from.netns, &to.netns, v4(to).into(), MB);
     world.signal_router(1, Signal::SIGCONT).unwrap();
     assert_eq!(dropped_at_pods(node).unwrap(), before);
 }
@@ -333,11 +332,12 @@ fn gso_frames_arrive_without_br_netfilter() {
 fn a_damaged_device_is_repaired() {
     let world = cluster(2, 1, &[]);
     let node = &world.nodes[0].netns;
-    let describe = "ip -d link show weft-vx 2>&1 | grep -oE '(isolated|flood|learning) (on|off)|mtu [0-9]+|,UP|NOARP|nolearning'
+    let describe = "set +e
+        ip -d link show weft-vx 2>&1 | grep -oE '(isolated|flood|learning) (on|off)|mtu [0-9]+|,UP|NOARP|nolearning'
         ethtool -k weft-vx 2>&1 | grep generic-receive
         ip -br address show weft-vx 2>&1 | grep -o '169.*'; bridge fdb show dev weft-vx 2>&1 | grep -c 'dst.*permanent'; true";
     settle(&world, VXLAN);
-    let intact = shell(node, describe, "");
+    let intact = sh(node, describe);
     for damage in [
         "ip link delete weft-vx",
         "ip link set weft-vx down",
@@ -351,8 +351,8 @@ fn a_damaged_device_is_repaired() {
         "bridge link set dev weft-vx isolated off flood on mcast_flood off learning off",
         "bridge fdb delete 00:00:00:00:00:00 dev weft-vx self",
     ] {
-        shell(node, damage, "");
-        eventually(damage, || shell(node, describe, "") == intact);
+        sh(node, damage);
+        eventually(damage, || sh(node, describe) == intact);
         settle(&world, VXLAN);
         assert_all_reach(&world);
         assert_floods_once(&world, &[1], &FLOODED);
@@ -373,7 +373,7 @@ fn an_address_that_has_moved_is_reached_after_the_bridge_forgets_it() {
             assert!(receive(&mut sockets[to], PATIENCE, |frame| frame == sent).is_some());
         }
         let forget = format!("bridge fdb delete {moving} dev weft-vx master");
-        shell(&world.nodes[0].netns, &forget, "");
+        sh(&world.nodes[0].netns, &forget);
         let sent = frame(moving, client.mac, round);
         eventually("the frame arrives", || {
             sockets[0].send(&sent).unwrap();
@@ -397,7 +397,7 @@ fn i6_a_pod_that_invents_addresses_cuts_nobody_off() {
         // The kernel's queues may drop some.
         let _ = socket.send(&frame(to, Mac([2, 0xee, a, b, c, d]), 0));
     }
-    let limit = shell(&world.nodes[1].netns, "ip -d link show weft-vx", "");
+    let limit = sh(&world.nodes[1].netns, "ip -d link show weft-vx");
     assert!(limit.contains("maxaddr 65536"), "{limit}");
     eventually("the router counts it", || {
         let status = status(&world, 1);
@@ -430,9 +430,8 @@ fn only_peers_may_send_to_the_device() {
     // Without rules nothing stops it. The next router forgets what the device has learned.
     nft(&world.nodes[0].netns, "flush ruleset");
     assert!(arrives(&senders[..1], PATIENCE));
-    let is_learned = |world: &World| {
-        shell(&world.nodes[0].netns, FDB, "").contains(&stranger.address.to_string())
-    };
+    let is_learned =
+        |world: &World| sh(&world.nodes[0].netns, FDB).contains(&stranger.address.to_string());
     assert!(is_learned(&world));
     world.start_router_again(0, &[]).unwrap();
     settle(&world, VXLAN);
@@ -463,7 +462,7 @@ fn removed_after(signal: Signal) {
             .success()
     });
     eventually("the device has no peer", || {
-        !shell(&world.nodes[0].netns, FDB, "").contains("dst")
+        !sh(&world.nodes[0].netns, FDB).contains("dst")
     });
     let mut pod = packets(&world.pods[0].netns, IFNAME);
     let sent = frame(Mac::BROADCAST, world.pods[1].mac, 0);
@@ -496,8 +495,5 @@ fn i4_with_a_password_nothing_takes_the_device() {
     eventually("status has the reason", || {
         reason(&world, 0, 1) == "frames are encrypted"
     });
-    assert_eq!(
-        shell(&world.nodes[0].netns, "ip link show type vxlan", ""),
-        ""
-    );
+    assert_eq!(sh(&world.nodes[0].netns, "ip link show type vxlan"), "");
 }

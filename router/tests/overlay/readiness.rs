@@ -1,10 +1,9 @@
 //! Readiness (`/readyz`), the ability to attach pods (`STATUS`) and health (`weft status`) are
 //! independent.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 
 use control::Health;
+use lab::inside::{METRICS, get};
 use lab::world::Node;
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -16,16 +15,8 @@ use crate::runtime::{Call, PodNs};
 
 /// Whether `/readyz` returns 200, and its body.
 fn readyz(node: &Node) -> (bool, String) {
-    let ask = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect("127.0.0.1:6782")?;
-        write!(stream, "GET /readyz HTTP/1.1\r\nhost: weft\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
-    };
-    let answer = node.netns.run(ask).unwrap().unwrap_or_default();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
-    (head.starts_with("HTTP/1.1 200 "), body.to_owned())
+    let (code, body) = get(&node.netns, METRICS, "/readyz").unwrap_or_default();
+    (code == 200, body)
 }
 
 fn health(node: &Node) -> Health {

@@ -155,7 +155,7 @@ fn known_unicast_is_never_flooded() {
     let (a, b) = (&world.pods[0], &world.pods[1]);
     assert!(pings(&a.netns, v4(b), 56));
     let mut tap = packets(&world.nodes[2].netns, "weft-tap");
-    assert_streams(a, b, b.address.addr(), 8 * MB);
+    assert_streams(&a.netns, &b.netns, b.address.addr(), 8 * MB);
     let between = |frame: &[u8]| {
         let pair = [a.mac.0, b.mac.0];
         frame.len() > 12

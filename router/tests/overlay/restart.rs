@@ -5,8 +5,7 @@ use hostnet::netlink::Netlink;
 use lab::layout::IFNAME;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, v4};
-use crate::firewalls::shell;
+use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, sh, v4};
 
 /// A stopping router notifies its peers, which remove it at once. It removes its interfaces, but
 /// the bridge stays while it has pods.
@@ -85,7 +84,7 @@ fn interfaces_return_while_the_router_runs() {
     ] {
         // The router may be quicker than the first packet.
         world.signal_router(0, Signal::SIGSTOP).unwrap();
-        shell(node, change, "");
+        sh(node, change);
         let reached = reaches();
         world.signal_router(0, Signal::SIGCONT).unwrap();
         assert!(!reached, "{change} changes nothing");

@@ -8,9 +8,8 @@ use hostnet::netns::NetNs;
 use lab::probe::port;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{cluster, counter, eventually, pings, udp, v4};
+use crate::cluster::{cluster, counter, eventually, pings, sh, udp, v4};
 use crate::encrypted::{MARK, capture, holding};
-use crate::firewalls::shell;
 
 const MESH: u16 = 6783;
 const VXLAN: u16 = 6784;
@@ -69,7 +68,7 @@ fn the_underlay_may_be_named_like_a_network() {
     let mut world = cluster(2, 1, &[]);
     let rename = "ip link set eth0 down && ip link set eth0 name weft-lan up";
     world.end_router(0, Signal::SIGTERM).unwrap();
-    shell(&world.nodes[0].netns, rename, "");
+    sh(&world.nodes[0].netns, rename);
     world.start_router_again(0, &[]).unwrap();
     let (other, address) = (&world.nodes[1].netns, world.nodes[0].layout.address);
     eventually("the router is reached", || {

@@ -5,20 +5,22 @@ use hostnet::nft::{Family, Nft};
 use lab::world::World;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{cluster, eventually, v4};
-use crate::firewalls::shell;
+use crate::cluster::{cluster, eventually, sh, v4};
 use crate::network_policy::{Policies, answers, connect, echo, establish};
 
 const ONLY_SECOND: &str = "{podSelector: {matchLabels: {name: node1-pod1}}, \
     ingress: [{from: [{podSelector: {matchLabels: {name: node1-pod2}}}]}]}";
 
 fn save(world: &World) -> String {
-    shell(&world.nodes[0].netns, "nft list ruleset", "")
+    sh(&world.nodes[0].netns, "nft list ruleset")
 }
 
 fn load(world: &World, saved: &str) {
     let file = format!("flush ruleset\n{saved}");
-    shell(&world.nodes[0].netns, "nft -f -", &file);
+    sh(
+        &world.nodes[0].netns,
+        &format!("nft -f - <<'END'\n{file}\nEND"),
+    );
 }
 
 /// The tables that `nft` has made.
@@ -83,7 +85,7 @@ fn copies_that_no_setting_needs_are_deleted() {
         );
     }
     let node = &world.nodes[0].netns;
-    shell(node, "ip link add weft-live type bridge", "");
+    sh(node, "ip link add weft-live type bridge");
     world.end_router(0, Signal::SIGKILL).unwrap();
     load(&world, &saved);
     world.start_router_again(0, &[]).unwrap();

@@ -1,20 +1,18 @@
 //! The overlay on an IPv6-only underlay.
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::time::Duration;
 
 use control::PeerState;
 use hostnet::link::VethRequest;
 use hostnet::netlink::Netlink;
 use lab::inside::get;
-use lab::interrupt::Interrupt;
-use lab::probe::throughput;
 use lab::router::{Launch, Router, SOCKET, client};
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::cluster::{WEFT, eventually, pings};
 use crate::runtime::PodNs;
+use crate::stream::{MB, assert_streams};
 
 #[test]
 fn two_nodes_on_an_ipv6_underlay() {
@@ -72,16 +70,7 @@ fn two_nodes_on_an_ipv6_underlay() {
             );
         }
     }
-    let half = Duration::from_millis(500);
-    let sent = throughput::tcp(
-        &a.pod.netns,
-        &b.pod.netns,
-        on_b,
-        half,
-        &Interrupt::default(),
-    )
-    .unwrap();
-    assert!(sent.bytes > u16::MAX.into(), "{sent:?}");
+    assert_streams(&a.pod.netns, &b.pod.netns, on_b, MB);
 }
 
 fn address(number: u16) -> Ipv6Addr {

@@ -4,7 +4,6 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream};
 
 use hostnet::netns::NetNs;
-use lab::world::Pod;
 use mesh::SplitMix64;
 use ring::digest::{Context, SHA256};
 
@@ -27,7 +26,7 @@ fn stream_survives_packet_loss_on_every_mtu() {
         }
         println!("underlay MTU {mtu}");
         let (from, to) = (&world.pods[0], &world.pods[1]);
-        assert_streams(from, to, to.address.addr(), len);
+        assert_streams(&from.netns, &to.netns, to.address.addr(), len);
         let status = world.nodes[1].status().unwrap();
         assert_eq!(counter(&status, "bad_checksums"), 0, "underlay MTU {mtu}");
         let state = &status.peers[0].state;
@@ -36,16 +35,10 @@ fn stream_survives_packet_loss_on_every_mtu() {
 }
 
 /// Asserts that a TCP connection carries `len` bytes unchanged. `len` is a multiple of [`MB`].
-pub(crate) fn assert_streams(from: &Pod, to: &Pod, address: IpAddr, len: usize) {
-    let listener = to
-        .netns
-        .run(|| TcpListener::bind((address, 0)))
-        .unwrap()
-        .unwrap();
+pub(crate) fn assert_streams(from: &NetNs, to: &NetNs, address: IpAddr, len: usize) {
+    let listener = to.run(|| TcpListener::bind((address, 0))).unwrap().unwrap();
     let target = listener.local_addr().unwrap();
-    let stream = from
-        .netns
-        .run(|| TcpStream::connect_timeout(&target, PATIENCE));
+    let stream = from.run(|| TcpStream::connect_timeout(&target, PATIENCE));
     let mut sender = stream.unwrap().unwrap();
     let (mut receiver, _) = listener.accept().unwrap();
     receiver.set_read_timeout(Some(PATIENCE)).unwrap();

@@ -10,6 +10,7 @@ use control::{
     SurveyRequest, problems,
 };
 use hostnet::netns::NetNs;
+use lab::inside::{METRICS, get};
 use lab::probe::port;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
@@ -127,10 +128,7 @@ fn traffic_of_known_size_is_found() {
     let page = views::traffic(&seen, &query, &FlowQuery::default(), &Survey::default());
     assert_eq!(page.view.flows.rows, found.flows.rows);
     let sent = |from: &Node, to: &str| {
-        let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, 6782));
-        let mut server = from.netns.run(connect).unwrap().unwrap();
-        server.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-        let metrics = std::io::read_to_string(server).unwrap();
+        let (_, metrics) = get(&from.netns, METRICS, "/metrics").unwrap();
         let mut lines = metrics
             .lines()
             .filter(|line| line.starts_with("weft_link_bytes_total"));

@@ -6,7 +6,9 @@ use control::{TargetSource, TargetState};
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 
-use crate::cluster::{WEFT, assert_all_reach, cluster, counter, eventually, nft, pings, v4};
+use crate::cluster::{
+    WEFT, assert_all_reach, cluster, counter, eventually, nft, pings, pings_soon, v4,
+};
 use crate::relay::{DIRECT, peer, way};
 
 /// Runs a command on a node, with any exit status.
@@ -127,7 +129,7 @@ fn node_that_leaves_stays_out_until_it_connects() {
     // It keeps its block with the addresses of its bridge and its pod.
     eventually("its space is theirs", || owned(&world.nodes[0]) == 256);
     eventually("its kernel path has ended", || {
-        !pings(&world.pods[0].netns, v4(&world.pods[2]), 56)
+        !pings_soon(&world.pods[0].netns, v4(&world.pods[2]), 56)
     });
     assert!(pings(&world.pods[0].netns, v4(&world.pods[1]), 56));
 

@@ -1,16 +1,14 @@
 //! Linux's own VXLAN device as a peer.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
 use hostnet::link::VxlanOptions;
 use hostnet::netlink::Netlink;
-use lab::interrupt::Interrupt;
-use lab::probe::throughput;
 use lab::router::Launch;
 use wire::{Mac, Vni};
 
 use crate::cluster::{PATIENCE, Stranger, WEFT, packets, pings, receive, switched, v4};
+use crate::stream::{MB, assert_streams};
 
 /// An address that no node allocates at first, because nodes start at the bottom of their part of
 /// the range.
@@ -48,15 +46,8 @@ fn linux_vxlan_device_is_a_peer() {
             (&stranger.netns, &pod.netns, v4(pod).into()),
         ];
         for (from, to, address) in ends {
-            let half = Duration::from_millis(500);
-            let sent = throughput::tcp(from, to, address, half, &Interrupt::default());
-            let sent = sent.unwrap_or_else(|e| {
-                panic!("port {port}, offloads {offloads}, to {address}: {e:#}")
-            });
-            assert!(
-                sent.bytes > u16::MAX.into(),
-                "port {port}, offloads {offloads}, to {address}: {sent:?}"
-            );
+            println!("port {port}, offloads {offloads}, to {address}");
+            assert_streams(from, to, address, MB);
         }
 
         let mut frame = wire::ethernet::header(Mac::BROADCAST, pod.mac, 0x88b5).to_vec();

@@ -15,8 +15,7 @@ use router::connectivity::message::{CHANNEL, Message};
 use router::driver::start_bare;
 use wire::Vni;
 
-use crate::cluster::{Stranger, WEFT, cluster, eventually, nft};
-use crate::firewalls::shell;
+use crate::cluster::{Stranger, WEFT, cluster, eventually, nft, sh};
 
 fn command(node: &Node, line: &[&str]) -> Command {
     let mut command = Command::new(WEFT);
@@ -165,7 +164,7 @@ fn i8_blocked_forwarding_is_found() {
             "iptables-legacy FORWARD",
         ),
     ] {
-        shell(&world.nodes[2].netns, firewall, "");
+        sh(&world.nodes[2].netns, firewall);
         let output = run(&world.nodes[0], &[]);
         let page = String::from_utf8(output.stdout).unwrap();
         assert_eq!(output.status.code(), Some(1), "{page}");

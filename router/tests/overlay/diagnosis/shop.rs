@@ -96,7 +96,7 @@ impl Shop {
         );
         nft(&world.nodes[0].netns, &rules);
         // The Service's address needs a route before it can be rejected.
-        super::run(
+        crate::cluster::sh(
             &world.nodes[0].netns,
             "ip route add default via 10.99.0.254",
         );
