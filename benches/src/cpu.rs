@@ -1,9 +1,10 @@
 //! CPU time of the whole machine, from /proc/stat. Forwarding in the kernel is not accounted to any
 //! process, so only the total shows the cost of a byte.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use lab::interrupt::Interrupt;
 
 /// Busy time of all cores since boot.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +41,18 @@ impl CpuTime {
     pub(crate) fn since(self, before: Self) -> Duration {
         Duration::from_millis(self.ticks.saturating_sub(before.ticks) * 1000 / TICKS_PER_SECOND)
     }
+}
+
+/// Measures and describes the load without traffic. It is part of every CPU time of `what`.
+pub(crate) fn background(what: &str, interrupt: &Interrupt) -> anyhow::Result<String> {
+    let (before, started) = (CpuTime::now()?, Instant::now());
+    interrupt.sleep(Duration::from_secs(2))?;
+    let cores = CpuTime::now()?
+        .since(before)
+        .div_duration_f64(started.elapsed());
+    Ok(format!(
+        "{what}: idle routers and other programs used {cores:.2} cores"
+    ))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ mod bar;
 mod binaries;
 mod cni;
 mod compare;
+mod cost;
 mod cpu;
 mod events;
 mod flows;
@@ -24,7 +25,9 @@ mod policy;
 mod process;
 mod record;
 mod report;
+mod rootless;
 mod stats;
+mod summary;
 mod table;
 mod tap;
 mod testbed;
@@ -38,7 +41,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use lab::interrupt::{Interrupt, Interrupted};
 
-/// Measure weft and its alternatives. Needs root; everything runs in temporary network namespaces
+/// Measure weft and its alternatives. Everything runs in temporary network namespaces. Measurements
+/// other than cost, overhead and mtu need root
 #[derive(Debug, Parser)]
 #[command(name = "weft-bench", version, max_term_width = 100)]
 struct Cli {
@@ -50,6 +54,8 @@ struct Cli {
 enum Verb {
     /// Run overhead, mtu, pair, cni and mesh, and write one record and one page
     All(all::Args),
+    /// Measure what encapsulation costs and what the MTU does, in about three minutes
+    Cost(cost::Args),
     /// Measure the overhead of each encapsulation in bytes and CPU time
     Overhead(overhead::Args),
     /// Measure the effect of the underlay's MTU, and of a wrong MTU of the pods
@@ -104,10 +110,15 @@ fn main() -> ExitCode {
             };
         }
     };
-    let result = Interrupt::install()
-        .map_err(anyhow::Error::from)
+    let entered = match cli.verb {
+        Verb::Cost(_) | Verb::Overhead(_) | Verb::Mtu(_) => rootless::enter(),
+        _ => Ok(()),
+    };
+    let result = entered
+        .and_then(|()| Ok(Interrupt::install()?))
         .and_then(|interrupt| match cli.verb {
             Verb::All(args) => all::run(&args, &interrupt),
+            Verb::Cost(args) => cost::run(&args, &interrupt),
             Verb::Overhead(args) => overhead::run(&args, &interrupt),
             Verb::Mtu(args) => mtu::run(&args, &interrupt),
             Verb::Mesh(args) => mesh::run(&args, &interrupt),

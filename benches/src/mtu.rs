@@ -1,19 +1,26 @@
 //! `weft-bench mtu`: measures the effect of the underlay's MTU, and of a wrong MTU of the pods.
 
+mod tables;
+
 use std::time::Duration;
 
 use anyhow::Context as _;
 use lab::interrupt::Interrupt;
+use wire::vxlan;
 
 use crate::bar::Bar;
 use crate::binaries::Binaries;
+use crate::cpu;
 use crate::events::Events;
 use crate::pair::load;
 use crate::pods;
 use crate::record::{Bench, Case, Metric, NotRun, Output, Record};
 use crate::stats::{Short, Spread};
+use crate::summary::distinct;
 use crate::testbed::{Overlay, Setup, Testbed, Underlay};
-use crate::traffic;
+use crate::traffic::{Until, WINDOW, windowed};
+
+pub(crate) use tables::tables;
 
 /// Flags of `weft-bench mtu`.
 #[derive(Debug, clap::Args)]
@@ -35,6 +42,9 @@ pub(crate) struct Args {
 /// Ethernet, and two sizes of jumbo frames.
 const UNDERLAYS: &[u16] = &[576, 1280, 1400, 1460, 1500, 4000, 9000];
 const QUICK: &[u16] = &[576, 1500, 9000];
+
+/// The load of the cases in which weft chooses the MTU of the pods.
+pub(crate) const AUTOMATIC: &str = Choice::Automatic.label();
 
 /// How the MTU of the pods is chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,11 +87,11 @@ impl Choice {
     }
 }
 
-/// Runs the benchmark and prints the table.
+/// Runs the benchmark and prints the tables.
 pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
     pods::remove_leftovers()?;
     let record = measure(args, interrupt)?;
-    args.output.finish(&record, &Bench::Mtu.tables(&record))
+    args.output.finish(&record, &tables(&record))
 }
 
 impl Args {
@@ -97,94 +107,201 @@ impl Args {
 }
 
 pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Record> {
-    let binaries = Binaries::own()?;
     let (rounds, seconds, underlays) = if args.quick {
         (3, 0.15, QUICK)
     } else {
         (args.rounds, args.seconds, UNDERLAYS)
     };
-    let duration = Duration::from_secs_f64(seconds);
-    let mut record = Record::new();
-    let most = underlays.len() * (2 * Choice::ALL.len() + 4) * usize::from(rounds);
-    let bar = Bar::new("mtu", most);
+    let group = |&underlay: &u16| {
+        let automatic = [
+            Overlay::Weft,
+            Overlay::WeftDirect,
+            Overlay::WeftUserspace,
+            Overlay::WeftSealed,
+            Overlay::Kernel,
+            Overlay::KernelTracked,
+        ];
+        let wrong = [Overlay::WeftDirect, Overlay::WeftUserspace];
+        [
+            networks(&[underlay], &automatic, &[Choice::Automatic]),
+            networks(
+                &[underlay],
+                &wrong,
+                &[Choice::Half, Choice::Weave, Choice::TooBig],
+            ),
+        ]
+        .concat()
+    };
+    let plan = Plan {
+        groups: underlays.iter().map(group).collect(),
+        rounds,
+        duration: Duration::from_secs_f64(seconds),
+    };
+    let mut record = plan.measure(&Bar::new("mtu", plan.measurements()), interrupt)?;
     for &underlay in underlays {
-        bar.prepare(&format!("building nodes on an underlay of {underlay}"));
-        let build = |overlay, pod_mtu| {
-            interrupt.check()?;
-            let setup = Setup {
-                underlay_mtu: underlay,
-                pod_mtu,
-                ..Setup::new(overlay, Underlay::Card)
-            };
-            Testbed::build(setup, &binaries, interrupt)
-        };
-        let automatic = build(Overlay::Weft, None)?;
-        let right = u16::try_from(automatic.pod_mtu()?).context("no MTU is that large")?;
-        let mut testbeds = vec![(Choice::Automatic, automatic)];
-        for (overlay, mtu) in [
-            (Overlay::WeftDirect, None),
-            (Overlay::WeftUserspace, None),
-            (Overlay::WeftSealed, None),
-            (Overlay::Kernel, Some(right)),
-            (Overlay::KernelTracked, Some(right)),
-        ] {
-            match overlay.missing() {
-                Some(not_run) if record.not_run.contains(&not_run) => {}
-                Some(not_run) => record.not_run.push(not_run),
-                None => testbeds.push((Choice::Automatic, build(overlay, mtu)?)),
-            }
-        }
-        // The kernel's VXLAN device is not used with an MTU that is too large.
-        for overlay in [Overlay::WeftDirect, Overlay::WeftUserspace] {
-            for choice in Choice::ALL {
-                if let Some(mtu) = choice.fixed(underlay, right) {
-                    testbeds.push((choice, build(overlay, Some(mtu))?));
-                }
-            }
-        }
-        // A small underlay may not carry every path.
-        let mut settled = Vec::new();
-        for (choice, testbed) in testbeds {
-            match testbed.settle(interrupt) {
-                Ok(()) => settled.push((choice, testbed)),
-                Err(error) => {
-                    interrupt.check()?;
-                    let label = testbed.setup.overlay.label();
-                    record.not_run.push(NotRun {
-                        subject: format!("{label}, underlay {underlay}"),
-                        reason: error.to_string(),
-                    });
-                }
-            }
-        }
-        for round in 1..=rounds {
-            for (choice, testbed) in &settled {
-                interrupt.check()?;
-                let label = testbed.setup.overlay.label();
-                let chosen = choice.label();
-                bar.next(format!("round {round}: {underlay}, {label}, {chosen}"));
-                testbed
-                    .settle(interrupt)
-                    .with_context(|| format!("{label}, {chosen}"))?;
-                for (metric, figure) in stream(testbed, duration)? {
-                    record.push(case(testbed, *choice, metric), figure);
-                }
-            }
-        }
-        let note = verdict(&record, underlay, right);
+        let note = verdict(&record, underlay, underlay - vxlan::OVERHEAD_IPV4);
         record.notes.extend(note);
     }
     Ok(record)
 }
 
-/// Measures one TCP stream and its problems.
+/// The cases of a run.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// The networks of a group exist at the same time, and alternate.
+    groups: Vec<Vec<Network>>,
+    rounds: u16,
+    duration: Duration,
+}
+
+impl Plan {
+    /// The cases of `weft-bench cost`.
+    pub(crate) fn main_cases(rounds: u16, duration: Duration) -> Self {
+        let overlays = [Overlay::baseline(), Overlay::Weft, Overlay::WeftSealed];
+        let group = [
+            networks(&[1280, 1500, 9000], &overlays, &[Choice::Automatic]),
+            networks(&[1500], &[Overlay::Weft], &[Choice::Half, Choice::TooBig]),
+        ];
+        Self {
+            groups: vec![group.concat()],
+            rounds,
+            duration,
+        }
+    }
+
+    pub(crate) fn measurements(&self) -> usize {
+        self.groups.iter().flatten().count() * usize::from(self.rounds)
+    }
+
+    pub(crate) fn measure(&self, bar: &Bar, interrupt: &Interrupt) -> anyhow::Result<Record> {
+        let mut record = Record::new();
+        for group in &self.groups {
+            bar.prepare("building two nodes for each MTU");
+            let testbeds = build(group, &mut record, interrupt)?;
+            for round in 1..=self.rounds {
+                bar.prepare(&format!("MTUs, round {round} of {}", self.rounds));
+                for (network, testbed) in &testbeds {
+                    interrupt.check()?;
+                    bar.next(format!("round {round}: {}", network.label()));
+                    let figures = testbed
+                        .settle(interrupt)
+                        .and_then(|()| stream(testbed, self.duration));
+                    for (metric, figure) in figures.with_context(|| network.label())? {
+                        record.push(network.case(metric), figure);
+                    }
+                }
+            }
+            let underlays = distinct(group.iter().map(|one| one.setup.underlay_mtu.to_string()));
+            let what = format!("underlay {}", underlays.join(", "));
+            record.notes.push(cpu::background(&what, interrupt)?);
+        }
+        Ok(record)
+    }
+}
+
+/// An overlay with the MTUs of its underlay and its pods.
+#[derive(Debug, Clone, Copy)]
+struct Network {
+    setup: Setup,
+    choice: Choice,
+}
+
+impl Network {
+    fn label(self) -> String {
+        let (overlay, choice) = (self.setup.overlay.label(), self.choice.label());
+        format!("{overlay}, underlay {}, {choice}", self.setup.underlay_mtu)
+    }
+
+    fn case(self, metric: Metric) -> Case {
+        Case {
+            bench: Bench::Mtu,
+            setting: format!(
+                "one TCP stream, the pods' MTU chosen in several ways; {}",
+                Underlay::Card
+            ),
+            subject: self.setup.overlay.label().to_owned(),
+            load: self.choice.label().to_owned(),
+            metric,
+            x: Some(f64::from(self.setup.underlay_mtu)),
+        }
+    }
+}
+
+/// All combinations, except for choices that do not apply to an underlay.
+fn networks(underlays: &[u16], overlays: &[Overlay], choices: &[Choice]) -> Vec<Network> {
+    let mut networks = Vec::new();
+    for &underlay_mtu in underlays {
+        for &overlay in overlays {
+            for &choice in choices {
+                let pod_mtu = choice.fixed(underlay_mtu, underlay_mtu - vxlan::OVERHEAD_IPV4);
+                if pod_mtu.is_some() || choice == Choice::Automatic {
+                    let setup = Setup {
+                        underlay_mtu,
+                        pod_mtu,
+                        ..Setup::new(overlay, Underlay::Card)
+                    };
+                    networks.push(Network { setup, choice });
+                }
+            }
+        }
+    }
+    networks
+}
+
+/// Builds the testbeds of a group. Notes in the record which networks are not available.
+fn build(
+    group: &[Network],
+    record: &mut Record,
+    interrupt: &Interrupt,
+) -> anyhow::Result<Vec<(Network, Testbed)>> {
+    let binaries = Binaries::own()?;
+    let mut testbeds = Vec::new();
+    for &network in group {
+        interrupt.check()?;
+        match network.setup.overlay.missing() {
+            Some(not_run) if record.not_run.contains(&not_run) => {}
+            Some(not_run) => record.not_run.push(not_run),
+            None => testbeds.push((
+                network,
+                Testbed::build(network.setup, &binaries, interrupt)?,
+            )),
+        }
+    }
+    let mut settled = Vec::new();
+    for (network, mut testbed) in testbeds {
+        // weft does not use the kernel's VXLAN device with such an MTU, so expect the router's path.
+        if (network.setup.overlay, network.choice) == (Overlay::Weft, Choice::TooBig) {
+            testbed.setup.overlay = Overlay::WeftUserspace;
+        }
+        match testbed.settle(interrupt) {
+            Ok(()) => settled.push((network, testbed)),
+            // A small underlay may not carry every path.
+            Err(error) => {
+                interrupt.check()?;
+                record.not_run.push(NotRun {
+                    subject: network.label(),
+                    reason: error.to_string(),
+                });
+            }
+        }
+    }
+    Ok(settled)
+}
+
+/// Measures one TCP stream, then one UDP flow, and counts the problems of both.
 fn stream(testbed: &Testbed, duration: Duration) -> anyhow::Result<Vec<(Metric, f64)>> {
     // A sender remembers the path's MTU, which must not affect the next run.
     let before = Events::of(testbed.namespaces())?;
     let mut figures = load::tcp(testbed, 1, duration)?;
     // Packets of the pods' full MTU, which may have to be fragmented.
     let payload = usize::try_from(testbed.pod_mtu()?)?.saturating_sub(28);
-    let datagrams = traffic::udp(testbed.ends(), 1, payload, duration / 4)?;
+    let datagrams = windowed(
+        testbed.ends(),
+        payload,
+        WINDOW,
+        Until::Elapsed(duration / 2),
+    )?;
+    figures.push((Metric::Goodput, datagrams.megabits()));
     let events = Events::of(testbed.namespaces())?.since(before);
     let received = figures
         .iter()
@@ -196,20 +313,6 @@ fn stream(testbed: &Testbed, duration: Duration) -> anyhow::Result<Vec<(Metric, 
         figures.push((Metric::TooBig, events.unreachable as f64 / gigabytes));
     }
     Ok(figures)
-}
-
-fn case(testbed: &Testbed, choice: Choice, metric: Metric) -> Case {
-    Case {
-        bench: Bench::Mtu,
-        setting: format!(
-            "one TCP stream, the pods' MTU chosen in several ways; {}",
-            Underlay::Card
-        ),
-        subject: testbed.setup.overlay.label().to_owned(),
-        load: choice.label().to_owned(),
-        metric,
-        x: Some(f64::from(testbed.setup.underlay_mtu)),
-    }
 }
 
 /// Compares the automatic choice with the best one, and the wrong ones with the automatic one.

@@ -1,6 +1,6 @@
 //! `weft-bench overhead`: measures the overhead of each encapsulation. The bytes are computed from
-//! the headers and read from the underlay's counters, which must agree exactly. The CPU time is
-//! measured for several frame sizes.
+//! the headers and read from the underlay's counters, which must agree exactly. Goodput and CPU
+//! time are measured for several frame sizes.
 
 mod capture;
 pub(crate) mod format;
@@ -12,9 +12,10 @@ use lab::interrupt::Interrupt;
 
 use crate::bar::Bar;
 use crate::binaries::Binaries;
-use crate::cpu::CpuTime;
+use crate::cpu::{self, CpuTime};
 use crate::pods;
 use crate::record::{Bench, Case, Check, Metric, Output, Record};
+use crate::summary;
 use crate::testbed::{Overlay, Setup, Testbed, Underlay};
 use crate::traffic::{Until, WINDOW, windowed};
 use capture::Capture;
@@ -74,86 +75,153 @@ impl Args {
 }
 
 pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Record> {
-    let binaries = Binaries::own()?;
     let (rounds, seconds, sizes) = if args.quick {
         (3, 0.1, QUICK)
     } else {
         (args.rounds, args.seconds, SIZES)
     };
-    let mut record = Record::new();
-    // The values of the headers need no measurement, so all of them are included.
-    for encapsulation in Encapsulation::ALL {
-        for &size in sizes {
-            let share = encapsulation.goodput_share(size) * 100.0;
-            let case = Case {
-                setting: "headers of a frame".to_owned(),
-                ..case(encapsulation.label(), size, Metric::GoodputShare)
-            };
-            record.push(case, share);
-        }
-    }
-    let bar = Bar::new(
-        "overhead",
-        paths().len() * sizes.len() * usize::from(rounds + 1),
-    );
-    bar.prepare("building two nodes for each path");
-    let mut testbeds = Vec::new();
-    for (encapsulation, overlay, v6) in paths() {
-        let setup = Setup {
-            v6,
-            underlay_mtu: UNDERLAY_MTU,
-            pod_mtu: Some(POD_MTU),
-            ..Setup::new(overlay, Underlay::Card)
+    let plan = Plan {
+        paths: paths(),
+        sizes,
+        rounds: if args.bytes { 0 } else { rounds },
+        duration: Duration::from_secs_f64(seconds),
+    };
+    plan.measure(&Bar::new("overhead", plan.measurements()), interrupt)
+}
+
+/// Goodput and CPU time by frame size.
+pub(crate) fn tables(record: &Record) -> String {
+    [
+        (
+            Metric::GoodputShare,
+            "UDP payload's share of the link by frame size",
+        ),
+        (Metric::Goodput, "UDP goodput by frame size"),
+        (Metric::CpuPerFrame, "CPU time per frame by frame size"),
+    ]
+    .map(|(metric, title)| summary::sweep(record, Bench::Overhead, "", metric, title))
+    .concat()
+}
+
+/// The cases of a run.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    paths: Vec<(Encapsulation, Overlay, bool)>,
+    sizes: &'static [usize],
+    /// With 0, only bytes are counted.
+    rounds: u16,
+    duration: Duration,
+}
+
+impl Plan {
+    /// The cases of `weft-bench cost`.
+    pub(crate) fn main_cases(rounds: u16, duration: Duration) -> Self {
+        let overlays = [
+            Overlay::baseline(),
+            Overlay::Weft,
+            Overlay::WeftSealed,
+            Overlay::None,
+        ];
+        let path = |wanted| {
+            paths()
+                .into_iter()
+                .find(|(_, overlay, _)| *overlay == wanted)
         };
-        if let Some(not_run) = overlay.missing() {
-            record.not_run.push(not_run);
-            continue;
+        Self {
+            paths: overlays.into_iter().filter_map(path).collect(),
+            sizes: QUICK,
+            rounds,
+            duration,
         }
-        let testbed = Testbed::build(setup, &binaries, interrupt)?;
-        testbeds.push((encapsulation, testbed));
     }
-    for (encapsulation, testbed) in &testbeds {
-        // A veth that joins segments counts packets without their Ethernet header.
-        testbed.join(false)?;
-        for &size in sizes {
-            interrupt.check()?;
-            let what = format!("{COUNTED} frames of {size} B, {}", subject(testbed));
-            bar.next(what.clone());
-            testbed.settle(interrupt)?;
-            let counted = count(testbed, size).with_context(|| what.clone())?;
-            let expected = encapsulation.on_wire(size) as u64 * COUNTED;
-            record.checks.push(Check {
-                what,
-                expected,
-                counted,
-            });
-            let bytes = counted as f64 / COUNTED as f64;
-            record.push(case(&subject(testbed), size, Metric::WireBytes), bytes);
-        }
-        testbed.join(true)?;
+
+    pub(crate) fn measurements(&self) -> usize {
+        self.paths.len() * self.sizes.len() * usize::from(self.rounds + 1)
     }
-    if args.bytes {
-        return Ok(record);
-    }
-    for round in 1..=rounds {
-        for &size in sizes {
-            // The paths take turns, so that other load on the machine affects all of them.
-            for (_, testbed) in &testbeds {
-                interrupt.check()?;
-                let subject = subject(testbed);
-                bar.next(format!("round {round}: {size} B, {subject}"));
-                testbed.settle(interrupt)?;
-                let before = CpuTime::now()?;
-                let until = Until::Elapsed(Duration::from_secs_f64(seconds));
-                let arrived = windowed(testbed.ends(), size - INNER, WINDOW, until)?;
-                let busy = CpuTime::now()?.since(before).as_secs_f64();
-                ensure!(arrived.bytes > 0, "no frame of {size} B arrived");
-                let case = case(&subject, size, Metric::CpuPerGb);
-                record.push(case, busy / (arrived.bytes as f64 / 1e9));
+
+    pub(crate) fn measure(&self, bar: &Bar, interrupt: &Interrupt) -> anyhow::Result<Record> {
+        let binaries = Binaries::own()?;
+        let sizes = self.sizes;
+        let mut record = Record::new();
+        // The values of the headers need no measurement, so all of them are included.
+        for encapsulation in Encapsulation::ALL {
+            for &size in sizes {
+                let share = encapsulation.goodput_share(size) * 100.0;
+                let case = Case {
+                    setting: "headers of a frame".to_owned(),
+                    ..case(encapsulation.label(), size, Metric::GoodputShare)
+                };
+                record.push(case, share);
             }
         }
+        bar.prepare("building two nodes for each path");
+        let mut testbeds = Vec::new();
+        for &(encapsulation, overlay, v6) in &self.paths {
+            let setup = Setup {
+                v6,
+                underlay_mtu: UNDERLAY_MTU,
+                pod_mtu: Some(POD_MTU),
+                ..Setup::new(overlay, Underlay::Card)
+            };
+            if let Some(not_run) = overlay.missing() {
+                record.not_run.push(not_run);
+                continue;
+            }
+            let testbed = Testbed::build(setup, &binaries, interrupt)?;
+            testbeds.push((encapsulation, testbed));
+        }
+        for (encapsulation, testbed) in &testbeds {
+            // A veth that joins segments counts packets without their Ethernet header.
+            testbed.join(false)?;
+            for &size in sizes {
+                interrupt.check()?;
+                let what = format!("{COUNTED} frames of {size} B, {}", subject(testbed));
+                bar.next(what.clone());
+                testbed.settle(interrupt)?;
+                let counted = count(testbed, size).with_context(|| what.clone())?;
+                let expected = encapsulation.on_wire(size) as u64 * COUNTED;
+                record.checks.push(Check {
+                    what,
+                    expected,
+                    counted,
+                });
+                let bytes = counted as f64 / COUNTED as f64;
+                record.push(case(&subject(testbed), size, Metric::WireBytes), bytes);
+            }
+            testbed.join(true)?;
+        }
+        if self.rounds == 0 {
+            return Ok(record);
+        }
+        for round in 1..=self.rounds {
+            bar.prepare(&format!("frame sizes, round {round} of {}", self.rounds));
+            for &size in sizes {
+                // The paths take turns, so that other load on the machine affects all of them.
+                for (_, testbed) in &testbeds {
+                    interrupt.check()?;
+                    let subject = subject(testbed);
+                    bar.next(format!("round {round}: {size} B, {subject}"));
+                    testbed.settle(interrupt)?;
+                    let before = CpuTime::now()?;
+                    let until = Until::Elapsed(self.duration);
+                    let arrived = windowed(testbed.ends(), size - INNER, WINDOW, until)?;
+                    let busy = CpuTime::now()?.since(before).as_secs_f64();
+                    ensure!(arrived.bytes > 0, "no frame of {size} B arrived");
+                    for (metric, figure) in [
+                        (Metric::Goodput, arrived.megabits()),
+                        (Metric::CpuPerFrame, busy * 1e6 / arrived.packets as f64),
+                        (Metric::CpuPerGb, busy / (arrived.bytes as f64 / 1e9)),
+                    ] {
+                        record.push(case(&subject, size, metric), figure);
+                    }
+                }
+            }
+        }
+        record
+            .notes
+            .push(cpu::background("frame sizes", interrupt)?);
+        Ok(record)
     }
-    Ok(record)
 }
 
 /// The overlays with their encapsulations, and whether the underlay uses IPv6.

@@ -1,10 +1,13 @@
 //! Temporary network namespaces of a run.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{env, fs, io};
 
 use anyhow::Context as _;
 use hostnet::netns::{self, NetNs};
+
+use crate::rootless;
 
 /// Prefix for names of namespaces and directories. The PID of this process follows.
 const PREFIX: &str = "weft-bench-";
@@ -53,9 +56,14 @@ pub(crate) fn remove_leftovers() -> anyhow::Result<()> {
     for name in leftovers(Path::new(netns::DIR))? {
         NetNs::remove(&name)?;
     }
+    let user = rootless::user()?;
     let directories = env::temp_dir();
     for name in leftovers(&directories)? {
         let path = directories.join(name);
+        // Only root may remove the directories of other users.
+        if !fs::metadata(&path).is_ok_and(|directory| directory.uid() == user) {
+            continue;
+        }
         fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     Ok(())
@@ -82,10 +90,13 @@ fn owner(name: &str) -> Option<u32> {
     name.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok()
 }
 
-/// Whether this process is any build of this program.
+/// Whether this process may be any build of this program.
 fn runs_a_bench(pid: u32) -> bool {
-    fs::read_link(format!("/proc/{pid}/exe"))
-        .is_ok_and(|path| path.file_name().map(Path::new) == Some(Path::new("weft-bench")))
+    match fs::read_link(format!("/proc/{pid}/exe")) {
+        Ok(path) => path.ends_with("weft-bench"),
+        // A process in another user namespace hides its executable.
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
 }
 
 #[cfg(test)]

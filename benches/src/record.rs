@@ -9,10 +9,17 @@ use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::machine::Machine;
+use crate::rootless;
 use crate::stats::Spread;
 
 /// The version of the format. Others are refused.
 const FORMAT: u32 = 1;
+
+/// The warning for results of the profile `dev`.
+pub(crate) const DEBUG_BUILD: &str =
+    "This is a debug build. Its data path is optimised; measure anything else with --release.";
+
+const ROOTLESS: &str = "Without root, routers have less priority and smaller buffers, which can slow the userspace path.";
 
 /// The results of one command, or of several that were combined.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -20,7 +27,7 @@ pub(crate) struct Record {
     format: u32,
     /// Start of the first run, in seconds since 1970-01-01 UTC.
     pub(crate) taken_unix: u64,
-    /// Whether the executables are debug builds, whose results mean little.
+    /// Whether the executables are development builds.
     pub(crate) debug_build: bool,
     /// The command lines.
     pub(crate) commands: Vec<String>,
@@ -93,6 +100,10 @@ pub(crate) enum Metric {
     Throughput,
     /// CPU time of all cores per received payload.
     CpuPerGb,
+    /// Received UDP payload, from a sender that waits for the receiver.
+    Goodput,
+    /// CPU time of all cores per received frame.
+    CpuPerFrame,
     /// The busiest worker's part of the CPU time of the receiving router's workers.
     WorkerShare,
     /// Received packets.
@@ -163,6 +174,8 @@ impl Metric {
         match self {
             Self::Throughput => "throughput",
             Self::CpuPerGb => "CPU per payload",
+            Self::Goodput => "UDP goodput",
+            Self::CpuPerFrame => "CPU per frame",
             Self::WorkerShare => "busiest receiving worker",
             Self::PacketRate => "packets received",
             Self::ConnectionRate => "new connections",
@@ -194,6 +207,8 @@ impl Metric {
         match self {
             Self::Throughput => "Gb/s",
             Self::CpuPerGb => "s/GB",
+            Self::Goodput => "Mb/s",
+            Self::CpuPerFrame => "us",
             Self::PacketRate => "kpps",
             Self::ConnectionRate => "k/s",
             Self::Loss | Self::GoodputShare | Self::WorkerShare => "%",
@@ -210,9 +225,11 @@ impl Metric {
 
     pub(crate) const fn better(self) -> Better {
         match self {
-            Self::Throughput | Self::PacketRate | Self::ConnectionRate | Self::GoodputShare => {
-                Better::Higher
-            }
+            Self::Throughput
+            | Self::Goodput
+            | Self::PacketRate
+            | Self::ConnectionRate
+            | Self::GoodputShare => Better::Higher,
             _ => Better::Lower,
         }
     }
@@ -244,7 +261,7 @@ impl Record {
             series: Vec::new(),
             not_run: Vec::new(),
             checks: Vec::new(),
-            notes: Vec::new(),
+            notes: Vec::from_iter(rootless::is_inside().then(|| ROOTLESS.to_owned())),
             counted: Vec::new(),
         }
     }
@@ -276,7 +293,11 @@ impl Record {
             }
         }
         self.checks.extend(other.checks);
-        self.notes.extend(other.notes);
+        for note in other.notes {
+            if !self.notes.contains(&note) {
+                self.notes.push(note);
+            }
+        }
         self.counted.extend(other.counted);
     }
 
@@ -365,9 +386,7 @@ impl Output {
                 println!("not run: {}: {}", not_run.subject, not_run.reason);
             }
             if record.debug_build {
-                println!(
-                    "This is a debug build, its results are not representative: use --release."
-                );
+                println!("{DEBUG_BUILD}");
             }
         }
         Ok(())

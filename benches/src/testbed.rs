@@ -120,6 +120,14 @@ impl Overlay {
         }
     }
 
+    /// The reference for ratios: the kernel's VXLAN, with connection tracking if that is available.
+    pub(crate) fn baseline() -> Self {
+        match Self::KernelTracked.missing() {
+            None => Self::KernelTracked,
+            Some(_) => Self::Kernel,
+        }
+    }
+
     const fn has_shortcut(self) -> bool {
         matches!(
             self,

@@ -39,6 +39,13 @@ pub(crate) struct Arrived {
     pub(crate) elapsed: Duration,
 }
 
+impl Arrived {
+    /// Payload in Mb/s.
+    pub(crate) fn megabits(&self) -> f64 {
+        self.bytes as f64 * 8.0 / 1e6 / self.elapsed.as_secs_f64()
+    }
+}
+
 /// Bytes per write.
 const BLOCK: usize = 128 * 1024;
 /// Time limit for connecting, and for a pause in the data.

@@ -44,6 +44,44 @@ fn bytes_on_the_underlay_are_those_of_the_headers() {
 }
 
 #[test]
+fn cost_prints_a_table_for_each_question_and_its_record_becomes_plots() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
+    let (record, page, plots) = (path("record.json"), path("page.html"), path("plots"));
+    let output = weft_bench(&["cost", "--rounds=1", "--seconds=0.1", "--out", &record]);
+    let progress = String::from_utf8(output.stderr).unwrap();
+    assert!(progress.contains("round 1 of 1"), "{progress}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    for (title, rows, columns) in [
+        ("UDP payload's share", 7, 5),
+        ("UDP goodput by frame size", 4, 5),
+        ("CPU time per frame", 4, 5),
+        ("TCP throughput by underlay MTU", 3, 4),
+        ("CPU time for TCP", 3, 4),
+        ("A wrong pod MTU", 3, 6),
+    ] {
+        let table = text.split("\n\n").find(|table| table.starts_with(title));
+        let cells = |line: &str| line.split("  ").filter(|cell| !cell.is_empty()).count();
+        let shape: Vec<_> = table.unwrap_or("").lines().skip(2).map(cells).collect();
+        assert_eq!(shape, vec![columns; rows], "{title}: {text}");
+    }
+    assert!(
+        !text.contains("not run:") && !text.contains(" -\n"),
+        "{text}"
+    );
+    weft_bench(&["report", &record, "--html", &page, "--svg", &plots]);
+    for name in [
+        "overhead-udp",
+        "overhead-cpu-frame",
+        "mtu-throughput",
+        "mtu-pods",
+    ] {
+        assert!(Path::new(&format!("{plots}/{name}.svg")).exists(), "{name}");
+    }
+    assert_eq!(left_behind(), [""; 0]);
+}
+
+#[test]
 fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();

@@ -3,7 +3,8 @@
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use super::plots::Plot;
-use crate::record::{Bench, Record};
+use crate::mtu;
+use crate::record::{Bench, DEBUG_BUILD, Record};
 use crate::stats::Short;
 use crate::table::{Row, Table};
 
@@ -62,7 +63,7 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                 h1 { "weft-bench" }
                 p { (record.taken()) " · " (record.machine.summary()) }
                 @if record.debug_build {
-                    p.warn { "Taken with a debug build: the results are not representative." }
+                    p.warn { (DEBUG_BUILD) }
                 }
                 p {
                     "Medians of all runs with their [least .. most]. Only ratios within a run carry \
@@ -79,7 +80,11 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                                 figcaption { (plot.caption) }
                             }
                         }
-                        @for table in &tables { (self::table(table)) }
+                        @if bench == Bench::Mtu {
+                            pre { (mtu::tables(record)) }
+                        } @else {
+                            @for table in &tables { (self::table(table)) }
+                        }
                     }
                 }
                 @if !record.notes.is_empty() {

@@ -3,9 +3,11 @@
 use super::lines::{Curve, lines};
 use super::rows::{Group, Row, bars, percentiles, stacked};
 use super::style::{self, Colour};
+use crate::mtu::AUTOMATIC;
 use crate::overhead::format::{Encapsulation, PARTS};
 use crate::record::{Bench, Case, Metric, Record, Series};
 use crate::stats::Spread;
+use crate::summary::distinct;
 
 /// A plot with its texts.
 #[derive(Debug)]
@@ -59,45 +61,53 @@ fn overhead(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
                   MTU by the same number of bytes.",
         svg: stacked("Bytes added to a frame", "bytes", &parts, &groups)?,
     });
-    sweep(
-        record,
-        plots,
-        &Sweep {
-            bench: Bench::Overhead,
-            metric: Metric::GoodputShare,
-            name: "overhead-goodput",
-            x: "frame, bytes from its Ethernet header on",
-            curve: |series| series.case.subject.clone(),
-            caption: "The share of the link's capacity that carries UDP payload, with \
-                      preamble, FCS, gap and padding counted. It follows from the headers, which the \
-                      underlay's counters confirm to the byte.",
-        },
-    )?;
-    sweep(
-        record,
-        plots,
-        &Sweep {
-            bench: Bench::Overhead,
-            metric: Metric::CpuPerGb,
-            name: "overhead-cpu",
-            x: "frame, bytes from its Ethernet header on",
-            curve: |series| series.case.subject.clone(),
-            caption: "CPU time of all cores for a GB of UDP payload, without loss: a frame costs \
-                      about the same whatever its size, so small frames are expensive. Both pods' \
-                      traffic is included. Whiskers show the minimum and maximum.",
-        },
-    )
+    for (metric, name, caption) in [
+        (
+            Metric::GoodputShare,
+            "overhead-goodput",
+            "The share of the link's capacity that carries UDP payload, with preamble, FCS, gap \
+             and padding counted. It follows from the headers, which the underlay's counters \
+             confirm to the byte.",
+        ),
+        (
+            Metric::Goodput,
+            "overhead-udp",
+            "Received payload of one UDP flow, without loss. Whiskers show the minimum and maximum.",
+        ),
+        (
+            Metric::CpuPerFrame,
+            "overhead-cpu-frame",
+            "CPU time of all cores for one frame of that flow, including both pods.",
+        ),
+        (
+            Metric::CpuPerGb,
+            "overhead-cpu",
+            "The same CPU time for a GB of payload: small frames are expensive.",
+        ),
+    ] {
+        sweep(
+            record,
+            plots,
+            &Sweep {
+                bench: Bench::Overhead,
+                metric,
+                name,
+                x: "frame, bytes from its Ethernet header on",
+                omit: |_| false,
+                caption,
+            },
+        )?;
+    }
+    Ok(())
 }
 
 fn mtu(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
-    let curve = |series: &Series| format!("{}, {}", series.case.subject, series.case.load);
     for (metric, name, caption) in [
         (
             Metric::Throughput,
             "mtu-throughput",
-            "One TCP stream over an underlay that enforces its MTU, with the pods' MTU chosen \
-             automatically, too small, and as large as the underlay's, which is too big by the \
-             encapsulation. Whiskers show the minimum and maximum.",
+            "One TCP stream over an underlay that enforces its MTU, with the automatic pod MTU. \
+             Whiskers show the minimum and maximum.",
         ),
         (
             Metric::CpuPerGb,
@@ -114,12 +124,48 @@ fn mtu(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
                 metric,
                 name,
                 x: "MTU of the underlay",
-                curve,
+                omit: |case| case.load != AUTOMATIC,
                 caption,
             },
         )?;
     }
+    let groups = pod_mtus(record);
+    if !groups.is_empty() {
+        plots.push(Plot {
+            bench: Bench::Mtu,
+            name: "mtu-pods".to_owned(),
+            caption: SPREAD,
+            svg: bars(
+                "One TCP stream by pod MTU",
+                Metric::Throughput.unit(),
+                &groups,
+            )?,
+        });
+    }
     Ok(())
+}
+
+/// A group for each network that was measured with several pod MTUs.
+fn pod_mtus(record: &Record) -> Vec<Group<Spread>> {
+    let streams = || {
+        record
+            .of(Bench::Mtu)
+            .filter(|series| series.case.metric == Metric::Throughput)
+    };
+    let label = |Series { case, .. }: &Series| {
+        format!("{}, underlay {}", case.subject, case.x.unwrap_or_default())
+    };
+    let loads = distinct(streams().map(|series| series.case.load.clone()));
+    let groups = distinct(streams().map(label))
+        .into_iter()
+        .map(|network| Group {
+            rows: streams()
+                .filter(|series| label(series) == network)
+                .filter_map(|series| Some(row(&loads, &series.case.load, series.spread()?)))
+                .collect(),
+            label: network,
+        });
+    groups.filter(|group| group.rows.len() > 1).collect()
 }
 
 fn pair(record: &Record, plots: &mut Vec<Plot>) -> anyhow::Result<()> {
@@ -208,16 +254,16 @@ struct Sweep<'a> {
     metric: Metric,
     name: &'a str,
     x: &'a str,
-    /// Which curve a result belongs to.
-    curve: fn(&Series) -> String,
+    /// Which cases to leave out.
+    omit: fn(&Case) -> bool,
     caption: &'static str,
 }
 
 fn sweep(record: &Record, plots: &mut Vec<Plot>, sweep: &Sweep<'_>) -> anyhow::Result<()> {
     let series = record
         .of(sweep.bench)
-        .filter(|series| series.case.metric == sweep.metric);
-    let curves = curves(series, sweep.curve);
+        .filter(|series| series.case.metric == sweep.metric && !(sweep.omit)(&series.case));
+    let curves = curves(series, |series| series.case.subject.clone());
     if !curves.is_empty() {
         plots.push(Plot {
             bench: sweep.bench,
@@ -328,13 +374,7 @@ fn row<T>(subjects: &[String], subject: &str, value: T) -> Row<T> {
 }
 
 fn subjects(record: &Record, bench: Bench) -> Vec<String> {
-    let mut subjects: Vec<String> = Vec::new();
-    for series in record.of(bench) {
-        if !subjects.contains(&series.case.subject) {
-            subjects.push(series.case.subject.clone());
-        }
-    }
-    subjects
+    distinct(record.of(bench).map(|series| series.case.subject.clone()))
 }
 
 fn capital(text: &str) -> String {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use hostnet::poll::{PollFd, PollFlags, poll};
 use hostnet::udp::{self, Datagram, RecvBatch, UdpOptions};
 
-use super::{Arrived, BATCH, Ends};
+use super::{Arrived, BATCH, Ends, PATIENCE};
 
 /// When to stop.
 #[derive(Debug, Clone, Copy)]
@@ -25,7 +25,10 @@ pub(crate) enum Until {
 /// Maximum number of packets in transit. It is twice the size of a batch, so that both sides are
 /// busy, and fits all socket buffers.
 pub(crate) const WINDOW: usize = 2 * BATCH;
-/// A packet counts as lost after this time.
+/// Maximum payload in transit. Without root, `net.core.rmem_max` limits a socket's buffer, often to
+/// 208 KB.
+const WINDOW_BYTES: usize = 128 * 1024;
+/// In a timed run whose first packet has arrived, a packet counts as lost after this time.
 const LOST: Duration = Duration::from_millis(100);
 
 /// Sends packets with `payload` bytes on one flow, with at most `window` (2 to [`WINDOW`]) in
@@ -36,6 +39,7 @@ pub(crate) fn windowed(
     window: usize,
     until: Until,
 ) -> anyhow::Result<Arrived> {
+    let window = window.min(WINDOW_BYTES / payload.max(1));
     let options = UdpOptions {
         gro: false,
         recv_buffer: 4 << 20,
@@ -95,15 +99,21 @@ fn send(
     loop {
         let now = Instant::now();
         let arrived = received.load(Relaxed);
+        let patience = match until {
+            Until::Elapsed(_) if arrived > 0 => LOST,
+            _ => PATIENCE,
+        };
         if arrived > heard {
             (heard, at) = (arrived, now);
-        } else if now - at > LOST {
+        } else if now - at > patience {
             lost = sent - arrived;
             at = now;
         }
         let under_way = sent.saturating_sub(arrived + lost);
         let left = match until {
             Until::Packets(count) => count - sent,
+            // On a busy machine, the time can be over before the first packet.
+            Until::Elapsed(_) if sent == 0 && now < started + PATIENCE => u64::MAX,
             Until::Elapsed(duration) if now < started + duration => u64::MAX,
             Until::Elapsed(_) => 0,
         };
