@@ -42,7 +42,7 @@ use clap::{Parser, Subcommand};
 use lab::interrupt::{Interrupt, Interrupted};
 
 /// Measure weft and its alternatives. Everything runs in temporary network namespaces. Measurements
-/// other than cost, overhead and mtu need root
+/// other than cost need root
 #[derive(Debug, Parser)]
 #[command(name = "weft-bench", version, max_term_width = 100)]
 struct Cli {
@@ -111,7 +111,7 @@ fn main() -> ExitCode {
         }
     };
     let entered = match cli.verb {
-        Verb::Cost(_) | Verb::Overhead(_) | Verb::Mtu(_) => rootless::enter(),
+        Verb::Cost(_) => rootless::enter(),
         _ => Ok(()),
     };
     let result = entered
