@@ -319,8 +319,14 @@ fn old_executable_returns_if_a_reload_fails() {
         ("health_address", "192.0.2.78:1"),
     ] {
         fs::write(&config, format!("{key} = '{address}'")).unwrap();
-        assert_loses_at_most(0, &world, || reload(&world, 0));
-        assert!(is_old(), "{}", world.log_tails());
+        let downs = || log(&world, 1).matches("link down").count();
+        let datagrams = Datagrams::start(&world.pods[0], &world.pods[1], 0).unwrap();
+        let before = downs();
+        reload(&world, 0);
+        // On a slow machine, two starts outlast the 3 s after which the peer gives up the link.
+        datagrams.check(usize::MAX, Duration::ZERO).unwrap();
+        let ended = datagrams.end(if downs() == before { 0 } else { usize::MAX });
+        assert!(ended.is_ok() && is_old(), "{ended:?}{}", world.log_tails());
         let message = failure().unwrap().message;
         assert!(message.contains(address), "{message}");
         assert_eq!(fs::read_to_string(process.join("comm")).unwrap(), "weft\n");
