@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hostnet::nft::{Family, Nft};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
@@ -23,7 +24,7 @@ use crate::kernel_path::routes::KernelRoutes;
 use crate::kernel_path::{Carried, Paths, Report, Table, add_frames, log_changes};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::route_counters::Totals;
-use crate::rules::{IpFamily, PeerRoutes};
+use crate::rules::{IpFamily, PeerRoutes, peer_routes};
 use crate::shared::Shared;
 use crate::shared::random;
 use hops::Underlays;
@@ -40,6 +41,9 @@ const CHECK: u32 = 5;
 /// How long pods' packets take paths that nobody watches.
 const UNWATCHED: Duration = Duration::from_secs(10);
 
+/// The reason against all routes if the kernel denies their rule.
+const FORBIDDEN: &str = "the kernel forbids rewriting frames, as it does in a user namespace";
+
 /// The routes of the kernel, and what the last run has left.
 pub(crate) struct DirectRoutes {
     routes: Shared<KernelRoutes>,
@@ -53,6 +57,8 @@ struct Network {
     paths: Paths,
     /// The next hop to each address on the underlay.
     hops: BTreeMap<IpAddr, HopState>,
+    /// Whether the kernel denies the rule that puts frames on a route.
+    is_forbidden: bool,
 }
 
 /// Takes over the routes of the last run, so that no packet notices the start. If pods' frames are
@@ -94,6 +100,8 @@ pub(crate) async fn adopt(
         tracing::info!(routes = kept.len(), "direct routes adopted");
     }
     let nonce = u32::from_ne_bytes(random::bytes()?);
+    let is_forbidden = settings.datapath == Some(NextHop::Direct)
+        && Nft::open().is_ok_and(|mut nft| nft.forbids(Family::Bridge, peer_routes::rewriting()));
     let networks = settings.ranges.networks().map(|range| {
         let own = kept.iter().filter(|(net, _)| range.contains(*net));
         let own = own.map(|(net, route)| (*net, *route)).collect();
@@ -101,6 +109,7 @@ pub(crate) async fn adopt(
             range,
             paths: Paths::new(me, nonce, own),
             hops: BTreeMap::new(),
+            is_forbidden,
         }
     });
     Ok(DirectRoutes {
@@ -515,6 +524,9 @@ impl Network {
                 blocks: blocks_of(Owner::Peer(*id)),
                 hop: match hops::of_peer(handles, self.range, (*id, name, link), found) {
                     HopState::Doubtful if encrypting.contains(id) => HopState::Sealed,
+                    HopState::Open(_) if self.is_forbidden => {
+                        HopState::Closed(FORBIDDEN.to_owned())
+                    }
                     hop => hop,
                 },
             };

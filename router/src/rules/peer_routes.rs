@@ -63,6 +63,21 @@ pub struct PeerRoutes {
     pub nodes: BTreeSet<IpAddr>,
 }
 
+/// Addresses a frame to the bridge.
+fn readdress(bridge: Mac) -> Vec<Expr> {
+    vec![
+        constant(&bridge.0),
+        Expr::WriteLink { offset: 0, len: 6 },
+        constant(&[FOR_THIS_MACHINE]),
+        Expr::SetMeta(Meta::PacketType),
+    ]
+}
+
+/// The part of these rules that newer kernels deny to a user namespace.
+pub(crate) fn rewriting() -> Rule {
+    rule(readdress(Mac::BROADCAST))
+}
+
 impl RuleSettings {
     /// The rule in `bridge` that passes frames to the kernel's routes.
     pub(super) fn select_routed(&self, family: IpFamily) -> Rule {
@@ -70,12 +85,6 @@ impl RuleSettings {
             IpFamily::V4 => 8,
             IpFamily::V6 => 7,
         };
-        let rewrite = vec![
-            constant(&self.bridge_mac.0),
-            Expr::WriteLink { offset: 0, len: 6 },
-            constant(&[FOR_THIS_MACHINE]),
-            Expr::SetMeta(Meta::PacketType),
-        ];
         let parts = [
             family.frames(),
             vec![load(Base::Network, ttl, 1), is_not(&[1]), is_not(&[255])],
@@ -84,7 +93,7 @@ impl RuleSettings {
                 lookup(&family.name(SELECTED), false),
             ],
             vec![family.load(Source), lookup(&family.name(OWN), false)],
-            rewrite,
+            readdress(self.bridge_mac),
         ];
         rule(parts.concat())
     }

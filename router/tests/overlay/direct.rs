@@ -47,6 +47,26 @@ fn packets_go_directly_and_the_router_sees_none() {
     });
 }
 
+/// In a user namespace, newer kernels deny the rule that direct routes need.
+#[test]
+fn i8_packets_take_the_best_path_that_the_kernel_permits() {
+    let mut world = cluster(2, 2);
+    let rewrite = "nft --check 'table bridge t { chain c { ether daddr set 2:0:0:0:0:1; }; }'";
+    if lab::inside::shell(&world.nodes[0].netns, rewrite).is_ok() {
+        settle(&world, DIRECT);
+        await_carrier(&mut world, 9);
+    } else {
+        eventually("the status has the reason", || {
+            let reason = path(&world, 0, 1).and_then(|path| path.reason);
+            reason.is_some_and(|reason| reason.contains("user namespace"))
+        });
+        settle(&world, VXLAN);
+        await_carrier(&mut world, 6786);
+    }
+    let conditions = format!("{:?}", status(&world, 0).conditions);
+    assert!(!conditions.contains("nftables"), "{conditions}");
+}
+
 #[test]
 fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
     let mut world = cluster(2, 2);

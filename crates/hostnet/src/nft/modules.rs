@@ -165,6 +165,17 @@ impl fmt::Display for Missing {
 }
 
 impl Nft {
+    /// Whether the kernel denies this process a rule that uses no set or other chain.
+    pub fn forbids(&mut self, family: Family, rule: Rule) -> bool {
+        let chain = Chain {
+            name: PROBE.to_owned(),
+            hook: None,
+            rules: vec![rule],
+        };
+        let checked = self.check(&[probe(family, vec![chain])]);
+        matches!(checked, Err(NftError::Refused { errno, .. }) if errno == Errno::EPERM)
+    }
+
     /// Replaces the error of these steps by its cause, if that is a missing module.
     pub(super) fn explain(&mut self, error: NftError, steps: &[Step]) -> NftError {
         let is_possible = matches!(error, NftError::Refused { errno, .. } if errno != Errno::EPERM);
