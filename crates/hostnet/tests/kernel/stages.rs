@@ -142,6 +142,27 @@ fn allowing(numbers: Range<u32>) -> Table {
     table("t", 0, vec![accept(&sets)], sets)
 }
 
+/// Stages read such rules from the kernel and write them back.
+fn like_a_name_rule() -> Rule {
+    let (base, to) = (Base::Transport, Register::FIRST);
+    Rule(vec![
+        Expr::Payload {
+            base,
+            offset: 20,
+            len: 7,
+            to,
+        },
+        Expr::Mask(vec![0xdf; 7]),
+        Expr::Hash(7),
+        Expr::Compare(Operator::IsNot, vec![0; 4]),
+        Expr::Constant {
+            value: vec![7; 2],
+            to,
+        },
+        Expr::SetZone,
+    ])
+}
+
 /// Most tables have the same hooks, rules and types of sets. One set has the name of a stand-in.
 fn any_table(name: &'static str) -> impl Strategy<Value = Table> {
     let rarely = || prop::bool::weighted(0.15);
@@ -161,7 +182,8 @@ fn any_table(name: &'static str) -> impl Strategy<Value = Table> {
                 }
             }),
         );
-        let rules = sets.chunks(1).skip(has_unused.into()).map(accept).collect();
+        let rules = sets.chunks(1).skip(has_unused.into()).map(accept);
+        let rules = rules.chain([like_a_name_rule()]).collect();
         table(name, has_moved.into(), rules, sets)
     })
 }
