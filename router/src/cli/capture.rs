@@ -167,7 +167,6 @@ fn read(log: &mut PacketLog, output: &mut Output) -> io::Result<()> {
         }
         // Some were lost, because there are too many.
         Err(error) if error.raw_os_error() == Some(ENOBUFS) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
         Err(error) => Err(error),
     }
 }

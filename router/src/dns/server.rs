@@ -13,7 +13,6 @@ use control::{Asker, Client, ClientError, Lookup, LookupRequest, Network};
 use hostnet::Netlink;
 use hostnet::nft::Nft;
 use nix::libc;
-use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::sync::Semaphore;
 
@@ -76,8 +75,7 @@ impl Server {
         let socket = open(address, is_tcp)?;
         socket.set_reuse_address(is_tcp)?;
         socket.bind(&address.into())?;
-        // Without the privilege, the default size has to do.
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER);
+        hostnet::buffers::set_receive(&socket, BUFFER)?;
         if is_tcp {
             socket.listen(MOST_WAITING.try_into().unwrap_or(i32::MAX))?;
             socket.set_read_timeout((!address.ip().is_loopback()).then_some(Lease::RENEWAL))?;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use std::{io, thread};
+use std::thread;
 
 use control::{DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, share_fairly};
 use hostnet::nft::{NftError, PacketLog};
@@ -217,7 +217,6 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
             Ok(packets) => packets,
             // Some were lost, because there are too many.
             Err(error) if error.raw_os_error() == Some(ENOBUFS) => continue,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => {
                 tracing::warn!(%error, "cannot read the denied connections any more");
                 return Ok(());
