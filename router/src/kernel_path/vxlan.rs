@@ -29,6 +29,7 @@ use crate::kernel_path::fdb::{Mirror, Plan};
 use crate::kernel_path::switch::Members;
 use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, log_changes};
 use crate::rules::firewall::Blocked;
+use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, SwitchedPeers};
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -198,7 +199,7 @@ pub(crate) async fn keep(
         host,
     } = channels;
     let loops = handles.loops.clone();
-    let ticker = loops.register("the kernel path");
+    let ticker = loops.register_slow("the kernel path", SLOW_COMMIT);
     let now = Instant::now();
     let mut keeper = Keeper {
         handles,

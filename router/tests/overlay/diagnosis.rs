@@ -246,7 +246,9 @@ fn faults_of_links_and_nodes_are_found() {
         "on 2 of 2 links",
         "WEFT_MTU=135",
     ];
-    let problem = shop.expect(&narrow, || { sh(&underlay, "ip link set node3 mtu 1500"); });
+    let problem = shop.expect(&narrow, || {
+        sh(&underlay, "ip link set node3 mtu 1500");
+    });
     assert_eq!(problem.health, Health::Attention);
 
     shop.world.signal_router(1, Signal::SIGSTOP).unwrap();

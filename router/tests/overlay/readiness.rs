@@ -1,7 +1,6 @@
 //! Readiness (`/readyz`), the ability to attach pods (`STATUS`) and health (`weft status`) are
 //! independent.
 
-
 use control::Health;
 use lab::inside::{METRICS, get};
 use lab::world::Node;

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 use std::thread;
+use std::time::Duration;
 
 use control::{DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, share_fairly};
 use hostnet::nft::{NftError, PacketLog};
