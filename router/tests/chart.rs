@@ -520,6 +520,33 @@ fn missing_file_is_an_error() {
 
 #[test]
 #[ignore = "needs Helm: .ci/run"]
+fn chart_with_crlf_line_ends_has_the_same_objects() {
+    let dir = tempfile::tempdir().unwrap();
+    let copy = dir.path().join("weft");
+    copy_chart(&copy);
+    let convert = ["-type", "f", "-exec", "sed", "-i", r"s/$/\r/", "{}", "+"];
+    assert!(
+        Command::new("find")
+            .arg(&copy)
+            .args(convert)
+            .status()
+            .unwrap()
+            .success()
+    );
+    for value in ["secondNetwork=vms", "monitoring.enabled=true"] {
+        let render = |chart| {
+            objects(
+                &helm(&["template", "weft", chart, "--set", value])
+                    .unwrap()
+                    .replace('\r', ""),
+            )
+        };
+        assert_eq!(render(copy.to_str().unwrap()), render(CHART), "{value}");
+    }
+}
+
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn chart_works_as_a_subchart() {
     let dir = tempfile::tempdir().unwrap();
     let parent = dir.path();
