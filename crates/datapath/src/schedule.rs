@@ -31,7 +31,8 @@ fn lowered(nice: i8, ask: impl Fn(Schedule) -> std::io::Result<()>) -> Option<Sc
     let granted = ask(pause).is_ok().then_some(pause);
     tracing::info!(
         %error, wanted = nice, ?granted,
-        "setting the workers' nice value failed: grant CAP_SYS_NICE, or set --worker-nice to 0 or off"
+        "setting the workers' nice value failed: grant CAP_SYS_NICE outside of a user namespace, \
+         or set --worker-nice to 0 or off"
     );
     granted
 }
