@@ -38,6 +38,11 @@ impl Shortcut {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn generation(&self) -> Option<u32> {
+        self.generation.lock().as_ref().map(Generation::number)
+    }
+
     /// Says by which interfaces direct routes leave.
     pub fn set_underlay(&self, interfaces: BTreeSet<String>) {
         *self.underlay.lock() = interfaces;

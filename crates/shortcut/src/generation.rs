@@ -51,6 +51,11 @@ impl Generation {
         self.advance()
     }
 
+    /// Changes with each advance.
+    pub const fn number(&self) -> u32 {
+        self.number
+    }
+
     /// Whether all packets go through the kernel.
     pub const fn is_paused(&self) -> bool {
         self.is_paused

@@ -310,9 +310,30 @@ mod tests {
     use super::*;
     use crate::driver::tests::lone_node;
     use crate::host::tests::machine::{on_machine, pass};
-    use crate::host::tests::shell;
+    use crate::host::tests::{shell, shortcuts};
     use crate::inventory::OwnPod;
     use crate::rules::PodInterface;
+
+    #[test]
+    #[ignore = "needs root: .ci/run"]
+    fn enforcing_voids_the_recordings_of_the_shortcut() {
+        on_machine(
+            "voided",
+            &["--policies=DIR", "--shortcut=on"],
+            async |mut machine| {
+                let shortcut = shortcuts::started(&mut machine).await;
+                pass(1000).await;
+                let (settings, conditions) = (&machine.settings, machine.bench.conditions.clone());
+                let inventory = Inventory::new(settings, std::iter::empty());
+                let enforcement =
+                    Enforcement::new(settings, inventory, conditions, shortcut.clone());
+                enforcement.advance(Progress::Enforcing);
+                let before = shortcut.generation();
+                enforcement.enforce().await.unwrap();
+                assert!(shortcut.generation() > before);
+            },
+        );
+    }
 
     #[test]
     fn policies_are_enforced_and_restored_without_delay() {

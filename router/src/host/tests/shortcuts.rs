@@ -10,7 +10,7 @@ use super::shell;
 use crate::shortcuts::Shortcut;
 use crate::shortcuts::keep::{CAPTURE_TABLE, start};
 
-async fn started(machine: &mut Machine) -> Shortcut {
+pub(crate) async fn started(machine: &mut Machine) -> Shortcut {
     let (shortcut, settings) = (Shortcut::default(), Arc::clone(&machine.settings));
     let transactions = machine.transactions.clone();
     let started = start(&shortcut, settings, transactions, &mut machine.bench.tasks).await;
@@ -51,5 +51,18 @@ fn new_port_gets_the_program_within_a_second() {
         shell("ip link add port up master br type vxlan id 1 dstport 1");
         pass(1000).await;
         assert_eq!(shortcut.status().interfaces, 2);
+    });
+}
+
+#[test]
+#[ignore = "needs root: .ci/run"]
+fn rules_of_another_program_void_the_recordings() {
+    on_machine("foreign", &["--shortcut=on"], async |mut machine| {
+        let shortcut = started(&mut machine).await;
+        pass(1000).await;
+        let before = shortcut.generation();
+        shell("nft add table inet other");
+        pass(260).await;
+        assert!(shortcut.generation() > before);
     });
 }
