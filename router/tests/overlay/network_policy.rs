@@ -174,6 +174,12 @@ fn policies_hold_for_open_connections_and_without_the_router() {
             connect(&forbidden, address).is_none(),
             "{when}: a forbidden connection opens"
         );
+        // A new flow of one datagram, which nothing repeats if it is denied.
+        let [from, to] = [&allowed, &server].map(|pod| port::udp(pod, ([0_u8; 4], 0)).unwrap());
+        to.set_read_timeout(Some(PATIENCE)).unwrap();
+        from.send_to(&[1], (address, to.local_addr().unwrap().port()))
+            .unwrap();
+        to.recv(&mut [0]).expect(when);
         establish(&allowed, address);
         assert_answers(good, when);
     };
