@@ -1,4 +1,4 @@
-//! These tests run in their own network namespaces, so they need root.
+//! These tests run in their own network namespaces.
 
 use clap::{Args as _, FromArgMatches as _};
 use hostnet::link::{BridgeOptions, VethRequest};

@@ -1,4 +1,4 @@
-//! Tests the API of a single router in a network namespace. Needs root and /dev/net/tun.
+//! Tests the API of a single router in a network namespace.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 

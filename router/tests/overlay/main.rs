@@ -1,5 +1,5 @@
 //! Whole routers in network namespaces, with the kernel's VXLAN device, tcpdump, containerd and
-//! other CNI plugins. Needs root and /dev/net/tun.
+//! other CNI plugins.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 

@@ -1,4 +1,4 @@
-//! Network policies, enforced by the kernel on frames that are sent by hand. Needs root.
+//! Network policies, enforced by the kernel on frames that are sent by hand.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 

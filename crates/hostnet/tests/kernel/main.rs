@@ -1,4 +1,4 @@
-//! Tests with the running kernel, in separate namespaces. Needs root and /dev/net/tun.
+//! Tests with the running kernel, in separate namespaces.
 #![expect(
     clippy::unwrap_used,
     clippy::unwrap_in_result,

@@ -36,7 +36,8 @@ pub(crate) fn on_machine(name: &str, flags: &[&str], test: impl AsyncFnOnce(Mach
     let settings = Arc::new(settings(&Vec::from_iter(line.iter().map(String::as_str))));
     in_namespace(name, || {
         shell(
-            "sysctl -q net.ipv6.conf.default.addr_gen_mode=1 net.ipv4.ip_forward=0
+            "echo 1 >/proc/sys/net/ipv6/conf/default/addr_gen_mode
+            echo 0 >/proc/sys/net/ipv4/ip_forward
             ip link add eth0 up type veth peer name far && ip link set far up && ip link set lo up
             ip address add 192.0.2.1/24 dev eth0 && ip route add default via 192.0.2.9",
         );
@@ -165,7 +166,7 @@ fn rules_and_forwarding_follow_the_machine() {
                 "2\n",
             ),
             (
-                "sysctl -q net.ipv4.conf.eth0.forwarding=0",
+                "echo 0 >/proc/sys/net/ipv4/conf/eth0/forwarding",
                 5000,
                 &forwards("eth0"),
                 "2\n",
