@@ -82,6 +82,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn this_kernel_has_them() {
         Events::of([&NetNs::current().unwrap()]).unwrap();
     }

@@ -32,6 +32,7 @@ fn left_behind() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn bytes_on_the_underlay_are_those_of_the_headers() {
     let output = weft_bench(&["overhead", "--quick", "--bytes", "--json"]);
     let record: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -44,6 +45,7 @@ fn bytes_on_the_underlay_are_those_of_the_headers() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn cost_prints_a_table_for_each_question_and_its_record_becomes_plots() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
@@ -82,6 +84,7 @@ fn cost_prints_a_table_for_each_question_and_its_record_becomes_plots() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
@@ -117,6 +120,7 @@ fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn another_build_is_the_reference_for_a_run_with_a_policy() {
     let output = weft_bench(&[
         "pair",

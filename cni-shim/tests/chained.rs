@@ -23,6 +23,7 @@ fn directory_of(plugin: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn portmap_and_bandwidth_accept_the_result() {
     for version in ["0.3.1", "0.4.0", "1.0.0"] {
         let node = Node::new();
@@ -124,6 +125,7 @@ fn loopback<'a>(node: &'a Node, verb: &'a str, pod: &Namespace) -> common::Call<
 
 /// The reference plugin answers all versions in the format of 1.0.0, so it is the oracle for that one.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn loopback_works_in_every_version() {
     let (node, pod) = (Node::new(), Namespace::new());
     let is_up = || pod.link("lo").is_some_and(|lo| lo.up);
@@ -177,6 +179,7 @@ fn loopback_works_in_every_version() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn loopback_needs_no_namespace_for_del_and_spares_the_host() {
     let node = Node::new();
     let call = |verb| loopback(&node, verb, &node.host);

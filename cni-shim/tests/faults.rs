@@ -12,6 +12,7 @@ use hostnet::VethRequest;
 use serde_json::{Value, json};
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn nothing_remains_after_an_error_of_the_router() {
     for (refusal, code) in [
         (ErrorCode::BadRequest, 7),
@@ -41,6 +42,7 @@ fn nothing_remains_after_an_error_of_the_router() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn nothing_remains_without_a_router() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -53,6 +55,7 @@ fn nothing_remains_without_a_router() {
 
 /// The router allocated an address, but its answer was lost.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn address_is_released_after_a_lost_answer() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -71,6 +74,7 @@ fn address_is_released_after_a_lost_answer() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn hanging_router_times_out() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -91,6 +95,7 @@ fn hanging_router_times_out() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn nothing_remains_after_a_late_failure() {
     type Setup = fn(&Node);
     let nothing: Setup = |_| {};
@@ -176,6 +181,7 @@ fn nothing_remains_after_a_late_failure() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn existing_interface_is_not_changed() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -207,6 +213,7 @@ fn existing_interface_is_not_changed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn only_one_of_two_simultaneous_adds_succeeds() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -227,6 +234,7 @@ fn only_one_of_two_simultaneous_adds_succeeds() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn invalid_namespace_is_refused() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -246,6 +254,7 @@ fn invalid_namespace_is_refused() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn new_namespace_replaces_the_old_interface() {
     let node = Node::new();
     let (old, new) = (Namespace::new(), Namespace::new());
@@ -259,6 +268,7 @@ fn new_namespace_replaces_the_old_interface() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn foreign_interface_is_not_removed() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -284,6 +294,7 @@ fn foreign_interface_is_not_removed() {
 
 /// The call was killed between creating the pair and setting its alias.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn interface_of_a_killed_call_is_replaced() {
     let node = Node::new();
     let (old, pod) = (Namespace::new(), Namespace::new());
@@ -310,6 +321,7 @@ fn interface_of_a_killed_call_is_replaced() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn attachment_is_undone_if_the_result_cannot_be_written() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -321,6 +333,7 @@ fn attachment_is_undone_if_the_result_cannot_be_written() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn del_works_without_the_namespace() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -335,6 +348,7 @@ fn del_works_without_the_namespace() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn del_without_a_router_stores_a_pending_release() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -353,6 +367,7 @@ fn del_without_a_router_stores_a_pending_release() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn del_fails_if_it_cannot_store_a_pending_release() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -366,6 +381,7 @@ fn del_fails_if_it_cannot_store_a_pending_release() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn del_waits_for_an_unfinished_add() {
     let node = Node::new();
     let pod = Namespace::new();

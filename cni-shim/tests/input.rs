@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn invalid_input_has_the_right_code() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -73,6 +74,7 @@ fn invalid_input_has_the_right_code() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn errors_have_the_version_of_the_configuration() {
     let node = Node::new();
     let pod = Namespace::new();

@@ -18,6 +18,7 @@ use wire::Mac;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn version_lists_what_is_supported() {
     let node = Node::new();
     for version in VERSIONS {
@@ -42,6 +43,7 @@ fn version_lists_what_is_supported() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn result_of_add_in_every_version() {
     for version in VERSIONS {
         let node = Node::new();
@@ -72,6 +74,7 @@ fn result_of_add_in_every_version() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn add_attaches_pods_to_one_ethernet() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -112,6 +115,7 @@ fn add_attaches_pods_to_one_ethernet() {
 
 /// The broadcast address is set, and datagrams to it reach every pod.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn pods_reach_each_other_and_the_broadcast_address() {
     let node = Node::new();
     let (one, two) = (Namespace::new(), Namespace::new());
@@ -146,6 +150,7 @@ fn pods_reach_each_other_and_the_broadcast_address() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn add_announces_its_addresses() {
     let node = Node::new();
     let (listener, pod) = (Namespace::new(), Namespace::new());
@@ -172,6 +177,7 @@ fn add_announces_its_addresses() {
 
 /// In hairpin mode, a broadcast frame comes back to its sender.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn hairpin_mode_is_on_by_default() {
     for (setting, expected) in [(None, true), (Some(true), true), (Some(false), false)] {
         let node = Node::new();
@@ -199,6 +205,7 @@ fn hairpin_mode_is_on_by_default() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn add_passes_the_pod_name_to_the_router() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -224,6 +231,7 @@ fn add_passes_the_pod_name_to_the_router() {
 
 /// `cnitool` derives the container ID from the path of the pod's namespace.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn same_container_id_on_two_nodes_has_different_mac_addresses() {
     let macs = [Node::new(), Node::new()].map(|node| {
         let pod = Namespace::new();
@@ -234,6 +242,7 @@ fn same_container_id_on_two_nodes_has_different_mac_addresses() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn add_follows_the_configuration() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -283,6 +292,7 @@ fn add_follows_the_configuration() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn add_supports_both_families() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -314,6 +324,7 @@ fn add_supports_both_families() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn second_network_keeps_the_first_default_route() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -342,6 +353,7 @@ fn second_network_keeps_the_first_default_route() {
 
 /// Multus gives a pod a second interface in the same network.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn packets_leave_through_the_interface_of_their_source() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -370,6 +382,7 @@ fn packets_leave_through_the_interface_of_their_source() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn routes_have_all_their_attributes() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -413,6 +426,7 @@ fn check(node: &Node, pod: &Namespace, result: &Value, version: &str) -> common:
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn check_succeeds_after_add() {
     for version in VERSIONS {
         let node = Node::new();
@@ -426,6 +440,7 @@ fn check_succeeds_after_add() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn check_names_each_difference() {
     type Harm = fn(&Node, &Namespace);
     let harms: [(&str, Harm); 8] = [
@@ -478,6 +493,7 @@ fn check_names_each_difference() {
 
 /// CRI-O calls `CHECK` after every `ADD`. Plugins such as `tuning` and `sbr` run in between.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn check_accepts_changes_by_later_plugins() {
     type Change = fn(&mut Netlink, u32);
     let changes: [(&str, Change); 4] = [
@@ -508,6 +524,7 @@ fn check_accepts_changes_by_later_plugins() {
 
 /// Code 3 would tell the runtime that there is no address to release.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn check_without_the_namespace_leaves_the_address_to_del() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -521,6 +538,7 @@ fn check_without_the_namespace_leaves_the_address_to_del() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn check_needs_the_result_of_the_add() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -539,6 +557,7 @@ fn check_needs_the_result_of_the_add() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn del_removes_everything_in_every_version() {
     for version in VERSIONS {
         let node = Node::new();
@@ -566,6 +585,7 @@ fn del_removes_everything_in_every_version() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn status_shows_whether_pods_can_be_added() {
     let node = Node::new();
     node.call("STATUS").run().assert_silent_success();
@@ -600,6 +620,7 @@ fn restart_router(node: &Node) -> JoinHandle<Router> {
 
 /// After an error, the runtime would mark the node NotReady.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn status_waits_for_a_restarting_router() {
     let node = Node::new();
     let next = restart_router(&node);
@@ -608,6 +629,7 @@ fn status_waits_for_a_restarting_router() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn add_waits_for_a_restarting_router() {
     let node = Node::new();
     let pod = Namespace::new();
@@ -617,6 +639,7 @@ fn add_waits_for_a_restarting_router() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn gc_removes_unlisted_attachments() {
     let node = Node::new();
     let pods: Vec<_> = (0..3).map(|_| Namespace::new()).collect();
@@ -662,6 +685,7 @@ fn gc_removes_unlisted_attachments() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn twenty_pods_at_once() {
     let node = Node::new();
     let pods: Vec<_> = (0..20).map(|_| Namespace::new()).collect();
@@ -700,6 +724,7 @@ fn twenty_pods_at_once() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn version_and_help() {
     let run = |argument: &str| {
         let program = env!("CARGO_BIN_EXE_weft-cni");

@@ -298,6 +298,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run"]
     fn files_are_installed_restored_and_removed() {
         let (_dir, dirs) = dirs();
         let mut first = installer(&dirs);

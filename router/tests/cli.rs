@@ -168,6 +168,7 @@ fn named_weft_cni_it_is_the_plugin() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn plugin_is_installed_and_removed_by_command() {
     let dir = tempfile::tempdir().unwrap();
     let dirs = [

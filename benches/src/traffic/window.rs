@@ -155,6 +155,7 @@ mod tests {
     use hostnet::netns::NetNs;
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn over_loopback_every_packet_arrives() {
         let here = NetNs::current().unwrap();
         let ends = Ends {

@@ -52,6 +52,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: .ci/run"]
     fn the_schedule_affects_only_the_calling_thread() {
         let before = seen();
         let slice = Duration::from_micros(300);

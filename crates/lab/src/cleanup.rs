@@ -172,6 +172,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn only_the_remains_of_the_lab_are_removed() {
         let lab = format!("weft-test-left-{}", std::process::id());
         let layout = Layout {

@@ -328,6 +328,7 @@ mod tests {
     use crate::host::tests::machine::{on_machine, pass};
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn stuck_test_fails_the_liveness_probe_and_a_missing_address_does_not() {
         on_machine("stuck-test", &[], async |mut machine| {
             let handles = Handles {

@@ -301,6 +301,7 @@ mod tests {
     use crate::host::tests::shell;
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn names_are_served_while_somebody_asks_and_the_port_is_free() {
         on_machine("names", &[], async |mut machine| {
             let settings = machine.settings;

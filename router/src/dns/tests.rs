@@ -307,6 +307,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "slow: .ci/run"]
     fn lookups_equal_those_of_one_host(all in containers()) {
         for asker in &all {
             let names = directory(&asker.pod.node, &all);

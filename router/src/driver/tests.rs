@@ -262,6 +262,7 @@ async fn port_in_use_is_named_with_the_remedy() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run"]
 async fn i5_peer_that_does_not_read_is_disconnected() {
     let a = Running::start(1, &[]);
     let mut b = Running::start(2, &[a.address()]);

@@ -401,6 +401,7 @@ mod tests {
     proptest::proptest! {
         /// No pod may lose its packet rules, or the policies for its labels without being isolated.
         #[test]
+        #[ignore = "slow: .ci/run"]
         fn damage_loses_no_pod(
             pods in 1..9_u8, kept in 0..512_usize, damage in 0..5, at in 0..4000_usize, len in 1..600_usize,
         ) {

@@ -45,6 +45,7 @@ pub(crate) fn endpoints(machine: &Machine, node: NodeHandle) -> Arc<Endpoints> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_bridge_returns_or_is_reported() {
     on_machine("upkeep", &[], async |mut machine| {
         let (host, endpoints) = (machine.host.clone(), endpoints(&machine, lone_node()));
@@ -71,6 +72,7 @@ fn a_bridge_returns_or_is_reported() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn another_network_in_the_range_is_reported_while_it_exists() {
     on_machine("range", &[], async |mut machine| {
         machine.bench.tasks.keep(RangeCheck {
@@ -88,6 +90,7 @@ fn another_network_in_the_range_is_reported_while_it_exists() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn addresses_and_blocks_are_published_at_once() {
     on_machine("published", &[], async |mut machine| {
         let inventory = Inventory::new(&machine.settings, std::iter::empty());
@@ -126,6 +129,7 @@ fn addresses_and_blocks_are_published_at_once() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn the_bridge_gets_its_address_and_pending_releases_are_done() {
     on_machine("pool", &["--socket=DIR/api.sock"], async |mut machine| {
         let node = held(open(pool(), &machine.settings.state_dir))
@@ -164,6 +168,7 @@ fn the_bridge_gets_its_address_and_pending_releases_are_done() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_kernel_without_ipv6_is_reported() {
     on_machine("ipv6", &[], async |mut machine| {
         for (lacks, raised) in [(false, &[][..]), (true, &[Trouble::Ipv6Missing])] {
@@ -181,6 +186,7 @@ fn a_kernel_without_ipv6_is_reported() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_record_that_has_outlived_its_pod_ends_with_the_next_use_of_its_address() {
     on_machine("former", &["--network-policy=off"], async |machine| {
         let mut pool = pool();
@@ -207,6 +213,7 @@ fn a_record_that_has_outlived_its_pod_ends_with_the_next_use_of_its_address() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_pod_whose_port_is_renamed_is_not_absent() {
     on_machine("renamed", &[], async |machine| {
         let pod = AttachmentRef::new("one", "eth0");
@@ -223,6 +230,7 @@ fn a_pod_whose_port_is_renamed_is_not_absent() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn exported_routes_follow_the_blocks_and_are_restored() {
     on_machine("exported", &["--route-table=77"], async |mut machine| {
         let block = |network: &str| {
@@ -259,6 +267,7 @@ fn exported_routes_follow_the_blocks_and_are_restored() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn rules_follow_the_nodes_in_routed_networks() {
     let flags = ["--masquerade-except=192.0.2.0/24"];
     on_machine("routed", &flags, async |mut machine| {

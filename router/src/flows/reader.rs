@@ -330,6 +330,7 @@ mod tests {
     use crate::host::tests::shell;
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn rules_that_log_refusals_are_restored_without_delay() {
         on_machine("refusals", &[], async |mut machine| {
             let table = Shared::new(Table::new("a"));

@@ -315,6 +315,7 @@ fn the_smallest_flows_are_added_up() {
 
 /// Short connections fill the kernel's table with ended ones.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn many_connections_are_counted_once_or_reported() {
     let mut table = Table::new("node-1");
     let mut secs = 0;

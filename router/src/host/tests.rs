@@ -85,6 +85,7 @@ fn attach_pod() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn bridge_is_created_and_removed() {
     in_namespace("made", || {
         let mut host = open();
@@ -117,6 +118,7 @@ fn bridge_is_created_and_removed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i7_bridge_with_pods_is_adopted() {
     in_namespace("adopted", || {
         let mut first = open();
@@ -147,6 +149,7 @@ fn i7_bridge_with_pods_is_adopted() {
 
 /// Releases until December 2026 refuse a bridge with another alias.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn blocks_are_stored_in_alternative_names() {
     in_namespace("block", || {
         let mut host = open();
@@ -181,6 +184,7 @@ fn blocks_are_stored_in_alternative_names() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn bridge_with_pods_keeps_its_mac_address() {
     in_namespace("keeps", || {
         let mut first = open();
@@ -195,6 +199,7 @@ fn bridge_with_pods_keeps_its_mac_address() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn foreign_bridge_is_refused_and_unchanged() {
     in_namespace("foreign", || {
         let mut netlink = Netlink::open().unwrap();
@@ -220,6 +225,7 @@ fn foreign_bridge_is_refused_and_unchanged() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn underlay_follows_the_routes_to_the_peers() {
     in_namespace("underlay", || {
         let mut netlink = Netlink::open().unwrap();

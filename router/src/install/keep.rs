@@ -148,6 +148,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn podman_gets_the_network_when_it_appears() {
         on_small_disk("1m", |_| {
             shell("mount -t tmpfs none /usr/local && mount -t tmpfs none /etc");

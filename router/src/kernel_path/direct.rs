@@ -547,6 +547,7 @@ mod tests {
     use crate::inventory::Inventory;
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn stuck_turn_fails_the_liveness_probe_and_a_missing_endpoint_does_not() {
         on_machine("stuck-routes", &[], async |machine| {
             let handles = Handles {

@@ -245,6 +245,7 @@ fn windows_node_is_not_a_peer() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run"]
 async fn i5_api_server_errors_remove_no_peer() {
     let server = three_nodes();
     for status in [401, 403, 429, 500] {

@@ -251,6 +251,7 @@ mod tests {
     use crate::host::tests::machine::{on_machine, pass};
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn a_password_file_is_missed_and_followed() {
         on_machine(
             "password",

@@ -336,6 +336,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn policies_are_enforced_and_restored_without_delay() {
         let flags = ["--policies=DIR", "--spoof-guard=off"];
         on_machine("policies", &flags, async |mut machine| {

@@ -32,6 +32,7 @@ fn doctor_of(place: &Place, network: &str, settings: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn chained_plugin_without_its_executable_is_a_fault() {
     let place = Place::new();
     let dir = place.dir.path();
@@ -61,6 +62,7 @@ fn chained_plugin_without_its_executable_is_a_fault() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn broken_loopback_of_another_program_is_a_fault() {
     let place = Place::new();
     let dir = place.dir.path();
@@ -83,6 +85,7 @@ fn broken_loopback_of_another_program_is_a_fault() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn doctor_tries_the_rules_and_changes_nothing() {
     let place = Place::new();
     let state = || {
@@ -106,6 +109,7 @@ fn doctor_tries_the_rules_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn doctor_checks_the_selected_network_while_its_router_is_down() {
     let place = Place::new();
     let default = place.start(&[]);
@@ -178,6 +182,7 @@ fn with_nss_plugin(dir: &Path, command: &Command) -> Command {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn router_loads_no_nss_plugin() {
     let place = Place::new();
     let dir = place.dir.path();
@@ -195,6 +200,7 @@ fn router_loads_no_nss_plugin() {
 /// A small program stands for a static `weft`, which takes minutes to build.
 #[test]
 #[cfg(target_env = "gnu")]
+#[ignore = "needs namespaces: .ci/run"]
 fn static_executable_loads_no_nss_plugin() {
     const MAIN: &str = r#"
         use std::net::ToSocketAddrs as _;

@@ -228,6 +228,7 @@ fn code<T: std::fmt::Debug>(result: Result<T, ClientError>) -> ErrorCode {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn attach_is_idempotent_and_detach_releases() {
     let place = Place::new();
     let _router = place.start(&["--range=10.32.0.0/24"]);
@@ -266,6 +267,7 @@ fn attach_is_idempotent_and_detach_releases() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn gc_is_limited_to_its_network_and_keeps_the_gateway() {
     let place = Place::new();
     let router = place.start(&[]);
@@ -293,6 +295,7 @@ fn gc_is_limited_to_its_network_and_keeps_the_gateway() {
 
 /// Addresses survive (I7), and so do releases that a DEL stored while the router was down.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i7_addresses_survive_a_kill_and_pending_releases_are_carried_out() {
     let place = Place::new();
     let router = place.start(&[]);
@@ -323,6 +326,7 @@ fn i7_addresses_survive_a_kill_and_pending_releases_are_carried_out() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn router_stops_on_signals_and_at_the_end_of_stdin() {
     let place = Place::new();
     for signal in [Some(Signal::SIGTERM), Some(Signal::SIGINT), None] {
@@ -356,6 +360,7 @@ fn child(router: &Router) -> Option<Pid> {
 
 /// Kubernetes waits for up to five minutes before it starts a container again.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn crashed_router_starts_again_by_itself() {
     let place = Place::new();
     let start = || place.supervised(&[]).start(&place.netns, is_up).unwrap();
@@ -421,6 +426,7 @@ fn is_alive(router: &Router) -> bool {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn supervised_router_does_not_repeat_a_start_that_cannot_succeed() {
     let place = Place::new();
     for (args, status, says) in [(["--range=none"], 64, "--range"), (["--tap=lo"], 1, "lo")] {
@@ -441,6 +447,7 @@ fn supervised_router_does_not_repeat_a_start_that_cannot_succeed() {
 
 /// A first start must not move the host's containers to another network.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn network_is_not_installed_before_that_of_others() {
     let place = Place::new();
     let [bin, conf] = ["bin", "conf"].map(|name| place.dir.path().join(name));
@@ -456,6 +463,7 @@ fn network_is_not_installed_before_that_of_others() {
 
 /// Docker sets the policy, and may set it again.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn firewall_exceptions_are_removed_with_the_bridge() {
     let place = Place::new();
     let iptables = |line: &str| shell(&place.netns, &format!("iptables {line}")).unwrap();
@@ -468,6 +476,7 @@ fn firewall_exceptions_are_removed_with_the_bridge() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn second_router_is_refused() {
     let place = Place::new();
     let _router = place.start(&[]);
@@ -506,6 +515,7 @@ fn second_router_is_refused() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn nothing_remains_after_a_failed_start() {
     let place = Place::new();
     let netlink = &mut Netlink::open_in(&place.netns).unwrap();
@@ -533,6 +543,7 @@ fn nothing_remains_after_a_failed_start() {
 /// A LAN inside the default range is refused before anything is created. The error suggests a free
 /// range.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn range_in_use_is_refused_at_the_first_start() {
     let place = Place::new();
     let lan = |place: &Place| {
@@ -569,6 +580,7 @@ fn range_in_use_is_refused_at_the_first_start() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn route_with_several_next_hops_conflicts() {
     let place = Place::new();
     let script =
@@ -583,6 +595,7 @@ fn route_with_several_next_hops_conflicts() {
 
 /// systemd and Kubernetes close the log's pipe when they restart.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn router_survives_without_a_reader_of_its_log() {
     let place = Place::new();
     let (reader, writer) = std::io::pipe().unwrap();
@@ -603,6 +616,7 @@ fn router_survives_without_a_reader_of_its_log() {
 
 /// With the capabilities of the systemd unit, and those of the manifest.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn capabilities_suffice_for_the_priority_of_workers() {
     let unit = include_str!("../../../deploy/weft.service");
     let prefix = "CapabilityBoundingSet=";
@@ -623,6 +637,7 @@ fn capabilities_suffice_for_the_priority_of_workers() {
 
 /// Scripts can start a router and wait for it without polling.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn status_wait_ends_when_the_node_is_ready() {
     let place = Place::new();
     let waiting = std::thread::scope(|scope| {
@@ -637,6 +652,7 @@ fn status_wait_ends_when_the_node_is_ready() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn liveness_and_readiness_differ() {
     let place = Place::new();
     let router = place.start(&[]);

@@ -24,6 +24,7 @@ fn tables(place: &Place) -> Vec<(Family, String)> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn each_table_returns_after_a_flush_and_is_uninstalled() {
     let (place, policies) = (Place::new(), tempfile::tempdir().unwrap());
     std::fs::write(policies.path().join("closed.yaml"), POLICY).unwrap();

@@ -4,6 +4,7 @@ use super::*;
 
 /// Otherwise nodes of the next installation have different passwords.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn uninstalling_removes_the_password() {
     let place = Place::new();
     let password = place.dir.path().join("password");
@@ -36,6 +37,7 @@ fn uninstalling_removes_the_password() {
 
 /// `.ci/packages` tests the same with a router that systemd runs.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn uninstalling_removes_everything_once_the_router_has_ended() {
     let place = Place::new();
     let router = place.start_installed();
@@ -72,6 +74,7 @@ fn uninstalling_removes_everything_once_the_router_has_ended() {
 
 /// The identity is needed to leave later.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn uninstalling_stops_if_the_host_cannot_leave() {
     let place = Place::new();
     let _router = place.start_installed();
@@ -91,6 +94,7 @@ fn uninstalling_stops_if_the_host_cannot_leave() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn uninstalling_needs_a_host_that_takes_the_addresses() {
     let [place, other] = [Place::new(), Place::new()];
     let ip = |place: &Place, line: &str| shell(&place.netns, &format!("ip {line}")).unwrap();

@@ -155,6 +155,7 @@ fn assert_small_lab_works() -> Value {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn two_consecutive_labs_work_and_are_removed() {
     let turn = Turn::take();
     let report = assert_small_lab_works();
@@ -206,6 +207,7 @@ fn two_consecutive_labs_work_and_are_removed() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn packets_take_the_wanted_path() {
     let turn = Turn::take();
     for (args, next_hop, len, layer) in [
@@ -231,6 +233,7 @@ fn packets_take_the_wanted_path() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn page_has_all_sections() {
     let turn = Turn::take();
     let output = weft(&[
@@ -264,6 +267,7 @@ fn page_has_all_sections() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn remains_of_a_killed_lab_are_removed() {
     let turn = Turn::take();
     for step in ["starting a router", "attaching", "pinging from every pod"] {
@@ -284,6 +288,7 @@ fn remains_of_a_killed_lab_are_removed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn signals_remove_the_lab() {
     let turn = Turn::take();
     for (step, signal) in [
@@ -300,6 +305,7 @@ fn signals_remove_the_lab() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn running_lab_can_be_used_and_removed() {
     let turn = Turn::take();
     let up = weft(&["lab", "up", "--nodes", "2", "--pods", "1"]);
@@ -387,6 +393,7 @@ fn running_lab_can_be_used_and_removed() {
 
 /// Each pod gives the name `http` to another port. A rule with this name opens the receiver's.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn policies_are_tried_with_named_ports() {
     let turn = Turn::take();
     let pod = |name: &str, port: u16| {
@@ -443,6 +450,7 @@ fn policies_are_tried_with_named_ports() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn second_lab_is_refused_during_another() {
     let turn = Turn::take();
     let (mut first, mut stderr) = start_until("pinging from every pod", command(&SMALL));
@@ -465,6 +473,7 @@ fn second_lab_is_refused_during_another() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn dead_router_is_reported_with_its_log() {
     let turn = Turn::take();
     // The kernel's paths work without a router.
@@ -500,6 +509,7 @@ fn dead_router_is_reported_with_its_log() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn endless_policy_file_is_refused() {
     let turn = Turn::take();
     let said = text(&weft(&["lab", "--policy", "/dev/zero"]).stderr);
@@ -508,6 +518,7 @@ fn endless_policy_file_is_refused() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn invalid_sizes_are_refused() {
     let turn = Turn::take();
     for bad in [

@@ -92,6 +92,7 @@ fn send(signal: Signal, pids: &[i32]) {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn ordinary_users_have_labs_at_the_same_time() {
     let turn = Turn::take();
     let users = [User::new(1), User::new(2)];
@@ -112,6 +113,7 @@ fn ordinary_users_have_labs_at_the_same_time() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn ordinary_user_keeps_a_lab_until_down() {
     let turn = Turn::take();
     let user = User::new(1);
@@ -141,6 +143,7 @@ fn ordinary_user_keeps_a_lab_until_down() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn nothing_is_left_of_an_ordinary_users_lab_after_signals() {
     let turn = Turn::take();
     let user = User::new(1);
@@ -166,6 +169,7 @@ fn nothing_is_left_of_an_ordinary_users_lab_after_signals() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn ordinary_user_is_told_what_forbids_a_lab() {
     let _turn = Turn::take();
     let user = User::new(1);

@@ -10,6 +10,7 @@ use crate::cluster::cluster;
 /// Five nodes continuously allocate and release addresses while routers are killed, the underlay is
 /// partitioned, and a node is removed and returns.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i1_i2_i7_no_address_is_used_twice_or_lost() {
     let span = Duration::from_secs(30);
     // Kills, partitions, removals, and given and confirmed addresses. A slow machine needs several

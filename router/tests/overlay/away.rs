@@ -67,6 +67,7 @@ fn start(world: &mut World, nodes: &[usize]) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn policies_deny_no_allowed_packet_while_routers_restart() {
     let policies = Policies::new();
     let mut world = two_nodes(&policies);
@@ -95,6 +96,7 @@ fn policies_deny_no_allowed_packet_while_routers_restart() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn labels_end_when_their_node_is_removed_or_leaves() {
     let policies = Policies::new();
     let mut world = two_nodes(&policies);

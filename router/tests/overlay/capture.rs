@@ -80,6 +80,7 @@ fn rules(world: &World) -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn each_packet_is_captured_once_with_the_addresses_that_the_pod_sees() {
     for args in [&[][..], &["--datapath", "userspace"]] {
         let world = cluster(2, 2, args);
@@ -140,6 +141,7 @@ fn each_packet_is_captured_once_with_the_addresses_that_the_pod_sees() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn tcpdump_reads_what_is_encrypted_between_nodes() {
     let password = Password::new("a long password for tests\n");
     let world = cluster(2, 1, &password.args());
@@ -172,6 +174,7 @@ fn tcpdump_reads_what_is_encrypted_between_nodes() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn killed_capture_leaves_no_rule_and_others_go_on() {
     let world = cluster(1, 2, &[]);
     let [pod, other] = &world.pods[..] else {
@@ -201,6 +204,7 @@ fn killed_capture_leaves_no_rule_and_others_go_on() {
 
 /// `weft capture POD | head` ends without another packet.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn capture_ends_with_its_reader() {
     let world = cluster(1, 1, &[]);
     let mut capture = capture(&world, &[]);
@@ -212,6 +216,7 @@ fn capture_ends_with_its_reader() {
 
 /// Otherwise it would show the packets of the next pod with this address.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn capture_ends_with_its_pod() {
     let world = cluster(1, 1, &[]);
     let mut capture = capture(&world, &[]);
@@ -228,6 +233,7 @@ fn capture_ends_with_its_pod() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn weft_ps_names_the_nodes_interface_of_a_pod() {
     let world = cluster(1, 1, &[]);
     let (node, pod) = (&world.nodes[0], &world.pods[0]);
@@ -251,6 +257,7 @@ fn weft_ps_names_the_nodes_interface_of_a_pod() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn ipv6_packets_are_captured_too() {
     let world = cluster(1, 2, &["--range", "fd00:a::/64"]);
     let [pod, other] = [0, 1].map(|number| world.pods[number].address.addr());

@@ -11,6 +11,7 @@ use crate::runtime::PodNs;
 
 /// Connections to a port of the node reach the pod, and the pod's veth has a rate limit.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn portmap_and_bandwidth_work() {
     let world = cluster(1, 1, &[]);
     let stranger = Stranger::join(&world, 100);

@@ -24,6 +24,7 @@ const PARALLEL: usize = 16;
 const PODS: usize = 1000;
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i2_nothing_is_lost_while_the_router_is_killed() {
     let mut world = cluster(1, 2, &["--ipam-hold-down", "1s"]);
     let before = kernel_state(&world);

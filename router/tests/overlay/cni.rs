@@ -18,6 +18,7 @@ const PODS: usize = 110;
 
 /// The calls of a runtime for a pod, with all fields of the results.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn every_verb_in_every_version() {
     let world = cluster(1, 1, &["--ipam-hold-down", "1s"]);
     let node = &world.nodes[0];
@@ -78,6 +79,7 @@ fn every_verb_in_every_version() {
 
 /// The plugin runs in parallel processes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn many_pods_start_at_the_same_time() {
     let world = cluster(1, 1, &["--ipam-hold-down", "1s"]);
     let node = &world.nodes[0];
@@ -107,6 +109,7 @@ fn many_pods_start_at_the_same_time() {
 
 /// `host-local` assigns the addresses, but the router still knows them.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn weft_cni_with_another_ipam_plugin() {
     let world = cluster(1, 1, &[]);
     let node = &world.nodes[0];
@@ -162,6 +165,7 @@ fn weft_cni_with_another_ipam_plugin() {
 
 /// `bridge` creates the interface and gets the address from `weft-cni`.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn weft_cni_as_ipam_plugin_of_another() {
     let world = cluster(1, 1, &["--ipam-hold-down", "1s"]);
     let node = &world.nodes[0];

@@ -101,6 +101,7 @@ fn address(node: &Node) -> Option<Ipv4Addr> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn containers_of_containerd_reach_each_other() {
     let world = cluster(2, 1, &[]);
     let [one, two] = [0, 1].map(|node| Container::start(&world.nodes[node]));

@@ -133,6 +133,7 @@ fn unnoticed(damages: &[(&str, &str)], number: u8) -> Vec<String> {
 
 /// `WEFT_TEST_SEED` chooses another order.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i8_status_is_never_good_while_pods_are_cut_off() {
     let seed = std::env::var("WEFT_TEST_SEED").ok();
     let seed = seed.and_then(|seed| seed.parse().ok());

@@ -115,6 +115,7 @@ impl Shop {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn faults_of_the_database_are_found_and_remembered() {
     let shop = Shop::open();
     let (api, db) = (shop.name(API[0]), format!("{} on port 5432", shop.name(DB)));
@@ -172,6 +173,7 @@ fn faults_of_the_database_are_found_and_remembered() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn faults_of_dns_the_cache_and_the_service_are_found() {
     let shop = Shop::open();
     let World { nodes, pods, .. } = &shop.world;
@@ -209,6 +211,7 @@ fn faults_of_dns_the_cache_and_the_service_are_found() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn faults_of_links_and_nodes_are_found() {
     let mut shop = Shop::open();
     let World { nodes, pods, .. } = &shop.world;
@@ -261,6 +264,7 @@ fn faults_of_links_and_nodes_are_found() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn scans_and_ended_pods_are_found_and_slow_answers_are_not_judged() {
     let shop = Shop::open();
     let World { nodes, pods, .. } = &shop.world;
@@ -316,6 +320,7 @@ fn scans_and_ended_pods_are_found_and_slow_answers_are_not_judged() {
 
 /// Pods come, call and go for five minutes, and for one of them a router gets little CPU time.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn churn_is_no_problem_and_a_busy_router_is_only_busy() {
     let shop = Shop::open();
     let (nodes, db) = (&shop.world.nodes, (v4(&shop.world.pods[DB]), 5432).into());

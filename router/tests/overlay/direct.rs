@@ -29,6 +29,7 @@ fn cluster(nodes: u16, pods: u16) -> World {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn packets_go_directly_and_the_router_sees_none() {
     let mut world = cluster(2, 2);
     settle(&world, DIRECT);
@@ -49,6 +50,7 @@ fn packets_go_directly_and_the_router_sees_none() {
 
 /// In a user namespace, newer kernels deny the rule that direct routes need.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i8_packets_take_the_best_path_that_the_kernel_permits() {
     let mut world = cluster(2, 2);
     let rewrite = "nft --check 'table bridge t { chain c { ether daddr set 2:0:0:0:0:1; }; }'";
@@ -68,6 +70,7 @@ fn i8_packets_take_the_best_path_that_the_kernel_permits() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
     let mut world = cluster(2, 2);
     settle(&world, DIRECT);
@@ -96,6 +99,7 @@ fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
 
 /// Each of them lets pings pass, and connections that exist.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn routes_end_where_new_connections_are_dropped_or_translated() {
     let filter = |rule| format!("chain own {{ type filter hook forward priority 0; {rule}; }}");
     let nat = "chain own { type nat hook postrouting priority 0; oifname eth0 masquerade; }";
@@ -139,6 +143,7 @@ fn routes_end_where_new_connections_are_dropped_or_translated() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn i7_nobody_notices_that_routers_restart() {
     let mut world = cluster(2, 3);
     settle(&world, DIRECT);
@@ -175,6 +180,7 @@ fn i7_nobody_notices_that_routers_restart() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn a_deleted_route_loses_nothing_and_returns() {
     let world = cluster(2, 1);
     settle(&world, DIRECT);
@@ -193,6 +199,7 @@ fn a_deleted_route_loses_nothing_and_returns() {
 
 /// What an earlier run has left carries nothing in the clear.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn i4_with_a_password_nothing_takes_the_kernels_routes() {
     let mut world = cluster(2, 1);
     settle(&world, DIRECT);
@@ -231,6 +238,7 @@ fn i4_with_a_password_nothing_takes_the_kernels_routes() {
 
 /// A machine beside the nodes cannot send under the address of a pod.
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn only_nodes_may_send_from_pods_addresses() {
     let world = cluster(2, 1);
     settle(&world, DIRECT);
@@ -297,6 +305,7 @@ fn datagram(from: Mac, to: Mac, source: Ipv4Addr, destination: Ipv4Addr) -> Vec<
 
 /// Linux distributions differ in whether a packet needs a route back.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn paths_work_with_any_reverse_path_filter() {
     for [one, two] in [["1", "1"], ["1", "0"], ["2", "1"]] {
         let world = cluster(2, 1);
@@ -311,6 +320,7 @@ fn paths_work_with_any_reverse_path_filter() {
 
 /// Also the steps of an update from a release that routes by default.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn routes_end_without_loss_when_a_node_no_longer_wants_them() {
     let mut world = cluster(2, 1);
     settle(&world, DIRECT);
@@ -326,6 +336,7 @@ fn routes_end_without_loss_when_a_node_no_longer_wants_them() {
 
 /// An address of a block may be on another node than the block's owner, which then forwards.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn an_address_of_a_block_may_be_on_another_node() {
     let world = cluster(3, 1);
     settle(&world, DIRECT);
@@ -346,6 +357,7 @@ fn an_address_of_a_block_may_be_on_another_node() {
 
 /// Docker closes this chain. weft's exception holds for both interfaces of a route.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn closed_forward_chains_let_paths_through() {
     let world = cluster(2, 1);
     for node in &world.nodes {

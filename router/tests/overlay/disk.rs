@@ -30,6 +30,7 @@ use crate::network_policy::Policies;
 use crate::runtime::PodNs;
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn full_disk_only_affects_new_pods() {
     let mut world = cluster(1, 2, &["--ipam-hold-down", "1s"]);
     let state = world.nodes[0].layout.state_dir.clone();
@@ -91,6 +92,7 @@ fn full_disk_only_affects_new_pods() {
 
 /// The pods' addresses come from elsewhere, so only their records need the disk.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pod_is_refused_until_its_record_is_saved() {
     let mut world = cluster(1, 1, &[]);
     let state = world.nodes[0].layout.state_dir.clone();
@@ -137,6 +139,7 @@ fn pod_is_refused_until_its_record_is_saved() {
 
 /// A FIFO in place of each file's draft makes all writes hang, from the router's start on.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i5_disk_that_hangs_only_affects_new_pods() {
     let (policies, password) = (Policies::new(), Password::new("one password of tests\n"));
     let mut world = switched(2, 1, &[policies.args(), password.args()].concat());
@@ -205,6 +208,7 @@ enum Disk {
 
 /// Pods keep their network, and none gets an address that another one has (I1, I7).
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i7_router_starts_on_a_disk_that_it_cannot_write() {
     let password = Password::new("one password of tests\n");
     let args = [&password.args()[..], &["--ipam-hold-down", "1s"]].concat();
@@ -278,6 +282,7 @@ fn i7_router_starts_on_a_disk_that_it_cannot_write() {
 
 /// The node finds its addresses again, and gives out none twice (I1, I7).
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i7_router_starts_with_damaged_files() {
     let mut world = cluster(2, 2, &[]);
     let state = world.nodes[0].layout.state_dir.clone();

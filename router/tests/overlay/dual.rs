@@ -135,22 +135,26 @@ fn all_paths_carry_both_families(underlay: Families, best: [Option<NextHop>; 2],
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn underlay_of_ipv4() {
     all_paths_carry_both_families(Families::Ipv4, [DIRECT, VXLAN], 1450);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn underlay_of_ipv6() {
     all_paths_carry_both_families(Families::Ipv6, [DIRECT; 2], 1430);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn underlay_of_both() {
     all_paths_carry_both_families(Families::Dual, [DIRECT; 2], 1430);
 }
 
 /// As with Tailscale. Each link has to carry IPv6 packets of 1280 bytes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn underlay_with_an_mtu_of_1280() {
     let password = Password::new("one of a test");
     let encrypted = password.args();
@@ -170,6 +174,7 @@ fn underlay_with_an_mtu_of_1280() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_narrow_node_becomes_dual_and_returns() {
     let mut world = cluster_over(Families::Ipv4, (1, 0), 1280, &[]);
     let conditions = |world: &World| {
@@ -191,6 +196,7 @@ fn a_narrow_node_becomes_dual_and_returns() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_with_a_policy_are_told_of_a_narrow_link() {
     let policies = Policies::new();
     let from_pods = "{podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}";
@@ -215,6 +221,7 @@ fn pods_with_a_policy_are_told_of_a_narrow_link() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn ipv6_may_be_disabled_on_the_node_and_in_the_pod() {
     let disable = "echo 1 | tee /proc/sys/net/ipv6/conf/all/disable_ipv6";
     let mut world = cluster(2, 0, &[]);
@@ -252,6 +259,7 @@ fn announced(frame: &[u8]) -> Option<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_start_floods_only_announcements_and_discovery_nothing() {
     let world = cluster(3, 1, &[&DUAL[..], &["--datapath", "userspace"]].concat());
     wait_for_groups(&world.pods);
@@ -292,6 +300,7 @@ fn a_start_floods_only_announcements_and_discovery_nothing() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn addresses_of_either_family_select_the_pair() {
     let world = cluster(1, 0, &DUAL);
     let add = |ips: Value| {
@@ -309,6 +318,7 @@ fn addresses_of_either_family_select_the_pair() {
 
 /// A pod gets both addresses or neither.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_pod_that_cannot_have_ipv6_gets_nothing() {
     let world = cluster(1, 0, &DUAL);
     let (pod, mut config) = (PodNs::new(), config(&world, 0));
@@ -326,6 +336,7 @@ fn a_pod_that_cannot_have_ipv6_gets_nothing() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_running_cluster_becomes_dual_and_returns() {
     let policies = Policies::new();
     let mut world = cluster_over(Families::Dual, (2, 0), 1500, &policies.args());
@@ -373,6 +384,7 @@ fn a_running_cluster_becomes_dual_and_returns() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn another_ipv6_range_is_reported() {
     let mut world = cluster(2, 0, &[]);
     let told = |world: &World, node: usize, text: &str| {
@@ -394,6 +406,7 @@ fn another_ipv6_range_is_reported() {
 
 /// Other programs often damage one family only.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn damage_to_ipv6_alone_is_mended_or_reported() {
     let world = cluster(1, 2, &DUAL);
     let node = &world.nodes[0];
@@ -431,6 +444,7 @@ fn damage_to_ipv6_alone_is_mended_or_reported() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_cannot_take_the_ipv6_addresses_of_others() {
     let world = cluster(1, 3, &[&DUAL[..], &["--spoof-guard", "on"]].concat());
     let [thief, owner, client] = [0, 1, 2].map(|number| &world.pods[number]);

@@ -13,6 +13,7 @@ use nix::sys::signal::Signal;
 use crate::cluster::{assert_all_reach, counter, eventually, pings, pings_soon, switched, v4};
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn tap_that_is_down_is_set_up_again() {
     for args in [&[][..], &["--offloads", "off"]] {
         let world = switched(2, 1, args);
@@ -31,6 +32,7 @@ fn tap_that_is_down_is_set_up_again() {
 
 /// Some network managers apply default settings to all interfaces when they restart.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn changed_bridge_is_restored() {
     let world = switched(1, 2, &[]);
     let pods = &world.pods;
@@ -52,6 +54,7 @@ fn changed_bridge_is_restored() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn workers_have_a_nice_value_by_default() {
     for (args, share, label) in [
         (&[][..], (-10, libc::SCHED_BATCH), Some("nice=-10")),
@@ -104,6 +107,7 @@ fn threads(netns: &NetNs) -> Vec<(String, i32, i32)> {
 /// While a router is stopped, the kernel drops what exceeds its queues. The router reports that
 /// later.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn drops_of_the_kernel_are_counted() {
     let world = switched(2, 1, &[]);
     assert_all_reach(&world);

@@ -180,6 +180,7 @@ fn talk_during_restarts(world: &mut World) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_nothing_of_a_pod_is_readable_on_the_underlay() {
     let password = Password::new("a long password for tests\n");
     let [flag, path] = password.args();
@@ -207,6 +208,7 @@ fn i4_nothing_of_a_pod_is_readable_on_the_underlay() {
 
 /// Without a password, the same search finds them.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn without_a_password_frames_are_readable() {
     let mut world = cluster(2, 1, &[]);
     let frames = capture(&mut world, 0, talk_during_restarts);
@@ -219,6 +221,7 @@ fn without_a_password_frames_are_readable() {
 
 /// Keys change twenty times under constant traffic. Every frame arrives exactly once.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn no_frame_is_lost_when_keys_are_replaced() {
     let password = Password::new("a long password for tests\n");
     let [flag, path] = password.args();
@@ -258,6 +261,7 @@ fn no_frame_is_lost_when_keys_are_replaced() {
 
 /// Frames of a burst share datagrams. All arrive exactly once and in order.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn frames_of_a_burst_share_datagrams_and_arrive_in_order() {
     let password = Password::new("a long password for tests\n");
     // A change of the worker could reorder a burst.
@@ -290,6 +294,7 @@ fn frames_of_a_burst_share_datagrams_and_arrive_in_order() {
 
 /// Relays cannot read the frames, and pods notice no difference.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i4_relays_cannot_read_frames() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(3, 1, &password.args());
@@ -323,6 +328,7 @@ fn i4_relays_cannot_read_frames() {
 
 /// Sessions work through NAT like links do.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn node_behind_nat_has_sessions_with_all() {
     let password = Password::new("a long password for tests\n");
     let [flag, path] = password.args();
@@ -351,6 +357,7 @@ fn node_behind_nat_has_sessions_with_all() {
 
 /// Nodes with another password or none are refused, and both sides report the reason.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn different_passwords_are_refused_by_both_sides() {
     let (one, other) = (
         Password::new("a long password for tests\n"),
@@ -389,6 +396,7 @@ fn different_passwords_are_refused_by_both_sides() {
 
 /// With `--allow-identity`, the password alone is not enough.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_not_in_allow_identity_is_refused() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(2, 1, &password.args());
@@ -418,6 +426,7 @@ fn node_not_in_allow_identity_is_refused() {
 
 /// Changes the password under traffic.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn password_changes_without_an_outage() {
     let files = [
         Password::new("the old password of tests\n"),
@@ -471,6 +480,7 @@ fn password_changes_without_an_outage() {
 
 /// Invalid datagrams only change counters.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn invalid_datagrams_change_nothing() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(2, 1, &password.args());

@@ -22,16 +22,19 @@ macro_rules! for_each_family {
     ($($scenario:ident),* $(,)?) => {$(
         mod $scenario {
             #[test]
+            #[ignore = "needs namespaces: .ci/run"]
             fn ipv4() {
                 super::$scenario("10.32.0.0/12");
             }
 
             #[test]
+            #[ignore = "needs namespaces: .ci/run"]
             fn ipv6() {
                 super::$scenario("fd00:77::/64");
             }
 
             #[test]
+            #[ignore = "needs namespaces: .ci/run"]
             fn dual() {
                 super::$scenario("fd32::/48,10.32.0.0/12");
             }

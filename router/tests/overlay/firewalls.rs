@@ -37,6 +37,7 @@ COMMIT
 ";
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_pass_the_forward_chain_of_docker() {
     let mut world = cluster(1, 2, &[]);
     let stranger = Stranger::join(&world, 100);
@@ -67,6 +68,7 @@ fn pods_pass_the_forward_chain_of_docker() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn other_firewalls_are_reported_with_a_command() {
     let world = cluster(1, 2, &[]);
     let node = &world.nodes[0];
@@ -101,6 +103,7 @@ fn other_firewalls_are_reported_with_a_command() {
 /// Rules at any hook that drop some packets of pods: the status names the rule, and its command
 /// helps.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i8_rules_that_cut_pods_off_are_named_with_a_remedy() {
     let world = cluster(1, 2, &[]);
     let node = &world.nodes[0];
@@ -141,6 +144,7 @@ fn i8_rules_that_cut_pods_off_are_named_with_a_remedy() {
 
 /// Pings still pass, or no other node lies on the way.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i8_lost_connections_of_pods_are_noticed_without_other_nodes() {
     let world = cluster(1, 1, &[]);
     let node = &world.nodes[0];
@@ -197,6 +201,7 @@ fn i8_lost_connections_of_pods_are_noticed_without_other_nodes() {
 
 /// Docker may replace its rules at any time. Here another program prevents changes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn refused_exception_is_reported() {
     let world = cluster(1, 1, &[]);
     let node = &world.nodes[0];
@@ -221,6 +226,7 @@ fn refused_exception_is_reported() {
 
 /// Such a firewall treats VXLAN's answers as new flows, but recognises sleeve's.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn links_work_with_a_stateful_firewall() {
     let mut world = cluster(2, 1, &[]);
     nft(
@@ -241,6 +247,7 @@ fn links_work_with_a_stateful_firewall() {
 
 /// The second and third node reach each other through the first.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_can_masquerade_for_another() {
     let mut world = cluster(3, 1, &[]);
     world.end_router(2, Signal::SIGTERM).unwrap();

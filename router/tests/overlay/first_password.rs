@@ -61,6 +61,7 @@ fn i4_a_node_keeps_its_password(world: &mut World, password: &Password) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn first_password_of_a_running_cluster() {
     let password = Password::new(PASSWORD);
     let mut world = cluster(3, 1, &[]);

@@ -32,6 +32,7 @@ fn wait_ready(world: &World, node: usize) {
 
 /// Pods keep their addresses after the state directory is lost, with and without a peer (H3).
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i1_addresses_in_use_survive_the_loss_of_state() {
     for nodes in [1, 2] {
         let mut world = cluster(nodes, 3, &[]);
@@ -56,6 +57,7 @@ fn i1_addresses_in_use_survive_the_loss_of_state() {
 
 /// Somebody deletes the directory while the router runs.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i7_deleted_state_directory_is_restored() {
     let mut world = cluster(1, 2, &[]);
     let state = world.nodes[0].layout.state_dir.clone();
@@ -83,6 +85,7 @@ fn i7_deleted_state_directory_is_restored() {
 /// After a reboot, the addresses of all containers of before are free at once. A container that is
 /// still there keeps its own, even if the machine's boot ID has changed.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i1_i7_a_reboot_frees_the_addresses_of_ended_containers_alone() {
     let mut world = cluster(1, 4, &[]);
     let held = |world: &World| -> BTreeSet<_> {
@@ -112,6 +115,7 @@ fn i1_i7_a_reboot_frees_the_addresses_of_ended_containers_alone() {
 
 /// All hosts have one list of peers, and one of them is not installed yet.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn nodes_start_a_range_without_an_absent_peer() {
     // The second node gets the first one's address by itself.
     let peers = ["--peer", "10.99.0.2", "--peer", "10.99.0.3"];
@@ -122,6 +126,7 @@ fn nodes_start_a_range_without_an_absent_peer() {
 
 /// Without `--ipam-init` (H6).
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn first_node_starts_a_range_and_others_join() {
     let world = cluster(3, 1, &["--ipam-init", ""]);
     assert_all_reach(&world);
@@ -129,6 +134,7 @@ fn first_node_starts_a_range_and_others_join() {
 
 /// All nodes of the cluster have the same list, including the first one itself.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_in_its_own_peer_list_starts_a_range() {
     let world = cluster(1, 1, &["--ipam-init", "", "--peer", "10.99.0.1"]);
     wait_ready(&world, 0);

@@ -151,16 +151,19 @@ fn address_follows_its_pod(runtime: Runtime) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn address_follows_its_pod_with_containerd() {
     address_follows_its_pod(Runtime::Containerd);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn address_follows_its_pod_with_other_runtimes() {
     address_follows_its_pod(Runtime::Other);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i1_one_of_two_pods_gets_an_address_and_a_dead_node_keeps_it() {
     let (kube, mut nodes) = cluster();
     let fixed = json!({"weft/address": "10.32.0.50"});

@@ -15,6 +15,7 @@ use crate::cluster::{
 use crate::stream::{MB, assert_streams};
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn pods_of_all_nodes_share_one_flat_network() {
     let world = switched(3, 2, &[]);
     assert_all_reach(&world);
@@ -70,6 +71,7 @@ fn pods_of_all_nodes_share_one_flat_network() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn tcp_crosses_with_offloads_and_without() {
     for args in [&[][..], &["--offloads", "off"]] {
         let world = switched(2, 1, args);
@@ -88,6 +90,7 @@ fn tcp_crosses_with_offloads_and_without() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn mtu_of_pods_follows_the_underlay() {
     for underlay in [1280, 9000] {
         let world = cluster_on(2, 1, underlay, &[]);
@@ -104,6 +107,7 @@ fn mtu_of_pods_follows_the_underlay() {
 
 /// If a link has a smaller MTU than the pods, they get ICMP errors and adapt.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_adapt_to_a_smaller_mtu() {
     let mut world = switched(2, 1, &[]);
     assert_all_reach(&world);
@@ -127,6 +131,7 @@ fn pods_adapt_to_a_smaller_mtu() {
 
 /// The encapsulation adds 14 + 20 + 8 + 8 bytes, and tcpdump recognises it as VXLAN.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn tcpdump_decodes_the_encapsulation() {
     let world = switched(2, 1, &[]);
     let (a, b) = (&world.pods[0], &world.pods[1]);

@@ -90,6 +90,7 @@ fn sources(world: &World) -> (Stranger, Vec<UdpSocket>) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn members_can_connect_during_a_flood_of_handshakes() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(3, 1, &password.args());

@@ -60,6 +60,7 @@ fn known(world: &World) -> Cluster {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn real_connections_are_reported_once_with_their_bytes() {
     let world = cluster(2, 1, &[]);
     let stranger = Stranger::join(&world, 100);
@@ -143,6 +144,7 @@ fn real_connections_are_reported_once_with_their_bytes() {
 
 /// The first answer has no rates. Later ones have those since the last reading.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn connections_are_read_while_somebody_asks() {
     let world = cluster(1, 2, &[]);
     let ([node], [one, two]) = (&world.nodes[..], &world.pods[..]) else {

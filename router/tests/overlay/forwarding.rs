@@ -40,6 +40,7 @@ fn is(netns: &NetNs, name: &str, value: &str) -> bool {
 /// `sysctl --system` disables forwarding on some distributions. The default route from router
 /// advertisements must survive when the router enables it again.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn forwarding_is_restored_with_the_default_route() {
     let mut world = cluster(1, 1, &["--range", "fd00:77::/64"]);
     let netns = NetNs::open(&NetNs::path(&world.nodes[0].layout.netns)).unwrap();
@@ -115,6 +116,7 @@ fn advertisement() -> Vec<u8> {
 
 /// In most containers, `/proc/sys` is read-only.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn disabled_forwarding_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let weft = dir.path().join("weft");
@@ -167,6 +169,7 @@ fn of_interface(name: &str) -> String {
 
 /// A host with two networks must not become a router between them, unless somebody else wants it.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_forwards_for_pods_only() {
     let mut world = cluster(1, 1, &[]);
     let left = Stranger::join(&world, 100);

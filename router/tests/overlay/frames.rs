@@ -47,6 +47,7 @@ fn marked(number: u8) -> impl Fn(&[u8]) -> bool {
 
 /// Each port gets a frame once, and the router never sends it back (I3).
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn any_ethertype_reaches_every_pod_once() {
     for args in [&[][..], &["--offloads", "off"]] {
         let world = switched(3, 2, args);
@@ -89,6 +90,7 @@ fn any_ethertype_reaches_every_pod_once() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn moved_mac_address_is_found_at_once() {
     let world = switched(3, 1, &[]);
     let mut sockets: Vec<_> = world
@@ -122,6 +124,7 @@ fn moved_mac_address_is_found_at_once() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn silent_mac_addresses_expire() {
     let world = switched(2, 1, &["--mac-age", "1s"]);
     let socket = packets(&world.pods[1].netns, "eth0");
@@ -145,6 +148,7 @@ fn silent_mac_addresses_expire() {
 
 /// They are dropped with a reason and have no other effect.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn foreign_datagrams_are_counted_and_dropped() {
     let world = switched(2, 1, &[]);
     let stranger = crate::cluster::Stranger::join(&world, 200);

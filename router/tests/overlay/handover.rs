@@ -103,12 +103,14 @@ fn hand_over(mut world: World, nodes: &[usize], rounds: usize) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_direct_traffic_survives_updates_and_crashes() {
     let password = Password::new(PASSWORD);
     hand_over(supervised(2, &password.args()), &[0, 1], 2);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_relayed_traffic_survives_updates_and_crashes() {
     let password = Password::new(PASSWORD);
     let world = supervised(3, &password.args());
@@ -122,6 +124,7 @@ fn i4_relayed_traffic_survives_updates_and_crashes() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_traffic_behind_a_nat_survives_updates_and_crashes() {
     let password = Password::new(PASSWORD);
     let mut world = supervised(2, &password.args());
@@ -135,6 +138,7 @@ fn i4_traffic_behind_a_nat_survives_updates_and_crashes() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i4_recorded_datagrams_are_refused_after_a_crash() {
     let password = Password::new(PASSWORD);
     let mut world = supervised(2, &password.args());
@@ -189,6 +193,7 @@ impl Drop for Successor {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn replaced_router_returns_unless_it_is_stopped() {
     let password = Password::new(PASSWORD);
     let mut world = supervised(2, &password.args());
@@ -219,6 +224,7 @@ fn replaced_router_returns_unless_it_is_stopped() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn replaced_router_returns_if_the_new_one_is_not_ready() {
     let password = Password::new(PASSWORD);
     let world = supervised(2, &password.args());
@@ -234,6 +240,7 @@ fn replaced_router_returns_if_the_new_one_is_not_ready() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn commands_wait_for_the_next_router() {
     let world = supervised(2, &[]);
     assert_all_reach(&world);
@@ -254,6 +261,7 @@ fn commands_wait_for_the_next_router() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn reloads_in_quick_succession_are_no_crash() {
     let password = Password::new(PASSWORD);
     let world = supervised(2, &password.args());
@@ -273,6 +281,7 @@ fn reloads_in_quick_succession_are_no_crash() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn reload_with_another_decisive_setting_stops_the_router_first() {
     let config = tempfile::NamedTempFile::new().unwrap();
     let world = supervised(2, &["--config", config.path().to_str().unwrap()]);
@@ -285,6 +294,7 @@ fn reload_with_another_decisive_setting_stops_the_router_first() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn old_executable_returns_if_a_reload_fails() {
     // A hard link needs the same file system.
     let dir = tempfile::tempdir_in(Path::new(WEFT).parent().unwrap()).unwrap();
@@ -344,6 +354,7 @@ fn old_executable_returns_if_a_reload_fails() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_new_password_means_a_cold_start() {
     let mut world = supervised(2, &["--datapath", "userspace"]);
     assert_all_reach(&world);
@@ -364,6 +375,7 @@ fn i4_new_password_means_a_cold_start() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn router_goes_on_if_no_other_can_take_over() {
     let password = Password::new(PASSWORD);
     let world = supervised(1, &password.args());

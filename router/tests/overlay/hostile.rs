@@ -71,6 +71,7 @@ fn assert_healthy(from: &NetNs, at: (&str, u16)) {
 /// kubelet restarts a router whose probes take more than 5 s. So a new connection replaces an idle
 /// one instead of waiting for it.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i6_probes_work_during_a_flood_of_the_metrics_port() {
     let world = cluster(1, 1, &[]);
     let (node, pod) = (&world.nodes[0], &world.pods[0]);
@@ -90,6 +91,7 @@ fn i6_probes_work_during_a_flood_of_the_metrics_port() {
 
 /// A machine on the underlay floods the mesh ports of all nodes, while a node restarts.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i6_restarted_node_joins_during_a_flood() {
     let password = Password::new("a long password for tests\n");
     for args in [&[][..], &password.args()] {
@@ -117,6 +119,7 @@ fn i6_restarted_node_joins_during_a_flood() {
 
 /// kube-proxy sets `route_localnet`, so that a node accepts packets for 127.0.0.1 from the network.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_cannot_reach_loopback_ports_of_their_node() {
     let world = cluster(1, 1, &[]);
     let (node, pod) = (&world.nodes[0], &world.pods[0]);

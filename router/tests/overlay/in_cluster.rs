@@ -183,6 +183,7 @@ fn place_of_server(world: &World) -> (Stranger, TcpListener) {
 /// The API server's machine dies, and another one takes over its address, as with VRRP. The watch's
 /// connection stays open, but never receives anything again.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn watch_recovers_from_a_lost_api_server() {
     let mut kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &mut kube.server, &kube.kubeconfig);
@@ -209,6 +210,7 @@ fn watch_recovers_from_a_lost_api_server() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn routers_connect_and_take_over_addresses() {
     let kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &kube.server, &kube.kubeconfig);
@@ -286,6 +288,7 @@ fn routers_connect_and_take_over_addresses() {
 /// Policies and labels come from the API server. Without it, new pods are isolated where there are
 /// policies, and all others go on.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn policies_of_the_cluster_apply() {
     let mut kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &mut kube.server, &kube.kubeconfig);
@@ -442,6 +445,7 @@ fn policies_of_the_cluster_apply() {
 
 /// Otherwise the node would be cut off, while Kubernetes places pods there.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn router_with_invalid_settings_uses_the_last_ones() {
     let kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &kube.server, &kube.kubeconfig);
@@ -486,6 +490,7 @@ fn router_with_invalid_settings_uses_the_last_ones() {
 
 /// The peers' addresses are only known to the API server.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_address_inside_the_range_is_reported() {
     let kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &kube.server, &kube.kubeconfig);
@@ -510,6 +515,7 @@ fn node_address_inside_the_range_is_reported() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn admin_network_policies_are_named_if_they_can_be_read() {
     const KINDS: [&str; 2] = ["adminnetworkpolicies", "baselineadminnetworkpolicies"];
     let kube = Kubernetes::start();

@@ -16,6 +16,7 @@ fn removal(name: &str, forget: bool) -> RemoveRequest {
 /// A removed node comes back. Another node owns its part of the pool, but its block and its pods'
 /// addresses are still its own.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn returning_node_keeps_its_block() {
     let mut world = cluster(3, 1, &[]);
     assert_all_reach(&world);
@@ -71,6 +72,7 @@ fn returning_node_keeps_its_block() {
 
 /// One node is gone but not removed. The other restarts, and can attach pods at once.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn pods_start_while_a_node_is_absent() {
     let mut world = cluster(2, 1, &[]);
     for absent in [0, 1] {

@@ -117,6 +117,7 @@ const GROUPS: [Mac; 2] = [Mac::BROADCAST, Mac([3, 0, 0, 0, 0, 7])];
 const FLOODED: [Mac; 3] = [GROUPS[0], GROUPS[1], Mac([2, 0, 0, 0, 0, 7])];
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn the_kernel_switches_any_unicast_frame_and_the_router_sees_none() {
     let mut world = cluster(2, 1, &[]);
     settle(&world, VXLAN);
@@ -144,6 +145,7 @@ fn the_kernel_switches_any_unicast_frame_and_the_router_sees_none() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i3_floods_arrive_once_with_and_without_routers() {
     let mut world = cluster(3, 1, &[]);
     world.end_router(2, Signal::SIGTERM).unwrap();
@@ -219,11 +221,13 @@ fn nobody_notices_that_routers_restart(underlay: Families, args: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i7_nobody_notices_that_routers_restart() {
     nobody_notices_that_routers_restart(Families::Ipv4, &[]);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i7_nobody_notices_a_restart_with_a_password_over_ipv6() {
     let password = Password::new("a long password for tests\n");
     let args = [&password.args()[..], &["--encryption", "off"]].concat();
@@ -231,6 +235,7 @@ fn i7_nobody_notices_a_restart_with_a_password_over_ipv6() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn the_router_carries_frames_while_the_devices_port_is_closed() {
     let world = cluster(2, 1, &[]);
     settle(&world, VXLAN);
@@ -252,6 +257,7 @@ fn the_router_carries_frames_while_the_devices_port_is_closed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn the_status_names_a_port_that_is_in_use() {
     let mut world = cluster(2, 1, &[]);
     world.end_router(0, Signal::SIGTERM).unwrap();
@@ -275,6 +281,7 @@ fn the_status_names_a_port_that_is_in_use() {
 
 /// As on a host that sends marked packets to a VPN.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn the_mark_of_a_packet_does_not_route_the_outer_one() {
     let world = cluster(2, 1, &[]);
     settle(&world, VXLAN);
@@ -292,6 +299,7 @@ fn the_mark_of_a_packet_does_not_route_the_outer_one() {
 
 /// The probes do not cross the bridge.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_firewall_on_the_bridge_that_knows_only_the_tap_ends_the_path() {
     let world = cluster(2, 1, &[]);
     settle(&world, VXLAN);
@@ -312,6 +320,7 @@ fn a_firewall_on_the_bridge_that_knows_only_the_tap_ends_the_path() {
 
 /// A host may lack the module, and it ignores frames with a VLAN tag.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn gso_frames_arrive_without_br_netfilter() {
     let world = cluster(2, 1, &[]);
     settle(&world, VXLAN);
@@ -329,6 +338,7 @@ fn gso_frames_arrive_without_br_netfilter() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_damaged_device_is_repaired() {
     let world = cluster(2, 1, &[]);
     let node = &world.nodes[0].netns;
@@ -361,6 +371,7 @@ fn a_damaged_device_is_repaired() {
 
 /// The router has last seen the address on its own node.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn an_address_that_has_moved_is_reached_after_the_bridge_forgets_it() {
     let world = cluster(2, 2, &[]);
     settle(&world, VXLAN);
@@ -386,6 +397,7 @@ fn an_address_that_has_moved_is_reached_after_the_bridge_forgets_it() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i6_a_pod_that_invents_addresses_cuts_nobody_off() {
     const INVENTED: u32 = 70_000;
     let world = cluster(2, 2, &[]);
@@ -407,6 +419,7 @@ fn i6_a_pod_that_invents_addresses_cuts_nobody_off() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn only_peers_may_send_to_the_device() {
     let mut world = cluster(2, 1, &[]);
     settle(&world, VXLAN);
@@ -441,6 +454,7 @@ fn only_peers_may_send_to_the_device() {
 
 /// Its kernel still answers.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_node_that_was_removed_is_no_longer_admitted() {
     for signal in [Signal::SIGKILL, Signal::SIGTERM] {
         removed_after(signal);
@@ -472,6 +486,7 @@ fn removed_after(signal: Signal) {
 
 /// What an earlier run has left carries nothing in the clear.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_with_a_password_nothing_takes_the_device() {
     let mut world = cluster(2, 1, &[]);
     settle(&world, VXLAN);

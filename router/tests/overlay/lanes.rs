@@ -22,6 +22,7 @@ const STREAMS: usize = 4;
 
 /// The firewall comes while the streams run, and passes large datagrams only from the sleeve port.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn lanes_leave_from_own_ports_where_these_pass() {
     let password = Password::new("a password for lanes");
     let [flag, file] = password.args();

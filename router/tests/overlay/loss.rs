@@ -12,6 +12,7 @@ fn start(world: &World) -> Datagrams {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn single_losses_and_outages_are_counted_in_both_directions() {
     let world = cluster(1, 2, &[]);
     for (pod, dropped) in [(0, 1), (1, 1), (1, 2 * IN_FLIGHT)] {
@@ -31,6 +32,7 @@ fn single_losses_and_outages_are_counted_in_both_directions() {
 
 /// The client's kernel queues datagrams while the server does not answer ARP requests.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn late_datagrams_are_not_lost() {
     let world = cluster(1, 2, &[]);
     let [client, server] = [0, 1].map(|pod| &world.pods[pod].netns);

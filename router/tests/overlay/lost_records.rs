@@ -20,6 +20,7 @@ const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
     ingress: [{from: [{podSelector: {matchLabels: {name: node1-pod2}}}]}]}}";
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn pods_without_records_stay_under_policies_and_guard() {
     let policies = tempfile::tempdir().unwrap();
     fs::write(policies.path().join("server.yaml"), POLICY).unwrap();

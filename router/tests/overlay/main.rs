@@ -3,7 +3,6 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
-// Tests start in alphabetical order. Without this name, this long one would run last and alone.
 mod address_plan;
 #[path = "../../src/kubernetes/tests/apiserver.rs"]
 mod apiserver;

@@ -19,6 +19,7 @@ fn all_see(world: &World, name: &str) -> bool {
 
 /// The link is reported as down with a reason, and other links are not affected.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn crashed_node_is_down_until_it_returns() {
     let mut world = cluster(3, 1, &[]);
     let id = world.nodes[2].status().unwrap().node.id;
@@ -52,6 +53,7 @@ fn crashed_node_is_down_until_it_returns() {
 /// A node with a new disk has a new identity under its old name. The others accept it at once and
 /// remove the old identity.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_without_its_state_replaces_itself() {
     let mut world = cluster(3, 0, &[]);
     let id = world.nodes[2].status().unwrap().node.id;
@@ -74,6 +76,7 @@ fn node_without_its_state_replaces_itself() {
 
 /// All nodes see only the new name. The node's pods keep their network.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn renamed_node_appears_once() {
     let mut world = cluster(3, 1, &[]);
     let id = world.nodes[2].status().unwrap().node.id;
@@ -90,6 +93,7 @@ fn renamed_node_appears_once() {
 
 /// Both are reported. The first keeps its links, addresses and pods.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn duplicate_names_are_reported() {
     let mut world = cluster(3, 1, &[]);
     let ids = [1, 2].map(|node: usize| world.nodes[node].status().unwrap().node.id.to_string());

@@ -104,12 +104,14 @@ pub(crate) fn wait_for_groups(pods: &[Pod]) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn multicast_only_reaches_members() {
     joined_and_no_others(&[]);
 }
 
 /// Each copy is encrypted for its node.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn encrypted_multicast_only_reaches_members() {
     let password = Password::new("a long password for tests\n");
     joined_and_no_others(&password.args());
@@ -167,6 +169,7 @@ fn joined_and_no_others(args: &[&str]) {
 
 /// The node of a querier gets all groups and reports.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn multicast_router_gets_all_groups() {
     let world = cluster(3, 1, &[]);
     let mut bench = Bench::new(&world.pods);

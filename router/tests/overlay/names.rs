@@ -62,6 +62,7 @@ fn attach(router: &Client, number: usize, names: Vec<String>) -> IpAddr {
 
 /// All questions come from one port, as those of a resolver that keeps its socket.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn names_of_every_length_are_answered_and_others_go_on() {
     let world = cluster(2, 1, &[]);
     let machine = Stranger::join(&world, 53);
@@ -125,6 +126,7 @@ fn names_of_every_length_are_answered_and_others_go_on() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn many_addresses_come_over_tcp() {
     let world = cluster(2, 1, &[]);
     let resolver = Stranger::join(&world, 53);

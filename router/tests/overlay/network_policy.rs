@@ -135,6 +135,7 @@ pub(crate) fn why(node: &Node, from: &Pod, to: &Pod) -> control::PolicyAnswer {
 
 /// One server and two clients on a node. Only the first client is allowed.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn policies_hold_for_open_connections_and_without_the_router() {
     let policies = Policies::new();
     let mut world = cluster(1, 3, &policies.args());
@@ -206,6 +207,7 @@ fn policies_hold_for_open_connections_and_without_the_router() {
 
 /// A pod is attacked from before it exists.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn pod_is_isolated_from_its_first_packet_on() {
     let policies = Policies::new();
     let world = cluster(1, 1, &policies.args());
@@ -253,6 +255,7 @@ fn pod_is_isolated_from_its_first_packet_on() {
 
 /// The labels of a pod travel to other nodes, which allow it.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn labels_are_known_on_all_nodes() {
     let policies = Policies::new();
     policies.apply(
@@ -285,6 +288,7 @@ fn labels_are_known_on_all_nodes() {
 /// A node's address in an `ipBlock` matches all its addresses, also that of its bridge. Replacing an
 /// address also breaks the node's control connections.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn new_address_of_a_node_reaches_the_policies() {
     let policies = Policies::new();
     let from = "[{ipBlock: {cidr: 10.99.0.200/32}}]";
@@ -318,6 +322,7 @@ fn new_address_of_a_node_reaches_the_policies() {
 
 /// Invalid files do not open anything.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn invalid_policies_are_reported() {
     let policies = Policies::new();
     policies.apply("closed", "{podSelector: {}}");
@@ -354,6 +359,7 @@ fn pings_once(from: &Pod, to: &Pod) -> bool {
 
 /// `weft policy` as users call it.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn commands_explain_policies() {
     let policies = Policies::new();
     policies.apply("closed", "{podSelector: {matchLabels: {name: node1-pod2}}}");

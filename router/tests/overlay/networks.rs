@@ -95,11 +95,13 @@ fn first_network_fails(args: &[&str], rounds: usize) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn traffic_moves_to_the_second_network_and_back() {
     first_network_fails(&[], 2);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn encrypted_traffic_moves_to_the_second_network_and_back() {
     let password = Password::new("a long password for tests\n");
     first_network_fails(&password.args(), 2);
@@ -107,6 +109,7 @@ fn encrypted_traffic_moves_to_the_second_network_and_back() {
 
 /// Two nodes have `docker0` and another interface with the same address. The third has neither.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn ambiguous_addresses_are_not_used() {
     let policies = Policies::new();
     let world = cluster(3, 1, &policies.args());
@@ -159,6 +162,7 @@ fn ambiguous_addresses_are_not_used() {
 
 /// A LAN comes up inside the range while the router runs.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn new_network_inside_the_range_is_reported_soon() {
     let world = cluster(1, 1, &[]);
     let node = &world.nodes[0];
@@ -178,6 +182,7 @@ fn new_network_inside_the_range_is_reported_soon() {
 
 /// Two nodes get each other's address on the underlay while they run.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_stay_connected_when_nodes_exchange_addresses() {
     let world = cluster(3, 1, &[]);
     let nodes = [1, 2].map(|node: usize| &world.nodes[node].netns);

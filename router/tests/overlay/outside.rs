@@ -28,6 +28,7 @@ use crate::verbs::weft;
 
 /// Packets that leave the range get the node's address. Packets between pods keep theirs.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn only_what_leaves_the_range_is_masqueraded() {
     let world = cluster(2, 1, &[]);
     let stranger = Stranger::join(&world, 100);
@@ -50,6 +51,7 @@ fn only_what_leaves_the_range_is_masqueraded() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn the_node_and_its_pods_reach_each_other() {
     let world = cluster(2, 1, &[]);
     for (node, pod) in world.nodes.iter().zip(&world.pods) {
@@ -66,6 +68,7 @@ fn the_node_and_its_pods_reach_each_other() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn flushed_rules_are_restored() {
     let world = cluster(1, 1, &[]);
     let stranger = Stranger::join(&world, 100);
@@ -88,6 +91,7 @@ fn flushed_rules_are_restored() {
 
 /// Such a flow would keep the pod's address for as long as it sends, and get no answer.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn flows_that_began_without_rules_get_the_address_of_the_node() {
     let world = cluster(1, 1, &[]);
     let stranger = Stranger::join(&world, 100);
@@ -147,6 +151,7 @@ fn last_port(sender: &UdpSocket, outside: &UdpSocket) -> u16 {
 
 /// Network policies go by the source address.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn machines_outside_cannot_send_from_addresses_of_pods() {
     for range in ["10.32.0.0/12", "fd00:77::/64"] {
         let world = cluster(1, 2, &["--range", range]);
@@ -203,6 +208,7 @@ fn machines_outside_cannot_send_from_addresses_of_pods() {
 /// `br_netfilter` shows the node's rules also what stays on another bridge: virtual machines, or
 /// pods of another plugin that gets its addresses from weft.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn other_bridges_may_have_addresses_of_the_range() {
     let world = cluster(1, 0, &[]);
     let mut netlink = Netlink::open_in(&world.nodes[0].netns).unwrap();
@@ -270,6 +276,7 @@ fn datagram(to: Mac, source: IpAddr, destination: IpAddr, text: &[u8]) -> Vec<u8
 
 /// The rules stay as long as there are pods, even without a router.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn rules_are_removed_with_the_last_pod_and_the_router() {
     let mut world = cluster(1, 1, &[]);
     let has_rules = |world: &World| ruleset(&world.nodes[0].netns).contains("table inet weft");
@@ -303,6 +310,7 @@ pub(crate) fn delete_pod(world: &World, number: usize) {
 /// underlay before kube-proxy selects a pod on another node. The answer must still return through
 /// the overlay.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pod_answers_another_node_through_the_overlay() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(2, 1, &password.args());
@@ -334,6 +342,7 @@ fn pod_answers_another_node_through_the_overlay() {
 
 /// Without a router and pods, a node must not send packets for pods to its default gateway.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i4_nothing_is_sent_in_the_clear_without_a_router() {
     const SECRET: &[u8] = b"for a pod alone";
     let password = Password::new("a long password for tests\n");
@@ -375,6 +384,7 @@ fn i4_nothing_is_sent_in_the_clear_without_a_router() {
 
 /// Because of the password, the bridge stayed. Uninstalling removes it.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn uninstalling_removes_an_unused_bridge() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(1, 1, &password.args());
@@ -406,6 +416,7 @@ pub(crate) fn uninstall(world: &World, flags: &[&str]) -> String {
 /// Otherwise the machine would go on forwarding between its networks, without the rules against
 /// that.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn uninstalling_puts_everything_back_in_spite_of_pods() {
     for is_deleted in [false, true] {
         let mut world = cluster(1, 1, &[]);

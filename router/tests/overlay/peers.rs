@@ -6,6 +6,7 @@ use crate::cluster::{assert_all_reach, cluster, eventually};
 
 /// A node learns the other addresses from its first peer.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn one_address_is_enough_to_join() {
     let world = cluster(5, 1, &[]);
     for node in &world.nodes {
@@ -28,6 +29,7 @@ fn one_address_is_enough_to_join() {
 
 /// Oversized messages, garbage and silence only end their own connection (I5, I6).
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn invalid_control_connections_are_closed() {
     use std::io::{Read as _, Write as _};
     let world = cluster(2, 1, &[]);

@@ -41,6 +41,7 @@ fn assert_pods_can_start(node: &Node) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_without_links_is_not_ready_but_accepts_pods() {
     let mut world = cluster(2, 1, &[]);
     eventually("the nodes are ready and healthy", || {
@@ -86,6 +87,7 @@ fn node_without_links_is_not_ready_but_accepts_pods() {
 
 /// So a rolling update with a wrong password stops at the first node.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn refused_node_is_not_ready() {
     let mut world = cluster(2, 1, &[]);
     let passwords = ["one password of tests\n", "another password of tests\n"].map(Password::new);

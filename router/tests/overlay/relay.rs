@@ -68,6 +68,7 @@ pub(crate) fn reunite(world: &World, nodes: [usize; 2]) {
 
 /// All traffic between A and C is blocked, including TCP, and later restored.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn blocked_nodes_use_a_relay_until_they_are_reconnected() {
     let world = switched(3, 1, &[]);
     let flow = Flow::start(&world.pods[0], &world.pods[2]);
@@ -98,6 +99,7 @@ fn blocked_nodes_use_a_relay_until_they_are_reconnected() {
 
 /// A broadcast arrives exactly once at each pod, also through a relay (I3).
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i3_broadcasts_arrive_once_through_a_relay() {
     let world = switched(4, 1, &[]);
     part(&world, 0, 2, "");
@@ -138,6 +140,7 @@ fn i3_broadcasts_arrive_once_through_a_relay() {
 /// Only probes determine the state of a link. With VXLAN blocked, control connections stay open and
 /// frames use sleeve.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn sleeve_replaces_blocked_vxlan() {
     let world = switched(2, 1, &[]);
     let flow = Flow::start(&world.pods[0], &world.pods[1]);
@@ -167,6 +170,7 @@ fn sleeve_replaces_blocked_vxlan() {
 
 /// With UDP blocked between two nodes, the third relays.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn third_node_relays_with_udp_blocked() {
     let world = switched(3, 1, &[]);
     part(&world, 0, 1, "meta l4proto udp");
@@ -181,6 +185,7 @@ fn third_node_relays_with_udp_blocked() {
 
 /// Without a relay, the link is down and has a reason.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn link_is_down_with_udp_blocked_and_no_relay() {
     let world = switched(2, 1, &[]);
     part(&world, 0, 1, "meta l4proto udp");
@@ -200,6 +205,7 @@ fn link_is_down_with_udp_blocked_and_no_relay() {
 /// The node can only dial, its ports are translated, and incoming packets must belong to its own
 /// flows. Others still reach it directly, at the port chosen by the NAT.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_behind_nat_is_reachable() {
     let mut world = switched(3, 1, &[]);
     world.end_router(2, Signal::SIGKILL).unwrap();
@@ -275,6 +281,7 @@ pub(crate) fn move_behind(world: &World, node: usize, gateway: &NetNs) {
 
 /// Twenty routers that know one address start at the same moment.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn twenty_routers_join_at_once_through_one_address() {
     let world = switched(20, 1, &["--queues", "1"]);
     // Twenty routers on one machine lose some probes, so working links may count as degraded.

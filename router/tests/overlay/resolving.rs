@@ -71,6 +71,7 @@ fn unused(node: &Node) -> Ipv4Addr {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn requests_only_reach_the_owner_of_an_address() {
     let password = Password::new("a long password for tests\n");
     for (range, sealed) in [
@@ -128,6 +129,7 @@ fn requests_only_reach_the_owner_of_an_address() {
 
 /// A pod on the third node uses an address that the second node owns.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn address_on_another_node_is_found() {
     let world = switched(3, 1, &[]);
     let target = unused(&world.nodes[1]);
@@ -150,6 +152,7 @@ fn address_on_another_node_is_found() {
 
 /// Other nodes do not receive unicast between two pods.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn known_unicast_is_never_flooded() {
     let world = switched(3, 1, &[]);
     let (a, b) = (&world.pods[0], &world.pods[1]);

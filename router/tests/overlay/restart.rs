@@ -10,6 +10,7 @@ use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, s
 /// A stopping router notifies its peers, which remove it at once. It removes its interfaces, but
 /// the bridge stays while it has pods.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn stopped_router_is_removed_by_its_peers() {
     let mut world = cluster(3, 1, &[]);
     assert_all_reach(&world);
@@ -44,6 +45,7 @@ fn stopped_router_is_removed_by_its_peers() {
 
 /// The router cannot restore a deleted TAP. It reports that and ends, to be restarted.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn router_ends_if_its_tap_is_deleted() {
     let mut world = cluster(1, 1, &[]);
     let node = &world.nodes[0];
@@ -65,6 +67,7 @@ fn router_ends_if_its_tap_is_deleted() {
 /// Another program changes the machine while the router runs. The status never says that all is
 /// well while packets get lost for good.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn interfaces_return_while_the_router_runs() {
     let world = cluster(1, 2, &[]);
     let (node, pod) = (&world.nodes[0].netns, &world.pods[0]);
@@ -97,6 +100,7 @@ fn interfaces_return_while_the_router_runs() {
 
 /// `weft ps` shows the pod's MAC address, also after a restart.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i7_mac_addresses_of_pods_survive_a_restart() {
     let mut world = cluster(1, 2, &[]);
     world.end_router(0, Signal::SIGKILL).unwrap();

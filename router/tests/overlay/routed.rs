@@ -95,21 +95,25 @@ fn static_route_reaches_all_pods(datapath: &str) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn static_route_reaches_all_pods_by_the_kernel() {
     static_route_reaches_all_pods("auto");
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn static_route_reaches_all_pods_by_the_router() {
     static_route_reaches_all_pods("userspace");
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn static_route_reaches_all_pods_with_direct_routes() {
     static_route_reaches_all_pods("direct");
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn other_networks_are_still_masqueraded() {
     let world = cluster(1, 1, &["--masquerade-except", "10.99.0.101"]);
     let lan = Stranger::join(&world, 100);
@@ -119,6 +123,7 @@ fn other_networks_are_still_masqueraded() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn table_follows_blocks_and_fixed_addresses_and_outlives_the_router() {
     let mut world = cluster(2, 1, &["--range=dual", "--route-table=67"]);
     let routes = |world: &World, node: usize, table: u32| {

@@ -22,6 +22,7 @@ fn connects(from: &NetNs, to: IpAddr, port: u16) -> bool {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_only_reach_router_ports_of_other_pods() {
     let mut world = cluster(2, 1, &[]);
     let bridges = world.nodes.iter().map(|node| {
@@ -64,6 +65,7 @@ fn pods_only_reach_router_ports_of_other_pods() {
 
 /// The bridges of other networks have such names, and do not reach the routers.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn the_underlay_may_be_named_like_a_network() {
     let mut world = cluster(2, 1, &[]);
     let rename = "ip link set eth0 down && ip link set eth0 name weft-lan up";

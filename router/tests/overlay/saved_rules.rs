@@ -37,6 +37,7 @@ fn copies(world: &World) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn copy_opens_nothing_that_policies_close_and_is_replaced() {
     let policies = Policies::new();
     let mut world = cluster(1, 3, &[policies.args(), ["--range", "dual"]].concat());
@@ -71,6 +72,7 @@ fn copy_opens_nothing_that_policies_close_and_is_replaced() {
 
 /// The file is from a time with policies, containers, a trace and another network.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn copies_that_no_setting_needs_are_deleted() {
     let policies = Policies::new();
     let mut world = cluster(1, 2, &policies.args());

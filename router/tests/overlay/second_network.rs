@@ -185,16 +185,19 @@ fn guest_moves(settings: &str, is_kernel: bool) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn guest_moves_on_the_kernel_path() {
     guest_moves("", true);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn guest_moves_with_encryption() {
     guest_moves("encryption = true", false);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_get_addresses_and_multicast_and_the_cluster_is_untouched() {
     let (kube, nodes) = start("range = \"dual\"");
     let pods = nodes
@@ -238,6 +241,7 @@ fn pods_get_addresses_and_multicast_and_the_cluster_is_untouched() {
 
 /// Every source that a guest may choose, to every address of its node and behind it.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn guest_reaches_neither_its_node_nor_the_main_network() {
     let (_kube, nodes) = start("range = \"dual\"");
     let (node, machine) = (&nodes[0], &nodes[0].machine.netns);

@@ -210,21 +210,25 @@ fn carries_everything(nodes: u16, datapath: &str, args: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn serves_pods_of_one_node() {
     carries_everything(1, "vxlan", &[]);
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn serves_vxlan() {
     carries_everything(2, "vxlan", &[]);
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn serves_direct_routes() {
     carries_everything(2, "direct", &[]);
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn serves_the_tap() {
     let password = Password::new("a long password for tests\n");
     carries_everything(2, "userspace", &password.args());
@@ -233,6 +237,7 @@ fn serves_the_tap() {
 /// A limit for what a pod receives is a queue, which the shortcut uses. One for what it sends needs
 /// the hook, so that pod does without the shortcut.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn bandwidth_limits_hold() {
     const BYTES_PER_SEC: u32 = 1_000_000;
     const BURST: u32 = 100_000;

@@ -15,6 +15,7 @@ use crate::runtime::PodNs;
 use crate::stream::{MB, assert_streams};
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn two_nodes_on_an_ipv6_underlay() {
     let [a, b] = [Side::new(), Side::new()];
     let mut netlink = Netlink::open_in(&a.node.netns).unwrap();

@@ -15,6 +15,7 @@ const MARK: &[u8] = b"are you sure that it was me?";
 const NOBODY: Mac = Mac([2, 0, 0, 0, 0, 0x99]);
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn pods_cannot_use_forged_addresses() {
     let mut world = cluster(1, 2, &["--spoof-guard", "on"]);
     assert_all_reach(&world);
@@ -96,6 +97,7 @@ fn try_everything(world: &World) {
 /// All ways to claim an address, by ARP and by neighbour discovery. The link-local address that
 /// follows from a MAC address belongs to the interface with that MAC address, also on other nodes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn pods_cannot_claim_addresses_of_others() {
     let world = cluster(1, 2, &["--spoof-guard", "on"]);
     let [bad, good] = &world.pods[..] else {
@@ -197,6 +199,7 @@ fn link_local(Mac([a, b, c, d, e, f]): Mac) -> Ipv6Addr {
 
 /// Without the guard, a pod may contain other machines, but must not announce routes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn without_spoof_guard_only_router_advertisements_are_dropped() {
     let world = cluster(1, 2, &[]);
     let [bad, good] = &world.pods[..] else {
@@ -213,6 +216,7 @@ fn without_spoof_guard_only_router_advertisements_are_dropped() {
 
 /// Linux removes all tags with VLAN ID 0, so such tags could hide a forged packet.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn tags_with_vlan_id_0_hide_nothing() {
     for guard in ["on", "off"] {
         let world = cluster(1, 2, &["--spoof-guard", guard]);

@@ -32,6 +32,7 @@ fn bind(pod: &Pod) -> UdpSocket {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn packets_and_probes_arrive_against_a_flood() {
     let world = switched(2, 1, &["--queues", "1"]);
     assert_all_reach(&world);

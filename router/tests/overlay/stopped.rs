@@ -9,6 +9,7 @@ use crate::relay::{DIRECT, part, peer, reunite, way};
 
 /// A hanging router does not affect others (I5).
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i5_hanging_router_does_not_affect_others() {
     let world = cluster(4, 1, &[]);
     let flows = [
@@ -49,6 +50,7 @@ fn i5_hanging_router_does_not_affect_others() {
 
 /// A hanging relay is replaced within seconds.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn hanging_relay_is_replaced() {
     let world = cluster(4, 1, &[]);
     part(&world, 0, 2, "");
@@ -74,6 +76,7 @@ fn hanging_relay_is_replaced() {
 
 /// Connections survive a rolling restart of all routers (I7).
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i7_flow_survives_a_rolling_restart() {
     let mut world = cluster(3, 1, &[]);
     let flow = Flow::start(&world.pods[0], &world.pods[2]);

@@ -13,6 +13,7 @@ pub(crate) const MB: usize = 1 << 20;
 
 /// Transfers 1 GB in total, with a loss of one in a thousand datagrams in each direction.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn stream_survives_packet_loss_on_every_mtu() {
     for (mtu, len) in [
         (576, 64 * MB),

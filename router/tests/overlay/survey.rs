@@ -49,6 +49,7 @@ fn is_about(rate: f64, secs: f64, expected: f64) -> bool {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn traffic_of_known_size_is_found() {
     let world = cluster(3, 1, &[]);
     let [one, two, three] = &world.pods[..] else {
@@ -143,6 +144,7 @@ fn traffic_of_known_size_is_found() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn hanging_node_is_named() {
     let world = cluster(3, 0, &[]);
     let reported = |world: &World| {
@@ -183,6 +185,7 @@ fn hanging_node_is_named() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn flow_without_an_answer_is_found() {
     let world = cluster(2, 1, &[]);
     let query = FlowQuery {

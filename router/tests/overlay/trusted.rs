@@ -44,6 +44,7 @@ fn between(frames: &[Vec<u8>], a: Ipv4Addr, b: Ipv4Addr) -> Vec<Vec<u8>> {
 
 /// The first two nodes trust each other. Links with the third are encrypted.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn frames_in_trusted_subnets_are_not_encrypted() {
     let password = Password::new(PASSWORD);
     let mut world = cluster(3, 1, &password.args());
@@ -112,6 +113,7 @@ fn frames_in_trusted_subnets_are_not_encrypted() {
 /// If only one side trusts the network, nothing is ever in the clear, and that side gets the
 /// reason.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn i4_both_sides_have_to_trust_a_subnet() {
     let password = Password::new(PASSWORD);
     let mut world = cluster(2, 1, &password.args());

@@ -40,6 +40,7 @@ fn until_mtu(world: &World, mtu: u16) {
 /// The path's MTU becomes smaller without ICMP errors, and later larger again. The nodes detect
 /// both.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn mtu_changes_of_the_path_are_detected() {
     let world = cluster(2, 1, &[]);
     let flow = Flow::start(&world.pods[0], &world.pods[1]);
@@ -73,6 +74,7 @@ fn mtu_changes_of_the_path_are_detected() {
 /// The MTU of the nodes' interfaces changes. Frames become smaller at once, and a condition is
 /// raised until the MTU is restored.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn mtu_changes_of_interfaces_are_detected() {
     let world = cluster(2, 1, &[]);
     let flow = Flow::start(&world.pods[0], &world.pods[1]);
@@ -102,6 +104,7 @@ fn mtu_changes_of_interfaces_are_detected() {
 
 /// So a rolling update with a wrong value stops at the first node.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_with_a_wrong_mtu_is_not_ready() {
     let mut world = cluster(1, 1, &[]);
     world.end_router(0, Signal::SIGTERM).unwrap();

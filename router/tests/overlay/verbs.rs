@@ -56,6 +56,7 @@ fn dial_nobody(node: &Node) {
 /// After a crash, changes by `connect` and `forget` take precedence over the settings. A node
 /// without targets connects to nodes that it knew.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i7_targets_and_known_nodes_survive_a_crash() {
     let mut world = cluster(2, 1, &[]);
     let named = |target: &str, source| (target.to_owned(), source);
@@ -109,6 +110,7 @@ fn i7_targets_and_known_nodes_survive_a_crash() {
 /// A node that leaves is removed at once, and other nodes own its free addresses. It stays out,
 /// even after a restart, until `weft connect`.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn node_that_leaves_stays_out_until_it_connects() {
     let mut world = cluster(3, 1, &[]);
     let said = text(&weft(&world.nodes[2], &["leave"]));
@@ -169,6 +171,7 @@ fn node_that_leaves_stays_out_until_it_connects() {
 /// At the limit of control connections, a node refuses and counts further ones. Links do not need
 /// them.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn links_work_beyond_the_connection_limit() {
     let mut world = cluster(4, 1, &[]);
     world.end_router(0, Signal::SIGKILL).unwrap();
@@ -194,6 +197,7 @@ fn links_work_beyond_the_connection_limit() {
 
 /// Without discovery, a node only connects to its targets. They forward messages for other nodes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn without_discovery_only_targets_are_connected() {
     let world = cluster(3, 1, &["--no-discovery"]);
     let far = |from: usize, to: &str| {
@@ -218,6 +222,7 @@ fn without_discovery_only_targets_are_connected() {
 
 /// As text and as JSON.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i8_all_paths_of_a_link_are_shown() {
     let world = cluster(2, 1, &[]);
     let json = |part: &str| -> serde_json::Value {
@@ -254,6 +259,7 @@ fn i8_all_paths_of_a_link_are_shown() {
 
 /// The error explains the problem, and nothing changes.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn invalid_address_is_refused() {
     let world: World = cluster(1, 0, &[]);
     let output = try_weft(&world.nodes[0], &["connect", "good", "bad host"]);

@@ -17,6 +17,7 @@ const POD: Ipv4Addr = Ipv4Addr::new(10, 47, 255, 77);
 /// Ping, TCP in both directions, broadcast and frames of 1450 bytes, on the ports of weft and
 /// Linux. With default offloads, inner checksums are partial, because veth does not complete them.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn linux_vxlan_device_is_a_peer() {
     for (port, offloads) in [(6784u16, "on"), (8472, "on"), (6784, "off")] {
         let port_text = port.to_string();
@@ -70,6 +71,7 @@ fn linux_vxlan_device_is_a_peer() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn port_used_by_a_kernel_device_is_named() {
     let world = switched(1, 1, &[]);
     let stranger = Stranger::join(&world, 100);

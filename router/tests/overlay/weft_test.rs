@@ -78,6 +78,7 @@ fn start(node: &Node) -> Child {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn i8_working_cluster_passes() {
     let world = cluster(3, 0, &[]);
     let output = run(&world.nodes[1], &["--json"]);
@@ -107,6 +108,7 @@ fn i8_working_cluster_passes() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn clusters_with_a_password_or_ipv6_pass() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "correct horse battery staple").unwrap();
@@ -121,6 +123,7 @@ fn clusters_with_a_password_or_ipv6_pass() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i8_lost_full_size_packets_are_found() {
     let world = cluster(2, 0, &["--datapath", "userspace"]);
     // A path with a smaller MTU and no ICMP errors. Probes pass.
@@ -151,6 +154,7 @@ fn i8_lost_full_size_packets_are_found() {
 
 /// A firewall with `FORWARD DROP`, which weft's rules cannot override.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i8_blocked_forwarding_is_found() {
     let world = cluster(3, 0, &[]);
     for (firewall, chain) in [
@@ -180,6 +184,7 @@ fn i8_blocked_forwarding_is_found() {
 
 /// UDP is blocked, so the nodes are connected but their pods are not.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i8_broken_link_is_found_with_its_reason() {
     let world = cluster(2, 0, &["--datapath", "userspace"]);
     nft(
@@ -207,6 +212,7 @@ fn i8_broken_link_is_found_with_its_reason() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i8_missing_node_is_found() {
     let mut world = cluster(3, 0, &[]);
     world.end_router(2, Signal::SIGKILL).unwrap();
@@ -221,6 +227,7 @@ fn i8_missing_node_is_found() {
 /// The endpoint outlives a killed test and a killed router. It does not keep the bridge of a router
 /// that leaves.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i7_endpoints_survive_killed_tests_and_routers() {
     let mut world = cluster(3, 0, &[]);
     let all = 3 * KEPT;
@@ -262,6 +269,7 @@ fn i7_endpoints_survive_killed_tests_and_routers() {
 
 /// The router is killed, starts again, and a node joins: no condition appears.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i8_restarts_are_no_faults() {
     let mut world = cluster(3, 1, &[]);
     for _ in 0..4 {
@@ -280,6 +288,7 @@ fn i8_restarts_are_no_faults() {
 
 /// A member starts tests faster than the node can attach endpoints.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn i6_tests_work_during_a_flood_of_test_messages() {
     let world = cluster(1, 0, &[]);
     let stranger = Stranger::join(&world, 100);

@@ -21,6 +21,7 @@ fn condition(world: &World, node: usize, name: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn wrong_password_is_reported_by_both_sides() {
     let (right, wrong) = (
         Password::new("a long password for tests\n"),
@@ -83,6 +84,7 @@ fn wrong_password_is_reported_by_both_sides() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn http_on_the_mesh_port_raises_no_password_condition() {
     let password = Password::new("a long password for tests\n");
     let world = cluster(1, 1, &password.args());

@@ -40,6 +40,7 @@ fn flush(node: &Node) {
 
 /// Every second half of 256 addresses is forbidden.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn many_address_blocks_hold_for_packets() {
     let mut cluster = cluster();
     let mut node = Node::new(&cluster, "node0");
@@ -72,6 +73,7 @@ fn many_address_blocks_hold_for_packets() {
 
 /// The node marks allowed connections with 255 generations in turn.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn idle_connection_stays_forbidden_when_generations_repeat() {
     let mut cluster = cluster();
     let connection = connection(&cluster);
@@ -102,6 +104,7 @@ fn idle_connection_stays_forbidden_when_generations_repeat() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn deleted_rules_are_noticed_and_restored() {
     let mut cluster = cluster();
     cluster.network_policies = vec![policy("{podSelector: {}}")];
@@ -167,6 +170,7 @@ fn pods(node: &Node, cluster: &Cluster) -> Vec<(AttachmentRef, OwnPod)> {
 
 /// Another program deletes all rules, and the router restarts without the API server.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn saved_policies_apply_before_anything_else() {
     let cluster = cluster();
     let mut node = Node::new(&cluster, "node0");
@@ -188,6 +192,7 @@ fn saved_policies_apply_before_anything_else() {
 
 /// Another program deletes all rules again and again, before the router has read the policies.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn saved_policies_apply_again_whenever_rules_are_lost() {
     let cluster = cluster();
     let mut node = Node::new(&cluster, "node0");
@@ -216,6 +221,7 @@ fn saved_policies_apply_again_whenever_rules_are_lost() {
 
 /// Such a policy would delay each pod by seconds. A pod that it selects stays isolated.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn policy_that_is_too_large_is_closed_and_named() {
     let cluster = cluster();
     let mut node = Node::new(&cluster, "node0");

@@ -177,6 +177,7 @@ const fn patience(passes: bool) -> Duration {
 /// After a forged RST, the kernel forgets a forbidden connection. The server's next packet must not
 /// open it in the other direction.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn closed_server_cannot_revive_a_connection() {
     let mut cluster = cluster();
     cluster.network_policies = vec![policy("{podSelector: {matchLabels: {pod: b}}}")];
@@ -196,6 +197,7 @@ fn closed_server_cannot_revive_a_connection() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn closed_pods_get_no_strays() {
     type Frames = fn(Mac, Mac) -> Vec<Case>;
     let families: [(_, Frames); 2] = [(cluster(), frames), (cluster6(), frames6)];

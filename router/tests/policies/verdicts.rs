@@ -114,6 +114,7 @@ fn compare(node: &mut Node, cluster: &Cluster, verdicts: &[(Connection, bool)], 
 
 /// The cases of cyclonus and of the conformance tests of network-policy-api.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn public_cases_hold_for_packets() {
     let mut node: Option<(Vec<IpAddr>, Node)> = None;
     for mut case in cases::cases() {
@@ -143,6 +144,7 @@ pub(crate) fn policy(spec: &str) -> policy::NetworkPolicy {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn kernel_agrees_with_the_policies() {
     let blocks = [
         "{podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0, except: [203.0.113.0/24, 10.32.0.5/32]}}]}]}",
@@ -173,6 +175,7 @@ fn kernel_agrees_with_the_policies() {
 
 /// Administrators look at the rules with `nft`, and other programs parse its output.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn nft_can_list_the_rules() {
     let mut cluster = cluster();
     cluster.network_policies = vec![policy(

@@ -231,6 +231,7 @@ mod tests {
 
     /// The kernel cannot tell an expression that does not exist from one without its module.
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn probes_find_only_what_the_kernel_lacks() {
         let probe = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("the test needs root");

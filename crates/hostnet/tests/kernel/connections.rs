@@ -82,6 +82,7 @@ fn exchange(world: &World, server: &'static str, to: &'static str, lengths: &[us
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn connections_have_their_bytes_in_both_families() {
     let world = looped();
     count_bytes(&world);
@@ -110,6 +111,7 @@ fn connections_have_their_bytes_in_both_families() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_connection_without_an_answer_says_how_long_it_waits() {
     let world = looped();
     nft(
@@ -126,6 +128,7 @@ fn a_connection_without_an_answer_says_how_long_it_waits() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn connections_say_whether_they_are_answered_or_closed() {
     let world = looped();
     count_bytes(&world);
@@ -154,6 +157,7 @@ fn connections_say_whether_they_are_answered_or_closed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_translated_connection_has_both_addresses() {
     let world = looped();
     nft(
@@ -170,6 +174,7 @@ fn a_translated_connection_has_both_addresses() {
 
 /// The kernel adds no counters to a connection that exists already.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn older_connections_have_no_bytes() {
     let world = looped();
     nft(

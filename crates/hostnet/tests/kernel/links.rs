@@ -11,6 +11,7 @@ const MAC_A: Mac = Mac([2, 0, 0, 0, 0, 0xa]);
 const MAC_B: Mac = Mac([2, 0, 0, 0, 0, 0xb]);
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_veth_has_all_requested_options() {
     let (host, pod) = (World::new(), World::new());
     let mut netlink = host.netlink();
@@ -61,6 +62,7 @@ fn a_veth_has_all_requested_options() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_failed_veth_is_deleted() {
     let (host, pod) = (World::new(), World::new());
     let mut netlink = host.netlink();
@@ -91,6 +93,7 @@ fn a_failed_veth_is_deleted() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn datagrams_cross_a_veth_between_namespaces() {
     let (a, b, _) = pair(
         &["10.9.0.1/24", "fd09::1/64"],
@@ -133,6 +136,7 @@ fn datagrams_cross_a_veth_between_namespaces() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn a_bridge_keeps_its_address_and_mtu_when_ports_join() {
     let (world, pod) = (World::new(), World::new());
     let mut netlink = world.netlink();
@@ -169,6 +173,7 @@ fn a_bridge_keeps_its_address_and_mtu_when_ports_join() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_link_is_changed_and_moved() {
     let (a, b, made) = pair(&[], &[]);
     let mut netlink = a.netlink();
@@ -206,6 +211,7 @@ fn a_link_is_changed_and_moved() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn kernel_vxlan_devices_talk_to_each_other() {
     for (a_address, b_address, port, udp_csum) in [
         ("10.9.0.1/24", "10.9.0.2/24", 6784, false),
@@ -246,6 +252,7 @@ fn kernel_vxlan_devices_talk_to_each_other() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn changes_of_an_fdb_are_listed_and_announced() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -282,6 +289,7 @@ fn changes_of_an_fdb_are_listed_and_announced() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn errors_name_the_operation_and_the_object() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -323,6 +331,7 @@ fn errors_name_the_operation_and_the_object() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn many_links_are_listed_in_parts() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -337,6 +346,7 @@ fn many_links_are_listed_in_parts() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_socket_keeps_its_namespace() {
     let world = World::new();
     let mut netlink = world.netlink();

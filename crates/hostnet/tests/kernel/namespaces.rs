@@ -7,6 +7,7 @@ use hostnet::{NetNs, NetNsError, Netlink, caps, sysctl};
 use crate::world::{World, fresh_name};
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_namespace_is_created_entered_and_removed() {
     let world = World::new();
     let here = NetNs::current().unwrap();
@@ -32,6 +33,7 @@ fn a_namespace_is_created_entered_and_removed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_child_process_runs_in_the_namespace() {
     let world = World::new();
     let child = world.run(|| {
@@ -48,6 +50,7 @@ fn a_child_process_runs_in_the_namespace() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_panic_inside_is_propagated() {
     let world = World::new();
     let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -74,6 +77,7 @@ fn files_other_than_namespaces_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn names_are_unique_and_valid_file_names() {
     let world = World::new();
     let error = NetNs::create(&world.name).unwrap_err();
@@ -91,6 +95,7 @@ fn names_are_unique_and_valid_file_names() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn an_incomplete_namespace_can_be_removed() {
     // Creating a namespace ensures that the directory exists.
     let _world = World::new();
@@ -101,6 +106,7 @@ fn an_incomplete_namespace_can_be_removed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn sysctls_are_those_of_the_namespace() {
     let world = World::new();
     world.run(|| {
@@ -123,6 +129,7 @@ fn sysctls_are_those_of_the_namespace() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn tests_run_with_the_capabilities_they_need() {
     assert!(caps::has_net_admin());
     assert!(caps::has_sys_admin());
@@ -131,6 +138,7 @@ fn tests_run_with_the_capabilities_they_need() {
 
 /// The kernel gives the inode number of a removed namespace to the next one, but never its cookie.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn boot_id_differs_in_each_namespace() {
     let here = hostnet::boot::id().unwrap();
     assert_eq!(here, hostnet::boot::id().unwrap());

@@ -77,6 +77,7 @@ pub(crate) fn shown(world: &World) -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_table_is_created_once_and_deleted() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -103,6 +104,7 @@ fn a_table_is_created_once_and_deleted() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn rules_drop_and_count_packets() {
     let (a, b, _pair) = pair(&["192.0.2.1/24", "192.0.2.3/24"], &["192.0.2.2/24"]);
     let bind =
@@ -132,6 +134,7 @@ fn rules_drop_and_count_packets() {
 
 /// Counters are kept if only elements change.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn elements_are_changed_individually() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -150,6 +153,7 @@ fn elements_are_changed_individually() {
 
 /// A transaction is atomic.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_transaction_that_fails_changes_nothing() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -178,6 +182,7 @@ fn a_transaction_that_fails_changes_nothing() {
 
 /// Changes to the table by others are detected. Their own tables are ignored.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_modified_table_is_detected_and_repaired() {
     let harms = [
         "delete table inet block",
@@ -213,6 +218,7 @@ fn a_modified_table_is_detected_and_repaired() {
 
 /// Covers Docker's policy, the final rule of other distributions, and chains that are open.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn closed_chains_get_an_exception() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -257,6 +263,7 @@ fn closed_chains_get_an_exception() {
 /// ufw and many scripts use such a chain to log dropped packets. Rules after the jump are never
 /// reached.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn an_exception_comes_before_the_jump_to_a_chain_that_drops() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -296,6 +303,7 @@ fn an_exception_comes_before_the_jump_to_a_chain_that_drops() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn rules_of_a_closed_chain_that_accept_pods_are_detected() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -349,6 +357,7 @@ fn rules_of_a_closed_chain_that_accept_pods_are_detected() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn only_chains_that_drop_all_pod_packets_are_found() {
     let world = World::new();
     let mut nft = nft(&world);
@@ -414,6 +423,7 @@ fn only_chains_that_drop_all_pod_packets_are_found() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn legacy_iptables_rules_are_evaluated_like_the_kernel() {
     let world = World::new();
     let range = "10.32.0.0/12".parse().unwrap();
@@ -476,6 +486,7 @@ fn shell(command: &str) -> String {
 
 /// Each namespace has entries of its own.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn tracked_connections_are_counted() {
     let world = World::new();
     let up = "ip link set lo up && nft 'add table t; add chain t c { type filter hook output \

@@ -17,6 +17,7 @@ fn frame(tag: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn frames_are_unchanged_and_have_a_direction() {
     let (a, b, made) = pair(&[], &[]);
     let from = a.run(|| PacketSocket::bind(made.host).unwrap());
@@ -46,6 +47,7 @@ fn frames_are_unchanged_and_have_a_direction() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn receiving_ends_with_the_timeout() {
     let (a, _b, _) = pair(&[], &[]);
     let mut socket = a.run(|| PacketSocket::bind(1).unwrap());

@@ -48,6 +48,7 @@ fn torn_down(netlink: &mut Netlink, spec: &BridgeSpec) -> Plan {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn the_bridge_is_created_once_and_deleted() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -80,6 +81,7 @@ fn the_bridge_is_created_once_and_deleted() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_modified_bridge_is_repaired() {
     let (world, pod) = (World::new(), World::new());
     let mut netlink = world.netlink();
@@ -119,6 +121,7 @@ fn a_modified_bridge_is_repaired() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_foreign_bridge_is_rejected_or_adopted_and_never_deleted() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -160,6 +163,7 @@ fn a_foreign_bridge_is_rejected_or_adopted_and_never_deleted() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_bridge_of_another_node_is_rejected_while_its_router_runs() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -191,6 +195,7 @@ fn a_bridge_of_another_node_is_rejected_while_its_router_runs() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn other_interfaces_are_rejected_and_unchanged() {
     let (world, pod) = (World::new(), World::new());
     let mut netlink = world.netlink();
@@ -220,6 +225,7 @@ fn other_interfaces_are_rejected_and_unchanged() {
 
 /// plan(observe(apply(plan))) is empty, for any earlier state and any wanted state.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn the_plan_after_applying_is_empty() {
     let world = World::new();
     let mut netlink = world.netlink();

@@ -4,6 +4,7 @@ use hostnet::{Route, RouteTo, Rule, sysctl};
 use crate::world::{ip, net, pair};
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn addresses_are_added_listed_and_deleted() {
     let (a, _b, made) = pair(&[], &[]);
     let mut netlink = a.netlink();
@@ -46,6 +47,7 @@ fn addresses_are_added_listed_and_deleted() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn routes_are_added_once_and_never_replace_another() {
     let (a, _b, made) = pair(&["10.32.0.7/12", "fd00::7/64"], &[]);
     let mut netlink = a.netlink();
@@ -118,6 +120,7 @@ fn routes_are_added_once_and_never_replace_another() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_route_is_replaced_and_names_its_owner() {
     let (a, _b, made) = pair(&["10.32.0.7/12"], &[]);
     let mut netlink = a.netlink();
@@ -145,6 +148,7 @@ fn a_route_is_replaced_and_names_its_owner() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn ipv4_settings_need_no_sysctl() {
     let (a, _b, made) = pair(&[], &[]);
     let setting = Ipv4Setting::ProxyArp;
@@ -154,6 +158,7 @@ fn ipv4_settings_need_no_sysctl() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn routes_keep_all_attributes_in_any_table() {
     let (a, _b, made) = pair(&["10.32.0.7/12", "fd00::7/64"], &[]);
     let mut netlink = a.netlink();
@@ -191,6 +196,7 @@ fn routes_keep_all_attributes_in_any_table() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn rules_select_a_table_by_address() {
     let (a, _b, _) = pair(&[], &[]);
     let mut netlink = a.netlink();

@@ -208,6 +208,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 0, ..ProptestConfig::with_cases(12) })]
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn stages_end_like_a_single_transaction(
         versions in vec([any_table("one"), any_table("two")], 4),
         wmem_max in 14_000..2 * SMALL,
@@ -233,6 +234,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn megabytes_load_with_the_usual_buffer() {
     let world = World::new();
     let mut nft = limited(&world, USUAL);
@@ -243,6 +245,7 @@ fn megabytes_load_with_the_usual_buffer() {
 
 /// Both versions allow the same addresses. Any mix of their elements gives other verdicts.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn packets_never_see_a_part_of_a_change() {
     const HALF: u32 = 2000;
     let versions = [0, HALF].map(|offset| {
@@ -282,6 +285,7 @@ fn packets_never_see_a_part_of_a_change() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn stages_that_fail_change_nothing() {
     let world = World::new();
     let mut nft = limited(&world, SMALL);
@@ -313,6 +317,7 @@ fn stages_that_fail_change_nothing() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn rules_that_do_not_fit_name_the_needed_limit() {
     let world = World::new();
     let sets = vec![set("allowed", 0..5000)];
@@ -329,6 +334,7 @@ fn rules_that_do_not_fit_name_the_needed_limit() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn errors_that_overflow_the_receive_buffer_keep_their_cause() {
     let world = World::new();
     let mut nft = limited(&world, USUAL);
@@ -342,6 +348,7 @@ fn errors_that_overflow_the_receive_buffer_keep_their_cause() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn the_send_buffer_is_enlarged_with_any_privileges() {
     let nft = Nft::open_in(&World::new().ns).unwrap();
     let initial = getsockopt(&nft, sockopt::SndBuf).unwrap();

@@ -28,6 +28,7 @@ const GSO_TCPV6: u8 = 4;
 const GSO_UDP_L4: u8 = 5;
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_tap_has_the_supported_features_and_is_deleted_when_closed() {
     let world = World::new();
     let mut netlink = world.netlink();
@@ -61,6 +62,7 @@ fn a_tap_has_the_supported_features_and_is_deleted_when_closed() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_plain_tap_has_no_header() {
     let world = World::new();
     let tap = world.run(|| {
@@ -77,6 +79,7 @@ fn a_plain_tap_has_no_header() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn reading_nothing_and_writing_while_down_are_not_fatal() {
     let world = World::new();
     let queue = world
@@ -100,6 +103,7 @@ fn reading_nothing_and_writing_while_down_are_not_fatal() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn errors_have_a_remedy() {
     let world = World::new();
     let _tap = world.run(|| Tap::open(&OPTIONS).unwrap());
@@ -128,6 +132,7 @@ fn errors_have_a_remedy() {
 /// Forwards frames between two TAPs. The kernel's TCP sends super-frames into one TAP, and must
 /// accept them from the other.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn super_frames_are_read_and_written_back() {
     for (a_net, b_net, gso) in [
         ("10.9.0.1/24", "10.9.0.2/24", GSO_TCPV4),
@@ -166,6 +171,7 @@ fn super_frames_are_read_and_written_back() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_udp_super_frame_is_read_if_supported() {
     let world = World::new();
     let queue = up(&world, "10.9.0.1/24");

@@ -15,6 +15,7 @@ const A: [&str; 2] = ["10.9.0.1/24", "fd09::1/64"];
 const B: [&str; 2] = ["10.9.0.2/24", "fd09::2/64"];
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_train_is_coalesced_with_ipv4_and_ipv6() {
     let (a, b, _) = pair(&A, &B);
     let train: Vec<u8> = (0..10_500u32).map(|i| i.to_le_bytes()[0]).collect();
@@ -44,6 +45,7 @@ fn a_train_is_coalesced_with_ipv4_and_ipv6() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn sending_without_gso_gives_the_same_datagrams() {
     let (a, b, _) = pair(&A, &B);
     let train: Vec<u8> = (0..41_300u32).map(|i| i.to_le_bytes()[0]).collect();
@@ -70,6 +72,7 @@ fn sending_without_gso_gives_the_same_datagrams() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_batch_goes_to_several_peers_with_and_without_gso() {
     let (a, b, _) = pair(&A, &B);
     let ports = [6001, 6002];
@@ -124,6 +127,7 @@ fn a_batch_goes_to_several_peers_with_and_without_gso() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn small_and_large_datagrams_arrive_whole() {
     let (a, b, _) = pair(&A, &B);
     let receiver = b.run(|| UdpSocket::bind(&UdpOptions::new(any(6784))).unwrap());
@@ -160,6 +164,7 @@ fn small_and_large_datagrams_arrive_whole() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_full_buffer_causes_no_duplicates() {
     let (a, _b, _) = pair(&A, &B);
     let options = UdpOptions {
@@ -182,6 +187,7 @@ fn a_full_buffer_causes_no_duplicates() {
 
 /// Without `report_errors` the send would seem successful.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_datagram_that_the_devices_queue_drops_is_reported() {
     let (a, b, _) = pair(&A, &B);
     // Resolve the neighbours first. Datagrams that wait for address resolution are sent later,
@@ -222,6 +228,7 @@ fn a_datagram_that_the_devices_queue_drops_is_reported() {
 
 /// An ICMP error for an earlier datagram fails a later send once, and that datagram is not sent.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn an_icmp_error_is_reported_and_cleared() {
     let (a, b, _) = pair(&A, &B);
     for (from, to) in A.iter().zip(&B) {
@@ -252,6 +259,7 @@ fn an_icmp_error_is_reported_and_cleared() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn datagrams_dropped_from_a_full_buffer_are_counted() {
     let (a, b, _) = pair(&A, &B);
     let options = UdpOptions {
@@ -271,6 +279,7 @@ fn datagrams_dropped_from_a_full_buffer_are_counted() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn receiving_from_an_empty_socket_would_block() {
     let world = World::new();
     let socket = world.run(|| UdpSocket::bind(&UdpOptions::new(any(0))).unwrap());
@@ -281,6 +290,7 @@ fn receiving_from_an_empty_socket_would_block() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn buffers_have_the_requested_size() {
     let world = World::new();
     let options = UdpOptions {
@@ -294,6 +304,7 @@ fn buffers_have_the_requested_size() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_port_in_use_is_reported_with_a_remedy() {
     let world = World::new();
     let shared = UdpOptions {
@@ -341,6 +352,7 @@ fn a_port_in_use_is_reported_with_a_remedy() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_dual_socket_serves_ipv4_if_ipv6_is_disabled() {
     let world = World::new();
     let received = world.run(|| {
@@ -357,6 +369,7 @@ fn a_dual_socket_serves_ipv4_if_ipv6_is_disabled() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn an_ipv6_only_socket_does_not_serve_ipv4() {
     let world = World::new();
     let only = UdpOptions {

@@ -65,6 +65,7 @@ impl Drop for Pair {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn ping_detects_missing_answers() {
     let pair = Pair::new("ping");
     let mut pinger = Pinger::open(&pair.left, 7).unwrap();
@@ -92,6 +93,7 @@ fn ping_detects_missing_answers() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn tcp_measures_received_data() {
     let pair = Pair::new("tcp");
     let interrupt = Interrupt::default();
@@ -109,6 +111,7 @@ fn tcp_measures_received_data() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn an_error_names_the_port() {
     let pair = Pair::new("port");
     let error = port::tcp(&pair.left, (NOBODY, 80)).unwrap_err();

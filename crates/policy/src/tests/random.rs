@@ -224,6 +224,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow: .ci/run"]
     fn open_connections_are_judged_again_if_one_is_forbidden(
         cluster in cluster(),
         change in (any::<Index>(), labels(), any::<bool>()),

@@ -204,6 +204,7 @@ impl<'a> Schedule<'a> {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn records_last_until_their_node_leaves_or_is_removed() {
     run(0..16, |cluster| {
         let mut schedule = Schedule::new(cluster)?;
@@ -216,6 +217,7 @@ fn records_last_until_their_node_leaves_or_is_removed() {
 
 /// The mesh drops a stopped node after an hour, and does not know it after a restart.
 #[test]
+#[ignore = "slow: .ci/run"]
 fn records_of_a_stopped_router_outlast_the_mesh() {
     run(0..1, |cluster| {
         let mut schedule = Schedule::new(cluster)?;

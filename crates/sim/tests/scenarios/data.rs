@@ -162,6 +162,7 @@ fn schedule(cluster: &mut Cluster, nat: bool) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i3_frames_arrive_once_and_links_recover_from_faults() {
     run(4000..4500, |cluster| schedule(cluster, false));
 }
@@ -188,6 +189,7 @@ fn links_follow_nodes_that_exchange_addresses() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i3_the_same_behind_nats() {
     run(5000..5300, |cluster| schedule(cluster, true));
 }
@@ -195,6 +197,7 @@ fn i3_the_same_behind_nats() {
 /// Handshakes are lost, delayed, duplicated, relayed, started by both sides at once, and forgotten
 /// by one side.
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i4_the_same_with_encryption() {
     run(5400..5480, |cluster| {
         cluster.password = Some(1);
@@ -260,6 +263,7 @@ fn i4_a_node_with_another_password_gets_no_frame() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i5_frames_pass_without_the_control_plane() {
     run(6000..6200, |cluster| {
         let nodes = start(cluster, 3, 8);
@@ -338,6 +342,7 @@ fn traffic_moves_to_another_path_within_seconds_and_returns() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i6_a_slow_reader_does_not_affect_other_nodes() {
     run(6700..6730, |cluster| {
         let nodes = start(cluster, 3, 8);

@@ -110,6 +110,7 @@ fn a_new_node_is_known_to_all_within_seconds() {
 /// In a large network, a node's updates are delayed. Those that a new node depends on are not: no
 /// other node can reach it before its only neighbour lists it.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn a_new_node_with_one_neighbour_becomes_reachable_without_delay() {
     const NODES: usize = 300;
     let mut cluster = Cluster::new(1);
@@ -185,6 +186,7 @@ fn i5_invalid_messages_take_no_link_down() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn a_partition_affects_only_its_own_links_and_heals() {
     run(500..600, |cluster| {
         let nodes = settled(cluster, 12)?;
@@ -291,6 +293,7 @@ fn a_leaving_node_is_removed_everywhere_and_may_rejoin() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn all_nodes_agree_after_crashes_restarts_and_lost_state() {
     run(800..900, |cluster| {
         let nodes = settled(cluster, 10)?;
@@ -319,6 +322,7 @@ fn all_nodes_agree_after_crashes_restarts_and_lost_state() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn a_rolling_restart_does_not_affect_other_links() {
     run(900..980, |cluster| {
         let nodes = settled(cluster, 10)?;
@@ -613,6 +617,7 @@ fn i3_broadcasts_arrive_once_although_their_sender_restarts() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn all_nodes_agree_after_random_faults() {
     run(2000..2150, |cluster| {
         let nodes = settled(cluster, 10)?;
@@ -672,6 +677,7 @@ fn simulations_are_reproducible() {
 
 /// How long changed labels of a pod take to all nodes, in a cluster of 100.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn announced_records_reach_100_nodes_within_a_second() {
     let mut cluster = Cluster::new(7);
     cluster.configure = |config| config.announces = true;

@@ -58,6 +58,7 @@ fn crash(cluster: &mut Cluster, nodes: usize) {
 }
 
 #[test]
+#[ignore = "slow: .ci/full"]
 fn restarting_500_nodes_causes_no_message_storm() {
     run(0..1, |cluster| {
         cluster.budget = Budget {
@@ -123,6 +124,7 @@ fn restarting_500_nodes_causes_no_message_storm() {
 /// Without targets, nodes find each other only by remembered addresses. They must form one network,
 /// although the first connection of each leads to few nodes.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn nodes_with_only_remembered_addresses_connect() {
     run(0..3, |cluster| {
         let nodes = 300;

@@ -104,6 +104,7 @@ fn pods_get_addresses_of_the_pool_if_a_node_has_eight_blocks() {
 
 /// The rest moves to the nodes that need it.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn blocks_leave_half_of_the_range_to_the_pool() {
     let mut world = World::with_range("10.0.0.0/16", 1000);
     for node in 0..30 {

@@ -14,6 +14,7 @@ const SOON: Duration = Duration::from_secs(5);
 /// Each day starts new nodes, and each gets a block. A node's block is freed a day after its
 /// removal.
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i2_a_cluster_that_grows_and_shrinks_every_night_never_runs_out() {
     let mut world = World::of("10.0.0.0/20", &["base"], &["base"]);
     for night in 0..NIGHTS {

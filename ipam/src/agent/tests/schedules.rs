@@ -207,6 +207,7 @@ fn play(seed: u64, without: Option<Without>) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i1_i2_and_agreement_in_random_schedules() {
     for seed in 0..u64::from(super::sample(SEEDS)) {
         if let Err(error) = play(seed, None) {
@@ -217,6 +218,7 @@ fn i1_i2_and_agreement_in_random_schedules() {
 
 /// Without an essential part of the protocol, some schedule fails.
 #[test]
+#[ignore = "slow: .ci/run"]
 fn schedules_fail_without_parts_of_the_protocol() {
     for without in [Without::Epochs, Without::Confirmation] {
         let found = (0..SEEDS.into()).any(|seed| play(seed, Some(without)).is_err());

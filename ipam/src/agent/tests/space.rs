@@ -25,6 +25,7 @@ fn an_allocation_from_a_block_sends_nothing() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn space_is_requested_early_and_in_growing_blocks() {
     let mut world = World::of("10.32.0.0/12", &["a", "b"], &["a"]);
     for i in 0..5000 {
@@ -287,6 +288,7 @@ fn costs(nodes: usize) -> Costs {
 }
 
 #[test]
+#[ignore = "slow: .ci/full"]
 fn gossip_grows_with_changes_not_with_the_cluster() {
     let (small, large) = (costs(100), costs(1000));
     for (costs, nodes) in [(&small, 100), (&large, 1000)] {
@@ -304,6 +306,7 @@ fn gossip_grows_with_changes_not_with_the_cluster() {
 
 /// An autoscaler removes nodes all the time.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn a_removal_sends_each_node_a_few_hundred_bytes() {
     let mut world = large(1000);
     world.crash("node-0009");

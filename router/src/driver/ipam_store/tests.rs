@@ -247,6 +247,7 @@ fn busy_file(dir: &Path) -> Stored {
 
 /// Opening a damaged file either fails or returns exactly what was written.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn damaged_file_is_refused_or_harmless() {
     let dir = tempfile::tempdir().unwrap();
     let stored = busy_file(dir.path());
@@ -404,6 +405,7 @@ impl StorageBackend for FaultyDisk {
 /// Simulates a power loss or a full disk at each operation. Everything acknowledged survives, and
 /// the current batch survives completely or not at all.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn acknowledged_batches_survive_any_crash() {
     let fresh = {
         let disk = FaultyDisk::default();
@@ -467,6 +469,7 @@ fn acknowledged_batches_survive_any_crash() {
 
 /// Uses a small tmpfs in its own mount namespace.
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn full_disk_loses_nothing() {
     on_small_disk("3m", |path| {
         let (mut store, _) = open(path).unwrap();

@@ -373,6 +373,7 @@ async fn store_in_use_is_refused_and_a_damaged_one_set_aside() {
 /// On a full disk, callers get an error, no address is allocated, and existing ones stay known. The
 /// pool recovers when there is space.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn a_full_disk_refuses_and_recovers() {
     on_small_disk("4m", |path| {
         let runtime = tokio::runtime::Builder::new_current_thread()

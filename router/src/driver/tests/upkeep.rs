@@ -18,6 +18,7 @@ use crate::reconcile::tests::{Bench, held};
 use crate::settings::Endpoint;
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn underlay_follows_addresses_mtu_and_routes() {
     on_machine("underlay", &[], async |mut machine| {
         let first = machine.host.lock().underlay(&[]).unwrap();
@@ -87,6 +88,7 @@ fn data_path(machine: &Machine) -> (Forwarder, forwarder::Running) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn silent_mac_addresses_are_forgotten_at_the_next_run() {
     on_machine("expiry", &[], async |mut machine| {
         let (forwarder, silent) = (data_path(&machine).0, Mac([2, 0, 0, 0, 0, 9]));
@@ -112,6 +114,7 @@ fn silent_mac_addresses_are_forgotten_at_the_next_run() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn router_ends_a_second_after_its_data_path() {
     on_machine("traffic", &[], async |mut machine| {
         let forwarder = data_path(&machine).0;
@@ -175,6 +178,7 @@ async fn peers_are_saved_for_the_next_start() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn links_are_noted_for_the_next_router_without_delay() {
     on_machine("notes", &[], async |mut machine| {
         let ((forwarder, mut running), kit) = (data_path(&machine), Kit::create().unwrap());

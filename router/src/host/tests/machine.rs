@@ -83,6 +83,7 @@ pub(crate) async fn pass(milliseconds: u64) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn outer_interfaces_wake_others_and_ports_do_not() {
     on_machine("monitor", &[], async |mut machine| {
         for (change, wakes) in [
@@ -111,6 +112,7 @@ fn outer_interfaces_wake_others_and_ports_do_not() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn interfaces_are_read_after_a_change_and_rarely_otherwise() {
     on_machine("links", &[], async |machine| {
         let links = || machine.host.lock().links().unwrap();
@@ -132,6 +134,7 @@ fn interfaces_are_read_after_a_change_and_rarely_otherwise() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn rules_and_forwarding_follow_the_machine() {
     on_machine("forwarding", &[], async |mut machine| {
         machine.bench.tasks.keep(Forwarding {

@@ -229,12 +229,14 @@ fn changes_are_undone(name: &str, address: &str, family: &str, more: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn changes_by_other_programs_are_undone() {
     let more = ["ip route flush table all dev br"];
     changes_are_undone("undone", "10.45.3.1/12", "-4", &more);
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
 fn changes_of_an_ipv6_bridge_are_undone() {
     let disable = "echo 1 >/proc/sys/net/ipv6/conf/br/disable_ipv6";
     let other_mac = "ip link set dev br address 02:00:00:00:00:99";
@@ -245,6 +247,7 @@ fn changes_of_an_ipv6_bridge_are_undone() {
 
 /// An operator keeps pods of one node apart.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn isolated_port_stays_isolated() {
     with_pod("isolated", "10.45.3.1/12", |host, port| {
         restore(host);
@@ -256,6 +259,7 @@ fn isolated_port_stays_isolated() {
 
 /// Interfaces of other programs, of other routers and of pods that are not ours stay as they are.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn foreign_interfaces_are_left_alone() {
     with_pod("left-alone", "10.45.3.1/12", |host, port| {
         let other = AttachmentRef::new("two", "eth0");
@@ -278,6 +282,7 @@ fn foreign_interfaces_are_left_alone() {
 
 /// How Tailscale, WireGuard's tools and others select their own routing tables.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn route_in_another_table_does_not_take_the_range() {
     let cases = [
         ("10.45.3.1/12", "ip", "10.32.0.0/12", "10.32.0.9"),
@@ -334,6 +339,7 @@ fn route_in_another_table_does_not_take_the_range() {
 
 /// Without weft, a VPN client may use the range.
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn exception_goes_with_the_bridge() {
     with_pod("exception", "10.45.3.1/12", |host, port| {
         let before = shell("ip rule");

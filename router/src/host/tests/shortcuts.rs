@@ -20,6 +20,7 @@ pub(crate) async fn started(machine: &mut Machine) -> Shortcut {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn capture_pauses_the_shortcut_until_it_is_killed() {
     on_machine("captured", &["--shortcut=on"], async |mut machine| {
         let shortcut = started(&mut machine).await;
@@ -44,6 +45,7 @@ fn capture_pauses_the_shortcut_until_it_is_killed() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn new_port_gets_the_program_within_a_second() {
     on_machine("hooks", &["--shortcut=on"], async |mut machine| {
         let shortcut = started(&mut machine).await;

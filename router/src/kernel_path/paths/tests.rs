@@ -605,6 +605,7 @@ proptest! {
     /// Whatever happens: once the network is quiet, pods take the route if it works, and
     /// nothing leaves unencrypted that must not.
     #[test]
+    #[ignore = "slow: .ci/full"]
     fn a_working_route_is_found_after_any_trouble(
         events in prop::collection::vec((event(), 0..30_u64), 0..8),
     ) {

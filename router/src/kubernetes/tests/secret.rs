@@ -23,6 +23,7 @@ async fn until(what: &str, is_done: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn lost_password_is_awaited_and_then_restored_each_minute() {
     let flags = ["--kubernetes", "--password-secret=weft-password"];
     on_machine("secret", &flags, async |mut machine| {

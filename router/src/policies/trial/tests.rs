@@ -225,6 +225,7 @@ fn has_port(texts: &[String], protocol: Protocol, port: u16) -> bool {
 
 proptest! {
     #[test]
+    #[ignore = "slow: .ci/run"]
     fn answer_is_right_for_each_pod(pods in pods(), old in policies(), new in policies()) {
         let (before, after) = (cluster(&pods, old), cluster(&pods, new));
         let result = compare(&before, &after, || false);

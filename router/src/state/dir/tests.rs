@@ -106,6 +106,7 @@ async fn nobody_waits_for_a_file_that_is_known_to_hang() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn full_disk_keeps_the_old_content_until_there_is_space() {
     on_small_disk("1m", |dir| {
         block_on(async {

@@ -12,6 +12,7 @@ use crate::outside::delete_pod;
 
 /// A pod sends exact copies of the frames of its neighbour, and the neighbour changes its address.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn spoof_guard_holds() {
     for datapath in ["vxlan", "direct"] {
         let world = fast_cluster(2, datapath, &["--spoof-guard", "on"]);
@@ -48,6 +49,7 @@ fn spoof_guard_holds() {
 
 /// A policy stops a flow that has taken the shortcut.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn new_policy_ends_a_flow() {
     let policies = Policies::new();
     let world = fast_cluster(2, "vxlan", &policies.args());
@@ -68,6 +70,7 @@ fn new_policy_ends_a_flow() {
 /// Recordings also expire each second, so the end of a flow does not show that the router has seen
 /// a change. Here conntrack sees more packets than their expiry explains.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn notifications_void_the_recordings() {
     let world = fast_cluster(1, "vxlan", &[]);
     let node = &world.nodes[0].netns;
@@ -93,6 +96,7 @@ fn notifications_void_the_recordings() {
 
 /// The pod's successor has its addresses, and gets its packets.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn deleted_pod_ends_a_flow() {
     let world = fast_cluster(2, "vxlan", &["--spoof-guard", "off"]);
     let [client, _, server, successor] = &world.pods[..] else {
@@ -115,6 +119,7 @@ fn deleted_pod_ends_a_flow() {
 
 /// An address moves to another pod, with and without its MAC address. Nothing goes to the old one.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn moved_address_ends_a_flow() {
     for (datapath, with_mac) in [("vxlan", true), ("direct", true), ("direct", false)] {
         let world = fast_cluster(2, datapath, &["--spoof-guard", "off"]);
@@ -142,6 +147,7 @@ fn moved_address_ends_a_flow() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn changed_path_ends_a_flow() {
     let world = fast_cluster(2, "direct", &[]);
     let (node, server) = (&world.nodes[0].netns, &world.pods[2]);
@@ -186,6 +192,7 @@ fn changed_path_ends_a_flow() {
 
 /// Rules that the router does not notice, as those of iptables-legacy, see a packet each second.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn other_programs_rules_end_a_flow() {
     let world = fast_cluster(1, "vxlan", &[]);
     let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[1]);

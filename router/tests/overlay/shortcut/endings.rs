@@ -75,6 +75,7 @@ fn assert_closed(world: &World, port: u16, case: &str) {
 
 /// Conntrack compares sequence numbers modulo 4 GB, so the sizes cover each quarter.
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn reset_passes_a_service_after_gigabytes() {
     let world = fast_cluster(2, "direct", &[]);
     for (index, megabytes) in [0, 1500, 3000, 3900, 5000].into_iter().enumerate() {
@@ -100,6 +101,7 @@ fn reset_passes_a_service_after_gigabytes() {
 
 /// The client closes first, so the answer and the reset come after the shortcut has ended.
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn half_closed_connection_ends_after_gigabytes() {
     let world = fast_cluster(1, "vxlan", &[]);
     for resets in [false, true] {
@@ -125,6 +127,7 @@ fn half_closed_connection_ends_after_gigabytes() {
 /// Conntrack has missed the last acknowledgement, and would forget the entry after five minutes.
 /// After a change of the path, that acknowledgement arrives by another port.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn idle_connection_keeps_its_entry() {
     let world = fast_cluster(2, "vxlan", &[]);
     let [before, after] = [0, 1].map(|family| through_a_service(&world, family));
@@ -152,6 +155,7 @@ fn idle_connection_keeps_its_entry() {
 
 /// Conntrack gives a UDP flow 120 s instead of 30 only if it sees a packet after the first two seconds.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn short_udp_stream_keeps_its_entry() {
     let world = fast_cluster(1, "vxlan", &[]);
     let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[1]);
@@ -178,6 +182,7 @@ fn short_udp_stream_keeps_its_entry() {
 
 /// The next router may have the shortcut or not.
 #[test]
+#[ignore = "needs root: .ci/full"]
 fn reset_passes_during_and_after_a_restart() {
     let mut world = fast_cluster(1, "direct", &[]);
     for shortcut in ["on", "off"] {

@@ -45,6 +45,7 @@ pub(super) fn start(world: &mut World, executable: &str, shortcut: &str) {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn outlives_its_router_until_it_is_switched_off() {
     let mut world = fast_cluster(2, "direct", &[]);
     let to = (&world.pods[2].netns, address(&world.pods[2], 0));
@@ -76,6 +77,7 @@ fn outlives_its_router_until_it_is_switched_off() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn uninstalling_removes_it_and_keeps_other_filters() {
     // Without the flag, the bridge and its pods stay.
     for flags in [&["--force"][..], &[]] {
@@ -94,6 +96,7 @@ fn uninstalling_removes_it_and_keeps_other_filters() {
 
 /// These are the capabilities of the Helm chart, and then those of the manifest.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn needs_only_cap_bpf_and_says_so() {
     let mut world = fast_cluster(1, "direct", &[]);
     let dir = tempfile::tempdir().unwrap();

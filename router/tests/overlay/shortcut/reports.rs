@@ -12,6 +12,7 @@ use crate::cluster::{PATIENCE, counter, eventually};
 const PAYLOAD: [u8; 1000] = [0; _];
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn capture_has_every_packet() {
     let world = fast_cluster(2, "vxlan", &[]);
     let talk = Talk::between(Type::DGRAM, &world.pods[0], &world.pods[2]);
@@ -31,6 +32,7 @@ fn capture_has_every_packet() {
 }
 
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn links_count_every_packet() {
     const PACKETS: u64 = 3000;
     for datapath in ["vxlan", "direct", "userspace"] {
@@ -57,6 +59,7 @@ fn links_count_every_packet() {
 
 /// Conntrack alone would report one packet a second.
 #[test]
+#[ignore = "needs root: .ci/run"]
 fn flows_have_the_bytes() {
     let world = fast_cluster(1, "vxlan", &[]);
     let talk = Talk::between(Type::STREAM, &world.pods[0], &world.pods[1]);

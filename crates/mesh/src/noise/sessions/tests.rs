@@ -381,6 +381,7 @@ fn i5_sessions_are_renewed_without_loss() {
 /// Attempts to renew a session become rare while none succeeds. If the network recovers just before
 /// the session expires, the next attempt must still come in time.
 #[test]
+#[ignore = "slow: .ci/run"]
 fn a_delayed_renewal_succeeds_before_the_session_expires() {
     for early in 0..16 {
         let mut world = two();
@@ -673,6 +674,7 @@ proptest! {
     /// With lost, delayed, duplicated and reordered handshakes, every encrypted datagram can be
     /// decrypted during renewals, and a session exists in the end.
     #[test]
+    #[ignore = "slow: .ci/run"]
     fn i5_handshake_faults_lose_no_encrypted_datagram(
         fates in prop::collection::vec(fate(), 1..40),
         gap in 20..700_u64,

@@ -85,6 +85,7 @@ fn trouble(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run"]
 fn i3_links_recover_from_random_faults() {
     let seeds = std::env::var("WEFT_LINK_SEEDS")
         .ok()
