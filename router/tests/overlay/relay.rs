@@ -151,15 +151,16 @@ fn sleeve_replaces_blocked_vxlan() {
             .all(|&(a, b)| way(&world, a, b) == Some((Encapsulation::Sleeve, None)))
     });
     flow.assert_continues("in sleeve");
-    let status = peer(&world.nodes[0], "node2").unwrap();
-    assert_eq!(status.mtu, 1438);
-    let vxlan = status
-        .ways
-        .iter()
-        .find(|way| way.encapsulation == Encapsulation::Vxlan)
-        .unwrap();
-    assert_eq!(vxlan.state, PeerState::Down);
-    assert_eq!(vxlan.reason.as_deref(), Some("no reply on UDP 6784"));
+    // A link leaves a path before that counts as down.
+    eventually("VXLAN is down for a reason", || {
+        let status = peer(&world.nodes[0], "node2").unwrap();
+        status.mtu == 1438
+            && status.ways.iter().any(|way| {
+                way.encapsulation == Encapsulation::Vxlan
+                    && way.state == PeerState::Down
+                    && way.reason.as_deref() == Some("no reply on UDP 6784")
+            })
+    });
     reunite(&world, [0, 1]);
     eventually("both use VXLAN again", || {
         way(&world, 0, 1) == DIRECT && way(&world, 1, 0) == DIRECT
