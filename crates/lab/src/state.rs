@@ -180,6 +180,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn lock_is_exclusive_and_names_its_holder() {
         let lab = name("lock");
         let lock = LabLock::take(&lab).unwrap();
@@ -193,6 +194,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs namespaces: .ci/test"]
     fn state_round_trips_and_damaged_file_is_ignored() {
         let lab = name("state");
         fs::create_dir_all(layout::dir_of(&lab)).unwrap();
