@@ -119,7 +119,9 @@ fn duplicate_names_are_reported() {
     eventually("they know of each other", || {
         named(1, "name_in_use", &ids[1..]) || named(2, "name_in_use", &ids[..1])
     });
-    assert_eq!((way(&world, 0, 1), way(&world, 1, 0)), (DIRECT, DIRECT));
+    eventually("the first two have their link", || {
+        (way(&world, 0, 1), way(&world, 1, 0)) == (DIRECT, DIRECT)
+    });
     assert!(pings(&world.pods[0].netns, v4(&world.pods[1]), 56));
     let status = world.nodes[1].status().unwrap();
     assert_eq!(status.ipam.owned, before);

@@ -16,12 +16,13 @@ fn one_address_is_enough_to_join() {
         let mut others: Vec<_> = world.nodes.iter().map(|n| n.layout.name.as_str()).collect();
         others.retain(|name| *name != node.layout.name);
         assert_eq!(names, others);
-        assert!(
-            status
-                .peers
+        // A link starts on sleeve if that is answered first.
+        eventually("all links are up with the MTU of VXLAN", || {
+            let peers = node.status().unwrap().peers;
+            peers
                 .iter()
                 .all(|peer| peer.state == PeerState::Up && peer.mtu == 1450)
-        );
+        });
         assert!(!status.overlay.encrypted);
     }
     assert_all_reach(&world);

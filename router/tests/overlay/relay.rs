@@ -83,7 +83,9 @@ fn blocked_nodes_use_a_relay_until_they_are_reconnected() {
     assert_all_reach(&world);
     let relay = world.nodes[1].status().unwrap();
     assert!(counter(&relay, "relayed_datagrams") > 0);
-    assert_eq!(way(&world, 0, 1), DIRECT);
+    eventually("the link to the relay is direct", || {
+        way(&world, 0, 1) == DIRECT
+    });
 
     // Full-size packets of pods do not fit. They are fragmented or cause an ICMP error.
     let (a, c) = (&world.pods[0], &world.pods[2]);
