@@ -372,9 +372,8 @@ pub(crate) struct Output {
 impl Output {
     /// Prints the record as JSON or as these tables, and writes the file.
     pub(crate) fn finish(&self, record: &Record, tables: &str) -> anyhow::Result<()> {
-        if let Some(path) = &self.out {
-            record.write(path)?;
-        }
+        // If that fails, the results are still printed.
+        let written = self.out.as_ref().map_or(Ok(()), |path| record.write(path));
         if self.json {
             println!("{}", serde_json::to_string_pretty(record)?);
         } else {
@@ -389,7 +388,7 @@ impl Output {
                 println!("{DEBUG_BUILD}");
             }
         }
-        Ok(())
+        written
     }
 }
 
