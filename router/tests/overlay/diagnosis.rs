@@ -144,13 +144,12 @@ fn faults_of_the_database_are_found_and_remembered() {
     let denial = shop.expect(&[&blocked, "lab/db"], || shop.policies.delete("db"));
     assert_eq!(denial.health, Health::Good);
 
-    let past = past_problems(&shop.survey(None), SurveyRequest::HISTORY);
-    let past: Vec<_> = past.iter().map(text).collect();
     for words in [&blocked[..], "no listen queue is full", "is refused by"] {
-        assert!(
-            past.iter().any(|text| text.contains(words)),
-            "{words}: {past:#?}"
-        );
+        // A survey lacks the report of a node that answers late.
+        crate::cluster::eventually(words, || {
+            let past = past_problems(&shop.survey(None), SurveyRequest::HISTORY);
+            past.iter().any(|problem| text(problem).contains(words))
+        });
     }
     for (line, words) in [
         ("status --all --since 10m", "is refused by"),
@@ -173,7 +172,7 @@ fn faults_of_the_database_are_found_and_remembered() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn faults_of_dns_the_cache_and_the_service_are_found() {
     let shop = Shop::open();
     let World { nodes, pods, .. } = &shop.world;
