@@ -73,7 +73,7 @@ fn endpoints(world: &World) -> usize {
 
 fn start(node: &Node) -> Child {
     let mut command = command(node, &[]);
-    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command.stdout(Stdio::null()).stderr(Stdio::piped());
     command.spawn().unwrap()
 }
 
@@ -239,11 +239,16 @@ fn i7_endpoints_survive_killed_tests_and_routers() {
          add chain bridge wall forward { type filter hook forward priority 0; policy drop; }",
     );
     eventually("a test is killed while it refuses another one", || {
-        let mut caller = start(&world.nodes[0]);
-        let refused = run(&world.nodes[1], &[]);
-        caller.kill().unwrap();
-        caller.wait().unwrap();
-        String::from_utf8_lossy(&refused.stderr).contains("another test")
+        // Which one continues depends on the routers' IDs, which are random.
+        let mut callers = [0, 1].map(|node| start(&world.nodes[node]));
+        let ended = |caller: &mut Child| caller.try_wait().unwrap().is_some();
+        eventually("one of them ends", || callers.iter_mut().any(ended));
+        let outputs = callers.map(|mut caller| {
+            caller.kill().unwrap();
+            caller.wait_with_output().unwrap()
+        });
+        let refused = |of: &Output| String::from_utf8_lossy(&of.stderr).contains("another test");
+        outputs.iter().any(refused) && outputs.iter().any(|of| of.status.code().is_none())
     });
     nft(&world.nodes[1].netns, "delete table bridge wall");
 
