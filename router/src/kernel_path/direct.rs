@@ -319,6 +319,9 @@ impl Keeper<'_> {
             network.update(self.handles, &view, &blocks, now);
         }
         let carried = self.count(&blocks, now).await;
+        // The report must not name a route before the kernel has it.
+        self.apply(own).await;
+        let now = self.started.elapsed();
         let is_wanted = self.handles.settings.datapath == Some(NextHop::Direct);
         self.report.send_modify(|report| {
             let report = Arc::make_mut(report);

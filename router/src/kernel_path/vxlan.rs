@@ -363,7 +363,10 @@ impl Keeper {
         let joined = std::mem::take(&mut self.joined);
         self.hand_over(&joined).await;
         self.count(now).await;
-        self.publish();
+        // Otherwise the next step publishes, when the kernel has the change.
+        if self.kernel.switch.has(&self.kernel.members) {
+            self.publish();
+        }
     }
 
     /// Does what is due, and gives the kernel and the data path what follows from it.

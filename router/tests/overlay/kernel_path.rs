@@ -68,8 +68,8 @@ fn carriers(frames: &[Vec<u8>]) -> Vec<u16> {
     carriers
 }
 
-/// Waits until all marks cross the underlay to this port. The status can name a path before the
-/// kernel has it. Returns captures of the first two TAPs that begin before these marks.
+/// Waits until all marks cross the underlay to this port. Returns captures of the first two TAPs
+/// that begin before these marks.
 pub(crate) fn await_carrier(world: &mut World, port: u16) -> [PacketSocket; 2] {
     let mut taps = None;
     eventually(&format!("the marks go to port {port}"), || {
