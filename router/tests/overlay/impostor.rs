@@ -54,7 +54,7 @@ impl Member {
         let victim = status(world, 1).node.id;
         // Of two nodes with the same name and a block each, the one with the lower ID takes part in
         // the address pool.
-        let keys = (0..=u8::MAX).map(|n| [n; 32]);
+        let keys = (0..u32::MAX).map(|n| std::array::from_fn(|at| n.to_le_bytes()[at % 4]));
         let mut keys = keys.map(|private| (private, Signer::new(private, [0; 32]).public_key()));
         let smaller = keys.find(|(_, public)| Fingerprint::of(public).id() < victim);
         let (private, public) = smaller.unwrap();

@@ -35,9 +35,12 @@ fn lanes_leave_from_own_ports_where_these_pass() {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stopping = StopOnDrop(&stop);
-        for _ in 0..STREAMS {
+        // A stream that begins beside a busy one gets its queue by its random port.
+        let streams = [(); STREAMS].map(|()| {
             let near = client.netns.run(|| TcpStream::connect(address));
-            let (mut near, mut far) = (near.unwrap().unwrap(), listener.accept().unwrap().0);
+            (near.unwrap().unwrap(), listener.accept().unwrap().0)
+        });
+        for (mut near, mut far) in streams {
             let (stop, mut block) = (&stop, vec![0; 1 << 20]);
             near.set_write_timeout(Some(Duration::from_millis(100)))
                 .unwrap();

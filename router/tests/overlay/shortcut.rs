@@ -206,6 +206,11 @@ fn carries_everything(nodes: u16, datapath: &str, args: &[&str]) {
                 }
             }
         }
+        // A later server may get a port that these rules masquerade.
+        nft(
+            &node.netns,
+            "flush chain ip proxy sources; flush chain ip6 proxy sources",
+        );
     }
 }
 
