@@ -128,6 +128,9 @@ impl Stranger {
             inside.add_address(link.index, address).unwrap();
         }
         inside.set_up(link.index).unwrap();
+        eventually("the underlay's port forwards", || {
+            outside.link(&format!("s{host}")).unwrap().unwrap().running
+        });
         Self {
             name,
             netns,

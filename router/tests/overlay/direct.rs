@@ -86,8 +86,10 @@ fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
     }
     settle(&world, VXLAN);
     flow.assert_continues("by VXLAN");
-    let reason = path(&world, 0, 1).unwrap().reason.unwrap();
-    assert!(reason.contains("the network may filter them"), "{reason}");
+    // The node that notices it first has the reason, and the other may only refer to it.
+    let reasons = [(0, 1), (1, 0)].map(|(from, to)| path(&world, from, to)?.reason);
+    let is_named = |why: &String| why.contains("the network may filter them");
+    assert!(reasons.iter().flatten().any(is_named), "{reasons:?}");
     await_carrier(&mut world, 6786);
     assert_all_reach(&world);
     // Nodes reach pods, too, whatever address they have.
@@ -232,8 +234,10 @@ fn i4_with_a_password_nothing_takes_the_kernels_routes() {
         eventually("it is deleted", || sh(node, ROUTES).is_empty());
     });
     assert_eq!(holding(&frames, MARK), 0);
-    let reason = path(&world, 0, 1).unwrap().reason.unwrap();
-    assert_eq!(reason, "frames are encrypted");
+    eventually("the reason is the encryption", || {
+        let reason = path(&world, 0, 1).and_then(|path| path.reason);
+        reason.as_deref() == Some("frames are encrypted")
+    });
 }
 
 /// A machine beside the nodes cannot send under the address of a pod.

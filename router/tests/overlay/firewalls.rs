@@ -89,11 +89,12 @@ fn other_firewalls_are_reported_with_a_command() {
             .map(|told| told.message);
         messages.next()
     };
-    eventually("the operator is told", || told().is_some());
+    let all = "iptables-legacy FORWARD, inet mine forward, bridge mine forward, netdev mine in";
+    eventually("the operator is told of all", || {
+        told().is_some_and(|message| message.contains(all))
+    });
     assert!(!pings_soon(one, two, 56));
     let message = told().unwrap();
-    let all = "iptables-legacy FORWARD, inet mine forward, bridge mine forward, netdev mine in";
-    assert!(message.contains(all), "{message}");
     let (_, command) = message.split_once("run: ").unwrap();
     sh(&node.netns, command);
     assert!(pings(one, two, 56));

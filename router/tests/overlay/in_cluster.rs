@@ -460,7 +460,9 @@ fn router_with_invalid_settings_uses_the_last_ones() {
     };
     network_is("False");
     // The copy of the last settings is unusable.
-    std::fs::write(member.dir.path().join("state/settings.toml"), "[").unwrap();
+    let copy = member.dir.path().join("state/settings.toml");
+    eventually("the settings are saved", || copy.is_file());
+    std::fs::write(&copy, "[").unwrap();
     std::fs::write(&settings, "mtu = 70000").unwrap();
     member.restart(kubeconfig);
     network_is("True");
@@ -478,6 +480,10 @@ fn router_with_invalid_settings_uses_the_last_ones() {
         let told = conditions.find(|one| one.name == "settings_invalid");
         assert_eq!(told.is_none(), is_valid, "{text}: {told:?}");
         network_is("False");
+        eventually("the settings are saved", || {
+            let saved = std::fs::read_to_string(&copy).unwrap();
+            saved.contains(&format!("mtu = {mtu}"))
+        });
         let reasons = status.not_ready.iter();
         assert_eq!(
             reasons

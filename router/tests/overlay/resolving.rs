@@ -87,13 +87,14 @@ fn requests_only_reach_the_owner_of_an_address() {
         let [asker, asked, _] = &world.pods[..] else {
             panic!("three pods were asked for")
         };
-        let pod = packets(&asker.netns, IFNAME);
+        let mut pod = packets(&asker.netns, IFNAME);
         let asks = question(asker, asked.address.addr());
         // Padded, so that a late copy differs from the requests below.
         let early = [&asks[..], &[0]].concat();
         eventually("the plan is known and the asker too", || {
             pod.send(&early).unwrap();
-            count(&world.nodes[0], "asked_owner") > 0
+            receive(&mut pod, QUIET, |frame| answers(frame, asked)).is_some()
+                && count(&world.nodes[0], "asked_owner") > 0
         });
         let mut taps = [1, 2].map(|n: usize| packets(&world.nodes[n].netns, "weft-tap"));
         let mut pod = packets(&asker.netns, IFNAME);

@@ -214,6 +214,7 @@ fn without_discovery_only_targets_are_connected() {
         assert_eq!(status.node.connections, 1);
     }
     assert_all_reach(&world);
+    eventually("the link is direct", || way(&world, 1, 2) == DIRECT);
     let page = text(&weft(&world.nodes[1], &["status", "routes"]));
     let line = page.lines().find(|line| line.starts_with("node3")).unwrap();
     let words: Vec<&str> = line.split_whitespace().collect();
