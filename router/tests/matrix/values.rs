@@ -230,7 +230,9 @@ fn flush(cluster: &mut Cluster) -> Result<()> {
         shell(&node.netns, &reload)?;
         wait(|| {
             let after = shell(&node.netns, "nft list tables")?;
-            let mut ours = before.lines().filter(|table| table.contains("weft"));
+            // A trace's table exists only while a check fails.
+            let is_kept = |table: &&str| table.contains("weft") && !table.contains("_trace");
+            let mut ours = before.lines().filter(is_kept);
             match ours.find(|table| !after.lines().any(|line| line == *table)) {
                 Some(table) => anyhow::bail!("{table} is not restored"),
                 None => Ok(()),

@@ -196,7 +196,10 @@ fn killed_capture_leaves_no_rule_and_others_go_on() {
     let [own, server] = [pod, other].map(|pod| udp(&pod.netns, (v4(pod), PORT)));
     exchange(&own, &server, v4(other));
     let (client, server) = (v4(pod).into(), v4(other).into());
-    assert_eq!(end(all), [(client, server), (server, client)]);
+    let mut packets = end(all);
+    // The router asks its pods for their groups.
+    packets.retain(|(_, to)| !to.is_multicast());
+    assert_eq!(packets, [(client, server), (server, client)]);
     assert_eq!(end(wrong_port), []);
     assert_eq!(end(wrong_host), []);
     assert_eq!(count(), 0);
