@@ -1,5 +1,7 @@
 //! These tests run in their own network namespaces.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use clap::{Args as _, FromArgMatches as _};
 use hostnet::link::{BridgeOptions, VethRequest};
 use hostnet::netns::NetNs;
@@ -29,7 +31,9 @@ fn in_namespace(name: &str, test: impl FnOnce() + Send) {
             let _ = NetNs::remove(&self.0);
         }
     }
-    let name = format!("weft-host-{name}-{}", std::process::id());
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    let name = format!("weft-host-{name}-{}-{count}", std::process::id());
     let namespace =
         NetNs::create(&name).expect("the test needs root to create a network namespace");
     let _remove = Remove(name);
