@@ -338,6 +338,10 @@ mod tests {
             ask(HostAskers::All);
             assert_eq!(after(50).await, (false, vec![Trouble::Names]));
             drop(other.unwrap());
+            let port = format!("0100007F:{:04X} ", settings.names_port());
+            lab::probe::eventually("the port is free", || {
+                !shell("cat /proc/net/udp").contains(&port)
+            });
             assert_eq!(after(800).await, (true, vec![]));
             shell("nft flush ruleset");
             assert_eq!(after(300).await, (true, vec![]));

@@ -87,7 +87,7 @@ mod tests {
         );
         assert!(matches!(bind(&path), Err(SocketError::Live(_))));
         drop(first);
-        drop(bind(&path).unwrap());
+        lab::probe::eventually("the socket is replaced", || bind(&path).is_ok());
 
         let file = dir.path().join("file");
         fs::write(&file, "mine").unwrap();

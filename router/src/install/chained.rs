@@ -87,7 +87,10 @@ pub(super) mod tests {
     pub(in crate::install) fn plugin(bin: &Path, name: &str, versions: &str) {
         let program = bin.join(name);
         let text = format!("#!/bin/sh\necho '{{\"supportedVersions\":[{versions}]}}'\n");
-        fs::write(&program, text).unwrap();
+        // If this process wrote it, another test's child could hold it open, and it would not run.
+        let mut write = std::process::Command::new("sh");
+        write.args(["-c", r#"printf %s "$0" >"$1""#, &text]);
+        assert!(write.arg(&program).status().unwrap().success());
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     }
 

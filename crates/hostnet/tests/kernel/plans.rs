@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use wire::Mac;
 
-use crate::world::{World, net, veth};
+use crate::world::{World, net, veth, wait_for};
 
 fn spec() -> BridgeSpec {
     BridgeSpec {
@@ -32,6 +32,14 @@ fn tap(world: &World) -> Tap {
         offloads: Offloads::ALL,
     };
     world.run(|| Tap::open(&options).unwrap())
+}
+
+/// Waits until the device is gone: another test's child holds it until its exec(2).
+fn close(tap: Tap, netlink: &mut Netlink) {
+    drop(tap);
+    wait_for("the TAP to go", || {
+        netlink.link("weft-tap").unwrap().is_none().then_some(())
+    });
 }
 
 fn planned(netlink: &mut Netlink, spec: &BridgeSpec) -> Result<Plan, PlanError> {
@@ -94,7 +102,7 @@ fn a_modified_bridge_is_repaired() {
     netlink.add_veth(&request).unwrap();
 
     // After a restart the TAP is gone, and somebody has changed settings.
-    drop(first);
+    close(first, &mut netlink);
     netlink.set_mtu(bridge, 1400).unwrap();
     netlink.set_down(bridge).unwrap();
     netlink.add_address(bridge, net("10.99.0.1/16")).unwrap();
@@ -188,7 +196,7 @@ fn a_bridge_of_another_node_is_rejected_while_its_router_runs() {
     );
     assert!(torn_down(&mut netlink, &without_tap).is_empty());
     // The machine may have got another name.
-    drop(tap);
+    close(tap, &mut netlink);
     let plan = planned(&mut netlink, &without_tap).unwrap();
     plan::apply(&mut netlink, &plan).unwrap();
     assert!(!torn_down(&mut netlink, &without_tap).is_empty());
