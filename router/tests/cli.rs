@@ -199,16 +199,10 @@ fn plugin_is_installed_and_removed_by_command() {
     assert!(stderr(&missing).contains("/nowhere: create this directory"));
 }
 
-/// The router compares the installed plugin every few seconds, for months. The plugin here is this test
-/// with some 100 MB.
+/// The router compares the installed plugin every few seconds, for months. The plugin here is this
+/// test's executable.
 #[test]
 fn comparing_the_plugin_needs_no_memory() {
-    let memory = |line: &str| -> usize {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        let line = status.lines().find_map(|has| has.strip_prefix(line));
-        let kib = line.unwrap().trim().trim_end_matches(" kB");
-        kib.parse().unwrap()
-    };
     let dir = tempfile::tempdir().unwrap();
     let dirs = router::install::CniDirs {
         bin: dir.path().to_owned(),
@@ -217,27 +211,27 @@ fn comparing_the_plugin_needs_no_memory() {
     let socket = std::path::Path::new(control::DEFAULT_SOCKET);
     let mut installer = router::install::Installer::new(dirs, socket);
     let plugin = dir.path().join("weft-cni");
-    // Resets the peak (proc(5), clear_refs).
-    std::fs::write("/proc/self/clear_refs", "5").unwrap();
-    let before = memory("VmRSS:");
-    for round in 0..300 {
-        let harm = match round % 100 {
-            // Installed, compared, or restored.
-            50 => Some(std::fs::write(&plugin, "other")),
-            75 => Some(std::fs::remove_file(&plugin)),
-            _ => None,
-        };
-        let changed = installer.install().unwrap();
-        assert_eq!(changed, harm.is_some() || round == 0, "round {round}");
-    }
-    let size = usize::try_from(std::fs::metadata(&plugin).unwrap().len() >> 10).unwrap();
-    let grown = memory("VmHWM:").saturating_sub(before);
-    assert!(grown < size / 4, "{grown} KiB more for a plugin of {size}");
+    let allocated = allocation_counter::measure(|| {
+        for round in 0..300 {
+            let harm = match round % 100 {
+                // Installed, compared, or restored.
+                50 => Some(std::fs::write(&plugin, "other")),
+                75 => Some(std::fs::remove_file(&plugin)),
+                _ => None,
+            };
+            let changed = installer.install().unwrap();
+            assert_eq!(changed, harm.is_some() || round == 0, "round {round}");
+        }
+    });
+    let size = std::fs::metadata(&plugin).unwrap().len();
+    let peak = allocated.bytes_max;
+    assert!(peak < size / 4, "{peak} bytes for a plugin of {size}");
 }
 
 /// The plugins of Debian 12 support 1.0.0. If the runtime were offered 1.1.0, it would send them
 /// STATUS, and they would fail.
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn configuration_offers_common_cni_versions() {
     let dir = tempfile::tempdir().unwrap();
     let place = dir.path().to_str().unwrap();
