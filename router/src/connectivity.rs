@@ -25,5 +25,6 @@ pub mod watch;
 
 pub use endpoint::Endpoint;
 pub use message::{Message, Ready, Target};
+pub use tap::twin_mac;
 pub use tester::Tester;
 pub use watch::Watch;

@@ -9,12 +9,28 @@ use hostnet::tap::{Offloads, Tap, TapOptions, TapQueue};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::coop;
+use wire::{Mac, PeerId};
 
 /// Longest frame that is read; jumbo frames fit. Longer ones are truncated, which their checksum
 /// shows.
 const MAX_FRAME: usize = 9216;
 /// A TAP whose interface is gone reports an error.
 const READY: Interest = Interest::READABLE.add(Interest::ERROR);
+
+/// The owner of the address of a node's endpoint. The colon distinguishes it from containers.
+pub fn holder(node: PeerId) -> String {
+    format!("weft:test:{node}")
+}
+
+/// The second port of a node's endpoint. It has the same IP address as the first.
+pub fn twin(node: PeerId) -> AttachmentRef {
+    AttachmentRef::new(holder(node), "twin")
+}
+
+/// The MAC address of a node's [`twin`].
+pub fn twin_mac(node: PeerId) -> Mac {
+    twin(node).mac()
+}
 
 /// A port of the bridge.
 #[derive(Debug)]

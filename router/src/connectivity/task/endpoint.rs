@@ -18,7 +18,7 @@ use crate::connectivity::Endpoint;
 use crate::connectivity::message::{Ready, Target};
 use crate::connectivity::offer::Ping;
 use crate::connectivity::packet::{Packet, Station, Transport};
-use crate::connectivity::tap::EndpointTap;
+use crate::connectivity::tap::{EndpointTap, holder, twin};
 use crate::connectivity::tester::{GATHERING, Input};
 use crate::connectivity::watch::Own;
 use crate::driver::{refusal, reports};
@@ -28,10 +28,6 @@ use crate::rules::firewall::Effect;
 use crate::rules::keeper::firewalls;
 use crate::rules::packet_rules::SLOW_COMMIT;
 
-/// Owner of the endpoint's address. The colon distinguishes it from containers.
-const HOLDER: &str = "weft:test";
-/// Interface name of the second port, which has the same address.
-const TWIN: &str = "twin";
 /// Time limit for attaching the endpoint. Shorter than [`GATHERING`], so that the node that asked
 /// gets the reason.
 const ATTACH: Duration = Duration::from_millis(2500);
@@ -170,20 +166,12 @@ pub(super) async fn keep_endpoint(
 
 /// The attachment of this node's endpoint. It is unique in the cluster, and so is its MAC address.
 fn attachment(handles: &Handles) -> AttachmentRef {
-    AttachmentRef::new(holder(handles), &handles.settings.bridge)
-}
-
-fn twin(handles: &Handles) -> AttachmentRef {
-    AttachmentRef::new(holder(handles), TWIN)
-}
-
-fn holder(handles: &Handles) -> String {
-    format!("{HOLDER}:{}", handles.id)
+    AttachmentRef::new(holder(handles.id), &handles.settings.bridge)
 }
 
 /// Attaches the endpoint. Without a test, it only takes an address that no pod needs soon.
 async fn attach(handles: &Handles, for_test: bool) -> anyhow::Result<Ports> {
-    let (attachment, twin) = (attachment(handles), twin(handles));
+    let (attachment, twin) = (attachment(handles), twin(handles.id));
     if !for_test {
         let ipam = reports::allocations(&handles.node).await?;
         if is_lost(handles, &ipam) {
@@ -251,7 +239,7 @@ async fn attach(handles: &Handles, for_test: bool) -> anyhow::Result<Ports> {
 
 /// Releases the endpoint's address.
 async fn detach(handles: &Handles) {
-    handles.rules.remove(twin(handles)).await;
+    handles.rules.remove(twin(handles.id)).await;
     if let Err(error) = handles.endpoints.detach(attachment(handles).into()).await {
         tracing::warn!(%error, "cannot release the address of the test endpoint");
     }
@@ -259,7 +247,7 @@ async fn detach(handles: &Handles) {
 
 /// Whether another node owns the endpoint's address now.
 fn is_lost(handles: &Handles, ipam: &IpamStatus) -> bool {
-    let holder = holder(handles);
+    let holder = holder(handles.id);
     let mut lost = ipam.owned_elsewhere.iter();
     lost.any(|held| held.holder.contains(&holder))
 }
