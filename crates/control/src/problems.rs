@@ -287,7 +287,7 @@ impl<'a> Nodes<'a> {
             let mtu = links.iter().map(|(_, link)| link.mtu).min().unwrap_or(0);
             let text = format!("has an MTU of only {mtu} on {}", self.on(&links));
             let detail = format!(
-                "pods are told by ICMP, so TCP works. Raise the MTU of the switch ports and routers \
+                "weft splits large packets, slowly. Raise the MTU of the switch ports and routers \
                  on the way, or set WEFT_MTU={mtu} on all nodes"
             );
             Problem {

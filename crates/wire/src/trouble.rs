@@ -72,7 +72,7 @@ troubles! {
     NodeCutOff, "node_cut_off", "pods of another node cannot be reached",
         "packets from this node, or from its test endpoint, do not reach the endpoint of another node, although the link is up. The text says what to do";
     PathMtu, "path_mtu", "",
-        "the network to another node carries less than the pods' MTU. Pods are told by ICMP, so TCP works, but more slowly. Raise the MTU of that network, or lower `WEFT_MTU` on all nodes";
+        "the network to another node carries less than the pods' MTU. The router splits large packets, which is slower than the kernel path. Raise the MTU of that network, or lower `WEFT_MTU` on all nodes";
     PodUnknown, "pod_unknown", "a pod is isolated",
         "the record of a running pod is lost, so policies isolate it. Pods of Kubernetes recover by themselves when the API server has named them. Recreate other containers";
     BridgeNetfilter, "bridge_netfilter", "pods cannot use Services",
@@ -132,7 +132,13 @@ troubles! {
     ContainerTwice, "container_twice", "",
         "a Compose container runs on two hosts, often because of `depends_on`. Each host uses its own ([docker.md](docker.md#compose))";
     MtuTooLarge, "mtu_too_large", "",
-        "the pods' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface's MTU fell while the router ran. Pods are told by ICMP or their packets fragmented. With `WEFT_MTU` set, the node is not ready";
+        "the pods' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface's MTU fell while the router ran. The router splits large packets. With `WEFT_MTU` set, the node is not ready";
+    MtuMismatch, "mtu_mismatch", "",
+        "the pods of another node have a different MTU, so the router carries their packets instead of the kernel. Set the same `WEFT_MTU` on all nodes, and recreate the pods";
+    PodMtu, "pod_mtu", "some pods lose large packets",
+        "`WEFT_MTU` was lowered, and this node has pods with the former MTU beside new ones. The new ones lose large UDP datagrams from this node and its older pods. Recreate the pods in the text";
+    TunnelOffload, "tunnel_offload", "",
+        "the network card does not complete checksums inside VXLAN, so the router carries all frames. The text has the ethtool command";
     SettingsInvalid, "settings_invalid", "",
         "the router continues with the settings of its last start: it got invalid ones in Kubernetes, or a reload has failed. It is not ready, so a rolling update stops here. Correct what the text names, and restart or reload the router";
     IpamDisk, "ipam_disk", "addresses cannot be saved to disk",

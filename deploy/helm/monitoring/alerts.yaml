@@ -203,7 +203,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: path mtu'
-            description: 'the network to another node carries less than the pods'' MTU. Pods are told by ICMP, so TCP works, but more slowly. Raise the MTU of that network, or lower `WEFT_MTU` on all nodes. `weft status` on the node shows the text.'
+            description: 'the network to another node carries less than the pods'' MTU. The router splits large packets, which is slower than the kernel path. Raise the MTU of that network, or lower `WEFT_MTU` on all nodes. `weft status` on the node shows the text.'
         - alert: WeftPodUnknown
           expr: weft_conditions{condition="pod_unknown"} > 0
           for: 5m
@@ -443,7 +443,31 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: mtu too large'
-            description: 'the pods'' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface''s MTU fell while the router ran. Pods are told by ICMP or their packets fragmented. With `WEFT_MTU` set, the node is not ready. `weft status` on the node shows the text.'
+            description: 'the pods'' MTU does not fit the underlay: `WEFT_MTU` is too large, or an interface''s MTU fell while the router ran. The router splits large packets. With `WEFT_MTU` set, the node is not ready. `weft status` on the node shows the text.'
+        - alert: WeftMtuMismatch
+          expr: weft_conditions{condition="mtu_mismatch"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: mtu mismatch'
+            description: 'the pods of another node have a different MTU, so the router carries their packets instead of the kernel. Set the same `WEFT_MTU` on all nodes, and recreate the pods. `weft status` on the node shows the text.'
+        - alert: WeftPodMtu
+          expr: weft_conditions{condition="pod_mtu"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: some pods lose large packets'
+            description: '`WEFT_MTU` was lowered, and this node has pods with the former MTU beside new ones. The new ones lose large UDP datagrams from this node and its older pods. Recreate the pods in the text. `weft status` on the node shows the text.'
+        - alert: WeftTunnelOffload
+          expr: weft_conditions{condition="tunnel_offload"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: tunnel offload'
+            description: 'the network card does not complete checksums inside VXLAN, so the router carries all frames. The text has the ethtool command. `weft status` on the node shows the text.'
         - alert: WeftSettingsInvalid
           expr: weft_conditions{condition="settings_invalid"} > 0
           for: 5m
