@@ -6,6 +6,7 @@
 //! restarts, and a receiver drops initiations that are not newer than the last. If both sides start
 //! at once, the one with the larger identity yields. A failed handshake only increments a counter.
 
+mod attempts;
 mod config;
 mod counters;
 mod exchange;
@@ -23,6 +24,7 @@ use super::random::Entropy;
 use super::secret::{Fingerprint, Psk, identity};
 use super::slots::Slots;
 use crate::timers::Timers;
+use attempts::Attempts;
 pub use config::{SessionConfig, SessionTiming};
 pub use counters::SessionCounters;
 pub use exchange::{Route, SessionInput, SessionOutput, SessionView};
@@ -53,6 +55,7 @@ struct Peer {
     /// Incarnation and sequence number of the newest initiation received.
     newest: Option<(u64, u64)>,
     pending: Option<Box<Pending>>,
+    attempts: Attempts,
     cookie: Option<(Cookie, Duration)>,
     active: Option<Duration>,
     /// When a datagram was last decrypted, according to the reports.
@@ -171,6 +174,7 @@ impl Sessions {
             epoch: u16::from_be_bytes(self.entropy.bytes()),
             newest: None,
             pending: None,
+            attempts: Attempts::default(),
             cookie: None,
             active: None,
             heard: None,
@@ -234,7 +238,10 @@ impl Sessions {
             // The peer is heard again, so repeat the initiation now. Otherwise the current session
             // might expire first.
             let retry = self.config.timing.retry;
-            let slow = peer.pending.as_ref();
+            let slow = peer
+                .pending
+                .as_ref()
+                .filter(|_| now >= peer.attempts.awaited_until());
             if let Some(slow) = slow.filter(|p| p.attempt > 0 && p.again > now + retry) {
                 let until = slow.until;
                 return self.initiate(id, 0, until, now);

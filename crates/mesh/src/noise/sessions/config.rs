@@ -47,7 +47,7 @@ pub struct SessionTiming {
     pub datagrams: u64,
     /// First wait for an answer, doubled on each attempt.
     pub retry: Duration,
-    /// Longest wait for an answer.
+    /// Longest wait for an answer, unless the round trip is longer.
     pub retry_max: Duration,
     /// How long to continue a handshake after the last frame that needed it.
     pub patience: Duration,
@@ -83,7 +83,8 @@ impl Default for SessionTiming {
             // Half of the 2^36 datagrams that a key may encrypt.
             datagrams: 1 << 35,
             retry: Duration::from_millis(250),
-            retry_max: Duration::from_secs(5),
+            // After an outage, a busy peer takes several attempts: it asks for a cookie first.
+            retry_max: Duration::from_secs(2),
             // WireGuard's REKEY_ATTEMPT_TIME.
             patience: Duration::from_secs(90),
             idle: Duration::from_secs(60),

@@ -76,13 +76,14 @@ impl Sessions {
         // Jitter separates two sides that started at once.
         let wait =
             wait.min(timing.retry_max) + timing.retry.mul_f64(fraction(&mut self.entropy)) / 4;
+        peer.attempts.sent(index, now);
         peer.pending = Some(Box::new(Pending {
             index,
             epoch: offer.epoch,
             state,
             mac1,
             attempt,
-            again: now + wait,
+            again: (now + wait).max(peer.attempts.awaited_until()),
             until,
         }));
         self.counters.initiations_sent += 1;
@@ -277,8 +278,7 @@ impl Sessions {
             let pending = peer.pending.take_if(|pending| pending.index == index)?;
             Some((peer, pending))
         }) else {
-            self.counters.unexpected += 1;
-            return;
+            return self.late(from, index, now);
         };
         let mut choice = [0; CHOICE_LEN];
         let read = if self.me.has_valid_mac1(&macs) {
@@ -308,10 +308,25 @@ impl Sessions {
             opening: Direction::new(pending.epoch, self.offered),
         };
         let session = session(pending.state, true, terms, psk, renew, timing, now);
+        peer.attempts.answered(index, now);
         peer.slots.completed(session);
         self.counters.completed += 1;
         self.tell(from, now);
         self.outputs.push_back(SessionOutput::Confirm(from));
+    }
+
+    /// Handles an answer to an initiation that is not pending any more.
+    fn late(&mut self, from: PeerId, index: u32, now: Duration) {
+        self.counters.unexpected += 1;
+        if let Some(peer) = self.peers.get_mut(&from)
+            && peer.attempts.answered(index, now)
+            && let Some(pending) = &mut peer.pending
+        {
+            // The peer gets this node's messages, so there is no reason to back off or to yield.
+            pending.attempt = 0;
+            pending.again = pending.again.max(peer.attempts.awaited_until());
+            self.schedule(from, now);
+        }
     }
 
     fn cookie(&mut self, from: PeerId, index: u32, nonce: [u8; 12], sealed: &[u8], now: Duration) {
@@ -320,8 +335,7 @@ impl Sessions {
             return;
         };
         let Some(pending) = peer.pending.as_ref().filter(|p| p.index == index) else {
-            self.counters.unexpected += 1;
-            return;
+            return self.late(from, index, now);
         };
         let Some(cookie) = peer.addressee.read_reply(nonce, sealed, &pending.mac1) else {
             self.counters.unsigned += 1;

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::handshake::builder;
 use super::*;
+use crate::SplitMix64;
 use crate::noise::datagram::{INITIATION, INITIATION_LEN, RESPONSE};
 use crate::noise::keys::{DirectionKey, SessionKeys};
 use crate::noise::secret::Secrets;
@@ -83,6 +84,9 @@ struct World {
     wire: BTreeMap<(Duration, u64), (usize, usize, Packet)>,
     sent: u64,
     fates: Vec<Fate>,
+    /// The delay and the loss in percent of all packets, instead of `fates`.
+    line: Option<(Duration, u64)>,
+    rng: SplitMix64,
     handshakes: Vec<Vec<u8>>,
     /// Number of encrypted datagrams that could not be decrypted, and that could.
     lost: u64,
@@ -100,6 +104,8 @@ impl World {
             wire: BTreeMap::new(),
             sent: 0,
             fates: fates.to_vec(),
+            line: None,
+            rng: SplitMix64::new(0),
             handshakes: Vec::new(),
             lost: 0,
             opened: 0,
@@ -146,6 +152,10 @@ impl World {
         };
         let turn = usize::try_from(self.sent).unwrap();
         let fate = match packet {
+            _ if let Some((delay, loss)) = self.line => match self.rng.below(100) < loss {
+                true => Fate::Lost,
+                false => Fate::Arrives(delay + self.rng.up_to(delay / 10)),
+            },
             Packet::Sealed(_) => Fate::Arrives(MS(5)),
             Packet::Handshake(_) if self.fates.is_empty() => Fate::Arrives(MS(5)),
             Packet::Handshake(_) => self.fates[turn % self.fates.len()],
@@ -460,7 +470,7 @@ fn handshakes_are_abandoned_without_an_answer_and_repeated_on_demand() {
     world.frame(0, 1);
     world.run(S(300));
     let sent = world.counters(0).initiations_sent;
-    assert!((15..=30).contains(&sent), "{sent}");
+    assert!((40..=50).contains(&sent), "{sent}");
     assert_eq!(world.counters(0).given_up, 1);
     world.fates.clear();
     world.frame(0, 1);
@@ -656,6 +666,47 @@ fn a_corrupted_answer_does_not_block_the_real_one() {
     world.run(S(1));
     assert_eq!(world.counters(0).completed, 1);
     assert!(world.works());
+}
+
+/// Two nodes with a round trip of up to 4 s, and that round trip.
+fn far_apart(seed: u64, loss: u64) -> (World, Duration) {
+    let mut world = two();
+    world.rng = SplitMix64::new(seed);
+    let rtt = MS(100) + world.rng.up_to(MS(3900));
+    world.line = Some((rtt / 2, loss));
+    world.frame(usize::from(seed % 2 == 1), usize::from(seed % 2 != 1));
+    let offset = world.rng.up_to(rtt * 2);
+    world.run(offset);
+    (world, rtt)
+}
+
+#[test]
+fn sessions_begin_and_are_renewed_on_slow_lines() {
+    for (seed, loss) in (0..60).zip([0, 0, 10].into_iter().cycle()) {
+        let (mut world, rtt) = far_apart(seed, loss);
+        world.traffic((rtt * 4 + S(1)) * if loss == 0 { 1 } else { 3 }, MS(200));
+        let lost = world.lost;
+        while world.now < S(330) {
+            let sent = world.frame(0, 1) && world.frame(1, 0);
+            assert!(sent, "seed {seed}, {rtt:?}: no session at {:?}", world.now);
+            world.run(world.now + S(1));
+        }
+        assert_eq!(world.lost, lost, "seed {seed}, {rtt:?}");
+    }
+}
+
+#[test]
+fn sessions_return_within_5_s_of_a_repair() {
+    for seed in 0..20 {
+        let (mut world, rtt) = far_apart(seed, 10);
+        world.traffic(S(20), MS(500));
+        world.line = Some((rtt / 2, 100));
+        let repair = S(200) + world.rng.up_to(S(20));
+        world.traffic(repair, MS(500));
+        world.line = Some((world.rng.up_to(MS(300)), 0));
+        world.traffic(world.now + S(5), MS(200));
+        assert!(world.works(), "seed {seed}");
+    }
 }
 
 fn fate() -> impl Strategy<Value = Fate> {
