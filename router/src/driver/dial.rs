@@ -18,6 +18,8 @@ use super::secure::{ControlKeys, SecureError, secure};
 const DIAL_DEADLINE: Duration = Duration::from_secs(10);
 /// Time limit for one address, so that a silent one leaves time for the others.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(4);
+/// The same for the last one. It outlasts a long queue.
+const LAST_DEADLINE: Duration = Duration::from_secs(8);
 /// Addresses of a name that one dial tries. The next dial begins with another one.
 const MAX_ADDRESSES: usize = 4;
 
@@ -117,10 +119,14 @@ async fn reach(
     };
     let mut last = DialError::OnlyMyself;
     for address in &wanted {
-        match timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await {
+        let limit = match wanted.last() == Some(address) {
+            true => LAST_DEADLINE,
+            false => CONNECT_DEADLINE,
+        };
+        match timeout(limit, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok((stream, *address)),
             Ok(Err(error)) => last = failed_at(*address, error.to_string()),
-            Err(_) => last = failed_at(*address, format!("no answer within {CONNECT_DEADLINE:?}")),
+            Err(_) => last = failed_at(*address, format!("no answer within {limit:?}")),
         }
     }
     Err(last)

@@ -222,7 +222,13 @@ impl Core {
         let Some(connection) = self.neighbours.get_mut(conn) else {
             return;
         };
-        let patience = now.saturating_sub(connection.heard) + self.config.timing.probe;
+        // A slow line needs time for the ping, and for TCP to repeat it twice.
+        let wait = self
+            .config
+            .timing
+            .probe
+            .max(connection.rtt.unwrap_or_default() * 8);
+        let patience = now.saturating_sub(connection.heard) + wait;
         if connection.patience > patience {
             connection.patience = patience;
             connection.next_ping = now;

@@ -582,6 +582,21 @@ impl Dialler {
         }
     }
 
+    /// The link to an unreachable peer came up, so the network works again: ends the back-off.
+    pub(crate) fn link_returned(&mut self, core: &mut Core, id: PeerId, now: Duration) {
+        self.table.revival().reset();
+        // All reachable nodes see this, and one connection is enough.
+        let nodes = u32::try_from(core.roster.size()).unwrap_or(u32::MAX);
+        let at = now + core.rng.up_to(core.config.timing.spread * nodes);
+        let targets = self.table.targets_of(id).into_iter().map(Candidate::Target);
+        let dials = targets.chain([Candidate::Peer(id)]).map(Timer::Dial);
+        for timer in dials.chain([Timer::Revive]) {
+            if core.timers.get(&timer).is_some() {
+                core.timers.bring_forward(timer, at);
+            }
+        }
+    }
+
     /// A peer became reachable or unreachable: the next dial to an unreachable one comes soon.
     pub(crate) fn reachability_changed(&mut self) {
         self.table.revival().reset();

@@ -189,7 +189,11 @@ impl Mesh {
                 LinkChange::Up { link, .. } => {
                     let before = peer.endpoint.replace(link.endpoint);
                     doubtful = before.is_some_and(|before| before.ip() != link.endpoint.ip());
+                    let has_returned = !peer.up && !peer.is_reachable();
                     peer.set_up(true, now);
+                    if has_returned {
+                        self.dialler.link_returned(&mut self.core, change.id(), now);
+                    }
                 }
                 LinkChange::Down { reason, .. } => {
                     peer.reason = Some(reason.as_str().into());

@@ -240,3 +240,40 @@ fn a_handshake_times_out_after_ten_seconds() {
     bench.wait(S(10));
     assert_eq!(refusal(&bench.messages(conn)), Some(RefusalCode::Silent));
 }
+
+#[test]
+fn connections_begin_and_last_behind_a_long_queue() {
+    for rtt in [2, 3, 4].map(S) {
+        let mut bench = Bench::new(&["10.0.0.9"]);
+        let (conn, _) = bench.next_dial(S(5)).unwrap();
+        // The handshakes of TCP and Noise.
+        bench.wait(rtt * 2);
+        let remote = address(9);
+        bench.input(Input::Dialled { conn, remote });
+        bench.wait(rtt * 2);
+        bench.join(conn, &node(9, 1));
+        let sent = u64::try_from(bench.now.as_micros()).unwrap();
+        bench.wait(rtt);
+        bench.say(conn, &Message::Pong(sent));
+        bench.link_down(9);
+        bench.wait(rtt * 3);
+        assert!(bench.view(9).unwrap().connected, "{rtt:?}");
+    }
+}
+
+#[test]
+fn an_unreachable_peer_is_dialled_when_its_link_returns() {
+    for outage in [40, 100, 1000].map(S) {
+        let mut bench = Bench::new(&[]);
+        bench.peer(&node(9, 1));
+        bench.link_up(9);
+        bench.link_down(9);
+        while bench.now < outage {
+            let (conn, _) = bench.next_dial(S(200)).unwrap();
+            let error = DialError::Failed("no answer".to_owned());
+            bench.input(Input::DialFailed { conn, error });
+        }
+        bench.link_up(9);
+        assert!(bench.next_dial(S(1)).is_some(), "{outage:?}");
+    }
+}
