@@ -11,13 +11,16 @@
 //! ```
 //!
 //! Pure: [`Tester`] decides the steps of a test, and [`Watch`] those between tests. [`Endpoint`] is
-//! the host behind the TAP, and [`packet`] reads and writes its frames. `task` does the I/O.
+//! the host behind the TAP, [`checks`] are its packets that need an answer, and [`packet`] reads
+//! and writes its frames. `task` does the I/O.
 
+pub mod checks;
 pub mod endpoint;
 mod fragments;
 pub mod message;
 pub mod offer;
 pub mod packet;
+pub mod patience;
 pub mod tap;
 pub(crate) mod task;
 pub mod tester;

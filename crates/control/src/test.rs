@@ -1,6 +1,7 @@
 //! The connectivity test between nodes (`weft test`): checks and results.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use wire::PeerName;
@@ -15,6 +16,8 @@ pub struct TestRequest {
 }
 
 impl TestRequest {
+    /// Longest duration of a test. Only slow links need more than a few seconds.
+    pub const TIME_LIMIT: Duration = Duration::from_secs(28);
     /// Most nodes in one test. Each node checks every other, so the report grows quadratically.
     pub const MAX_NODES: usize = 100;
 }
@@ -78,6 +81,8 @@ pub enum TestCheck {
     FullSize,
     /// A UDP datagram to port 53 of the other endpoint, with 512 bytes of data like a DNS message.
     Dns,
+    /// A TCP segment to the other endpoint. As in pods, the network card completes its checksum.
+    Tcp,
     /// A check from a later version.
     #[serde(other)]
     Other,

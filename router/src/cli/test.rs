@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::process::ExitCode;
 
-use control::{TestCheck, TestReport, TestRequest, TestResult};
+use control::{Client, TestCheck, TestReport, TestRequest, TestResult};
 use wire::PeerName;
 
 use super::doctor::checks::slow_links;
 use super::print_error;
-use super::router::RouterArgs;
+use super::router::{DEADLINE, RouterArgs};
 
 /// Largest number of nodes whose matrix fits [`WIDTH`].
 const MATRIX: usize = 9;
@@ -36,7 +36,8 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> ExitCode {
     let nodes = args.nodes.clone();
-    let report = match args.router.client().test(&TestRequest { nodes }) {
+    let client = Client::new(args.router.socket(), TestRequest::TIME_LIMIT + DEADLINE).patient();
+    let report = match client.test(&TestRequest { nodes }) {
         Ok(report) => report,
         Err(error) => {
             print_error(error);
@@ -173,6 +174,8 @@ fn cell(results: &[&TestResult]) -> String {
         "lost"
     } else if failed(TestCheck::FullSize) {
         "size"
+    } else if failed(TestCheck::Tcp) {
+        "tcp"
     } else if failed(TestCheck::Dns) {
         "udp"
     } else if failed(TestCheck::Host) {
@@ -236,7 +239,7 @@ fn failures(report: &TestReport) -> Vec<String> {
             continue;
         }
         let what = match result.check {
-            TestCheck::Pod | TestCheck::Other => "",
+            TestCheck::Pod | TestCheck::Tcp | TestCheck::Other => "",
             TestCheck::Host => "from pod to node: ",
             TestCheck::FullSize => "full-size packets: ",
             TestCheck::Dns => "DNS-sized UDP: ",

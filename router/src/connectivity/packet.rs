@@ -9,12 +9,15 @@ use etherparse::{
     Icmpv4Slice, Icmpv4Type, Icmpv6Slice, Icmpv6Type, IpHeaders, IpNumber, IpSlice, LaxIpSlice,
     PacketBuilder, PacketBuilderStep, TcpHeaderSlice, UdpHeaderSlice, ip_number,
 };
+use fastpath::VnetHdr;
 use wire::arp::{self, Arp, Operation};
 use wire::ethernet::{self, HEADER_LEN};
 use wire::{Mac, checksum, ndp};
 
 /// Bytes of a UDP header, and of an ICMP echo header.
 pub const TRANSPORT_HEADER: usize = 8;
+/// Offset of the checksum in a TCP header.
+const TCP_CHECKSUM: u16 = 16;
 const TTL: u8 = 64;
 /// Neighbour discovery is valid only with the full hop limit (RFC 4861 §7.1).
 const NDP_HOP_LIMIT: u8 = 255;
@@ -307,10 +310,29 @@ fn has_valid_checksum(ip: &IpSlice<'_>) -> bool {
     if protocol == checksum::PROTOCOL_UDP && payload.get(6..8) == Some(&[0, 0]) {
         return true;
     }
-    let Ok(length) = u16::try_from(payload.len()) else {
-        return false;
-    };
-    let pseudo = match (ip.source_addr(), ip.destination_addr()) {
+    pseudo_header(ip).is_some_and(|pseudo| checksum::fold(checksum::sum(pseudo, payload)) == 0xffff)
+}
+
+/// Undoes the checksum of a TCP segment. Returns the header that leaves it to the network card.
+pub fn offload_checksum(frame: &mut [u8]) -> Option<VnetHdr> {
+    let ip = IpSlice::from_slice(frame.get(HEADER_LEN..)?).ok()?;
+    let partial = checksum::fold(pseudo_header(&ip)?);
+    let csum_start = u16::try_from(HEADER_LEN + ip_header(ip.source_addr())).ok()?;
+    let field = frame.get_mut(usize::from(csum_start + TCP_CHECKSUM)..)?;
+    *field.first_chunk_mut()? = partial.to_be_bytes();
+    Some(VnetHdr {
+        needs_csum: true,
+        csum_start,
+        csum_offset: TCP_CHECKSUM,
+        ..VnetHdr::PLAIN
+    })
+}
+
+/// The sum of a packet's pseudo-header.
+fn pseudo_header(ip: &IpSlice<'_>) -> Option<u64> {
+    let IpNumber(protocol) = ip.payload_ip_number();
+    let length = u16::try_from(ip.payload().payload.len()).ok()?;
+    Some(match (ip.source_addr(), ip.destination_addr()) {
         // ICMP over IPv4 has no pseudo-header.
         (IpAddr::V4(_), _) if protocol == checksum::PROTOCOL_ICMP => 0,
         (IpAddr::V4(source), IpAddr::V4(destination)) => {
@@ -319,9 +341,8 @@ fn has_valid_checksum(ip: &IpSlice<'_>) -> bool {
         (IpAddr::V6(source), IpAddr::V6(destination)) => {
             checksum::pseudo_header_v6(source, destination, protocol, length.into())
         }
-        _ => return false,
-    };
-    checksum::fold(checksum::sum(pseudo, payload)) == 0xffff
+        _ => return None,
+    })
 }
 
 /// Parses the header and the data of a ping, a datagram or a segment. An ICMP error may quote only
@@ -467,6 +488,33 @@ mod tests {
                 frame[HEADER_LEN + ip_header(from.ip) + 20] ^= 1;
                 assert_eq!(read(&frame), None, "damaged");
             }
+        }
+    }
+
+    #[test]
+    fn offloaded_segment_is_valid_only_after_the_card() {
+        for [from, to] in [false, true].map(stations) {
+            let transport = Transport::Tcp {
+                source: 50_000,
+                destination: 7,
+                sequence: 0,
+                segment: Segment::Open,
+            };
+            let packet = Packet {
+                from,
+                to,
+                transport,
+                data: &[],
+            };
+            let mut frame = packet.frame();
+            let header = offload_checksum(&mut frame).unwrap();
+            assert_eq!(read(&frame), None);
+            assert!(checksum::complete(
+                &mut frame,
+                header.csum_start.into(),
+                header.csum_offset.into()
+            ));
+            assert_eq!(frame, packet.frame());
         }
     }
 

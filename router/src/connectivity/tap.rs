@@ -3,6 +3,7 @@
 
 use anyhow::Context as _;
 use control::AttachmentRef;
+use fastpath::VnetHdr;
 use hostnet::netlink::Netlink;
 use hostnet::sysctl::{self, Family};
 use hostnet::tap::{Offloads, Tap, TapOptions, TapQueue};
@@ -11,9 +12,10 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::coop;
 use wire::{Mac, PeerId};
 
-/// Longest frame that is read; jumbo frames fit. Longer ones are truncated, which their checksum
-/// shows.
-const MAX_FRAME: usize = 9216;
+use super::packet::offload_checksum;
+
+/// Longest frame that is read, with its header. Any MTU fits.
+const MAX_FRAME: usize = VnetHdr::LEN + wire::ethernet::HEADER_LEN + u16::MAX as usize;
 /// A TAP whose interface is gone reports an error.
 const READY: Interest = Interest::READABLE.add(Interest::ERROR);
 
@@ -50,7 +52,7 @@ impl EndpointTap {
         let mut tap = Tap::open(&TapOptions {
             name: &name,
             queues: 1,
-            vnet_hdr: false,
+            vnet_hdr: true,
             offloads: Offloads::NONE,
         })?;
         let queue = tap.take_queues().pop();
@@ -95,7 +97,7 @@ impl EndpointTap {
                 return None;
             }
             match self.queue.get_ref().read(&mut self.frame) {
-                Ok(length) => return self.frame.get(..length),
+                Ok(length) => return self.frame.get(VnetHdr::LEN..length),
                 Err(_) => ready.clear_ready(),
             }
         }
@@ -103,7 +105,18 @@ impl EndpointTap {
 
     /// Sends a frame to the bridge. It may be lost, as on any network.
     pub fn send(&self, frame: &[u8]) {
-        if let Err(error) = self.queue.get_ref().write(frame) {
+        self.write(VnetHdr::PLAIN, frame);
+    }
+
+    /// Sends a TCP segment as a pod does, with the checksum left to the network card.
+    pub fn send_offloaded(&self, mut frame: Vec<u8>) {
+        let header = offload_checksum(&mut frame);
+        self.write(header.unwrap_or(VnetHdr::PLAIN), &frame);
+    }
+
+    fn write(&self, header: VnetHdr, frame: &[u8]) {
+        let bytes = [&header.bytes()[..], frame].concat();
+        if let Err(error) = self.queue.get_ref().write(&bytes) {
             tracing::debug!(%error, "cannot send a frame of the test endpoint");
         }
     }

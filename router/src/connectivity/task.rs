@@ -3,6 +3,7 @@
 
 mod cause;
 mod endpoint;
+mod offload;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,17 +12,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::{ApiError, TestReport, TestRequest, TestResult};
+use control::{ApiError, TestReport, TestRequest};
 use futures::future::join_all;
 use mesh::PeerView;
+use mesh::links::LinkView;
 use tokio::sync::{broadcast, mpsc, oneshot, watch as latest};
 use tokio::time::sleep;
 use wire::{Mac, PeerId, PeerName};
 
 use crate::conditions::Conditions;
 use crate::connectivity::Tester;
+use crate::connectivity::checks::{Outcome, Probe};
 use crate::connectivity::message::{CHANNEL, Message, Ready, Target};
 use crate::connectivity::offer::{Offer, Ping, ProbeKind};
+use crate::connectivity::patience::{mesh_delay, round_trip};
 use crate::connectivity::tester::{Candidate, Input, Output};
 use crate::connectivity::watch::{Own, Turn};
 use crate::driver::questions::TestEvent;
@@ -38,7 +42,7 @@ use watch::keep_watch;
 /// Queue between the tasks for messages, for the endpoint and for its permanent checks.
 const QUEUE: usize = 16;
 /// Queue for probes of direct routes. Further ones are lost, as on any network.
-const PINGS: usize = 256;
+const PINGS: usize = 2048;
 
 type Reply = oneshot::Sender<Result<TestReport, ApiError>>;
 
@@ -47,12 +51,14 @@ type Reply = oneshot::Sender<Result<TestReport, ApiError>>;
 pub(crate) enum Command {
     /// A test needs the endpoint.
     Attach(u64),
-    /// Make the checks of the test.
-    Check(Vec<Target>),
+    /// Make the checks of the test. The links have these round trips.
+    Check(Vec<Target>, BTreeMap<PeerName, Duration>),
     /// The test is over.
     Detach,
     /// Make these checks besides, from this address of the endpoint.
-    Watch(IpAddr, Turn, oneshot::Sender<Vec<TestResult>>),
+    Watch(IpAddr, Turn, oneshot::Sender<Vec<Outcome>>),
+    /// Make these checks from the second port, in the family of this address.
+    Trial(IpAddr, Vec<Probe>, oneshot::Sender<Vec<Outcome>>),
     /// Create the ports again, because another program may have changed them.
     Renew,
     /// Send a probe of a direct route.
@@ -170,7 +176,13 @@ async fn decide(
                     continue;
                 }
                 Output::Attach { run } => Command::Attach(run),
-                Output::Check { targets } => Command::Check(targets),
+                Output::Check { targets } => {
+                    let links = links(&handles.node).await;
+                    let rtts = links
+                        .iter()
+                        .map(|link| (link.name.clone(), round_trip(link)));
+                    Command::Check(targets, rtts.collect())
+                }
                 Output::Detach => Command::Detach,
             };
             // The endpoint's task may be waiting for room in `done`.
@@ -270,7 +282,13 @@ async fn begin(
         nodes.retain(|name, _| request.nodes.contains(name));
     }
     let run = random::number().map_err(|error| ApiError::internal(error.to_string(), ""))?;
-    tester.begin(run, nodes.into_values().collect(), now)
+    let delay = mesh_delay(&links(&handles.node).await);
+    tester.begin(run, nodes.into_values().collect(), delay, now)
+}
+
+/// The links to all peers.
+pub(crate) async fn links(node: &NodeHandle) -> Vec<LinkView> {
+    node.view().await.map(|view| view.links).unwrap_or_default()
 }
 
 /// All known nodes, this one included.

@@ -9,12 +9,11 @@ use wire::{PeerId, PeerName};
 
 use super::message::{Message, Ready, Target};
 
-/// Time limit for attaching the endpoints.
+/// Time limit for attaching the endpoints, on a fast network and on any.
 pub const GATHERING: Duration = Duration::from_secs(3);
-/// Time limit for all checks. [`Endpoint`](super::Endpoint) needs 2.5 s if one fails.
-pub const CHECKING: Duration = Duration::from_secs(4);
-/// A node ends its part in a test after this time in any case.
-pub const LEASE: Duration = Duration::from_secs(10);
+const LONGEST_GATHERING: Duration = Duration::from_secs(10);
+/// A node ends its part in a test after it has waited this long for the leader.
+pub const LEASE: Duration = Duration::from_secs(12);
 /// Longest text from another node that is shown.
 const MAX_TEXT: usize = 300;
 
@@ -108,6 +107,7 @@ struct Lead {
     run: u64,
     /// Whether the checks have started.
     checking: bool,
+    began: Duration,
     until: Duration,
     nodes: BTreeMap<PeerId, Participant>,
 }
@@ -144,7 +144,8 @@ impl Tester {
         }
     }
 
-    /// Starts a test among these nodes. [`Output::Answer`] ends it.
+    /// Starts a test among these nodes. [`Output::Answer`] ends it. The network may `delay`
+    /// their answers.
     ///
     /// # Errors
     /// This node is already running a test, or there are too many nodes.
@@ -152,6 +153,7 @@ impl Tester {
         &mut self,
         run: u64,
         candidates: Vec<Candidate>,
+        delay: Duration,
         now: Duration,
     ) -> Result<(), ApiError> {
         if self.lead.is_some() {
@@ -179,7 +181,8 @@ impl Tester {
         let lead = Lead {
             run,
             checking: false,
-            until: now + GATHERING,
+            began: now,
+            until: now + (GATHERING + delay).min(LONGEST_GATHERING),
             nodes: nodes.collect(),
         };
         let asked: Vec<_> = lead.asked().collect();
@@ -214,8 +217,10 @@ impl Tester {
                 }
             }
             Input::Checked { run, results } => {
-                if let Some(part) = self.part.as_ref().filter(|part| part.run == run) {
-                    self.send(part.leader, Message::Results { run, results });
+                if let Some(part) = self.part.as_mut().filter(|part| part.run == run) {
+                    part.until = now + LEASE;
+                    let leader = part.leader;
+                    self.send(leader, Message::Results { run, results });
                 }
             }
             Input::Abandoned => self.end_lead(),
@@ -269,7 +274,7 @@ impl Tester {
                     && (part.run, part.leader) == (run, from)
                     && !part.checking
                 {
-                    part.checking = true;
+                    (part.checking, part.until) = (true, now + TestRequest::TIME_LIMIT);
                     targets.truncate(TestRequest::MAX_NODES);
                     self.outputs.push_back(Output::Check { targets });
                 }
@@ -338,10 +343,14 @@ impl Tester {
         let late = now >= lead.until;
         if !lead.checking && (late || !lead.nodes.values().any(Participant::is_attaching)) {
             for node in lead.nodes.values_mut().filter(|node| node.is_attaching()) {
-                node.problem = Some(no_answer(&node.candidate, self.version));
+                node.problem = Some(no_answer(
+                    &node.candidate,
+                    self.version,
+                    lead.until - lead.began,
+                ));
             }
             lead.checking = true;
-            lead.until = now + CHECKING;
+            lead.until = lead.began + TestRequest::TIME_LIMIT;
             let (run, targets) = (lead.run, lead.targets());
             let ready: Vec<_> = lead.ready().collect();
             for id in ready {
@@ -428,8 +437,8 @@ impl Participant {
                 self.problem = Some(sanitized(&reason));
             }
             Message::Results { mut results, .. } if self.is_checking() => {
-                // Four for each node and family.
-                results.truncate(8 * TestRequest::MAX_NODES);
+                // Five for each node and family.
+                results.truncate(10 * TestRequest::MAX_NODES);
                 for result in &mut results {
                     result.from = self.candidate.name.clone();
                     result.error = result.error.as_deref().map(sanitized);
@@ -442,13 +451,14 @@ impl Participant {
 }
 
 /// Why a reachable node does not answer.
-fn no_answer(candidate: &Candidate, own: &str) -> String {
+fn no_answer(candidate: &Candidate, own: &str, waited: Duration) -> String {
+    let secs = waited.as_secs();
     match candidate.version.as_deref() {
         Some(version) if version != own => {
             format!("runs weft {version}, which does not support this test: update it")
         }
         _ => format!(
-            "did not answer within {GATHERING:?}: its version of weft is too old for this test, \
+            "did not answer within {secs}s: its version of weft is too old for this test, \
             or its router hangs"
         ),
     }
@@ -457,7 +467,10 @@ fn no_answer(candidate: &Candidate, own: &str) -> String {
 fn busy(peer: &PeerName) -> ApiError {
     ApiError::conflict(
         format!("{peer} is taking part in another test"),
-        format!("try again: a test ends within {LEASE:?}"),
+        format!(
+            "try again: a test ends within {:?}",
+            TestRequest::TIME_LIMIT
+        ),
     )
 }
 

@@ -12,13 +12,14 @@ use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use control::{TestCheck, TestResult};
-use mesh::links::{LinkState, LinkView};
+use control::TestCheck;
+use mesh::links::LinkView;
 use wire::{Mac, PeerId, PeerName};
 
-use super::endpoint::Probe;
+use super::checks::{Outcome, Probe};
 use super::message::Ready;
 use super::packet::Station;
+use super::patience::{is_lossy, round_trip, works};
 
 /// Pause between turns.
 pub const TURN: Duration = Duration::from_secs(3);
@@ -28,6 +29,10 @@ const LOSING: Duration = Duration::from_secs(1);
 const NODES: usize = 4;
 /// Turns in a row in which all packets were lost, until this is a fault.
 const LOST_TURNS: u32 = 2;
+/// The weight of a lost turn beyond this node. Where packets are also lost at random, it is 1.
+const CLEAR: u32 = 4;
+/// The weight of the lost turns in a row that are a fault.
+const FAULT: u32 = LOST_TURNS * CLEAR;
 /// Turns after which lost packets from pods to this node are as it should be: some firewalls stay
 /// closed for pods.
 const INTENDED: u32 = 8;
@@ -48,13 +53,17 @@ pub struct Linked {
     /// Its address on the underlay. `None` if pods cannot reach it: it is behind a relay, or the
     /// packets of pods do not leave the overlay.
     pub underlay: Option<IpAddr>,
+    /// The link's round trip.
+    pub rtt: Duration,
+    /// Whether the link loses packets at random.
+    pub is_lossy: bool,
 }
 
 impl Linked {
     /// The node at the other end of a link; `None` if the link does not work. Without `masquerade`,
     /// packets of pods do not leave the overlay.
     pub fn of(link: &LinkView, masquerade: bool) -> Option<Self> {
-        if !matches!(link.state, LinkState::Up | LinkState::Degraded) {
+        if !works(link) {
             return None;
         }
         let mut paths = link.paths.iter();
@@ -64,6 +73,8 @@ impl Linked {
             id: link.id,
             name: link.name.clone(),
             underlay: endpoint.map(|at| at.ip()).filter(|_| masquerade),
+            rtt: round_trip(link),
+            is_lossy: is_lossy(link),
         })
     }
 }
@@ -81,10 +92,10 @@ pub struct Own {
 /// The checks of a turn.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Turn {
-    /// Checks for the endpoint, with the MTU of the receiver.
-    pub probes: Vec<(Probe, u16)>,
-    /// The host outside of the overlay among them.
-    pub outside: Option<IpAddr>,
+    /// Checks for the endpoint.
+    pub probes: Vec<Probe>,
+    /// The host outside of the overlay among them, and the round trip to it.
+    pub outside: Option<(IpAddr, Duration)>,
     /// A host in another network, with the bridge's MAC address. Packets to it only have to leave
     /// this node.
     pub beyond: Option<Station>,
@@ -96,7 +107,7 @@ pub struct Turn {
 #[derive(Debug, Default)]
 pub struct Seen {
     /// Results of the endpoint's checks.
-    pub results: Vec<TestResult>,
+    pub outcomes: Vec<Outcome>,
     /// Whether the endpoint answers the node.
     pub answers_node: bool,
     /// Whether the host outside answers the node itself. Otherwise its own firewall may be the
@@ -106,6 +117,50 @@ pub struct Seen {
     pub left: Option<bool>,
     /// The nodes whose endpoints answer this node itself.
     pub reached: BTreeSet<PeerName>,
+}
+
+impl Seen {
+    fn of(&self, node: &PeerName) -> impl Iterator<Item = &Outcome> {
+        self.outcomes
+            .iter()
+            .filter(move |outcome| outcome.result.to == *node)
+    }
+
+    /// Whether the checks of this kind have passed. `None` if there was none.
+    fn passed(&self, node: &PeerName, check: TestCheck) -> Option<bool> {
+        let checks = self
+            .of(node)
+            .filter(|outcome| outcome.result.check == check);
+        checks.map(Outcome::passed).min()
+    }
+
+    /// The packets to a node's endpoint that were lost.
+    pub fn lost(&self, node: &PeerName) -> Option<Lost> {
+        let kinds = [
+            (TestCheck::Pod, Lost::All),
+            (TestCheck::Tcp, Lost::Tcp),
+            (TestCheck::FullSize, Lost::Large),
+        ];
+        let failed = |(check, lost)| (self.passed(node, check) == Some(false)).then_some(lost);
+        kinds.into_iter().find_map(failed)
+    }
+
+    /// The longest round trip to a node.
+    pub fn rtt(&self, node: &PeerName) -> Duration {
+        let micros = self.of(node).filter_map(|outcome| outcome.result.rtt_us);
+        Duration::from_micros(micros.max().unwrap_or_default())
+    }
+}
+
+/// The packets between two nodes' pods that get lost, the worst case first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lost {
+    /// Even small pings.
+    All,
+    /// TCP segments.
+    Tcp,
+    /// Packets of the pods' MTU.
+    Large,
 }
 
 /// Faults that last.
@@ -119,8 +174,8 @@ pub struct Faults {
     pub outside: bool,
     /// Pods' connections to other networks do not leave the node.
     pub leaving: bool,
-    /// Nodes whose pods do not reach those of this one. True if only large packets are lost.
-    pub nodes: Vec<(PeerName, bool)>,
+    /// Nodes whose pods do not reach those of this one.
+    pub nodes: Vec<(PeerName, Lost)>,
     /// Pods do not reach this node.
     pub to_node: bool,
     /// Nodes whose pods this node does not reach, although its pods do.
@@ -137,7 +192,7 @@ pub struct Watch {
     last: Option<PeerId>,
     last_lossy: Option<PeerId>,
     /// The host outside that is checked in this turn, and its node.
-    host: Option<(PeerName, IpAddr)>,
+    host: Option<(PeerId, IpAddr)>,
     node: u32,
     pods: u32,
     outside: u32,
@@ -149,18 +204,40 @@ pub struct Watch {
 
 #[derive(Debug)]
 struct Peer {
-    name: PeerName,
+    link: Linked,
     ready: Option<Ready>,
     /// Time of the last question, until it is answered.
     asked: Option<Duration>,
+    /// The weight of the lost turns in a row.
     lost: u32,
-    /// Lost packets of this node itself.
+    /// The same for packets of this node itself.
     lost_by_node: u32,
-    /// Whether small packets arrive.
-    small_pass: bool,
+    kind: Lost,
 }
 
 impl Peer {
+    fn probe(&self, check: TestCheck) -> Option<Probe> {
+        let Ready { address, mtu, .. } = self.ready?;
+        Some(Probe {
+            mtu,
+            rtt: self.link.rtt,
+            ..Probe::new(&self.link.name, check, address)
+        })
+    }
+
+    /// How much a loss in this turn counts.
+    fn weight(&self, seen: &Seen) -> u32 {
+        let was_repeated = seen.of(&self.link.name).any(|outcome| outcome.lost > 0);
+        match self.link.is_lossy || was_repeated {
+            true => 1,
+            false => CLEAR,
+        }
+    }
+
+    fn is_faulty(&self) -> bool {
+        self.lost.max(self.lost_by_node) >= FAULT
+    }
+
     fn is_silent(&self, now: Duration) -> bool {
         let asked = self.asked.map(|asked| now.saturating_sub(asked));
         self.ready.is_none() && asked.is_some_and(|waited| waited < ASK_AGAIN)
@@ -176,13 +253,14 @@ impl Watch {
         self.peers.retain(|id, _| current.contains_key(id));
         for (id, linked) in &current {
             let peer = self.peers.entry(*id).or_insert_with(|| Peer {
-                name: linked.name.clone(),
+                link: (*linked).clone(),
                 ready: None,
                 asked: None,
                 lost: 0,
                 lost_by_node: 0,
-                small_pass: false,
+                kind: Lost::All,
             });
+            peer.link.clone_from(linked);
             let unconfirmed = peer.asked.map(|asked| now.saturating_sub(asked));
             if peer.lost > 0 && unconfirmed.is_some_and(|waited| waited >= CONFIRMATION) {
                 (peer.lost, peer.ready) = (0, None);
@@ -193,7 +271,7 @@ impl Watch {
         let host = self.after_last().find_map(|id| {
             let peer = current.get(&id)?;
             let host = peer.underlay.filter(|host| host.is_ipv4() == v4)?;
-            Some((peer.name.clone(), host))
+            Some((id, host))
         });
         self.host = host;
         if self.host.is_none() {
@@ -225,47 +303,41 @@ impl Watch {
             beyond,
             ..Turn::default()
         };
-        let mut add = |to: &PeerName, check, address, via, mac: Option<Mac>, mtu, tcp| {
-            let probe = Probe {
-                to: to.clone(),
-                check,
-                address,
-                via,
-                mac,
-                tcp,
-            };
-            turn.probes.push((probe, mtu));
-        };
-        let Ready {
-            address, host, mtu, ..
-        } = own.ready;
-        for tcp in [false, true] {
-            let twin = Some(own.twin);
-            add(me, TestCheck::Pod, address, address, twin, mtu, tcp);
-        }
-        add(me, TestCheck::Host, host, host, None, mtu, false);
-        let mut endpoints = Vec::new();
+        let Ready { address, host, .. } = own.ready;
+        turn.probes.extend([false, true].map(|tcp| Probe {
+            mac: Some(own.twin),
+            tcp,
+            ..Probe::new(me, TestCheck::Pod, address)
+        }));
+        turn.probes.push(Probe::new(me, TestCheck::Host, host));
         let chosen = self.chosen.iter().filter_map(|id| self.peers.get(id));
         for (peer, ready) in chosen.filter_map(|peer| Some((peer, peer.ready?))) {
-            endpoints.push((peer.name.clone(), ready.address));
-            for check in [TestCheck::Pod, TestCheck::FullSize] {
-                add(
-                    &peer.name,
-                    check,
-                    ready.address,
-                    ready.address,
-                    None,
-                    ready.mtu,
-                    false,
-                );
-            }
+            turn.endpoints.push((peer.link.name.clone(), ready.address));
+            let checks = [TestCheck::Pod, TestCheck::FullSize, TestCheck::Tcp].into_iter();
+            turn.probes
+                .extend(checks.filter_map(|check| peer.probe(check)));
         }
-        if let Some((name, outside)) = &self.host {
-            add(name, TestCheck::Host, *outside, host, None, mtu, false);
+        if let Some((id, outside)) = self.host
+            && let Some(Peer { link, .. }) = self.peers.get(&id)
+        {
+            turn.probes.push(Probe {
+                via: host,
+                rtt: link.rtt,
+                ..Probe::new(&link.name, TestCheck::Host, outside)
+            });
+            turn.outside = Some((outside, link.rtt));
         }
-        turn.endpoints = endpoints;
-        turn.outside = self.host.as_ref().map(|(_, host)| *host);
         turn
+    }
+
+    /// The check of TCP for each node whose endpoint is known, if its name is wanted.
+    pub fn tcp_checks(&self, is_wanted: impl Fn(&PeerName) -> bool) -> Vec<(PeerId, Probe)> {
+        let wanted = self
+            .peers
+            .values()
+            .filter(|peer| is_wanted(&peer.link.name));
+        let check = |peer: &Peer| Some((peer.link.id, peer.probe(TestCheck::Tcp)?));
+        wanted.filter_map(check).collect()
     }
 
     /// Another node's endpoint, and when its router told it. An answer to an earlier question does
@@ -282,46 +354,57 @@ impl Watch {
 
     /// Counts what was lost in a turn.
     pub fn record(&mut self, me: &PeerName, seen: &Seen) {
-        let count = |lost: &mut u32, passed: bool| {
-            *lost = if passed { 0 } else { lost.saturating_add(1) };
+        let count = |lost: &mut u32, passed: bool, weight| {
+            *lost = if passed {
+                0
+            } else {
+                lost.saturating_add(weight)
+            };
         };
-        count(&mut self.node, seen.answers_node);
-        count(&mut self.leaving, seen.left != Some(false));
-        let of_node = seen.results.iter().filter(|result| result.to == *me);
-        let mut of_pods = of_node.filter(|result| result.check == TestCheck::Pod);
-        count(&mut self.pods, of_pods.all(|result| result.error.is_none()));
-        let mut nodes: BTreeMap<&PeerName, [Option<bool>; 2]> = BTreeMap::new();
-        for result in &seen.results {
-            let passed = result.error.is_none();
-            match result.check {
-                TestCheck::Pod if result.to == *me => {}
-                TestCheck::Host if result.to == *me => count(&mut self.to_node, passed),
-                TestCheck::Pod => nodes.entry(&result.to).or_default()[0] = Some(passed),
-                TestCheck::FullSize => nodes.entry(&result.to).or_default()[1] = Some(passed),
-                // If it answers neither the endpoint nor the node, this says nothing.
-                TestCheck::Host if passed || seen.outside_answers_node => {
-                    count(&mut self.outside, passed);
-                }
-                TestCheck::Host | TestCheck::Dns | TestCheck::Other => {}
-            }
+        let own = |check| seen.passed(me, check) != Some(false);
+        count(&mut self.node, seen.answers_node, 1);
+        count(&mut self.leaving, seen.left != Some(false), 1);
+        count(&mut self.pods, own(TestCheck::Pod), 1);
+        count(&mut self.to_node, own(TestCheck::Host), 1);
+        // If the host answers neither the endpoint nor the node, this says nothing.
+        if let Some(peer) = self.host.and_then(|(id, _)| self.peers.get(&id))
+            && let Some(passed) = seen.passed(&peer.link.name, TestCheck::Host)
+            && (passed || seen.outside_answers_node)
+        {
+            count(&mut self.outside, passed, peer.weight(seen));
         }
-        for peer in self.peers.values_mut() {
-            let Some([small, large]) = nodes.get(&peer.name) else {
+        let mut recovered = Vec::new();
+        for id in &self.chosen {
+            let was_checked =
+                |peer: &&mut Peer| seen.passed(&peer.link.name, TestCheck::Pod).is_some();
+            let Some(peer) = self.peers.get_mut(id).filter(was_checked) else {
                 continue;
             };
-            let passed = [small, large].iter().all(|passed| **passed == Some(true));
-            count(
-                &mut peer.lost_by_node,
-                !passed || seen.reached.contains(&peer.name),
-            );
+            let (lost, weight) = (seen.lost(&peer.link.name), peer.weight(seen));
+            let (passed, was_faulty) = (lost.is_none(), peer.is_faulty());
+            let is_reached = seen.reached.contains(&peer.link.name);
+            count(&mut peer.lost_by_node, !passed || is_reached, weight);
             // After the first loss, only counts if its router has confirmed the address.
             if passed || peer.lost == 0 || peer.asked.is_none() {
-                count(&mut peer.lost, passed);
+                count(&mut peer.lost, passed, weight);
             }
-            if passed {
-                peer.asked = None;
+            match lost {
+                Some(kind) => peer.kind = kind,
+                None => peer.asked = None,
             }
-            peer.small_pass = *small == Some(true);
+            recovered.extend(was_faulty.then_some(passed && is_reached));
+        }
+        // A repair is likely to help all nodes, and checking many takes long. Each of the others
+        // is a fault again at its next loss.
+        if !recovered.is_empty() && !recovered.contains(&false) {
+            for (_, peer) in self
+                .peers
+                .iter_mut()
+                .filter(|(id, _)| !self.chosen.contains(id))
+            {
+                peer.lost = peer.lost.min(FAULT - 1);
+                peer.lost_by_node = peer.lost_by_node.min(FAULT - 1);
+            }
         }
     }
 
@@ -371,18 +454,18 @@ impl Watch {
     /// The faults that last.
     pub fn faults(&self) -> Faults {
         let lasts = |lost| lost >= LOST_TURNS;
-        let nodes = self.peers.values().filter(|peer| lasts(peer.lost));
+        let nodes = self.peers.values().filter(|peer| peer.lost >= FAULT);
         let unreached = self.peers.values();
-        let unreached = unreached.filter(|peer| lasts(peer.lost_by_node));
+        let unreached = unreached.filter(|peer| peer.lost_by_node >= FAULT);
         Faults {
             node: lasts(self.node),
             pods: lasts(self.pods),
-            outside: lasts(self.outside),
+            outside: self.outside >= FAULT,
             leaving: lasts(self.leaving),
             to_node: lasts(self.to_node),
-            unreached: unreached.map(|peer| peer.name.clone()).collect(),
+            unreached: unreached.map(|peer| peer.link.name.clone()).collect(),
             nodes: nodes
-                .map(|peer| (peer.name.clone(), peer.small_pass))
+                .map(|peer| (peer.link.name.clone(), peer.kind))
                 .collect(),
         }
     }
@@ -391,7 +474,7 @@ impl Watch {
     pub fn cut_off(&self) -> impl Iterator<Item = PeerId> {
         let is_outside = self.node.max(self.pods) == 0;
         let peers = self.peers.iter();
-        let cut_off = peers.filter(move |(_, peer)| is_outside && peer.lost >= LOST_TURNS);
+        let cut_off = peers.filter(move |(_, peer)| is_outside && peer.lost >= FAULT);
         cut_off.map(|(id, _)| *id)
     }
 

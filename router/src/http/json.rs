@@ -91,6 +91,11 @@ async fn method_not_allowed(request: Request) -> ErrorResponse {
 
 async fn deadline(limit: Duration, request: Request, next: Next) -> Response {
     let what = request.uri().path().to_owned();
+    // A test waits for other nodes, and has its own limit.
+    let limit = match what == control::path::TEST {
+        true => limit + control::TestRequest::TIME_LIMIT,
+        false => limit,
+    };
     match tokio::time::timeout(limit, next.run(request)).await {
         Ok(response) => response,
         Err(_) => {

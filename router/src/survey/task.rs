@@ -13,7 +13,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
 use wire::{PeerId, PeerName};
 
 use crate::conditions::unix_now;
-use crate::connectivity::task::{forget_removed, nodes};
+use crate::connectivity::patience::mesh_delay;
+use crate::connectivity::task::{forget_removed, links, nodes};
 use crate::driver::NodeHandle;
 use crate::driver::questions::{SURVEYS, SurveyEvent};
 use crate::flows::reader::{COLD, FlowReader};
@@ -30,8 +31,9 @@ use crate::survey::{
     FaultHistory, Gathering, Inputs, MOST_FLOWS, Message, Meter, PodCounters, Sample, report,
 };
 
-/// How long the asking node waits for reports.
+/// How long the asking node waits for reports, on a fast network and on any.
 const PATIENCE: Duration = Duration::from_secs(1);
+const LONGEST_PATIENCE: Duration = Duration::from_secs(6);
 /// The nodes of a large cluster answer within this time, not all at once.
 const SPREAD: Duration = Duration::from_millis(300);
 /// Part of [`SPREAD`] for each node.
@@ -180,7 +182,8 @@ impl Surveys {
         let (sender, mut reports) = mpsc::channel(nodes.len().max(1));
         self.running.lock().insert(run, sender);
         let _running = Running(self, run);
-        let until = tokio::time::Instant::now() + PATIENCE;
+        let patience = PATIENCE + mesh_delay(&links(&handles.node).await);
+        let until = tokio::time::Instant::now() + patience.min(LONGEST_PATIENCE);
         self.ask(run, request).await;
         let mut gathering = Gathering::new(self.report(request).await?, nodes.into_values());
         while !gathering.is_complete() {

@@ -116,8 +116,8 @@ fn pods_have_their_addresses(range: &str) {
     assert!(report.passed, "{report:?}");
     for own in here.addresses() {
         let results = report.results.iter();
-        // Each node checks its bridge, and makes four checks of the other one.
-        assert_eq!(results.filter(|one| one.ipv6 == own.is_ipv6()).count(), 10);
+        // Each node checks its bridge, and makes five checks of the other one.
+        assert_eq!(results.filter(|one| one.ipv6 == own.is_ipv6()).count(), 12);
     }
 
     echo(&there.netns);

@@ -1,5 +1,7 @@
 //! `weft test` between the nodes of running clusters.
 
+mod underlay;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -84,8 +86,8 @@ fn i8_working_cluster_passes() {
     let output = run(&world.nodes[1], &["--json"]);
     let tested = report(&output);
     assert!(output.status.success() && tested.passed, "{tested:?}");
-    // Each of three nodes checks its own host, and has four checks for each other node.
-    assert_eq!((tested.nodes.len(), tested.results.len()), (3, 27));
+    // Each of three nodes checks its own host, and has five checks for each other node.
+    assert_eq!((tested.nodes.len(), tested.results.len()), (3, 33));
     assert!(tested.results.iter().all(|r| r.rtt_us.is_some()));
     eventually("each keeps its endpoint", || endpoints(&world) == 3 * KEPT);
     let pods = world
@@ -136,7 +138,7 @@ fn i8_lost_full_size_packets_are_found() {
     let output = run(&world.nodes[0], &["--json"]);
     let tested = report(&output);
     assert_eq!(output.status.code(), Some(1));
-    let lost = "no answer to 5 pings of 1450 bytes".to_owned();
+    let lost = "no answer to 16 pings of 1450 bytes".to_owned();
     let expected = ["node1 node2", "node2 node1"]
         .map(|between| (between.to_owned(), TestCheck::FullSize, lost.clone()));
     assert_eq!(failures(&tested), expected);
@@ -202,8 +204,8 @@ fn i8_broken_link_is_found_with_its_reason() {
     let output = run(&world.nodes[0], &["--json"]);
     assert_eq!(output.status.code(), Some(1));
     let failed = failures(&report(&output));
-    // Four checks in each direction.
-    assert_eq!(failed.len(), 8, "{failed:?}");
+    // Five checks in each direction.
+    assert_eq!(failed.len(), 10, "{failed:?}");
     let known = |reason: &String| reason.starts_with("the link is down: ");
     assert!(
         failed.iter().all(|(_, _, reason)| known(reason)),

@@ -1,6 +1,7 @@
 use wire::Mac;
 
 use super::super::message::Ready;
+use super::super::packet::request;
 use super::*;
 
 const MTU: u16 = 1450;
@@ -47,6 +48,7 @@ fn run(machines: &mut [Endpoint], checking: usize, passes: impl Fn(&[u8]) -> boo
             for machine in machines.iter_mut() {
                 machine.handle_timeout(at(now));
                 frames.extend(std::iter::from_fn(|| machine.poll_frame()));
+                frames.extend(std::iter::from_fn(|| machine.poll_offloaded()));
             }
             if frames.is_empty() {
                 break;
@@ -59,7 +61,7 @@ fn run(machines: &mut [Endpoint], checking: usize, passes: impl Fn(&[u8]) -> boo
         }
         if machines[..checking]
             .iter()
-            .all(|m| m.test.results.is_some())
+            .all(|m| m.test.outcomes.is_some())
         {
             return now;
         }
@@ -79,7 +81,7 @@ fn error(results: &[TestResult], to: u8, check: TestCheck) -> Option<&str> {
 fn all_checks_pass_without_faults() {
     let mut machines = [1, 2, 101, 102].map(endpoint);
     for machine in &mut machines[..2] {
-        machine.start(&[target(1), target(2)], at(0));
+        machine.start(&[target(1), target(2)], &BTreeMap::new(), at(0));
     }
     assert_eq!(run(&mut machines, 2, |_| true), 0);
     let results = machines[0].take_results().unwrap();
@@ -90,6 +92,7 @@ fn all_checks_pass_without_faults() {
         ("node2", TestCheck::Pod),
         ("node2", TestCheck::FullSize),
         ("node2", TestCheck::Dns),
+        ("node2", TestCheck::Tcp),
     ];
     assert_eq!(made, expected);
     assert!(results.iter().all(|result| result.error.is_none()));
@@ -99,7 +102,7 @@ fn all_checks_pass_without_faults() {
 #[test]
 fn one_lost_packet_of_each_kind_is_not_a_failure() {
     let mut machines = [1, 2, 101, 102].map(endpoint);
-    machines[0].start(&[target(2)], at(0));
+    machines[0].start(&[target(2)], &BTreeMap::new(), at(0));
     let seen = std::cell::RefCell::new(std::collections::BTreeSet::new());
     // The first frame of each length is lost.
     run(&mut machines, 1, |frame| {
@@ -112,7 +115,7 @@ fn one_lost_packet_of_each_kind_is_not_a_failure() {
 #[test]
 fn failed_checks_have_a_reason() {
     let mut machines = [1, 2, 101, 102].map(endpoint);
-    machines[0].start(&[target(2), target(3)], at(0));
+    machines[0].start(&[target(2), target(3)], &BTreeMap::new(), at(0));
     let took = run(&mut machines, 1, |frame| frame.len() < usize::from(MTU));
     assert_eq!(took, 2500);
     let results = machines[0].take_results().unwrap();
@@ -120,39 +123,35 @@ fn failed_checks_have_a_reason() {
     assert_eq!(of(2, TestCheck::Pod), None);
     assert_eq!(of(2, TestCheck::Dns), None);
     let lost = of(2, TestCheck::FullSize);
-    assert_eq!(lost, Some("no answer to 5 pings of 1450 bytes"));
+    assert_eq!(lost, Some("no answer to 16 pings of 1450 bytes"));
     assert_eq!(
         of(3, TestCheck::Pod),
         Some("no answer to ARP for 10.32.0.3")
     );
 }
 
-/// A link behind a firewall may carry smaller packets than pods send. Their kernels adapt.
 #[test]
-fn packets_shrink_to_the_mtu_of_the_path() {
-    for (mtu, passes) in [(1400, true), (40, false)] {
-        let mut machine = endpoint(1);
-        machine.start(&[target(2)], at(0));
-        let neighbour = Frame::Neighbour(station(2));
-        assert_eq!(read(&answer(station(2), station(1))), Some(neighbour));
-        machine.receive(&answer(station(2), station(1)), at(0));
-        let refuse = |frame: &[u8]| match read(frame) {
-            Some(Frame::Packet(packet)) if frame.len() > 1414 => Some(packet.transport),
-            _ => None,
-        };
-        let mut sent = std::iter::from_fn(|| machine.poll_frame());
-        let refused = sent.find_map(|frame| refuse(&frame)).unwrap();
-        machine
-            .test
-            .refused(station(101).ip, refused, Some(mtu), at(1));
-        machine.handle_timeout(at(500));
-        let mut sent = std::iter::from_fn(|| machine.poll_frame());
-        assert_eq!(sent.all(|frame| frame.len() <= 1414), passes);
-        let checks = machine.test.checks.iter();
-        let refused = checks.filter_map(|check| check.refused.as_deref());
-        let expected = (!passes).then_some("too big for the link, whose MTU is 40");
-        assert_eq!(refused.collect::<Vec<_>>(), Vec::from_iter(expected));
-    }
+fn full_size_packets_do_not_shrink_after_an_icmp_error() {
+    let mut machines = [1, 2, 102].map(endpoint);
+    let machine = &mut machines[0];
+    machine.start(&[target(2)], &BTreeMap::new(), at(0));
+    machine.receive(&answer(station(2), station(1)), at(0));
+    let large = std::iter::from_fn(|| machine.poll_frame())
+        .find(|frame| frame.len() > 1414)
+        .unwrap();
+    let Some(Frame::Packet(packet)) = read(&large) else {
+        panic!("no packet");
+    };
+    machine
+        .test
+        .refused(station(101).ip, packet.transport, Some(1400), at(0));
+    run(&mut machines, 1, |frame| frame.len() <= 1414);
+    let results = machines[0].take_results().unwrap();
+    assert_eq!(error(&results, 2, TestCheck::Pod), None);
+    assert_eq!(
+        error(&results, 2, TestCheck::FullSize),
+        Some("too big for the link, whose MTU is 1400")
+    );
 }
 
 /// A host outside of the overlay answers with an ICMP error, which proves that packets reach it.
@@ -170,19 +169,21 @@ fn only_a_closed_port_of_the_host_itself_is_an_answer() {
             via: gateway.ip,
             mac: Some(gateway.mac),
             tcp: false,
+            mtu: MTU,
+            rtt: Duration::ZERO,
         };
-        machine.watch(vec![(probe, MTU)], at(0));
+        machine.watch(vec![probe], at(0));
         let sent = machine.poll_frame().unwrap();
         let Some(Frame::Packet(packet)) = read(&sent) else {
             panic!("no packet");
         };
         assert_eq!((packet.to.ip, packet.to.mac), (host, gateway.mac));
         machine.watch.refused(by, packet.transport, None, at(1));
-        for now in 1..=u64::from(ROUNDS) {
+        for now in 1..=u64::from(TRIES) {
             machine.handle_timeout(at(now * 500));
         }
         let results = machine.take_watched().unwrap();
-        assert_eq!(results[0].error.is_none(), passes, "{results:?}");
+        assert_eq!(results[0].result.error.is_none(), passes, "{results:?}");
         assert!(machine.take_results().is_none());
     }
 }
@@ -198,9 +199,11 @@ fn tcp_connections_are_refused_once() {
             via: station(2).ip,
             mac: Some(station(2).mac),
             tcp: true,
+            mtu: MTU,
+            rtt: Duration::ZERO,
         };
-        one.watch(vec![(probe, MTU)], at(0));
-        for now in 0..=u64::from(ROUNDS) {
+        one.watch(vec![probe], at(0));
+        for now in 0..=u64::from(TRIES) {
             one.handle_timeout(at(now * 500));
             let sent: Vec<_> = std::iter::from_fn(|| one.poll_frame()).collect();
             for frame in sent.iter().filter(|_| !lost) {
@@ -213,7 +216,7 @@ fn tcp_connections_are_refused_once() {
             assert_eq!(one.poll_frame(), None);
         }
         let results = one.take_watched().unwrap();
-        assert_eq!(results[0].error.is_some(), lost, "{results:?}");
+        assert_eq!(results[0].result.error.is_some(), lost, "{results:?}");
     }
 }
 
@@ -255,7 +258,7 @@ fn own_bridge_is_asked_by_broadcast_rarely_and_after_silence() {
     let (mut machine, bridge) = (endpoint(1), station(101));
     // The destinations of a turn's requests, until one is answered.
     let mut turn = |secs: u64, lost: u64| {
-        machine.start(&[target(1)], at(secs * 1000));
+        machine.start(&[target(1)], &BTreeMap::new(), at(secs * 1000));
         let mut asked = Vec::new();
         for round in 0..=lost {
             machine.handle_timeout(at(secs * 1000 + round * 500));

@@ -59,6 +59,20 @@ impl Path {
     }
 }
 
+/// What the kernel has dropped during a turn.
+#[derive(Debug)]
+pub(super) struct Dropped {
+    /// The endpoint's packets that rules have dropped.
+    pub(super) packets: Vec<DroppedPacket>,
+    /// Whether IPsec has dropped any packet.
+    pub(super) by_ipsec: bool,
+}
+
+/// The kernel's counters of packets that IPsec has dropped, if it has them.
+pub(super) fn ipsec_drops() -> Option<String> {
+    std::fs::read_to_string("/proc/thread-self/net/xfrm_stat").ok()
+}
+
 /// The tables of a trace.
 fn table(handles: &Handles, family: IpFamily) -> String {
     TableKind::Trace(family).name(&handles.settings.bridge)
@@ -103,7 +117,7 @@ pub(super) async fn cause(
     range: IpNet,
     own: Own,
     path: Path,
-    dropped: &[DroppedPacket],
+    dropped: &Dropped,
 ) -> Option<String> {
     let raised = handles.conditions.kinds();
     if path.known().iter().any(|known| raised.contains(known)) {
@@ -111,7 +125,7 @@ pub(super) async fn cause(
     }
     let settings = &handles.settings;
     let (bridge, tap) = (settings.bridge.clone(), settings.tap.clone());
-    let mut dropped = dropped.iter();
+    let (by_ipsec, mut dropped) = (dropped.by_ipsec, dropped.packets.iter());
     let dropped = dropped.find(|packet| path.has(packet, own, range));
     let rule = dropped.map(|packet| dropped_by(packet, &bridge, &tap, range));
     let look = move || {
@@ -138,11 +152,14 @@ pub(super) async fn cause(
             })
     };
     let found = tokio::task::spawn_blocking(look).await.ok().flatten();
-    Some(found.unwrap_or_else(|| {
-        "no route and no firewall rule of this machine explains it, look for IPsec policies (ip \
-        xfrm policy) and run weft doctor here and on other nodes"
-            .to_owned()
-    }))
+    let otherwise = match by_ipsec {
+        true => "IPsec drops packets on this machine, look for IPsec policies (ip xfrm policy)",
+        false => {
+            "no route and no firewall rule of this machine explains it, run weft doctor here and \
+            on other nodes"
+        }
+    };
+    Some(found.unwrap_or_else(|| otherwise.to_owned()))
 }
 
 /// What is wrong with the route to the endpoint, if it does not lead to the bridge.

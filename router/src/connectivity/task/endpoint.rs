@@ -1,6 +1,6 @@
 //! The node's endpoint: two TAPs on the bridge that behave like pods.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -8,16 +8,17 @@ use anyhow::{Context as _, bail};
 use control::{ApiError, AttachRequest, AttachmentRef, IpamStatus, TestCheck, TestResult};
 use hostnet::nft::{Nft, NftError};
 use ipnet::IpNet;
-use mesh::links::LinkState;
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use wire::{Mac, NextHop, PeerName, ethernet};
 
 use super::{Command, Handles};
 use crate::connectivity::Endpoint;
+use crate::connectivity::checks::Outcome;
 use crate::connectivity::message::{Ready, Target};
 use crate::connectivity::offer::Ping;
 use crate::connectivity::packet::{Packet, Station, Transport};
+use crate::connectivity::patience::{strain, works};
 use crate::connectivity::tap::{EndpointTap, holder, twin};
 use crate::connectivity::tester::{GATHERING, Input};
 use crate::connectivity::watch::Own;
@@ -61,8 +62,8 @@ struct Ports {
 struct Stack {
     main: Endpoint,
     twin: Endpoint,
-    /// Receives the results of the permanent checks.
-    watching: Option<oneshot::Sender<Vec<TestResult>>>,
+    /// Receives the results of the permanent checks, or of a trial.
+    watching: Option<oneshot::Sender<Vec<Outcome>>>,
     /// The results of a test, until those of all families are there.
     results: Option<Vec<TestResult>>,
 }
@@ -82,17 +83,19 @@ impl Stack {
 
     /// Sends the endpoint's frames, pings and results.
     fn flush(&mut self, [tap, twin_tap]: [&mut EndpointTap; 2], pings: &mpsc::Sender<Ping>) {
-        while let Some(frame) = self.main.poll_frame() {
-            tap.send(&frame);
+        for (port, tap) in [(&mut self.main, tap), (&mut self.twin, twin_tap)] {
+            while let Some(frame) = port.poll_frame() {
+                tap.send(&frame);
+            }
+            while let Some(frame) = port.poll_offloaded() {
+                tap.send_offloaded(frame);
+            }
+            while let Some(ping) = port.poll_ping() {
+                // If there are too many, the next ones count.
+                let _ = pings.try_send(ping);
+            }
         }
-        while let Some(frame) = self.twin.poll_frame() {
-            twin_tap.send(&frame);
-        }
-        while let Some(ping) = self.main.poll_ping() {
-            // If there are too many, the next ones count.
-            let _ = pings.try_send(ping);
-        }
-        if let Some(results) = self.main.take_watched()
+        if let Some(results) = self.main.take_watched().or(self.twin.take_watched())
             && let Some(reply) = self.watching.take()
         {
             // Fails only when the router stops.
@@ -101,9 +104,19 @@ impl Stack {
         self.results = self.main.take_results().or(self.results.take());
     }
 
-    fn start(&mut self, targets: &[Target], now: Duration) {
+    fn start(&mut self, targets: &[Target], rtts: &BTreeMap<PeerName, Duration>, now: Duration) {
         self.results = None;
-        self.main.start(targets, now);
+        self.main.start(targets, rtts, now);
+    }
+
+    fn poll_timeout(&self) -> Option<Duration> {
+        let ports = [&self.main, &self.twin].into_iter();
+        ports.filter_map(Endpoint::poll_timeout).min()
+    }
+
+    fn handle_timeout(&mut self, now: Duration) {
+        self.main.handle_timeout(now);
+        self.twin.handle_timeout(now);
     }
 }
 
@@ -301,10 +314,7 @@ async fn serve(
                 }
             }
         }
-        let due = stacks
-            .iter()
-            .filter_map(|stack| stack.main.poll_timeout())
-            .min();
+        let due = stacks.iter().filter_map(Stack::poll_timeout).min();
         let due = due.map(|due| due.saturating_sub(started.elapsed()));
         tokio::select! {
             command = ticker.idle(commands.recv()) => match command {
@@ -315,12 +325,12 @@ async fn serve(
                         return End::Stopped;
                     }
                 }
-                Some(Command::Check(targets)) => {
-                    stacks.iter_mut().for_each(|stack| stack.start(&targets, started.elapsed()));
+                Some(Command::Check(targets, rtts)) => {
+                    stacks.iter_mut().for_each(|stack| stack.start(&targets, &rtts, started.elapsed()));
                 }
                 Some(Command::Detach) => {
                     *run = None;
-                    stacks.iter_mut().for_each(|stack| stack.start(&[], started.elapsed()));
+                    stacks.iter_mut().for_each(|stack| stack.start(&[], &BTreeMap::new(), started.elapsed()));
                 }
                 Some(Command::Watch(from, turn, reply)) => {
                     if let Some(stack) = stack_for(&mut stacks, from) {
@@ -329,6 +339,12 @@ async fn serve(
                             stack.main.leave(beyond);
                         }
                         stack.main.watch(turn.probes, started.elapsed());
+                    }
+                }
+                Some(Command::Trial(family, probes, reply)) => {
+                    if let Some(stack) = stack_for(&mut stacks, family) {
+                        stack.watching = Some(reply);
+                        stack.twin.watch(probes, started.elapsed());
                     }
                 }
                 Some(Command::Probe { to, via, kind, offer }) => {
@@ -355,7 +371,7 @@ async fn serve(
                 None => return End::Renewed,
             },
             () = sleep(due.unwrap_or_default()), if due.is_some() => {
-                stacks.iter_mut().for_each(|stack| stack.main.handle_timeout(started.elapsed()));
+                stacks.iter_mut().for_each(|stack| stack.handle_timeout(started.elapsed()));
             }
             _ = needed.tick(), if run.is_none() => {
                 let ipam = reports::ipam(&handles.node).await;
@@ -410,9 +426,9 @@ async fn explain(handles: &Handles, results: &mut [TestResult]) {
         .filter(|peer| peer.state != mesh::PeerState::Up);
     let mut down: HashMap<_, _> = unreached.map(|peer| (&peer.name, &peer.reason)).collect();
     for link in &view.links {
-        match link.state {
-            LinkState::Up => down.remove(&link.name),
-            _ => down.insert(&link.name, &link.reason),
+        match works(link) {
+            true => down.remove(&link.name),
+            false => down.insert(&link.name, &link.reason),
         };
     }
     for result in results {
@@ -429,6 +445,10 @@ async fn explain(handles: &Handles, results: &mut [TestResult]) {
                 "{error}; {} drops forwarded packets in chain {chains}",
                 result.from
             );
+        } else if let Some(link) = view.links.iter().find(|link| link.name == result.to)
+            && let Some(strain) = strain(link)
+        {
+            *error = format!("{error}; {strain}");
         }
     }
 }

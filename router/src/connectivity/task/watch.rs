@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use control::first_few;
 use futures::future::join_all;
 use hostnet::Netlink;
-use hostnet::nft::DroppedPacket;
 use ipnet::IpNet;
 use mesh::links::LinkView;
 use tokio::net::{TcpStream, UdpSocket};
@@ -16,24 +15,30 @@ use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use wire::{PeerName, Trouble};
 
-use super::cause::{Path, cause, clear_trace, trace, traced};
-use super::{Command, CutOff, Found, Handles};
-use crate::connectivity::endpoint::{CLOSED_PORT, ECHO_PORT, ROUND, ROUNDS};
+use super::cause::{Dropped, Path, cause, clear_trace, ipsec_drops, trace, traced};
+use super::offload::{Broken, Trials};
+use super::{Command, CutOff, Found, Handles, links};
+use crate::connectivity::checks::{CLOSED_PORT, ECHO_PORT, Outcome};
 use crate::connectivity::message::{CHANNEL, Message};
 use crate::connectivity::packet::Station;
-use crate::connectivity::watch::{Faults, Linked, Own, Seen, Turn, Watch};
+use crate::connectivity::patience::{TRIES, mesh_delay, pause, strain};
+use crate::connectivity::watch::{Faults, Linked, Lost, Own, Seen, Turn, Watch};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, probes};
 
-/// Time limit for other nodes to tell their endpoints. Late answers count in the next turn.
+/// Time limit for other nodes to tell their endpoints, on a fast network and on any. Late answers
+/// count in the next turn.
 const ANSWER: Duration = Duration::from_millis(500);
+const LONGEST_ANSWER: Duration = Duration::from_secs(5);
+/// Connections from the node to its own endpoint, and the time limit of each.
+const CONNECTIONS: u32 = 5;
+const CONNECT: Duration = Duration::from_millis(500);
 /// The conditions that follow from the checks.
-const CONDITIONS: [Trouble; 5] = [
+const CONDITIONS: [Trouble; 4] = [
     Trouble::PodsCutOff,
     Trouble::OutsideCutOff,
     Trouble::NodeCutOff,
     Trouble::InputBlocked,
-    Trouble::PathMtu,
 ];
 /// Most nodes that a condition names.
 const NAMED: usize = 3;
@@ -48,6 +53,11 @@ pub(super) async fn keep_watch(
 ) {
     let (started, me) = (Instant::now(), &handles.settings.name);
     let mut watch = Watch::default();
+    let trials = Trials {
+        bridge: &handles.settings.bridge,
+        commands: &commands,
+    };
+    let mut broken: Option<Broken> = None;
     let v4 = range.addr().is_ipv4();
     let ticker = handles
         .loops
@@ -77,20 +87,22 @@ pub(super) async fn keep_watch(
             true => trace(handles, suspect).await,
             false => None,
         };
-        let view = handles.node.view().await;
-        let links = view.map(|view| view.links).unwrap_or_default();
+        let ipsec = is_tracing.then(ipsec_drops);
+        let links = links(&handles.node).await;
         let linked = links
             .iter()
             .filter_map(|link| Linked::of(link, handles.settings.masquerade));
         let linked: Vec<_> = linked.collect();
-        for id in watch.begin(v4, &linked, started.elapsed()) {
+        let asked = watch.begin(v4, &linked, started.elapsed());
+        let delay = mesh_delay(links.iter().filter(|link| asked.contains(&link.id)));
+        for id in asked {
             // Never too large.
             let _ = handles
                 .node
                 .gossip(Some(id), CHANNEL, Message::Where.encode())
                 .await;
         }
-        let end = Instant::now() + ANSWER;
+        let end = Instant::now() + (ANSWER + delay).min(LONGEST_ANSWER);
         while watch.is_waiting()
             && let Ok(Some((id, ready, told))) = timeout_at(end.into(), found.recv()).await
         {
@@ -102,10 +114,26 @@ pub(super) async fn keep_watch(
         }
         let turn = watch.checks(own, me, beyond(handles, v4).await);
         let seen = look(handles, turn, own, &commands).await;
-        let dropped = traced(handles, trace).await;
+        let dropped = Dropped {
+            packets: traced(handles, trace).await,
+            by_ipsec: ipsec.is_some_and(|before| before != ipsec_drops()),
+        };
         let Some(seen) = seen else {
             continue;
         };
+        ticker.tick();
+        let was_broken = broken.is_some();
+        broken = trials.review(broken, &watch, &seen).await;
+        tell(
+            handles,
+            range,
+            Trouble::TunnelOffload,
+            broken.as_ref().map(Broken::message),
+        );
+        if broken.is_some() && !was_broken {
+            // The losses are explained, and the condition ends the kernel path.
+            continue;
+        }
         watch.record(me, &seen);
         let (peers, family): (Vec<_>, _) = (watch.cut_off().collect(), range.into());
         if !peers.is_empty() {
@@ -150,36 +178,47 @@ async fn look(
     let watch = Command::Watch(own.ready.address, turn, reply);
     commands.send(watch).await.ok()?;
     let endpoint = SocketAddr::new(own.ready.address, ECHO_PORT);
-    let reached = endpoints.into_iter().map(|(name, address)| async move {
-        let endpoint = SocketAddr::new(address, ECHO_PORT);
-        answers(endpoint).await.then_some(name)
-    });
-    let (results, answers_node, refuses, reached) = tokio::join!(
+    let (outcomes, answers_node, refuses) = tokio::join!(
         results,
-        answers(endpoint),
-        refuses(endpoint),
-        join_all(reached)
+        answers(endpoint, Duration::ZERO),
+        refuses(endpoint)
     );
-    let results = results.ok()?;
+    let seen = Seen {
+        outcomes: outcomes.ok()?,
+        answers_node: answers_node && refuses,
+        ..Seen::default()
+    };
+    // The node's own packets come second, because the endpoint has measured their round trips.
+    let passed = endpoints
+        .into_iter()
+        .filter(|(name, _)| seen.lost(name).is_none());
+    let reached = passed.map(|(name, address)| {
+let (endpoint, rtt) = (SocketAddr::new(address, ECHO_PORT), seen.rtt(&name));
+// Twice, to outlast the trial of a direct route, or three lost ARP requests of the kernel.
+async move { (answers(endpoint, rtt).await || answers(endpoint, rtt).await).then_some(name) }
+    });
     let me = &handles.settings.name;
-    let lost = |result: &control::TestResult| {
+    let lost = |Outcome { result, .. }: &Outcome| {
         result.check == control::TestCheck::Host && result.to != *me && result.error.is_some()
     };
-    let outside_answers_node = match outside {
-        Some(host) if results.iter().any(lost) => answers(SocketAddr::new(host, CLOSED_PORT)).await,
-        _ => true,
+    let silent = outside.filter(|_| seen.outcomes.iter().any(lost));
+    let outside = async {
+        match silent {
+            Some((host, rtt)) => answers(SocketAddr::new(host, CLOSED_PORT), rtt).await,
+            None => true,
+        }
     };
+    let (reached, outside_answers_node) = tokio::join!(join_all(reached), outside);
     let left_now = match left {
         Some(_) => handles.rules.endpoint_left(family).await,
         None => None,
     };
     Some(Seen {
-        results,
         reached: reached.into_iter().flatten().collect(),
-        answers_node: answers_node && refuses,
         outside_answers_node,
         // Another program may have reset the counter meanwhile.
         left: left.zip(left_now).map(|(before, now)| now != before),
+        ..seen
     })
 }
 
@@ -202,7 +241,7 @@ async fn beyond(handles: &Handles, v4: bool) -> Option<Station> {
 }
 
 /// Whether a host answers datagrams of this node: with data, or because the port is closed.
-async fn answers(to: SocketAddr) -> bool {
+async fn answers(to: SocketAddr, rtt: Duration) -> bool {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -213,15 +252,15 @@ async fn answers(to: SocketAddr) -> bool {
     let closed = |error: &std::io::Error| {
         to.port() == CLOSED_PORT && error.kind() == ErrorKind::ConnectionRefused
     };
-    for _ in 0..ROUNDS {
-        let end = tokio::time::Instant::now() + ROUND;
+    for sent in 1..=TRIES {
+        let end = tokio::time::Instant::now() + pause(sent.into(), rtt);
         let asked = async {
             // Connected again, because the route may have changed.
             socket.connect(to).await?;
             socket.send(b"weft").await?;
             socket.recv(&mut [0; 16]).await
         };
-        match timeout(ROUND, asked).await {
+        match timeout_at(end, asked).await {
             Ok(Ok(_)) => return true,
             Ok(Err(error)) if closed(&error) => return true,
             Ok(Err(_)) | Err(_) => {}
@@ -233,9 +272,9 @@ async fn answers(to: SocketAddr) -> bool {
 
 /// Whether the endpoint refuses a TCP connection of this node.
 async fn refuses(endpoint: SocketAddr) -> bool {
-    for _ in 0..ROUNDS {
+    for _ in 0..CONNECTIONS {
         let refused = |error: std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
-        let connected = timeout(ROUND, TcpStream::connect(endpoint)).await;
+        let connected = timeout(CONNECT, TcpStream::connect(endpoint)).await;
         if connected.is_ok_and(|result| result.is_err_and(refused)) {
             return true;
         }
@@ -251,7 +290,7 @@ async fn report(
     range: IpNet,
     [own, suspect]: [Own; 2],
     faults: &Faults,
-    (dropped, links): (&[DroppedPacket], &[LinkView]),
+    (dropped, links): (&Dropped, &[LinkView]),
 ) {
     let mut pods = None;
     if faults.node {
@@ -272,25 +311,35 @@ async fn report(
         let cause = cause(handles, range, own, Path::Outside, dropped).await;
         outside = cause.map(|cause| format!("{harm}: {cause}"));
     }
-    let (mut nodes, mut narrow) = (None, None);
-    if !faults.nodes.is_empty() && !inside {
-        let me = &handles.settings.name;
-        let names = first_few(faults.nodes.iter().map(|(name, _)| name), NAMED);
-        if faults.nodes.iter().any(|(_, small_pass)| !small_pass) {
-            let cause = cause(handles, range, own, Path::Pods, dropped).await;
-            let harm = format!("pods on {me} and on {names} do not reach each other");
-            nodes = cause.map(|cause| format!("{harm}, although the link works: {cause}"));
-        } else if let Some(mtu) = found_mtu(&faults.nodes, links, own.ready.mtu) {
-            narrow = Some(format!(
-                "the network to {names} carries only {mtu} bytes of the pods' MTU of {}: raise its \
-                 MTU, or set WEFT_MTU={mtu} on all nodes",
-                own.ready.mtu
-            ));
-        } else {
-            let cause = cause(handles, range, own, Path::Large, dropped).await;
-            let harm = format!("large packets between pods on {me} and on {names} get lost");
-            nodes = cause.map(|cause| format!("{harm}: {cause}"));
-        }
+    let mut nodes = None;
+    let link = |name: &PeerName| links.iter().find(|link| link.name == *name);
+    // A narrow link has its own condition, and endpoints of earlier releases ignore its fragments.
+    let is_narrow = |name: &PeerName| {
+        link(name)
+            .and_then(|link| link.quality.mtu)
+            .is_some_and(|mtu| mtu < own.ready.mtu)
+    };
+    let mut cut_off = faults.nodes.clone();
+    cut_off.retain(|(name, lost)| *lost != Lost::Large || !is_narrow(name));
+    let worst = cut_off.iter().map(|(_, lost)| *lost).min();
+    if let Some(worst) = worst.filter(|_| !inside) {
+        let names = first_few(cut_off.iter().map(|(name, _)| name), NAMED);
+        let pods = format!("pods on {} and on {names}", handles.settings.name);
+        let (path, harm) = match worst {
+            Lost::All => (
+                Path::Pods,
+                format!("{pods} do not reach each other, although the link works"),
+            ),
+            Lost::Tcp => (Path::Pods, format!("TCP between {pods} fails")),
+            Lost::Large => (
+                Path::Large,
+                format!("large packets between {pods} get lost"),
+            ),
+        };
+        let strain = cut_off.iter().find_map(|(name, _)| strain(link(name)?));
+        let strain = strain.map(|text| text + "; ").unwrap_or_default();
+        let cause = cause(handles, range, own, path, dropped).await;
+        nodes = cause.map(|cause| format!("{harm}: {strain}{cause}"));
     } else if !faults.unreached.is_empty() && !inside {
         let cause = cause(handles, range, suspect, Path::FromNode, dropped).await;
         let names = first_few(&faults.unreached, NAMED);
@@ -303,21 +352,23 @@ async fn report(
             format!("pods do not reach their own node. If they need its services, such as DNS for containers: {cause}")
         });
     }
+    for (trouble, message) in CONDITIONS.into_iter().zip([pods, outside, nodes, machine]) {
+        tell(handles, range, trouble, message);
+    }
+}
+
+/// Raises or clears a condition of a network.
+fn tell(handles: &Handles, range: IpNet, trouble: Trouble, message: Option<String>) {
     let subject = subject(handles, range);
-    for (trouble, message) in CONDITIONS
-        .into_iter()
-        .zip([pods, outside, nodes, machine, narrow])
-    {
-        let message = match subject {
-            "" => message,
-            // What stops both families is said once.
-            _ if handles.conditions.has(trouble, "") => None,
-            _ => message.map(|message| format!("over IPv6, {message}")),
-        };
-        match message {
-            Some(message) => handles.conditions.raise_for(trouble, subject, message),
-            None => handles.conditions.clear_for(trouble, subject),
-        }
+    let message = match subject {
+        "" => message,
+        // What stops both families is said once.
+        _ if handles.conditions.has(trouble, "") => None,
+        _ => message.map(|message| format!("over IPv6, {message}")),
+    };
+    match message {
+        Some(message) => handles.conditions.raise_for(trouble, subject, message),
+        None => handles.conditions.clear_for(trouble, subject),
     }
 }
 
@@ -327,15 +378,4 @@ fn subject(handles: &Handles, range: IpNet) -> &'static str {
         true => "",
         false => "IPv6",
     }
-}
-
-/// The smallest MTU of the links to these nodes, if all have found one below the pods'. Then routers
-/// tell pods by ICMP.
-fn found_mtu(nodes: &[(PeerName, bool)], links: &[LinkView], of_pods: u16) -> Option<u16> {
-    let found = nodes.iter().map(|(name, _)| {
-        let link = links.iter().find(|link| link.name == *name)?;
-        link.quality.mtu.filter(|mtu| *mtu < of_pods)
-    });
-    // `None` is the smallest.
-    found.min()?
 }

@@ -56,7 +56,7 @@ impl Cluster {
     fn begin(&mut self, node: u8, run: u64, with: &[u8]) -> Result<(), ApiError> {
         let candidates = with.iter().map(|n| candidate(*n)).collect();
         let tester = self.nodes.get_mut(&id(node)).unwrap();
-        tester.begin(run, candidates, self.now)
+        tester.begin(run, candidates, Duration::ZERO, self.now)
     }
 
     /// Carries out one action of a node. Returns whether there was one.
@@ -153,7 +153,9 @@ fn missing_nodes_are_reported_with_a_reason() {
     };
     let all = vec![candidate(1), candidate(2), old, candidate(4), down];
     let tester = cluster.nodes.get_mut(&id(1)).unwrap();
-    tester.begin(7, all, Duration::ZERO).unwrap();
+    tester
+        .begin(7, all, Duration::ZERO, Duration::ZERO)
+        .unwrap();
     cluster.settle();
     assert!(cluster.answers.is_empty());
     cluster.pass(GATHERING);
@@ -273,4 +275,24 @@ fn i6_texts_of_other_nodes_are_limited() {
         ready: ready(1),
     };
     assert_eq!(Message::decode(&message.encode()), Some(message));
+}
+
+#[test]
+fn a_test_waits_for_a_slow_node() {
+    let (mut cluster, rtt) = (Cluster::of(1..=2), Duration::from_secs(4));
+    let tester = cluster.nodes.get_mut(&id(1)).unwrap();
+    tester
+        .begin(7, vec![candidate(1), candidate(2)], rtt, Duration::ZERO)
+        .unwrap();
+    // Begin and Ready. Then Start, ARP, the checks, their repetition, and Results.
+    for wait in [rtt, rtt * 4] {
+        while cluster.step(id(1)) {}
+        cluster.now += wait;
+        for tester in cluster.nodes.values_mut() {
+            tester.handle(Input::Timeout, cluster.now);
+        }
+        while cluster.step(id(2)) {}
+    }
+    cluster.settle();
+    assert!(matches!(&cluster.answers[..], [(_, Ok(report))] if report.passed));
 }

@@ -1,6 +1,9 @@
+mod underlay;
+
 use std::collections::BTreeSet;
 
-use mesh::links::{PathView, Quality};
+use control::TestResult;
+use mesh::links::{LinkState, PathView, Quality};
 use proptest::prelude::*;
 use wire::Encapsulation;
 
@@ -72,6 +75,8 @@ impl Network {
             id: id(*n),
             name: name(*n),
             underlay: Some([192, 0, 2, 1].into()),
+            rtt: Duration::ZERO,
+            is_lossy: false,
         });
         let own = Own {
             ready: ready(ME),
@@ -95,7 +100,7 @@ impl Network {
         };
         let turn = watch.checks(own, &name(ME), Some(beyond));
         let cut_off: BTreeSet<_> = self.cut_off.iter().map(|n| name(*n)).collect();
-        let results = turn.probes.iter().map(|(probe, _)| {
+        let results = turn.probes.iter().map(|probe| {
             let passes = match probe.check {
                 TestCheck::Host if probe.to == name(ME) => self.accepts,
                 TestCheck::Host => self.outside && self.hosts_answer,
@@ -112,7 +117,7 @@ impl Network {
             }
         });
         let seen = Seen {
-            results: results.collect(),
+            outcomes: results.map(|result| Outcome { result, lost: 0 }).collect(),
             answers_node: self.node,
             outside_answers_node: self.hosts_answer,
             reached: turn
@@ -125,7 +130,7 @@ impl Network {
         };
         watch.record(&name(ME), &seen);
         // An unanswered check takes 2.5 s.
-        let lost = seen.results.iter().any(|result| result.error.is_some()) || !self.node;
+        let lost = !seen.outcomes.iter().all(Outcome::passed) || !self.node;
         let took = Duration::from_millis(if lost { 2500 } else { 1 });
         (turn, now + took + watch.interval())
     }
@@ -213,8 +218,8 @@ fn traffic_is_bounded_and_all_nodes_get_their_turn() {
         let mut checked = BTreeSet::new();
         for _ in 0..turns {
             let (turn, next) = network.turn(&mut watch, now);
-            assert!(turn.probes.len() <= 2 * NODES + 4);
-            checked.extend(turn.probes.into_iter().map(|(probe, _)| probe.to));
+            assert!(turn.probes.len() <= 3 * NODES + 4);
+            checked.extend(turn.probes.into_iter().map(|probe| probe.to));
             now = next;
         }
         assert!(nodes == 5000 || checked.len() == 201, "{}", checked.len());
@@ -309,5 +314,20 @@ fn i8_faults_are_found_although_renewals_are_slow() {
         // Nothing is known of a node whose endpoint stays away.
         assert!((0..=RENEWAL_TURNS).any(|_| watch.pause()));
         assert_eq!(watch.faults(), Faults::default());
+    }
+}
+
+#[test]
+fn faults_end_within_10_s_of_a_repair_in_any_cluster() {
+    for nodes in [1, 3, 16, 100] {
+        let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+        let mut network = Network::of(nodes);
+        network.cut_off = (1..=nodes).collect();
+        network.run(&mut watch, &mut now, 400);
+        assert_eq!(watch.cut_off().count(), usize::from(nodes));
+        network.cut_off.clear();
+        // The turn in progress takes the rest.
+        network.run(&mut watch, &mut now, 6);
+        assert_eq!(watch.faults(), Faults::default(), "{nodes}");
     }
 }
