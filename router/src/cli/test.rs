@@ -93,7 +93,7 @@ impl fmt::Display for Page<'_> {
         }
         if report.passed {
             f.write_str(
-                "passed: ping, full-size packets, DNS-sized UDP, and from pods to nodes\n",
+                "passed: ping, full-size packets, TCP, DNS-sized UDP, and from pods to nodes\n",
             )?;
         }
         Ok(())
@@ -331,7 +331,7 @@ mod tests {
 ms from, to            1      2
 1 ip-10-0-0-1.ex    1.23   1.23
 2 ip-10-0-0-2.ex    1.23   1.23
-passed: ping, full-size packets, DNS-sized UDP, and from pods to nodes
+passed: ping, full-size packets, TCP, DNS-sized UDP, and from pods to nodes
 ";
         assert_eq!(page, expected);
     }

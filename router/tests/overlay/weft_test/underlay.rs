@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hostnet::ethtool::{self, Feature};
 
 use super::*;
-use crate::cluster::{packets, switched};
+use crate::cluster::packets;
 use crate::datagrams::Datagrams;
 use crate::kernel_path::{VXLAN, path, settle};
 
@@ -46,7 +46,7 @@ fn conditions(world: &World) -> Vec<Condition> {
 
 /// The router carries the frames without loss for this time, and the kernel after the repair.
 fn assert_falls_back(args: &[&str], broken: usize, span: Duration) {
-    let world = switched(2, 1, args);
+    let world = cluster(2, 1, args);
     settle(&world, VXLAN);
     let node = &world.nodes[broken];
     let _card = break_card(node, &world.nodes[1 - broken]);
@@ -109,7 +109,7 @@ fn i8_lost_tcp_fails_the_test() {
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn i8_random_loss_of_pods_packets_is_no_cut_off() {
-    let world = switched(2, 0, &[]);
+    let world = cluster(2, 0, &[]);
     settle(&world, VXLAN);
     for node in &world.nodes {
         nft(
