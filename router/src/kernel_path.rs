@@ -12,8 +12,8 @@
 //! ```
 //!
 //! Pure: [`Switch`] decides which peers use the device, and [`fdb`] which entries it has. [`Paths`]
-//! decides which direct routes there are, for each family of the pods. [`device`] and [`routes`]
-//! change the kernel.
+//! decides which direct routes there are, for each family of the pods. `schedule` times the probes
+//! of both. [`device`] and [`routes`] change the kernel.
 
 pub mod device;
 pub(crate) mod direct;
@@ -21,6 +21,9 @@ pub mod fdb;
 pub mod paths;
 mod peer;
 pub mod routes;
+mod schedule;
+#[cfg(test)]
+mod simulation;
 pub mod switch;
 pub(crate) mod vxlan;
 
@@ -43,18 +46,6 @@ use crate::rules::IpFamily;
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 
-/// Time for an answer on a path that has not worked yet.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Unanswered rounds in a row that end a path, and that end the trial of a new one.
-const LOST: u32 = 3;
-const LOST_IN_TRIAL: u32 = 6;
-/// Interval of rounds while the two ends agree, and with traffic.
-const SETTLING: Duration = Duration::from_millis(250);
-const BUSY: Duration = Duration::from_secs(1);
-/// Rounds for two ends to agree. A peer that needs longer is probed like any other.
-const AGREEING: u32 = 40;
-/// A path counts as busy for this time after the last traffic.
-const BUSY_FOR: Duration = Duration::from_secs(3);
 /// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
 /// moment when a router is busy or starts.
 const DOUBT: Duration = Duration::from_secs(10);
@@ -65,9 +56,6 @@ const RETRY: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// Losses count against a kernel path that is this old. Before, they may be those of the last path.
 const CHECKED: Duration = Duration::from_secs(5);
-/// Peers that are handled at once, and the pause before the next ones.
-const BATCH: usize = 20;
-const PAUSE: Duration = Duration::from_millis(50);
 
 /// The reason against a path that has failed the permanent checks.
 const CHECK_FAILED: &str = "pods' packets were lost on it";
@@ -77,23 +65,32 @@ pub const ENCRYPTED: &str = "frames are encrypted";
 pub const NO_RULES: &str = "the nftables rules are not in place";
 /// The reason against a path to a peer without a link.
 const NO_LINK: &str = "the link is down";
+/// The reason against a path before its probes have a result.
+const UNTESTED: &str = "not tested yet";
 
-/// Time for an answer on a path that works.
-fn patience(rtt: Option<Duration>) -> Duration {
-    let (shortest, longest) = (Duration::from_millis(300), Duration::from_secs(1));
-    rtt.map_or(PATIENCE, |rtt| (rtt * 3).clamp(shortest, longest))
+/// The pauses of a path that fails again and again.
+#[derive(Debug, Default)]
+struct Backoff {
+    failures: u32,
 }
 
-/// Interval of rounds without traffic, if there are this many paths. Together they send at most one
-/// round in 50 ms.
-fn idle_interval(paths: usize) -> Duration {
-    let each = Duration::from_millis(50) * u32::try_from(paths).unwrap_or(u32::MAX);
-    each.max(Duration::from_secs(10))
-}
+impl Backoff {
+    /// Returns the pause after a failure of a path that was in use for this time.
+    fn next(&mut self, used_for: Duration) -> Duration {
+        let before = if used_for < RETRY_MAX {
+            self.failures
+        } else {
+            0
+        };
+        self.failures = (before + 1).min(10);
+        (RETRY * (1 << before)).min(RETRY_MAX)
+    }
 
-/// The pause after this many failures.
-fn backoff(first: Duration, failures: u32) -> Duration {
-    (first * (1 << failures.saturating_sub(1).min(10))).min(RETRY_MAX)
+    /// The path was not the cause. Returns a pause that lasts until the checks report again.
+    const fn reset(&mut self) -> Duration {
+        self.failures = 0;
+        CHECKED
+    }
 }
 
 /// What the tasks of both paths need.
@@ -159,9 +156,9 @@ impl Report {
         }
     }
 
-    /// The peers whose packets were lost on this kind of path.
+    /// The peers whose packets were lost on this kind of path, or in the router.
     fn failed(&self, lost: &CutOff, hop: NextHop) -> Vec<PeerId> {
-        let is_it = |path: View| path.hop == Some(hop) && path.since >= CHECKED;
+        let is_it = |path: View| path.hop.is_none_or(|used| used == hop) && path.since >= CHECKED;
         let peers = lost.peers.iter().copied();
         peers
             .filter(|id| self.view(*id, lost.family).is_some_and(is_it))

@@ -30,7 +30,7 @@ use crate::shared::random;
 use hops::Underlays;
 
 /// Shortest interval between changes of the routes. Many change at once when nodes start.
-const STEP: Duration = Duration::from_millis(100);
+const STEP: Duration = Duration::from_millis(50);
 /// Interval for comparing links and traffic.
 const TURN: Duration = Duration::from_secs(1);
 /// For this time after the start, each step is a turn.
@@ -211,7 +211,13 @@ pub(crate) async fn keep(
         tokio::select! {
             () = sleep_until(wake.into()) => {}
             Some((id, ready, _)) = channels.found.recv() => keeper.found(id, ready),
-            Some(ping) = channels.pings.recv() => keeper.received(ping),
+            Some(ping) = channels.pings.recv() => {
+                keeper.received(ping);
+                // Each pass of the loop visits all peers.
+                while let Ok(ping) = channels.pings.try_recv() {
+                    keeper.received(ping);
+                }
+            }
             Ok(lost) = channels.failed.recv() => {
                 let failed = keeper.report.borrow().failed(&lost, NextHop::Direct);
                 let mut networks = keeper.networks.iter_mut();

@@ -3,6 +3,9 @@
 //! The kernel learns, moves and ages pods' addresses itself. The router adds two static entries for
 //! a peer: one leads answers to its router, and the all-zeros entry sends it the frames without an
 //! entry. It deletes learned entries that lead to no peer in use.
+//!
+//! It also deletes an entry whose remote has changed, because `vxlan_snoop` keeps the route that it
+//! has cached for the old remote. The router carries the frames until the device learns it again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -12,6 +15,7 @@ use wire::kernel_probe::{answer_mac, device_mac};
 use wire::{Mac, PeerId};
 
 use super::switch::{Members, Place};
+use crate::connectivity::twin_mac;
 use crate::rules::IpFamily;
 
 /// The indices of the devices that exist, by the [`IpFamily`] of their underlay.
@@ -58,6 +62,8 @@ struct Learned {
     remote: IpAddr,
     /// Whether the bridge has the address on the device too. Otherwise it has moved or aged.
     is_current: bool,
+    /// Whether the entry has had another remote.
+    has_moved: bool,
 }
 
 /// Steps to the wanted entries.
@@ -69,10 +75,27 @@ pub struct Plan {
     pub flushed: Vec<u32>,
 }
 
+impl Plan {
+    /// The steps that create the devices' learned entries again, without their cached routes.
+    pub fn renewing(mut entries: Vec<FdbEntry>) -> Self {
+        entries.retain(|entry| entry.remote.is_some() && !entry.is_static);
+        let renew = |entry| [FdbChange::Delete(entry), FdbChange::Add(entry)];
+        Self {
+            changes: entries.into_iter().flat_map(renew).collect(),
+            flushed: Vec::new(),
+        }
+    }
+}
+
+/// Whether a peer tests the path from this MAC address, also while the path is not in use.
+pub fn is_probing(id: PeerId, mac: Mac) -> bool {
+    mac == device_mac(id) || mac == twin_mac(id)
+}
+
 impl Mirror {
     /// Replaces everything by a list of the devices' entries.
     pub fn load(&mut self, devices: Indices, mut entries: Vec<FdbEntry>) {
-        let counters = self.counters;
+        let (counters, before) = (self.counters, std::mem::take(&mut self.learned));
         *self = Self {
             devices,
             ..Self::default()
@@ -81,6 +104,11 @@ impl Mirror {
         entries.sort_by_key(|entry| entry.remote.is_none());
         for entry in entries {
             self.follow(FdbChange::Add(entry));
+        }
+        for (key, learned) in &mut self.learned {
+            let old = before.get(key);
+            learned.has_moved =
+                old.is_some_and(|old| old.has_moved || old.remote != learned.remote);
         }
         self.counters = counters;
     }
@@ -104,8 +132,13 @@ impl Mirror {
                 return None;
             }
             Some(remote) if is_added => {
-                let is_current = self.learned.get(&key).is_some_and(|old| old.is_current);
-                self.learned.insert(key, Learned { remote, is_current });
+                let new = Learned {
+                    remote,
+                    is_current: false,
+                    has_moved: false,
+                };
+                let learned = self.learned.entry(key).or_insert(new);
+                learned.has_moved |= std::mem::replace(&mut learned.remote, remote) != remote;
             }
             Some(_) => {
                 let old = self.learned.remove(&key);
@@ -153,7 +186,9 @@ impl Mirror {
     /// those of peers in use.
     pub fn needs_plan(&self, change: FdbChange, is_used: impl Fn(IpAddr) -> bool) -> bool {
         let (FdbChange::Add(entry) | FdbChange::Delete(entry)) = change;
-        let is_astray = |remote| entry.is_static || !is_used(remote);
+        let learned = self.learned.get(&(entry.index, entry.mac));
+        let has_moved = learned.is_some_and(|learned| learned.has_moved);
+        let is_astray = |remote| entry.is_static || has_moved || !is_used(remote);
         self.devices.contains(&Some(entry.index)) && entry.remote.is_some_and(is_astray)
     }
 
@@ -209,22 +244,24 @@ impl Mirror {
         changes.extend(wanted.difference(&self.fixed).copied().map(FdbChange::Add));
         self.fixed = wanted;
         let before = std::mem::replace(&mut self.peers, members.by_source());
-        self.learned
-            .retain(|&(index, mac), Learned { remote, .. }| {
-                let peer = self.peers.get(remote);
-                // A virtual address may have moved to another peer.
-                let same = peer.filter(|id| before.get(remote).is_none_or(|old| old == *id));
-                // Each request comes from the peer's device.
-                if same.is_some_and(|id| members.used.contains(id) || mac == device_mac(*id)) {
-                    return true;
-                }
-                let is_stranger = peer.is_none() && !guests.contains(remote);
-                self.counters.strangers += u64::from(is_stranger && !has_left);
+        self.learned.retain(|&(index, mac), learned| {
+            let remote = learned.remote;
+            let peer = self.peers.get(&remote);
+            // A virtual address may have moved to another peer.
+            let same = peer.filter(|id| before.get(&remote).is_none_or(|old| old == *id));
+            let is_wanted =
+                same.is_some_and(|id| members.used.contains(id) || is_probing(*id, mac));
+            let is_stranger = peer.is_none() && !guests.contains(&remote);
+            self.counters.strangers += u64::from(is_stranger && !has_left);
+            if !is_wanted || learned.has_moved {
                 // The bridge floods further frames, and the router carries them.
-                let entries = [Some(*remote), None].map(|at| FdbEntry::learned(index, mac, at));
+                let entries = [Some(remote), None].map(|at| FdbEntry::learned(index, mac, at));
                 changes.extend(entries.map(FdbChange::Delete));
-                false
-            });
+                learned.is_current = false;
+            }
+            // A moved entry stays until the kernel confirms: deleting fails if it moves again.
+            is_wanted
+        });
         let mut flushed = Vec::new();
         if has_left && std::mem::take(&mut self.has_orphans) {
             flushed.extend(self.devices.into_iter().flatten());

@@ -9,7 +9,7 @@
 //! 3. The peer has routes back: the packet rules select the blocks. Some nodes drop packets from
 //!    addresses to which they have no such route (`rp_filter`).
 //!
-//! Each change is told before it happens, so both ends change at about the same time.
+//! Each change is told at once, so both ends change at about the same time.
 //!
 //! To leave a path, the steps go backwards. That is also how the routes of the last run end if this
 //! one wants none. A path that failed is tried again later.
@@ -25,7 +25,8 @@ use ipnet::IpNet;
 use wire::{PeerId, PeerName};
 
 use super::peer::{Fault, Peer};
-use super::{BATCH, PAUSE, UNCLAIMED, View, idle_interval};
+use super::schedule::{Batches, idle_interval};
+use super::{UNCLAIMED, View};
 use crate::connectivity::Ready;
 use crate::connectivity::offer::{Offer, PROBES, ProbeKind};
 
@@ -111,7 +112,8 @@ pub struct Paths {
     /// Blocks with a route of the last run, and whether they were selected.
     unclaimed: BTreeMap<IpNet, bool>,
     /// When the last batch was handled.
-    last_batch: Option<Duration>,
+    last_batch: Duration,
+    batches: Batches,
     outputs: VecDeque<Output>,
 }
 
@@ -126,7 +128,8 @@ impl Paths {
             peers: BTreeMap::new(),
             rounds: BTreeMap::new(),
             unclaimed: left,
-            last_batch: None,
+            last_batch: Duration::ZERO,
+            batches: Batches::default(),
             outputs: VecDeque::new(),
         }
     }
@@ -144,12 +147,8 @@ impl Paths {
         let taken: BTreeSet<IpNet> = of_peers.chain(own).copied().collect();
         self.unclaimed
             .retain(|net, _| !own.contains(net) && now < UNCLAIMED);
-        self.peers.retain(|id, peer| {
-            if !known.contains_key(id) {
-                peer.miss(&taken, now);
-            }
-            known.contains_key(id) || peer.is_needed()
-        });
+        self.peers
+            .retain(|id, peer| known.contains_key(id) || peer.miss(&taken, now));
         for (id, facts) in known {
             let peer = self.peers.entry(id);
             let peer = peer.or_insert_with(|| Peer::new(facts.name.clone(), now));
@@ -161,6 +160,7 @@ impl Paths {
                     peer.adopt(selected, now);
                 }
             }
+            peer.mtu = self.mtu;
             peer.update(facts, &taken, now);
         }
         self.rounds.retain(|_, id| self.peers.contains_key(id));
@@ -196,8 +196,8 @@ impl Paths {
 
     /// Pods' packets to a peer are lost, although the probes may pass.
     pub fn check_failed(&mut self, id: PeerId, now: Duration) {
-        if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.is_routed()) {
-            peer.fail(Fault::Check, now);
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.check_failed(now);
         }
     }
 
@@ -214,74 +214,66 @@ impl Paths {
     /// Pods on this node and on a peer have talked.
     pub fn busy(&mut self, id: PeerId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.busy(now);
+            peer.probes.busy(now);
         }
     }
 
     /// A ping from the endpoint of another node.
     pub fn received(&mut self, from: IpAddr, offer: Offer, now: Duration) {
-        if let Some(peer) = self.peers.get_mut(&offer.from)
-            && !peer.received(from, offer, now)
-            && peer.may_ask(now)
-        {
-            self.outputs.push_back(Output::Ask(offer.from));
+        if let Some(peer) = self.peers.get_mut(&offer.from) {
+            peer.received(from, offer, now);
         }
     }
 
     /// An answer to a probe of this node, which arrived with another source address if `translated`.
     pub fn answered(&mut self, nonce: u32, translated: Option<IpAddr>, now: Duration) {
-        let number = nonce % PROBES;
-        let first = nonce - number;
+        let first = nonce - nonce % PROBES;
         if let Some(id) = self.rounds.get(&first)
             && let Some(peer) = self.peers.get_mut(id)
         {
-            peer.answered(first, number as usize, translated, now);
+            peer.answered(nonce, translated, now);
         }
     }
 
-    /// Does what is due. Few peers at once, so that thousands do not cause a burst.
+    /// Does what is due.
     pub fn handle_timeout(&mut self, now: Duration) {
-        if self.last_batch.is_some_and(|last| now < last + PAUSE) {
-            return;
-        }
-        self.last_batch = Some(now);
-        let routed = self.peers.values().filter(|peer| peer.is_routed()).count();
-        let idle = idle_interval(routed);
-        let due = self.peers.iter().map(|(id, peer)| (peer.due(), *id));
-        let mut due: Vec<_> = due.filter(|(at, _)| *at <= now).collect();
-        due.sort_unstable();
-        for (_, id) in due.into_iter().take(BATCH) {
+        self.last_batch = now;
+        let idle = idle_interval(self.peers.len());
+        for id in self.batches.take(self.due(), now) {
             let Some(peer) = self.peers.get_mut(&id) else {
                 continue;
             };
-            peer.handle_timeout(idle, now);
-            if peer.wants_endpoint(now) && peer.may_ask(now) {
+            if peer.handle_timeout(idle, now) {
+                if peer.probes.is_over() {
+                    self.nonce = (self.nonce - self.nonce % PROBES).wrapping_add(PROBES);
+                    self.rounds.remove(&peer.renumber(self.nonce));
+                    self.rounds.insert(self.nonce, id);
+                }
+                self.outputs.extend(peer.attempt(self.me, now));
+            }
+            if peer.asks(now) {
                 self.outputs.push_back(Output::Ask(id));
             }
-            if peer.is_round_due(now) {
-                self.rounds.remove(&peer.round());
-                self.nonce = (self.nonce - self.nonce % PROBES).wrapping_add(PROBES);
-                self.rounds.insert(self.nonce, id);
-                let probes = peer.probe(self.me, self.nonce, self.mtu, now);
-                self.outputs.extend(probes);
-            }
         }
+    }
+
+    fn due(&self) -> Vec<(Duration, PeerId)> {
+        let idle = idle_interval(self.peers.len());
+        let due = |(id, peer): (&PeerId, &Peer)| Some((peer.due(idle)?, *id));
+        self.peers.iter().filter_map(due).collect()
     }
 
     /// The probes of the last [`handle_timeout`](Self::handle_timeout) have left. They waited for
     /// the kernel's routes, and that time does not count against the path.
     pub fn sent(&mut self, now: Duration) {
-        let began = self.last_batch.unwrap_or(now);
         for peer in self.peers.values_mut() {
-            peer.sent(began, now);
+            peer.probes.delay(self.last_batch, now);
         }
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Option<Duration> {
-        let first = self.peers.values().map(Peer::due).min()?;
-        let next = self.last_batch.map_or(Duration::ZERO, |last| last + PAUSE);
-        (first < Duration::MAX).then_some(first.max(next))
+        self.batches.next(&self.due())
     }
 
     /// The next action.

@@ -1,195 +1,119 @@
 //! The direct route to one peer.
 
+mod lookup;
+mod round;
+
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use mesh::links::RoundTrips;
 use wire::{NextHop, PeerId, PeerName};
 
 use super::paths::{Facts, Gateway, HopState, Output, Route, Table};
-use super::{
-    AGREEING, BUSY, BUSY_FOR, CHECK_FAILED, DOUBT, ENCRYPTED, LOST, LOST_IN_TRIAL, NO_LINK, RETRY,
-    RETRY_MAX, SETTLING, UNCLAIMED, View, backoff, patience,
-};
+use super::schedule::{Pace, Schedule};
+use super::{Backoff, CHECKED, DOUBT, ENCRYPTED, NO_LINK, UNCLAIMED, UNTESTED, View};
 use crate::connectivity::Ready;
-use crate::connectivity::offer::{Offer, PROBES, ProbeKind};
-use crate::connectivity::packet::{TRANSPORT_HEADER, ip_header};
+use crate::connectivity::offer::Offer;
+use lookup::Lookup;
+pub(super) use round::Fault;
+use round::{KERNEL, OFFER, Order, ROUTE, Round};
 
 /// How long a route that works stays after this node stopped using it, because the peer may still
 /// use its own.
 const LEAVING: Duration = Duration::from_secs(3);
-/// A route that the peer tries again is tried here too, unless it failed a moment ago.
+/// A route that the peer tries again is tried here too, after this part of a long pause.
 const JOIN: Duration = Duration::from_secs(15);
-/// Pause before a silent peer is asked for its endpoint again, and one that has no direct routes.
-const ASK: Duration = Duration::from_secs(5);
-const ASK_AGAIN: Duration = Duration::from_secs(600);
-/// A peer that starts has no endpoint yet, and is asked this often after a shorter pause. Its trial
-/// fails unless this node begins its own meanwhile, because probes of other nodes are dropped.
-const FIRST_ASKS: u32 = 20;
-const ASK_SOON: Duration = Duration::from_secs(1);
+/// Pause before a quick retry, and their number for a new route and for one that has worked. Later
+/// retries back off, because each trial changes routes and rules.
+const QUICK: Duration = Duration::from_secs(3);
+const QUICK_IF_NEW: u8 = 2;
+const QUICK_IF_PROVEN: u8 = 24;
 
-/// Small and full-size pings to the endpoint, the same to the peer's kernel, and new connections.
-const SMALL: usize = 0;
-const LARGE: usize = 1;
-const SMALL_OF_KERNEL: usize = 2;
-const LARGE_OF_KERNEL: usize = 3;
-const UDP: usize = 4;
-const TCP: usize = 5;
-
-/// Why a route does not work.
+/// A gateway of `None` is that of the last run's route, which is not compared yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
-    Filtered,
-    Cut,
-    Blocked,
-    Translated(IpAddr),
-    Refused,
-    Check,
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Filtered => {
-                "packets with pods' addresses do not arrive: the network may filter them"
-            }
-            Self::Cut => "only small packets pass",
-            Self::Blocked => "pings pass, but new connections do not: a firewall may drop them",
-            Self::Translated(source) => {
-                return write!(f, "pods' packets arrive with the source address {source}");
-            }
-            Self::Refused => "the kernel refuses the route",
-            Self::Check => CHECK_FAILED,
-        })
-    }
+enum State {
+    /// There is no route. Offers take the bridge.
+    Idle,
+    /// Only the peer's endpoint has a route.
+    Trial(Gateway),
+    /// The peer's blocks have the route. Pods wait for the peer's route back.
+    Routed(Option<Gateway>),
+    /// Pods' packets take the route.
+    Used(Option<Gateway>),
+    /// The route stays until the peer has left its own.
+    Leaving {
+        gateway: Option<Gateway>,
+        until: Duration,
+    },
+    /// There is no route until the pause is over, and the peer answers by the bridge.
+    Failed { at: Duration, until: Duration },
 }
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Peer {
+    state: State,
+    /// When pods' packets began or ceased to take the route.
+    since: Duration,
     facts: Facts,
+    /// The MTU of this node's pods.
+    pub(super) mtu: u16,
     /// Since when the link would not start the route that is in use.
     doubted: Option<Duration>,
-    endpoint: Option<Ready>,
-    /// When it was last asked for its endpoint.
-    asked: Option<Duration>,
-    asks: u32,
-    fault: Option<Fault>,
-    failures: u32,
-    failed_at: Duration,
-    /// Whether this node may use the route.
-    is_willing: bool,
+    lookup: Lookup,
     /// The peer's last offer.
-    offer: Option<Offer>,
-    /// What this node told the peer last: whether it is willing, and whether it has routes.
-    announced: Option<[bool; 2]>,
-    trial: Trial,
-    routed: Option<Routed>,
-    /// Whether pods' packets take the route, and since when that holds.
-    selected: bool,
-    since: Duration,
-    busy_until: Duration,
-    rtt: RoundTrips,
+    offer: Option<Stance>,
+    order: Order,
+    /// The offer in this node's probes.
+    announced: Option<Stance>,
+    pub(super) probes: Schedule,
+    round: Round,
+    /// Why the route failed last, until it passes a trial.
+    fault: Option<Fault>,
+    quick_retries: u8,
+    backoff: Backoff,
 }
 
-/// The route of the peer's blocks.
-#[derive(Debug, Clone, Copy)]
-struct Routed {
-    /// `None`: it is of the last run, and not compared yet.
-    gateway: Option<Gateway>,
-    since: Duration,
-    /// When it is deleted, if this node does not use it any more.
-    until: Option<Duration>,
-}
-
-/// The next hop that is probed.
-#[derive(Debug, Default)]
-struct Trial {
-    /// `None`: the probes take no route of their own.
-    gateway: Option<Gateway>,
-    /// Whether all probes of a round have passed.
-    is_proven: bool,
-    /// Rounds since the last change.
-    rounds: u32,
-    /// Rounds in a row without any answer, without one to a large ping, without one from the peer's
-    /// router, and without one to a new connection.
-    lost: u32,
-    cut: u32,
-    silent: u32,
-    blocked: u32,
-    /// The number of the last round, its time, and its answers.
-    first: u32,
-    sent: Duration,
-    answered: [bool; PROBES as usize],
-    /// Whether answers to the last round may still come.
-    is_open: bool,
-    /// When the round is judged, or else the next one begins.
-    due: Duration,
-}
-
-impl Trial {
-    /// Begins anew with another next hop.
-    fn restart(&mut self, gateway: Option<Gateway>, now: Duration) {
-        *self = Self {
-            gateway,
-            first: self.first,
-            due: now,
-            ..Self::default()
-        };
-    }
-
-    /// Begins the next round at once.
-    fn hurry(&mut self, now: Duration) {
-        if !self.is_open {
-            self.due = self.due.min(now);
-        }
-    }
-
-    /// Whether the peer's endpoint has answered all probes of the round.
-    fn is_complete(&self) -> bool {
-        [SMALL, LARGE, UDP, TCP].map(|probe| self.answered[probe]) == [true; 4]
-    }
+/// The content of an [`Offer`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Stance {
+    is_willing: bool,
+    is_routed: bool,
 }
 
 impl Peer {
     /// A peer of which nothing is known yet.
     pub(super) fn new(name: PeerName, now: Duration) -> Self {
         Self {
+            state: State::Idle,
+            since: now,
             facts: Facts {
                 name,
                 blocks: Vec::new(),
                 hop: HopState::Unknown,
             },
+            mtu: 0,
             doubted: None,
-            endpoint: None,
-            asked: None,
-            asks: 0,
-            fault: None,
-            failures: 0,
-            failed_at: Duration::ZERO,
-            is_willing: false,
+            lookup: Lookup::default(),
             offer: None,
+            order: Order::default(),
             announced: None,
-            trial: Trial::default(),
-            routed: None,
-            selected: false,
-            since: now,
-            busy_until: Duration::ZERO,
-            rtt: RoundTrips::default(),
+            probes: Schedule::default(),
+            round: Round::default(),
+            fault: None,
+            quick_retries: QUICK_IF_NEW,
+            backoff: Backoff::default(),
         }
     }
 
     /// Takes over a route of the last run.
-    pub(super) const fn adopt(&mut self, selected: bool, now: Duration) {
-        self.routed = Some(Routed {
-            gateway: None,
-            since: now,
-            until: None,
-        });
-        (self.is_willing, self.selected) = (true, selected);
+    pub(super) fn adopt(&mut self, selected: bool, now: Duration) {
+        self.quick_retries = QUICK_IF_PROVEN;
+        match selected {
+            true => self.enter(State::Used(None), now),
+            false => self.enter(State::Routed(None), now),
+        }
     }
 
     /// Replaces the facts. Without blocks, the address plan is unknown for a moment, and the peer
@@ -200,8 +124,7 @@ impl Peer {
             facts.blocks = blocks.filter(|net| !taken.contains(net)).copied().collect();
         }
         // A link changes between a peer's addresses of both families. The way stays the same.
-        if let (HopState::Open(new), Some(old)) =
-            (&facts.hop, self.routed.and_then(|routed| routed.gateway))
+        if let (HopState::Open(new), Some(old)) = (&facts.hop, self.route().flatten())
             && new.interface == old.interface
             && new.address.is_ipv4() != old.address.is_ipv4()
             && !self.is_losing()
@@ -209,14 +132,11 @@ impl Peer {
             facts.hop = HopState::Open(old);
         }
         // While the peer's router is silent, its link is encrypted and tries other addresses.
-        let is_doubted = match (&facts.hop, self.routed) {
-            (HopState::Doubtful, Some(_)) => true,
-            (
-                HopState::Open(_) | HopState::Closed(_),
-                Some(Routed {
-                    gateway: Some(old), ..
-                }),
-            ) => facts.hop != HopState::Open(old) && self.selected && !self.is_losing(),
+        let is_doubted = match (&facts.hop, self.state) {
+            (HopState::Doubtful, _) => self.is_routed(),
+            (HopState::Open(_) | HopState::Closed(_), State::Used(Some(old))) => {
+                facts.hop != HopState::Open(old) && !self.is_losing()
+            }
             _ => false,
         };
         self.doubted = is_doubted.then(|| self.doubted.unwrap_or(now));
@@ -225,391 +145,351 @@ impl Peer {
         } else if facts.hop == HopState::Doubtful {
             facts.hop = HopState::Sealed;
         }
-        if self.facts != facts {
-            self.facts = facts;
-            self.review(now);
+        if facts.hop != self.facts.hop && !self.is_routed() {
+            self.probes.restart(now);
         }
-    }
-
-    /// The peer has no link now.
-    pub(super) fn miss(&mut self, taken: &BTreeSet<IpNet>, now: Duration) {
-        self.facts.blocks.retain(|net| !taken.contains(net));
-        (self.facts.hop, self.doubted) = (HopState::Unknown, None);
-        if self.facts.blocks.is_empty() {
-            self.routed = None;
-        }
+        self.facts = facts;
         self.review(now);
     }
 
-    /// Whether there is anything to keep: a link, or a route.
-    pub(super) fn is_needed(&self) -> bool {
-        self.is_known() || self.is_routed()
-    }
-
-    pub(super) const fn is_routed(&self) -> bool {
-        self.routed.is_some()
-    }
-
-    /// Whether there is no route, not even for a trial.
-    pub(super) const fn is_idle(&self) -> bool {
-        !self.is_routed() && self.trial.gateway.is_none()
-    }
-
-    /// Whether the path in use gets no answers.
-    pub(super) const fn is_losing(&self) -> bool {
-        self.trial.lost > 0 && self.selected
+    /// The peer has no link now. Returns whether there is anything to keep. Its endpoint is kept
+    /// for a while, because the link may return before the mesh does.
+    pub(super) fn miss(&mut self, taken: &BTreeSet<IpNet>, now: Duration) -> bool {
+        self.facts.blocks.retain(|net| !taken.contains(net));
+        (self.facts.hop, self.doubted) = (HopState::Unknown, None);
+        if !self.is_routed() {
+            self.offer = None;
+            self.retry(now);
+        }
+        self.review(now);
+        !self.facts.blocks.is_empty() && (self.is_routed() || now < self.since + UNCLAIMED)
     }
 
     pub(super) fn found(&mut self, endpoint: Ready, now: Duration) {
-        if self.endpoint.replace(endpoint) != Some(endpoint) {
+        self.lookup.is_stale = false;
+        if self.lookup.endpoint.replace(endpoint) != Some(endpoint) {
             self.announced = None;
-        }
-        self.trial.silent = 0;
-        if !self.is_addressed() {
-            self.trial.restart(None, now);
         }
         self.review(now);
     }
 
     pub(super) fn moved(&mut self, address: IpAddr, now: Duration) {
         if self.gateway().is_some_and(|at| at.address == address) {
-            (self.fault, self.failures) = (None, 0);
+            self.retry(now);
             self.review(now);
         }
     }
 
-    pub(super) fn busy(&mut self, now: Duration) {
-        self.busy_until = now + BUSY_FOR;
-        self.trial.hurry(self.trial.sent + BUSY);
-    }
-
-    /// Handles a ping. Returns false if it does not fit what is known of the peer's endpoint.
-    pub(super) fn received(&mut self, from: IpAddr, offer: Offer, now: Duration) -> bool {
-        let Some(endpoint) = self.endpoint.filter(|endpoint| endpoint.address == from) else {
-            return false;
+    /// Handles a ping.
+    pub(super) fn received(&mut self, from: IpAddr, offer: Offer, now: Duration) {
+        let Offer {
+            is_willing,
+            is_routed,
+            ..
+        } = offer;
+        let endpoint = self.lookup.endpoint.filter(|at| at.address == from);
+        self.lookup.is_stale |= endpoint.is_none() || (is_willing && self.is_unfit());
+        if endpoint.is_none() || !self.order.admits(offer.nonce, now) {
+            return;
+        }
+        let offer = Stance {
+            is_willing,
+            is_routed,
         };
-        if offer.is_willing && now >= self.failed_at + JOIN {
-            self.fault = None;
+        let has_changed = self.offer.replace(offer) != Some(offer);
+        if let State::Failed { at, until } = self.state
+            && is_willing
+            && (now >= at + JOIN || (has_changed && until <= at + QUICK))
+        {
+            self.enter(State::Idle, now);
         }
-        let content = |offer: Offer| (offer.is_willing, offer.is_routed);
-        if self.offer.replace(offer).map(content) != Some(content(offer)) {
-            self.trial.rounds = 0;
-            self.trial.hurry(now);
-            self.review(now);
+        if has_changed && self.probes.is_overdue() {
+            // The peer may only now accept this node's probes.
+            self.probes.restart(now);
         }
-        endpoint.direct || !offer.is_willing
+        self.review(now);
+        if has_changed {
+            // It may have restarted, and then lacks this node's offer.
+            self.probes.hurry(now);
+        } else if self.probes.is_lost() {
+            self.probes.prompt(now);
+        }
     }
 
-    /// Handles an answer to a probe of the round that begins with the number `first`.
-    pub(super) fn answered(
-        &mut self,
-        first: u32,
-        number: usize,
-        translated: Option<IpAddr>,
-        now: Duration,
-    ) {
-        let trial = &mut self.trial;
-        if trial.first != first || !trial.is_open {
+    /// Handles an answer to a probe of the last round.
+    pub(super) fn answered(&mut self, nonce: u32, translated: Option<IpAddr>, now: Duration) {
+        if self.probes.is_over() {
             return;
         }
         if let Some(source) = translated {
             return self.fail(Fault::Translated(source), now);
         }
-        trial.answered[number] = true;
-        if number == SMALL {
-            self.rtt.add(now.saturating_sub(trial.sent));
-        }
-        if trial.is_complete() || (trial.answered[SMALL] && trial.gateway.is_none()) {
-            trial.due = now;
-        }
-    }
-
-    /// Whether to ask for the endpoint, which then counts as done.
-    pub(super) fn may_ask(&mut self, now: Duration) -> bool {
-        let may = self
-            .asked
-            .is_none_or(|asked| now >= asked + self.ask_pause());
-        if may {
-            self.asked = Some(now);
-            self.asks = self.asks.saturating_add(1);
-        }
-        may
-    }
-
-    const fn ask_pause(&self) -> Duration {
-        match self.endpoint {
-            None if self.asks < FIRST_ASKS => ASK_SOON,
-            // Its first offer after it got direct routes is the only one that arrives.
-            Some(endpoint) if !endpoint.direct && !self.is_routed() => ASK_SOON,
-            _ => ASK,
-        }
-    }
-
-    pub(super) fn wants_endpoint(&self, now: Duration) -> bool {
-        now >= self.ask_at()
-    }
-
-    fn ask_at(&self) -> Duration {
-        let pause = match self.endpoint {
-            _ if self.gateway().is_none() && !self.is_leaving() => return Duration::MAX,
-            Some(_) if !self.is_addressed() => ASK_AGAIN,
-            // After a failure, the peer may have other settings.
-            Some(_) if self.trial.silent < LOST && self.asked >= Some(self.failed_at) => {
-                return Duration::MAX;
+        self.round.answered(nonce);
+        if self.round.has(self.wanted()) {
+            self.probes.answered(now);
+            if let State::Trial(gateway) = self.state {
+                (self.fault, self.quick_retries) = (None, QUICK_IF_PROVEN);
+                self.enter(State::Routed(Some(gateway)), now);
             }
-            _ => self.ask_pause(),
-        };
-        self.asked.map_or(Duration::ZERO, |asked| asked + pause)
-    }
-
-    /// When a route that failed is tried again.
-    fn retry_at(&self) -> Duration {
-        match self.fault {
-            Some(_) => self.failed_at + backoff(RETRY, self.failures),
-            None => Duration::MAX,
+            self.review(now);
         }
     }
 
-    /// When the route of a peer that never appeared is deleted.
-    fn forget_at(&self) -> Duration {
-        match self.routed {
-            Some(routed) if self.endpoint.is_none() => routed.since + UNCLAIMED,
-            _ => Duration::MAX,
-        }
-    }
-
-    /// When anything is to do.
-    pub(super) fn due(&self) -> Duration {
-        let probe = match self.is_addressed() {
-            true if self.has_news() && !self.trial.is_open => Duration::ZERO,
-            true => self.trial.due,
-            false => Duration::MAX,
-        };
-        let leaving = self.routed.and_then(|routed| routed.until);
-        let times = [probe, self.retry_at(), self.ask_at(), self.forget_at()];
-        let first = times.into_iter().chain(leaving).min();
-        first.unwrap_or(Duration::MAX)
-    }
-
-    /// Ends what is over, and judges the last round. `idle` is the interval without traffic.
-    pub(super) fn handle_timeout(&mut self, idle: Duration, now: Duration) {
-        if now >= self.forget_at() {
-            self.routed = None;
-        }
-        if now >= self.retry_at() {
-            // If it fails again, the next pause is longer.
-            (self.fault, self.failed_at) = (None, now);
-        }
-        self.review(now);
-        if self.trial.is_open && now >= self.trial.due {
-            self.trial.is_open = false;
-            self.judge(idle, now);
-            // The peer knows of the change by now.
-            let chosen = self.chosen();
-            if !self.has_news() && chosen != self.trial.gateway {
-                self.trial.restart(chosen, now);
+    pub(super) fn check_failed(&mut self, now: Duration) {
+        match &mut self.state {
+            // If probes are lost too, they decide, and they notice the repair.
+            State::Used(_) if !self.probes.is_overdue() => self.fail(Fault::Check, now),
+            State::Failed { until, .. }
+                if self.fault == Some(Fault::Check) && now >= self.since + CHECKED =>
+            {
+                *until = now + self.backoff.reset();
             }
+            _ => {}
         }
-    }
-
-    pub(super) fn is_round_due(&self, now: Duration) -> bool {
-        let is_due = now >= self.trial.due || self.has_news();
-        self.is_addressed() && !self.trial.is_open && is_due
-    }
-
-    /// The number of the last round.
-    pub(super) const fn round(&self) -> u32 {
-        self.trial.first
-    }
-
-    /// Begins a round. Its probes have the numbers from `first` on.
-    pub(super) fn probe(&mut self, me: PeerId, first: u32, mtu: u16, now: Duration) -> Vec<Output> {
-        let Some(endpoint) = self.endpoint else {
-            return Vec::new();
-        };
-        let [is_willing, is_routed] = self.to_announce();
-        self.announced = Some([is_willing, is_routed]);
-        let trial = &mut self.trial;
-        let is_on_trial = trial.gateway.is_some();
-        // Only the blocks' route leads to the bridge's address.
-        let asks_kernel = is_on_trial && self.routed.is_some() && trial.lost.max(trial.silent) > 0;
-        let header = ip_header(endpoint.address) + TRANSPORT_HEADER;
-        let full = usize::from(mtu.min(endpoint.mtu)).saturating_sub(header);
-        let probes = [
-            (endpoint.address, ProbeKind::Ping(0), true),
-            (endpoint.address, ProbeKind::Ping(full), is_on_trial),
-            (endpoint.host, ProbeKind::Ping(0), asks_kernel),
-            (endpoint.host, ProbeKind::Ping(full), asks_kernel),
-            (endpoint.address, ProbeKind::Udp, is_on_trial),
-            (endpoint.address, ProbeKind::Tcp, is_on_trial),
-        ];
-        (trial.first, trial.sent, trial.is_open) = (first, now, true);
-        trial.answered = [false; PROBES as usize];
-        trial.due = now + patience(self.rtt.smoothed().filter(|_| trial.is_proven));
-        let probes = (0..).zip(probes).filter(|(_, (.., wanted))| *wanted);
-        let probes = probes.map(|(number, (to, kind, _))| {
-            let offer = Offer {
-                from: me,
-                is_willing,
-                is_routed,
-                nonce: first + number,
-            };
-            Output::Probe { to, kind, offer }
-        });
-        probes.collect()
-    }
-
-    /// See [`Paths::sent`](super::Paths::sent).
-    pub(super) fn sent(&mut self, began: Duration, now: Duration) {
-        let trial = &mut self.trial;
-        if trial.is_open && trial.sent == began {
-            (trial.sent, trial.due) = (now, trial.due + (now - began));
-        }
-    }
-
-    fn judge(&mut self, idle: Duration, now: Duration) {
-        let trial = &mut self.trial;
-        let answered = trial.answered;
-        let count = |lost: &mut u32, passed: bool| {
-            *lost = if passed { 0 } else { lost.saturating_add(1) };
-        };
-        let small = answered[SMALL] || answered[SMALL_OF_KERNEL];
-        let large = answered[LARGE] || answered[LARGE_OF_KERNEL];
-        trial.rounds = trial.rounds.saturating_add(1);
-        count(&mut trial.silent, answered[SMALL]);
-        count(&mut trial.lost, small || large);
-        count(&mut trial.cut, large || !small);
-        let connects = answered[UDP] && answered[TCP];
-        count(&mut trial.blocked, connects || !answered[SMALL]);
-        if trial.gateway.is_none() {
-            // These probes only tell the peer what this node offers.
-            trial.due = now
-                + match trial.silent {
-                    0 => RETRY_MAX,
-                    LOST.. => RETRY,
-                    _ => Duration::ZERO,
-                };
-            return;
-        }
-        if self.fault.is_some() {
-            // These probes only told it to the peer.
-            trial.due = now;
-            return;
-        }
-        trial.is_proven |= trial.is_complete();
-        let works = trial.is_proven || self.routed.is_some();
-        let most = if works { LOST } else { LOST_IN_TRIAL };
-        let faults = [
-            (trial.lost, Fault::Filtered),
-            (trial.cut, Fault::Cut),
-            (trial.blocked, Fault::Blocked),
-        ];
-        if let Some((_, fault)) = faults.into_iter().find(|(rounds, _)| *rounds >= most) {
-            if self.offer.is_none() && !trial.is_proven && self.routed.take().is_some() {
-                // The peer has ended its side of the last run's route, so it knows of no trial.
-                trial.restart(None, now);
-                return self.review(now);
-            }
-            return self.fail(fault, now);
-        }
-        let is_losing = trial.lost + trial.cut + trial.silent + trial.blocked > 0;
-        trial.due = match () {
-            // The peer's router restarts.
-            () if trial.silent > LOST => now + BUSY,
-            () if is_losing || !trial.is_proven => now,
-            () if !self.selected && trial.rounds < AGREEING => now + SETTLING,
-            () if now < self.busy_until => trial.sent + BUSY,
-            () => trial.sent + idle,
-        };
-        self.review(now);
     }
 
     pub(super) fn fail(&mut self, fault: Fault, now: Duration) {
-        if self.fault.is_some() {
-            return;
+        let pause = match self.state {
+            State::Failed { .. } => return,
+            _ if fault != Fault::Check && self.quick_retries > 0 => {
+                self.quick_retries -= 1;
+                QUICK
+            }
+            State::Used(_) => self.backoff.next(now.saturating_sub(self.since)),
+            _ => self.backoff.next(Duration::ZERO),
+        };
+        (self.fault, self.lookup.is_stale) = (Some(fault), true);
+        if let Some(offer) = &mut self.offer {
+            offer.is_routed = false;
         }
-        let routed = self.routed.take();
-        if routed.is_some_and(|routed| now >= routed.since + RETRY_MAX) {
-            self.failures = 0;
-        }
-        self.failures = self.failures.saturating_add(1);
-        (self.fault, self.failed_at) = (Some(fault), now);
-        self.trial.is_proven = false;
-        if !self.is_known() {
-            self.trial.restart(None, now);
-        }
+        let until = now + pause;
+        self.enter(State::Failed { at: now, until }, now);
         self.review(now);
     }
 
-    /// Decides anew after a change.
-    fn review(&mut self, now: Duration) {
-        let is_refused = self.endpoint.is_some_and(|endpoint| !endpoint.direct);
-        if self.is_known() || is_refused || self.fault.is_some() {
-            self.is_willing = self.gateway().is_some() && self.fault.is_none() && !is_refused;
+    /// Forgets the failures, because they had another cause than the route.
+    fn retry(&mut self, now: Duration) {
+        (self.fault, self.backoff) = (None, Backoff::default());
+        self.quick_retries = self.quick_retries.max(QUICK_IF_NEW);
+        if matches!(self.state, State::Failed { .. }) {
+            self.enter(State::Idle, now);
         }
-        if self.facts.hop == HopState::Sealed {
-            self.routed = None;
-            if self.trial.gateway.is_some() {
-                self.trial.restart(None, now);
+    }
+
+    /// When anything is to do. `idle` is the interval of rounds without traffic.
+    pub(super) fn due(&self, idle: Duration) -> Option<Duration> {
+        let until = match self.state {
+            State::Leaving { until, .. } => Some(until),
+            State::Failed { until, .. } if self.is_told() => Some(until),
+            _ => None,
+        };
+        let times = [until, self.probe_at(idle), self.ask_at()];
+        times.into_iter().flatten().min()
+    }
+
+    fn probe_at(&self, idle: Duration) -> Option<Duration> {
+        let pace = match self.state {
+            State::Used(_) => Pace::InUse,
+            State::Routed(_) | State::Leaving { .. } => Pace::Waiting,
+            _ if self.facts.hop == HopState::Unknown => return None,
+            State::Idle | State::Trial(_) | State::Failed { .. } => Pace::Once,
+        };
+        self.endpoint().map(|_| self.probes.due(pace, idle))
+    }
+
+    fn ask_at(&self) -> Option<Duration> {
+        let has_link = self.facts.hop != HopState::Unknown;
+        let is_leaving = matches!(self.state, State::Leaving { .. });
+        let is_missed = self.lookup.is_stale && (has_link || self.is_routed());
+        let due = self.lookup.due(self.endpoint().is_some());
+        due.filter(|_| self.gateway().is_some() || is_leaving || is_missed)
+    }
+
+    /// Whether to ask for the endpoint, which then counts as done.
+    pub(super) fn asks(&mut self, now: Duration) -> bool {
+        let is_due = self.ask_at().is_some_and(|at| at <= now);
+        if is_due {
+            self.lookup.ask(now);
+        }
+        is_due
+    }
+
+    /// Ends what is over. Returns whether an [`attempt`](Self::attempt) is due.
+    pub(super) fn handle_timeout(&mut self, idle: Duration, now: Duration) -> bool {
+        let is_due = |peer: &Self| peer.probe_at(idle).is_some_and(|at| at <= now);
+        if is_due(self) && !self.probes.is_over() {
+            self.judge(now);
+        }
+        self.review(now);
+        is_due(self)
+    }
+
+    /// Judges a round whose last attempt was not answered in time.
+    fn judge(&mut self, now: Duration) {
+        let is_lost = self.probes.expire(now);
+        let is_router_away = self.round.has(KERNEL) && !self.round.has(OFFER);
+        self.lookup.is_stale |= is_lost || is_router_away;
+        match (&mut self.state, self.round.fault()) {
+            // The bridge fails too, so the route was not the cause.
+            (State::Failed { until, .. }, _) if is_lost => *until = now,
+            (State::Idle | State::Failed { .. } | State::Leaving { .. }, _) => {}
+            // The peer has ended its side of the last run's route, so it knows of no trial.
+            (State::Routed(_) | State::Used(_), Some(_)) if is_lost && self.offer.is_none() => {
+                self.enter(State::Idle, now);
+            }
+            (_, Some(fault)) if is_lost => self.fail(fault, now),
+            _ if is_lost || is_router_away => {
+                self.probes.cancel();
+                self.probes.busy(now);
+            }
+            _ => {}
+        }
+    }
+
+    /// Numbers the next round's probes from `first` on. Returns the last round's first number.
+    pub(super) fn renumber(&mut self, first: u32) -> u32 {
+        std::mem::replace(&mut self.round, Round::new(first)).first
+    }
+
+    /// Returns the probes of the next attempt.
+    pub(super) fn attempt(&mut self, from: PeerId, now: Duration) -> Vec<Output> {
+        // Only the blocks' route leads to the bridge's address.
+        let Stance {
+            is_willing,
+            is_routed,
+        } = self.stance();
+        let asks_kernel = is_routed && !self.probes.is_over();
+        self.probes.attempt(now);
+        let offer = Offer {
+            from,
+            is_willing,
+            is_routed,
+            nonce: 0,
+        };
+        let numbers = self
+            .wanted()
+            .iter()
+            .chain(KERNEL.iter().filter(|_| asks_kernel));
+        let probe = |number: &u32| self.round.probe(*number, self.endpoint()?, self.mtu, offer);
+        numbers.filter_map(probe).collect()
+    }
+
+    /// The probes that a round needs answers to.
+    const fn wanted(&self) -> &'static [u32] {
+        match self.state {
+            State::Trial(_) | State::Routed(_) | State::Used(_) => ROUTE,
+            State::Idle | State::Leaving { .. } | State::Failed { .. } => OFFER,
+        }
+    }
+
+    /// Takes the steps that follow from a change, and tells the peer.
+    fn review(&mut self, now: Duration) {
+        loop {
+            if self.announced.replace(self.stance()) != Some(self.stance()) {
+                self.probes.restart(now);
+            }
+            match self.next_state(now) {
+                state if state == self.state => return,
+                state => self.enter(state, now),
             }
         }
-        let chosen = self.chosen();
-        if chosen != self.trial.gateway {
-            self.trial.hurry(now);
-        }
-        self.leave(now);
-        if self.routed.is_none() && self.trial.is_proven && chosen == self.trial.gateway {
-            self.routed = Some(Routed {
-                gateway: chosen,
-                since: now,
-                until: None,
-            });
-        }
-        let selected = match (self.routed, self.offer) {
-            (None | Some(Routed { until: Some(_), .. }), _) => false,
-            // One of the last run stays as it was until the peer says something.
-            (Some(_), None) => self.selected,
-            (Some(_), Some(offer)) => offer.is_routed,
-        };
-        if self.selected != selected {
-            (self.selected, self.since) = (selected, now);
+    }
+
+    fn next_state(&self, now: Duration) -> State {
+        let is_agreed = self.stance().is_willing && self.offer.is_none_or(|offer| offer.is_willing);
+        let chosen = self.endpoint().and(self.gateway()).filter(|_| is_agreed);
+        let has_way_back = self.offer.map(|offer| offer.is_routed);
+        match self.state {
+            _ if self.facts.hop == HopState::Sealed => State::Idle,
+            // A peer that has begun its trial answers by a route, and this node drops that.
+            State::Idle if self.is_told() || self.probes.is_overdue() => {
+                chosen.map_or(State::Idle, State::Trial)
+            }
+            State::Trial(gateway) if chosen != Some(gateway) => State::Idle,
+            State::Routed(old) | State::Used(old) => {
+                let gateway = old.or(self.gateway());
+                let has_moved = self.gateway().is_some_and(|new| gateway != Some(new));
+                let is_unclaimed = self.lookup.endpoint.is_none() && now >= self.since + UNCLAIMED;
+                let until = now + LEAVING;
+                // A route of the last run stays as it was until the peer says something.
+                match has_way_back.unwrap_or(self.is_used()) {
+                    _ if is_unclaimed => State::Idle,
+                    _ if has_moved || !is_agreed => State::Leaving { gateway, until },
+                    true => State::Used(gateway),
+                    false => State::Routed(gateway),
+                }
+            }
+            State::Leaving { until, .. } if now >= until || has_way_back == Some(false) => {
+                State::Idle
+            }
+            State::Failed { until, .. } if now >= until && self.is_told() => State::Idle,
+            state => state,
         }
     }
 
-    /// Leaves the route if it leads to the wrong place, or if one side does not want it.
-    fn leave(&mut self, now: Duration) {
-        let gateway = self.gateway();
-        let Some(routed) = &mut self.routed else {
-            return;
-        };
-        let has_moved = gateway.is_some_and(|now| *routed.gateway.get_or_insert(now) != now);
-        if has_moved || !self.is_willing || self.offer.is_some_and(|offer| !offer.is_willing) {
-            routed.until.get_or_insert(now + LEAVING);
+    fn enter(&mut self, state: State, now: Duration) {
+        let (was_used, wanted) = (self.is_used(), self.wanted());
+        self.state = state;
+        if self.is_used() != was_used {
+            self.since = now;
         }
-        let has_left = self.offer.is_some_and(|offer| !offer.is_routed);
-        if routed.until.is_some_and(|until| now >= until || has_left) {
-            self.routed = None;
+        if self.wanted() != wanted {
+            self.probes.restart(now);
         }
     }
 
-    /// The next hop to probe, unless one side excludes it.
-    fn chosen(&self) -> Option<Gateway> {
-        if !self.is_known() {
-            return self.trial.gateway;
+    /// This node's offer.
+    fn stance(&self) -> Stance {
+        let is_routed = matches!(self.state, State::Routed(_) | State::Used(_));
+        let is_open =
+            self.gateway().is_some() || (is_routed && self.facts.hop == HopState::Unknown);
+        let is_willing = is_open && !self.is_unfit() && !matches!(self.state, State::Failed { .. });
+        Stance {
+            is_willing,
+            is_routed,
         }
-        let both = self.is_willing && self.offer.is_none_or(|offer| offer.is_willing);
-        self.gateway().filter(|_| both && self.is_addressed())
     }
 
-    /// Whether the peer has a link.
-    fn is_known(&self) -> bool {
-        self.facts.hop != HopState::Unknown
+    /// Whether the peer's settings exclude a route. With two MTUs, packets would depend on ICMP.
+    fn is_unfit(&self) -> bool {
+        let endpoint = self.lookup.endpoint;
+        endpoint.is_some_and(|at| !at.direct || at.mtu != self.mtu)
     }
 
-    fn is_leaving(&self) -> bool {
-        self.routed.is_some_and(|routed| routed.until.is_some())
+    /// Whether the peer has answered this node's current offer.
+    fn is_told(&self) -> bool {
+        self.probes.is_over() && !self.probes.is_hurried()
     }
 
+    /// The gateway of the blocks' route, if they have one.
+    const fn route(&self) -> Option<Option<Gateway>> {
+        match self.state {
+            State::Routed(gateway) | State::Used(gateway) | State::Leaving { gateway, .. } => {
+                Some(gateway)
+            }
+            State::Idle | State::Trial(_) | State::Failed { .. } => None,
+        }
+    }
+
+    pub(super) const fn is_routed(&self) -> bool {
+        self.route().is_some()
+    }
+
+    const fn is_used(&self) -> bool {
+        matches!(self.state, State::Used(_))
+    }
+
+    /// Whether there is no route, not even for a trial.
+    pub(super) const fn is_idle(&self) -> bool {
+        matches!(self.state, State::Idle | State::Failed { .. })
+    }
+
+    /// Whether the route in use gets no answers.
+    pub(super) fn is_losing(&self) -> bool {
+        self.is_used() && self.probes.is_overdue() && !self.round.has(OFFER)
+    }
+
+    /// The next hop that the link allows.
     const fn gateway(&self) -> Option<Gateway> {
         match self.facts.hop {
             HopState::Open(gateway) => Some(gateway),
@@ -617,51 +497,36 @@ impl Peer {
         }
     }
 
-    /// What the peer has to know.
-    fn to_announce(&self) -> [bool; 2] {
-        [self.is_willing, self.is_routed() && !self.is_leaving()]
-    }
-
-    fn has_news(&self) -> bool {
-        self.is_addressed() && self.announced != Some(self.to_announce())
-    }
-
-    /// Whether the peer's endpoint is in one of its blocks, and is to get probes. One without direct
+    /// The peer's endpoint, if it is in one of its blocks and is to get probes. One without direct
     /// routes, or of an earlier release, only has to learn that the routes end.
-    fn is_addressed(&self) -> bool {
-        let has = |address| self.facts.blocks.iter().any(|net| net.contains(address));
-        let endpoint = self.endpoint.as_ref();
-        endpoint
-            .is_some_and(|at| (at.direct || self.is_routed()) && has(&at.address) && has(&at.host))
+    fn endpoint(&self) -> Option<Ready> {
+        let has = |address: IpAddr| self.facts.blocks.iter().any(|net| net.contains(&address));
+        let endpoint = self.lookup.endpoint;
+        endpoint.filter(|at| (at.direct || self.is_routed()) && has(at.address) && has(at.host))
     }
 
     /// Adds the routes to this peer.
     pub(super) fn add_routes(&self, peer: PeerId, table: &mut Table) {
         let route = |gateway| Route { peer, gateway };
-        let routed = self.routed.map(|routed| routed.gateway);
-        let endpoint = self.endpoint.filter(|_| self.is_addressed());
-        if let (Some(endpoint), Some(gateway)) = (endpoint, self.trial.gateway)
-            && routed != Some(Some(gateway))
-        {
-            let endpoint = IpNet::from(endpoint.address);
-            table.routes.insert(endpoint, Some(route(gateway)));
+        if let (State::Trial(gateway), Some(at)) = (self.state, self.lookup.endpoint) {
+            table.routes.insert(at.address.into(), Some(route(gateway)));
         }
-        if let Some(routed) = routed {
+        if let Some(gateway) = self.route() {
             let blocks = self.facts.blocks.iter().copied();
-            let routes = blocks.clone().map(|net| (net, routed.map(route)));
+            let routes = blocks.clone().map(|net| (net, gateway.map(route)));
             table.routes.extend(routes);
-            table.selected.extend(blocks.filter(|_| self.selected));
+            table.selected.extend(blocks.filter(|_| self.is_used()));
         }
     }
 
     pub(super) fn view(&self, now: Duration) -> View {
         View {
             name: self.facts.name.clone(),
-            hop: self.selected.then_some(NextHop::Direct),
-            reason: (!self.selected).then(|| self.why_not()),
+            hop: self.is_used().then_some(NextHop::Direct),
+            reason: (!self.is_used()).then(|| self.why_not()),
             unanswered: false,
             since: now.saturating_sub(self.since),
-            rtt: self.rtt.shortest().filter(|_| self.selected),
+            rtt: self.probes.rtt().filter(|_| self.is_used()),
         }
     }
 
@@ -674,19 +539,22 @@ impl Peer {
             HopState::Unknown => return NO_LINK.to_owned(),
             HopState::Open(_) => {}
         }
-        match (self.endpoint, self.offer, self.fault) {
+        match (self.lookup.endpoint, self.offer, self.fault) {
             (None, ..) => format!("{name} has not told its endpoint yet"),
             (Some(endpoint), ..) if !endpoint.direct => {
                 format!("{name} does not have --datapath direct")
             }
-            _ if !self.is_addressed() => {
+            (Some(Ready { mtu, .. }), ..) if mtu != self.mtu => {
+                format!("pods have the MTU {mtu} on {name}, and {} here", self.mtu)
+            }
+            _ if self.endpoint().is_none() => {
                 format!("the address of {name}'s endpoint is outside of its blocks")
             }
             (_, _, Some(fault)) => fault.to_string(),
             (_, Some(offer), _) if !offer.is_willing => {
                 format!("{name} cannot use it: see weft status links there")
             }
-            _ => "not tested yet".to_owned(),
+            _ => UNTESTED.to_owned(),
         }
     }
 }

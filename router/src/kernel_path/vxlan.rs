@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use datapath::{Datapath, Prober};
-use fastpath::LinkTotals;
 use hostnet::Netlink;
 use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
@@ -25,7 +24,7 @@ use crate::host::Host;
 use crate::host::devices;
 use crate::host::preflight::listen_address;
 use crate::kernel_path::device::{Devices, Kept};
-use crate::kernel_path::fdb::{Mirror, Plan};
+use crate::kernel_path::fdb::{Mirror, Plan, is_probing};
 use crate::kernel_path::switch::Members;
 use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, log_changes};
 use crate::rules::firewall::Blocked;
@@ -86,13 +85,20 @@ pub(crate) fn adopt(
     let mut routing = BTreeSet::new();
     let mut devices = None;
     if settings.has_kernel_path(has_password) {
-        monitor(sender).context("follow the kernel's MAC addresses")?;
         let listen = listen_address(settings);
         let devices = devices.insert(Devices::open(settings, me, listen, mtu)?);
         if devices.has_routed_device()? {
             routing = left.admitted.iter().copied().filter(allows).collect();
         }
         kept = devices.keep(None);
+        // An address may have moved between two peers while no router ran.
+        if left.used.len() > 1 {
+            let plan = Plan::renewing(devices.entries(kept.indices)?);
+            if let Err(error) = devices.apply(&plan) {
+                tracing::debug!(%error, "renewing the VXLAN device's table failed");
+            }
+        }
+        monitor(sender).context("follow the kernel's MAC addresses")?;
         mirror.load(kept.indices, devices.entries(kept.indices)?);
     } else {
         devices::delete(&mut Netlink::open()?, &settings.bridge)?;
@@ -168,7 +174,7 @@ impl KernelSwitch {
     /// Where the router's table should have a MAC address that the kernel has seen.
     fn locate(&self, mac: Mac, remote: Option<IpAddr>) -> (Mac, Option<PeerId>) {
         let peer = remote.and_then(|remote| self.by_source.get(&remote).copied());
-        (mac, peer.filter(|id| kernel_probe::device_mac(*id) != mac))
+        (mac, peer.filter(|id| !is_probing(*id, mac)))
     }
 
     fn now(&self) -> Duration {
@@ -210,7 +216,6 @@ pub(crate) async fn keep(
         blocked: [None, None],
         owners: BTreeMap::new(),
         carried: Carried::new(),
-        sent: BTreeMap::new(),
         joined: BTreeSet::new(),
         is_dirty: true,
         is_stale: false,
@@ -274,8 +279,6 @@ struct Keeper {
     /// The peer of each address at the last turn.
     owners: BTreeMap<IpAddr, PeerId>,
     carried: Carried,
-    /// The frames that the router had sent to each peer at the last turn.
-    sent: BTreeMap<PeerId, u64>,
     /// The peers that have come into use since the last turn.
     joined: BTreeSet<PeerId>,
     /// Whether the devices may have entries that they should not have, or lack some.
@@ -342,6 +345,8 @@ impl Keeper {
             known.extend(access::of_unlinked(&self.handles, unlinked, &known).await);
         }
         let now = self.kernel.now();
+        let suspended = self.handles.conditions.message(Trouble::TunnelOffload);
+        self.kernel.switch.suspend(suspended, now);
         self.kernel.switch.update(known, now);
         if view.left {
             self.kernel.switch.close_all("this node has left", now);
@@ -516,19 +521,13 @@ impl Keeper {
                 let outer = Encapsulation::Vxlan.overhead(address, false);
                 let extra = i64::from(outer) - wire::ethernet::HEADER_LEN as i64;
                 add_frames(self.carried.entry(*id).or_default(), &counted, extra);
-                kernel.switch.busy(*id, now);
+                // Only this counter leaves out floods, which would make all paths busy.
+                let [sent, _] = counted;
+                if sent.packets > 0 {
+                    kernel.switch.busy(*id, now);
+                }
             }
         }
-        // The kernel's counters leave out ARP and floods.
-        let links = self.forwarder.with(Datapath::links).into_iter();
-        let sent = |(link, totals): (Link, LinkTotals)| Some((link.peer?, totals.tx_frames));
-        let sent: BTreeMap<_, _> = links.flatten().filter_map(sent).collect();
-        for id in &kernel.members.used {
-            if sent.get(id) != self.sent.get(id) {
-                kernel.switch.busy(*id, now);
-            }
-        }
-        self.sent = sent;
     }
 
     fn publish(&self) {

@@ -8,7 +8,9 @@ use hostnet::packet::PacketSocket;
 use lab::layout::{Families, IFNAME};
 use lab::probe::port::dropped_at_pods;
 use lab::world::World;
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use wire::{Mac, Vni, ethernet, vxlan};
 
 use crate::cluster::{
@@ -366,6 +368,60 @@ fn a_damaged_device_is_repaired() {
         settle(&world, VXLAN);
         assert_all_reach(&world);
         assert_floods_once(&world, &[1], &FLOODED);
+    }
+}
+
+/// The device caches a route for each entry, and keeps it when the entry's remote changes.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn an_address_that_moves_to_another_next_hop_is_reached() {
+    let mut world = cluster(3, 1, &[]);
+    for other in &world.nodes[1..] {
+        // Each node is its own gateway, and forwards nothing for the other one.
+        let address = other.layout.address;
+        sh(
+            &world.nodes[0].netns,
+            &format!("ip route add {address} via {address} dev eth0"),
+        );
+        let chain = "type filter hook forward priority 0; udp dport 6786 drop";
+        nft(
+            &other.netns,
+            &format!("table ip own {{ chain own {{ {chain}; }}; }}"),
+        );
+    }
+    let uses = |(from, to)| path(&world, from, to).is_some_and(|path| path.next_hop == VXLAN);
+    eventually("the kernel switches", || {
+        [(0, 1), (1, 0), (0, 2), (2, 0)].into_iter().all(uses)
+    });
+    let (moving, client) = (Mac([2, 0, 0, 0, 0, 9]), world.pods[0].mac);
+    let mut sockets = [0, 1, 2].map(|pod| packets(&world.pods[pod].netns, IFNAME));
+    // The cache is per CPU.
+    let mut cpu = CpuSet::new();
+    cpu.set(sched_getcpu().unwrap()).unwrap();
+    sched_setaffinity(Pid::from_raw(0), &cpu).unwrap();
+    for (round, (at, is_stopped)) in (0..).zip([(1, false), (2, false), (1, false), (2, true)]) {
+        let mut arrives = |from: usize, to: usize, sent: Vec<u8>| {
+            sockets[from].send(&sent).unwrap();
+            receive(&mut sockets[to], QUIET, |frame| frame == sent).is_some()
+        };
+        if is_stopped {
+            world.end_router(0, Signal::SIGKILL).unwrap();
+        }
+        eventually("the move is announced", || {
+            arrives(at, 0, frame(Mac::BROADCAST, moving, round))
+        });
+        if is_stopped {
+            world.start_router_again(0, &[]).unwrap();
+        }
+        eventually(
+            &format!("the address is reached after move {round}"),
+            || {
+                (0..3).all(|_| {
+                    arrives(at, 0, frame(client, moving, round))
+                        && arrives(0, at, frame(moving, client, round))
+                })
+            },
+        );
     }
 }
 

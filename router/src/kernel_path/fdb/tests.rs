@@ -13,6 +13,8 @@ const DEVICES: Indices = [Some(DEVICE), None];
 struct Kernel {
     entries: BTreeSet<FdbEntry>,
     notifications: Vec<FdbChange>,
+    /// The remote whose route each entry of the device has cached.
+    cached: BTreeMap<Mac, IpAddr>,
 }
 
 impl Kernel {
@@ -26,10 +28,19 @@ impl Kernel {
                 self.entries
                     .retain(|old| new.mac == Mac::ZERO || !is_replaced(old));
                 self.entries.insert(new);
+                if let Some(remote) = new.remote {
+                    self.cached.entry(new.mac).or_insert(remote);
+                }
                 is_new
             }
             FdbChange::Delete(old) => self.entries.remove(&old),
         };
+        if let FdbChange::Delete(old) = change
+            && is_changed
+            && old.remote.is_some()
+        {
+            self.cached.remove(&old.mac);
+        }
         self.notifications.extend(is_changed.then_some(change));
     }
 
@@ -135,6 +146,7 @@ proptest! {
             let answers = kernel.entries.iter().filter(|entry| entry.port.is_some());
             prop_assert_eq!(answers.count(), wanted.admitted.len());
             prop_assert!(kernel.learned().all(|entry| used.contains(&entry.remote.unwrap())));
+            prop_assert!(kernel.learned().all(|entry| entry.remote == Some(kernel.cached[&entry.mac])));
             let switched = kernel.switched();
             prop_assert!(mirror.current().all(|(mac, remote)| switched[&mac] == Some(remote)));
             // Frames without an entry in the device would miss the peer that has left.

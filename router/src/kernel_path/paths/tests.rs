@@ -5,6 +5,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::kernel_path::ENCRYPTED;
+use crate::kernel_path::schedule::BATCH;
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -37,6 +38,7 @@ struct Machine {
     is_sealed: bool,
     /// Whether it has `--datapath direct`.
     is_direct: bool,
+    mtu: u16,
     started: Duration,
 }
 
@@ -93,6 +95,7 @@ impl World {
             selected: BTreeSet::new(),
             is_sealed: false,
             is_direct: true,
+            mtu: 1450,
             started: Duration::ZERO,
         };
         let mut world = Self {
@@ -114,8 +117,9 @@ impl World {
         let left = machine.routes.iter();
         let left = left.filter(|net| net.prefix_len() < 32);
         let left = left.map(|net| (*net, machine.selected.contains(net)));
-        let mut paths = Paths::new(id(n), 7, left.collect());
-        paths.set_mtu(1450);
+        let nonce = u32::try_from(self.now.as_millis()).unwrap() << 8;
+        let mut paths = Paths::new(id(n), nonce, left.collect());
+        paths.set_mtu(machine.mtu);
         machine.paths = Some(paths);
         machine.started = self.now;
     }
@@ -169,6 +173,7 @@ impl World {
     fn ready(&self, n: usize) -> Ready {
         Ready {
             direct: self.machines[n].is_direct,
+            mtu: self.machines[n].mtu,
             ..endpoint(n)
         }
     }
@@ -333,6 +338,17 @@ fn a_failed_check_ends_the_route_on_both_sides() {
     world.run(S(2));
     assert_eq!(world.used(), NO_ROUTE);
     assert_eq!(world.reason(0), Some(Fault::Check.to_string()));
+}
+
+#[test]
+fn a_route_needs_one_mtu_at_both_ends() {
+    let mut world = World::new(GOOD);
+    for mtu in [1400, 1450, 1400, 1450] {
+        world.machines[1].mtu = mtu;
+        world.start(1);
+        world.run(S(10));
+        assert_eq!(world.used(), [mtu == 1450; 2]);
+    }
 }
 
 /// That is also how an update from a release that always routes goes.

@@ -2,7 +2,10 @@
 
 use proptest::prelude::*;
 
+use super::path::{SILENCE, UNLINKED};
 use super::*;
+use crate::kernel_path::schedule::{BATCH, WAITING_FOR};
+use crate::kernel_path::{CHECK_FAILED, DOUBT};
 
 const STEP: Duration = Duration::from_millis(50);
 const S: fn(u64) -> Duration = Duration::from_secs;
@@ -186,7 +189,8 @@ fn the_path_is_used_only_if_both_directions_pass() {
             }
         };
         assert_eq!(world.reason(0), expected);
-        // Whatever the result is, an idle pair is quiet.
+        // Whatever the result is, an idle pair becomes quiet.
+        world.run(WAITING_FOR);
         world.rounds = 0;
         world.run(S(100));
         assert!(world.rounds <= 45, "{passes:?}: {}", world.rounds);
@@ -225,7 +229,7 @@ fn a_busy_path_that_fails_is_left_soon_and_tried_again() {
         world.call(blocked, |switch, now| switch.busy(id(1 - blocked), now));
         world.run(S(20));
         assert_eq!(world.used(), [false; 2]);
-        assert!(*world.lost.last().unwrap() < failed + S(2) + STEP * 4);
+        assert!(*world.lost.last().unwrap() < failed + S(3) + STEP);
         world.lost.clear();
         world.passes[blocked] = true;
         world.run(S(11));
@@ -247,6 +251,37 @@ fn after_a_failed_check_the_pause_doubles() {
         assert_eq!(world.used(), [true; 2]);
     }
     assert_eq!(world.lost, NOTHING);
+}
+
+#[test]
+fn a_pause_ends_soon_if_the_path_was_not_the_cause() {
+    for is_outage in [false, true] {
+        let mut world = World::settled();
+        world.passes = [!is_outage; 2];
+        for second in 0..8 {
+            if second == 0 || !is_outage {
+                world.call(0, |switch, now| switch.check_failed(id(1), now));
+            }
+            world.run(S(1));
+            assert_eq!(world.used(), [false; 2]);
+        }
+        world.passes = [true; 2];
+        world.run(S(6));
+        assert_eq!(world.used(), [true; 2]);
+    }
+}
+
+#[test]
+fn a_suspended_path_stays_admitted_and_returns_at_once() {
+    for mut world in [World::new(), World::settled()] {
+        world.call(0, |switch, now| switch.suspend(Some("no".to_owned()), now));
+        world.run(S(20));
+        assert_eq!((world.used(), &*world.reason(0)), ([false; 2], "no"));
+        assert!(world.reaches_device(0) && world.reaches_device(1));
+        world.call(0, |switch, now| switch.suspend(None, now));
+        world.run(STEP * 2);
+        assert_eq!((world.used(), &world.lost[..]), ([true; 2], NOTHING));
+    }
 }
 
 /// The peer may have lost the password, or its trust in the subnet.

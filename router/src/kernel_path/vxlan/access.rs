@@ -15,34 +15,45 @@ type Known = BTreeMap<PeerId, (PeerName, Access)>;
 /// Why this node's devices cannot be used, by the family of the underlay, and their MTU.
 type Devices<'a> = (&'a [Option<String>; 2], u16);
 
-/// The access to each peer of the mesh.
+/// The access to each peer of the mesh, and to those whose link has outlasted a reload.
 pub(super) fn of_peers(handles: &Handles, view: &NodeView, device: Option<Devices<'_>>) -> Known {
     let has_rules = handles.conditions.message(Trouble::PacketRules).is_none();
-    let known = view.peers.iter().map(|peer| {
-        let link = view.link_table.peers().get(&peer.id);
-        let access = match (device, link.map(|(_, link)| link)) {
+    let links = view.link_table.peers();
+    let linked = links.iter().map(|(id, (name, _))| (*id, (name, None)));
+    let mut peers: BTreeMap<_, _> = linked.collect();
+    peers.extend(
+        view.peers
+            .iter()
+            .map(|peer| (peer.id, (&peer.name, Some(peer)))),
+    );
+    let known = peers.into_iter().map(|(id, (name, peer))| {
+        let access = match (device, links.get(&id).map(|(_, link)| link)) {
             (None, _) if handles.settings.datapath.is_none() => {
                 Access::Closed("--datapath is userspace".to_owned())
             }
             (None, _) => Access::Closed(ENCRYPTED.to_owned()),
             _ if !has_rules => Access::Closed(NO_RULES.to_owned()),
-            (Some(device), link) => of_peer(handles, peer, link, device),
+            (Some(device), link) => of_peer(handles, name, peer, link, device),
         };
-        (peer.id, (peer.name.clone(), access))
+        (id, (name.clone(), access))
     });
     known.collect()
 }
 
 fn of_peer(
     handles: &Handles,
-    peer: &PeerView,
+    name: &PeerName,
+    peer: Option<&PeerView>,
     link: Option<&Link>,
     (faults, mtu): Devices<'_>,
 ) -> Access {
-    let (name, port) = (&peer.name, handles.settings.kernel_vxlan_port());
+    let port = handles.settings.kernel_vxlan_port();
     let is_sealed = link.is_some_and(|link| !link.protection.allows_clear(link.endpoint.ip()));
     // The entry of a peer that is away may be older than its device.
-    if peer.kernel_port != port && (peer.hops.is_some() || link.is_some()) {
+    if let Some(peer) = peer
+        && peer.kernel_port != port
+        && (peer.hops.is_some() || link.is_some())
+    {
         return Access::Closed(match peer.kernel_port {
             0 if is_sealed => ENCRYPTED.to_owned(),
             0 => format!("{name} has --datapath userspace, or an earlier release"),
@@ -56,14 +67,18 @@ fn of_peer(
     if let Some(fault) = &faults[IpFamily::of(address) as usize] {
         return Access::Closed(fault.clone());
     }
+    let narrow = || format!("the link's MTU is {}, and that of pods {mtu}", link.mtu);
+    // The peer's device answers requests that are too large for its pods.
+    let has_smaller_pods = peer.and_then(|peer| peer.mtu).is_some_and(|its| its < mtu);
+    if has_smaller_pods && link.mtu < mtu && !is_sealed {
+        return Access::Closed(narrow());
+    }
     Access::Doubtful(match link.encapsulation {
         _ if link.relay.is_some() => format!("{name} is only reached through a relay"),
         _ if is_sealed => ENCRYPTED.to_owned(),
         Encapsulation::Sleeve => format!("VXLAN does not reach the router of {name}"),
-        // The router fragments larger packets, or answers them with an ICMP error.
-        Encapsulation::Vxlan if link.mtu < mtu => {
-            format!("the link's MTU is {}, and that of pods {mtu}", link.mtu)
-        }
+        // The router splits larger packets, which the device cannot.
+        Encapsulation::Vxlan if link.mtu < mtu => narrow(),
         Encapsulation::Vxlan => {
             let sources = link.sources.iter().map(|source| source.to_canonical());
             let sources = sources.filter(|source| link.protection.allows_clear(*source));

@@ -1,0 +1,252 @@
+//! Decides when a kernel path is probed, and when its probes count as lost.
+//!
+//! A *round* repeats its probes until they are answered. An answer to any attempt ends the round,
+//! however late it is. The round is lost after more attempts than random loss explains. A lost
+//! round goes on slowly, so its answer shows the repair.
+
+use std::time::Duration;
+
+use mesh::links::RoundTrips;
+use wire::PeerId;
+
+/// Attempts after which a round is lost. With 30 % loss each way, that is one round in 180,000.
+const ATTEMPTS: u32 = 18;
+/// Attempts after which a round is overdue.
+const OVERDUE: u32 = 3;
+/// Limits of the wait after the first attempt, and after each further one.
+const PATIENCE: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(3));
+const REPEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(200));
+/// Limits of the interval of [`Pace::Waiting`], and the time after which such a path is idle.
+const WAITING: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+pub(super) const WAITING_FOR: Duration = Duration::from_secs(600);
+/// Interval of rounds with traffic, and how long it outlasts the traffic.
+const BUSY: Duration = Duration::from_secs(1);
+const BUSY_FOR: Duration = Duration::from_secs(3);
+/// Shortest interval of rounds without traffic.
+const IDLE: Duration = Duration::from_secs(10);
+/// Peers that are handled at once, and the pause before the next ones.
+pub(super) const BATCH: usize = 100;
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// How often a path needs a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pace {
+    /// It waits for the peer or for a repair. The interval grows with the wait.
+    Waiting,
+    /// It is in use. The interval depends on the traffic.
+    InUse,
+    /// It needs one answer, soon: the peer may be waiting, and may have dropped the first attempt.
+    Once,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Round {
+    /// No answer is expected.
+    #[default]
+    Over,
+    /// The probes were sent this often.
+    Open { attempts: u32 },
+    /// No attempt was answered.
+    Lost,
+}
+
+/// The rounds of one path.
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    round: Round,
+    /// The times of the round's first and last attempts.
+    began: Duration,
+    sent: Duration,
+    /// Since when an attempt is due out of turn.
+    hurried: Option<Duration>,
+    /// The start of [`Pace::Waiting`].
+    changed: Duration,
+    busy_until: Duration,
+    /// The time from the start of the last answered round to its last answer. It falls by half at
+    /// most, because a quick answer may be that of an earlier round.
+    took: Duration,
+    rtt: RoundTrips,
+}
+
+impl Schedule {
+    /// When the next attempt is due. `idle` is the interval without traffic.
+    pub(super) fn due(&self, pace: Pace, idle: Duration) -> Duration {
+        let rtt = self.rtt.smoothed().unwrap_or_default();
+        let waited = self.waited();
+        let waiting = match waited < WAITING_FOR {
+            true => (waited / 2).clamp(WAITING.0, WAITING.1),
+            false => idle,
+        };
+        // An ARP reply names no request. So a round waits until the last one's replies are in.
+        let drained = (self.took * 3 / 2).min(PATIENCE.1);
+        let pause = match (self.round, pace) {
+            (Round::Open { attempts: 1 }, Pace::Once) => PATIENCE.0,
+            (Round::Open { attempts: 1 }, _) => drained.max(rtt * 2).clamp(PATIENCE.0, PATIENCE.1),
+            (Round::Open { .. }, _) => self.repeat(),
+            (Round::Lost, _) => waiting,
+            (Round::Over, Pace::Waiting) => waiting.max(drained),
+            (Round::Over, Pace::InUse) if self.sent < self.busy_until => BUSY.max(drained),
+            (Round::Over, Pace::InUse) => idle,
+            (Round::Over, Pace::Once) => WAITING_FOR,
+        };
+        self.hurried.unwrap_or(self.sent + pause)
+    }
+
+    /// How long an answer may take, by the recent ones.
+    fn expected(&self) -> Duration {
+        let rtt = self.rtt.smoothed().unwrap_or_default();
+        rtt.max(self.took).min(PATIENCE.1)
+    }
+
+    fn repeat(&self) -> Duration {
+        (self.expected() / 4).clamp(REPEAT.0, REPEAT.1)
+    }
+
+    /// Called when an attempt is due. Returns true, once, if the round has no attempts left.
+    pub(super) fn expire(&mut self, now: Duration) -> bool {
+        // Attempts whose answers may be on their way do not count.
+        let is_spent = |attempts: u32| {
+            self.repeat() * (attempts + 1).saturating_sub(ATTEMPTS) > self.expected()
+        };
+        let is_lost = matches!(self.round, Round::Open { attempts } if is_spent(attempts));
+        if is_lost {
+            (self.round, self.changed) = (Round::Lost, now);
+        }
+        is_lost
+    }
+
+    /// Records an attempt, which begins a round if the last one is over.
+    pub(super) fn attempt(&mut self, now: Duration) {
+        (self.sent, self.hurried) = (now, None);
+        match &mut self.round {
+            Round::Over => (self.round, self.began) = (Round::Open { attempts: 1 }, now),
+            Round::Open { attempts } => *attempts += 1,
+            Round::Lost => {}
+        }
+    }
+
+    /// An attempt that was recorded at `planned` has only left now.
+    pub(super) fn delay(&mut self, planned: Duration, now: Duration) {
+        for time in [&mut self.began, &mut self.sent] {
+            if *time == planned {
+                *time = now;
+            }
+        }
+    }
+
+    /// Ends the round with an answer.
+    pub(super) fn answered(&mut self, now: Duration) {
+        let took = now.saturating_sub(self.began);
+        match std::mem::take(&mut self.round) {
+            // Only this round trip is certain (Karn's algorithm, RFC 6298 §3).
+            Round::Open { attempts: 1 } => self.rtt.add(took),
+            // That was an outage, not a delay.
+            Round::Lost if took > PATIENCE.1 * 2 => return,
+            Round::Over | Round::Open { .. } | Round::Lost => {}
+        }
+        self.took = took.min(PATIENCE.1).max(self.took / 2);
+    }
+
+    /// Ends the round without an answer.
+    pub(super) const fn cancel(&mut self) {
+        self.round = Round::Over;
+    }
+
+    /// Makes a new round due.
+    pub(super) fn restart(&mut self, now: Duration) {
+        (self.round, self.changed) = (Round::Over, now);
+        self.hurry(now);
+    }
+
+    /// Makes an attempt due.
+    pub(super) fn hurry(&mut self, now: Duration) {
+        self.hurried.get_or_insert(now);
+    }
+
+    /// Starts [`Pace::Waiting`] at its shortest interval.
+    pub(super) const fn wait_anew(&mut self, now: Duration) {
+        self.changed = now;
+    }
+
+    /// Makes an attempt due because the peer was heard, unless it may have reacted to the last one.
+    /// Returns whether it did.
+    pub(super) fn prompt(&mut self, now: Duration) -> bool {
+        let is_open = matches!(self.round, Round::Open { .. });
+        let is_due = !is_open && now >= self.sent + BUSY + self.rtt().unwrap_or_default();
+        if is_due {
+            self.hurry(now);
+        }
+        is_due
+    }
+
+    /// The path has traffic, or needs watching as if it had.
+    pub(super) fn busy(&mut self, now: Duration) {
+        self.busy_until = now + BUSY_FOR;
+    }
+
+    /// The time from the path's last change to the last attempt.
+    pub(super) const fn waited(&self) -> Duration {
+        self.sent.saturating_sub(self.changed)
+    }
+
+    pub(super) const fn is_hurried(&self) -> bool {
+        self.hurried.is_some()
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.round == Round::Over
+    }
+
+    /// Whether several attempts are unanswered.
+    pub(super) const fn is_overdue(&self) -> bool {
+        match self.round {
+            Round::Over => false,
+            Round::Open { attempts } => attempts >= OVERDUE,
+            Round::Lost => true,
+        }
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.round == Round::Lost
+    }
+
+    /// The time of the round's first attempt.
+    pub(super) const fn began(&self) -> Duration {
+        self.began
+    }
+
+    /// The round-trip time of the network.
+    pub(super) fn rtt(&self) -> Option<Duration> {
+        self.rtt.shortest()
+    }
+}
+
+/// Interval of rounds without traffic, if there are this many paths. Together they send at most one
+/// round in each [`PAUSE`].
+pub(super) fn idle_interval(paths: usize) -> Duration {
+    (PAUSE * u32::try_from(paths).unwrap_or(u32::MAX)).max(IDLE)
+}
+
+/// Hands out few peers at once, so that thousands do not cause a burst.
+#[derive(Debug, Default)]
+pub(super) struct Batches {
+    paused_until: Duration,
+}
+
+impl Batches {
+    /// The peers to handle now, out of all with their due times. The longest wait comes first.
+    pub(super) fn take(&mut self, mut due: Vec<(Duration, PeerId)>, now: Duration) -> Vec<PeerId> {
+        due.retain(|(at, _)| self.paused_until.max(*at) <= now);
+        due.sort_unstable();
+        due.truncate(BATCH);
+        if !due.is_empty() {
+            self.paused_until = now + PAUSE.mul_f64(due.len() as f64 / BATCH as f64);
+        }
+        due.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// When the next batch is due.
+    pub(super) fn next(&self, due: &[(Duration, PeerId)]) -> Option<Duration> {
+        due.iter().min().map(|(at, _)| self.paused_until.max(*at))
+    }
+}

@@ -1,0 +1,314 @@
+//! The path to one peer's VXLAN device.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use wire::kernel_probe::Offer;
+use wire::{NextHop, PeerId, PeerName};
+
+use super::{Access, Place, Round};
+use crate::kernel_path::schedule::{Pace, Schedule};
+use crate::kernel_path::{Backoff, CHECK_FAILED, CHECKED, DOUBT, NO_LINK, UNTESTED, View};
+
+/// Time after which a peer without an offer evidently refuses the path.
+const GREETING: Duration = Duration::from_secs(3);
+/// How long a path without a link stays without an answer. Nothing else could carry its frames.
+pub(super) const SILENCE: Duration = Duration::from_secs(10);
+/// How long a path stays whose router runs but gets no link. It may have lost its membership.
+pub(super) const UNLINKED: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    /// The peer is not admitted.
+    #[default]
+    Closed,
+    /// The peer has sent no offer yet, so it would drop a request as a stranger's.
+    Greeting,
+    /// This node's requests are not answered.
+    Testing,
+    /// This node's requests are answered. The peer's are not, or the path is suspended.
+    Passing,
+    /// Frames take the path.
+    Used,
+    /// Pods' packets were lost although requests are answered.
+    Held { until: Duration },
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Path {
+    /// `None` for a path of the last run, until the mesh knows the peer.
+    pub(super) name: Option<PeerName>,
+    pub(super) probes: Schedule,
+    state: State,
+    /// When frames began or ceased to take the path.
+    since: Duration,
+    access: Access,
+    /// When a path in use ends, unless `access` confirms it.
+    deadline: Option<Duration>,
+    /// Where the peer is admitted, or was last.
+    place: Option<Place>,
+    /// The source of its answers, if that is not its router's address.
+    source: Option<IpAddr>,
+    /// Whether the peer's requests are answered, by its last offer.
+    peer_passes: bool,
+    is_suspended: bool,
+    /// Since when the peer lacks this node's current offer.
+    news: Option<Duration>,
+    backoff: Backoff,
+}
+
+impl Path {
+    pub(super) fn new(is_suspended: bool, now: Duration) -> Self {
+        Self {
+            is_suspended,
+            since: now,
+            ..Self::default()
+        }
+    }
+
+    /// A path that the last run has used.
+    pub(super) fn adopted(place: Place) -> Self {
+        let mut path = Self {
+            state: State::Used,
+            place: Some(place),
+            peer_passes: true,
+            ..Self::default()
+        };
+        path.probes.restart(Duration::ZERO);
+        path
+    }
+
+    pub(super) fn admitted(&self) -> Option<&Place> {
+        self.place.as_ref().filter(|_| self.state != State::Closed)
+    }
+
+    pub(super) fn is_used(&self) -> bool {
+        self.state == State::Used
+    }
+
+    pub(super) fn has_link(&self) -> bool {
+        self.access != Access::Unknown
+    }
+
+    /// Whether the peer is admitted, or has yet to learn that it is not.
+    pub(super) fn is_needed(&self) -> bool {
+        self.state != State::Closed || self.news.is_some()
+    }
+
+    const fn passes(&self) -> bool {
+        matches!(self.state, State::Passing | State::Used) && !self.is_suspended
+    }
+
+    fn router(&self) -> Option<SocketAddr> {
+        Some(self.admitted()?.router)
+    }
+
+    fn device(&self) -> Option<IpAddr> {
+        let place = self.admitted()?;
+        let source = self.source.filter(|source| place.sources.contains(source));
+        Some(source.unwrap_or(place.router.ip()))
+    }
+
+    fn enter(&mut self, state: State, now: Duration) {
+        let (passed, was_used) = (self.passes(), self.is_used());
+        if std::mem::replace(&mut self.state, state) != state {
+            self.probes.wait_anew(now);
+        }
+        if self.is_used() != was_used {
+            self.since = now;
+        }
+        if self.passes() != passed {
+            self.news.get_or_insert(now);
+        }
+    }
+
+    /// Enters the state of a path whose requests are answered.
+    fn pass(&mut self, now: Duration) {
+        match self.peer_passes && !self.is_suspended {
+            true => self.enter(State::Used, now),
+            false => self.enter(State::Passing, now),
+        }
+    }
+
+    pub(super) fn suspend(&mut self, is_suspended: bool, now: Duration) {
+        self.is_suspended = is_suspended;
+        if matches!(self.state, State::Passing | State::Used) {
+            self.news.get_or_insert(now);
+            self.pass(now);
+        }
+    }
+
+    /// Follows the link.
+    pub(super) fn update(&mut self, access: Access, now: Duration) {
+        if self.has_link() != (access != Access::Unknown) {
+            self.deadline = None;
+        }
+        match &access {
+            Access::Open(place) if self.router() == Some(place.router) => {
+                (self.place, self.deadline) = (Some(place.clone()), None);
+            }
+            // The link tries the peer's other addresses while its router is silent.
+            Access::Open(place) if !self.probes.is_overdue() && self.outlasts_doubt(now) => {
+                if let Some(old) = &mut self.place {
+                    old.sources.extend(&place.sources);
+                }
+            }
+            Access::Open(place) => {
+                (self.place, self.deadline) = (Some(place.clone()), None);
+                match self.state {
+                    State::Closed | State::Greeting => self.enter(State::Greeting, now),
+                    _ => self.enter(State::Testing, now),
+                }
+                self.probes.restart(now);
+            }
+            Access::Unknown if self.is_used() => self.probes.busy(now),
+            Access::Doubtful(_) if self.outlasts_doubt(now) => {}
+            _ => self.enter(State::Closed, now),
+        }
+        self.access = access;
+    }
+
+    /// Whether the path stays in use for now, although the link would not start it.
+    fn outlasts_doubt(&mut self, now: Duration) -> bool {
+        self.probes.busy(now);
+        self.is_used() && now < *self.deadline.get_or_insert(now + DOUBT)
+    }
+
+    pub(super) fn answered(&mut self, source: IpAddr, now: Duration) {
+        if self.device() != Some(source) {
+            if self.source.replace(source).is_none() && self.probes.is_lost() {
+                self.probes.hurry(now);
+            }
+            return;
+        }
+        self.probes.answered(now);
+        if self.state == State::Testing {
+            self.pass(now);
+        }
+    }
+
+    pub(super) fn offered(&mut self, offer: Offer, now: Duration) {
+        if !self.has_link() && now >= *self.deadline.get_or_insert(now + UNLINKED) {
+            return self.enter(State::Closed, now);
+        }
+        let has_changed = std::mem::replace(&mut self.peer_passes, offer.passes) != offer.passes;
+        match self.state {
+            State::Greeting => {
+                self.enter(State::Testing, now);
+                self.probes.restart(now);
+            }
+            State::Testing if has_changed && offer.passes => self.probes.restart(now),
+            State::Passing | State::Used => self.pass(now),
+            State::Closed | State::Testing | State::Held { .. } => {}
+        }
+        if !self.is_used() {
+            if self.probes.prompt(now) && self.probes.is_lost() {
+                self.source = None;
+            }
+        } else if !offer.uses {
+            // It may have missed an offer.
+            self.news.get_or_insert(now);
+        }
+    }
+
+    pub(super) fn check_failed(&mut self, now: Duration) {
+        let pause = match self.state {
+            // If probes are lost too, they decide, and they notice the repair.
+            State::Used if !self.probes.is_overdue() => self.backoff.next(now - self.since),
+            State::Held { .. } if now >= self.since + CHECKED => self.backoff.reset(),
+            _ => return,
+        };
+        self.enter(State::Held { until: now + pause }, now);
+    }
+
+    /// When the next attempt is due. `idle` is the interval without traffic.
+    fn probe_at(&self, idle: Duration) -> Option<Duration> {
+        Some(match self.state {
+            State::Closed => return None,
+            State::Used => self.probes.due(Pace::InUse, idle),
+            State::Held { until } => self.probes.due(Pace::Waiting, idle).min(until),
+            _ => self.probes.due(Pace::Waiting, idle),
+        })
+    }
+
+    /// When [`poll`](Self::poll) is due.
+    pub(super) fn due(&self, idle: Duration) -> Option<Duration> {
+        self.news.or_else(|| self.probe_at(idle))
+    }
+
+    /// Returns the frames that are due.
+    pub(super) fn poll(
+        &mut self,
+        from: PeerId,
+        to: PeerId,
+        idle: Duration,
+        now: Duration,
+    ) -> Option<Round> {
+        let is_due = self.probe_at(idle).is_some_and(|at| at <= now);
+        let asks = is_due.then(|| self.attempt(now)).flatten();
+        self.news = None;
+        let (passes, uses) = (self.passes(), self.is_used());
+        Some(Round {
+            to,
+            router: self.place.as_ref()?.router,
+            offer: Offer { from, passes, uses },
+            asks,
+        })
+    }
+
+    /// Judges the attempts so far. Returns the address for the next request.
+    fn attempt(&mut self, now: Duration) -> Option<IpAddr> {
+        self.probes.expire(now);
+        let (is_lost, is_regular) = (self.probes.is_lost(), !self.probes.is_hurried());
+        if is_lost && !self.has_link() {
+            if now >= self.probes.began() + SILENCE {
+                self.enter(State::Closed, now);
+            }
+        } else if is_lost || matches!(self.state, State::Held { until } if now >= until) {
+            self.enter(State::Testing, now);
+        }
+        self.probes.attempt(now);
+        if self.state == State::Greeting {
+            self.probes.cancel();
+            return None;
+        }
+        if is_lost && is_regular {
+            // That address may have moved to another machine.
+            self.source = None;
+        }
+        self.device()
+    }
+
+    /// `suspended` is the reason against all paths.
+    pub(super) fn view(&self, port: u16, suspended: Option<&str>, now: Duration) -> Option<View> {
+        let name = self.name.clone()?;
+        let mut unanswered = false;
+        let reason = match (self.state, &self.access) {
+            (State::Used, _) => None,
+            (_, Access::Closed(reason) | Access::Doubtful(reason)) => Some(reason.clone()),
+            (_, Access::Unknown) => Some(NO_LINK.to_owned()),
+            _ if self.is_suspended => suspended.map(str::to_owned),
+            (State::Held { .. }, _) => Some(CHECK_FAILED.to_owned()),
+            (State::Testing, _) if self.probes.is_lost() => {
+                unanswered = true;
+                Some(format!(
+                    "no answer to full-size frames on UDP {port}: a firewall may close that port"
+                ))
+            }
+            (State::Testing, _) => Some(UNTESTED.to_owned()),
+            (state, _) if state == State::Passing || self.probes.waited() >= GREETING => {
+                Some(format!("{name} cannot use it: see weft status links there"))
+            }
+            _ => Some(UNTESTED.to_owned()),
+        };
+        Some(View {
+            name,
+            hop: self.is_used().then_some(NextHop::Vxlan),
+            reason,
+            unanswered,
+            since: now.saturating_sub(self.since),
+            rtt: self.probes.rtt().filter(|_| self.is_used()),
+        })
+    }
+}
