@@ -9,7 +9,8 @@
 //! An address can also be on another node than its owner, for example if it was configured manually
 //! or its pod moved. A repeated query without an answer is therefore flooded. Kernels repeat
 //! queries after a second. If the answer comes from another node than the owner, queries for this
-//! address are flooded at once from then on.
+//! address are flooded at once from then on. If several floods get no answer, further ones are
+//! rate-limited. The owner still receives every query.
 //!
 //! Announcements, duplicate address detection and queries from newly learned stations are always
 //! flooded, since they tell the other nodes where the sender is.
@@ -81,6 +82,7 @@ impl Resolver {
                 Port::Link(slot) => Destination::Owner(slot),
             },
         };
+        plan.pending.set_links(forwarding.flood().len());
         Some(match plan.pending.ask(asker, target, now) {
             Verdict::Owner => to,
             Verdict::All => Destination::All,
@@ -100,6 +102,10 @@ impl Resolver {
 
 impl Plan {
     fn answered(&self, frame: &[u8], slot: Slot, forwarding: &Forwarding, now: u32) {
+        let sender = arp::parse(frame).ok().map(|packet| packet.sender_ip.into());
+        if let Some(address) = sender.or_else(|| answer_target(frame)) {
+            self.pending.announced(address);
+        }
         let Some(target) = answer_target(frame) else {
             return;
         };

@@ -1,14 +1,14 @@
 //! Pending address queries.
 //!
 //! The table has a fixed size and is shared by all workers. It consists of sets of atomic words,
-//! each with a tag, a time and a kind. If two queries have the same tag, or if a set is full, a
-//! query is flooded. So a pod cannot suppress another's queries, and access neither blocks nor
-//! allocates.
+//! each with a tag, a count, a time and a kind. If two queries have the same tag, or if a set is
+//! full, a query is flooded. So a pod cannot suppress another's queries, and access neither blocks
+//! nor allocates.
 
 use std::hash::BuildHasher as _;
 use std::net::IpAddr;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use foldhash::fast::RandomState;
 use wire::Mac;
@@ -27,6 +27,8 @@ pub(crate) enum Verdict {
 pub struct PendingQueries {
     sets: Box<[[AtomicU64; WAYS]]>,
     hasher: RandomState,
+    /// Number of links at the last query.
+    links: AtomicUsize,
 }
 
 /// Number of sets (a power of two) and entries per set: 4,096 queries in 32 KB. A pod resolves a
@@ -36,6 +38,13 @@ const WAYS: usize = 4;
 /// Seconds within which a repeated query counts as unanswered. Kernels repeat a query three times,
 /// once per second. Other stacks are slower.
 const REPEAT_WINDOW: u32 = 10;
+/// Repetitions in a row that are flooded for each station. One is not enough: it may be lost, and
+/// on the kernel path the router does not see whether another station's query was answered.
+const FLOODED_REPEATS: u64 = 5;
+/// A station that pauses for more seconds may have got an answer, so its count starts again.
+const LONGEST_PAUSE: u32 = 3;
+/// Seconds between the floods of all further repetitions, for each address.
+const FLOOD_INTERVAL: u32 = 10;
 /// Seconds for which the table remembers that an address is not on its owner's node. An answer from
 /// the owner ends this at once.
 const ELSEWHERE: u32 = 600;
@@ -47,11 +56,16 @@ enum Kind {
     Pending = 1,
     /// An address is not on its owner's node.
     Elsewhere = 2,
+    /// Nobody answers for an address. The time is that of the last flood.
+    Unanswered = 3,
 }
 
-/// Number of bits for the kind and the time. The rest is the tag. The time wraps after 34 years.
+/// Number of bits for the kind and the time. The time wraps after 34 years.
 const KIND_BITS: u32 = 2;
 const SECOND_BITS: u32 = 30;
+/// The next bits count the repetitions of a pending query. The rest is the tag.
+const REPEATS_SHIFT: u32 = KIND_BITS + SECOND_BITS;
+const REPEATS_MASK: u64 = 0b111 << REPEATS_SHIFT;
 
 impl Default for PendingQueries {
     fn default() -> Self {
@@ -59,6 +73,7 @@ impl Default for PendingQueries {
         Self {
             sets: std::iter::repeat_with(free).take(SETS).collect(),
             hasher: RandomState::default(),
+            links: AtomicUsize::new(0),
         }
     }
 }
@@ -71,19 +86,54 @@ impl PendingQueries {
         {
             return Verdict::All;
         }
-        match self.find(Kind::Pending, asker, target) {
-            Some((slot, word)) => match age(word, now) {
-                0 => Verdict::Owner,
-                1..=REPEAT_WINDOW => Verdict::All,
-                _ => {
-                    // If another worker has changed the entry, it has restarted the period.
-                    let again = with_second(word, now);
-                    let _ = slot.compare_exchange(word, again, Relaxed, Relaxed);
-                    Verdict::Owner
-                }
-            },
-            None if self.insert(Kind::Pending, asker, target, now) => Verdict::Owner,
-            None => Verdict::All,
+        let Some((slot, word)) = self.find(Kind::Pending, asker, target) else {
+            return match self.insert(Kind::Pending, asker, target, now) {
+                true => Verdict::Owner,
+                false => Verdict::All,
+            };
+        };
+        let before = (word & REPEATS_MASK) >> REPEATS_SHIFT;
+        let repeats = match age(word, now) {
+            0 => before,
+            1..=LONGEST_PAUSE => before.min(FLOODED_REPEATS) + 1,
+            pause => u64::from(pause <= REPEAT_WINDOW),
+        };
+        // If another worker has changed the entry, it has counted this second.
+        let counted = with_second(word, now) & !REPEATS_MASK | (repeats << REPEATS_SHIFT);
+        let _ = slot.compare_exchange(word, counted, Relaxed, Relaxed);
+        match repeats {
+            0 => Verdict::Owner,
+            1..=FLOODED_REPEATS => Verdict::All,
+            _ => self.ask_unanswered(target, now),
+        }
+    }
+
+    fn ask_unanswered(&self, target: IpAddr, now: u32) -> Verdict {
+        match self.find(Kind::Unanswered, Mac::ZERO, target) {
+            Some((_, word)) if age(word, now) < FLOOD_INTERVAL => return Verdict::Owner,
+            Some((slot, word)) => {
+                let _ = slot.compare_exchange(word, with_second(word, now), Relaxed, Relaxed);
+            }
+            None => {
+                self.insert(Kind::Unanswered, Mac::ZERO, target, now);
+            }
+        }
+        Verdict::All
+    }
+
+    /// Records the number of links. A new one has missed all floods, so the counts start again.
+    pub(crate) fn set_links(&self, links: usize) {
+        if self.links.swap(links, Relaxed) < links {
+            for slot in self.sets.iter().flatten() {
+                slot.fetch_and(!REPEATS_MASK, Relaxed);
+            }
+        }
+    }
+
+    /// Records that an address has been announced, so that the next query for it is flooded.
+    pub(crate) fn announced(&self, address: IpAddr) {
+        if let Some((slot, word)) = self.find(Kind::Unanswered, Mac::ZERO, address) {
+            let _ = slot.compare_exchange(word, 0, Relaxed, Relaxed);
         }
     }
 
@@ -114,7 +164,7 @@ impl PendingQueries {
         let (set, tag) = self.place(kind, asker, target);
         set.iter().find_map(|slot| {
             let word = slot.load(Relaxed);
-            (word != 0 && word & !second_mask() == tag).then_some((slot, word))
+            (word != 0 && word & !(second_mask() | REPEATS_MASK) == tag).then_some((slot, word))
         })
     }
 
@@ -124,10 +174,10 @@ impl PendingQueries {
         let new = with_second(tag, now);
         set.iter().any(|slot| {
             let word = slot.load(Relaxed);
-            let lifetime = if word & KIND_MASK == Kind::Pending as u64 {
-                REPEAT_WINDOW
-            } else {
+            let lifetime = if word & KIND_MASK == Kind::Elsewhere as u64 {
                 ELSEWHERE
+            } else {
+                REPEAT_WINDOW
             };
             let free = word == 0 || age(word, now) > lifetime;
             free && slot.compare_exchange(word, new, Relaxed, Relaxed).is_ok()
@@ -137,7 +187,7 @@ impl PendingQueries {
     /// The set for a query, and its word without the time.
     fn place(&self, kind: Kind, asker: Mac, target: IpAddr) -> (&[AtomicU64; WAYS], u64) {
         let hash = self.hasher.hash_one((asker, target));
-        let tag = hash & !(second_mask() | KIND_MASK) | kind as u64;
+        let tag = hash & !(REPEATS_MASK | second_mask() | KIND_MASK) | kind as u64;
         // These bits are not part of the tag.
         let [low, high, ..] = hash.to_le_bytes();
         let set = usize::from(u16::from_le_bytes([low, high])) % SETS;

@@ -38,6 +38,10 @@ fn range(first: impl Into<IpAddr>, last: impl Into<IpAddr>, n: u8) -> OwnedRange
 /// A node with links to the nodes 1 to 3. The plan has a network for each, and for node 4, whose
 /// link is down. Pod A on this node is known.
 fn node() -> Node {
+    node_with(resolver())
+}
+
+fn resolver() -> Resolver {
     let plan = (0..=4).flat_map(|n| {
         let first = Ipv6Addr::new(0xfd00, 0, 0, n.into(), 0, 0, 0, 0);
         let last = Ipv6Addr::from_bits(first.to_bits() + u128::from(u64::MAX));
@@ -50,10 +54,13 @@ fn node() -> Node {
             range(first, last, n),
         ]
     });
-    let resolver = Resolver::new(
+    Resolver::new(
         Arc::new(OwnerMap::new(plan)),
         Arc::new(PendingQueries::default()),
-    );
+    )
+}
+
+fn node_with(resolver: Resolver) -> Node {
     let mut node = Node::new(forwarding(1450, &[1, 2, 3]).with_resolver(resolver));
     node.read_tap([read(VnetHdr::PLAIN, &wire::arp::announcement(POD_A, ASKER))]);
     node
@@ -151,14 +158,57 @@ fn a_repeated_query_without_an_answer_is_flooded() {
     assert_eq!(goes_to(&mut node, &asks(of(2))), [2]);
     // Another pod, or a repetition within the same second.
     assert_eq!(goes_to(&mut node, &asks(of(2))), [2]);
-    for _ in 0..10 {
+    for _ in 0..5 {
         node.now += 1;
         assert_eq!(goes_to(&mut node, &asks(of(2))), ALL);
     }
-    assert_eq!(count(&node.counters, "asked_all"), 10);
+    assert_eq!(count(&node.counters, "asked_all"), 5);
     // After a pause the owner is asked first again.
-    node.now += 1;
+    node.now += 11;
     assert_eq!(goes_to(&mut node, &asks(of(2))), [2]);
+}
+
+/// Repeats a query for an address of node 2 once per second. Returns the seconds with a flood.
+fn floods(node: &mut Node, query: &[u8], seconds: u32) -> Vec<u32> {
+    let is_flooded = |_: &u32| {
+        node.now += 1;
+        let to = goes_to(node, query);
+        assert!(to.contains(&2), "the owner receives every query");
+        to.len() > 1
+    };
+    (0..seconds).filter(is_flooded).collect()
+}
+
+#[test]
+fn an_unused_address_is_flooded_every_ten_seconds_until_it_is_announced() {
+    for (query, announcement) in [
+        (asks(of(2)), wire::arp::announcement(POD_B, of(2)).to_vec()),
+        (asks6(of6(2)), ndp::unsolicited_na(POD_B, of6(2)).to_vec()),
+    ] {
+        let mut node = node();
+        assert_eq!(floods(&mut node, &query, 30), [1, 2, 3, 4, 5, 6, 16, 26]);
+        arrives(&mut node, 3, &announcement);
+        assert_eq!(floods(&mut node, &query, 3), [0]);
+    }
+}
+
+#[test]
+fn stations_share_the_limit_only_after_their_own_floods() {
+    let mut node = node();
+    let other = Arp::request(POD_B, ASKER, of(2)).frame(Mac::BROADCAST);
+    floods(&mut node, &asks(of(2)), 7);
+    goes_to(&mut node, &wire::arp::announcement(POD_B, ASKER));
+    assert_eq!(floods(&mut node, &other, 12), [1, 2, 3, 4, 5, 9]);
+}
+
+#[test]
+fn a_link_that_comes_back_gets_the_next_queries() {
+    let resolver = resolver();
+    let mut node = node_with(resolver.clone());
+    node.forwarding = forwarding(1450, &[1, 2]).with_resolver(resolver.clone());
+    floods(&mut node, &asks(of(2)), 17);
+    node.forwarding = forwarding(1450, &[1, 2, 3]).with_resolver(resolver);
+    assert_eq!(floods(&mut node, &asks(of(2)), 7), [0, 1, 2, 3, 4]);
 }
 
 #[test]
@@ -304,7 +354,7 @@ fn i6_a_full_table_floods() {
 
 proptest! {
     /// I3 and I6: for any sequence of queries, answers and pauses, a query goes once to its owner
-    /// or once to all. The third query in three seconds without an answer goes to all.
+    /// or once to all. One of the queries in ten seconds without an answer goes to all.
     #[test]
     fn a_query_is_never_lost(steps in proptest::collection::vec((0u8..5, 0u8..4, 0u32..4), 1..60)) {
         let mut node = node();
@@ -323,7 +373,7 @@ proptest! {
         }
         for target in 0..5 {
             let mut reached = false;
-            for _ in 0..3 {
+            for _ in 0..=10 {
                 reached |= goes_to(&mut node, &asks(of(target))) == ALL;
                 node.now += 1;
             }
