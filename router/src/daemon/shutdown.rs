@@ -13,6 +13,7 @@ use crate::host::{Host, devices, put_back};
 use crate::kernel_path::routes;
 use crate::reconcile::Tasks;
 use crate::rules::TableKind;
+use crate::settings::Settings;
 
 /// Time limit for each step.
 const STEP: Duration = Duration::from_secs(3);
@@ -59,7 +60,7 @@ pub(super) fn stop_at_last(forwarder: Forwarder) {
     let _ = stopped.recv_timeout(STEP);
 }
 
-/// Tells the peers, stops forwarding, and removes what no pod needs.
+/// Tells the peers, stops forwarding, and removes what neither pods nor other machines need.
 pub(super) async fn shut_down(router: &Router) {
     if let Some(supervisor) = &router.supervisor {
         supervisor.release();
@@ -113,9 +114,19 @@ async fn stop_forwarding(router: &Router) -> Result<anyhow::Result<bool>, JoinEr
         let error = format!("{error:#}");
         tracing::warn!(error, "cannot let the VXLAN device flood unknown unicast");
     }
+    if forwards_for_others(&router.base.settings) && !router.targets.has_left().await {
+        tracing::info!("keeping the bridge, because other machines reach pods through this one");
+        return Ok(Ok(false));
+    }
     if router.facts.has_password && !router.targets.has_left().await {
         tracing::info!("keeping the bridge, because there is a password");
         return Ok(Ok(false));
     }
     router.base.host.blocking(Host::lower_bridge).await
+}
+
+/// Whether other machines may reach pods through this one: by a route, or by a Service's node port.
+fn forwards_for_others(settings: &Settings) -> bool {
+    let is_routed = !settings.masquerade || !settings.masquerade_except.is_empty();
+    (is_routed || settings.kubernetes) && !settings.is_second_network()
 }

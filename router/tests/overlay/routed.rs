@@ -10,10 +10,12 @@ use lab::layout::Families;
 use lab::world::World;
 use nix::sys::signal::Signal;
 use serde_json::json;
+use wire::NextHop;
 
 use crate::cluster::{
     PATIENCE, Stranger, WEFT, cluster, cluster_over, eventually, nft, seen_as, sh, udp,
 };
+use crate::dual::settle;
 use crate::runtime::PodNs;
 
 /// What kube-proxy and many hosts do.
@@ -110,6 +112,32 @@ fn static_route_reaches_all_pods_by_the_router() {
 #[ignore = "needs root: .ci/run"]
 fn static_route_reaches_all_pods_with_direct_routes() {
     static_route_reaches_all_pods("direct");
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn node_without_pods_forwards_without_its_router_until_it_leaves() {
+    let args = [
+        "--range=dual",
+        "--masquerade-except=10.0.0.0/8,fd00::/8,2001:db8::/32",
+    ];
+    let mut world = cluster_over(Families::Dual, (2, 1), 1500, &args);
+    settle(&world, [Some(NextHop::Vxlan); 2]);
+    sh(&world.pods[0].netns, "ip link delete eth0");
+    let lan = Stranger::join(&world, 100);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    for (family, pod) in world.pods[1].addresses().enumerate() {
+        let entry = address(&world, 1, family);
+        sh(&lan.netns, &format!("ip route add {pod} via {entry}"));
+        eventually("the pod is reached", || {
+            seen_as(&lan.netns, &world.pods[1].netns, pod).is_some()
+        });
+    }
+    world.start_router_again(0, &[]).unwrap();
+    let router = Client::new(&world.nodes[0].layout.socket, PATIENCE);
+    eventually("the node leaves", || router.leave().is_ok());
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    assert_eq!(sh(&world.nodes[0].netns, "ip link show type bridge"), "");
 }
 
 #[test]
