@@ -29,10 +29,13 @@ pub(crate) struct Added {
 }
 
 /// Attaches the pod. After an error, nothing remains.
+///
+/// For `may_be_limited`, see [`crate::bandwidth`].
 pub(crate) fn add(
     parameters: &Parameters,
     config: &Config,
     delegate: Option<Delegate>,
+    may_be_limited: bool,
     router: &Client,
     release: Client,
 ) -> Result<Added, CniError> {
@@ -106,6 +109,7 @@ pub(crate) fn add(
         mac,
         netns,
         ns: &ns,
+        may_be_limited,
     }
     .make(&mut host, &mut pod, &mut undo.veth);
     match wired {
@@ -303,6 +307,7 @@ struct Wiring<'a> {
     mac: Mac,
     netns: &'a Path,
     ns: &'a NetNs,
+    may_be_limited: bool,
 }
 
 impl Wiring<'_> {
@@ -338,6 +343,11 @@ impl Wiring<'_> {
             .add_veth(&request)
             .map_err(|error| CniError::kernel("cannot create the veth pair", &error))?;
         *made = true;
+        if self.interface_config.attachment.shortcut && !self.may_be_limited {
+            // Later, this would drop the pod's packets. After a failure, the router tries again and
+            // reports the error.
+            let _ = host.add_clsact(pair.host);
+        }
 
         let missing = |what: &str| {
             let msg = format!("interface {what} disappeared after it was created");

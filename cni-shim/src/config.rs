@@ -25,6 +25,7 @@ pub(crate) use self::role::Role;
 pub(crate) use self::route::Route;
 use self::route::routes;
 use self::runtime::{Requested, annotations, valid_attachments};
+use crate::bandwidth;
 use crate::env::is_plain_name;
 use crate::error::{CniError, Code};
 use crate::version::SpecVersion;
@@ -69,6 +70,8 @@ pub(crate) struct Config {
     /// weft's annotations of the pod, if the runtime has the capability
     /// [`POD_ANNOTATIONS`](crate::POD_ANNOTATIONS).
     pub(crate) annotations: Option<BTreeMap<String, String>>,
+    /// Whether the runtime says that the pod has no egress bandwidth limit.
+    pub(crate) is_unlimited: bool,
     /// `runtimeConfig.mac`.
     pub(crate) mac: Option<Mac>,
     /// `prevResult`: from earlier plugins for `ADD`, otherwise from the whole chain.
@@ -107,6 +110,7 @@ impl Config {
             no_address,
             is_secondary,
             annotations: annotations(&keys),
+            is_unlimited: bandwidth::is_unlimited(&keys),
             socket: socket(&keys)?,
             bridge: field::<String>(&keys, "bridge")?.filter(|name| !name.is_empty()),
             mtu: mtu(&keys)?,

@@ -2,7 +2,7 @@
 //! standard input, and a time limit.
 
 use std::env;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{Read, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -57,17 +57,13 @@ impl Delegate {
     /// input.
     pub(crate) fn find(name: &str, env: &Env<'_>, input: &[u8]) -> Result<Self, CniError> {
         let path = (env.0)("CNI_PATH").unwrap_or_default();
-        let program = env::split_paths(&path)
-            .filter(|dir| dir.is_absolute())
-            .map(|dir| dir.join(name))
-            .find(|program| program.is_file())
-            .ok_or_else(|| {
-                CniError::new(
-                    Code::InvalidConfig,
-                    format!("ipam.type={name:?} is not installed"),
-                    format!("CNI_PATH={path:?} does not contain it"),
-                )
-            })?;
+        let program = locate(name, &path).ok_or_else(|| {
+            CniError::new(
+                Code::InvalidConfig,
+                format!("ipam.type={name:?} is not installed"),
+                format!("CNI_PATH={path:?} does not contain it"),
+            )
+        })?;
         let handed_on = |name: &'static str| Some((name, (env.0)(name)?));
         Ok(Self {
             name: name.to_owned(),
@@ -213,6 +209,14 @@ fn wait(child: &mut Child, until: Instant) -> std::io::Result<Option<std::proces
         }
         thread::sleep(PAUSE);
     }
+}
+
+/// Finds a plugin in the directories of `CNI_PATH`.
+pub(crate) fn locate(name: &str, path: &OsStr) -> Option<PathBuf> {
+    env::split_paths(path)
+        .filter(|dir| dir.is_absolute())
+        .map(|dir| dir.join(name))
+        .find(|program| program.is_file())
 }
 
 fn show(program: &Path, error: &std::io::Error) -> String {

@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 use control::{Client, DEFAULT_SOCKET, shortened};
 use serde_json::{Value, json};
 
+pub use crate::bandwidth::{BANDWIDTH, limits_egress};
 use crate::config::{Config, Document, Role};
 use crate::delegate::Delegate;
 use crate::env::{Env, Parameters, Verb};
@@ -38,6 +39,7 @@ use crate::error::{CniError, Code};
 use crate::version::SpecVersion;
 
 mod add;
+mod bandwidth;
 mod check;
 mod config;
 mod del;
@@ -247,7 +249,15 @@ impl Call {
             (Verb::Add, _) => {
                 let release = router(RELEASE_DEADLINE);
                 let attach = router(ATTACH_DEADLINE);
-                let added = add::add(parameters, config, delegate, &attach, release)?;
+                let may_be_limited = !config.is_unlimited && bandwidth::is_installed(env);
+                let added = add::add(
+                    parameters,
+                    config,
+                    delegate,
+                    may_be_limited,
+                    &attach,
+                    release,
+                )?;
                 Ok(Done {
                     output: Some(added.result),
                     summary: added.summary,

@@ -138,7 +138,7 @@ fn setup(container: &Container, netns: PathBuf) -> Result<Value, String> {
     )?;
     let [router, release] =
         [ATTACH_DEADLINE, RELEASE_DEADLINE].map(|limit| Client::new(&socket, limit));
-    let added = add::add(&parameters, &config, None, &router, release);
+    let added = add::add(&parameters, &config, None, false, &router, release);
     let result = added.map_err(|error| error.to_string())?.result;
     let ips = result["ips"].as_array().into_iter().flatten();
     let subnets = ips.map(|ip| json!({ "ipnet": ip["address"], "gateway": ip["gateway"] }));

@@ -331,6 +331,7 @@ impl Endpoints {
             range: self.settings.ranges.of_new_pods().networks().collect(),
             mtu: self.mtu,
             bridge: self.settings.bridge.clone(),
+            shortcut: self.settings.shortcut,
         }
     }
 

@@ -165,6 +165,7 @@ impl State {
             range: vec!["10.32.0.0/12".parse().unwrap()],
             mtu: 1450,
             bridge: super::BRIDGE.into(),
+            shortcut: false,
         });
         for (key, value) in self.overlay.as_object().unwrap() {
             attachment[key] = value.clone();

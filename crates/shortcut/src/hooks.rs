@@ -15,10 +15,13 @@ use crate::connections::restore_tracking;
 const HOOKS: [Hook; 2] = [Hook::Ingress, Hook::Egress];
 /// After the filters of other programs. By default, `tc` gives them 49152 or less.
 const PRIORITY: u16 = 65_000;
-/// The plugin `bandwidth` fails on a veth that has a `clsact`. It has run when the pod has sent more
-/// packets than it needs to announce its addresses, or after this time.
+/// The plugin `bandwidth` fails on a veth that has a `clsact`, so `weft-cni` adds none if that plugin
+/// may follow. It has run when the pod has sent more packets than it needs to announce its
+/// addresses, or after this time.
 const STARTED_PACKETS: u64 = 32;
 const STARTED_AFTER: Duration = Duration::from_secs(60);
+/// Docker's veths begin with this. No plugin follows Docker.
+const DOCKER_PREFIX: &str = "veth";
 /// How often the filters are set again, because another program may have deleted them.
 const CHECK: Duration = Duration::from_secs(30);
 
@@ -114,7 +117,9 @@ impl Hooks {
             }
             let qdisc = qdiscs.get(&link.index).copied();
             let state = before.remove(&link.index);
-            let may_be_new = is_pod && qdisc.is_none() && link.stats.rx_packets < STARTED_PACKETS;
+            let has_plugins = is_pod && !link.name.starts_with(DOCKER_PREFIX);
+            let may_be_new =
+                has_plugins && qdisc.is_none() && link.stats.rx_packets < STARTED_PACKETS;
             let state = match state.unwrap_or_else(|| State::New(Instant::now())) {
                 State::New(at) if may_be_new && at.elapsed() < STARTED_AFTER => State::New(at),
                 state @ (State::Attached | State::Skipped(_)) if !reattaches => state,

@@ -3,8 +3,8 @@
 //! Service meshes and operators add their plugins to the file. Their agents watch it, so a text that
 //! is right already must stay as it is, in any formatting.
 //!
-//! weft's parts are `name`, the versions, the `socket` of `weft-cni`, and the capabilities of the
-//! [`CHAINED`] plugins. It also adds these plugins, and removes those that it has added.
+//! weft's parts are `name`, the versions, the `socket` of `weft-cni`, and its capabilities and those
+//! of the [`CHAINED`] plugins. It also adds these plugins, and removes those that it has added.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -65,7 +65,11 @@ impl Conflist {
         if socket != control::DEFAULT_SOCKET || self.member(entry.clone(), "socket").is_some() {
             self.set(entry, "socket", &json!(socket));
         }
-        self.add_capability(ours, cni_shim::POD_ANNOTATIONS);
+        self.set_capability(ours, cni_shim::POD_ANNOTATIONS, true);
+        // `weft-cni` takes the runtime's limits for the only ones.
+        let is_limit = |plugin| cni_shim::limits_egress(&self.value(plugin));
+        let limits_all_pods = self.plugins().into_iter().any(is_limit);
+        self.set_capability(ours, cni_shim::BANDWIDTH, !limits_all_pods);
         let mut previous = PLUGIN;
         for (name, capability) in CHAINED {
             let entry = json!({ "type": name, "capabilities": { capability: true } });
@@ -75,7 +79,7 @@ impl Conflist {
                     let after = self.find(previous).unwrap_or(0);
                     self.0.insert_str(plugins[after].end, &format!(",{entry}"));
                 }
-                (Some(at), true) => self.add_capability(at, capability),
+                (Some(at), true) => self.set_capability(at, capability, true),
                 (Some(at), false) if self.value(plugins[at].clone()) == entry => {
                     let with_comma = match at {
                         0 => plugins[0].start..plugins[1].start,
@@ -107,13 +111,13 @@ impl Conflist {
         }
     }
 
-    fn add_capability(&mut self, at: usize, capability: &str) {
+    fn set_capability(&mut self, at: usize, capability: &str, is_on: bool) {
         let plugin = self.plugins().swap_remove(at);
         match self.member(plugin.clone(), "capabilities") {
             Some(all) if self.value(all.clone()).is_object() => {
-                self.set(all, capability, &json!(true));
+                self.set(all, capability, &json!(is_on));
             }
-            _ => self.set(plugin, "capabilities", &json!({ capability: true })),
+            _ => self.set(plugin, "capabilities", &json!({ capability: is_on })),
         }
     }
 
@@ -259,6 +263,17 @@ mod tests {
                 let text = updated(&text, "/socket", &["portmap"], &["1.0.0"]);
                 prop_assert_eq!(updated(&text, "/socket", &["portmap"], &["1.0.0"]), text);
             }
+        }
+    }
+
+    #[test]
+    fn egress_limit_for_all_pods_withdraws_the_capability() {
+        for (key, is_declared) in [("ingressRate", true), ("egressRate", false)] {
+            let ours = json!({ "type": PLUGIN, "capabilities": { "bandwidth": !is_declared } });
+            let list = json!({ "plugins": [ours, { "type": "bandwidth", key: 8 }] });
+            let text = updated(&list.to_string(), "/socket", &["bandwidth"], &["1.0.0"]);
+            let list: Value = serde_json::from_str(&text).unwrap();
+            assert_eq!(list["plugins"][0]["capabilities"]["bandwidth"], is_declared);
         }
     }
 

@@ -60,7 +60,9 @@ pub(crate) async fn start(
     *shortcut.generation.lock() = Some(parts.generation);
     tasks.keep_now(changes).await;
     tasks.keep(admission);
-    tasks.keep(Upkeep {
+    tasks.keep(Sweep(shortcut.clone()));
+    tasks.keep(Attachment {
+        events: Readable::new(LinkEvents::open()?)?,
         shortcut: shortcut.clone(),
         hooks: Shared::new(parts.hooks),
     });
@@ -73,8 +75,8 @@ fn replace(settings: &Settings) -> anyhow::Result<Option<shortcut::Parts>> {
     let networks: Vec<_> = settings.ranges.networks().collect();
     let load = || shortcut::load(&settings.bridge, &settings.tap, &networks);
     let loaded = settings.shortcut.then(load).transpose();
-    let stays_off = !matches!(loaded, Ok(Some(_)));
-    if let Err(error) = shortcut::remove(&settings.bridge, &networks, stays_off) {
+    // The qdiscs stay, because deleting one drops packets.
+    if let Err(error) = shortcut::remove(&settings.bridge, &networks, false) {
         let error = format!("{:#}", anyhow::Error::from(error));
         tracing::warn!(error, "cannot remove the last router's shortcut");
     }
@@ -159,13 +161,38 @@ impl Reconciler for Admission {
     }
 }
 
-/// Attaches the program to new interfaces, and sweeps the connections.
-struct Upkeep {
+/// Attaches the program to new interfaces at once, before they carry traffic.
+struct Attachment {
     shortcut: Shortcut,
+    events: Readable<LinkEvents>,
     hooks: Shared<Hooks>,
 }
 
-impl Reconciler for Upkeep {
+impl Reconciler for Attachment {
+    const NAME: &str = "the shortcut's attachment";
+    const PAUSE: Duration = Duration::from_millis(10);
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    async fn woken(&mut self) {
+        self.events.wait().await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        self.events.get_mut().take();
+        let underlay = self.shortcut.underlay.lock().clone();
+        let attached = self.hooks.blocking(|hooks| hooks.keep(underlay)).await??;
+        self.shortcut.report.lock().attached = attached;
+        Ok(Vec::new())
+    }
+}
+
+/// Sweeps the connections.
+struct Sweep(Shortcut);
+
+impl Reconciler for Sweep {
     const NAME: &str = "the shortcut's upkeep";
 
     fn interval(&self) -> Duration {
@@ -173,16 +200,9 @@ impl Reconciler for Upkeep {
     }
 
     async fn run(&mut self) -> Findings {
-        let shortcut = self.shortcut.clone();
-        let keep = move |hooks: &mut Hooks| {
-            let totals = shortcut.connections.lock().as_mut().map(Connections::sweep);
-            let underlay = shortcut.underlay.lock().clone();
-            let attached = hooks.keep(underlay)?;
-            let mut report = shortcut.report.lock();
-            report.attached = attached;
-            report.totals = totals.transpose()?.unwrap_or_default();
-            anyhow::Ok(Vec::new())
-        };
-        self.hooks.blocking(keep).await?
+        let sweep = |all: &mut Option<Connections>| all.as_mut().map(Connections::sweep);
+        let totals = self.0.connections.blocking(sweep).await?.transpose()?;
+        self.0.report.lock().totals = totals.unwrap_or_default();
+        Ok(Vec::new())
     }
 }

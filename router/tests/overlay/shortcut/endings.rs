@@ -195,7 +195,7 @@ fn reset_passes_during_and_after_a_restart() {
         start(&mut world, WEFT, shortcut);
         world.start_shortcut(&Interrupt::default()).unwrap();
         eventually("the old program is gone", || {
-            shortcut == "on" || traces(&world.nodes[0]) == (0, 0)
+            shortcut == "on" || traces(&world.nodes[0]).0 == 0
         });
         reset(after.server, &after.client, shortcut);
     }

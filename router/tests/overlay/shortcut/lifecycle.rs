@@ -6,11 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use lab::interrupt::Interrupt;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 use socket2::Type;
 
 use super::{Talk, Via, address, fast_cluster};
 use crate::cluster::{WEFT, eventually, sh};
 use crate::outside::uninstall;
+use crate::runtime::PodNs;
 use crate::verbs::weft;
 
 /// The number of weft's filters on a node, and of the qdiscs for them.
@@ -44,6 +46,36 @@ pub(super) fn start(world: &mut World, executable: &str, shortcut: &str) {
     eventually("the router answers", || world.nodes[0].status().is_ok());
 }
 
+/// Adding it later would drop the pod's packets. But an egress limit needs the hook.
+#[test]
+#[ignore = "needs root: .ci/run"]
+fn new_pod_has_its_qdisc_from_the_start() {
+    let world = fast_cluster(1, "vxlan", &[]);
+    let node = &world.nodes[0];
+    let limit =
+        |rate: &str, burst: &str| json!({ "bandwidth": { rate: 8_000_000, burst: 800_000 } });
+    for (limits, has_qdisc) in [
+        (json!({}), true),
+        (limit("IngressRate", "IngressBurst"), true),
+        (limit("EgressRate", "EgressBurst"), false),
+    ] {
+        let pod = PodNs::new();
+        let add = |plugin: &str, previous: Option<&Value>| {
+            let config = json!({
+                "type": plugin, "socket": node.layout.socket,
+                "capabilities": { "bandwidth": true }, "runtimeConfig": limits,
+            });
+            pod.call(&node.netns, "ADD", &config, previous)
+                .expect_json()
+        };
+        let added = add("weft-cni", None);
+        let veth = added["interfaces"][0]["name"].as_str().unwrap();
+        let qdiscs = sh(&node.netns, &format!("tc qdisc show dev {veth}"));
+        assert_eq!(qdiscs.contains("clsact"), has_qdisc, "{limits}");
+        add("bandwidth", Some(&added));
+    }
+}
+
 #[test]
 #[ignore = "needs root: .ci/run"]
 fn outlives_its_router_until_it_is_switched_off() {
@@ -72,7 +104,10 @@ fn outlives_its_router_until_it_is_switched_off() {
     });
 
     restart(&mut world, WEFT, "off");
-    eventually("nothing is left", || traces(&world.nodes[0]) == (0, 0));
+    // Deleting a qdisc would drop packets. The TAP is new, and has none.
+    eventually("only the qdiscs are left", || {
+        traces(&world.nodes[0]) == (0, before.1 - 1)
+    });
     assert!(!talk.is_fast(&world.nodes[0]));
 }
 
@@ -123,7 +158,7 @@ fn needs_only_cap_bpf_and_says_so() {
     }
     let node = &world.nodes[0];
     assert!(!talk.is_fast(node));
-    assert_eq!(traces(node), (0, 0));
+    assert_eq!(traces(node).0, 0);
     let status = String::from_utf8(weft(node, &["status", "-v"]).stdout).unwrap();
     let line = status.lines().find(|line| line.starts_with("shortcut "));
     assert!(
