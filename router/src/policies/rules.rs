@@ -16,23 +16,30 @@
 //! conditions. So a copy that was loaded from a listing cannot judge. It sends all packets to
 //! the chain `saved_copy` instead, until a router replaces it.
 //!
+//! `recovery` judges the connections that conntrack has lost.
+//!
 //! A `bridge` table (`frames`) drops what connection tracking does not see.
 
 mod frames;
+mod recovery;
+mod roles;
 mod sets;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hostnet::nft::{
-    Base, Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Table,
-    Tracked, Verdict, padded,
+    Base, Chain, ChainKind, Expr, Family, Hook, HookPoint, Meta, Register, Rule, Table, Tracked,
+    Verdict, padded,
 };
 use policy::Tables;
 
+use self::recovery::{RECORD, RECOVER, RECOVER_INPUT};
+use self::roles::{End, Roles};
 use crate::rules::{
     ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
-    PodInterface, SYN, Side, TCP, TableKind, accept, drop_as, is, is_not, load, lookup, rule,
+    PodInterface, SYN, Side, TCP, TableKind, accept, chain, drop_as, flags, is, is_not, load,
+    lookup, rule,
 };
 
 /// The group of logged packets for [`PacketLog`](hostnet::nft::PacketLog).
@@ -41,6 +48,10 @@ pub const LOG_GROUP: u16 = 6784;
 pub const DENIED: &str = "denied";
 /// See [`DENIED`].
 pub const AUDITED: &str = "audited";
+/// The text of a logged segment whose connection is lost, and whose sender gets a reset.
+pub const RESET: &str = "reset";
+/// Counts allowed packets whose connection cannot be recorded, because the set is full.
+pub const UNRECORDED: &str = "policy_unrecorded";
 /// Bytes of a packet that are logged: the IP header, and the ports.
 pub const LOGGED: u32 = 64;
 /// Packets that a rule logs in a second.
@@ -130,8 +141,8 @@ struct Direction {
     /// Name of the set of the pods that have a profile.
     isolated: &'static str,
     /// The side that the policies apply to, and the other one.
-    pod: fn(Field) -> Tracked,
-    other: fn(Field) -> Tracked,
+    pod: End,
+    other: End,
     denied: &'static str,
     counter: &'static str,
 }
@@ -141,8 +152,8 @@ const EGRESS: Direction = Direction {
     pods: "egress_pods",
     verdicts: "egress_verdicts",
     isolated: "egress_isolated",
-    pod: Tracked::Client,
-    other: Tracked::Server,
+    pod: End::Client,
+    other: End::Server,
     denied: "denied_egress",
     counter: DENIED_EGRESS,
 };
@@ -152,8 +163,8 @@ const INGRESS: Direction = Direction {
     pods: "ingress_pods",
     verdicts: "ingress_verdicts",
     isolated: "ingress_isolated",
-    pod: Tracked::Server,
-    other: Tracked::Client,
+    pod: End::Server,
+    other: End::Client,
     denied: "denied_ingress",
     counter: DENIED_INGRESS,
 };
@@ -167,7 +178,6 @@ const ANSWERED: u32 = 0b110;
 /// The bit of `IP_CT_NEW`.
 const NEW_CONNECTION: u32 = 1 << 3;
 /// RFC 9293, section 3.1.
-const FIN: u8 = 1;
 const RST: u8 = 4;
 const NEIGHBOUR_SOLICIT: u8 = 135;
 
@@ -221,10 +231,10 @@ impl PolicyRules {
             chain(SAVED_COPY, None, saved_copy()),
             chain("audit", None, vec![log(AUDITED)]),
         ];
+        chains.extend(recovery::chains());
         for family in IpFamily::ALL {
+            chains.extend([EGRESS, INGRESS].map(|one| one.chain(family, Roles::Tracked)));
             let of_family = [
-                (EGRESS.chain, EGRESS.rules(family)),
-                (INGRESS.chain, INGRESS.rules(family)),
                 (REMEMBER, self.remember(family, generation)),
                 (JUDGE, judge(family)),
             ];
@@ -236,7 +246,7 @@ impl PolicyRules {
         Table {
             family: Family::Inet,
             name: self.table(),
-            counters: [DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY]
+            counters: [DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, UNRECORDED]
                 .map(str::to_owned)
                 .to_vec(),
             sets: sets::all(enforced, generation),
@@ -254,26 +264,9 @@ impl PolicyRules {
                 is_not(&padded(&self.bridge)),
                 accept(),
             ]),
-            rule([
-                tracked(Tracked::State, ADDRESS),
-                Expr::Mask(NO_CONNECTION.to_ne_bytes().to_vec()),
-                is_not(&[0; 4]),
-                jump("strays"),
-            ]),
-            // Connection tracking takes any packet for the start of a connection. After a forged
-            // RST, the server could go on with a forbidden one.
-            rule([
-                tracked(Tracked::State, ADDRESS),
-                Expr::Mask(NEW_CONNECTION.to_ne_bytes().to_vec()),
-                is_not(&[0; 4]),
-                Expr::Meta(Meta::L4Proto),
-                is(&[TCP]),
-                load(Base::Transport, 13, 1),
-                Expr::Mask(vec![SYN | ACK | RST | FIN]),
-                is_not(&[SYN]),
-                jump("strays"),
-            ]),
             if_saved_copy(),
+            rule([jump(RECOVER)]),
+            rule([has_state(NO_CONNECTION), vec![jump("strays")]].concat()),
         ]);
         let judged = |family: IpFamily| [family.packets(), vec![goto(&family.name(JUDGE))]];
         rules.extend(IpFamily::ALL.map(|family| rule(judged(family).concat())));
@@ -288,13 +281,14 @@ impl PolicyRules {
             accept(),
         ])];
         rules.extend(self.remembered(generation));
-        rules.push(if_saved_copy());
+        rules.extend([if_saved_copy(), rule([jump(RECOVER_INPUT)])]);
+        let roles = Roles::Tracked;
         for family in IpFamily::ALL {
             let remember = vec![goto(&family.name(REMEMBER))];
-            let allowed = [EGRESS.allows(family, PEERS), remember].concat();
+            let allowed = [EGRESS.allows(family, roles, PEERS), remember].concat();
             let denied = [
-                EGRESS.isolates(family),
-                find_side(family, Tracked::Server, PEERS, CLASS),
+                EGRESS.isolates(family, roles),
+                find_side(family, roles, End::Server, PEERS, CLASS),
                 vec![goto(EGRESS.denied), IF_PEER],
             ];
             let both = [allowed, denied.concat()];
@@ -312,22 +306,22 @@ impl PolicyRules {
             tracked(Tracked::Mark, ADDRESS),
             Expr::Mask(self.marks.to_ne_bytes().to_vec()),
             is(&generation.mark(self.marks).to_ne_bytes()),
-            accept(),
+            goto(RECORD),
         ])]
     }
 
     fn remember(&self, family: IpFamily, generation: Generation) -> Vec<Rule> {
-        let audited = |side: fn(Field) -> Tracked| {
-            let address = tracked(side(family.field()), ADDRESS);
+        let audited = |end| {
+            let address = Roles::Tracked.address(family, end, ADDRESS);
             rule([address, lookup(&family.name(AUDIT), false), jump("audit")])
         };
-        let mut rules = vec![audited(Tracked::Client), audited(Tracked::Server)];
+        let mut rules = vec![audited(End::Client), audited(End::Server)];
         if self.marks != 0 {
             // The generation is a constant here. From a set, a packet that was judged before a
             // change could get the new one.
             rules.push(rule(self.mark(generation)));
         }
-        rules.push(rule([accept()]));
+        rules.push(rule([goto(RECORD)]));
         rules
     }
 
@@ -346,35 +340,49 @@ impl PolicyRules {
 
 impl Direction {
     /// Returns if the policies of the pod's profile allow the connection.
-    fn rules(&self, family: IpFamily) -> Vec<Rule> {
-        let (pass, deny) = (Expr::Verdict(Verdict::Return), goto(self.denied));
-        let is_peer = [find_side(family, self.other, PEERS, CLASS), vec![IF_PEER]].concat();
+    fn chain(&self, family: IpFamily, roles: Roles) -> Chain {
+        let (pass, deny) = (
+            Expr::Verdict(Verdict::Return),
+            goto(&roles.name(self.denied)),
+        );
+        let is_peer = [
+            find_side(family, roles, self.other, PEERS, CLASS),
+            vec![IF_PEER],
+        ]
+        .concat();
         let rules = [
-            (self.allows(family, PEERS), &pass),
+            (self.allows(family, roles, PEERS), &pass),
             (is_peer, &deny),
-            (self.allows(family, NETWORKS), &pass),
+            (self.allows(family, roles, NETWORKS), &pass),
             (Vec::new(), &deny),
         ];
         let rules = rules.map(|(condition, verdict)| [condition, vec![verdict.clone()]].concat());
-        rules.map(rule).to_vec()
+        let name = family.name(&roles.name(self.chain));
+        chain(&name, None, rules.map(rule).to_vec())
+    }
+
+    /// Jumps to [`Self::chain`] if policies apply to the connection's pod.
+    fn judge(&self, family: IpFamily, roles: Roles) -> Rule {
+        let judged = vec![jump(&family.name(&roles.name(self.chain)))];
+        rule([family.packets(), self.isolates(family, roles), judged].concat())
     }
 
     /// Matches if policies apply to the connection's pod.
-    fn isolates(&self, family: IpFamily) -> Vec<Expr> {
+    fn isolates(&self, family: IpFamily, roles: Roles) -> Vec<Expr> {
         vec![
-            tracked((self.pod)(family.field()), ADDRESS),
+            roles.address(family, self.pod, ADDRESS),
             lookup(&family.name(self.isolated), false),
         ]
     }
 
     /// Matches if policies allow the connection. `classes` is the map with the other side's class.
-    fn allows(&self, family: IpFamily, classes: &str) -> Vec<Expr> {
+    fn allows(&self, family: IpFamily, roles: Roles, classes: &str) -> Vec<Expr> {
         let parts = [
             vec![zeros(VERDICT_KEY)],
-            find_side(family, self.pod, self.pods, PROFILE),
-            find_side(family, self.other, classes, CLASS),
+            find_side(family, roles, self.pod, self.pods, PROFILE),
+            find_side(family, roles, self.other, classes, CLASS),
             vec![zeros(PORT_KEY), find(self.verdicts, VERDICT_KEY, PORT_SET)],
-            in_port_set(),
+            in_port_set(roles),
         ];
         parts.concat()
     }
@@ -389,16 +397,19 @@ fn judge(family: IpFamily) -> Vec<Rule> {
         zeros(PORT_KEY),
         find(&family.name(HAIRPIN), ADDRESS, PORT_SET),
     ];
-    let judged = |direction: &Direction| {
-        let pod = direction.isolates(family);
-        rule([pod, vec![jump(&family.name(direction.chain))]].concat())
-    };
     let remember = vec![goto(&family.name(REMEMBER))];
     vec![
-        rule([hairpin.clone(), in_port_set(), remember.clone()].concat()),
+        rule(
+            [
+                hairpin.clone(),
+                in_port_set(Roles::Tracked),
+                remember.clone(),
+            ]
+            .concat(),
+        ),
         rule([hairpin, vec![goto(INGRESS.denied), IF_HAIRPIN]].concat()),
-        judged(&EGRESS),
-        judged(&INGRESS),
+        EGRESS.judge(family, Roles::Tracked),
+        INGRESS.judge(family, Roles::Tracked),
         rule(remember),
     ]
 }
@@ -415,15 +426,22 @@ fn if_saved_copy() -> Rule {
 
 /// Open connections go on, and pods with policies get no new ones. No connection gets a mark.
 fn saved_copy() -> Vec<Rule> {
-    let mut rules = vec![rule([
-        tracked(Tracked::State, ADDRESS),
-        Expr::Mask(ANSWERED.to_ne_bytes().to_vec()),
-        is_not(&[0; 4]),
-        accept(),
-    ])];
+    let stray = vec![jump("strays")];
+    let is_no_syn = [tcp_flags(SYN | ACK), vec![is_not(&[SYN])]].concat();
+    let mut rules = vec![
+        rule([has_state(ANSWERED), vec![accept()]].concat()),
+        rule([has_state(NO_CONNECTION), stray.clone()].concat()),
+        rule([is_no_syn, stray].concat()),
+    ];
     for family in IpFamily::ALL {
         rules.extend([EGRESS, INGRESS].map(|direction| {
-            rule([direction.isolates(family), drop_as(direction.counter)].concat())
+            rule(
+                [
+                    direction.isolates(family, Roles::Tracked),
+                    drop_as(direction.counter),
+                ]
+                .concat(),
+            )
         }));
     }
     rules
@@ -437,56 +455,79 @@ fn strays() -> Vec<Rule> {
     };
     let mut rules = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(exempt).to_vec();
     for family in IpFamily::ALL {
-        for side in [Side::Source, Side::Destination] {
-            for pods in [EGRESS.isolated, INGRESS.isolated] {
-                let judged = vec![family.load(side), lookup(&family.name(pods), false)];
-                let parts = [family.packets(), judged, drop_as(DENIED_STRAY)];
-                rules.push(rule(parts.concat()));
-            }
+        rules.extend(of_isolated_pods(family, &drop_as(DENIED_STRAY)));
+    }
+    rules
+}
+
+/// Applies an action to packets from and to pods with policies.
+fn of_isolated_pods(family: IpFamily, action: &[Expr]) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for side in [Side::Source, Side::Destination] {
+        for pods in [EGRESS.isolated, INGRESS.isolated] {
+            let judged = vec![family.load(side), lookup(&family.name(pods), false)];
+            rules.push(rule([family.packets(), judged, action.to_vec()].concat()));
         }
     }
     rules
 }
 
 /// Looks up one side of the connection in the family's map.
-fn find_side(family: IpFamily, side: fn(Field) -> Tracked, map: &str, to: Register) -> Vec<Expr> {
+fn find_side(family: IpFamily, roles: Roles, end: End, map: &str, to: Register) -> Vec<Expr> {
     vec![
-        tracked(side(family.field()), ADDRESS),
+        roles.address(family, end, ADDRESS),
         find(&family.name(map), ADDRESS, to),
     ]
 }
 
 /// Logs packets of clients. Those of servers belong to connections that were allowed before.
 fn log(prefix: &str) -> Rule {
-    rule([
-        tracked(Tracked::IsReply, ADDRESS),
-        is(&[0]),
+    rule([is_original(), logged(prefix)].concat())
+}
+
+fn logged(prefix: &str) -> Vec<Expr> {
+    vec![
         Expr::Limit(LOG_LIMIT),
         Expr::Log {
             group: LOG_GROUP,
             len: LOGGED,
             prefix: prefix.to_owned(),
         },
-    ])
+    ]
 }
 
 /// Matches if the set of ports contains the server's port.
-fn in_port_set() -> Vec<Expr> {
+fn in_port_set(roles: Roles) -> Vec<Expr> {
     vec![
-        tracked(Tracked::Protocol, PROTOCOL),
-        tracked(Tracked::ServerPort, PORT),
+        roles.protocol(PROTOCOL),
+        roles.port(End::Server, PORT),
         find(PORTS, PORT_KEY, PORT),
         IF_ALLOWED,
     ]
 }
 
+/// Matches packets in the direction of their entry's first packet.
+fn is_original() -> Vec<Expr> {
+    vec![tracked(Tracked::IsReply, ADDRESS), is(&[0])]
+}
+
+fn has_state(any_of: u32) -> Vec<Expr> {
+    flags(Tracked::State, any_of, is_not).to_vec()
+}
+
+fn is_protocol(number: u8) -> Vec<Expr> {
+    vec![Expr::Meta(Meta::L4Proto), is(&[number])]
+}
+
+/// Matches TCP segments, and loads these of their flags.
+fn tcp_flags(mask: u8) -> Vec<Expr> {
+    let masked = vec![load(Base::Transport, 13, 1), Expr::Mask(vec![mask])];
+    [is_protocol(TCP), masked].concat()
+}
+
 fn is_icmpv6(kind: u8) -> Vec<Expr> {
-    vec![
-        Expr::Meta(Meta::L4Proto),
-        is(&[ICMPV6]),
-        load(Base::Transport, 0, 1),
-        is(&[kind]),
-    ]
+    let of_kind = vec![load(Base::Transport, 0, 1), is(&[kind])];
+    [is_protocol(ICMPV6), of_kind].concat()
 }
 
 const fn tracked(key: Tracked, to: Register) -> Expr {

@@ -24,6 +24,7 @@ use crate::flows::reader::FlowReader;
 use crate::host::Underlay;
 use crate::kernel_path;
 use crate::policies::enforcement::Enforcement;
+use crate::policies::rules::UNRECORDED;
 use crate::reconcile::liveness::Loops;
 use crate::rules::UNTRACKED;
 use crate::rules::packet_rules::PacketRules;
@@ -195,7 +196,7 @@ impl Reporter {
         &self,
         counters: &mut BTreeMap<String, u64>,
         node: &NodeView,
-        dropped_by_rules: BTreeMap<String, u64>,
+        mut dropped_by_rules: BTreeMap<String, u64>,
     ) {
         let sessions = node.session_counters.iter();
         let named = sessions.flat_map(|counters| counters.each());
@@ -214,6 +215,7 @@ impl Reporter {
         let of_shortcut = self.settings.shortcut.then(|| self.shortcut.counters());
         let named = named.chain(of_shortcut.into_iter().flatten());
         counters.extend(named.map(|(name, value)| (name.to_owned(), value)));
+        counters.extend(dropped_by_rules.remove_entry(UNRECORDED));
         let dropped = dropped_by_rules.into_iter();
         counters.extend(dropped.map(|(name, packets)| (format!("drop_{name}"), packets)));
     }

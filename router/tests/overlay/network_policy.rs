@@ -1,6 +1,8 @@
 //! Network policies with whole routers: at a pod's first packet, for open connections, and while
 //! the router or the API server is away.
 
+mod flushes;
+
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;

@@ -28,18 +28,17 @@ const SOON: Duration = Duration::from_millis(200);
 /// The port of all Services.
 const SERVICE_PORT: u16 = 80;
 
-/// A dual-stack cluster with two pods on each node, whose ports have the shortcut.
-fn fast_cluster(nodes: u16, datapath: &str, args: &[&str]) -> World {
-    let fixed = [
-        "--shortcut",
-        "on",
-        "--range",
-        "dual",
-        "--datapath",
-        datapath,
-    ];
+/// A [`settled_cluster`] whose ports have the shortcut.
+pub(crate) fn fast_cluster(nodes: u16, datapath: &str, args: &[&str]) -> World {
+    let world = settled_cluster(nodes, datapath, &[&["--shortcut", "on"], args].concat());
+    world.start_shortcut(&Interrupt::default()).unwrap();
+    world
+}
+
+/// A dual-stack cluster with two pods on each node, whose links use this path.
+pub(crate) fn settled_cluster(nodes: u16, datapath: &str, args: &[&str]) -> World {
+    let fixed = ["--range", "dual", "--datapath", datapath];
     let world = cluster_over(Families::Dual, (nodes, 2), 1500, &[&fixed, args].concat());
-    let interrupt = Interrupt::default();
     let hop = match datapath {
         "vxlan" => Some(NextHop::Vxlan),
         "direct" => Some(NextHop::Direct),
@@ -48,17 +47,16 @@ fn fast_cluster(nodes: u16, datapath: &str, args: &[&str]) -> World {
     if hop.is_some() && nodes > 1 {
         settle(&world, [hop; 2]);
     }
-    world.start_shortcut(&interrupt).unwrap();
     world
 }
 
-fn address(pod: &Pod, family: usize) -> IpAddr {
+pub(crate) fn address(pod: &Pod, family: usize) -> IpAddr {
     pod.addresses().nth(family).unwrap()
 }
 
 /// How a client reaches its server.
 #[derive(Debug, Clone, Copy)]
-enum Via<'a> {
+pub(crate) enum Via<'a> {
     Address,
     /// This node translates the destination, as kube-proxy does.
     Service(&'a Node),
@@ -68,19 +66,24 @@ enum Via<'a> {
 
 /// Both ends of a TCP connection or a UDP flow.
 #[derive(Debug)]
-struct Talk {
-    client: Socket,
-    server: Socket,
+pub(crate) struct Talk {
+    pub(crate) client: Socket,
+    pub(crate) server: Socket,
     /// The server's.
     port: u16,
 }
 
 impl Talk {
-    fn between(kind: Type, from: &Pod, to: &Pod) -> Self {
+    pub(crate) fn between(kind: Type, from: &Pod, to: &Pod) -> Self {
         Self::open(kind, &from.netns, (&to.netns, address(to, 0)), Via::Address)
     }
 
-    fn open(kind: Type, from: &NetNs, (to, address): (&NetNs, IpAddr), via: Via<'_>) -> Self {
+    pub(crate) fn open(
+        kind: Type,
+        from: &NetNs,
+        (to, address): (&NetNs, IpAddr),
+        via: Via<'_>,
+    ) -> Self {
         let any_port = SocketAddr::new(address, 0);
         let [client, mut server] = [from, to].map(|netns| {
             let socket = netns.run(|| Socket::new(Domain::for_address(any_port), kind, None));
@@ -117,7 +120,7 @@ impl Talk {
     }
 
     /// Sends the bytes there and back. Panics unless they arrive unchanged.
-    fn round_trip(&self, bytes: &[u8]) {
+    pub(crate) fn round_trip(&self, bytes: &[u8]) {
         for (mut from, mut to) in [(&self.client, &self.server), (&self.server, &self.client)] {
             let mut received = vec![0; bytes.len()];
             from.write_all(bytes).unwrap();
@@ -135,7 +138,7 @@ impl Talk {
     }
 
     /// Waits until both directions take the shortcut on these nodes.
-    fn speed_up(&self, nodes: &[Node]) {
+    pub(crate) fn speed_up(&self, nodes: &[Node]) {
         for node in nodes {
             let what = format!("{self:?} takes the shortcut on {}", node.layout.name);
             eventually(&what, || self.is_fast(node));
@@ -148,7 +151,7 @@ impl Talk {
     }
 }
 
-fn receives(mut socket: &Socket) -> bool {
+pub(crate) fn receives(mut socket: &Socket) -> bool {
     socket.set_read_timeout(Some(SOON)).unwrap();
     let has_received = socket.read(&mut [0; 64]).is_ok();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();

@@ -196,6 +196,45 @@ fn closed_server_cannot_revive_a_connection() {
     }
 }
 
+/// The pod `b` may only answer. Its records let it open nothing, even from its server's port.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn recorded_roles_open_no_connection() {
+    let mut cluster = cluster();
+    let spec = "{podSelector: {matchLabels: {pod: b}}, policyTypes: [Egress]}";
+    cluster.network_policies = vec![policy(spec)];
+    let mut node = Node::new(&cluster, "node0");
+    node.enforce(&cluster);
+    let tcp = |from: u16, to: u16, flags| {
+        let rest = [0, 0, 0, 1, 0, 0, 0, 2, 0x50, flags, 1, 0, 0, 0, 0, 0];
+        (
+            6,
+            [&from.to_be_bytes()[..], &to.to_be_bytes(), &rest].concat(),
+        )
+    };
+    let (there, back) = ([CLIENT, SERVER], [SERVER, CLIENT]);
+    let steps = [
+        (there, tcp(4000, 80, 2), true),
+        (back, tcp(80, 4000, 18), true),
+        (there, tcp(4000, 80, 16), true),
+        (back, tcp(80, 22, 2), false),
+        (back, tcp(80, 22, 3), false),
+        (back, tcp(81, 22, 16), false),
+        // This creates a mirrored entry.
+        (back, tcp(80, 22, 16), true),
+        (back, tcp(80, 22, 2), false),
+        (there, (17, udp(4000, 80, b"query")), true),
+        (back, (17, udp(80, 4001, b"another port")), false),
+    ];
+    for (id, ([from, to], (protocol, payload), passes)) in (1..).zip(steps) {
+        let header = header(node.mac(to.into()), node.mac(from.into()), 0x0800);
+        let frame = [&header[..], &ipv4(from, to, protocol, id, &payload)].concat();
+        node.send_frame(from.into(), &frame);
+        let arrived = node.receives(to.into(), &frame, patience(passes));
+        assert_eq!(arrived, passes, "step {id}");
+    }
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
 fn closed_pods_get_no_strays() {

@@ -43,6 +43,7 @@ impl Feature {
             (Self::Expr("masq"), _) => "nft_masq",
             (Self::Expr("nat"), _) => "nft_nat",
             (Self::Expr("redir"), _) => "nft_redir",
+            (Self::Expr("reject"), _) => "nft_reject_inet",
             (Self::Expr("socket"), _) => "nft_socket",
             // Newer kernels have these two in `nf_tables`.
             (Self::Expr("counter"), _) => "nft_counter",
@@ -238,7 +239,8 @@ mod tests {
             let mut nft = Nft::open().unwrap();
             assert!(!nft.lacks_nftables());
             assert!(nft.lacks(Family::Inet, Feature::Expr("unknown")));
-            let exprs = "ct notrack fib log hash limit masq nat redir counter objref".split(' ');
+            let exprs =
+                "ct notrack fib log hash limit masq nat redir reject counter objref".split(' ');
             let chains = [ChainKind::Filter, ChainKind::Nat].map(Feature::Chain);
             for feature in exprs.map(Feature::Expr).chain(chains) {
                 assert!(!nft.lacks(Family::Inet, feature), "{feature:?}");

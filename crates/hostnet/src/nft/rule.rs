@@ -21,6 +21,8 @@ pub struct Rule(pub Vec<Expr>);
 pub enum Expr {
     /// Loads packet metadata into the first register.
     Meta(Meta),
+    /// Loads [`Meta::L4Proto`] into any register.
+    TransportProtocol(Register),
     /// Loads bytes of the packet.
     Payload {
         /// The header that the offset refers to.
@@ -142,6 +144,8 @@ pub enum Expr {
     },
     /// Gives the connection the source address in the first register, of this family.
     TranslateSource(Field),
+    /// Drops a TCP segment, and sends a reset to its sender.
+    Reset,
     /// Ends the rule with a verdict.
     Verdict(Verdict),
     /// A text of at most 127 bytes that `nft` lists with the rule. It does nothing.
@@ -218,6 +222,8 @@ pub enum Tracked {
     Server(Field),
     /// The transport protocol, one byte.
     Protocol,
+    /// The client's port, two bytes in network byte order.
+    ClientPort,
     /// The server's port, two bytes in network byte order.
     ServerPort,
     /// The zone of the client's packets, two bytes in host byte order.
@@ -247,6 +253,7 @@ impl Tracked {
             Self::Client(family) => (source(family), Some(ORIGINAL)),
             Self::Server(family) => (source(family), Some(REPLY)),
             Self::Protocol => (10, None),
+            Self::ClientPort => (11, Some(ORIGINAL)),
             Self::ServerPort => (11, Some(REPLY)),
             Self::Zone => (17, Some(ORIGINAL)),
             Self::Bytes => (15, None),
@@ -294,6 +301,8 @@ pub enum Field {
     Ipv4,
     /// An IPv6 address.
     Ipv6,
+    /// A port of TCP or UDP. Only in a key with several fields.
+    Port,
     /// A number of four bytes.
     Number,
     /// The result of [`Expr::Hash`]. Only as the whole key.
@@ -308,7 +317,7 @@ impl Field {
         match self {
             Self::Interface | Self::Ipv6 => 16,
             Self::Ether => 8,
-            Self::Ipv4 | Self::Number | Self::Hash => 4,
+            Self::Ipv4 | Self::Port | Self::Number | Self::Hash => 4,
             Self::PacketType => 1,
         }
     }
@@ -320,6 +329,7 @@ impl Field {
             Self::Ipv4 => 7,
             Self::Ipv6 => 8,
             Self::Ether => 9,
+            Self::Port => 13,
             Self::Number => 19,
             Self::PacketType => 31,
             Self::Interface => 41,
@@ -385,12 +395,13 @@ impl Expr {
     /// The kernel's name for it. A comment is user data.
     pub(super) const fn name(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Meta(_) | Self::Trace | Self::SetMeta(_) => "meta",
+            Self::Meta(_) | Self::TransportProtocol(_) | Self::Trace | Self::SetMeta(_) => "meta",
             Self::Payload { .. } | Self::WriteLink { .. } => "payload",
             Self::Tracked { .. } | Self::SetMark | Self::SetZone => "ct",
             Self::Hash(_) => "hash",
             Self::ControlGroup(_) => "socket",
             Self::Redirect => "redir",
+            Self::Reset => "reject",
             Self::Translate { .. } | Self::TranslateSource(_) => "nat",
             Self::Mask(_) | Self::MaskAndFlip(..) => "bitwise",
             Self::Compare(..) => "cmp",
@@ -415,6 +426,12 @@ impl Expr {
                 data.be32(1, FIRST);
                 data.be32(2, *key as u32);
             }
+            Self::TransportProtocol(to) => {
+                data.be32(1, to.number());
+                data.be32(2, Meta::L4Proto as u32);
+            }
+            // `NFT_REJECT_TCP_RST`.
+            Self::Reset => data.be32(1, 1),
             Self::Payload {
                 base,
                 offset,

@@ -16,7 +16,7 @@ use super::Enforcement;
 use super::strangers::Places;
 use crate::conditions::unix_now;
 use crate::policies::question::{describe, reason};
-use crate::policies::rules::{AUDITED, LOG_GROUP, LOGGED};
+use crate::policies::rules::{AUDITED, LOG_GROUP, LOGGED, RESET};
 use crate::rules::refusals::ip_packet;
 use crate::shared::clock::thread_time;
 
@@ -32,6 +32,9 @@ const LINES: u32 = 60;
 /// The pause after a batch of packets is this many times as long as the batch, up to a limit.
 const PAUSE_FACTOR: u32 = 100;
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The reason for a reset of a connection that policies allow.
+const LOST: &str = "reset, because conntrack has lost the connection and this node has no record \
+    of which end opened it. Policies allow only this direction";
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -52,20 +55,23 @@ struct Seen {
     count: u64,
     reason: String,
     policy: Option<String>,
+    /// Whether it was reset although policies allowed it.
+    was_allowed: bool,
     /// The MAC addresses of client and server in the last packet.
     macs: Option<[Mac; 2]>,
 }
 
 impl DeniedLog {
-    /// Adds a packet of a connection. `cluster` has the audited policies if `audited` is set.
+    /// Adds a packet that was logged with `prefix`. For [`AUDITED`], `cluster` has those policies.
     fn add(
         &mut self,
         cluster: &Cluster,
         connection: Connection,
         header: &[u8],
-        audited: bool,
+        prefix: &str,
         now: u64,
     ) {
+        let audited = prefix == AUDITED;
         let judgement = cluster.judge(&connection);
         let sides = [
             (&judgement.egress, connection.client),
@@ -85,6 +91,7 @@ impl DeniedLog {
         let first = before.as_ref().map(|seen| seen.first);
         let (reason, policy) = match (denial, before) {
             (Some((denial, _)), _) => (reason(&judgement), denial.reason.policies()),
+            (None, _) if prefix == RESET => (LOST.to_owned(), None),
             // The policies have changed since the kernel logged the packet.
             (None, Some(seen)) => (seen.reason, seen.policy),
             (None, None) => (
@@ -99,6 +106,7 @@ impl DeniedLog {
             count,
             reason,
             policy,
+            was_allowed: prefix == RESET && denial.is_none(),
             macs: macs(header),
         };
         if first.is_none() {
@@ -172,7 +180,7 @@ impl DeniedLog {
                 connection: connection.clone(),
                 last: seen.last,
                 for_secs: seen.last.saturating_sub(seen.first),
-                is_allowed_now: present.allowed(),
+                is_allowed_now: present.allowed() && !seen.was_allowed,
                 count: seen.count,
                 reason: seen.reason.clone(),
                 policy: seen.policy.clone(),
@@ -226,14 +234,21 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
         packets.extend(log.waiting(4 * CAPACITY));
         let mut clusters = [None, None];
         for packet in packets {
-            let Some(connection) = connection(&packet.bytes) else {
+            let Some([sent, answered]) = connections(&packet.bytes) else {
                 continue;
             };
             let audited = packet.prefix == AUDITED;
             let cluster = &mut clusters[usize::from(audited)];
             let cluster = cluster.get_or_insert_with(|| enforcement.judging(audited));
+            // Either end may get a reset. Prefer the roles that policies allow, then the lower port.
+            let rank = |one: &Connection| (!cluster.judge(one).allowed(), one.port);
+            let (connection, header) = match packet.prefix == RESET && rank(&answered) < rank(&sent)
+            {
+                true => (answered, &[][..]),
+                false => (sent, &packet.header[..]),
+            };
             let mut denied = enforcement.denied.lock();
-            denied.add(cluster, connection, &packet.header, audited, unix_now());
+            denied.add(cluster, connection, header, &packet.prefix, unix_now());
         }
         thread::sleep((thread_time().saturating_sub(began) * PAUSE_FACTOR).min(LONGEST_PAUSE));
     }
@@ -245,22 +260,27 @@ fn macs(header: &[u8]) -> Option<[Mac; 2]> {
     Some([Mac(*rest.first_chunk()?), Mac(*destination)])
 }
 
-/// The connection that a client's packet belongs to. The packet may be truncated.
-fn connection(packet: &[u8]) -> Option<Connection> {
-    let ([client, server], protocol, payload) = ip_packet(packet)?;
+/// The packet's connection if the client has sent it, and if the server has. It may be truncated.
+fn connections(packet: &[u8]) -> Option<[Connection; 2]> {
+    let ([source, destination], protocol, payload) = ip_packet(packet)?;
     let protocol = Protocol::of_number(protocol);
-    // All protocols with ports have the receiver's in the second place.
-    let port = match (protocol, payload) {
-        (Protocol::Other, _) => 0,
-        (_, &[_, _, high, low, ..]) => u16::from_be_bytes([high, low]),
-        _ => return None,
+    // All protocols with ports begin with the sender's and the receiver's.
+    let connection = |client, server, offset: usize| {
+        let port = match protocol {
+            Protocol::Other => 0,
+            _ => u16::from_be_bytes(*payload.get(offset..)?.first_chunk()?),
+        };
+        Some(Connection {
+            client,
+            server,
+            protocol,
+            port,
+        })
     };
-    Some(Connection {
-        client,
-        server,
-        protocol,
-        port,
-    })
+    Some([
+        connection(source, destination, 2)?,
+        connection(destination, source, 0)?,
+    ])
 }
 
 #[cfg(test)]
@@ -270,6 +290,7 @@ mod tests {
     use policy::{NetworkPolicy, Pod, Selector};
 
     use super::*;
+    use crate::policies::rules::DENIED;
 
     /// These pods have the addresses from 10.32.0.1 on, and nobody may connect to them.
     fn cluster(namespace: &str, names: &[&str]) -> Cluster {
@@ -309,9 +330,9 @@ mod tests {
     fn denial_keeps_its_names_and_outlasts_a_scan() {
         let mut log = DeniedLog::default();
         let then = cluster("shop", &["db", "job", "scanner"]);
-        log.add(&then, to_first(2, 5432), &[], false, 1);
+        log.add(&then, to_first(2, 5432), &[], DENIED, 1);
         for port in 1..2000 {
-            log.add(&then, to_first(3, port), &[], false, 2);
+            log.add(&then, to_first(3, port), &[], DENIED, 2);
         }
         let mut now = cluster("shop", &["db", "api"]);
         now.network_policies.clear();
@@ -325,9 +346,9 @@ mod tests {
     #[test]
     fn packet_that_is_read_after_a_change_keeps_the_policy() {
         let (mut log, mut cluster) = (DeniedLog::default(), cluster("shop", &["db", "job"]));
-        log.add(&cluster, to_first(2, 80), &[], false, 1);
+        log.add(&cluster, to_first(2, 80), &[], DENIED, 1);
         cluster.network_policies.clear();
-        log.add(&cluster, to_first(2, 80), &[], false, 2);
+        log.add(&cluster, to_first(2, 80), &[], DENIED, 2);
         let listed = log.list(&[cluster.clone(), cluster]).connections;
         assert!(listed[0].policy.is_some() && listed[0].count == 2);
     }
@@ -337,7 +358,7 @@ mod tests {
         let mut log = DeniedLog::default();
         for number in 0..3 * COUNTED {
             let cluster = cluster(&format!("team-{number}"), &["db", "job"]);
-            log.add(&cluster, to_first(2, 80), &[], false, 1);
+            log.add(&cluster, to_first(2, 80), &[], DENIED, 1);
         }
         let counts = log.counts();
         let packets: u64 = counts.iter().map(|count| count.packets).sum();

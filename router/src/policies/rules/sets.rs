@@ -7,7 +7,7 @@ use policy::{PortSet, PortSetId, Protocol, Tables};
 
 use super::{
     AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, PEERS,
-    PORTS,
+    PORTS, recovery,
 };
 use crate::rules::{IpFamily, SCTP, TCP, UDP, octets, set};
 
@@ -48,6 +48,7 @@ pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
         ..map(PORTS, &WIDE, ports.collect())
     });
     sets.push(map(EMPTY, &WIDE, BTreeSet::new()));
+    sets.extend(recovery::sets());
     // No rule uses it. The next router reads it.
     let current = Element::from(generation.0.to_be_bytes().to_vec());
     sets.push(set(GENERATION, &[Field::Ipv4], BTreeSet::from([current])));
