@@ -246,6 +246,7 @@ pub struct LinkCounters {
     rx_frames: AtomicU64,
     rx_bytes: AtomicU64,
     too_big: AtomicU64,
+    flooded: AtomicU64,
 }
 
 /// A snapshot of [`LinkCounters`].
@@ -261,12 +262,25 @@ pub struct LinkTotals {
     pub rx_bytes: u64,
     /// Datagrams that were too long for the underlay.
     pub too_big: u64,
+    /// The part of `tx_frames` that went to all links.
+    pub flooded: u64,
+}
+
+impl LinkTotals {
+    /// Frames that were sent to this peer in particular. Only they make a link busy.
+    pub const fn addressed(&self) -> u64 {
+        self.tx_frames.saturating_sub(self.flooded)
+    }
 }
 
 impl LinkCounters {
     pub(crate) fn sent(&self, frames: u64, bytes: u64) {
         self.tx_frames.fetch_add(frames, Relaxed);
         self.tx_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    pub(crate) fn flooded(&self, frames: usize) {
+        self.flooded.fetch_add(frames as u64, Relaxed);
     }
 
     pub(crate) fn received(&self, frames: u64, bytes: u64) {
@@ -287,6 +301,7 @@ impl LinkCounters {
             rx_frames: self.rx_frames.load(Relaxed),
             rx_bytes: self.rx_bytes.load(Relaxed),
             too_big: self.too_big.load(Relaxed),
+            flooded: self.flooded.load(Relaxed),
         }
     }
 }

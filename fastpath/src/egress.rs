@@ -206,7 +206,8 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
             Some(_) => Recipients::All,
             None => Recipients::of(frame, dst, new, message.as_ref(), self.context),
         };
-        if recipients == Recipients::All {
+        let is_flood = recipients == Recipients::All;
+        if is_flood {
             add(&counters.flooded, 1);
         }
         let (mut datagrams, mut refused) = (0, None);
@@ -216,7 +217,12 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
             };
             // A link with a small MTU must not keep the frame from the others.
             match self.encapsulate(&outgoing, (slot, socket), entry) {
-                Ok(count) => datagrams += count,
+                Ok(count) => {
+                    datagrams += count;
+                    if is_flood {
+                        entry.counters.flooded(count);
+                    }
+                }
                 Err(DropReason::SealNoKey) => {
                     self.hold(&header, frame, slot, entry)?;
                 }

@@ -506,7 +506,7 @@ pub(crate) mod sample {
             tx_bytes: 1000,
             rx_frames: 8,
             rx_bytes: 900,
-            too_big: 0,
+            ..LinkTotals::default()
         };
         let mut links = vec![(peer_link, totals)];
         links.extend(

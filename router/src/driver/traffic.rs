@@ -68,7 +68,7 @@ impl Traffic {
             self.seen.insert(id, now);
             let then = before.get(&id).copied().unwrap_or_default();
             // A new link counts from zero.
-            let sent = now.tx_frames.saturating_sub(then.tx_frames);
+            let sent = now.addressed().saturating_sub(then.addressed());
             let received = now.rx_frames.saturating_sub(then.rx_frames);
             if sent > 0 || received > 0 {
                 activity.push(Activity { id, sent, received });
