@@ -78,6 +78,11 @@ impl Datapath {
         }
     }
 
+    /// The last router's links that have not ended.
+    pub fn inherited(&self) -> Vec<Link> {
+        self.links.inherited()
+    }
+
     /// Replaces or ends each of the last router's links.
     pub fn change_inherited(&self, change: impl Fn(&Link) -> Option<Link>) {
         let changed = |(key, link): (&LinkKey, &Link)| Some((*key, change(link)?));

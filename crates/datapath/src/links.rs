@@ -123,6 +123,11 @@ impl Links {
         self.assign_slots(&mut state, macs, publish);
     }
 
+    /// The links of the last router.
+    pub(super) fn inherited(&self) -> Vec<Link> {
+        self.lock().inherited.values().cloned().collect()
+    }
+
     /// Changes the links of the last router.
     pub(super) fn inherit(
         &self,
