@@ -562,6 +562,7 @@ pub(crate) mod sample {
         ];
         let quality = |mtu| Quality {
             rtt: Some(Duration::from_micros(312)),
+            delay: None,
             steady_loss: None,
             queued: None,
             loss: Some(0),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use control::{ApiError, IpamStatus, Left, RemoveRequest, Removed, Targets};
 use ipam::{AllocationKey, HandedOver, NodeBlock, RangeId};
 use ipnet::IpNet;
-use mesh::links::{Activity, LinkInput, LinkView};
+use mesh::links::{LinkInput, LinkView};
 use mesh::noise::{Psk, SessionCounters, SessionView};
 use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
 use node::JoinRequest;
@@ -17,7 +17,7 @@ use node::addresses::{AddressView, Addresses};
 use node::links::LinkTable;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use wire::{Encapsulation, Owner, PeerId, PeerName};
+use wire::{Owner, PeerId, PeerName};
 
 use super::connections::ConnectionCounters;
 use super::pool_status::{count, pool_status};
@@ -227,17 +227,6 @@ impl NodeHandle {
             .await;
     }
 
-    /// Reports traffic on the links, and those on which a datagram was refused as too long.
-    pub async fn traffic(&self, activity: Vec<Activity>, too_big: Vec<(PeerId, Encapsulation)>) {
-        if !activity.is_empty() {
-            self.tell_links(LinkInput::Activity(activity)).await;
-        }
-        for (id, encapsulation) in too_big {
-            self.tell_links(LinkInput::TooBig { id, encapsulation })
-                .await;
-        }
-    }
-
     /// Changes the passwords. The first is used, and all are accepted. Connections and sessions
     /// with other passwords end.
     pub async fn set_passwords(&self, passwords: Vec<Psk>) {
@@ -411,7 +400,7 @@ impl NodeHandle {
         self.send(Request::Input(node::Input::Mesh(input))).await;
     }
 
-    async fn tell_links(&self, input: LinkInput) {
+    pub(super) async fn tell_links(&self, input: LinkInput) {
         self.send(Request::Input(node::Input::Link(input))).await;
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use datapath::Datapath;
 use fastpath::LinkTotals;
 use hostnet::nft::Counted;
-use mesh::links::Activity;
-use wire::{Encapsulation, Link, PeerId};
+use mesh::links::{Activity, LinkInput};
+use wire::{Link, PeerId};
 
 use super::NodeHandle;
 use super::forwarder::Forwarder;
@@ -35,8 +35,9 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
             return Err(Ended::DataPath.into());
         }
         if let Some(totals) = self.forwarder.with(Datapath::links) {
-            let (activity, too_big) = self.traffic.since(totals, &self.by_kernel);
-            self.node.traffic(activity, too_big).await;
+            for input in self.traffic.since(totals, &self.by_kernel) {
+                self.node.tell_links(input).await;
+            }
         }
         Ok(Vec::new())
     }
@@ -45,39 +46,45 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
 /// Previous totals of each link.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    seen: BTreeMap<PeerId, LinkTotals>,
+    seen: BTreeMap<PeerId, (LinkTotals, [u64; 2])>,
 }
 
 impl Traffic {
-    /// Compares with the previous totals, with what the kernel has forwarded itself. Returns the links with traffic, and those on which a
-    /// datagram was refused as too long.
+    /// What has happened since the previous totals, with what the kernel has forwarded itself.
     pub(crate) fn since(
         &mut self,
         totals: Vec<(Link, LinkTotals)>,
         by_kernel: impl Fn(PeerId) -> [Counted; 2],
-    ) -> (Vec<Activity>, Vec<(PeerId, Encapsulation)>) {
+    ) -> Vec<LinkInput> {
         let before = std::mem::take(&mut self.seen);
-        let (mut activity, mut too_big) = (Vec::new(), Vec::new());
-        for (link, mut now) in totals {
+        let (mut activity, mut heard, mut inputs) = (Vec::new(), Vec::new(), Vec::new());
+        for (link, now) in totals {
             let Some(id) = link.peer else {
                 continue;
             };
             let [sent, received] = by_kernel(id);
-            now.tx_frames += sent.packets;
-            now.rx_frames += received.packets;
-            self.seen.insert(id, now);
-            let then = before.get(&id).copied().unwrap_or_default();
+            let all = [
+                now.addressed() + sent.packets,
+                now.rx_frames + received.packets,
+            ];
+            self.seen.insert(id, (now, all));
             // A new link counts from zero.
-            let sent = now.addressed().saturating_sub(then.addressed());
-            let received = now.rx_frames.saturating_sub(then.rx_frames);
+            let (then, all_then) = before.get(&id).copied().unwrap_or_default();
+            let [sent, received] = [0, 1].map(|way| all[way].saturating_sub(all_then[way]));
             if sent > 0 || received > 0 {
                 activity.push(Activity { id, sent, received });
             }
+            if now.rx_frames > then.rx_frames {
+                heard.push(id);
+            }
             if now.too_big > then.too_big {
-                too_big.push((id, link.encapsulation));
+                let encapsulation = link.encapsulation;
+                inputs.push(LinkInput::TooBig { id, encapsulation });
             }
         }
-        (activity, too_big)
+        inputs.extend((!activity.is_empty()).then_some(LinkInput::Activity(activity)));
+        inputs.extend((!heard.is_empty()).then_some(LinkInput::Heard(heard)));
+        inputs
     }
 }
 
@@ -86,33 +93,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_links_with_new_traffic_are_returned() {
+    fn only_new_traffic_is_reported_and_floods_are_none() {
         let id = PeerId([1; 8]);
-        let link = |tx_frames, too_big| {
-            let endpoint = ([192, 0, 2, 1], 6784).into();
-            let totals = LinkTotals {
-                tx_frames,
-                too_big,
-                ..LinkTotals::default()
-            };
-            vec![(Link::vxlan(Some(id), endpoint, 1450), totals)]
+        let link = Link::vxlan(Some(id), ([192, 0, 2, 1], 6784).into(), 1450);
+        let activity = |sent, received| LinkInput::Activity(vec![Activity { id, sent, received }]);
+        let (mut traffic, mut totals) = (Traffic::default(), LinkTotals::default());
+        let mut since = |totals, by_kernel: [u64; 2]| {
+            let counted = by_kernel.map(|packets| Counted { packets, bytes: 0 });
+            traffic.since(vec![(link.clone(), totals)], |_| counted)
         };
-        let sent = |sent| Activity {
-            id,
-            sent,
-            received: 0,
-        };
-        let mut traffic = Traffic::default();
-        let mut since = |totals, by_kernel: u64| {
-            let counted = [by_kernel, 0].map(|packets| Counted { packets, bytes: 0 });
-            traffic.since(totals, |_| counted)
-        };
-        assert_eq!(since(link(5, 0), 0), (vec![sent(5)], vec![]));
-        assert_eq!(since(link(5, 0), 0), (vec![], vec![]));
-        let refused = vec![(id, Encapsulation::Vxlan)];
-        assert_eq!(since(link(9, 2), 0), (vec![sent(4)], refused));
-        assert_eq!(since(link(9, 2), 3), (vec![sent(3)], vec![]));
-        assert_eq!(since(vec![], 3), (vec![], vec![]));
-        assert_eq!(since(link(3, 0), 0), (vec![sent(3)], vec![]));
+        totals.tx_frames = 5;
+        assert_eq!(since(totals, [0, 0]), [activity(5, 0)]);
+        (totals.tx_frames, totals.flooded) = (9, 4);
+        assert_eq!(since(totals, [0, 0]), []);
+        assert_eq!(since(totals, [3, 2]), [activity(3, 2)]);
+        totals.rx_frames = 1;
+        assert_eq!(
+            since(totals, [3, 2]),
+            [activity(0, 1), LinkInput::Heard(vec![id])]
+        );
+        totals.too_big = 2;
+        let encapsulation = link.encapsulation;
+        assert_eq!(
+            since(totals, [3, 2]),
+            [LinkInput::TooBig { id, encapsulation }]
+        );
     }
 }

@@ -1,16 +1,25 @@
 //! Limits the rate of probes for the whole node, whatever the number of peers.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// Priority of a probe. Each priority has its own rate limit, so low ones cannot delay high ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+use wire::PeerId;
+
+use super::config::LinkTiming;
+
+/// The class of a probe. Each has its own rate limit and queue, so none can delay another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// Idle links, in turn.
+    /// Idle links that work.
     Idle,
-    /// Links with traffic, and path MTU searches.
+    /// Links with traffic that work.
     Busy,
-    /// New or failing links.
+    /// New links, and failing ones with traffic.
     Urgent,
+    /// Other paths that fail, are down or recover.
+    Repair,
+    /// Peers that neither probes nor the mesh reach.
+    Absent,
 }
 
 /// A rate limit with a burst, by the generic cell rate algorithm (ITU-T I.371 §A).
@@ -33,46 +42,92 @@ impl Bucket {
         }
     }
 
-    /// Reserves the next slot and returns its time, which may be now. Slots are given in order.
-    pub(super) fn reserve(&mut self, count: u32, now: Duration) -> Duration {
-        let at = self.due.saturating_sub(self.burst).max(now);
-        self.due = self.due.max(now) + self.interval * count;
-        at
-    }
-
     /// Takes a slot if one is free now.
     pub(super) fn take(&mut self, now: Duration) -> bool {
-        let free = self.due <= now + self.burst;
+        let free = self.free_at() <= now;
         if free {
-            self.reserve(1, now);
+            self.charge(1, now);
         }
         free
     }
-}
 
-/// The rate limits of all priorities.
-#[derive(Debug)]
-pub(super) struct Budget {
-    idle: Bucket,
-    busy: Bucket,
-    urgent: Bucket,
-}
-
-impl Budget {
-    pub(super) fn new(idle_rate: u32, busy_rate: u32, urgent_rate: u32) -> Self {
-        Self {
-            idle: Bucket::new(idle_rate, idle_rate),
-            busy: Bucket::new(busy_rate, busy_rate),
-            urgent: Bucket::new(urgent_rate, urgent_rate),
-        }
+    const fn free_at(&self) -> Duration {
+        self.due.saturating_sub(self.burst)
     }
 
-    pub(super) fn of(&mut self, urgency: Urgency) -> &mut Bucket {
-        match urgency {
-            Urgency::Idle => &mut self.idle,
-            Urgency::Busy => &mut self.busy,
-            Urgency::Urgent => &mut self.urgent,
+    fn charge(&mut self, count: u32, now: Duration) {
+        self.due = self.due.max(now) + self.interval * count;
+    }
+}
+
+/// A rate limit, and the peers that wait for it. Each waits at most once.
+#[derive(Debug)]
+struct Class {
+    bucket: Bucket,
+    queue: VecDeque<PeerId>,
+    queued: BTreeSet<PeerId>,
+    /// The peer that has just left the queue, and when. It may probe all its paths then.
+    turn: Option<(PeerId, Duration)>,
+}
+
+/// The rate limits of all classes. Probes are charged when they leave, so the debt is never more
+/// than one peer's turn.
+#[derive(Debug)]
+pub(super) struct Budget([Class; 5]);
+
+impl Budget {
+    pub(super) fn new(timing: &LinkTiming) -> Self {
+        let (idle, busy, urgent) = (timing.idle_rate, timing.busy_rate, timing.urgent_rate);
+        // In the order of `Urgency`.
+        Self([idle, busy, urgent, urgent, idle].map(|rate| Class {
+            bucket: Bucket::new(rate, rate),
+            queue: VecDeque::new(),
+            queued: BTreeSet::new(),
+            turn: None,
+        }))
+    }
+
+    /// Whether `count` probes may leave now. If not, the peer waits for [`Self::next_turn`].
+    pub(super) fn admit(
+        &mut self,
+        urgency: Urgency,
+        id: PeerId,
+        count: u32,
+        now: Duration,
+    ) -> bool {
+        let class = &mut self.0[urgency as usize];
+        let is_free = class.queue.is_empty() && class.bucket.free_at() <= now;
+        if is_free || class.turn == Some((id, now)) {
+            class.bucket.charge(count, now);
+            return true;
         }
+        if class.queued.insert(id) {
+            class.queue.push_back(id);
+        }
+        false
+    }
+
+    /// Gives back the slots of probes that were answered.
+    pub(super) fn refund(&mut self, urgency: Urgency, count: u32) {
+        let bucket = &mut self.0[urgency as usize].bucket;
+        bucket.due = bucket.due.saturating_sub(bucket.interval * count);
+    }
+
+    /// A peer whose wait is over.
+    pub(super) fn next_turn(&mut self, now: Duration) -> Option<PeerId> {
+        self.0.iter_mut().find_map(|class| {
+            let is_free = class.bucket.free_at() <= now;
+            let id = is_free.then(|| class.queue.pop_front())??;
+            class.queued.remove(&id);
+            class.turn = Some((id, now));
+            Some(id)
+        })
+    }
+
+    /// When the next wait is over.
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        let waiting = self.0.iter().filter(|class| !class.queue.is_empty());
+        waiting.map(|class| class.bucket.free_at()).min()
     }
 }
 
@@ -80,35 +135,44 @@ impl Budget {
 mod tests {
     use super::*;
 
+    const MS: fn(u64) -> Duration = Duration::from_millis;
+
+    /// Ten peers have used up the idle class, and five more wait.
+    fn exhausted() -> Budget {
+        let mut budget = Budget::new(&LinkTiming::default());
+        for number in (0..15).chain(10..15) {
+            let admitted = budget.admit(Urgency::Idle, PeerId([number; 8]), 1, MS(0));
+            assert_eq!(admitted, number < 10);
+        }
+        budget
+    }
+
     #[test]
-    fn slots_are_reserved_in_order_at_the_configured_rate() {
-        let mut bucket = Bucket::new(10, 3);
-        let now = Duration::from_secs(100);
-        let places: Vec<_> = (0..6).map(|_| bucket.reserve(1, now) - now).collect();
-        assert_eq!(places.map_millis(), [0, 0, 0, 100, 200, 300]);
-        // After a pause the burst is available again, and no more than the burst.
-        let later = now + Duration::from_secs(60);
-        let places: Vec<_> = (0..4).map(|_| bucket.reserve(1, later) - later).collect();
-        assert_eq!(places.map_millis(), [0, 0, 0, 100]);
+    fn peers_are_served_once_and_in_order_at_the_configured_rate() {
+        let (mut budget, mut served) = (exhausted(), Vec::new());
+        while let Some(now) = budget.poll_timeout() {
+            let id = budget.next_turn(now).unwrap();
+            assert!(budget.admit(Urgency::Idle, id, 1, now));
+            served.push((id.0[0], now.as_millis()));
+        }
+        assert_eq!(
+            served,
+            [(10, 100), (11, 200), (12, 300), (13, 400), (14, 500)]
+        );
+    }
+
+    #[test]
+    fn an_unused_turn_and_a_refunded_one_cost_nothing() {
+        let mut budget = exhausted();
+        assert_eq!(budget.next_turn(MS(0)), None);
+        budget.refund(Urgency::Idle, 1);
+        assert_eq!(std::iter::from_fn(|| budget.next_turn(MS(0))).count(), 5);
     }
 
     #[test]
     fn take_fails_without_a_free_slot() {
         let mut bucket = Bucket::new(10, 2);
-        let ms = Duration::from_millis;
-        let taken: Vec<_> = [0, 0, 0, 50, 100, 150, 200]
-            .map(|at| bucket.take(ms(at)))
-            .into();
+        let taken = [0, 0, 0, 50, 100, 150, 200].map(|at| bucket.take(MS(at)));
         assert_eq!(taken, [true, true, false, false, true, false, true]);
-    }
-
-    trait MapMillis {
-        fn map_millis(&self) -> Vec<u128>;
-    }
-
-    impl MapMillis for Vec<Duration> {
-        fn map_millis(&self) -> Vec<u128> {
-            self.iter().map(Duration::as_millis).collect()
-        }
     }
 }

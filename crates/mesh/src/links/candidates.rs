@@ -129,6 +129,15 @@ impl Candidates {
         self.list.is_empty()
     }
 
+    /// The number of addresses that are not in use.
+    pub(super) fn others(&self) -> usize {
+        let others = self
+            .list
+            .iter()
+            .filter(|known| Some(known.address) != self.current);
+        others.count()
+    }
+
     pub(super) fn first(&self) -> Option<SocketAddr> {
         self.list.first().map(|candidate| candidate.address)
     }
@@ -225,16 +234,10 @@ impl Candidates {
         self.current = None;
     }
 
-    /// The other address that answered last, if that was after `since` and it has not failed since.
-    pub(super) fn alternative(&self, since: Duration) -> Option<SocketAddr> {
-        let others = self.list.iter().filter(|candidate| {
-            Some(candidate.address) != self.current
-                && candidate.streak > 0
-                && candidate.answered.is_some_and(|at| at >= since)
-        });
-        others
-            .max_by_key(|candidate| candidate.answered)
-            .map(|candidate| candidate.address)
+    /// Makes an address the first of [`Self::next`].
+    pub(super) fn try_next(&mut self, address: SocketAddr) {
+        let at = self.list.iter().position(|known| known.address == address);
+        self.turn = at.unwrap_or(self.turn);
     }
 
     /// The next addresses to try, in turn, without the one in use.
@@ -320,7 +323,6 @@ mod tests {
             assert_eq!(candidates.learn(address(n), 4), (false, false));
         }
         assert_eq!(candidates.list.len(), 4);
-        assert_eq!(candidates.alternative(Duration::ZERO), Some(address(10)));
-        assert_eq!(candidates.alternative(Duration::from_secs(2)), None);
+        assert!(candidates.answered_since(address(10), Duration::ZERO));
     }
 }

@@ -28,6 +28,10 @@ pub struct LinkConfig {
     /// Trusted subnets of the underlay. Frames to and from a peer in one of them are unencrypted
     /// VXLAN, if the peer trusts this node's address too.
     pub trusted: Vec<IpNet>,
+    /// Addresses of this node's tunnels, such as a VPN, with their prefixes.
+    pub tunnels: Vec<IpNet>,
+    /// Whether unencrypted frames may move from a tunnel or private address to a public one.
+    pub public_failover: bool,
     /// Seed for jitter and nonces.
     pub seed: u64,
     /// Table sizes.
@@ -75,26 +79,25 @@ pub struct LinkTiming {
     /// Interval between probes that keep a NAT mapping alive: below the 30 s that some NATs use,
     /// although RFC 4787 §4.3 requires two minutes.
     pub keep_alive: Duration,
-    /// Interval between probes on a path that is down, while the link has traffic.
+    /// Shortest interval between probes on a path that is down.
     pub retry: Duration,
-    /// Longest wait for an answer. Three round trips are enough if that is shorter.
+    /// Wait for an answer while the round trip is unknown (RFC 6298 §2.1).
     pub answer: Duration,
     /// Shortest wait for an answer, because a busy machine schedules slowly.
     pub answer_min: Duration,
-    /// Silence after which a path is down.
+    /// Shortest silence after which a path is down.
     pub dead: Duration,
-    /// Interval between attempts to raise the path MTU, while the link has traffic.
-    pub raise: Duration,
+    /// Interval between probes to an address that the peer prefers, while the link has traffic.
+    pub prefer: Duration,
     /// How long a relay that failed is avoided for the same peer.
     pub shun: Duration,
     /// Uptime after which earlier failures of a path are forgotten.
     pub settled: Duration,
-    /// Probes per second on all idle links together. They need more only while many of them are
-    /// failing.
+    /// Probes per second on all idle links together, and to all absent peers together.
     pub idle_rate: u32,
     /// Probes per second on all links with traffic together.
     pub busy_rate: u32,
-    /// Urgent probes per second, for new and failing paths.
+    /// Probes per second on new and failing paths, and unanswered ones on paths under repair.
     pub urgent_rate: u32,
 }
 
@@ -110,7 +113,7 @@ impl Default for LinkTiming {
             answer: Duration::from_millis(1000),
             answer_min: Duration::from_millis(300),
             dead: Duration::from_secs(3),
-            raise: Duration::from_secs(15),
+            prefer: Duration::from_secs(15),
             shun: Duration::from_secs(30),
             settled: Duration::from_secs(60),
             idle_rate: 10,
@@ -154,6 +157,8 @@ impl LinkConfig {
             sealed: false,
             seals_on_demand: false,
             trusted: Vec::new(),
+            tunnels: Vec::new(),
+            public_failover: false,
             seed,
             limits: LinkLimits::default(),
             timing: LinkTiming::default(),

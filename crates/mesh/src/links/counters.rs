@@ -19,7 +19,7 @@ pub struct LinkCounters {
     pub stray_answers: u64,
     /// Requests not answered because of the rate limit.
     pub answers_limited: u64,
-    /// Requests not answered because VXLAN is not used with the peer.
+    /// Requests not answered because frames may not take their path.
     pub answers_barred: u64,
     /// Peer addresses evicted for new ones.
     pub addresses_evicted: u64,

@@ -70,7 +70,7 @@ pub enum Gone {
 pub struct Activity {
     /// The peer.
     pub id: PeerId,
-    /// Frames sent since the last report.
+    /// Frames sent since the last report, without flooded ones.
     pub sent: u64,
     /// Frames received since the last report.
     pub received: u64,

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use ipnet::IpNet;
 use wire::{Encapsulation, PeerId};
 
 use super::facts::Activity;
@@ -23,6 +24,9 @@ pub enum LinkInput {
     },
     /// Traffic since the last report. Expected every second; links without traffic may be omitted.
     Activity(Vec<Activity>),
+    /// The peers whose routers have sent frames since the last report. Frames between two kernels
+    /// do not count, because they go on without a router.
+    Heard(Vec<PeerId>),
     /// The kernel rejected a datagram to this peer as too long (EMSGSIZE).
     TooBig {
         /// The peer.
@@ -34,6 +38,8 @@ pub enum LinkInput {
     UnderlayMtu(u16),
     /// Current addresses of this node.
     Addresses(Vec<IpAddr>),
+    /// Current [`LinkConfig::tunnels`](super::LinkConfig::tunnels).
+    Tunnels(Vec<IpNet>),
     /// Somebody looks: measure the loss of links with traffic more closely for this time.
     Examine(Duration),
     /// The time of `poll_timeout` has come.

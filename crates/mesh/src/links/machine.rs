@@ -1,16 +1,20 @@
 //! The link state machine.
 //!
-//! The rules are in the submodules: `arrival` (received probes), `probing` (when to send probes),
-//! `waiting` (unanswered probes), `relaying` (paths through other nodes), `choice` (which path
-//! frames take), `agreement` (unencrypted frames in trusted subnets) and `published` (what this
-//! node's entry says about its links).
+//! The rules are in the submodules: `arrival` (received probes), `rhythm` (when a path is probed),
+//! `probing` (sending probes), `waiting` (unanswered probes), `relaying` (paths through other
+//! nodes), `choice` (which path frames take), `agreement` (unencrypted frames in trusted subnets),
+//! `confinement` (unencrypted frames in private networks), `inheritance` (the last router's links)
+//! and `published` (what this node's entry says about its links).
 
 mod agreement;
 mod arrival;
 mod choice;
+mod confinement;
+mod inheritance;
 mod probing;
 mod published;
 mod relaying;
+mod rhythm;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,7 +25,7 @@ use std::time::Duration;
 use wire::{Encapsulation, PeerId, vxlan};
 
 pub(crate) use self::agreement::Agreement;
-use self::agreement::UNTRUSTED;
+use self::agreement::{UNTRUSTED, why_sealed};
 use self::choice::addresses;
 use super::budget::{Bucket, Budget};
 use super::change::LinkChange;
@@ -48,6 +52,8 @@ const TICK: Duration = Duration::from_millis(1);
 enum Timer {
     Peer(PeerId),
     Reach,
+    /// Sleeve paths have come up, whose peers may relay.
+    Relays,
 }
 
 /// The links as one node sees them, and the only owner of their states.
@@ -78,7 +84,12 @@ pub struct Links {
     relayed: BTreeSet<PeerId>,
     /// Peers by the addresses of their working paths.
     at: BTreeMap<IpAddr, BTreeSet<PeerId>>,
+    /// The tunnel or private address at which a peer was last reached. It outlasts the peer's
+    /// restart, and has room for [`LinkLimits::peers`](super::LinkLimits::peers).
+    confined: BTreeMap<PeerId, IpAddr>,
     budget: Budget,
+    /// Until when absent peers are probed like others, because one of them has answered.
+    repaired_until: Duration,
     answers: Bucket,
     /// The limit for the further probes of [`LinkInput::Examine`], and their end.
     examining: Bucket,
@@ -103,7 +114,9 @@ impl Links {
             peers: BTreeMap::new(),
             relayed: BTreeSet::new(),
             at: BTreeMap::new(),
-            budget: Budget::new(timing.idle_rate, timing.busy_rate, timing.urgent_rate),
+            confined: BTreeMap::new(),
+            budget: Budget::new(timing),
+            repaired_until: Duration::ZERO,
             answers: Bucket::new(config.limits.answers, config.limits.answers),
             examining: Bucket::new(timing.busy_rate, timing.busy_rate),
             examined_until: Duration::ZERO,
@@ -124,6 +137,8 @@ impl Links {
             LinkInput::Probe(arrived) => self.arrived(&arrived, now),
             LinkInput::SendFailed { id, nonce, error } => self.send_failed(id, nonce, error, now),
             LinkInput::Activity(list) => self.activity(&list, now),
+            LinkInput::Heard(ids) => self.heard(&ids, now),
+            LinkInput::Tunnels(tunnels) => self.config.tunnels = tunnels,
             LinkInput::TooBig { id, encapsulation } => self.too_big(id, encapsulation, now),
             LinkInput::UnderlayMtu(mtu) => self.underlay_mtu(mtu, now),
             LinkInput::Addresses(addresses) => self.addresses(addresses, now),
@@ -145,10 +160,13 @@ impl Links {
     }
 
     fn run_timers(&mut self, now: Duration) {
-        while let Some(timer) = self.timers.pop_due(now) {
-            match timer {
-                Timer::Peer(id) => self.peer_timer(id, now),
-                Timer::Reach => self.publish_reach(now),
+        loop {
+            let timer = self.timers.pop_due(now);
+            match timer.or_else(|| self.budget.next_turn(now).map(Timer::Peer)) {
+                Some(Timer::Peer(id)) => self.peer_timer(id, now),
+                Some(Timer::Reach) => self.publish_reach(now),
+                Some(Timer::Relays) => self.search_again(now),
+                None => return,
             }
         }
     }
@@ -160,7 +178,8 @@ impl Links {
 
     /// When [`LinkInput::Timeout`] is due.
     pub fn poll_timeout(&self) -> Option<Duration> {
-        self.timers.next()
+        let due = [self.timers.next(), self.budget.poll_timeout()];
+        due.into_iter().flatten().min()
     }
 
     /// Whether frames are encrypted, or can be.
@@ -185,12 +204,10 @@ impl Links {
             let (plain, sealed) = match (clear, peer.agreement) {
                 (false, _) => (None, None),
                 (true, Agreement::Agreed { there, .. }) => (self.trusts(there), None),
-                (true, Agreement::None) => {
-                    (None, Some("not used: frames are encrypted".to_owned()))
-                }
+                (true, Agreement::None) => (None, Some(format!("not used: {}", why_sealed(peer)))),
                 (true, Agreement::Refused) => (None, Some(format!("not used: {UNTRUSTED}"))),
             };
-            let unanswered = sealed.is_none() && path.is_unanswered();
+            let unanswered = sealed.is_none() && peer.barred.is_none() && path.is_unanswered();
             let (state, reason) = match sealed {
                 Some(reason) => (LinkState::Down, Some(reason)),
                 None => (path.state(), path.reason().map(str::to_owned)),
@@ -252,12 +269,14 @@ impl Links {
         if old.unwrap_or(&Reach::default()) != &facts.reach {
             self.search_again(now);
         }
+        // The run that was stored may be an earlier one.
+        let knows_run = !self.end_inheritance(id);
         let peer = self.peers.entry(id).or_insert_with(|| {
             let path = || ProbedPath::new(facts.mtu, vxlan::OVERHEAD_IPV4, now);
             let peer = Peer::new(Arc::clone(&facts), path(), path(), &self.config.limits, now);
             Box::new(peer)
         });
-        let restarted = peer.facts.run != facts.run;
+        let restarted = knows_run && peer.facts.run != facts.run;
         let back = std::mem::take(&mut peer.doubted);
         for kind in PathKind::ALL {
             let Some(path) = peer.path_mut(kind) else {
@@ -330,6 +349,7 @@ impl Links {
     }
 
     fn doubt(&mut self, id: PeerId, now: Duration) {
+        self.end_inheritance(id);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.doubted = true;
             if let Some(path) = peer.chosen.and_then(|kind| peer.path_mut(kind)) {
@@ -349,6 +369,21 @@ impl Links {
         }
     }
 
+    /// Frames keep a direct path up. A relay must answer, or no other one would be tried.
+    fn heard(&mut self, ids: &[PeerId], now: Duration) {
+        for id in ids {
+            if let Some(peer) = self.peers.get_mut(id)
+                && let Some(kind @ (PathKind::Vxlan | PathKind::Sleeve)) = peer.chosen
+                && let Some(path) = peer.path_mut(kind)
+            {
+                path.heard = Some(now);
+                if matches!(peer.agreement, Agreement::Agreed { .. }) {
+                    peer.sleeve.heard = Some(now);
+                }
+            }
+        }
+    }
+
     /// The kernel rejected a frame that should fit.
     fn too_big(&mut self, id: PeerId, encapsulation: Encapsulation, now: Duration) {
         let Some(peer) = self.peers.get_mut(&id) else {
@@ -358,7 +393,7 @@ impl Links {
             .chosen
             .filter(|kind| kind.encapsulation() == encapsulation);
         if let Some(path) = chosen.and_then(|kind| peer.path_mut(kind)) {
-            path.pmtu.doubt(now);
+            path.pmtu.doubt();
             self.timers.set(Timer::Peer(id), now);
         }
     }
@@ -390,7 +425,7 @@ impl Links {
     }
 
     /// Updates the range of the path MTU searches.
-    fn update_ceilings(&self, peer: &mut Peer, now: Duration) {
+    fn update_ceilings(&self, peer: &mut Peer) {
         for kind in PathKind::ALL {
             let endpoint = self.endpoint(peer, kind);
             let Some(path) = peer.path(kind) else {
@@ -400,7 +435,7 @@ impl Links {
             let overhead = self.overhead(kind.encapsulation(), endpoint);
             let ceiling = self.ceiling(overhead, peer);
             if let Some(path) = peer.path_mut(kind) {
-                path.pmtu.set_ceiling(ceiling, overhead, now);
+                path.pmtu.set_ceiling(ceiling, overhead);
             }
         }
     }
@@ -440,7 +475,7 @@ impl Links {
         };
         self.expire(id, &mut peer, now);
         self.review_agreement(&mut peer, now);
-        self.update_ceilings(&mut peer, now);
+        self.update_ceilings(&mut peer);
         self.check_conflict(id, &mut peer, now);
         self.relay(id, &mut peer, now);
         let chosen = peer.chosen;

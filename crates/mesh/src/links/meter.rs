@@ -47,6 +47,13 @@ impl RoundTrips {
         self.smoothed
     }
 
+    /// How long an answer may take now: the longest of the last four. It follows a queue that fills
+    /// at once, where an average would lag.
+    pub fn longest(&self) -> Option<Duration> {
+        let micros = self.smoothed.and(self.recent.into_iter().take(4).max())?;
+        Some(Duration::from_micros(micros.into()))
+    }
+
     /// How long the network takes.
     pub fn shortest(&self) -> Option<Duration> {
         let micros = self.smoothed.and(self.recent.into_iter().min())?;
@@ -154,6 +161,16 @@ impl Meter {
     pub(super) fn loss(&self) -> Option<u8> {
         let share = (self.lost.count_ones() * 100).checked_div(self.seen)?;
         (self.seen >= ENOUGH).then(|| u8::try_from(share).unwrap_or(100))
+    }
+
+    /// Whether one of the recent probes was lost, and a later one answered.
+    pub(super) const fn has_lost(&self) -> bool {
+        self.lost != 0
+    }
+
+    /// Whether probes are overdue that the next answer will count as lost.
+    pub(super) const fn has_overdue(&self) -> bool {
+        self.overdue[0] > 0
     }
 
     pub(super) fn steady_loss(&self) -> Option<SteadyLoss> {

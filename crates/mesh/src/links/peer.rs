@@ -47,7 +47,7 @@ impl PathKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Traffic {
     None,
-    /// Frames are sent but none are received, as with flooded frames.
+    /// Frames are sent but none are received.
     OneWay,
     BothWays,
 }
@@ -108,6 +108,10 @@ pub(super) struct Peer {
     heard: Option<Duration>,
     /// Whether the peer became unreachable over control connections.
     pub(super) doubted: bool,
+    /// Whether `facts` are those of the last router, and the mesh has said nothing yet.
+    pub(super) inherited: bool,
+    /// A public address at which the peer answers, but to which frames may not move.
+    pub(super) barred: Option<IpAddr>,
     pub(super) answers: Bucket,
     /// Addresses under which the peer is in `Links::at`.
     pub(super) at: Vec<IpAddr>,
@@ -141,6 +145,8 @@ impl Peer {
             sent: None,
             heard: None,
             doubted: false,
+            inherited: false,
+            barred: None,
             answers: Bucket::new(rate, rate),
             at: Vec::new(),
         }
@@ -190,8 +196,13 @@ impl Peer {
 
     /// Whether a direct path works and is not failing.
     pub(super) fn is_well(&self) -> bool {
-        let well = |path: &ProbedPath| path.is_usable() && path.misses() < 2;
+        let well = |path: &ProbedPath| path.is_usable() && !path.is_failing();
         (self.conflict.is_none() && well(&self.vxlan)) || well(&self.sleeve)
+    }
+
+    /// Whether neither probes nor the mesh reach the peer. It is off, or beyond an outage.
+    pub(super) fn is_absent(&self) -> bool {
+        self.doubted && self.state == LinkState::Down
     }
 
     pub(super) fn traffic(&self, now: Duration) -> Traffic {
@@ -225,7 +236,7 @@ impl Peer {
                 path.hurry();
             }
             if begins {
-                path.pmtu.doubt(now);
+                path.pmtu.doubt();
             }
         }
     }

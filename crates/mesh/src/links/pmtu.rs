@@ -1,10 +1,9 @@
 //! Path MTU discovery by probes alone (RFC 8899).
 //!
-//! Sizes are those of the inner IP packet. An answered probe confirms its size. If a probe is lost
-//! while small ones are answered, a search starts. It sends several sizes at once, then several
-//! more between the largest that passed and the smallest that failed, until the two meet. This
-//! takes three or four rounds. The kernel's value (EMSGSIZE) shortens the search but confirms
-//! nothing.
+//! Sizes are those of the inner IP packet. An answered probe confirms its size. A lost one counts
+//! only if the small probe that left right behind it is answered. Even then it may be chance, so
+//! the MTU falls only after a test has passed through every [`Stage`]. The kernel's value
+//! (EMSGSIZE) shortens the search but confirms nothing.
 
 use std::time::Duration;
 
@@ -18,7 +17,16 @@ const SEAL: u16 = sleeve::SEAL_LEN as u16;
 /// Largest inner packet that fits in a UDP datagram with the smallest overhead.
 const LIMIT: u16 = 65535 - wire::vxlan::OVERHEAD_IPV4;
 /// Number of sizes in one round.
-const ROUND: u16 = 8;
+const ROUND: u16 = 10;
+/// Lost probes of one size that start a search (RFC 8899 §5.1.2).
+const MAX_PROBES: usize = 3;
+/// Further ones before the result counts. With 30 % of loss in each direction, chance would
+/// explain one of 26 tests with three probes. With these it is one of ten million.
+const CONFIRMATIONS: usize = 12;
+/// Interval between probes of one size, so that a queue that is full for a moment drops only one.
+const PACE: Duration = Duration::from_millis(25);
+/// Shortest interval between two tests.
+pub(super) const VERIFY: Duration = Duration::from_secs(2);
 
 /// Common MTUs of underlays, in bytes: jumbo frames, Ethernet, PPPoE, tunnels, clouds, the IPv6
 /// minimum (an updated RFC 1191 §7.1).
@@ -34,43 +42,84 @@ pub(super) struct Pmtu {
     overhead: u16,
     /// Largest confirmed size.
     proven: Option<u16>,
-    /// The confirmed size is in doubt: a probe was lost, or the path changed.
-    doubted: bool,
+    /// When it last changed.
+    changed: Duration,
     /// Not even [`FLOOR`] fits.
     stuck: bool,
-    search: Option<Search>,
-    /// When to test the confirmed size again.
-    verify: Duration,
-    /// When to try a larger size.
-    raise: Duration,
+    test: Option<Test>,
+    /// When the last test ended. None if the next one is due at once.
+    tested: Option<Duration>,
 }
 
-#[derive(Debug, Clone, Default)]
-struct Search {
+/// The rounds of a test, in order. It ends early if the confirmed size is the largest that passes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The confirmed size, and one byte more.
+    Verify,
+    /// The confirmed size again.
+    Repeat,
+    /// Common MTUs.
+    Common,
+    /// Sizes between the largest that passed and the smallest that failed, until the two meet.
+    Narrow,
+    /// The smallest size that failed, many times.
+    Confirm,
+}
+
+#[derive(Debug, Clone)]
+struct Test {
+    stage: Stage,
     /// Largest size that passed; 0 for none.
     low: u16,
     /// Smallest size that failed.
     high: u16,
-    /// Sizes of this round still to send.
+    /// Whether the kernel rejects `high`, which is no chance.
+    refused: bool,
+    /// Sizes of this round still to send, and when the next may leave.
     to_send: Vec<u16>,
+    send_at: Duration,
     /// Sizes of this round without an answer or timeout yet.
     open: Vec<u16>,
-    /// Whether the common MTUs have been tried.
-    refined: bool,
+}
+
+impl Test {
+    /// Ends the wait for a size. Returns whether there was one.
+    fn close(&mut self, size: u16) -> bool {
+        let at = self.open.iter().position(|open| *open == size);
+        at.map(|at| self.open.remove(at)).is_some()
+    }
+
+    /// The round after a complete one. None if `low` is the result.
+    fn next_round(&self, overhead: u16) -> Option<(Stage, Vec<u16>)> {
+        let (low, high) = (self.low.max(FLOOR - 1), self.high);
+        let has_gap = low + 1 < high;
+        Some(match self.stage {
+            Stage::Verify if self.low == 0 && !self.refused => {
+                (Stage::Repeat, vec![high; MAX_PROBES - 1])
+            }
+            Stage::Verify | Stage::Repeat if has_gap => {
+                (Stage::Common, plateaus(low, high, overhead))
+            }
+            _ if has_gap => (Stage::Narrow, spread(low, high)),
+            stage if stage == Stage::Confirm || self.refused => return None,
+            _ => (Stage::Confirm, vec![high; CONFIRMATIONS]),
+        })
+    }
 }
 
 impl Pmtu {
     pub(super) fn new(ceiling: u16, overhead: u16) -> Self {
-        Self {
+        let mut pmtu = Self {
             ceiling: ceiling.clamp(FLOOR, LIMIT),
             overhead,
             proven: None,
-            doubted: false,
+            changed: Duration::ZERO,
             stuck: false,
-            search: None,
-            verify: Duration::ZERO,
-            raise: Duration::ZERO,
-        }
+            test: None,
+            tested: None,
+        };
+        pmtu.begin();
+        pmtu
     }
 
     /// Largest inner packet that fits. None before the first test has ended.
@@ -78,212 +127,150 @@ impl Pmtu {
         self.proven
     }
 
-    /// Whether full-size packets are lost and the search for a smaller size is not finished.
-    pub(super) const fn is_failing(&self) -> bool {
-        self.stuck || (self.search.is_some() && self.doubted)
+    /// Whether full-size packets are lost and no smaller size is confirmed yet.
+    pub(super) fn is_failing(&self) -> bool {
+        let falls = |test: &Test| test.stage == Stage::Confirm && Some(test.high) < self.proven;
+        self.stuck || self.test.as_ref().is_some_and(falls)
     }
 
-    /// Moves the next tests forward, because traffic started on an idle path.
-    pub(super) fn hasten(&mut self, now: Duration, verify: Duration, raise: Duration) {
-        self.verify = self.verify.min(now + verify);
-        self.raise = self.raise.min(now + raise);
+    /// When to [`begin`](Self::begin) the next test, normally `interval` after the last. None while
+    /// one is in progress.
+    pub(super) fn next_test(&self, mut interval: Duration) -> Option<Duration> {
+        let due = self.tested.map_or(Duration::ZERO, |tested| {
+            if self.proven < Some(self.ceiling) {
+                // What has just narrowed a path may soon be over.
+                interval = interval.min(VERIFY.max(tested.saturating_sub(self.changed) / 8));
+            }
+            tested + interval
+        });
+        self.test.is_none().then_some(due)
     }
 
-    /// Whether a test is due.
-    pub(super) fn is_due(&self, now: Duration) -> bool {
-        self.due().is_some_and(|due| due <= now)
+    /// Begins a test, in place of one in progress. The confirmed size holds until it ends.
+    pub(super) fn begin(&mut self) {
+        let size = self.proven.unwrap_or(self.ceiling);
+        self.test = Some(Test {
+            stage: Stage::Verify,
+            low: 0,
+            high: self.ceiling + 1,
+            refused: false,
+            to_send: (size..=self.ceiling.min(size + 1)).collect(),
+            send_at: Duration::ZERO,
+            open: Vec::new(),
+        });
     }
 
-    /// When the next test is due. None while one is in progress.
+    /// When the test in progress has sizes to send.
     pub(super) fn due(&self) -> Option<Duration> {
-        match &self.search {
-            Some(search) if search.to_send.is_empty() => None,
-            Some(_) => Some(Duration::ZERO),
-            None if self.proven.is_some_and(|proven| proven < self.ceiling) => {
-                Some(self.verify.min(self.raise))
-            }
-            None => Some(self.verify),
-        }
+        let test = self.test.as_ref()?;
+        (!test.to_send.is_empty()).then_some(test.send_at)
     }
 
-    /// The sizes to send now. Report each by [`Pmtu::answered`] or [`Pmtu::unanswered`]. The
-    /// confirmed size is tested again after `verify`, and a larger one after `raise`.
-    pub(super) fn take(&mut self, now: Duration, verify: Duration, raise: Duration) -> Vec<u16> {
-        if !self.is_due(now) {
+    /// The sizes to send now. Report the fate of each.
+    pub(super) fn take(&mut self, now: Duration) -> Vec<u16> {
+        let is_due = self.due().is_some_and(|due| due <= now);
+        let Some(test) = self.test.as_mut().filter(|_| is_due) else {
             return Vec::new();
-        }
-        if let Some(search) = &mut self.search {
-            let sizes = std::mem::take(&mut search.to_send);
-            search.open.extend(&sizes);
-            return sizes;
-        }
-        self.verify = now + verify;
-        match self.proven {
-            Some(proven) if proven < self.ceiling && self.raise <= now => {
-                self.raise = now + raise;
-                // One more byte shows whether any larger size fits. Often the ceiling does.
-                vec![proven + 1, self.ceiling]
-            }
-            Some(proven) => vec![proven],
-            None => vec![self.ceiling],
-        }
+        };
+        let sizes = match test.stage {
+            Stage::Repeat | Stage::Confirm => Vec::from_iter(test.to_send.pop()),
+            Stage::Verify | Stage::Common | Stage::Narrow => std::mem::take(&mut test.to_send),
+        };
+        test.open.extend(&sizes);
+        test.send_at = now + PACE;
+        sizes
     }
 
-    /// A packet of this size was answered.
+    /// A packet of this size was answered, perhaps late.
     pub(super) fn answered(&mut self, size: u16, now: Duration) {
         // The ceiling may be lower now than when the probe was sent.
         let size = size.clamp(FLOOR, self.ceiling);
-        self.stuck = false;
-        let Some(search) = &mut self.search else {
-            if self.proven.is_none_or(|proven| size >= proven) {
-                let larger = self.proven.is_some_and(|proven| size > proven);
-                self.proven = Some(size);
-                self.doubted = false;
-                if larger && size < self.ceiling {
-                    self.begin(size, self.ceiling + 1, now);
-                }
+        let Some(test) = &mut self.test else {
+            if Some(size) > self.proven {
+                self.doubt();
             }
             return;
         };
-        search.low = search.low.max(size);
-        if search.low >= search.high {
+        test.low = test.low.max(size);
+        if test.low >= test.high {
             // An earlier probe was lost by chance and not because of its size.
-            search.high = self.ceiling + 1;
+            (test.high, test.refused) = (self.ceiling + 1, false);
         }
-        search.open.retain(|open| *open > size);
-        search.to_send.retain(|unsent| *unsent > size);
+        test.open.retain(|open| *open > size);
+        test.to_send.retain(|unsent| *unsent > size);
         self.step(now);
     }
 
-    /// A packet of this size was lost, although small ones were answered.
+    /// A packet of this size was lost, and the small one behind it was answered.
     pub(super) fn unanswered(&mut self, size: u16, now: Duration) {
-        let Some(search) = &mut self.search else {
-            match self.proven {
-                // A larger size was tried and does not fit.
-                Some(proven) if size > proven => {}
-                _ => {
-                    self.doubted = true;
-                    self.begin(0, self.ceiling + 1, now);
-                }
-            }
-            return;
-        };
-        if let Some(at) = search.open.iter().position(|open| *open == size) {
-            search.open.remove(at);
-            if size > search.low {
-                search.high = search.high.min(size);
+        if let Some(test) = &mut self.test
+            && test.close(size)
+        {
+            if size < test.high {
+                (test.high, test.refused) = (size, false);
             }
             self.step(now);
         }
     }
 
-    /// A packet of this size was lost, and so were small ones. Test it again later.
+    /// A packet of this size was lost, and so was the small one. It is sent again.
     pub(super) fn postpone(&mut self, size: u16) {
-        match &mut self.search {
-            Some(search) => {
-                if let Some(at) = search.open.iter().position(|open| *open == size) {
-                    search.open.remove(at);
-                    search.to_send.push(size);
-                }
-            }
-            None => self.verify = Duration::ZERO,
+        if let Some(test) = &mut self.test
+            && test.close(size)
+        {
+            test.to_send.push(size);
         }
     }
 
     /// The kernel rejected a packet of this size, and may report the limit.
     pub(super) fn refused(&mut self, size: u16, underlay: Option<u16>, now: Duration) {
-        if let Some(limit) = underlay.map(|mtu| mtu.saturating_sub(self.overhead).max(FLOOR))
-            && limit < size
-            && self.search.is_some()
-            && let Some(search) = &mut self.search
+        if let Some(test) = &mut self.test
+            && test.close(size)
         {
-            search.high = search.high.min(limit + 1);
-            search.to_send.retain(|unsent| *unsent <= limit);
-            if search.low < limit
-                && !search.open.contains(&limit)
-                && !search.to_send.contains(&limit)
-            {
-                search.to_send.push(limit);
+            let beyond =
+                underlay.map(|mtu| mtu.saturating_sub(self.overhead).clamp(FLOOR, LIMIT) + 1);
+            let high = beyond.unwrap_or(size).clamp(test.low + 1, size);
+            if high <= test.high {
+                (test.high, test.refused) = (high, true);
             }
+            self.step(now);
         }
-        self.unanswered(size, now);
     }
 
-    /// Tests the confirmed size at once, because a packet was rejected or the path changed.
-    pub(super) fn doubt(&mut self, now: Duration) {
-        self.verify = now;
+    /// Makes the next test due, because a packet was rejected or traffic begins.
+    pub(super) const fn doubt(&mut self) {
+        self.tested = None;
     }
 
     /// Updates the largest wanted size.
-    pub(super) fn set_ceiling(&mut self, ceiling: u16, overhead: u16, now: Duration) {
+    pub(super) fn set_ceiling(&mut self, ceiling: u16, overhead: u16) {
         let ceiling = ceiling.clamp(FLOOR, LIMIT);
         self.overhead = overhead;
-        if ceiling == self.ceiling {
-            return;
-        }
-        if ceiling < self.ceiling {
+        if ceiling != self.ceiling {
+            self.ceiling = ceiling;
             self.proven = self.proven.map(|proven| proven.min(ceiling));
-            self.verify = now;
-        } else {
-            self.raise = now;
-        }
-        self.ceiling = ceiling;
-        if self.search.is_some() {
-            let low = self.search.as_ref().map_or(0, |search| search.low);
-            self.begin(low.min(ceiling), ceiling + 1, now);
+            self.begin();
         }
     }
 
-    /// The path went down. The confirmed size is kept as a guess until the path is back and tested
-    /// again.
-    pub(super) fn interrupt(&mut self, now: Duration) {
-        self.search = None;
-        self.doubted = false;
-        self.verify = now;
-    }
-
-    fn begin(&mut self, low: u16, high: u16, now: Duration) {
-        self.search = Some(Search {
-            low,
-            high,
-            ..Search::default()
-        });
-        self.step(now);
-    }
-
-    /// Continues the search: starts the next round when the current one is complete, or finishes.
+    /// Starts the next round when the current one is complete, or ends the test.
     fn step(&mut self, now: Duration) {
-        let Some(search) = &mut self.search else {
+        let is_complete = |test: &&mut Test| test.open.is_empty() && test.to_send.is_empty();
+        let Some(test) = self.test.as_mut().filter(is_complete) else {
             return;
         };
-        if search.low >= self.ceiling {
-            let low = search.low;
-            return self.finish(low, now);
-        }
-        if !search.open.is_empty() || !search.to_send.is_empty() {
+        let holds = test.low == self.ceiling || Some(test.low) == self.proven;
+        if !holds && let Some(round) = test.next_round(self.overhead) {
+            (test.stage, test.to_send) = round;
+            test.send_at = now;
             return;
         }
-        let low = search.low.max(FLOOR - 1);
-        if search.high <= low + 1 {
-            let low = search.low;
-            return self.finish(low, now);
+        self.stuck = test.low < FLOOR;
+        let size = test.low.max(FLOOR);
+        if self.proven.replace(size) != Some(size) {
+            self.changed = now;
         }
-        let sizes = if search.refined {
-            spread(low, search.high)
-        } else {
-            search.refined = true;
-            plateaus(low, search.high, self.overhead)
-        };
-        search.to_send = sizes;
-    }
-
-    fn finish(&mut self, low: u16, now: Duration) {
-        self.search = None;
-        self.doubted = false;
-        self.stuck = low < FLOOR;
-        self.proven = Some(low.max(FLOOR));
-        // A probe may have been lost by chance, so try a larger size soon.
-        self.raise = now + Duration::from_secs(2);
+        (self.test, self.tested) = (None, Some(now));
     }
 }
 
@@ -302,13 +289,11 @@ fn plateaus(low: u16, high: u16, overhead: u16) -> Vec<u16> {
     sizes
 }
 
-/// Sizes spaced evenly between one that passed and one that failed.
+/// Sizes spaced evenly between one that passed and one that failed. The first is one byte more than
+/// passed, which ends the search at a common MTU.
 fn spread(low: u16, high: u16) -> Vec<u16> {
-    let span = u32::from(high - low);
-    let parts = span.min(u32::from(ROUND) + 1);
-    (1..parts)
-        .filter_map(|part| u16::try_from(u32::from(low) + span * part / parts).ok())
-        .collect()
+    let step = (high - low - 1).div_ceil(ROUND);
+    (low + 1..high).step_by(step.into()).collect()
 }
 
 #[cfg(test)]

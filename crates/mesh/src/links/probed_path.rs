@@ -10,12 +10,19 @@ use super::meter::Meter;
 use super::pmtu::Pmtu;
 use super::view::{LinkState, Quality};
 
-/// Pending and recently expired probes kept. The oldest is evicted.
-const OUTSTANDING: usize = 24;
-/// How long a late answer is still recognised. It shows that the path is slow but not down.
-const LATE: Duration = Duration::from_secs(5);
-/// Minimum number of consecutive lost probes before a path is down.
+/// Pending and recently expired probes kept. The oldest that no MTU test waits for is evicted.
+const OUTSTANDING: usize = 96;
+/// Longest wait for an answer. For as long again, a late one is still recognised.
+const LATE: Duration = Duration::from_secs(8);
+/// Consecutive lost probes before a path that has not answered yet is down. No more than these count
+/// as loss: the rest is an interruption.
 const MISSES: u32 = 3;
+/// Consecutive lost probes after which frames leave a path. After twice as many, it is down.
+const FAILING: u32 = 5;
+/// The same on a path that has lost probes by chance.
+const FAILING_LOSSY: u32 = 15;
+/// How long frames that arrive keep a path up. They are reported every second.
+const HEARD: Duration = Duration::from_millis(2500);
 /// Loss in percent from which a path is degraded. TCP slows down at much lower loss (RFC 3649 §1),
 /// but a few percent can be chance.
 const LOSSY: u8 = 20;
@@ -34,7 +41,7 @@ pub(super) enum Purpose {
     Size(u16),
     /// Whether the peer has this address.
     Address,
-    /// How much the path loses, while somebody looks. A lost one changes no state.
+    /// Whether the path loses small packets. A lost one changes no state.
     Loss,
 }
 
@@ -46,6 +53,8 @@ pub(super) struct Sent {
     /// When the probe counts as lost.
     pub(super) expires: Duration,
     pub(super) expired: bool,
+    /// Whether a small probe that left with it was answered.
+    pub(super) witnessed: bool,
     pub(super) endpoint: SocketAddr,
     pub(super) purpose: Purpose,
 }
@@ -64,13 +73,17 @@ pub(super) struct ProbedPath {
     outstanding: Vec<Sent>,
     /// Consecutive lost probes.
     misses: u32,
-    /// When the first of them was sent.
+    /// When the first of them was sent, and the one with which it began to fail.
     silent_from: Duration,
+    failing_from: Duration,
     /// Consecutive answers.
     streak: u32,
     last_answer: Option<Duration>,
     /// When the last answered probe was sent.
     last_answered: Option<Duration>,
+    /// When frames last arrived while it was in use, and whether only they keep it up.
+    pub(super) heard: Option<Duration>,
+    held: bool,
     last_sent: Option<Duration>,
     /// Recent failures, and the time of the last one.
     failures: u32,
@@ -79,8 +92,8 @@ pub(super) struct ProbedPath {
     alive_since: Duration,
     /// The kernel's last error, until an answer arrives or a probe is lost without an error.
     error: Option<String>,
-    /// A reserved slot in the probe budget, and its priority.
-    pub(super) place: Option<(Duration, Urgency)>,
+    /// The slots that an answer gives back to the probe budget.
+    pub(super) deposit: Option<(Urgency, u32)>,
     /// Whether the next probe is due at once.
     hurried: bool,
     /// When an observed address was last probed.
@@ -121,15 +134,18 @@ impl ProbedPath {
             outstanding: Vec::new(),
             misses: 0,
             silent_from: now,
+            failing_from: now,
             streak: 0,
             last_answer: None,
             last_answered: None,
+            heard: None,
+            held: false,
             last_sent: None,
             failures: 0,
             failed: now,
             alive_since: now,
             error: None,
-            place: None,
+            deposit: None,
             hurried: false,
             learned: None,
             better_asked: now,
@@ -178,20 +194,53 @@ impl ProbedPath {
         self.misses > 0
     }
 
-    /// Whether an answer arrived after `time`.
-    pub(super) fn heard_after(&self, time: Duration) -> bool {
-        self.last_answer.is_some_and(|at| at > time)
+    /// Whether frames should leave it for a path that has answered a probe of this time. An earlier
+    /// probe proves nothing: a queue may be delaying both paths.
+    pub(super) fn yields_to(&self, answered: Duration) -> bool {
+        self.is_failing() && answered >= self.failing_from
     }
 
-    /// Whether a probe that was sent at or after `time` was answered. Then larger ones sent at that
-    /// time were lost because of their size.
-    pub(super) fn answers_what_is_sent_at(&self, time: Duration) -> bool {
-        self.last_answered.is_some_and(|at| at >= time)
+    /// When the last answered probe was sent, unless later ones are lost.
+    pub(super) fn last_answered(&self) -> Option<Duration> {
+        self.last_answered.filter(|_| !self.is_suspect())
     }
 
-    /// When the first of the consecutive lost probes was sent.
-    pub(super) const fn silent_from(&self) -> Duration {
-        self.silent_from
+    /// Whether more probes in a row are lost than chance explains.
+    pub(super) const fn is_failing(&self) -> bool {
+        self.misses >= self.tolerance()
+    }
+
+    /// Whether so many are lost that further ones would tell nothing new.
+    pub(super) const fn is_silent(&self) -> bool {
+        self.misses
+            >= if self.is_alive() {
+                2 * self.tolerance()
+            } else {
+                MISSES
+            }
+    }
+
+    const fn tolerance(&self) -> u32 {
+        if self.meter.has_lost() {
+            FAILING_LOSSY
+        } else {
+            FAILING
+        }
+    }
+
+    /// Whether it is degraded by loss that may be over.
+    pub(super) fn is_recovering(&self) -> bool {
+        self.streak >= TRUST && self.meter.loss() >= Some(LOSSY)
+    }
+
+    /// Whether another path, which was last probed at this time, should be checked as a substitute.
+    pub(super) fn wants_substitute(&self, probed: Duration) -> bool {
+        let from = if self.is_failing() {
+            self.failing_from
+        } else {
+            self.silent_from
+        };
+        self.is_suspect() && probed < from
     }
 
     pub(super) const fn last_sent(&self) -> Option<Duration> {
@@ -201,6 +250,7 @@ impl ProbedPath {
     pub(super) fn quality(&self) -> Quality {
         Quality {
             rtt: self.meter.round_trips.shortest(),
+            delay: self.meter.round_trips.longest(),
             queued: self.meter.round_trips.queued(),
             loss: self.meter.loss(),
             steady_loss: self.meter.steady_loss(),
@@ -219,18 +269,18 @@ impl ProbedPath {
 
     /// How long to wait for an answer.
     pub(super) fn patience(&self, timing: &LinkTiming) -> Duration {
-        self.meter
-            .round_trips
-            .smoothed()
-            .map_or(timing.answer, |rtt| {
-                (rtt * 3).clamp(timing.answer_min, timing.answer)
-            })
+        let rtt = self.meter.round_trips.longest();
+        rtt.map_or(timing.answer, |rtt| {
+            (rtt * 2).clamp(timing.answer_min, LATE)
+        })
     }
 
     /// Records a probe that is being sent.
     pub(super) fn send(&mut self, sent: Sent) {
         if self.outstanding.len() >= OUTSTANDING {
-            self.outstanding.remove(0);
+            let is_spare = |sent: &Sent| sent.expired || !matches!(sent.purpose, Purpose::Size(_));
+            let oldest = self.outstanding.iter().position(is_spare);
+            self.outstanding.remove(oldest.unwrap_or(0));
         }
         if !matches!(sent.purpose, Purpose::Size(_) | Purpose::Loss) {
             self.last_sent = Some(sent.at);
@@ -245,6 +295,14 @@ impl ProbedPath {
         open.map(|sent| sent.expires).min()
     }
 
+    /// The request that an answer belongs to.
+    pub(super) fn pending(&self, nonce: u64) -> Option<Sent> {
+        self.outstanding
+            .iter()
+            .find(|sent| sent.nonce == nonce)
+            .copied()
+    }
+
     /// Removes and returns the request that an answer belongs to.
     pub(super) fn take(&mut self, nonce: u64) -> Option<Sent> {
         let at = self
@@ -256,7 +314,11 @@ impl ProbedPath {
 
     /// Probes that have expired.
     pub(super) fn take_expired(&mut self, now: Duration) -> Vec<Sent> {
-        self.outstanding.retain(|sent| sent.at + LATE > now);
+        self.outstanding
+            .retain(|sent| !sent.expired || sent.expires + LATE > now);
+        if self.outstanding.is_empty() {
+            self.outstanding.shrink_to(4);
+        }
         let mut lost = Vec::new();
         for sent in &mut self.outstanding {
             if !sent.expired && sent.expires <= now {
@@ -275,10 +337,15 @@ impl ProbedPath {
         }
     }
 
+    /// Probes it like a new path, because what barred it has ended.
+    pub(super) fn reconnect(&mut self, now: Duration) {
+        self.enter(LinkState::Connecting, None, now);
+        (self.misses, self.hurried) = (0, true);
+    }
+
     /// Drops all pending probes.
     pub(super) fn abandon(&mut self) {
         self.outstanding.clear();
-        self.place = None;
     }
 
     /// Handles an answer from the address in use.
@@ -290,12 +357,15 @@ impl ProbedPath {
             _ if sent.expired => self.meter.answered_late(is_regular),
             _ => self.meter.answered(is_regular, now),
         }
-        self.misses = 0;
+        (self.misses, self.held) = (0, false);
         self.error = None;
         self.last_answer = Some(now);
         self.last_answered = self.last_answered.max(Some(sent.at));
         if !matches!(sent.purpose, Purpose::Size(_)) {
             self.streak = self.streak.saturating_add(1);
+            for other in &mut self.outstanding {
+                other.witnessed |= other.at == sent.at;
+            }
         }
         if self.is_alive() {
             return Change::None;
@@ -314,21 +384,24 @@ impl ProbedPath {
         &mut self,
         sent: &Sent,
         lost: &str,
-        dead: Duration,
         timing: &LinkTiming,
         now: Duration,
     ) -> Change {
+        if self.misses < MISSES {
+            self.meter.overdue(true);
+        }
+        self.streak = 0;
         // Later probes were answered, so this is ordinary loss.
-        let late = self.last_answer.is_some_and(|at| at >= sent.at);
-        self.meter.overdue(true);
-        if late {
+        if self.last_answer.is_some_and(|at| at >= sent.at) {
             return Change::None;
         }
         if self.misses == 0 {
             self.silent_from = sent.at;
         }
+        if !self.is_failing() {
+            self.failing_from = sent.at;
+        }
         self.misses = self.misses.saturating_add(1);
-        self.streak = 0;
         let silent = now.saturating_sub(self.silent_from);
         if self.state == LinkState::Down {
             // The kernel stopped reporting its error.
@@ -336,7 +409,11 @@ impl ProbedPath {
             self.reason = Some(self.error.take().unwrap_or_else(|| lost.to_owned()));
             return Change::None;
         }
-        if self.misses < MISSES || silent < dead {
+        if !self.is_silent() || silent < timing.dead {
+            return Change::None;
+        }
+        self.held = self.is_alive() && self.heard.is_some_and(|at| at + HEARD > now);
+        if self.held {
             return Change::None;
         }
         self.fail(lost, timing, now);
@@ -360,7 +437,7 @@ impl ProbedPath {
         self.enter(LinkState::Down, Some(reason), now);
         self.streak = 0;
         self.meter.forget_loss();
-        self.pmtu.interrupt(now);
+        self.pmtu.begin();
         self.candidates.deselect();
     }
 
@@ -391,14 +468,18 @@ impl ProbedPath {
         now: Duration,
     ) {
         self.candidates.failed(timing.settled, now);
-        self.move_to(endpoint, now);
+        self.move_to(endpoint);
     }
 
     /// Switches to another address of the peer.
-    pub(super) fn move_to(&mut self, endpoint: SocketAddr, now: Duration) {
+    pub(super) fn move_to(&mut self, endpoint: SocketAddr) {
         self.candidates.select(endpoint);
         self.meter.forget();
-        self.pmtu.interrupt(now);
+        // Those that are still pending were lost before, and would count against the new path.
+        self.outstanding
+            .iter_mut()
+            .for_each(|sent| sent.expired = true);
+        self.pmtu.begin();
         self.misses = 0;
     }
 
@@ -408,8 +489,11 @@ impl ProbedPath {
             return;
         }
         let loss = self.meter.loss().filter(|loss| *loss >= LOSSY);
-        // Loss also explains missing large packets, so check it first.
-        if let Some(loss) = loss {
+        if self.held {
+            let reason = "frames arrive, but probes get no reply".to_owned();
+            self.enter(LinkState::Degraded, Some(reason), now);
+        } else if let Some(loss) = loss {
+            // Loss also explains missing large packets.
             let reason = format!("{loss} % of probes are lost");
             self.enter(LinkState::Degraded, Some(reason), now);
         } else if self.pmtu.is_failing() {

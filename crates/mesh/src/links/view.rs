@@ -85,6 +85,8 @@ pub struct PathView {
 pub struct Quality {
     /// Shortest of the last round trips.
     pub rtt: Option<Duration>,
+    /// Longest of them.
+    pub delay: Option<Duration>,
     /// How much longer they take than they once did, if that is much.
     pub queued: Option<Duration>,
     /// Loss of recent probes, in percent.

@@ -12,17 +12,23 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use super::confinement::why_barred;
 use super::{Links, Timer};
 use crate::links::candidates::Candidates;
 use crate::links::peer::Peer;
 use crate::links::probed_path::Sent;
 
-/// Consecutive unanswered probes on the encrypted path that end the agreement. One may be chance.
-const SILENT: u32 = 2;
-
 /// Status text for a peer that this node trusts, but not the reverse.
 pub(super) const UNTRUSTED: &str =
     "frames are encrypted: the peer does not trust this node's address";
+
+/// Status text for a peer without an agreement.
+pub(super) fn why_sealed(peer: &Peer) -> String {
+    match peer.barred {
+        Some(address) => format!("frames are encrypted: {}", why_barred(address)),
+        None => "frames are encrypted".to_owned(),
+    }
+}
 
 /// Whether frames to and from a peer may be unencrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +52,13 @@ impl Links {
         let address = address.to_canonical();
         let mut trusted = self.config.trusted.iter().filter(|_| self.config.sealed);
         trusted.find(|subnet| subnet.contains(&address)).copied()
+    }
+
+    /// Whether an address is trusted only because all are, as with `--encryption off`. Then it does
+    /// not matter where a failing route leads.
+    pub(super) fn trusts_all(&self, address: IpAddr) -> bool {
+        self.trusts(address)
+            .is_some_and(|subnet| subnet.prefix_len() == 0)
     }
 
     /// The peer's address for unencrypted frames, if frames are otherwise encrypted.
@@ -97,7 +110,10 @@ impl Links {
         peer.agreement_asked = sent.at;
         let there = sent.endpoint.ip().to_canonical();
         let here = observed.ip().to_canonical();
-        let agreement = match (self.trusts(there), plain) {
+        let agreement = match (
+            self.trusts(there).filter(|_| peer.barred != Some(there)),
+            plain,
+        ) {
             (None, _) => Agreement::None,
             (Some(_), false) => Agreement::Refused,
             (Some(_), true) => Agreement::Agreed { there, here },
@@ -112,7 +128,7 @@ impl Links {
         };
         let current = peer.sleeve.candidates.current();
         let stands = peer.sleeve.is_alive()
-            && peer.sleeve.misses() < SILENT
+            && (!peer.sleeve.is_failing() || self.trusts_all(there))
             && current.is_some_and(|current| current.ip().to_canonical() == there);
         if !stands {
             self.set_agreement(peer, Agreement::None, now);
@@ -135,7 +151,7 @@ impl Links {
             let endpoints = self.vxlan_addresses(peer);
             let capacity = self.config.limits.addresses;
             peer.vxlan.candidates.tell(endpoints, capacity);
-            peer.vxlan.hurry();
+            peer.vxlan.reconnect(now);
         }
     }
 

@@ -57,8 +57,14 @@ impl Links {
     ) {
         let encapsulation = arrived.encapsulation;
         let vxlan = encapsulation == Encapsulation::Vxlan;
-        let elsewhere = || self.config.sealed && self.plain_at(peer) != Some(from.ip());
-        if vxlan && (self.is_vxlan_disabled(peer) || elsewhere()) {
+        let elsewhere = self.config.sealed && self.plain_at(peer) != Some(from.ip());
+        let exposes = self.exposes(probe.source, from.ip());
+        if exposes && !arrived.relayed && !peer.is_well() {
+            peer.barred = Some(from.ip());
+        }
+        if (exposes && !self.config.sealed)
+            || (vxlan && (self.is_vxlan_disabled(peer) || elsewhere))
+        {
             self.counters.answers_barred += 1;
             return;
         }
@@ -77,7 +83,7 @@ impl Links {
             kind: ProbeKind::Reply {
                 observed: from,
                 // The source address of a relayed request is the relay's.
-                plain: !vxlan && !arrived.relayed && self.trusts(from.ip()).is_some(),
+                plain: !vxlan && !arrived.relayed && !exposes && self.trusts(from.ip()).is_some(),
             },
             source: self.config.me,
             destination: probe.source,
@@ -98,6 +104,9 @@ impl Links {
                 PathKind::Sleeve
             };
             self.learn(probe.source, peer, kind, endpoint, now);
+        } else if peer.chosen.is_none() {
+            // The peer has found a relay.
+            self.relay_appeared(now);
         }
     }
 
@@ -123,23 +132,22 @@ impl Links {
         }
         let (_, evicted) = path.candidates.learn(address, capacity);
         self.counters.addresses_evicted += u64::from(evicted);
-        // The peer may not send again for a long time, so a first address is urgent.
-        let (purpose, urgency) = match path.candidates.current() {
-            Some(_) => (Purpose::Address, Urgency::Busy),
-            None => (Purpose::Alive, Urgency::Urgent),
-        };
         // Limit each path by itself: behind a NAT, the first one heard may be the one that does not
         // work.
         if path.learned.is_some_and(|at| at + LEARN_INTERVAL > now) {
             return;
         }
-        let allowed = self.budget.of(urgency).take(now);
-        if allowed || purpose == Purpose::Alive {
-            path.learned = Some(now);
+        path.learned = Some(now);
+        let (purpose, urgency) = match path.candidates.current() {
+            Some(_) => (Purpose::Address, Urgency::Busy),
+            None => (Purpose::Alive, Urgency::Urgent),
+        };
+        if self.budget.admit(urgency, id, 1, now) {
+            return self.ask(id, peer, kind, address, purpose, now);
         }
-        if allowed {
-            self.ask(id, peer, kind, address, purpose, now);
-        } else if purpose == Purpose::Alive {
+        path.candidates.try_next(address);
+        if purpose == Purpose::Alive {
+            // The peer may not send again for a long time.
             path.hurry();
         }
     }
@@ -153,24 +161,22 @@ impl Links {
         arrived: &Arrived,
         now: Duration,
     ) {
-        let mut found = None;
-        for kind in PathKind::ALL {
-            let Some(path) = peer.path_mut(kind) else {
-                continue;
-            };
-            // A relayed answer comes from the relay's address. It does not prove a direct path.
-            let fits = kind.encapsulation() == arrived.encapsulation
-                && (kind > PathKind::Sleeve || !arrived.relayed);
-            if fits && let Some(sent) = path.take(probe.nonce) {
-                found = Some((kind, sent));
-                break;
-            }
-        }
+        // A relayed answer comes from the relay's address. It does not prove a direct path.
+        let fits = |kind: &PathKind| {
+            kind.encapsulation() == arrived.encapsulation
+                && (*kind > PathKind::Sleeve || !arrived.relayed)
+        };
+        let mut kinds = PathKind::ALL.into_iter().filter(fits);
+        let found = kinds.find_map(|kind| Some((kind, peer.path(kind)?.pending(probe.nonce)?)));
         let Some((kind, sent)) = found.filter(|_| probe.run == self.config.run) else {
             self.counters.stray_answers += 1;
             return;
         };
         self.counters.answers_received += 1;
+        if !self.check_confinement(probe.source, peer, kind, sent.endpoint, observed) {
+            // The probe expires like a lost one.
+            return;
+        }
         if kind == PathKind::Sleeve && self.observed.note(probe.source, observed) {
             self.publish_observed();
         }
@@ -195,22 +201,21 @@ impl Links {
         let Some(path) = peer.path_mut(kind) else {
             return;
         };
+        path.take(sent.nonce);
         if direct {
             path.candidates.answered(sent.endpoint, now);
             match path.candidates.current() {
-                None => {
-                    path.move_to(sent.endpoint, now);
-                }
+                None => path.move_to(sent.endpoint),
                 Some(current) if current == sent.endpoint => {}
                 // The address in use fails and this one works.
-                Some(_) if path.is_suspect() => {
+                Some(_) if path.yields_to(sent.at) => {
                     path.fail_over_to(sent.endpoint, &self.config.timing, now);
                     self.counters.moved += 1;
                     moved = true;
                 }
                 // The preferred address works again, or was slower at first contact.
                 Some(_) if path.candidates.may_return(sent.endpoint, &facts.interfaces) => {
-                    path.move_to(sent.endpoint, now);
+                    path.move_to(sent.endpoint);
                     self.counters.moved += 1;
                     moved = true;
                 }
@@ -220,6 +225,9 @@ impl Links {
                     return;
                 }
             }
+        }
+        if let Some((urgency, count)) = path.deposit.take() {
+            self.budget.refund(urgency, count);
         }
         let change = path.answered(sent, now);
         if let Purpose::Size(size) = sent.purpose {
@@ -234,6 +242,7 @@ impl Links {
         if kind == PathKind::Sleeve && (change == Change::CameUp || moved) {
             self.reach_changed(now);
             self.relay_changed(id, now);
+            self.relay_appeared(now);
         }
     }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use wire::{Encapsulation, Link, PeerId, Protection};
 
-use super::agreement::UNTRUSTED;
+use super::agreement::{UNTRUSTED, why_sealed};
+use super::confinement::why_barred;
 use super::waiting::lost;
 use super::{Agreement, Links, Timer};
 use crate::links::change::LinkChange;
@@ -13,8 +14,6 @@ use crate::links::peer::{AddressConflict, PathKind, Peer, Reported};
 use crate::links::probed_path::ProbedPath;
 use crate::links::view::LinkState;
 
-/// Unanswered probes after which another working path is used at once.
-const ENOUGH: u32 = 3;
 /// Minimum time without VXLAN for peers that share an address.
 const CONFLICT_TIME: Duration = Duration::from_secs(60);
 
@@ -34,6 +33,9 @@ impl Links {
             }
         }
         if best.is_some() {
+            if peer.is_absent() {
+                self.expect_absent_peers(now);
+            }
             peer.searches = 0;
         }
         if best.is_some() != peer.chosen.is_some() {
@@ -92,16 +94,11 @@ impl Links {
         if let Some(current) = peer.chosen.filter(usable) {
             let path = peer.path(current)?;
             let better = trusted.filter(|kind| *kind < current);
-            let instead = kinds.iter().copied().find(|kind| {
-                usable(kind)
-                    && peer.path(*kind).is_some_and(|other| {
-                        !other.is_suspect() && other.heard_after(path.silent_from())
-                    })
+            let instead = kinds.iter().copied().filter(usable).find(|kind| {
+                let answered = peer.path(*kind).and_then(ProbedPath::last_answered);
+                answered.is_some_and(|at| path.yields_to(at))
             });
-            let failing = path.misses() >= ENOUGH;
-            return better
-                .or_else(|| instead.filter(|_| failing))
-                .or(Some(current));
+            return better.or(instead).or(Some(current));
         }
         let first = trusted.or_else(|| kinds.iter().copied().find(usable))?;
         // All paths are tried at once at first contact. Give a better one time to answer.
@@ -146,7 +143,7 @@ impl Links {
         match kind {
             PathKind::Vxlan => None,
             PathKind::Sleeve => Some(match (&peer.conflict, peer.agreement) {
-                (_, Agreement::None) if self.config.sealed => "frames are encrypted".to_owned(),
+                (_, Agreement::None) if self.config.sealed => why_sealed(peer),
                 (_, Agreement::Refused) => UNTRUSTED.to_owned(),
                 (Some(conflict), _) => conflict.why.clone(),
                 (None, _) => why_not(peer, PathKind::Vxlan),
@@ -268,6 +265,9 @@ fn why_not(peer: &Peer, kind: PathKind) -> String {
     };
     if path.candidates.is_empty() {
         return "no known address".to_owned();
+    }
+    if let Some(address) = peer.barred.filter(|_| !path.is_alive()) {
+        return why_barred(address);
     }
     match path.reason() {
         Some(reason) if !path.is_alive() => reason.to_owned(),

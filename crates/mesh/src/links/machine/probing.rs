@@ -1,8 +1,4 @@
-//! Decides when to send which probe.
-//!
-//! The interval depends on the link's traffic. Each probe then reserves a slot in the node's
-//! budget. Idle links wait for each other, links with traffic wait only for others with traffic,
-//! and failing links for neither. The more idle links there are, the less often each is probed.
+//! Sends the probes that are due, as the node's budget allows.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,27 +7,22 @@ use std::time::Duration;
 use wire::PeerId;
 use wire::probe::{self, Probe, ProbeKind};
 
-use super::{Agreement, Links};
+use super::Links;
+use super::rhythm::{EXAMINE, TRUST};
 use crate::links::budget::Urgency;
 use crate::links::config::SPARE;
 use crate::links::output::{LinkOutput, ProbeToSend};
 use crate::links::peer::{PathKind, Peer, Traffic};
+use crate::links::pmtu::VERIFY;
 use crate::links::probed_path::{ProbedPath, Purpose, Sent};
 use crate::links::view::LinkState;
 
 /// Addresses to probe at once on a new path, and later.
 const FIRST: usize = 4;
 const LATER: usize = 2;
-/// A peer that went down is probed often for this long, because most come back soon.
-const RESTART: Duration = Duration::from_secs(30);
-/// Interval between MTU tests on a link with traffic.
-const VERIFY: Duration = Duration::from_secs(2);
-/// The same on an idle link, in probe intervals: ten minutes in a small network (RFC 8899 §5.1.1).
+/// Interval between MTU tests on an idle link, in probe intervals: ten minutes in a small network
+/// (RFC 8899 §5.1.1).
 const VERIFY_IDLE: u32 = 60;
-/// Interval between probes on a recovering path until it is considered reliable.
-const TRUST: Duration = Duration::from_millis(500);
-/// Interval between probes that find a few percent of loss within seconds.
-const EXAMINE: Duration = Duration::from_millis(100);
 
 impl Links {
     /// Sends the probes that are due for a peer. Returns when to call again.
@@ -92,90 +83,8 @@ impl Links {
         Some(now + EXAMINE)
     }
 
-    /// When the next probe of a path is due, and its priority.
-    fn rhythm(
-        &self,
-        peer: &Peer,
-        kind: PathKind,
-        path: &ProbedPath,
-        now: Duration,
-    ) -> (Duration, Urgency) {
-        let timing = &self.config.timing;
-        let traffic = peer.traffic(now);
-        let idle = self.idle_interval();
-        // Among failing links, those with traffic come first. When half of all peers vanish at
-        // once, the others are checked without delay.
-        let trouble = match traffic {
-            Traffic::BothWays | Traffic::OneWay => Urgency::Urgent,
-            Traffic::None => Urgency::Idle,
-        };
-        let Some(last) = path.last_sent() else {
-            let urgency = match kind {
-                PathKind::Vxlan => Urgency::Urgent,
-                PathKind::Sleeve if self.have_keys() => Urgency::Urgent,
-                PathKind::Sleeve => Urgency::Busy,
-                PathKind::Relay | PathKind::Trial => trouble.max(Urgency::Busy),
-            };
-            return (now, urgency);
-        };
-        if path.is_hurried() {
-            return (last + timing.answer_min, Urgency::Urgent);
-        }
-        let after = |interval: Duration, urgency| (last + self.jitter(last, interval), urgency);
-        // An agreement on unencrypted frames depends on the encrypted path, even if frames do not
-        // use it.
-        let agreed = kind == PathKind::Sleeve && matches!(peer.agreement, Agreement::Agreed { .. });
-        let chosen = peer.chosen == Some(kind) || agreed;
-        let better = peer.chosen.is_none_or(|chosen| kind < chosen) || kind == PathKind::Trial;
-        match path.state() {
-            LinkState::Connecting => (last + timing.answer_min, trouble.max(Urgency::Busy)),
-            _ if path.is_alive() && path.is_suspect() => (last + path.patience(timing), trouble),
-            _ if path.is_alive() && better && !chosen && !path.is_trusted() => {
-                (last + TRUST, Urgency::Busy)
-            }
-            _ if path.is_alive() && chosen => {
-                let (interval, urgency) = match traffic {
-                    Traffic::BothWays => (timing.busy, Urgency::Busy),
-                    Traffic::OneWay => (timing.busy * 2, Urgency::Busy),
-                    // The remaining tenth is for jitter.
-                    Traffic::None if self.is_translated(kind, path) => {
-                        (idle.min(timing.keep_alive * 9 / 10), Urgency::Busy)
-                    }
-                    // Find out soon whether the path has recovered.
-                    Traffic::None if path.state() == LinkState::Degraded => {
-                        (timing.retry, Urgency::Idle)
-                    }
-                    Traffic::None => (idle, Urgency::Idle),
-                };
-                after(interval, urgency)
-            }
-            // The path in use is failing, so check whether this one works.
-            _ if peer
-                .chosen_path()
-                .is_some_and(|chosen| chosen.is_suspect() && last < chosen.silent_from()) =>
-            {
-                (now, trouble)
-            }
-            LinkState::Down if better => match traffic {
-                Traffic::BothWays | Traffic::OneWay => after(timing.retry, Urgency::Busy),
-                Traffic::None if path.since() + RESTART > now => after(timing.retry, Urgency::Idle),
-                Traffic::None => after(idle, Urgency::Idle),
-            },
-            _ => after(idle * SPARE, Urgency::Idle),
-        }
-    }
-
-    fn idle_interval(&self) -> Duration {
-        // The current peer is not in the table.
-        self.config.timing.idle_interval(self.peers.len() + 1)
-    }
-
-    /// Whether the path crosses a NAT whose mapping has to be kept alive.
-    fn is_translated(&self, kind: PathKind, path: &ProbedPath) -> bool {
-        kind == PathKind::Sleeve && (self.translated.is_some() || path.candidates.is_learned())
-    }
-
-    /// Sends a probe if it is due and has a slot. Otherwise returns when to try again.
+    /// Sends a probe if it is due and has a slot. Returns when the next is due, or None while it
+    /// waits for the budget.
     fn wait_or_send(
         &mut self,
         id: PeerId,
@@ -190,38 +99,29 @@ impl Links {
         }
         let endpoint = self.endpoint(peer, kind);
         let path = peer.path_mut(kind)?;
-        let mut targets: Vec<(SocketAddr, Purpose)> = Vec::new();
-        targets.extend(endpoint.map(|endpoint| (endpoint, Purpose::Alive)));
-        if kind <= PathKind::Sleeve {
-            let others = match (endpoint, path.last_sent()) {
-                (Some(_), _) if path.is_suspect() => LATER,
-                (Some(_), _) => 0,
+        let others = path
+            .candidates
+            .others()
+            .min(match (endpoint, path.last_sent()) {
+                (Some(_), _) if !path.is_suspect() => 0,
                 (None, None) => FIRST,
-                (None, Some(_)) => LATER,
-            };
-            let purpose = if endpoint.is_some() {
-                Purpose::Address
-            } else {
-                Purpose::Alive
-            };
-            let others = path.candidates.next(others);
-            targets.extend(others.into_iter().map(|other| (other, purpose)));
-        }
-        let count = u32::try_from(targets.len()).unwrap_or(u32::MAX);
-        if count == 0 {
+                _ => LATER,
+            });
+        let count = u32::try_from(others + usize::from(endpoint.is_some())).ok()?;
+        if count == 0 || !self.budget.admit(urgency, id, count, now) {
             return None;
         }
-        let place = match path.place {
-            Some((at, sort)) if sort >= urgency => at,
-            _ => self.budget.of(urgency).reserve(count, now),
-        };
-        if place > now {
-            path.place = Some((place, urgency));
-            return Some(place);
-        }
-        path.place = None;
-        for (endpoint, purpose) in targets {
-            self.ask(id, peer, kind, endpoint, purpose, now);
+        // The limits are for probes that go nowhere. So each path that is back makes room for the
+        // next, and a repair takes about as long with any number of peers.
+        let is_repair =
+            urgency == Urgency::Repair || path.state() == LinkState::Down || path.is_suspect();
+        path.deposit = is_repair.then_some((urgency, count));
+        for target in endpoint.into_iter().chain(path.candidates.next(others)) {
+            let purpose = match endpoint {
+                Some(current) if current != target => Purpose::Address,
+                _ => Purpose::Alive,
+            };
+            self.ask(id, peer, kind, target, purpose, now);
         }
         // The answer or its timeout decides what comes next.
         let (due, _) = self.rhythm(peer, kind, peer.path(kind)?, now);
@@ -249,7 +149,7 @@ impl Links {
         let (interval, urgency) = if path.candidates.is_proving(&facts.interfaces) {
             (TRUST, Urgency::Busy)
         } else if busy {
-            (self.config.timing.raise, Urgency::Busy)
+            (self.config.timing.prefer, Urgency::Busy)
         } else {
             (rarely, Urgency::Idle)
         };
@@ -257,10 +157,12 @@ impl Links {
         if due > now {
             return Some(due);
         }
-        let place = self.budget.of(urgency).take(now);
+        if !self.budget.admit(urgency, id, 1, now) {
+            return None;
+        }
         let path = peer.path_mut(kind)?;
         path.better_asked = now;
-        if place && let Some(better) = path.candidates.ask_better(&facts.interfaces) {
+        if let Some(better) = path.candidates.ask_better(&facts.interfaces) {
             self.ask(id, peer, kind, better, Purpose::Address, now);
         }
         Some(now + TRUST)
@@ -276,38 +178,33 @@ impl Links {
     ) -> Option<Duration> {
         let busy = peer.chosen == Some(kind) && peer.traffic(now) != Traffic::None;
         let endpoint = self.endpoint(peer, kind)?;
-        let rarely = self.idle_interval() * VERIFY_IDLE;
-        let spread = self.jitter(now, rarely);
         let path = peer
             .path_mut(kind)
             .filter(|path| path.is_alive() && !path.is_suspect())?;
-        let (verify, raise) = if busy {
-            (VERIFY, self.config.timing.raise)
-        } else {
-            (spread, spread)
+        let (interval, urgency) = match busy {
+            true => (VERIFY, Urgency::Busy),
+            false => (
+                self.jitter(path.since(), self.idle_interval() * VERIFY_IDLE),
+                Urgency::Idle,
+            ),
         };
-        if busy {
-            path.pmtu.hasten(now, verify, raise);
+        // Only the beginning of a test waits for the budget. Pods may be waiting for its end.
+        match path.pmtu.next_test(interval) {
+            Some(due) if due > now => return Some(due),
+            Some(_) if self.budget.admit(urgency, id, 2, now) => path.pmtu.begin(),
+            _ => {}
         }
-        if !path.pmtu.is_due(now) {
-            return path.pmtu.due();
+        let (sizes, due) = (path.pmtu.take(now), path.pmtu.due());
+        if sizes.is_empty() {
+            return due;
         }
-        let first = path.pmtu.mtu().is_none();
-        let sizes = path.pmtu.take(now, verify, raise);
-        let due = path.pmtu.due();
-        // The sizes of one round leave together and delay later probes. The first round of a new
-        // path is free, so that many new paths do not delay later ones.
-        if !first {
-            let urgency = if busy { Urgency::Busy } else { Urgency::Idle };
-            let count = u32::try_from(sizes.len()).unwrap_or(u32::MAX);
-            self.budget.of(urgency).reserve(count, now);
-        }
-        for size in sizes {
-            self.ask(id, peer, kind, endpoint, Purpose::Size(size), now);
-        }
-        // An additional small probe distinguishes a path MTU that is too small from a slow path.
-        if peer.path(kind)?.last_sent() != Some(now) {
-            self.ask(id, peer, kind, endpoint, Purpose::Alive, now);
+        // A small probe follows, which tells a narrow path from a slow or lossy one.
+        let small = match path.last_sent() {
+            Some(last) if now < last + self.config.timing.answer_min => Purpose::Loss,
+            _ => Purpose::Alive,
+        };
+        for purpose in sizes.into_iter().map(Purpose::Size).chain([small]) {
+            self.ask(id, peer, kind, endpoint, purpose, now);
         }
         due
     }
@@ -338,6 +235,7 @@ impl Links {
             at: now,
             expires,
             expired: false,
+            witnessed: false,
             endpoint,
             purpose,
         });
@@ -357,18 +255,5 @@ impl Links {
             nonce,
             frame: request.frame(),
         }));
-    }
-
-    /// An interval with 10 % jitter, or 50 % if it is long, so that nodes that started together
-    /// drift apart. Deterministic for the same probe.
-    fn jitter(&self, last: Duration, interval: Duration) -> Duration {
-        let seed = self.config.seed ^ u64::try_from(last.as_nanos()).unwrap_or(u64::MAX);
-        let mut rng = crate::rng::SplitMix64::new(seed);
-        if interval <= self.config.timing.idle * SPARE {
-            interval * 9 / 10 + rng.up_to(interval / 5)
-        } else {
-            // Long intervals are for many links, which may have come up together.
-            interval / 2 + rng.up_to(interval)
-        }
     }
 }

@@ -27,7 +27,9 @@ impl Links {
                 && (self.sleeve_of(via).is_none() || failed(peer, kind))
             {
                 *slot(peer, kind) = None;
-                peer.search_at = now;
+                if !peer.is_absent() {
+                    peer.search_at = now;
+                }
             }
         }
         if !self.wants_relay(peer) {
@@ -95,6 +97,11 @@ impl Links {
     pub(super) fn next_search(&self, peer: &Peer) -> Option<Duration> {
         let wanted = peer.trial.is_none() && self.wants_relay(peer);
         wanted.then_some(peer.search_at)
+    }
+
+    /// Schedules [`Self::search_again`] for all sleeve paths that come up together.
+    pub(super) fn relay_appeared(&mut self, now: Duration) {
+        self.timers.bring_forward(Timer::Relays, now + SEARCH);
     }
 
     /// Searches again for peers without a direct path, because another node may now reach them.

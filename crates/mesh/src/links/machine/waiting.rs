@@ -7,10 +7,6 @@ use wire::PeerId;
 use super::Links;
 use crate::links::peer::{PathKind, Peer};
 use crate::links::probed_path::{Change, Purpose, Sent};
-use crate::links::view::LinkState;
-
-/// When the address in use fails, another one that answered within this time is used at once.
-const FRESH: Duration = Duration::from_secs(10);
 
 impl Links {
     /// Updates a peer's paths for probes that have expired.
@@ -49,27 +45,10 @@ impl Links {
         match sent.purpose {
             Purpose::Address => {}
             Purpose::Loss => path.meter.overdue(false),
-            Purpose::Size(size) if path.answers_what_is_sent_at(sent.at) => {
-                path.pmtu.unanswered(size, now);
-            }
-            // Small probes were lost too, so the size is not the cause.
+            Purpose::Size(size) if sent.witnessed => path.pmtu.unanswered(size, now),
             Purpose::Size(size) => path.pmtu.postpone(size),
             Purpose::Alive => {
-                // Replace a new relay early if it does not answer.
-                let fresh = kind > PathKind::Sleeve && path.state() == LinkState::Connecting;
-                let dead = if fresh { timing.dead / 2 } else { timing.dead };
-                let change = path.missed(sent, &reason, dead, timing, now);
-                let other = path.candidates.alternative(now.saturating_sub(FRESH));
-                if let Some(other) = other.filter(|_| path.is_alive() && path.is_suspect()) {
-                    path.fail_over_to(other, timing, now);
-                    self.counters.moved += 1;
-                    self.relay_changed(id, now);
-                    // The other encapsulation probably uses the same network.
-                    if let Some(other) = peer.other_direct(kind) {
-                        other.hurry();
-                    }
-                }
-                if change == Change::WentDown {
+                if path.missed(sent, &reason, timing, now) == Change::WentDown {
                     self.went_down(id, peer, kind, now);
                 }
             }

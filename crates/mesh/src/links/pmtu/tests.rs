@@ -1,10 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::rng::SplitMix64;
 
 const WAIT: Duration = Duration::from_millis(300);
-const VERIFY: Duration = Duration::from_secs(2);
-const RAISE: Duration = Duration::from_secs(15);
 
 /// A path with a given MTU, and the probes on it.
 struct Bench {
@@ -14,6 +13,9 @@ struct Bench {
     probes: u32,
     /// The path MTU according to the local kernel, if it knows it.
     kernel: Option<u16>,
+    /// Lost round trips, in percent.
+    loss: u64,
+    rng: SplitMix64,
 }
 
 impl Bench {
@@ -24,40 +26,60 @@ impl Bench {
             now: Duration::from_secs(1),
             probes: 0,
             kernel: None,
+            loss: 0,
+            rng: SplitMix64::new(takes.into()),
         }
     }
 
-    /// Sends all due probes and lets their timeouts pass. Returns how long that took.
+    /// Runs a test if one is due. Returns how long that took.
     fn settle(&mut self) -> Duration {
         let start = self.now;
-        while self.pmtu.is_due(self.now) {
-            let sizes = self.pmtu.take(self.now, VERIFY, RAISE);
-            assert!(sizes.len() <= 16, "{sizes:?}");
-            self.probes += u32::try_from(sizes.len()).unwrap();
-            let (mut lost, mut refused) = (Vec::new(), Vec::new());
-            for size in sizes {
-                match self.kernel {
-                    Some(mtu) if size > mtu - 50 => refused.push((size, mtu)),
-                    _ if size <= self.takes => self.pmtu.answered(size, self.now),
-                    _ => lost.push(size),
-                }
-            }
-            for (size, mtu) in refused {
-                self.pmtu.refused(size, Some(mtu), self.now);
+        if self.pmtu.next_test(VERIFY).is_some_and(|due| due <= start) {
+            self.pmtu.begin();
+        }
+        while self.pmtu.due().is_some() {
+            let mut lost = Vec::new();
+            while let Some(due) = self.pmtu.due() {
+                self.now = self.now.max(due);
+                lost.extend(self.send());
             }
             if !lost.is_empty() {
                 self.now += WAIT;
             }
             for size in lost {
-                self.pmtu.unanswered(size, self.now);
+                match self.passes() {
+                    true => self.pmtu.unanswered(size, self.now),
+                    false => self.pmtu.postpone(size),
+                }
             }
         }
         self.now - start
     }
 
+    /// Sends the probes that are due. Returns the lost ones.
+    fn send(&mut self) -> Vec<u16> {
+        let mut lost = Vec::new();
+        for size in self.pmtu.take(self.now) {
+            self.probes += 1;
+            if self.kernel.is_some_and(|mtu| size > mtu - 50) {
+                self.pmtu.refused(size, self.kernel, self.now);
+            } else if size <= self.takes && self.passes() {
+                self.pmtu.answered(size, self.now);
+            } else {
+                lost.push(size);
+            }
+        }
+        lost
+    }
+
+    fn passes(&mut self) -> bool {
+        self.rng.below(100) >= self.loss
+    }
+
     fn wait(&mut self, span: Duration) {
         let end = self.now + span;
-        while let Some(due) = self.pmtu.due().filter(|due| *due <= end) {
+        self.settle();
+        while let Some(due) = self.pmtu.next_test(VERIFY).filter(|due| *due <= end) {
             self.now = self.now.max(due);
             self.settle();
         }
@@ -76,40 +98,37 @@ fn a_healthy_path_needs_one_probe() {
 }
 
 #[test]
-fn a_common_mtu_is_found_in_two_rounds() {
+fn a_common_mtu_is_found_within_two_seconds() {
     for underlay in [9000, 1492, 1460, 1400, 1280] {
         let mut bench = Bench::new(8951, underlay - 50);
         let took = bench.settle();
         assert_eq!(bench.pmtu.mtu(), Some(underlay - 50));
-        assert!(took <= 5 * WAIT, "{underlay}: {took:?}");
+        assert!(took <= VERIFY, "{underlay}: {took:?}");
     }
 }
 
 #[test]
-fn a_black_hole_is_resolved_within_a_second_of_the_test() {
+fn a_black_hole_is_resolved_within_three_seconds_of_the_test() {
     let mut bench = Bench::new(1450, 1450);
     bench.settle();
     bench.takes = 1333;
     bench.now += VERIFY;
-    assert!(bench.pmtu.is_due(bench.now) && !bench.pmtu.is_failing());
+    assert!(!bench.pmtu.is_failing());
     let took = bench.settle();
     assert_eq!(bench.pmtu.mtu(), Some(1333));
-    assert!(took <= 4 * WAIT, "{took:?}");
+    assert!(took <= 10 * WAIT, "{took:?}");
 }
 
 #[test]
-fn one_lost_probe_changes_nothing() {
-    let mut bench = Bench::new(1450, 1450);
-    bench.settle();
-    bench.now += VERIFY;
-    assert_eq!(bench.pmtu.take(bench.now, VERIFY, RAISE), [1450]);
-    bench.pmtu.unanswered(1450, bench.now);
-    assert!(bench.pmtu.is_failing());
-    bench.settle();
-    assert_eq!(
-        (bench.pmtu.mtu(), bench.pmtu.is_failing()),
-        (Some(1450), false)
-    );
+fn random_loss_never_changes_the_mtu() {
+    for (takes, loss) in [(1450, 19), (1450, 51), (1230, 19), (1333, 51)] {
+        let mut bench = Bench::new(1450, takes);
+        bench.loss = loss;
+        for test in 0..20_000 {
+            bench.wait(VERIFY);
+            assert_eq!(bench.pmtu.mtu(), Some(takes), "{loss} %, test {test}");
+        }
+    }
 }
 
 #[test]
@@ -118,10 +137,10 @@ fn a_larger_mtu_is_detected() {
     bench.settle();
     assert_eq!(bench.pmtu.mtu(), Some(1300));
     bench.takes = 1400;
-    bench.wait(RAISE + Duration::from_secs(3));
+    bench.wait(VERIFY);
     assert_eq!(bench.pmtu.mtu(), Some(1400));
     bench.takes = 9000;
-    bench.wait(RAISE + Duration::from_secs(3));
+    bench.wait(VERIFY);
     assert_eq!(bench.pmtu.mtu(), Some(1450));
 }
 
@@ -129,10 +148,10 @@ fn a_larger_mtu_is_detected() {
 fn changes_of_the_interface_mtu_are_applied() {
     let mut bench = Bench::new(1450, 8950);
     bench.settle();
-    bench.pmtu.set_ceiling(8950, 50, bench.now);
+    bench.pmtu.set_ceiling(8950, 50);
     bench.settle();
     assert_eq!(bench.pmtu.mtu(), Some(8950));
-    bench.pmtu.set_ceiling(1350, 50, bench.now);
+    bench.pmtu.set_ceiling(1350, 50);
     assert_eq!(bench.pmtu.mtu(), Some(1350), "at once");
 }
 
@@ -166,7 +185,7 @@ fn a_wrong_kernel_value_confirms_nothing() {
         "the kernel lets no more through"
     );
     bench.kernel = None;
-    bench.wait(RAISE + Duration::from_secs(3));
+    bench.wait(VERIFY);
     assert_eq!(bench.pmtu.mtu(), Some(1450));
 }
 
@@ -196,8 +215,8 @@ proptest! {
         }
         let took = bench.settle();
         prop_assert_eq!(bench.pmtu.mtu(), Some(takes.min(ceiling)));
-        prop_assert!(took <= 7 * WAIT, "{:?}", took);
-        prop_assert!(bench.probes <= 60, "{} probes", bench.probes);
+        prop_assert!(took <= 11 * WAIT, "{:?}", took);
+        prop_assert!(bench.probes <= 80, "{} probes", bench.probes);
     }
 
     /// With answers, losses and rejections in any order, sizes and rounds stay within bounds, and
@@ -214,18 +233,18 @@ proptest! {
                 0 => bench.pmtu.answered(size, bench.now),
                 1 => bench.pmtu.unanswered(size, bench.now),
                 2 => bench.pmtu.refused(size, hint, bench.now),
-                3 => bench.pmtu.set_ceiling(size, 50, bench.now),
-                4 => bench.pmtu.interrupt(bench.now),
+                3 => bench.pmtu.set_ceiling(size, 50),
+                4 => bench.pmtu.begin(),
                 _ => {
-                    let sizes = bench.pmtu.take(bench.now, VERIFY, RAISE);
+                    let sizes = bench.pmtu.take(bench.now);
                     prop_assert!(sizes.len() <= 16);
                     prop_assert!(sizes.iter().all(|size| (FLOOR..=65485).contains(size)));
                 }
             }
         }
-        bench.pmtu.set_ceiling(1440, 50, bench.now);
-        bench.pmtu.set_ceiling(1450, 50, bench.now);
-        bench.pmtu.interrupt(bench.now);
+        bench.pmtu.set_ceiling(1440, 50);
+        bench.pmtu.set_ceiling(1450, 50);
+        bench.pmtu.begin();
         bench.wait(Duration::from_secs(120));
         prop_assert_eq!(bench.pmtu.mtu(), Some(takes.min(1450)));
     }

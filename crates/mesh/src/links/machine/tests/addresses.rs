@@ -162,7 +162,7 @@ fn forged_datagrams_do_not_change_the_path() {
             run: 7,
             nonce: n.into(),
         };
-        let from = SocketAddr::from(([198, 51, 100, 7], 1000 + n));
+        let from = SocketAddr::from(([172, 16, 100, 7], 1000 + n));
         net.forge(0, from, probe.frame());
         let kind = ProbeKind::Reply {
             observed: from,
@@ -187,7 +187,7 @@ fn forged_datagrams_do_not_change_the_path() {
 #[test]
 fn a_peer_with_two_addresses_does_not_flap() {
     let mut net = Net::new(2, 7);
-    let second: IpAddr = "192.0.2.9".parse().unwrap();
+    let second: IpAddr = "172.16.2.9".parse().unwrap();
     net.nodes[1].facts.addresses.push(second);
     net.join();
     net.flow(0, 1);
@@ -197,7 +197,7 @@ fn a_peer_with_two_addresses_does_not_flap() {
     net.renumber(1, second);
     net.join();
     let moved = net
-        .until(S(10), |net| net.path(0, 1).contains("192.0.2.9"))
+        .until(S(10), |net| net.path(0, 1).contains("172.16.2.9"))
         .unwrap();
     assert!(moved < S(3), "{moved:?}");
 }
@@ -209,10 +209,10 @@ fn a_peer_that_moved_is_found_by_its_probes() {
     net.flow(1, 0);
     net.run(S(20));
     // The new address is not published, because the control path is down too.
-    let new: IpAddr = "192.0.2.77".parse().unwrap();
+    let new: IpAddr = "172.16.2.77".parse().unwrap();
     net.move_silently(1, new);
     let moved = net
-        .until(S(10), |net| net.path(0, 1).contains("192.0.2.77"))
+        .until(S(10), |net| net.path(0, 1).contains("172.16.2.77"))
         .unwrap();
     assert!(moved < S(5), "{moved:?}");
 }

@@ -17,6 +17,7 @@ use crate::links::facts::{Activity, PeerFacts, PeerUpdate};
 use crate::links::input::{Arrived, LinkInput, SendError};
 use crate::links::output::{LinkOutput, ProbeToSend};
 use crate::rng::SplitMix64;
+use crate::timers::Timers;
 
 /// How long a node's entry takes to reach the others.
 const GOSSIP: Duration = Duration::from_millis(50);
@@ -32,6 +33,8 @@ const MAPPING: Duration = Duration::from_secs(30);
 pub(super) struct Rule {
     pub(super) vxlan: bool,
     pub(super) sleeve: bool,
+    /// Whether probes pass, and not only frames.
+    pub(super) probes: bool,
     /// Loss in per mille.
     pub(super) lost: u64,
     pub(super) delay: Duration,
@@ -48,6 +51,7 @@ impl Default for Rule {
         Self {
             vxlan: true,
             sleeve: true,
+            probes: true,
             lost: 0,
             delay: Duration::from_micros(500),
             jitter: Duration::ZERO,
@@ -128,6 +132,10 @@ pub(super) struct Net {
     rng: SplitMix64,
     events: BTreeMap<(Duration, u64), Event>,
     sequence: u64,
+    /// The timeouts of the nodes that run.
+    timers: Timers<usize>,
+    /// So many nodes know all others. The rest knows only these.
+    pub(super) hubs: usize,
     rules: BTreeMap<(usize, usize), Rule>,
     default_rule: Rule,
     /// Addresses of broken interfaces.
@@ -149,6 +157,11 @@ pub(super) struct Net {
     /// that one side did not trust.
     pub(super) plain: u64,
     pub(super) exposed: Vec<String>,
+}
+
+/// The index of a node.
+fn number(id: PeerId) -> usize {
+    usize::try_from(u64::from_be_bytes(id.0) - 1).unwrap()
 }
 
 impl Node {
@@ -175,6 +188,8 @@ impl Net {
             rng: SplitMix64::new(seed),
             events: BTreeMap::new(),
             sequence: 0,
+            timers: Timers::default(),
+            hubs: count,
             rules: BTreeMap::new(),
             default_rule: Rule::default(),
             broken: BTreeSet::new(),
@@ -252,6 +267,45 @@ impl Net {
         node.facts.interfaces.truncate(1);
     }
 
+    /// The nodes that one knows.
+    pub(super) fn peers_of(&self, node: usize) -> impl Iterator<Item = usize> + use<> {
+        let known = if node < self.hubs {
+            self.nodes.len()
+        } else {
+            self.hubs
+        };
+        (0..known).filter(move |other| *other != node)
+    }
+
+    /// Gives each node a public address after its private one.
+    pub(super) fn public_network(&mut self) {
+        for (node, number) in self.nodes.iter_mut().zip(1..) {
+            node.others = vec![[198, 51, 100, number].into()];
+            node.facts.addresses.extend(&node.others);
+            node.facts.interfaces.clone_from(&node.facts.addresses);
+            node.links
+                .config
+                .addresses
+                .clone_from(&node.facts.addresses);
+        }
+    }
+
+    /// Replaces a router by one that has its links, but no mesh.
+    pub(super) fn hand_over(&mut self, node: usize) {
+        let mut config = self.nodes[node].links.config.clone();
+        config.run += 1;
+        let mut links = Links::new(config);
+        for (id, (link, ..)) in std::mem::take(&mut self.nodes[node].table) {
+            let stored = PeerFacts {
+                sleeve_seen: None,
+                ..self.nodes[number(id)].facts.clone()
+            };
+            links.inherit(stored, &link, self.now);
+        }
+        (self.nodes[node].links, self.hubs) = (links, 0);
+        self.carry_out(node);
+    }
+
     /// Publishes the data of all nodes.
     pub(super) fn join(&mut self) {
         for number in 0..self.nodes.len() {
@@ -324,7 +378,7 @@ impl Net {
         old.facts.sleeve_seen = None;
         old.links = Links::new(config);
         old.table.clear();
-        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+        for other in self.peers_of(node) {
             let facts = Arc::new(self.nodes[other].facts.clone());
             let id = self.nodes[other].id;
             self.at(self.now + GOSSIP, Event::News(node, id, facts));
@@ -455,6 +509,9 @@ impl Net {
                 }
             }
         }
+        if let Some(at) = self.nodes[node].links.poll_timeout() {
+            self.timers.set(node, at);
+        }
     }
 
     /// Lets time pass.
@@ -480,22 +537,19 @@ impl Net {
         while !holds(self) {
             steps += 1;
             assert!(steps < 20_000_000, "endless loop");
-            let timers = self
-                .nodes
-                .iter()
-                .enumerate()
-                .filter(|(_, node)| node.running);
-            let timers = timers.filter_map(|(n, node)| Some((node.links.poll_timeout()?, n)));
-            let timer = timers.min();
+            let timer = self.timers.next();
             let event = self.events.first_key_value().map(|(key, _)| key.0);
             match (timer, event) {
-                (Some((at, node)), event) if event.is_none_or(|event| at <= event) => {
+                (Some(at), event) if event.is_none_or(|event| at <= event) => {
                     if at > end {
                         break;
                     }
-                    assert!(at + MAPPING > self.now, "a timer is far in the past");
                     self.now = self.now.max(at);
-                    self.input(node, LinkInput::Timeout);
+                    let node = self.timers.pop_due(at).unwrap();
+                    if self.nodes[node].running {
+                        assert!(at + MAPPING > self.now, "a timer is far in the past");
+                        self.input(node, LinkInput::Timeout);
+                    }
                 }
                 (_, Some(at)) if at <= end => {
                     self.now = self.now.max(at);
@@ -529,6 +583,8 @@ impl Net {
             }
             Event::Report(node) => {
                 let crossed = std::mem::take(&mut self.nodes[node].crossed);
+                let heard = crossed.iter().filter(|(_, (_, received))| *received > 0);
+                let heard = heard.map(|(id, _)| *id).collect();
                 let list = crossed.into_iter().map(|(id, (sent, received))| Activity {
                     id,
                     sent,
@@ -536,6 +592,7 @@ impl Net {
                 });
                 if self.nodes[node].running {
                     self.input(node, LinkInput::Activity(list.collect()));
+                    self.input(node, LinkInput::Heard(heard));
                 }
                 self.at(self.now + REPORT, Event::Report(node));
             }
@@ -550,7 +607,7 @@ impl Net {
     fn gossip(&mut self, node: usize) {
         let facts = Arc::new(self.nodes[node].facts.clone());
         let id = self.nodes[node].id;
-        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+        for other in self.peers_of(node) {
             self.at(
                 self.now + GOSSIP,
                 Event::News(other, id, Arc::clone(&facts)),
@@ -564,7 +621,12 @@ impl Net {
         self.next_frame += 1;
         self.pending.insert(number, self.now);
         let to = self.nodes[b].id;
-        let Some((link, ..)) = self.nodes[a].table.get(&to).cloned() else {
+        let Some((link, ..)) = self.nodes[a]
+            .table
+            .get(&to)
+            .filter(|_| self.nodes[a].running)
+            .cloned()
+        else {
             return;
         };
         self.nodes[a].crossed.entry(to).or_default().0 += 1;
@@ -593,8 +655,7 @@ impl Net {
             let id = probe.to;
             return self.input(node, LinkInput::SendFailed { id, nonce, error });
         }
-        let to = self.nodes.iter().position(|other| other.id == probe.to);
-        let rule = to.and_then(|to| self.rules.get(&(node, to)));
+        let rule = self.rules.get(&(node, number(probe.to)));
         if rule.is_some_and(|rule| rule.unroutable) {
             let error = SendError::Other("No route to host".to_owned());
             let id = probe.to;

@@ -87,10 +87,7 @@ fn trouble(seed: u64) {
 #[test]
 #[ignore = "slow: .ci/run"]
 fn i3_links_recover_from_random_faults() {
-    let seeds = std::env::var("WEFT_LINK_SEEDS")
-        .ok()
-        .and_then(|text| text.parse().ok());
-    for seed in 0..seeds.unwrap_or(200) {
+    for seed in seeds(200) {
         trouble(seed);
     }
 }

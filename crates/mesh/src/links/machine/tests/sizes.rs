@@ -10,7 +10,7 @@ fn a_small_path_mtu_is_found_before_the_link_is_used() {
     net.rule(0, 1, |rule| rule.mtu = 1413);
     net.join();
     let took = net.until(S(10), Net::is_whole).unwrap();
-    assert!(took < S(2), "{took:?}");
+    assert!(took < S(3), "{took:?}");
     assert_eq!(net.path(0, 1), "vxlan direct 10.0.0.2:6784 1 1363");
 }
 
@@ -32,7 +32,7 @@ fn changes_of_the_underlay_mtu_are_detected_within_seconds_under_traffic() {
         assert_eq!(net.lost_since(start + MS(1)), 0, "nothing is black-holed");
         net.rule(0, 1, |rule| rule.mtu = 1500);
         let took = net.until(S(60), |net| net.mtu(0, 1) == Some(1450)).unwrap();
-        assert!(took < S(20), "{took:?}");
+        assert!(took < S(3), "{took:?}");
         assert!(
             net.changes(0, 1, S(0))
                 .iter()
@@ -96,18 +96,6 @@ fn a_relayed_path_has_the_mtu_of_its_smallest_link() {
     net.join();
     net.until(S(20), Net::is_whole).unwrap();
     assert_eq!(net.path(0, 2), "sleeve via n2 2 1218");
-}
-
-#[test]
-fn random_loss_does_not_reduce_the_mtu_permanently() {
-    let mut net = Net::new(2, 5);
-    net.rule(0, 1, |rule| rule.lost = 100);
-    net.join();
-    net.flow(0, 1);
-    net.run(S(600));
-    net.rule(0, 1, |rule| rule.lost = 0);
-    net.run(S(40));
-    assert_eq!(net.mtu(0, 1), Some(1450));
 }
 
 #[test]

@@ -75,7 +75,8 @@ impl Net {
                     || other.nat.outside == self.nodes[node].nat.outside)
         };
         let shared = self.shared.filter(|(ip, _)| *ip == datagram.to.ip());
-        let inside = self.nodes.iter().position(neighbour);
+        let inside = Some(number(datagram.destination)).filter(|to| neighbour(&self.nodes[*to]));
+        let inside = inside.or_else(|| self.nodes.iter().position(neighbour));
         let inside = inside.or(shared.map(|(_, leads_to)| leads_to));
         let same = inside.is_some_and(|other| self.nodes[other].nat.outside.is_some());
         if let Some(outside) = self.nodes[node].nat.outside.filter(|_| !same) {
@@ -114,6 +115,7 @@ impl Net {
             .unwrap_or(&self.default_rule)
             .clone();
         let open = if vxlan { rule.vxlan } else { rule.sleeve };
+        let open = open && (rule.probes || matches!(datagram.body, Body::Frame(..)));
         if !open || len > rule.mtu || self.rng.below(1000) < rule.lost {
             return;
         }

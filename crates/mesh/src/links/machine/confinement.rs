@@ -1,0 +1,103 @@
+//! Keeps unencrypted frames in the VPN or private network in which their link has run.
+//!
+//! Without a password, probes to and from a public address then count for nothing, also those of a
+//! relay. As they get no answer, a peer that does not know this rule cannot move there either. With
+//! a password, the link may move, and is encrypted while it is there.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use ipnet::Ipv4Net;
+use wire::PeerId;
+
+use super::Links;
+use crate::links::peer::{PathKind, Peer};
+use crate::links::view::LinkState;
+
+/// Shared address space (RFC 6598), which VPNs such as Tailscale use.
+const SHARED: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+
+/// Status text for a peer that is heard only at a public address.
+pub(super) fn why_barred(address: IpAddr) -> String {
+    format!(
+        "no reply in the private network, and unencrypted frames move to {address} only with \
+         --public-failover on"
+    )
+}
+
+impl Links {
+    /// Whether an address is in a tunnel's subnet, or is not routed on the internet.
+    pub(super) fn is_private(&self, address: IpAddr) -> bool {
+        let is_local = match address {
+            IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || SHARED.contains(&ip),
+            IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
+        };
+        is_local || self.config.tunnels.iter().any(|net| net.contains(&address))
+    }
+
+    /// Whether the rule applies to an address: it is public, and frames to it would be unencrypted
+    /// although no trusted subnet names it.
+    fn is_unprotected(&self, address: IpAddr) -> bool {
+        let is_clear = !self.config.sealed || self.trusts_all(address);
+        is_clear && !self.config.public_failover && !self.is_private(address)
+    }
+
+    /// Whether a peer's frames would leave their private network by way of this address.
+    pub(super) fn exposes(&self, id: PeerId, address: IpAddr) -> bool {
+        let home = self.confined.get(&id);
+        home.is_some_and(|home| *home != address) && self.is_unprotected(address)
+    }
+
+    /// Remembers that a peer's link runs in a private network.
+    pub(super) fn confine(&mut self, id: PeerId, address: IpAddr) {
+        if self.confined.len() > self.config.limits.peers {
+            self.confined.retain(|id, _| self.peers.contains_key(id));
+        }
+        self.confined.insert(id, address);
+    }
+
+    /// Applies the rule to an answer from `there`, to a probe that came from `here`. Returns whether
+    /// the answer counts.
+    pub(super) fn check_confinement(
+        &mut self,
+        id: PeerId,
+        peer: &mut Peer,
+        kind: PathKind,
+        there: SocketAddr,
+        here: SocketAddr,
+    ) -> bool {
+        let Some(path) = peer.path(kind) else {
+            return false;
+        };
+        let (address, is_direct) = (there.ip(), kind <= PathKind::Sleeve);
+        let is_used = is_direct && path.candidates.current().is_none_or(|used| used == there);
+        // The first address is that of the control connection, or where others reach the peer.
+        let met_privately = peer
+            .facts
+            .addresses
+            .first()
+            .is_some_and(|first| self.is_private(*first));
+        let is_tunnelled = self
+            .config
+            .tunnels
+            .iter()
+            .any(|net| net.addr() == here.ip());
+        if is_tunnelled || self.is_private(address) {
+            // A link that is only passing through on its way to the preferred address stays free.
+            let stays = path.is_alive() && !path.candidates.has_better(&peer.facts.interfaces);
+            if is_used && (met_privately || stays) {
+                self.confine(id, address);
+                peer.barred = None;
+            }
+            return true;
+        }
+        if self.exposes(id, address) {
+            if is_direct && (is_used || path.is_failing()) {
+                peer.barred = Some(address);
+            }
+            return self.config.sealed;
+        }
+        // At first contact, a VPN is slower than the network beneath it.
+        let is_early = path.state() == LinkState::Connecting && !path.is_silent();
+        !(is_direct && is_early && met_privately && self.is_unprotected(address))
+    }
+}

@@ -1,0 +1,56 @@
+//! The links of the last router. They are probed at once, because the mesh may not come back: the
+//! node through which two others have met may be off.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use wire::{Link, PeerId};
+
+use super::Links;
+use crate::links::peer::Reported;
+use crate::links::{LinkChange, PeerFacts, Reach};
+
+impl Links {
+    /// Adds a peer from its stored entry, which may be old, and the link that worked a moment ago.
+    pub fn inherit(&mut self, mut facts: PeerFacts, link: &Link, now: Duration) {
+        let Some(id) = link.peer else {
+            return;
+        };
+        facts.mtu = facts.mtu.max(link.mtu);
+        facts.sleeve_seen = link.sleeve.or(facts.sleeve_seen);
+        facts.reach = link
+            .relay
+            .map_or_else(Reach::default, |relay| Reach::Only(vec![relay]));
+        if link.relay.is_none() {
+            let address = link.endpoint.ip();
+            facts.addresses.insert(0, address);
+            if self.is_private(address) {
+                self.confine(id, address);
+            }
+        }
+        self.set_facts(id, Arc::new(facts), now);
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.inherited = true;
+        }
+    }
+
+    /// The mesh knows a peer now. If that was inherited, returns true and reports its link again,
+    /// which the mesh has missed.
+    pub(super) fn end_inheritance(&mut self, id: PeerId) -> bool {
+        let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.inherited) else {
+            return false;
+        };
+        peer.inherited = false;
+        if let Reported::Up { link, hops, reason } = peer.reported.clone() {
+            let name = peer.facts.name.clone();
+            self.link(LinkChange::Up {
+                id,
+                name,
+                link,
+                hops,
+                reason,
+            });
+        }
+        true
+    }
+}

@@ -1,0 +1,82 @@
+//! Late is not lost, and lost is not too large: a bad network that carries frames changes no link.
+
+use super::*;
+use crate::links::{LinkChange, LinkState};
+
+/// Three nodes in two networks, so that frames have many ways to move.
+fn busy(seed: u64) -> Net {
+    let mut net = Net::with(3, seed, |_, config| protect(config, seed));
+    net.further_networks(1);
+    net.join();
+    net.flow(0, 1);
+    net.run(S(20));
+    net
+}
+
+fn assert_steady(seed: u64, disturb: impl FnOnce(&mut Net)) {
+    let mut net = busy(seed);
+    let id = net.nodes[1].id;
+    let (before, ..) = net.nodes[0].table[&id].clone();
+    net.nodes[0].changes.clear();
+    disturb(&mut net);
+    for (at, change) in net.nodes[0]
+        .changes
+        .iter()
+        .filter(|(_, change)| change.id() == id)
+    {
+        let stays = matches!(change, LinkChange::Up { link, .. } if (link.endpoint, link.mtu) == (before.endpoint, before.mtu));
+        assert!(stays, "seed {seed}, at {at:?}: {change:?}");
+    }
+}
+
+#[test]
+fn random_loss_changes_neither_path_nor_mtu() {
+    for seed in seeds(24) {
+        assert_steady(seed, |net| {
+            for lost in [100, 200] {
+                net.all(|rule| (rule.lost, rule.delay) = (lost, MS(1 + seed % 4 * 100)));
+                net.run(S(100));
+            }
+        });
+    }
+}
+
+#[test]
+fn a_queue_that_fills_and_drains_changes_neither_path_nor_mtu() {
+    for seed in seeds(24) {
+        assert_steady(seed, |net| {
+            let (longest, step) = (1000 + seed % 4 * 1000, 10 << (seed % 5));
+            let filling = (0..longest).step_by(step);
+            let draining = (0..longest / 50).rev().map(|delay| delay * 50);
+            for delay in filling.chain(draining).cycle().take(1000) {
+                for to in [1, 2] {
+                    net.one_way(0, to, |rule| (rule.lost, rule.delay) = (20, MS(delay)));
+                }
+                net.run(MS(100));
+            }
+        });
+    }
+}
+
+#[test]
+fn a_link_is_not_down_while_frames_arrive() {
+    for seed in 0..6 {
+        let mut net = busy(seed);
+        let view = |net: &Net| net.nodes[0].links.view(net.nodes[1].id, net.now).unwrap();
+        let start = net.now;
+        net.all(|rule| rule.probes = false);
+        net.run(S(60));
+        let changes = net.changes(0, 1, start);
+        assert!(
+            !changes.concat().contains("down"),
+            "seed {seed}: {changes:?}"
+        );
+        assert_eq!(
+            view(&net).reason.unwrap(),
+            "frames arrive, but probes get no reply"
+        );
+        net.end_flow(0, 1);
+        net.until(S(5), |net| view(net).state == LinkState::Down)
+            .unwrap();
+    }
+}
