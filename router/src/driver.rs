@@ -50,7 +50,7 @@ use crate::state::StateDir;
 pub use bare::{Bare, start_bare};
 use connection::Transport;
 use connections::{AbortOnDrop, Connections};
-use datapath::{ProbeArrival, Prober, SealEvent};
+use datapath::{Datapath, ProbeArrival, Prober, SealEvent};
 use disk::{Disk, DiskReport, Job, Location};
 use handle::Request;
 pub use handle::{GossipTooLarge, NodeHandle, NodeView, OwnedBlocks};
@@ -168,6 +168,9 @@ pub fn start(
         let saved = inventory.snapshot();
         let saved = saved.peers().map(|(id, peer)| (id, peer.name.clone()));
         node.handle(node::Input::Recall(saved.collect()), Duration::ZERO);
+    }
+    if let Some(links) = outlets.forwarder.with(Datapath::inherited) {
+        node.handle(node::Input::Inherit(links), Duration::ZERO);
     }
     let accepting = tokio::spawn(listener::accept(listener, arrivals));
     let started = Instant::now();

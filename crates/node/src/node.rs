@@ -1,6 +1,6 @@
 //! Joins the parts of a node: hands what one part says to the others.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use mesh::links::{
 use mesh::noise::{SessionConfig, SessionKeys};
 use mesh::{Entry, Mesh};
 use wire::membership::Groups;
-use wire::{Encapsulation, Mac, OwnedRange, PeerId, PeerName};
+use wire::{Encapsulation, Link, Mac, OwnedRange, PeerId, PeerName};
 
 use crate::addresses::{self, AddressConfig, Addresses, Answer, Batch, Request, Stored, Ticket};
 use crate::announcements::{self, Announcements, Record};
@@ -99,6 +99,8 @@ pub enum Input {
     /// The peers whose records the caller has kept from its last run. They count as
     /// [away](Output::Away), and [`Output::Announced`] replaces or ends their records.
     Recall(Vec<(PeerId, PeerName)>),
+    /// The links that the last router has handed over. They go on without the mesh.
+    Inherit(Vec<Link>),
     /// A request to the address pool. [`Output::Answer`] answers it.
     Request(Ticket, Request),
     /// A request to join or leave the network. [`Output::Answer`] answers it.
@@ -267,6 +269,7 @@ impl Node {
             Input::Timeout => {}
             Input::Announce(records) => self.with_announcements(|all| all.set_own(records)),
             Input::Recall(peers) => self.recall(peers, now),
+            Input::Inherit(links) => self.inherit(&links, now),
             Input::Request(ticket, request) => self.request(ticket, request, now),
             Input::Cancelled(ticket) => {
                 self.joining.cancel(ticket);
@@ -300,6 +303,21 @@ impl Node {
         }
         if self.mesh.has_left() {
             self.with_announcements(Announcements::end_all);
+        }
+    }
+
+    fn inherit(&mut self, inherited: &[Link], now: Duration) {
+        let mut stored: BTreeMap<_, _> = self.mesh.stored_facts().collect();
+        for link in inherited {
+            let Some((id, facts)) = link.peer.and_then(|id| stored.remove_entry(&id)) else {
+                continue;
+            };
+            if let Some(sessions) = &mut self.sessions {
+                sessions.set_peer(id, Some(facts.public_key), now);
+            }
+            if let Some(links) = &mut self.peer_links {
+                links.inherit(facts, link, now);
+            }
         }
     }
 

@@ -123,6 +123,19 @@ fn i4_relayed_traffic_survives_updates_and_crashes() {
     hand_over(world, &[0, 1], 1);
 }
 
+/// As when two hosts behind NATs have met through a third one, which is off now.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn links_outlast_reloads_without_the_mesh() {
+    let password = Password::new(PASSWORD);
+    let world = supervised(2, &password.args());
+    part(&world, 0, 1, "meta l4proto tcp");
+    assert_loses_at_most(0, &world, || {
+        reload(&world, 0);
+        reload(&world, 1);
+    });
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn i4_traffic_behind_a_nat_survives_updates_and_crashes() {

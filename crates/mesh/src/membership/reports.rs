@@ -7,6 +7,7 @@ use wire::membership::Groups;
 use wire::{PeerId, PeerName};
 
 use super::core::Core;
+use super::entry::Entry;
 use super::mesh::Output;
 use super::peer::{Peer, Why};
 use crate::links::{Gone, PeerFacts, PeerUpdate};
@@ -17,8 +18,13 @@ pub(crate) fn facts(core: &mut Core, id: PeerId) {
     let Some(peer) = core.roster.get(id).filter(trusted) else {
         return;
     };
-    let entry = &peer.entry;
-    let remote = core.neighbours.address_of(id);
+    let facts = Arc::new(facts_of(core, &peer.entry));
+    update(core, PeerUpdate::Known { id, facts });
+}
+
+/// What links need to know of an entry.
+pub(crate) fn facts_of(core: &Core, entry: &Entry) -> PeerFacts {
+    let remote = core.neighbours.address_of(entry.id);
     let mut addresses = Vec::new();
     for ip in remote.into_iter().chain(entry.all_addresses()) {
         let ip = ip.ip();
@@ -26,7 +32,7 @@ pub(crate) fn facts(core: &mut Core, id: PeerId) {
             addresses.push(ip);
         }
     }
-    let facts = Arc::new(PeerFacts {
+    PeerFacts {
         name: entry.name.clone(),
         public_key: entry.public_key,
         run: entry.run,
@@ -37,8 +43,7 @@ pub(crate) fn facts(core: &mut Core, id: PeerId) {
         sleeve_seen: entry.sleeve_seen,
         mtu: entry.mtu,
         reach: entry.reach.clone(),
-    });
-    update(core, PeerUpdate::Known { id, facts });
+    }
 }
 
 /// Reports that a peer was removed.

@@ -107,7 +107,7 @@ fn silent_mac_addresses_are_forgotten_at_the_next_run() {
         std::thread::sleep(Duration::from_secs(1));
         for (milliseconds, is_known) in [(4900, true), (100, false)] {
             pass(milliseconds).await;
-            let macs = forwarder.with(datapath::Datapath::macs).unwrap();
+            let macs = forwarder.with(Datapath::macs).unwrap();
             assert_eq!(macs.iter().any(|(one, _)| one.mac == silent), is_known);
         }
     });
@@ -128,7 +128,7 @@ fn router_ends_a_second_after_its_data_path() {
         assert_eq!(machine.bench.tasks.ended().now_or_never(), None);
         shell("ip link delete second");
         let start = std::time::Instant::now();
-        while forwarder.with(datapath::Datapath::stalled_for) != Some(Duration::MAX) {
+        while forwarder.with(Datapath::stalled_for) != Some(Duration::MAX) {
             assert!(start.elapsed() < TIMEOUT, "the workers go on");
             std::thread::sleep(Duration::from_millis(10));
         }

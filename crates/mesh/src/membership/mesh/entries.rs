@@ -9,6 +9,7 @@ use std::time::Duration;
 use wire::{PeerId, Trouble};
 
 use super::{Mesh, Output};
+use crate::links::{Gone, PeerFacts, PeerUpdate};
 use crate::membership::condition::COPY_REMEDY;
 use crate::membership::config::KnownNode;
 use crate::membership::connection::ConnId;
@@ -16,9 +17,10 @@ use crate::membership::core::Timer;
 use crate::membership::entry::{EncodedEntry, Entry, EntryError, Stamp};
 use crate::membership::exchange::Exchange;
 use crate::membership::message::EntryUpdate;
-use crate::membership::names;
 use crate::membership::peer::{Peer, Why};
 use crate::membership::roster::Applied;
+use crate::membership::{names, reports};
+use crate::noise::Fingerprint;
 
 /// Unsigned entries with higher versions are forged. A node exceeds lower ones, and can do so
 /// again.
@@ -183,7 +185,25 @@ impl Mesh {
                 }
                 self.entry_changed(id, None, now);
             }
+            // Its link may be inherited.
+            let update = match self.core.roster.get(id) {
+                Some(peer) if peer.is_reachable() => continue,
+                Some(_) => PeerUpdate::Doubted(id),
+                None => PeerUpdate::Gone {
+                    id,
+                    why: Gone::Removed("its stored entry is outdated".to_owned()),
+                },
+            };
+            reports::update(&mut self.core, update);
         }
+    }
+
+    /// The nodes of before the restart that have not been recalled yet.
+    pub fn stored_facts(&self) -> impl Iterator<Item = (PeerId, PeerFacts)> {
+        let entries = self.core.config.known.iter().map(|known| &known.entry);
+        // The file may be damaged. Probes check all but the key.
+        let entries = entries.filter(|entry| Fingerprint::of(&entry.public_key).id() == entry.id);
+        entries.map(|entry| (entry.id, reports::facts_of(&self.core, entry)))
     }
 
     /// Handles an entry that carries this node's identity, usually from before a restart. Publishes

@@ -48,7 +48,13 @@ impl Mesh {
             self.core.outputs.push_back(gone);
         }
         self.core.roster = Roster::new(entry, self.core.config.timing.settle);
-        self.core.config.known.clear();
+        // Their links may be inherited.
+        for known in std::mem::take(&mut self.core.config.known) {
+            let (id, why) = (known.entry.id, Gone::Left);
+            self.core
+                .outputs
+                .push_back(Output::Peer(PeerUpdate::Gone { id, why }));
+        }
         self.dialler.clear();
         self.exchange.clear();
         self.core.muted = false;
