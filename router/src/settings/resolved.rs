@@ -72,6 +72,8 @@ pub struct Settings {
     pub allow_identity: BTreeSet<Fingerprint>,
     /// Networks in which frames are not encrypted, if both sides agree.
     pub trusted_subnets: Vec<IpNet>,
+    /// Whether unencrypted links may move from a tunnel or private address to a public one.
+    pub public_failover: bool,
     /// Maximum lifetime of a session's keys.
     pub rekey_interval: Duration,
     /// How long a released address is not reused.

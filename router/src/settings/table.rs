@@ -235,6 +235,14 @@ const SECURITY: &[Setting] = &[
             "networks in which pods' frames are not encrypted, if both sides list each other",
         ),
     ),
+    see(
+        "links.md#private-and-public-addresses",
+        switch(
+            "public_failover",
+            "off",
+            "let unencrypted links move from a VPN or private address to a public one",
+        ),
+    ),
     one(
         "rekey_interval",
         "DURATION",

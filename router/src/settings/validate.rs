@@ -83,6 +83,7 @@ pub(super) fn validate(
         offloads: v.read("offloads", switch),
         spin: v.read("spin", spin),
         worker_nice: v.read("worker_nice", worker_nice),
+        public_failover: v.read("public_failover", switch),
         pin_workers: v.read("pin_workers", switch),
         masquerade: v.read_or("masquerade", on_if(!is_second), switch),
         masquerade_except: v.list("masquerade_except", routed_network),

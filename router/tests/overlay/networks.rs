@@ -9,14 +9,15 @@ use lab::layout::IFNAME;
 use lab::probe::ping::{PAYLOAD, Pinger};
 use lab::world::World;
 
-use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, v4};
+use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, pings, v4};
 use crate::encrypted::Password;
 use crate::flow::Flow;
 use crate::network_policy::{Policies, knows_address};
-use crate::relay::peer;
+use crate::relay::{part, peer, reunite, way};
 
 const FIRST: &str = "10.99.";
-const SECOND: &str = "10.98.";
+const SECOND: &str = "10.98.0.";
+const PUBLIC: &str = "198.51.100.";
 /// Under traffic, a preferred network is retried every 15 s.
 const RETURN: Duration = Duration::from_secs(60);
 
@@ -33,7 +34,7 @@ fn give(netns: &NetNs, interface: &str, address: &str) {
 
 /// Connects the first two nodes with a second network, and waits until both know the other's
 /// address on it. Only nodes with `--policies` tell that.
-fn second_network(world: &World) {
+fn second_network(world: &World, network: &str) {
     let [near, far] = [0, 1].map(|node: usize| &world.nodes[node].netns);
     let request = VethRequest {
         peer_ns: Some(far),
@@ -41,11 +42,11 @@ fn second_network(world: &World) {
     };
     let mut netlink = Netlink::open_in(near).unwrap();
     netlink.add_veth(&request).unwrap();
-    give(near, "second", "10.98.0.1/24");
-    give(far, "second", "10.98.0.2/24");
-    for (pod, address) in world.pods.iter().zip(["10.98.0.2", "10.98.0.1"]) {
+    give(near, "second", &format!("{network}1/24"));
+    give(far, "second", &format!("{network}2/24"));
+    for (pod, host) in world.pods.iter().zip([2, 1]) {
         eventually("the peer's second address is known", || {
-            knows_address(world, pod, address)
+            knows_address(world, pod, &format!("{network}{host}"))
         });
     }
 }
@@ -62,7 +63,7 @@ fn over(world: &World, network: &str) -> bool {
 fn first_network_fails(args: &[&str], rounds: usize) {
     let policies = Policies::new();
     let world = cluster(2, 1, &[args, &policies.args()].concat());
-    second_network(&world);
+    second_network(&world, SECOND);
     let flow = Flow::start(&world.pods[0], &world.pods[1]);
     flow.assert_continues("at first");
     let mut netlink = Netlink::open_in(&world.nodes[0].netns).unwrap();
@@ -107,6 +108,46 @@ fn encrypted_traffic_moves_to_the_second_network_and_back() {
     first_network_fails(&password.args(), 2);
 }
 
+/// The first network stalls beside a public one.
+fn stalled(public_failover: &str) -> (World, Policies) {
+    let policies = Policies::new();
+    let args = [
+        &["--public-failover", public_failover][..],
+        &policies.args(),
+    ]
+    .concat();
+    let world = cluster(2, 1, &args);
+    second_network(&world, PUBLIC);
+    part(&world, 0, 1, "");
+    (world, policies)
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn unencrypted_traffic_stays_off_a_public_network() {
+    let (world, _policies) = stalled("off");
+    let mut pinger = Pinger::open(&world.pods[0].netns, 78).unwrap();
+    eventually("status names the setting", || {
+        let answer = pinger.ping(v4(&world.pods[1]), PAYLOAD, Duration::from_millis(200));
+        assert!(!matches!(answer, Ok(Some(_))), "the frame has moved");
+        let reason = peer(&world.nodes[0], "node2").and_then(|peer| peer.reason);
+        way(&world, 0, 1).is_none() && reason.is_some_and(|why| why.contains("--public-failover"))
+    });
+    reunite(&world, [0, 1]);
+    eventually("the pods reach each other", || {
+        pings(&world.pods[0].netns, v4(&world.pods[1]), PAYLOAD)
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn a_setting_lets_unencrypted_traffic_move_to_a_public_network() {
+    let (world, _policies) = stalled("on");
+    eventually("both take the public network", || {
+        pings(&world.pods[0].netns, v4(&world.pods[1]), PAYLOAD) && over(&world, PUBLIC)
+    });
+}
+
 /// Two nodes have `docker0` and another interface with the same address. The third has neither.
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
@@ -123,7 +164,7 @@ fn ambiguous_addresses_are_not_used() {
         give(&node.netns, "docker0", "172.17.0.1/16");
         give(&node.netns, "alike", "172.18.0.1/16");
     }
-    second_network(&world);
+    second_network(&world, SECOND);
     for node in &world.nodes[..2] {
         let underlay = node.status().unwrap().node.underlay;
         let has = |start: &str| underlay.iter().any(|at| at.to_string().starts_with(start));
