@@ -14,10 +14,14 @@ use lab::inside::shell;
 
 use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, wait};
 use crate::dns::look_up;
-use crate::flow;
 use crate::probe::{Direction, Header, Probe, Seen, bridge_of};
 use crate::traffic::{TRAFFIC, Traffic, check_carrier};
-use crate::values::{Carrier, EVENTS, Event, HOSTS, Host, PATHS, Path, SETTINGS, Settings};
+use crate::underlay::{Shape, UNDERLAYS, Underlay};
+use crate::values::{
+    Carrier, ENCRYPTION, EVENTS, Event, HOSTS, Host, PATHS, Path, SETTINGS, Settings, UPDATED,
+    all_events,
+};
+use crate::{flow, sizes};
 
 /// One value of each dimension, with all traffic.
 #[derive(Clone, Copy)]
@@ -25,6 +29,7 @@ pub(crate) struct Case {
     pub(crate) path: &'static Path,
     pub(crate) settings: &'static Settings,
     pub(crate) host: &'static Host,
+    pub(crate) underlay: &'static Underlay,
     pub(crate) event: &'static Event,
 }
 
@@ -37,7 +42,13 @@ struct Outcome {
 
 impl Case {
     /// The number of values of each dimension.
-    pub(crate) const SIZES: [usize; 4] = [PATHS.len(), SETTINGS.len(), HOSTS.len(), EVENTS.len()];
+    pub(crate) const SIZES: [usize; 5] = [
+        PATHS.len(),
+        SETTINGS.len(),
+        HOSTS.len(),
+        UNDERLAYS.len(),
+        EVENTS.len(),
+    ];
 
     /// The case with these indexes.
     pub(crate) fn of(row: &[usize]) -> Self {
@@ -45,8 +56,24 @@ impl Case {
             path: &PATHS[row[0]],
             settings: &SETTINGS[row[1]],
             host: &HOSTS[row[2]],
-            event: &EVENTS[row[3]],
+            underlay: &UNDERLAYS[row[3]],
+            event: &EVENTS[row[4]],
         }
+    }
+
+    /// The case with this full name.
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        let names: Vec<_> = name.split("::").collect();
+        let [path, settings, host, underlay, event] = names[..] else {
+            return None;
+        };
+        Some(Self {
+            path: PATHS.iter().chain(UPDATED).find(|one| one.name == path)?,
+            settings: SETTINGS.iter().find(|one| one.name == settings)?,
+            host: HOSTS.iter().find(|one| one.name == host)?,
+            underlay: UNDERLAYS.iter().find(|one| one.name == underlay)?,
+            event: all_events().find(|one| one.name == event)?,
+        })
     }
 
     pub(crate) fn run(self) -> Result<()> {
@@ -58,7 +85,9 @@ impl Case {
         let traffic = Probe::new(&cluster).and_then(|probe| judge(probe, oracle));
         let results = match (event, traffic) {
             (Ok(()), Ok(())) => vec![
+                sizes::check(&cluster).context("sizes around the MTU"),
                 check_carrier(&cluster).context("at the end"),
+                sizes::check_mismatch(&cluster),
                 check_refusals(&cluster),
                 check_names(&cluster).context("DNS"),
             ],
@@ -71,11 +100,26 @@ impl Case {
         Ok(())
     }
 
+    pub(crate) fn begins_encrypted(self) -> bool {
+        self.path.carrier == Carrier::Encrypted && self.event.name != ENCRYPTION.name
+    }
+
+    pub(crate) fn has_password(self) -> bool {
+        self.settings.password || self.begins_encrypted() || self.event.name == ENCRYPTION.name
+    }
+
     /// Direct routes fall back to the kernel's VXLAN where routed packets do not pass unchanged.
-    /// [`routed`] has their other differences from a switch.
-    pub(crate) fn carrier(self) -> Carrier {
+    /// [`routed`] has their other differences from a switch. Only the routers get through a NAT.
+    pub(crate) fn carrier(self, encrypts: bool) -> Carrier {
+        let shape = self.underlay.shape;
         match self.path.carrier {
-            Carrier::Routes if !self.host.routes => Carrier::Vxlan,
+            Carrier::Relay => Carrier::Relay,
+            _ if encrypts => Carrier::Encrypted,
+            _ if shape == Shape::Nat => Carrier::Router,
+            // IPv6 needs an MTU of 1280, which leaves no room for VXLAN.
+            _ if shape == Shape::Vpn && self.settings.dual => Carrier::Router,
+            Carrier::Encrypted => Carrier::Vxlan,
+            Carrier::Routes if !self.host.routes || shape == Shape::Gateway => Carrier::Vxlan,
             carrier => carrier,
         }
     }
@@ -102,8 +146,8 @@ fn routed(seen: &Seen) -> Seen {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (path, settings) = (self.path.name, self.settings.name);
-        let (host, event) = (self.host.name, self.event.name);
-        write!(f, "{path}::{settings}::{host}::{event}")
+        let (host, underlay, event) = (self.host.name, self.underlay.name, self.event.name);
+        write!(f, "{path}::{settings}::{host}::{underlay}::{event}")
     }
 }
 
@@ -139,7 +183,7 @@ fn oracle(settings: &Settings) -> Result<&'static [Outcome]> {
     let index = SETTINGS.iter().position(|one| one.name == settings.name);
     let index = index.context("unknown settings")?;
     let oracle = ORACLES[index].get_or_init(|| {
-        let cluster = Cluster::build(Case::of(&[0, index, 0, 0]))?;
+        let cluster = Cluster::build(Case::of(&[0, index, 0, 0, 0]))?;
         cluster.settle()?;
         let outcomes = measure(Probe::new(&cluster)?)?;
         for outcome in &outcomes {
@@ -166,7 +210,7 @@ fn judge(probe: Probe<'_>, oracle: &[Outcome]) -> Result<()> {
     let cluster = probe.cluster;
     let (mut report, mut is_lost) = (String::new(), false);
     for (outcome, oracle) in measure(probe)?.iter().zip(oracle) {
-        let expected = match cluster.case.carrier() {
+        let expected = match cluster.carrier() {
             Carrier::Routes if outcome.traffic.in_blocks => {
                 oracle.seen.iter().map(routed).collect()
             }
@@ -257,7 +301,7 @@ fn check_names(cluster: &Cluster) -> Result<()> {
 
 /// If a firewall cuts pods off, the comparison fails and the status is not good.
 pub(crate) fn lost_traffic_is_noticed() -> Result<()> {
-    let case = Case::of(&[1, 1, 0, 0]);
+    let case = Case::of(&[1, 1, 0, 0, 0]);
     let oracle = oracle(case.settings)?;
     let cluster = Cluster::build(case)?;
     let closed = "nft 'table inet closed { chain forward {

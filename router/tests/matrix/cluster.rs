@@ -9,8 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, thread};
 
 use anyhow::{Context as _, Result, ensure};
-use control::{Client, Encapsulation, Fault, NextHop, PeerStatus, Status};
-use hostnet::netns::NetNs;
+use control::{Client, Encapsulation, Fault, Health, NextHop, PeerStatus, Status};
 use lab::inside::shell;
 use lab::interrupt::Interrupt;
 use lab::layout::{Families, Layout};
@@ -22,6 +21,8 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
 use crate::case::Case;
+use crate::line::Line;
+use crate::underlay::{Shape, switch};
 use crate::values::{Carrier, Keeps, OLD_PEER, UPDATE, old_executable};
 
 /// The nodes, as indexes. The third one is also the relay.
@@ -30,6 +31,8 @@ pub(crate) const CLIENTS: usize = 1;
 pub(crate) const SERVERS: usize = 2;
 
 const POLL: Duration = Duration::from_millis(200);
+/// Seconds for which the routers are watched on a disturbed line.
+const LOOKS: usize = 20;
 
 /// Only the client reaches the server.
 const POLICY: &str = "
@@ -53,6 +56,10 @@ pub(crate) struct Cluster {
     pub(crate) executables: [PathBuf; 3],
     /// The executable under test.
     pub(crate) tested: PathBuf,
+    /// Whether routers start with encryption.
+    pub(crate) encrypts: bool,
+    /// The cable of the servers' node, unless it is perfect.
+    pub(crate) line: Option<Line>,
 }
 
 impl Cluster {
@@ -69,7 +76,7 @@ impl Cluster {
                 name: format!("wm{}x{}", process::id(), NEXT.fetch_add(1, Relaxed)),
                 nodes: 3,
                 pods: 2,
-                underlay_mtu: 1500,
+                underlay_mtu: case.underlay.mtu(),
                 underlay: match case.settings.dual {
                     true => Families::Dual,
                     false => Families::Ipv4,
@@ -80,12 +87,14 @@ impl Cluster {
             detached: false,
             supervised: matches!(case.event.keeps, Keeps::Forwarded(_)),
             policies: case.settings.guarded.then(policy).transpose()?,
-            encrypted: has_password(case),
-            router_args: arguments(case),
+            encrypted: case.has_password(),
+            router_args: arguments(case, case.begins_encrypted()),
         };
+        let mut line = None;
         let prepare = |world: &World| {
+            line = case.underlay.build(world)?;
             let network = [case.path.network, case.host.network].join("\n");
-            shell(&underlay(world)?, &network)?;
+            shell(&switch(world)?, &network)?;
             let script = [CLEAN, case.host.nodes].join("\n");
             let mut nodes = world.nodes.iter();
             nodes.try_for_each(|node| shell(&node.netns, &script).map(drop))
@@ -96,6 +105,8 @@ impl Cluster {
             world: World::build_on(&options, prepare, &interrupt, &mut progress)?,
             executables: [weft.clone(), weft.clone(), weft],
             tested,
+            encrypts: case.begins_encrypted(),
+            line,
         };
         if case.event.name == OLD_PEER.name {
             cluster.executables[SERVERS] = old_executable()?;
@@ -134,18 +145,44 @@ impl Cluster {
         0..1 + usize::from(self.case.settings.dual)
     }
 
+    /// What has to carry packets between clients and servers.
+    pub(crate) fn carrier(&self) -> Carrier {
+        self.case.carrier(self.encrypts)
+    }
+
+    /// Whether a node runs the last release beside the executable under test.
+    pub(crate) fn has_old_router(&self) -> bool {
+        self.executables.iter().any(|weft| *weft != self.tested)
+    }
+
+    /// Starts a router that has ended.
+    pub(crate) fn start(&mut self, node: usize) -> Result<()> {
+        let arguments = arguments(self.case, self.encrypts);
+        self.world
+            .start_router_as(node, &self.executables[node], arguments)
+    }
+
     /// Ends a router, starts it again after `away`, and waits for the path.
     pub(crate) fn restart(&mut self, node: usize, signal: Signal, away: Duration) -> Result<()> {
         self.world.end_router(node, signal)?;
         thread::sleep(away);
-        let weft = &self.executables[node];
-        self.world
-            .start_router_as(node, weft, arguments(self.case))?;
+        self.start(node)?;
         self.settle()
     }
 
-    /// Signals a router or its supervisor, and waits for the next router and the path.
+    /// Like [`Self::replace_router`], and waits for the path.
     pub(crate) fn hand_over(
+        &self,
+        node: usize,
+        of: fn(&Node) -> Option<u32>,
+        signal: Signal,
+    ) -> Result<()> {
+        self.replace_router(node, of, signal)?;
+        wait(|| self.check_status())
+    }
+
+    /// Signals a router or its supervisor, and waits for the next router.
+    pub(crate) fn replace_router(
         &self,
         node: usize,
         of: fn(&Node) -> Option<u32>,
@@ -157,7 +194,7 @@ impl Cluster {
         wait(|| {
             let is_new = node.supervised_pid().is_some_and(|now| Some(now) != before);
             ensure!(is_new, "{} has no new router", node.layout.name);
-            self.check_status()
+            Ok(())
         })
     }
 
@@ -176,14 +213,48 @@ impl Cluster {
         }
     }
 
+    /// Disturbs the line, and checks for a while that the routers keep their links, carriers and MTUs,
+    /// and that none calls its health bad.
+    pub(crate) fn disturb(&self) -> Result<()> {
+        let Some(line) = &self.line else {
+            return Ok(());
+        };
+        let look = || {
+            self.check_status()?;
+            let mut faults = self.faults()?;
+            faults.retain(|fault| fault.health == Health::Bad);
+            ensure!(faults.is_empty(), "weft status says {faults:?}");
+            let peers = self.linked(CLIENTS)?.peers.into_iter();
+            let peers = peers.chain(self.linked(SERVERS)?.peers);
+            let far_ends = peers.filter(|peer| peer.name != self.world.nodes[THIRD].layout.name);
+            Ok(far_ends.map(|peer| peer.mtu).collect::<Vec<_>>())
+        };
+        let before = wait(look)?;
+        line.disturb();
+        for _ in 0..LOOKS {
+            thread::sleep(Duration::from_secs(1));
+            let now = look()?;
+            let is_kept = now.iter().min() >= before.iter().min();
+            ensure!(is_kept, "the link's MTU falls from {before:?} to {now:?}");
+        }
+        Ok(())
+    }
+
+    /// A node's status. Fails unless it is ready and has all links.
+    pub(crate) fn linked(&self, node: usize) -> Result<Status> {
+        let node = &self.world.nodes[node];
+        let (name, status) = (&node.layout.name, status(node)?);
+        ensure!(status.ipam.ready, "{name} is not ready");
+        let open = status.peers.iter().filter(|peer| peer.state.is_open());
+        ensure!(open.count() == 2, "{name} lacks a link: {:?}", status.peers);
+        Ok(status)
+    }
+
     /// Checks that all nodes have all links, and that clients' and servers' nodes report the carrier.
     fn check_status(&self) -> Result<()> {
         let nodes = &self.world.nodes;
         for (index, node) in nodes.iter().enumerate() {
-            let (name, status) = (&node.layout.name, status(node)?);
-            ensure!(status.ipam.ready, "{name} is not ready");
-            let open = status.peers.iter().filter(|peer| peer.state.is_open());
-            ensure!(open.count() == 2, "{name} lacks a link: {:?}", status.peers);
+            let (name, status) = (&node.layout.name, self.linked(index)?);
             let is_far_end = |peer: &&PeerStatus| peer.name != nodes[THIRD].layout.name;
             let Some(peer) = status.peers.iter().find(is_far_end) else {
                 continue;
@@ -197,12 +268,13 @@ impl Cluster {
                     None if status.overlay.encrypted => Carrier::Encrypted,
                     None => Carrier::Router,
                 };
-                let is_best =
-                    carrier != Carrier::Router || peer.encapsulation == Encapsulation::Vxlan;
+                let is_best = carrier != Carrier::Router
+                    || peer.encapsulation == Encapsulation::Vxlan
+                    || self.case.underlay.shape == Shape::Nat;
                 ensure!(
-                    index == THIRD || carrier == self.case.carrier() && is_best,
+                    index == THIRD || carrier == self.carrier() && is_best,
                     "{name} reports {carrier:?} instead of {:?}: {kernel:?}, link {:?}",
-                    self.case.carrier(),
+                    self.carrier(),
                     peer.encapsulation
                 );
             }
@@ -227,12 +299,8 @@ fn policy() -> Result<PolicyFile> {
     PolicyFile::read(file.path())
 }
 
-fn has_password(case: Case) -> bool {
-    case.settings.password || case.path.carrier == Carrier::Encrypted
-}
-
 /// The router's arguments. The world adds the password and the policies, which turn the guard on.
-fn arguments(case: Case) -> Vec<OsString> {
+fn arguments(case: Case, encrypts: bool) -> Vec<OsString> {
     let mut arguments = vec!["--docker", "off", "--datapath", case.path.datapath];
     if case.path.shortcut {
         arguments.extend(["--shortcut", "on"]);
@@ -240,7 +308,7 @@ fn arguments(case: Case) -> Vec<OsString> {
     if case.settings.dual {
         arguments.extend(["--range", "dual"]);
     }
-    if has_password(case) && case.path.carrier != Carrier::Encrypted {
+    if case.has_password() && !encrypts {
         arguments.extend(["--encryption", "off"]);
     }
     arguments.into_iter().map(OsString::from).collect()
@@ -251,18 +319,13 @@ pub(crate) fn status(node: &Node) -> Result<Status> {
     Ok(Client::new(&node.layout.socket, PATIENCE).status()?)
 }
 
-/// The namespace of the bridge between the nodes.
-pub(crate) fn underlay(world: &World) -> Result<NetNs> {
-    Ok(NetNs::open(&NetNs::path(&world.layout().underlay_netns()))?)
-}
-
 /// A pod's address of a family.
 pub(crate) fn address(pod: &Pod, family: usize) -> IpAddr {
     pod.addresses().nth(family).expect("the pod has the family")
 }
 
 /// Waits until a check passes. Returns its last error after [`PATIENCE`].
-pub(crate) fn wait(mut check: impl FnMut() -> Result<()>) -> Result<()> {
+pub(crate) fn wait<T>(mut check: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + PATIENCE;
     loop {
         match check() {

@@ -1,5 +1,5 @@
-//! Traffic that runs through an event: numbered datagrams each way, an open TCP connection, and a
-//! denied client that keeps trying.
+//! Traffic that runs through an event: numbered datagrams each way, busy and idle TCP connections,
+//! and a denied client that keeps trying.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -10,9 +10,11 @@ use anyhow::{Context as _, Result, ensure};
 use lab::inside::shell;
 use lab::world::WARM_UP_PACKETS;
 
-use crate::cluster::{Cluster, PATIENCE, wait};
+use crate::cluster::{Cluster, PATIENCE, SERVERS, wait};
 use crate::datagrams::Datagrams;
-use crate::probe::Ends;
+use crate::line::Line;
+use crate::probe::{Ends, MARK, capture, carries, marked};
+use crate::underlay::{PUBLIC, Shape};
 use crate::values::Keeps;
 
 const PACE: Duration = Duration::from_millis(20);
@@ -23,11 +25,11 @@ const NO_BACKOFF: &str = "sysctl -qe net.ipv4.tcp_rto_max_ms=1000 net.ipv4.tcp_r
 pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     let event = cluster.case.event;
     let most_lost = match event.keeps {
-        keeps if keeps >= Keeps::Packets && cluster.case.carrier().is_kernel() => 0,
+        keeps if keeps >= Keeps::Packets && cluster.carrier().is_kernel() => 0,
         Keeps::Forwarded(most) => most,
-        Keeps::Connections | Keeps::Packets => usize::MAX,
+        Keeps::Connections | Keeps::Denials | Keeps::Packets => usize::MAX,
     };
-    let is_denied = event.keeps >= Keeps::Packets && cluster.case.settings.guarded;
+    let is_denied = event.keeps >= Keeps::Denials && cluster.case.settings.guarded;
     shell(&cluster.client().netns, NO_BACKOFF)?;
     let flows = cluster.families().map(|family| Flow::open(cluster, family));
     let mut flows = flows.collect::<Result<Vec<_>>>()?;
@@ -36,16 +38,30 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
         flows.iter_mut().try_for_each(Flow::step)?;
         thread::sleep(PACE);
     }
-    thread::scope(|scope| {
-        let happening = scope.spawn(|| (event.happen)(cluster));
+    let has_vpn = cluster.case.underlay.shape == Shape::Vpn;
+    let public = has_vpn.then(|| capture(&cluster.world.nodes[SERVERS].netns, PUBLIC));
+    let (mut public, mut leaked) = (public.transpose()?, 0);
+    let happened = thread::scope(|scope| {
+        let happening = scope.spawn(|| {
+            cluster.disturb().context("on the bad line")?;
+            (event.happen)(cluster).context("during the event")
+        });
         while !happening.is_finished() {
             flows.iter_mut().try_for_each(Flow::step)?;
+            if let Some(public) = &mut public {
+                leaked += marked(public)?.len();
+            }
             thread::sleep(PACE);
         }
         happening.join().expect("the event does not panic")
-    })
-    .and_then(|()| cluster.settle())
-    .context("during the event")?;
+    });
+    let most_lost = most_lost.saturating_add(cluster.line.as_ref().map_or(0, Line::repair));
+    happened?;
+    cluster.settle().context("after the event")?;
+    ensure!(
+        leaked == 0 || cluster.has_old_router(),
+        "{leaked} packets are readable on the public network"
+    );
     for mut flow in flows {
         wait(|| {
             flow.receive()?;
@@ -53,6 +69,14 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
             Ok(())
         })?;
         flow.datagrams.end(most_lost)?;
+        for (speaker, ends) in flow.idle.iter().enumerate() {
+            let (first, second) = (&ends[speaker], &ends[1 - speaker]);
+            ensure!(
+                carries(first, second, MARK) && carries(second, first, MARK),
+                "an idle connection fails when the {} speaks first",
+                ["client", "server"][speaker]
+            );
+        }
         let (_, server, _) = flow.denied;
         ensure!(
             !is_denied || server.recv(&mut [0]).is_err(),
@@ -70,13 +94,19 @@ struct Flow {
     connection: [TcpStream; 2],
     /// Bytes that the connection has accepted and not delivered yet.
     pending: usize,
+    /// Connections that are silent during the event.
+    idle: [[TcpStream; 2]; 2],
 }
 
 impl Flow {
     fn open(cluster: &Cluster, family: usize) -> Result<Self> {
         let allowed = Ends::of(cluster.client(), cluster.server(), family);
         // This also waits until the server's node knows the client's labels.
-        let connection = allowed.tcp(PATIENCE)?.context("TCP does not connect")?;
+        let connect = || allowed.tcp(PATIENCE)?.context("TCP does not connect");
+        let (connection, idle) = (connect()?, [connect()?, connect()?]);
+        for end in idle.as_flattened() {
+            end.set_read_timeout(Some(PATIENCE))?;
+        }
         for end in &connection {
             end.set_nonblocking(true)?;
         }
@@ -86,6 +116,7 @@ impl Flow {
             denied: denied.udp()?,
             connection,
             pending: 0,
+            idle,
         })
     }
 
@@ -93,7 +124,7 @@ impl Flow {
         let (client, _, target) = &self.denied;
         // An error is as good as a denial.
         let _ = client.send_to(&[0], target);
-        self.pending += transferred(self.connection[0].write(&[0; 100]))?;
+        self.pending += transferred(self.connection[0].write(MARK))?;
         self.receive()
     }
 

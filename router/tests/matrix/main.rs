@@ -1,5 +1,5 @@
-//! One test for all paths, settings, hosts and events (docs/testing.md). In every case the same
-//! packets arrive, with the same addresses, as on the userspace path of a clean host.
+//! One test for all paths, settings, hosts, underlays and events (docs/testing.md). In every case
+//! the same packets arrive, with the same addresses, as on the userspace path of a clean host.
 
 mod case;
 mod cluster;
@@ -8,9 +8,12 @@ mod datagrams;
 #[path = "../common/dns.rs"]
 mod dns;
 mod flow;
+mod line;
 mod probe;
 mod sample;
+mod sizes;
 mod traffic;
+mod underlay;
 mod values;
 
 use std::collections::BTreeSet;
@@ -22,11 +25,31 @@ use anyhow::{Context as _, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use case::Case;
-use values::{Carrier, EVENTS, HANDOVERS, HOSTS, OLD_PEER, PATHS, SETTINGS, UPDATE, UPDATED};
+use underlay::{Shape, UNDERLAYS};
+use values::{Carrier, HANDOVERS, HOSTS, LONE_RELOAD, OLD_PEER, PATHS, SETTINGS, UPDATE, UPDATED};
 
 /// Cases that run at once for each CPU. A case waits most of the time.
 const PER_CPU: usize = 3;
 const MOST_AT_ONCE: usize = 12;
+
+/// Each value once, and the slowest cases first. The routers hand over on the path `encrypted`, where
+/// they carry all frames.
+const SHORT_FORM: &[&str] = &[
+    "direct::host::rp_filter::distant::none",
+    "kernel::manifest::only_ports::slow::pause",
+    "shortcut_encrypted::dual_manifest::ufw::lossy::flush",
+    "shortcut::manifest::clean::vpn::outage",
+    "userspace::dual::firewalld::nat::restart",
+    "encrypted::manifest::clean::nat::lone_reload",
+    "kernel::host::masquerade::gateway::kill",
+    "kernel::dual_manifest::docker::flat::encryption",
+    "shortcut_direct::dual_manifest::docker::flat::conntrack",
+    "relayed::dual::clean::flat::last_release",
+    "kernel::dual_manifest::clean::flat::update",
+    "encrypted::dual_manifest::firewalld::flat::reload",
+    "encrypted::dual_manifest::ufw::flat::crash",
+    "encrypted::dual_manifest::firewalld::flat::old_peer",
+];
 
 fn main() -> anyhow::Result<ExitCode> {
     let mut arguments = Arguments::from_args();
@@ -43,6 +66,10 @@ fn main() -> anyhow::Result<ExitCode> {
             short_form_covers_every_value();
             Ok(())
         }),
+        Trial::test("line_delays_and_loses", || {
+            line::delays_and_loses();
+            Ok(())
+        }),
         Trial::test("lost_traffic_is_noticed", || {
             case::lost_traffic_is_noticed().map_err(failed)
         }),
@@ -57,14 +84,11 @@ fn main() -> anyhow::Result<ExitCode> {
 
 /// The case that the filter names in full, or else those that the seed selects.
 fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
-    let all = sample::all(&Case::SIZES);
-    let is_named = |case: &Case| arguments.filter == Some(case.to_string());
-    let combinations = all.iter().map(|row| Case::of(row));
-    if let Some(case) = updates_and_handovers().chain(combinations).find(is_named) {
+    if let Some(case) = arguments.filter.as_deref().and_then(Case::named) {
         return Ok(vec![case]);
     }
     let rows = match env::var("WEFT_MATRIX_SEED").as_deref().unwrap_or("1") {
-        "all" => all,
+        "all" => sample::all(&Case::SIZES),
         "short" => return Ok(short_form()),
         seed => {
             let invalid =
@@ -76,14 +100,9 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
     Ok(updates_and_handovers().chain(sample).collect())
 }
 
-/// Each value once. The routers hand over on the path `encrypted`, where they carry all frames.
 fn short_form() -> Vec<Case> {
-    let chosen = updates_and_handovers().filter(|case| match case.event.name == UPDATE.name {
-        true => case.path.name == "kernel",
-        false => case.path.name == "encrypted",
-    });
-    let sample = sample::each_value(&Case::SIZES).map(|row| Case::of(&row));
-    chosen.chain(sample).collect()
+    let named = |name: &&str| Case::named(name).expect("the values exist");
+    SHORT_FORM.iter().map(named).collect()
 }
 
 fn short_form_covers_every_value() {
@@ -96,11 +115,16 @@ fn short_form_covers_every_value() {
     assert_eq!(names(|case| case.settings.name), settings.collect());
     let hosts = HOSTS.iter().map(|host| host.name);
     assert_eq!(names(|case| case.host.name), hosts.collect());
-    let events = EVENTS.iter().chain(HANDOVERS).chain([&UPDATE, &OLD_PEER]);
-    let events = events.map(|event| event.name);
+    let underlays = UNDERLAYS.iter().map(|underlay| underlay.name);
+    assert_eq!(names(|case| case.underlay.name), underlays.collect());
+    let events = values::all_events().map(|event| event.name);
     assert_eq!(names(|case| case.event.name), events.collect());
     for case in cases {
-        assert_eq!(case.carrier(), case.path.carrier, "{case} falls back");
+        assert_eq!(
+            case.carrier(case.begins_encrypted()),
+            case.path.carrier,
+            "{case} falls back"
+        );
     }
 }
 
@@ -109,6 +133,7 @@ fn updates_and_handovers() -> impl Iterator<Item = Case> {
         path,
         settings: &SETTINGS[SETTINGS.len() - 1],
         host: &HOSTS[0],
+        underlay: &UNDERLAYS[0],
         event: &UPDATE,
     });
     let pairs = HANDOVERS
@@ -128,9 +153,20 @@ fn updates_and_handovers() -> impl Iterator<Item = Case> {
                 Carrier::Relay | Carrier::Vxlan | Carrier::Routes => &SETTINGS[1],
             },
             host,
+            underlay: &UNDERLAYS[0],
             event,
         });
-    updates.chain(handovers)
+    let reloads = UNDERLAYS[1..].iter().map(|underlay| Case {
+        path: &PATHS[2],
+        settings: &SETTINGS[1],
+        host: &HOSTS[0],
+        underlay,
+        event: match underlay.shape {
+            Shape::Nat => &LONE_RELOAD,
+            _ => &HANDOVERS[0],
+        },
+    });
+    updates.chain(handovers).chain(reloads)
 }
 
 fn trial(case: Case) -> Trial {

@@ -205,7 +205,11 @@ impl<'a> Probe<'a> {
         ] {
             from.set_write_timeout(Some(self.patience()))?;
             to.set_read_timeout(Some(self.patience()))?;
-            self.warm_up(|| carries(from, to, HELLO));
+            from.set_nodelay(true)?;
+            self.warm_up(
+                || drop({ from }.write_all(HELLO)),
+                || { to }.read_exact(&mut [0; HELLO.len()]).is_ok(),
+            );
             let mut capture = capture(netns, IFNAME)?;
             let has_mark = carries(from, to, MARK);
             let frames = marked(&mut capture)?;
@@ -276,10 +280,7 @@ impl<'a> Probe<'a> {
                 return self.record(direction, Delivered::Nothing, &[]);
             }
         }
-        self.warm_up(|| {
-            send(&payload(HELLO, 0));
-            receive().is_some()
-        });
+        self.warm_up(|| send(&payload(HELLO, 0)), || receive().is_some());
         let mut capture = capture(to, IFNAME)?;
         let all: Vec<_> = (0..COUNT).collect();
         all.iter().for_each(|&number| send(&payload(MARK, number)));
@@ -304,17 +305,31 @@ impl<'a> Probe<'a> {
 
     /// Passes packets until the shortcut has admitted their flow, and has recorded one. So it carries
     /// the packets that are judged.
-    fn warm_up(&self, mut passes: impl FnMut() -> bool) {
-        if self.cluster.case.path.shortcut && (0..WARM_UP_PACKETS).all(|_| passes()) {
-            thread::sleep(STEP);
-            passes();
+    fn warm_up(&self, send: impl Fn(), mut receive: impl FnMut() -> bool) {
+        let case = self.cluster.case;
+        if !case.path.shortcut {
+            return;
+        }
+        // Waiting for each packet would be too slow on a distant line. The pauses keep TCP from
+        // merging them.
+        let round_trip = case.underlay.round_trip();
+        for (packets, pause) in [(WARM_UP_PACKETS, STEP), (1, Duration::ZERO)] {
+            for _ in 0..packets {
+                send();
+                thread::sleep(round_trip.max(STEP) / 50);
+            }
+            thread::sleep(round_trip / 2);
+            if !(0..packets).all(|_| receive()) {
+                return;
+            }
+            thread::sleep(pause);
         }
     }
 
-    const fn patience(&self) -> Duration {
+    fn patience(&self) -> Duration {
         match self.passes && !self.has_failed {
             true => PATIENCE,
-            false => SILENCE,
+            false => SILENCE + self.cluster.case.underlay.round_trip(),
         }
     }
 
@@ -411,7 +426,7 @@ fn bind(netns: &NetNs, address: IpAddr) -> Result<UdpSocket> {
 }
 
 /// Whether these bytes cross a connection unchanged.
-fn carries(mut from: &TcpStream, mut to: &TcpStream, bytes: &[u8]) -> bool {
+pub(crate) fn carries(mut from: &TcpStream, mut to: &TcpStream, bytes: &[u8]) -> bool {
     let mut received = vec![0; bytes.len()];
     thread::scope(|scope| {
         scope.spawn(move || from.write_all(bytes));

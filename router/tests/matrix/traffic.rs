@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use control::NextHop;
 use hostnet::netns::NetNs;
 use lab::inside::shell;
 use lab::layout::IFNAME;
@@ -12,10 +13,13 @@ use lab::plugin::Call;
 use lab::probe::neighbours::mtu;
 use lab::probe::port::tracked_packets;
 use lab::world::{Pod, WARM_UP_PACKETS, warm_up};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
 use serde_json::json;
 
-use crate::cluster::{CLIENTS, Cluster, SERVERS, address, status, underlay, wait};
+use crate::cluster::{CLIENTS, Cluster, SERVERS, address, status, wait};
 use crate::probe::{Direction, Ends, Probe, capture, marked};
+use crate::underlay::Shape;
 use crate::values::{Carrier, Settings};
 
 #[rustfmt::skip]
@@ -129,7 +133,7 @@ fn fixed_address(probe: &mut Probe<'_>) -> Result<()> {
     probe.exchange_tcp(ends)
 }
 
-/// A guest with a MAC address and a network of its own moves from the servers' node to the third. It
+/// A guest with a MAC address and a network of its own moves from the third node to the servers'. It
 /// is a `macvlan` on a pod's port.
 fn guest(probe: &mut Probe<'_>) -> Result<()> {
     let cluster = probe.cluster;
@@ -163,7 +167,7 @@ fn guest(probe: &mut Probe<'_>) -> Result<()> {
         source: of_client.parse()?,
         ..usual(probe).with_receiver(&guest, of_guest.parse()?)
     };
-    for pod in [cluster.open(), cluster.standby()] {
+    for pod in [cluster.standby(), cluster.open()] {
         let plug = format!(
             "ip link add link eth0 name guest address 02:00:00:00:00:77 netns {name} type macvlan"
         );
@@ -174,10 +178,22 @@ fn guest(probe: &mut Probe<'_>) -> Result<()> {
             ip address add {of_guest}/{length} dev eth0; ip link set eth0 up"
         );
         shell(&guest, &boot)?;
-        probe.exchange_udp(ends, SMALL)?;
+        on_one_cpu(|| probe.exchange_udp(ends, SMALL))?;
         shell(&guest, "ip link delete eth0")?;
     }
     shell(client, &format!("ip address flush dev eth0 to {of_client}")).map(drop)
+}
+
+/// The VXLAN device caches routes for each CPU. A sender that changes its CPU would miss a stale one.
+fn on_one_cpu(send: impl FnOnce() -> Result<()>) -> Result<()> {
+    let thread = Pid::from_raw(0);
+    let (all, mut one) = (sched_getaffinity(thread)?, CpuSet::new());
+    let first = (0..CpuSet::count()).find(|&cpu| all.is_set(cpu) == Ok(true));
+    one.set(first.unwrap_or(0))?;
+    sched_setaffinity(thread, &one)?;
+    let sent = send();
+    sched_setaffinity(thread, &all)?;
+    sent
 }
 
 /// A virtual address in the block of the servers' node fails over to the third node.
@@ -225,17 +241,13 @@ fn forged_source(probe: &mut Probe<'_>) -> Result<()> {
 /// A machine on the nodes' network does the same, with the servers' node as its gateway.
 fn forged_outside(probe: &mut Probe<'_>) -> Result<()> {
     let (world, ends) = (&probe.cluster.world, usual(probe));
-    let on_underlay = |number| world.layout().underlay_addresses(number)[probe.family];
-    let from = &underlay(world)?;
-    let join = format!(
-        "ip address add {} dev underlay {}
-        ip route add {} via {}",
-        on_underlay(100),
-        ["", "nodad"][probe.family],
-        ends.destination,
-        on_underlay(world.nodes[SERVERS].layout.number).addr()
-    );
-    shell(from, &join)?;
+    let underlay = probe.cluster.case.underlay;
+    let from = &underlay.neighbour(world, probe.family)?;
+    let node = underlay.address(world, SERVERS, probe.family);
+    shell(
+        from,
+        &format!("ip route add {} via {node}", ends.destination),
+    )?;
     probe.send_udp(Ends { from, ..ends }, SMALL)
 }
 
@@ -269,7 +281,7 @@ fn service(probe: &mut Probe<'_>) -> Result<()> {
 /// none that the kernel carries, and the underlay cannot read encrypted ones.
 pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
     cluster.settle()?;
-    let (carrier, node) = (cluster.case.carrier(), &cluster.world.nodes[SERVERS].netns);
+    let (carrier, node) = (cluster.carrier(), &cluster.world.nodes[SERVERS].netns);
     let mut probe = Probe::new(cluster)?;
     for family in cluster.families() {
         let (mut tap, mut wire) = (capture(node, "weft-tap")?, capture(node, IFNAME)?);
@@ -280,9 +292,9 @@ pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
             (by_router == 0) == carrier.is_kernel(),
             "the status says {carrier:?}, but the router carries {by_router} packets"
         );
-        // With a password, relayed frames are always encrypted.
-        let is_sealed = carrier == Carrier::Encrypted
-            || carrier == Carrier::Relay && cluster.case.settings.password;
+        // With a password, frames through a relay or a NAT are always encrypted.
+        let is_indirect = carrier == Carrier::Relay || cluster.case.underlay.shape == Shape::Nat;
+        let is_sealed = cluster.encrypts || is_indirect && cluster.case.has_password();
         ensure!(
             (readable == 0) == is_sealed,
             "the status says {carrier:?}, but {readable} packets are readable on the underlay"
@@ -301,18 +313,23 @@ fn check_shortcut(cluster: &Cluster) -> Result<()> {
         let (near, _far, target) = ends.udp()?;
         for node in [CLIENTS, SERVERS] {
             let node = &cluster.world.nodes[node];
+            let mut paths = status(node)?
+                .peers
+                .into_iter()
+                .filter_map(|peer| peer.kernel);
+            let has_routes = paths.any(|path| path.next_hop == Some(NextHop::Direct));
             // Routes can work while a firewall is flushed.
             if cluster.case.event.name != "flush" {
                 let qdiscs = shell(&node.netns, "tc qdisc show dev eth0")?;
                 ensure!(
-                    qdiscs.contains("clsact") == (cluster.case.carrier() == Carrier::Routes),
+                    qdiscs.contains("clsact") == has_routes,
                     "only direct routes need the program on the underlay: {qdiscs}"
                 );
             }
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
                 (0..WARM_UP_PACKETS).try_for_each(|_| near.send_to(&[], target).map(drop))?;
-                sleep(Duration::from_millis(50));
+                sleep(Duration::from_millis(50) + cluster.case.underlay.round_trip() / 2);
                 let seen = tracked_packets(&node.netns, target.port())? - before;
                 ensure!(
                     before > 0 && seen < 5,

@@ -1,4 +1,5 @@
-//! The values of four dimensions, one line each. Those of the fifth are in [`crate::traffic`].
+//! The values of four dimensions, one line each. The others are in [`crate::underlay`] and
+//! [`crate::traffic`].
 
 use std::env;
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, wait};
 use crate::datagrams::IN_FLIGHT;
+use crate::underlay::switch;
 
 /// The first path, host and event are those of the oracle.
 #[rustfmt::skip]
@@ -36,13 +38,13 @@ pub(crate) const SETTINGS: &[Settings] = &[
 
 #[rustfmt::skip]
 pub(crate) const HOSTS: &[Host] = &[
-    Host { name: "clean",      nodes: "",         network: "",         routes: true },
-    Host { name: "docker",     nodes: DOCKER,     network: "",         routes: true },
-    Host { name: "firewalld",  nodes: FIREWALLD,  network: "",         routes: false },
-    Host { name: "ufw",        nodes: UFW,        network: "",         routes: true },
-    Host { name: "masquerade", nodes: MASQUERADE, network: "",         routes: false },
-    Host { name: "rp_filter",  nodes: RP_FILTER,  network: "",         routes: true },
-    Host { name: "only_ports", nodes: "",         network: ONLY_PORTS, routes: false },
+    Host { name: "clean",      nodes: "",         network: "",         routes: true,  open: true },
+    Host { name: "docker",     nodes: DOCKER,     network: "",         routes: true,  open: true },
+    Host { name: "firewalld",  nodes: FIREWALLD,  network: "",         routes: false, open: false },
+    Host { name: "ufw",        nodes: UFW,        network: "",         routes: true,  open: false },
+    Host { name: "masquerade", nodes: MASQUERADE, network: "",         routes: false, open: true },
+    Host { name: "rp_filter",  nodes: RP_FILTER,  network: "",         routes: true,  open: true },
+    Host { name: "only_ports", nodes: "",         network: ONLY_PORTS, routes: false, open: false },
 ];
 
 #[rustfmt::skip]
@@ -53,7 +55,15 @@ pub(crate) const EVENTS: &[Event] = &[
     Event { name: "pause",        happen: pause,        keeps: Keeps::Packets },
     Event { name: "flush",        happen: flush,        keeps: Keeps::Connections },
     Event { name: "last_release", happen: last_release, keeps: Keeps::Packets },
+    Event { name: "conntrack",    happen: conntrack,    keeps: Keeps::Packets },
+    Event { name: "outage",       happen: outage,       keeps: Keeps::Denials },
+    ENCRYPTION,
 ];
+
+/// The cluster begins with a password and `--encryption off`, whatever its path.
+#[rustfmt::skip]
+pub(crate) const ENCRYPTION: Event =
+    Event { name: "encryption", happen: encryption, keeps: Keeps::Denials };
 
 /// The cluster begins with the last release, and is updated.
 #[rustfmt::skip]
@@ -77,6 +87,18 @@ pub(crate) const HANDOVERS: &[Event] = &[
 #[rustfmt::skip]
 pub(crate) const OLD_PEER: Event =
     Event { name: "old_peer", happen: reload_clients, keeps: Keeps::Forwarded(0) };
+
+/// The clients' router is reloaded while the third node, through which it has met its peer, is away.
+#[rustfmt::skip]
+pub(crate) const LONE_RELOAD: Event =
+    Event { name: "lone_reload", happen: lone_reload, keeps: Keeps::Forwarded(0) };
+
+pub(crate) fn all_events() -> impl Iterator<Item = &'static Event> {
+    EVENTS
+        .iter()
+        .chain(HANDOVERS)
+        .chain([&UPDATE, &OLD_PEER, &LONE_RELOAD])
+}
 
 /// A path between the clients' and the servers' node.
 pub(crate) struct Path {
@@ -131,6 +153,8 @@ pub(crate) struct Host {
     pub(crate) network: &'static str,
     /// Whether routed packets of pods pass unchanged.
     pub(crate) routes: bool,
+    /// Whether all ports of a node can be reached from the others.
+    pub(crate) open: bool,
 }
 
 /// Something that happens to a running cluster.
@@ -145,7 +169,9 @@ pub(crate) struct Event {
 pub(crate) enum Keeps {
     /// Open connections survive.
     Connections,
-    /// A denied client stays denied, and no packet that the kernel carries is lost.
+    /// A denied client stays denied.
+    Denials,
+    /// No packet that the kernel carries is lost.
     Packets,
     /// Of the datagrams that routers carry, at most this many are lost.
     Forwarded(usize),
@@ -154,7 +180,15 @@ pub(crate) enum Keeps {
 const PARTED: &str = "nft 'table bridge parted { chain forward {
     type filter hook forward priority 0
     iifname { node2, node3 } oifname { node2, node3 } drop
+    iifname { public2, public3 } oifname { public2, public3 } drop
 }; }'";
+/// The public network beside a VPN keeps working.
+const OUTAGE: &str = "nft 'table bridge outage { chain forward {
+    type filter hook forward priority 0
+    iifname { node1, node2, node3 } drop
+}; }'";
+/// Routers give up a silent link within this time.
+const LINK_LOST: Duration = Duration::from_secs(10);
 
 const DOCKER: &str = include_str!("hosts/docker.sh");
 const FIREWALLD: &str = include_str!("hosts/firewalld.sh");
@@ -207,6 +241,13 @@ fn reload_clients(cluster: &mut Cluster) -> Result<()> {
     cluster.hand_over(CLIENTS, Node::router_pid, Signal::SIGUSR2)
 }
 
+fn lone_reload(cluster: &mut Cluster) -> Result<()> {
+    cluster.world.end_router(THIRD, Signal::SIGTERM)?;
+    cluster.replace_router(CLIENTS, Node::router_pid, Signal::SIGUSR2)?;
+    sleep(LINK_LOST);
+    cluster.start(THIRD)
+}
+
 fn crash(cluster: &mut Cluster) -> Result<()> {
     let mut nodes = [CLIENTS, SERVERS, THIRD].into_iter();
     nodes.try_for_each(|node| cluster.hand_over(node, Node::supervised_pid, Signal::SIGKILL))
@@ -238,6 +279,33 @@ fn flush(cluster: &mut Cluster) -> Result<()> {
                 None => Ok(()),
             }
         })?;
+    }
+    Ok(())
+}
+
+fn conntrack(cluster: &mut Cluster) -> Result<()> {
+    for node in [SERVERS, CLIENTS, THIRD] {
+        shell(&cluster.world.nodes[node].netns, "conntrack -F")?;
+        // The shortcut follows within a second.
+        sleep(Duration::from_secs(1));
+    }
+    Ok(())
+}
+
+fn outage(cluster: &mut Cluster) -> Result<()> {
+    let switch = switch(&cluster.world)?;
+    shell(&switch, OUTAGE)?;
+    sleep(LINK_LOST);
+    shell(&switch, "nft delete table bridge outage").map(drop)
+}
+
+/// A rolling restart with `--encryption on`. The pods keep their MTU.
+fn encryption(cluster: &mut Cluster) -> Result<()> {
+    cluster.encrypts = true;
+    for node in [CLIENTS, SERVERS, THIRD] {
+        cluster.world.end_router(node, Signal::SIGTERM)?;
+        cluster.start(node)?;
+        wait(|| cluster.linked(node).map(drop))?;
     }
     Ok(())
 }
