@@ -146,9 +146,9 @@ fn egress(c: &mut Criterion) {
             b.iter_batched_ref(
                 || read.clone(),
                 |read| {
-                    let (mut underlay, mut tap) = (Gone, Gone);
+                    let mut underlay = Gone;
                     let context = context(&forwarding, &macs, &counters);
-                    let mut batch = engine.batch(context, &mut underlay, &mut tap);
+                    let mut batch = engine.batch(context, &mut underlay);
                     batch.frame(read);
                     batch.finish();
                 },
@@ -166,8 +166,7 @@ fn train(payload: usize, encapsulation: Encapsulation) -> Kept {
     let mut kept = Kept::default();
     let counters = Counters::default();
     let mut engine = Egress::new(1, Lane::BULK, TrainLimits::default());
-    let mut tap = Gone;
-    let mut batch = engine.batch(context(&forwarding, &macs, &counters), &mut kept, &mut tap);
+    let mut batch = engine.batch(context(&forwarding, &macs, &counters), &mut kept);
     batch.frame(&mut tap_read(payload));
     batch.finish();
     assert!(

@@ -46,8 +46,7 @@ drop_reasons! {
     SamePort = "same_port" "Already delivered by the bridge",
     /// There is no link to send on: no other node is up, or the destination's node is not.
     NoPeer = "no_peer" "No link to send on",
-    /// The packet is larger than the link's MTU and may not be fragmented. The sender is told, if
-    /// possible.
+    /// The frame is larger than the link's MTU, and is no IP packet that can be split.
     TooBig = "too_big" "Packet larger than the MTU",
     /// The underlay socket was temporarily unable to send (ENOBUFS, EAGAIN).
     UnderlayBusy = "underlay_busy" "Network card busy",
@@ -165,7 +164,7 @@ pub struct Counters {
     pub(crate) group_messages: AtomicU64,
     /// IGMP and MLD messages that were not evaluated, because there were too many.
     pub(crate) group_messages_lost: AtomicU64,
-    /// "Packet too big" reports sent.
+    /// Frames that were split because they exceed their link's MTU. Dashboards rely on the name.
     pub(crate) too_big_reports: AtomicU64,
     /// Checksums completed in software.
     pub(crate) checksums_completed: AtomicU64,

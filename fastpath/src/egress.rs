@@ -5,7 +5,7 @@ use std::sync::Arc;
 use wire::sleeve::Lane;
 use wire::{Encapsulation, Mac, Protection, checksum, flow, membership};
 
-use crate::batch::{BatchContext, FrameSink};
+use crate::batch::BatchContext;
 use crate::counters::{DropReason, add};
 use crate::forwarding::{LinkEntry, Slot};
 use crate::fragments::Fragments;
@@ -14,7 +14,6 @@ use crate::mac_table::{MacCache, Port};
 use crate::recipients::Recipients;
 use crate::seal::{Seal, SealKey};
 use crate::segment::{Sums, SuperFrame};
-use crate::too_big::report;
 use crate::train::{Outbox, TrainLimits, TrainSink};
 use crate::vnet::{GsoType, VnetHdr};
 
@@ -25,21 +24,13 @@ pub struct Egress {
     cache: MacCache,
     sockets: usize,
     lane: Lane,
-    /// Time of the last batch.
-    now: u32,
-    /// Number of "packet too big" reports that may still be sent in this second.
-    reports: u32,
     /// Buffer for segments that have to be fragmented.
     scratch: Vec<u8>,
-    /// The identification of the last IPv6 packet that was fragmented.
+    /// The identification of the last packet that was fragmented.
     fragmented: u32,
     /// IGMP and MLD messages from pods in this batch.
     group_messages: GroupMessages,
 }
-
-/// Maximum number of "packet too big" reports per second (RFC 1812 §4.3.2.8). A flow needs one.
-/// More come from an attack, or from a sender that ignores them.
-const REPORTS: u32 = 100;
 
 impl Egress {
     /// Creates an engine that spreads flows over `sockets` sending sockets (at least one), and
@@ -50,32 +41,24 @@ impl Egress {
             cache: MacCache::new(),
             sockets: sockets.max(1),
             lane,
-            now: 0,
-            reports: REPORTS,
             scratch: Vec::new(),
             fragmented: 0,
             group_messages: GroupMessages::default(),
         }
     }
 
-    /// Begins a batch. Its trains are sent to `underlay`, and replies to pods to `tap`.
-    pub fn batch<'b, Underlay: TrainSink, Tap: FrameSink>(
+    /// Begins a batch. Its trains are sent to `underlay`.
+    pub fn batch<'b, Underlay: TrainSink>(
         &'b mut self,
         context: BatchContext<'b>,
         underlay: &'b mut Underlay,
-        tap: &'b mut Tap,
-    ) -> EgressBatch<'b, Underlay, Tap> {
+    ) -> EgressBatch<'b, Underlay> {
         self.cache.refresh(context.macs, context.now);
         self.group_messages.clear();
-        if context.now != self.now {
-            self.reports = REPORTS;
-        }
-        self.now = context.now;
         EgressBatch {
             engine: self,
             context,
             underlay,
-            tap,
         }
     }
 
@@ -88,14 +71,13 @@ impl Egress {
 /// A batch in progress. [`Self::finish`] must end it.
 #[derive(Debug)]
 #[must_use = "frames stay in the batch until `finish`"]
-pub struct EgressBatch<'b, Underlay, Tap> {
+pub struct EgressBatch<'b, Underlay> {
     engine: &'b mut Egress,
     context: BatchContext<'b>,
     underlay: &'b mut Underlay,
-    tap: &'b mut Tap,
 }
 
-impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
+impl<Underlay: TrainSink> EgressBatch<'_, Underlay> {
     /// Handles one read from the TAP: a [`VnetHdr`] and a frame, which is modified in place.
     /// Returns the number of datagrams created, as a measure of the work done.
     pub fn frame(&mut self, read: &mut [u8]) -> usize {
@@ -176,15 +158,6 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
             let result = self.encapsulate(&outgoing, (slot, socket), entry);
             if result == Err(DropReason::SealNoKey) {
                 return self.hold(&header, frame, slot, entry);
-            }
-            if result == Err(DropReason::TooBig)
-                && let Some(own) = forwarding.own()
-                && self.engine.reports > 0
-                && let Some(reply) = report(frame, entry.longest_frame(), own)
-            {
-                self.engine.reports -= 1;
-                add(&counters.too_big_reports, 1);
-                self.tap.deliver(&[&VnetHdr::PLAIN.bytes(), &reply]);
             }
             return result;
         }
@@ -330,7 +303,13 @@ impl<Underlay: TrainSink, Tap: FrameSink> EgressBatch<'_, Underlay, Tap> {
         }
         let sealing = sealing.map(Arc::as_ref);
         let longest = entry.longest_frame();
-        match outgoing {
+        // An ICMP error would have to find its way back through the NAT of Services.
+        let mut shorter = None;
+        if outgoing.len() > longest {
+            add(&self.context.counters.too_big_reports, 1);
+            shorter = outgoing.in_segments_of(longest);
+        }
+        match shorter.as_ref().unwrap_or(outgoing) {
             Outgoing::Whole(frame) if frame.len() > longest => {
                 self.fragment(frame, key, entry, sealing)
             }
@@ -474,6 +453,15 @@ impl<'a> Outgoing<'a> {
                 .map(Self::Segmented)
                 .ok_or(DropReason::TapBadOffload),
         }
+    }
+
+    /// The same TCP data in frames of at most `longest` bytes. `None` if it needs fragments.
+    fn in_segments_of(&self, longest: usize) -> Option<Self> {
+        let whole = match self {
+            Self::Whole(frame) => SuperFrame::of_segment(frame)?,
+            Self::Segmented(whole) => *whole,
+        };
+        whole.narrowed(longest).map(Self::Segmented)
     }
 
     /// Length of the longest resulting frame.

@@ -2,7 +2,7 @@
 //! read without a lock.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use foldhash::fast::FixedState;
@@ -12,7 +12,15 @@ use crate::counters::LinkCounters;
 use crate::groups::GroupTable;
 use crate::resolver::Resolver;
 use crate::seal::Sealer;
-use crate::too_big::OwnAddress;
+
+/// The bridge's addresses in the overlay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OwnAddress {
+    /// Its IPv4 address, if any.
+    pub v4: Option<Ipv4Addr>,
+    /// Its IPv6 address, if any.
+    pub v6: Option<Ipv6Addr>,
+}
 
 /// Index of a link, stable for the link's lifetime. Learned MACs refer to it.
 pub type Slot = u16;
@@ -187,7 +195,7 @@ impl Forwarding {
         self.me
     }
 
-    /// The source address of "packet too big" reports. `None` until the bridge has an address.
+    /// The bridge's addresses, once it has any.
     pub fn own(&self) -> Option<&OwnAddress> {
         self.own.as_ref()
     }

@@ -1,14 +1,11 @@
-//! Splits IP packets that exceed the link's MTU, if their sender cannot be told to send less:
-//! IPv4 without DF (RFC 791 §3.2), and IPv6 of at most 1280 bytes, which every link has to carry
-//! (RFC 8200 §5).
-
-use wire::ethernet::IPV6_MIN_MTU;
+//! Splits IP packets that exceed the link's MTU (RFC 791 §3.2, RFC 8200 §4.5). DF is ignored: the
+//! overlay is one link to its pods, and has to carry packets of their MTU.
 
 use crate::dissect::{Version, network, put_ipv4_checksum, put16};
 
-pub(crate) const DONT_FRAGMENT: u16 = 0x4000;
+const DONT_FRAGMENT: u16 = 0x4000;
 const MORE_FRAGMENTS: u16 = 0x2000;
-pub(crate) const OFFSET: u16 = 0x1fff;
+const OFFSET: u16 = 0x1fff;
 
 /// Extension headers of IPv6 that each fragment repeats: hop-by-hop options, routing and
 /// destination options (RFC 8200 §4.5).
@@ -27,17 +24,19 @@ pub(crate) struct Fragments<'a> {
     /// For IPv6: the fragment header of the whole payload, and the offset of the byte that names
     /// it.
     ipv6: Option<([u8; FRAGMENT_HEADER_LEN], usize)>,
+    /// For IPv4 with DF: a new identification, because its own may be constant (RFC 6864 §4.1).
+    renamed: Option<[u8; 2]>,
     /// Payload length of each fragment except the last, a multiple of eight.
     step: usize,
 }
 
 impl<'a> Fragments<'a> {
-    /// Prepares fragments with frames of at most `longest` bytes. Returns `None` if the packet must
-    /// not be fragmented. An IPv6 packet gets `identification`, unless it is a fragment already.
+    /// Prepares fragments with frames of at most `longest` bytes. Returns `None` unless it is a
+    /// valid IP packet. It gets `identification` if it has none.
     pub(crate) fn new(frame: &'a [u8], longest: usize, identification: u32) -> Option<Self> {
         let network = network(frame)?;
         let mut whole = match network.version {
-            Version::V4 => Self::of_ipv4(frame, network.at)?,
+            Version::V4 => Self::of_ipv4(frame, network.at, identification)?,
             Version::V6 => Self::of_ipv6(frame, network.at, identification)?,
         };
         whole.step = longest.checked_sub(whole.headers_len())? & !7;
@@ -45,25 +44,27 @@ impl<'a> Fragments<'a> {
     }
 
     /// All IP options are copied to all fragments, which is harmless.
-    fn of_ipv4(frame: &'a [u8], ip: usize) -> Option<Self> {
+    fn of_ipv4(frame: &'a [u8], ip: usize, identification: u32) -> Option<Self> {
         let packet = &frame[ip..];
         let header_len = usize::from(packet[0] & 0x0f) * 4;
         let total = usize::from(u16::from_be_bytes([packet[2], packet[3]]));
-        let may = packet[0] >> 4 == 4
-            && u16::from_be_bytes([packet[6], packet[7]]) & DONT_FRAGMENT == 0
-            && header_len >= 20;
+        let field = u16::from_be_bytes([packet[6], packet[7]]);
+        let end = usize::from(field & OFFSET) * 8 + total;
+        let may = packet[0] >> 4 == 4 && header_len >= 20 && end <= usize::from(u16::MAX);
+        let [.., high, low] = identification.to_be_bytes();
         Some(Self {
             payload: packet.get(header_len..total).filter(|_| may)?,
             headers: &frame[..ip + header_len],
             ip,
             ipv6: None,
+            renamed: (field == DONT_FRAGMENT).then_some([high, low]),
             step: 0,
         })
     }
 
     fn of_ipv6(frame: &'a [u8], ip: usize, identification: u32) -> Option<Self> {
         let total = 40 + usize::from(u16::from_be_bytes([frame[ip + 4], frame[ip + 5]]));
-        let may = frame[ip] >> 4 == 6 && total <= usize::from(IPV6_MIN_MTU);
+        let may = frame[ip] >> 4 == 6;
         let frame = frame.get(..ip + total).filter(|_| may)?;
         let (mut next, mut end) = (ip + 6, ip + 40);
         while REPEATED.contains(frame.get(next)?) {
@@ -83,6 +84,7 @@ impl<'a> Fragments<'a> {
             payload,
             ip,
             ipv6: Some((header, next)),
+            renamed: None,
             step: 0,
         })
     }
@@ -120,6 +122,9 @@ impl<'a> Fragments<'a> {
             put16(out, end + 2, field | u16::from(has_more));
             put16(out, ip + 4, (packet_len - 40) as u16);
             return;
+        }
+        if let Some(identification) = &self.renamed {
+            out[ip + 4..ip + 6].copy_from_slice(identification);
         }
         put16(out, ip + 2, packet_len as u16);
         let field = u16::from_be_bytes([self.headers[ip + 6], self.headers[ip + 7]]);
@@ -202,11 +207,5 @@ mod tests {
                 prop_assert!(fragment.len() <= longest);
             }
         }
-    }
-
-    #[test]
-    fn the_sender_of_more_than_1280_bytes_has_to_send_less() {
-        assert!(split(&ipv6(&[], &[0; 1240]), 1000).is_some());
-        assert!(split(&ipv6(&[], &[0; 1241]), 1000).is_none());
     }
 }

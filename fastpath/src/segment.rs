@@ -5,8 +5,8 @@
 use wire::checksum;
 
 use crate::dissect::{
-    CWR, FIN, PSH, TCP, TCP_FLAGS, UDP, UDP_LENGTH, Version, be32, checksum_offset, network,
-    pseudo_sum, put_ipv4_checksum, put16,
+    ACK, CWR, ECE, FIN, PSH, TCP, TCP_FLAGS, Transport, UDP, UDP_LENGTH, Verified, Version, be32,
+    checksum_offset, network, pseudo_sum, put_ipv4_checksum, put16,
 };
 use crate::vnet::{GsoType, VnetHdr};
 
@@ -81,6 +81,31 @@ impl<'a> SuperFrame<'a> {
         })
     }
 
+    /// A single TCP segment of ordinary data. Its checksum must be right, because its parts get new
+    /// ones.
+    pub(crate) fn of_segment(frame: &'a [u8]) -> Option<Self> {
+        let tcp = Transport::find(frame).filter(|layout| layout.protocol == TCP)?;
+        let may_split = tcp.payload_len() > 0
+            && frame[tcp.at + TCP_FLAGS] & !(CWR | ECE | FIN | PSH) == ACK
+            && !is_signed(&frame[tcp.at + 20..tcp.payload])
+            && tcp.verify(frame) == Verified::Good;
+        may_split.then_some(Self {
+            frame: &frame[..tcp.end],
+            version: tcp.version,
+            protocol: TCP,
+            ip: network(frame)?.at,
+            at: tcp.at,
+            payload: tcp.payload,
+            mss: tcp.payload_len(),
+        })
+    }
+
+    /// The same with frames of at most `longest` bytes. `None` for UDP, whose boundaries matter.
+    pub(crate) fn narrowed(self, longest: usize) -> Option<Self> {
+        let mss = longest.saturating_sub(self.payload).min(self.mss);
+        (self.protocol == TCP && mss > 0).then_some(Self { mss, ..self })
+    }
+
     /// Number of segments.
     pub(crate) fn count(&self) -> usize {
         (self.frame.len() - self.payload).div_ceil(self.mss)
@@ -141,5 +166,21 @@ impl<'a> SuperFrame<'a> {
             }
         };
         put16(out, field, sum);
+    }
+}
+
+/// Whether TCP options have a signature of the segment (RFC 2385, RFC 5925).
+fn is_signed(mut options: &[u8]) -> bool {
+    const NOP: u8 = 1;
+    const MD5: u8 = 19;
+    const AUTHENTICATION: u8 = 29;
+    loop {
+        let len = match options {
+            [MD5 | AUTHENTICATION, ..] => return true,
+            [NOP, ..] => 1,
+            [2..=u8::MAX, len @ 2..=u8::MAX, ..] => usize::from(*len),
+            _ => return false,
+        };
+        options = options.get(len..).unwrap_or_default();
     }
 }

@@ -330,7 +330,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Sets the source address of "packet too big" reports.
+    /// Sets the bridge's addresses.
     pub fn set_own(&self, own: OwnAddress) {
         self.links.set_own(own, |forwarding| {
             self.shared.forwarding.store(Arc::new(forwarding))

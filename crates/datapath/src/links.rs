@@ -204,7 +204,7 @@ impl Links {
         }
     }
 
-    /// Sets the source address of "packet too big" reports.
+    /// Sets the bridge's addresses.
     pub(super) fn set_own(&self, own: OwnAddress, publish: impl FnOnce(Forwarding)) {
         let mut state = self.lock();
         state.own = Some(own);
@@ -401,9 +401,6 @@ mod tests {
         impl fastpath::TrainSink for Nowhere {
             fn send(&mut self, _: fastpath::Train<'_>) {}
         }
-        impl fastpath::FrameSink for Nowhere {
-            fn deliver(&mut self, _: &[&[u8]]) {}
-        }
         let sealers = Arc::<Sealers>::default();
         let keys = Some(Arc::clone(&sealers));
         let links = Links::new(Vni::DEFAULT, PeerId([0xee; 8]), keys, true);
@@ -426,8 +423,8 @@ mod tests {
             counters: &counters,
             now: 1,
         };
-        let (mut underlay, mut tap) = (Nowhere, Nowhere);
-        let mut batch = egress.batch(context, &mut underlay, &mut tap);
+        let mut underlay = Nowhere;
+        let mut batch = egress.batch(context, &mut underlay);
         for _ in 0..3 {
             let frame = wire::arp::announcement(Mac([2; 6]), [10, 32, 0, 7].into());
             batch.frame(&mut [&fastpath::VnetHdr::PLAIN.bytes()[..], &frame].concat());

@@ -322,9 +322,8 @@ impl Worker {
         } = self;
         let forwarding = shared.forwarding.load();
         let mut underlay = parts.underlay(&forwarding, counters, shared);
-        let mut tap = TapWriter::new(&parts.queues, shared, counters);
         let context = shared.batch(&forwarding, counters);
-        let mut batch = egress.batch(context, &mut underlay, &mut tap);
+        let mut batch = egress.batch(context, &mut underlay);
         batch.resume();
         batch.finish();
     }
@@ -342,9 +341,8 @@ impl Worker {
         } = self;
         let forwarding = shared.forwarding.load();
         let mut underlay = parts.underlay(&forwarding, counters, shared);
-        let mut tap = TapWriter::new(&parts.queues, shared, counters);
         let context = shared.batch(&forwarding, counters);
-        let mut batch = egress.batch(context, &mut underlay, &mut tap);
+        let mut batch = egress.batch(context, &mut underlay);
         let flows = TapWriter::new(&parts.queues, shared, counters);
         let (mut reads, mut datagrams) = (0, 0);
         let (mut patient, mut counted) = (true, 0);

@@ -1,5 +1,5 @@
 //! Reads from the TAP: an offload header and a frame, as a pod or its kernel may make them. They
-//! are cut, fragmented, answered, wrapped, sealed, or dropped.
+//! are cut, fragmented, wrapped, sealed, or dropped.
 //!
 //! The first byte says how: bit 0 sealed, bit 1 a link of 600 bytes. Several reads follow each
 //! other, each behind its length of 2 bytes.
@@ -11,7 +11,7 @@ mod common;
 use fastpath::{Egress, TrainLimits};
 use libfuzzer_sys::fuzz_target;
 
-use common::{Tables, Tap, Underlay, forwarding};
+use common::{Tables, Underlay, forwarding};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&how, mut rest)) = bytes.split_first() else {
@@ -21,8 +21,8 @@ fuzz_target!(|bytes: &[u8]| {
     let forwarding = forwarding(sealed, if how & 2 == 0 { 1450 } else { 600 });
     let tables = Tables::new();
     let mut egress = Egress::new(4, wire::sleeve::Lane::BULK, TrainLimits::default());
-    let (mut underlay, mut tap) = (Underlay { sealed }, Tap);
-    let mut batch = egress.batch(tables.context(&forwarding), &mut underlay, &mut tap);
+    let mut underlay = Underlay { sealed };
+    let mut batch = egress.batch(tables.context(&forwarding), &mut underlay);
     while let Some((&len, behind)) = rest.split_first_chunk() {
         let len = usize::from(u16::from_be_bytes(len)).min(behind.len());
         let (read, behind) = behind.split_at(len);

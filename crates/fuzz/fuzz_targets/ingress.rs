@@ -11,13 +11,14 @@
 mod common;
 
 use fastpath::{
-    Arrival, BatchOutputs, Cipher, ControlSink, Datagram, Ingress, SealKey, TapOffloads,
+    Arrival, BatchOutputs, Cipher, ControlSink, Datagram, FrameSink, Ingress, MAX_PARTS, SealKey,
+    TapOffloads, VnetHdr,
 };
 use libfuzzer_sys::fuzz_target;
 use wire::Encapsulation;
 use wire::sleeve::{Header, Kind, Lane, SEAL_LEN};
 
-use common::{ME, Tables, Tap, Underlay, endpoint, forwarding, peer};
+use common::{ME, Tables, Underlay, endpoint, forwarding, peer};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&[how, high, low], rest)) = bytes.split_first_chunk() else {
@@ -86,5 +87,17 @@ impl ControlSink for Control {
     fn probe(&mut self, probe: Arrival<'_>) {
         assert!(wire::probe::is_probe(probe.frame));
         let _ = wire::probe::parse(probe.frame);
+    }
+}
+
+/// A TAP: each frame begins with a header that can be read, and is no longer than the kernel takes.
+struct Tap;
+
+impl FrameSink for Tap {
+    fn deliver(&mut self, parts: &[&[u8]]) {
+        assert!(parts.len() <= MAX_PARTS);
+        let frame = parts.concat();
+        assert!(VnetHdr::parse(&frame).is_some());
+        assert!(frame.len() <= VnetHdr::LEN + 65_557, "{}", frame.len());
     }
 }

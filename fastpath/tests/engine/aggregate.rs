@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use wire::sleeve::{Header, Kind, Lane};
 use wire::{aggregate, sleeve};
 
-use crate::frames::{Node, POD_A, POD_B, Sent, Tap, Tcp, Underlay, peer, read};
+use crate::frames::{Node, POD_A, POD_B, Sent, Tcp, Underlay, peer, read};
 use crate::sealed::{link, node, one, pair, receive};
 
 /// Sets up a session in which both sides accept aggregates, or neither.
@@ -133,8 +133,7 @@ fn frames_before_and_after_a_rotation_do_not_share() {
     let (mut a, mut b, seals, opens) = aggregating_pair();
     let frames: Vec<_> = (0..6).map(|n| frame(n, 106)).collect();
     let mut sink = Underlay::default();
-    let mut tap = Tap::default();
-    let mut batch = a.egress(&mut sink, &mut tap);
+    let mut batch = a.egress(&mut sink);
     for (n, mut read) in reads(&frames).into_iter().enumerate() {
         if n == 3 {
             let next = SealKey::new(Cipher::Aes256Gcm, &[9; 32], 8).aggregating(true);

@@ -49,7 +49,7 @@ fn known_flow(to: &Link, from: Link) -> usize {
     let count = allocation_counter::measure(|| {
         for _ in 0..100 {
             let reads = [&mut bulk[..], &mut small.clone()[..]];
-            a.send(reads, &mut nowhere, &mut tap);
+            a.send(reads, &mut nowhere);
             receive(
                 &mut b,
                 &mut bytes,
@@ -121,14 +121,10 @@ fn aggregates_allocate_nothing() {
     let mut node = Node::new(sealed_snapshot(peer(1), [link]));
     let mut reads = vec![read(VnetHdr::PLAIN, &Tcp::new(64).frame()); 50];
     node.read_tap(reads.clone());
-    let (mut nowhere, mut tap) = (Nowhere(0), Nowhere(0));
+    let mut nowhere = Nowhere(0);
     let count = allocation_counter::measure(|| {
         for _ in 0..100 {
-            node.send(
-                reads.iter_mut().map(Vec::as_mut_slice),
-                &mut nowhere,
-                &mut tap,
-            );
+            node.send(reads.iter_mut().map(Vec::as_mut_slice), &mut nowhere);
         }
     });
     assert_eq!((count.count_total, nowhere.0), (0, 100 * 5));
@@ -173,7 +169,7 @@ fn a_query_allocates_nothing() {
     let (mut nowhere, mut tap) = (Nowhere(0), Nowhere(0));
     let count = allocation_counter::measure(|| {
         for _ in 0..100 {
-            node.send([&mut asks[..]], &mut nowhere, &mut tap);
+            node.send([&mut asks[..]], &mut nowhere);
             let len = answer.len();
             let encapsulation = Encapsulation::Vxlan;
             receive(
@@ -215,11 +211,11 @@ fn multicast_allocates_nothing() {
         read(VnetHdr::PLAIN, &report),
     ];
     node.read_tap(reads.clone());
-    let (mut nowhere, mut tap) = (Nowhere(0), Nowhere(0));
+    let mut nowhere = Nowhere(0);
     let count = allocation_counter::measure(|| {
         for _ in 0..100 {
             let reads = reads.iter_mut().map(Vec::as_mut_slice);
-            node.send(reads, &mut nowhere, &mut tap);
+            node.send(reads, &mut nowhere);
         }
     });
     assert_eq!(count.count_total, 0);

@@ -20,7 +20,6 @@ pub(crate) const POD_B: Mac = Mac([0x02, 0, 0, 0, 0, 0x0b]);
 
 /// The overlay address of the node under test.
 pub(crate) const OWN: OwnAddress = OwnAddress {
-    mac: Mac([0x02, 0, 0, 0, 0, 1]),
     v4: Some(std::net::Ipv4Addr::new(10, 32, 0, 1)),
     v6: None,
 };
@@ -137,8 +136,6 @@ pub(crate) struct Node {
     pub(crate) counters: Counters,
     pub(crate) forwarding: Forwarding,
     pub(crate) now: u32,
-    /// Replies of the egress side to pods.
-    pub(crate) answers: Tap,
 }
 
 impl Node {
@@ -154,28 +151,25 @@ impl Node {
             counters: Counters::default(),
             forwarding,
             now: 1,
-            answers: Tap::default(),
         }
     }
 
     /// Handles one batch of reads from the TAP.
     pub(crate) fn read_tap(&mut self, reads: impl IntoIterator<Item = Vec<u8>>) -> Vec<Sent> {
-        let (mut underlay, mut answers) = (Underlay::default(), std::mem::take(&mut self.answers));
+        let mut underlay = Underlay::default();
         let mut reads: Vec<_> = reads.into_iter().collect();
         let reads = reads.iter_mut().map(Vec::as_mut_slice);
-        self.send(reads, &mut underlay, &mut answers);
-        self.answers = answers;
+        self.send(reads, &mut underlay);
         underlay.0
     }
 
-    /// Handles one batch of reads from the TAP, with any sinks.
+    /// Handles one batch of reads from the TAP, with any sink.
     pub(crate) fn send<'a>(
         &mut self,
         reads: impl IntoIterator<Item = &'a mut [u8]>,
         underlay: &mut impl TrainSink,
-        answers: &mut impl FrameSink,
     ) {
-        let mut batch = self.egress(underlay, answers);
+        let mut batch = self.egress(underlay);
         for read in reads {
             batch.frame(read);
         }
@@ -183,18 +177,17 @@ impl Node {
     }
 
     /// Begins a batch of the egress side.
-    pub(crate) fn egress<'a, U: TrainSink, T: FrameSink>(
+    pub(crate) fn egress<'a, U: TrainSink>(
         &'a mut self,
         underlay: &'a mut U,
-        answers: &'a mut T,
-    ) -> EgressBatch<'a, U, T> {
+    ) -> EgressBatch<'a, U> {
         let context = BatchContext {
             forwarding: &self.forwarding,
             macs: &self.macs,
             counters: &self.counters,
             now: self.now,
         };
-        self.egress.batch(context, underlay, answers)
+        self.egress.batch(context, underlay)
     }
 
     /// Handles one batch of VXLAN receives. Each is a run of datagrams as delivered by `UDP_GRO`.

@@ -12,8 +12,7 @@ use wire::sleeve::{Header, Kind, SEAL_LEN};
 use wire::{Encapsulation, Link, PeerId, Protection};
 
 use crate::frames::{
-    Came, Node, POD_A, POD_B, Sent, Tap, Tcp, Underlay, endpoint, peer, read, sealed_snapshot,
-    sleeve,
+    Came, Node, POD_A, POD_B, Sent, Tcp, Underlay, endpoint, peer, read, sealed_snapshot, sleeve,
 };
 
 /// Key events and handshake messages from the engine.
@@ -169,13 +168,13 @@ impl TrainSink for Wanting {
 fn egress(node: &mut Node, mut reads: Vec<Vec<u8>>) -> Wanting {
     let mut sink = Wanting::default();
     let reads = reads.iter_mut().map(Vec::as_mut_slice);
-    node.send(reads, &mut sink, &mut Tap::default());
+    node.send(reads, &mut sink);
     sink
 }
 
 fn resume(node: &mut Node) -> Vec<Sent> {
-    let (mut sink, mut tap) = (Wanting::default(), Tap::default());
-    let mut batch = node.egress(&mut sink, &mut tap);
+    let mut sink = Wanting::default();
+    let mut batch = node.egress(&mut sink);
     batch.resume();
     batch.finish();
     sink.0.0
@@ -456,10 +455,9 @@ fn sealing_allocates_nothing() {
         fn send(&mut self, _: Train<'_>) {}
     }
     let mut bulk = bulk;
-    let mut tap = Tap::default();
     let allocated = allocation_counter::measure(|| {
         for _ in 0..100 {
-            a.send([&mut bulk[..]], &mut Nowhere, &mut tap);
+            a.send([&mut bulk[..]], &mut Nowhere);
         }
     });
     assert_eq!(allocated.count_total, 0);

@@ -96,14 +96,12 @@ fn a_super_frame_is_sent_in_trains_and_coalesced_by_the_peer() {
 }
 
 #[test]
-fn packets_too_big_for_sleeve_are_reported_or_fragmented() {
+fn packets_too_big_for_sleeve_are_split() {
     let mut a = Node::new(snapshot(peer(1), [link(2, 2, 1438)]));
     a.macs.learn(POD_B, Port::Link(0), 1);
     let tcp = Tcp::new(1450 - 52);
-    assert_eq!(a.read_tap([read(tcp.header(1398), &tcp.partial())]), []);
-    assert_eq!(a.answers.0.len(), 1);
-    let mtu = &a.answers.0[0][VnetHdr::LEN + 14 + 20 + 6..][..2];
-    assert_eq!(mtu, 1438_u16.to_be_bytes());
+    let sent = a.read_tap([read(tcp.header(1398), &tcp.partial())]);
+    assert_eq!(sent.iter().map(|s| s.datagrams.len()).sum::<usize>(), 2);
     let mut udp = udp_partial(false, 7, (1, 2), &[7; 1422]);
     udp[20] = 0; // DF
     let sent = a.read_tap([read(VnetHdr::PLAIN, &udp)]);

@@ -1,17 +1,11 @@
-//! Packets that exceed the link's MTU are fragmented or reported to the sender.
+//! Packets that exceed the link's MTU arrive in shorter segments, or in fragments.
 
-use fastpath::{DropReason, VnetHdr};
+use fastpath::VnetHdr;
 use pnet_packet::Packet as _;
-use pnet_packet::icmp::{IcmpPacket, IcmpTypes};
-use pnet_packet::icmpv6::{Icmpv6Packet, Icmpv6Types};
 use pnet_packet::ipv4::Ipv4Packet;
-use pnet_packet::ipv6::Ipv6Packet;
 use proptest::prelude::*;
-use wire::Mac;
 
-use crate::frames::{
-    Node, OWN, POD_A, POD_B, Tcp, complete, endpoint, forwarding, read, udp_partial,
-};
+use crate::frames::{Node, POD_A, POD_B, Tcp, complete, endpoint, forwarding, read, udp_partial};
 
 /// A node that knows [`POD_B`] behind a link of this inner MTU.
 fn node(mtu: u16) -> Node {
@@ -27,129 +21,67 @@ fn node(mtu: u16) -> Node {
     node
 }
 
+/// The frames that a node sends for one read.
+fn frames(node: &mut Node, header: VnetHdr, frame: &[u8]) -> Vec<Vec<u8>> {
+    let sent = node.read_tap([read(header, frame)]);
+    let datagrams = sent.iter().flat_map(|train| &train.datagrams);
+    datagrams.map(|datagram| datagram[8..].to_vec()).collect()
+}
+
 #[test]
-fn a_sender_over_ipv4_is_told_the_mtu() {
-    for (len, mss) in [(1_400, 1_400), (20_000, 1_398)] {
-        let mut node = node(1_200);
-        let tcp = Tcp::new(len);
-        assert_eq!(node.read_tap([read(tcp.header(mss), &tcp.partial())]), []);
-        assert_eq!(node.counters.dropped(DropReason::TooBig), 1);
-        let (header, answer) = VnetHdr::parse(&node.answers.0[0]).unwrap();
-        assert_eq!(header, VnetHdr::PLAIN);
-        assert_eq!((&answer[..6], &answer[12..14]), (&POD_A.0[..], &[8, 0][..]));
-        // The kernel treats a frame from its own address as a loop.
-        assert!(answer[6..12] != OWN.mac.0 && answer[6..12] != POD_B.0);
-        let ip = Ipv4Packet::new(&answer[14..]).unwrap();
-        assert_eq!(ip.get_checksum(), pnet_packet::ipv4::checksum(&ip));
-        assert_eq!(Some(ip.get_source()), OWN.v4);
-        assert_eq!(usize::from(ip.get_total_length()), answer.len() - 14);
-        let icmp = IcmpPacket::new(ip.payload()).unwrap();
-        assert_eq!(icmp.get_icmp_type(), IcmpTypes::DestinationUnreachable);
-        assert_eq!(icmp.get_icmp_code().0, 4);
-        assert_eq!(icmp.get_checksum(), pnet_packet::icmp::checksum(&icmp));
-        assert_eq!(icmp.payload()[2..4], 1_200u16.to_be_bytes());
-        assert_eq!(icmp.payload()[4 + 12..4 + 20], tcp.frame()[26..34]);
+fn tcp_that_new_headers_would_change_is_fragmented() {
+    let tcp = Tcp::new(1_398);
+    let (mut signed, mut damaged) = (tcp.partial(), tcp.frame());
+    signed[56..58].copy_from_slice(&[29, 10]);
+    damaged[100] ^= 1;
+    let urgent = Tcp { flags: 0x30, ..tcp };
+    for frame in [complete(signed, false, 16), damaged, urgent.frame()] {
+        let sent = frames(&mut node(1_200), VnetHdr::PLAIN, &frame);
+        assert_eq!([&sent[0][34..], &sent[1][34..]].concat(), frame[34..]);
     }
 }
 
 #[test]
-fn a_sender_over_ipv6_is_told_the_mtu() {
-    let mut node = node(1_300);
-    let tcp = Tcp {
-        v6: true,
-        ..Tcp::new(1_400)
-    };
-    assert_eq!(node.read_tap([read(tcp.header(1_400), &tcp.partial())]), []);
-    let (_, answer) = VnetHdr::parse(&node.answers.0[0]).unwrap();
-    let ip = Ipv6Packet::new(&answer[14..]).unwrap();
-    let sent = tcp.partial();
-    let sent = Ipv6Packet::new(&sent[14..]).unwrap();
-    assert_eq!(ip.get_source(), sent.get_destination());
-    let icmp = Icmpv6Packet::new(ip.payload()).unwrap();
-    assert_eq!(icmp.get_icmpv6_type(), Icmpv6Types::PacketTooBig);
-    let sum = pnet_packet::icmpv6::checksum(&icmp, &ip.get_source(), &ip.get_destination());
-    assert_eq!(icmp.get_checksum(), sum);
-    assert_eq!(icmp.payload()[..4], 1_300u32.to_be_bytes());
-    assert!(answer.len() - 14 <= 1_280);
-}
-
-#[test]
-fn reports_are_rate_limited_and_never_about_errors_or_groups() {
+fn each_packet_with_df_gets_its_own_identification() {
+    let frame = complete(udp_partial(false, 0, (5_000, 53), &[7; 1_422]), false, 6);
     let mut node = node(1_200);
-    let tcp = Tcp::new(1_400);
-    for _ in 0..300 {
-        node.read_tap([read(tcp.header(1_400), &tcp.partial())]);
-    }
-    assert_eq!(node.answers.0.len(), 100);
-    node.now += 1;
-    node.answers.0.clear();
-
-    let group = Tcp {
-        dst: Mac::BROADCAST,
-        ..tcp.clone()
-    };
-    node.read_tap([read(group.header(1_400), &group.partial())]);
-    let mut error = tcp.frame();
-    (error[23], error[34]) = (1, 3);
-    node.read_tap([read(VnetHdr::PLAIN, &error)]);
-    assert!(node.answers.0.is_empty());
-    assert_eq!(node.counters.dropped(DropReason::TooBig), 302);
+    let [first, second] = [(); 2].map(|()| frames(&mut node, VnetHdr::PLAIN, &frame));
+    assert_eq!(first[0][18..20], first[1][18..20]);
+    assert_ne!(first[0][18..20], second[0][18..20]);
 }
 
-/// The kernel drops packets from its own address.
 #[test]
-fn reports_to_the_node_itself_come_from_the_destination() {
-    let mut node = node(1_200);
-    let mut frame = Tcp {
-        src: OWN.mac,
-        ..Tcp::new(1_400)
-    }
-    .frame();
-    frame[26..30].copy_from_slice(&OWN.v4.unwrap().octets());
-    node.read_tap([read(VnetHdr::PLAIN, &frame)]);
-    let (_, answer) = VnetHdr::parse(&node.answers.0[0]).unwrap();
-    let ip = Ipv4Packet::new(&answer[14..]).unwrap();
-    assert_eq!(ip.get_source().octets(), frame[30..34]);
-    assert_eq!(ip.get_destination(), OWN.v4.unwrap());
-}
-
-/// The tag reduces the MTU by four bytes, and the report is tagged too.
-#[test]
-fn a_sender_in_a_vlan_is_told_too() {
-    let mut node = node(1_450);
+fn a_vlan_tag_counts() {
     let frame = Tcp::new(1_398).frame();
     let tagged = [&frame[..12], &[0x81, 0, 0, 42], &frame[12..]].concat();
-    node.read_tap([read(VnetHdr::PLAIN, &tagged)]);
-    let (_, answer) = VnetHdr::parse(&node.answers.0[0]).unwrap();
-    assert_eq!(answer[12..18], [0x81, 0, 0, 42, 8, 0]);
-    assert_eq!(answer[18 + 20 + 6..18 + 20 + 8], 1_446u16.to_be_bytes());
-}
-
-/// TCP without path MTU discovery: each segment is fragmented.
-#[test]
-fn a_super_frame_without_df_is_fragmented() {
-    let mut node = node(1_200);
-    let tcp = Tcp::new(5 * 1_398);
-    let mut frame = tcp.partial();
-    frame[20] = 0;
-    let sent = node.read_tap([read(tcp.header(1_398), &frame)]);
-    let datagrams: Vec<_> = sent.iter().flat_map(|train| &train.datagrams).collect();
-    assert_eq!(datagrams.len(), 10);
-    assert!(
-        datagrams
-            .iter()
-            .all(|datagram| datagram.len() <= 8 + 14 + 1_200)
-    );
-    assert!(node.answers.0.is_empty());
+    let sent = frames(&mut node(1_450), VnetHdr::PLAIN, &tagged);
+    assert_eq!(Vec::from_iter(sent.iter().map(Vec::len)), [1_464, 74]);
 }
 
 proptest! {
+    #[test]
+    fn tcp_arrives_as_if_its_sender_knew_the_mtu(
+        len in 1_398usize..9_000,
+        mtu in 576u16..1_450,
+        v6: bool,
+        is_gso: bool,
+    ) {
+        let tcp = Tcp { v6, flags: 0x19, ..Tcp::new(len) };
+        let sent = match is_gso {
+            true => frames(&mut node(mtu), tcp.header(1_398), &tcp.partial()),
+            false => frames(&mut node(mtu), VnetHdr::PLAIN, &tcp.frame()),
+        };
+        let fitting = tcp.header(mtu - if v6 { 72 } else { 52 });
+        prop_assert_eq!(sent[0].len(), usize::from(mtu) + 14);
+        prop_assert_eq!(sent, frames(&mut node(9_000), fitting, &tcp.partial()));
+    }
+
     /// Fragments fit the link and can be reassembled.
     #[test]
-    fn fragments_make_up_the_packet(len in 1_200usize..8_000, mtu in 576u16..1_190) {
+    fn fragments_make_up_the_packet(len in 1_200usize..8_000, mtu in 576u16..1_190, df: bool) {
         let payload: Vec<u8> = (0..len).map(|i| (i % 249) as u8).collect();
         let mut frame = complete(udp_partial(false, 7, (5_000, 53), &payload), false, 6);
-        frame[20] = 0;
+        frame[20] = u8::from(df) << 6;
         let mut node = node(mtu);
         let sent = node.read_tap([read(VnetHdr::PLAIN, &frame)]);
         let mut whole = vec![0; frame.len() - 34];
@@ -159,7 +91,7 @@ proptest! {
             prop_assert!(datagram.len() - 8 - 14 <= usize::from(mtu));
             prop_assert_eq!(usize::from(ip.get_total_length()), datagram.len() - 8 - 14);
             prop_assert_eq!(ip.get_checksum(), pnet_packet::ipv4::checksum(&ip));
-            prop_assert_eq!(ip.get_identification(), 7);
+            prop_assert!(df || ip.get_identification() == 7);
             let offset = usize::from(ip.get_fragment_offset()) * 8;
             whole[offset..offset + ip.payload().len()].copy_from_slice(ip.payload());
             last += usize::from(ip.get_flags() & 1 == 0);

@@ -147,14 +147,14 @@ impl Gateway {
         match set.await {
             Ok(Ok(())) => {
                 tracing::info!(%address, bridge, "bridge address set");
-                let (mac, mut v4, mut v6) = (self.mac, None, None);
+                let (mut v4, mut v6) = (None, None);
                 for address in &addresses {
                     match address.addr() {
                         IpAddr::V4(address) => v4 = Some(address),
                         IpAddr::V6(address) => v6 = Some(address),
                     }
                 }
-                let own = OwnAddress { mac, v4, v6 };
+                let own = OwnAddress { v4, v6 };
                 self.forwarder.with(|datapath| datapath.set_own(own));
                 self.addresses.send_replace(addresses.clone());
                 Ok(addresses)

@@ -105,10 +105,10 @@ fn mtu_of_pods_follows_the_underlay() {
     }
 }
 
-/// If a link has a smaller MTU than the pods, they get ICMP errors and adapt.
+/// If a link has a smaller MTU than the pods, the routers split their packets.
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
-fn pods_adapt_to_a_smaller_mtu() {
+fn streams_pass_a_link_with_a_smaller_mtu() {
     let mut world = switched(2, 1, &[]);
     assert_all_reach(&world);
     world.end_router(1, Signal::SIGKILL).unwrap();
@@ -125,7 +125,7 @@ fn pods_adapt_to_a_smaller_mtu() {
         assert_streams(&from.netns, &to.netns, to.address.addr(), 8 * MB);
     }
     assert!(counter(&world.nodes[0].status().unwrap(), "too_big_reports") > 0);
-    // The node itself gets them too.
+    // Those of the node itself too.
     assert!(pings(&world.nodes[0].netns, v4(b), 1400));
 }
 

@@ -4,10 +4,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use fastpath::{
-    BatchContext, Cipher, Counters, Forwarding, FrameSink, LinkEntry, MAX_PARTS, MacTable, OpenKey,
-    OwnAddress, SealKey, Sealer, Slot, Train, TrainSink, VnetHdr,
+    BatchContext, Cipher, Counters, Forwarding, LinkEntry, MacTable, OpenKey, OwnAddress, SealKey,
+    Sealer, Slot, Train, TrainSink,
 };
-use wire::{Encapsulation, Link, Mac, PeerId, Protection, Vni};
+use wire::{Encapsulation, Link, PeerId, Protection, Vni};
 
 pub const ME: PeerId = PeerId([0xee; 8]);
 
@@ -23,7 +23,6 @@ pub fn endpoint(n: u8, port: u16) -> SocketAddr {
 /// aggregates, peer 3 by peer 2.
 pub fn forwarding(sealed: bool, mtu: u16) -> Forwarding {
     let own = OwnAddress {
-        mac: Mac([2, 0, 0, 0, 0, 1]),
         v4: Some(Ipv4Addr::new(10, 32, 0, 1)),
         v6: None,
     };
@@ -74,18 +73,6 @@ impl Tables {
             counters: &self.counters,
             now: 1,
         }
-    }
-}
-
-/// A TAP: each frame begins with a header that can be read, and is no longer than the kernel takes.
-pub struct Tap;
-
-impl FrameSink for Tap {
-    fn deliver(&mut self, parts: &[&[u8]]) {
-        assert!(parts.len() <= MAX_PARTS);
-        let frame = parts.concat();
-        assert!(VnetHdr::parse(&frame).is_some());
-        assert!(frame.len() <= VnetHdr::LEN + 65_557, "{}", frame.len());
     }
 }
 
