@@ -1,5 +1,7 @@
 //! Routes, and route lookups.
 
+mod copy;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -16,6 +18,7 @@ use crate::addr::{family, ip};
 use crate::link::ignore;
 use crate::netlink::{Answer, Netlink, NetlinkError, attributes, int};
 use crate::sockaddr::field;
+pub use copy::NextHops;
 
 /// A unicast route. [`Route::to`] has the defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -326,13 +329,8 @@ impl Netlink {
         &mut self,
         destination: IpAddr,
     ) -> Result<Option<(AnyRoute, Option<u32>)>, NetlinkError> {
-        let flags = match destination {
-            IpAddr::V4(_) => RouteFlags::LookupTable | RouteFlags::FibMatch,
-            // Always has the table. The kernel refuses the other flag.
-            IpAddr::V6(_) => RouteFlags::FibMatch,
-        };
         let mut found = None;
-        self.look_up(destination, flags, &[], |answer| {
+        self.look_up(destination, matching(destination), &[], |answer| {
             found = read_any(answer)?.map(|(route, of)| (route, of.oif));
             Ok(())
         })?;
@@ -403,6 +401,15 @@ impl Netlink {
     fn has_route(&mut self, wanted: &Route) -> Result<bool, NetlinkError> {
         let routes = self.routes_of_all_tables()?;
         Ok(routes.iter().any(|route| route.carries_out(wanted)))
+    }
+}
+
+/// The flags of a lookup that returns the matching route with its table.
+fn matching(destination: IpAddr) -> RouteFlags {
+    match destination {
+        IpAddr::V4(_) => RouteFlags::LookupTable | RouteFlags::FibMatch,
+        // Always has the table. The kernel refuses the other flag.
+        IpAddr::V6(_) => RouteFlags::FibMatch,
     }
 }
 

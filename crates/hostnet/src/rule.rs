@@ -4,8 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleHeader, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_packet_route::rule::{
+    RuleAction, RuleAttribute, RuleHeader, RuleMessage, RulePortRange,
+};
+use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 use nix::libc;
 
 use crate::addr::ip;
@@ -34,6 +36,8 @@ pub struct AnyRule {
     pub rule: Rule,
     /// The rule ignores routes with at most this prefix length.
     pub suppressed: Option<u32>,
+    /// The rule is only for packets to this port.
+    pub port: Option<u16>,
     has_more: bool,
 }
 
@@ -51,7 +55,25 @@ impl AnyRule {
         Self {
             rule,
             suppressed: u32::from(to.prefix_len()).checked_sub(1),
+            port: None,
             has_more: false,
+        }
+    }
+
+    /// Selects a table for this machine's UDP datagrams to a port, just before the rule `next`.
+    pub fn for_port(port: u16, table: u32, next: &Rule) -> Self {
+        let all = IpNet::new_assert(everywhere(next.to), 0);
+        let rule = Rule {
+            from: all,
+            to: all,
+            table,
+            priority: next.priority.saturating_sub(1).max(1),
+        };
+        Self {
+            rule,
+            suppressed: None,
+            port: Some(port),
+            has_more: true,
         }
     }
 
@@ -64,9 +86,13 @@ impl AnyRule {
 impl Netlink {
     /// Adds an exception. Succeeds if it exists.
     pub fn add_exception(&mut self, network: IpNet, priority: u32) -> Result<(), NetlinkError> {
-        let exception = AnyRule::exception(network, priority);
-        let message = RouteNetlinkMessage::NewRule(exception.message());
-        let operation = format_args!("add {}", exception.rule);
+        self.add_any_rule(&AnyRule::exception(network, priority))
+    }
+
+    /// Adds an exception or a rule for a port. Succeeds if it exists.
+    pub fn add_any_rule(&mut self, any: &AnyRule) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::NewRule(any.message());
+        let operation = format_args!("add {}", any.rule);
         match self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore) {
             Err(error) if error.is_exists() => Ok(()),
             result => result,
@@ -142,6 +168,17 @@ impl AnyRule {
         let mut message = message(&self.rule);
         let suppressed = self.suppressed.map(RuleAttribute::SuppressPrefixLen);
         message.attributes.extend(suppressed);
+        if let Some(port) = self.port {
+            message.attributes.extend([
+                // Without it, the kernel dissects each packet that it receives.
+                RuleAttribute::Iifname("lo".to_owned()),
+                RuleAttribute::IpProtocol(IpProtocol::Udp),
+                RuleAttribute::DestinationPortRange(RulePortRange {
+                    start: port,
+                    end: port,
+                }),
+            ]);
+        }
         message
     }
 }
@@ -207,7 +244,7 @@ fn read(answer: &Answer<'_>) -> Result<Option<AnyRule>, &'static str> {
     let (mut from, mut to) = (unspecified, unspecified);
     let (mut table, mut priority) = (table.into(), 0);
     let mut has_more = action != FR_ACT_TO_TBL || tos != 0 || flags != [0; 4];
-    let mut suppressed = None;
+    let (mut suppressed, mut port) = (None, None);
     for (kind, value) in answer.attributes(HEADER_LEN) {
         match kind {
             FRA_SRC => from = ip(value).ok_or("source")?,
@@ -217,6 +254,7 @@ fn read(answer: &Answer<'_>) -> Result<Option<AnyRule>, &'static str> {
             // Every rule has these: the length is -1 if none is suppressed.
             FRA_SUPPRESS_PREFIXLEN => suppressed = int(value).filter(|len| *len != u32::MAX),
             FRA_PROTOCOL => {}
+            FRA_DPORT_RANGE => (port, has_more) = (field(value, 0).map(u16::from_ne_bytes), true),
             _ => has_more = true,
         }
     }
@@ -230,6 +268,7 @@ fn read(answer: &Answer<'_>) -> Result<Option<AnyRule>, &'static str> {
     Ok(Some(AnyRule {
         rule,
         suppressed,
+        port,
         has_more,
     }))
 }
@@ -244,3 +283,4 @@ const FRA_PRIORITY: u16 = 6;
 const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
 const FRA_TABLE: u16 = 15;
 const FRA_PROTOCOL: u16 = 21;
+const FRA_DPORT_RANGE: u16 = 24;
