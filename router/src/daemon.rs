@@ -54,8 +54,8 @@ const HANDED_OVER: Duration = Duration::from_secs(10);
 pub enum Failure {
     /// A setting or the machine prevents the start.
     Start(anyhow::Error),
-    /// The router has to start again: it was told so, the cluster has got or lost its password, or
-    /// the TAP is gone.
+    /// The router has to start again: it was told so, the cluster has got or lost its password,
+    /// the MTU changes, or the TAP is gone.
     Restart,
     /// A part of the running router failed.
     Crash(anyhow::Error),
@@ -331,6 +331,7 @@ fn unexpected(ended: Ended, tap: &str) -> (Result<(), Failure>, bool) {
             tracing::error!(tap, "another program has deleted the TAP: starting again");
             (Err(Failure::Restart), false)
         }
+        Ended::Mtu => (Err(Failure::Restart), true),
         Ended::Password => (Err(Failure::Restart), false),
         ended => (Err(Failure::Crash(ended.into())), true),
     }

@@ -12,6 +12,7 @@ pub(crate) mod follow;
 mod found;
 mod gateway;
 pub(crate) mod ipv6;
+mod mtu;
 pub(crate) mod range;
 #[cfg(test)]
 pub(crate) mod reconciler_tests;

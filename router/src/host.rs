@@ -9,6 +9,7 @@ mod docker;
 pub(crate) mod follow;
 mod forwarding;
 mod monitor;
+mod mtu;
 mod network;
 pub mod overlap;
 mod ports;
@@ -34,6 +35,7 @@ use wire::{Mac, PeerId};
 use crate::rules::LOOPBACK_INDEX;
 use crate::settings::Settings;
 pub use forwarding::{advertised_settings, dotted, forwarding_off, put_back};
+pub use mtu::MtuInUse;
 pub use network::network;
 pub use ports::Ports;
 pub use routes::{PROTOCOL, forget_exceptions};
@@ -74,6 +76,11 @@ pub struct Host {
     links: monitor::Links,
     spec: BridgeSpec,
     tap: String,
+    /// The MTU of new pods, and that of the ports to other nodes.
+    pod_mtu: u16,
+    port_mtu: u16,
+    /// The addresses of peers, besides those in the settings.
+    learned: Vec<IpAddr>,
     /// Whether the bridge may have the kernel's VXLAN devices as ports.
     has_devices: bool,
     /// The bridge's alternative names that contain this node's blocks, once they are known.
@@ -115,6 +122,9 @@ impl Host {
             links: monitor::Links::open().context("follow the interfaces")?,
             spec,
             tap: settings.tap.clone(),
+            pod_mtu: 0,
+            port_mtu: 0,
+            learned: Vec::new(),
             has_devices: settings.datapath.is_some(),
             block_names: Vec::new(),
             created: false,
@@ -134,7 +144,23 @@ impl Host {
         let interfaces = self.interfaces()?;
         let to_peers = self.routes(peers);
         let to_world = self.routes(&OUTSIDE);
-        Ok(find(&interfaces, &to_peers, &to_world))
+        let learned = self.learned.clone();
+        let mut to_learned = self.routes(&learned);
+        if to_learned.is_empty() {
+            // The first Node of a cluster knows only its own address.
+            to_learned.extend(
+                learned
+                    .iter()
+                    .filter_map(|own| Route::of_own(*own, &interfaces)),
+            );
+        }
+        let underlay = find(&interfaces, &to_peers, &to_world);
+        Ok(underlay.with_learned(&interfaces, &to_peers, &to_learned))
+    }
+
+    /// Sets the addresses of the peers that the node has learned of. They count for the MTU.
+    pub fn learn_peers(&mut self, addresses: Vec<IpAddr>) {
+        self.learned = addresses;
     }
 
     /// All addresses of this machine. A datagram to one of them comes back.
@@ -171,7 +197,7 @@ impl Host {
     /// # Errors
     /// Another program's interface has the name, or the kernel refuses.
     pub fn raise_bridge(&mut self, mtu: u16, addresses: Vec<IpNet>) -> anyhow::Result<()> {
-        self.spec.mtu = mtu;
+        self.set_pod_mtu(mtu)?;
         self.spec.addresses = addresses;
         // Without its state directory, the node has a new ID. Existing pods know the gateway by its
         // old MAC address.
@@ -191,26 +217,10 @@ impl Host {
             // The router is starting or stopping.
             return Ok(Vec::new());
         }
+        self.lower_mtus()?;
         self.reach(|step, wanted| {
             !matches!(step, Step::DelAddress { address, .. } if !wanted.addresses.contains(address))
         })
-    }
-
-    /// The MTU of the ports that lead to other nodes. It fits the largest packets of existing pods,
-    /// even if the overlay's MTU has become smaller. Then the router can answer them with an ICMP
-    /// error; the bridge would drop them silently.
-    ///
-    /// # Errors
-    /// The kernel does not answer.
-    pub fn port_mtu(&mut self) -> anyhow::Result<u16> {
-        let links = self.links()?;
-        let bridge = links.iter().find(|link| link.name == self.spec.name);
-        let bridge = bridge.map(|link| link.index);
-        let pods = links
-            .iter()
-            .filter(|link| link.kind == Some(LinkKind::Veth) && link.master == bridge);
-        let largest = pods.filter_map(|pod| u16::try_from(pod.mtu).ok()).max();
-        Ok(largest.unwrap_or(0).max(self.spec.mtu))
     }
 
     /// Adds the open TAP to the bridge.
@@ -220,7 +230,7 @@ impl Host {
     pub fn join_tap(&mut self) -> anyhow::Result<()> {
         self.spec.tap = Some(TapSpec {
             name: self.tap.clone(),
-            mtu: self.port_mtu()?,
+            mtu: self.port_mtu,
             tx_queue_len: TAP_QUEUE,
             // Frames of peers never go to other peers (I3).
             isolated: self.has_devices,
@@ -353,16 +363,6 @@ impl Host {
         Ok(link
             .with_context(|| format!("the bridge {} does not exist", self.spec.name))?
             .mac)
-    }
-
-    /// The bridge's MTU, if it has pods.
-    ///
-    /// # Errors
-    /// The kernel does not answer.
-    pub fn mtu_in_use(&mut self) -> anyhow::Result<Option<u32>> {
-        let has_pods = self.has_pods()?;
-        let bridge = self.netlink.link(&self.spec.name)?;
-        Ok(bridge.filter(|_| has_pods).map(|bridge| bridge.mtu))
     }
 
     /// Removes the bridge if it is ours and has no pods. With pods it stays, and the next run

@@ -97,6 +97,27 @@ pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
     "the Kubernetes watcher"
 }
 
+/// The addresses that the watcher will dial, and that of this node. `None` without an answer.
+pub(crate) async fn first_peers(settings: &Settings, api: &Cluster) -> Option<Vec<IpAddr>> {
+    let nodes = timeout(STARTUP_TIMEOUT, api.list_nodes())
+        .await
+        .ok()?
+        .ok()?;
+    let (me, within) = (
+        settings.name.as_str(),
+        settings.node_address.as_ref().and_then(network),
+    );
+    let own = nodes
+        .get(me)
+        .and_then(|node| cluster::address_of(node, within, None));
+    Some(
+        cluster::peers(me, &nodes, within)
+            .into_values()
+            .chain(own)
+            .collect(),
+    )
+}
+
 /// Publishes this node's lasting faults as Kubernetes Events.
 async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
     let started = Instant::now();

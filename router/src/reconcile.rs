@@ -94,6 +94,9 @@ pub enum Ended {
     /// The router has to start again.
     #[error("the cluster has got or lost its password")]
     Password,
+    /// The router has to hand over to one that chooses the MTU again.
+    #[error("a new peer changes the pods' MTU")]
+    Mtu,
     /// The part with this name has stopped.
     #[error("{0} ended unexpectedly")]
     Part(&'static str),

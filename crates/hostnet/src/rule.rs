@@ -77,6 +77,11 @@ impl AnyRule {
         }
     }
 
+    /// Whether it has no other condition than a destination that contains this address.
+    pub fn always_applies_to(&self, destination: IpAddr) -> bool {
+        !self.has_more && self.rule.from.prefix_len() == 0 && self.rule.to.contains(&destination)
+    }
+
     /// Whether it is the exception for this network, with any priority.
     pub fn is_exception(&self, network: IpNet) -> bool {
         *self == Self::exception(network, self.rule.priority)

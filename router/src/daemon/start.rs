@@ -1,6 +1,6 @@
 //! The start, step by step. Each part starts after those that it needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use node::AddressConfig;
 use node::links::LinkTable;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use wire::Trouble;
 use wire::kernel_probe::KernelProbe;
+use wire::{PeerId, Trouble};
 
 use crate::conditions::{Conditions, unix_now};
 use crate::docker::state::DockerState;
@@ -33,6 +33,7 @@ use crate::host::{Host, Underlay};
 use crate::inventory::Inventory;
 use crate::kernel_path::vxlan::{self, KernelSwitch};
 use crate::kube::Cluster;
+use crate::kubernetes;
 use crate::password::follow::StartPasswords;
 use crate::password::sessions;
 use crate::policies::enforcement::Enforcement;
@@ -135,6 +136,8 @@ pub(super) struct Questions {
 /// The inputs of the tasks that keep frames moving.
 pub(super) struct Paths {
     pub(super) underlay: Underlay,
+    /// Where the links of the last run have reached the peers.
+    pub(super) linked: BTreeMap<PeerId, IpAddr>,
     pub(super) group_messages: mpsc::Receiver<Vec<u8>>,
     pub(super) switch: KernelSwitch,
     pub(super) kernel_probes: mpsc::Receiver<(IpAddr, KernelProbe)>,
@@ -146,6 +149,7 @@ pub(super) struct Paths {
 struct Machine {
     is_new: bool,
     peer_addresses: Vec<IpAddr>,
+    linked: BTreeMap<PeerId, IpAddr>,
     addresses: AddressConfig,
     underlay: Underlay,
     /// The pods' MTU.
@@ -235,6 +239,7 @@ pub(super) async fn start(
         questions,
         paths: Paths {
             underlay: machine.underlay,
+            linked: machine.linked,
             group_messages: running.received.group_messages,
             switch,
             kernel_probes: running.received.kernel_probes,
@@ -295,7 +300,13 @@ impl Base {
         );
         let peers: Vec<_> = peers.iter().chain(&vteps).map(SocketAddr::ip).collect();
         let is_new = !ipam_store::exists(&settings.state_dir) && !host.lock().has_pods()?;
-        range::check_start(settings, host, is_new, &peers, cluster).await?;
+        let linked = underlay::peers::linked(&self.state);
+        let (checked, learned) = tokio::join!(
+            range::check_start(settings, host, is_new, &peers, cluster),
+            self.learned_peers(&linked, cluster)
+        );
+        checked?;
+        host.lock().learn_peers(learned?);
         let pool = addresses::config(settings, host)?;
         if resumed.is_none() {
             wait_for_tap(settings, host).await?;
@@ -308,10 +319,31 @@ impl Base {
         Ok(Machine {
             is_new,
             peer_addresses: peers,
+            linked,
             addresses: pool.config,
             underlay,
             mtu,
         })
+    }
+
+    /// The peers' addresses from the best source: the last links, Kubernetes, or the mesh.
+    async fn learned_peers(
+        &self,
+        linked: &BTreeMap<PeerId, IpAddr>,
+        cluster: Option<&Cluster>,
+    ) -> anyhow::Result<Vec<IpAddr>> {
+        if !linked.is_empty() {
+            return Ok(linked.values().copied().collect());
+        }
+        // Running pods keep their MTU, and must not wait for the API server.
+        let has_pods = self.host.lock().has_pods()?;
+        if let Some(cluster) = cluster.filter(|_| !has_pods)
+            && let Some(nodes) = kubernetes::first_peers(&self.settings, cluster).await
+        {
+            return Ok(nodes);
+        }
+        let remembered: Vec<SocketAddr> = StateFile::Peers.load(self.state.path());
+        Ok(remembered.iter().map(SocketAddr::ip).collect())
     }
 
     /// Adopts the VXLAN devices of the last run, then adds the TAP to the bridge.
@@ -319,7 +351,7 @@ impl Base {
         let Self { settings, host, .. } = self;
         // Without nftables there are no kernel paths.
         let left = keeper::left(&settings.bridge).unwrap_or_default();
-        let (me, port_mtu) = ((owner.id, owner.has_password), host.lock().port_mtu()?);
+        let (me, port_mtu) = ((owner.id, owner.has_password), host.lock().port_mtu());
         let adopt = |datapath: &_| vxlan::adopt(settings, me, port_mtu, &left.switched, datapath);
         let switch = self.forwarder.with(adopt);
         let switch = switch.context("the data path has stopped")??;

@@ -15,6 +15,7 @@ use crate::connectivity::task::CutOff;
 use crate::docker::state::DockerState;
 use crate::driver::Opening;
 use crate::driver::questions::{SurveyEvent, TestEvent};
+use crate::driver::underlay::peers::PeerMonitor;
 use crate::flows::reader::FlowReader;
 use crate::host::Underlay;
 use crate::install::keep::{Plugin, PodmanNetwork};
@@ -191,6 +192,19 @@ async fn keep_paths(
     };
     let latest = report.subscribe();
     driver::follow::follow(tasks, handles, move |id| latest.borrow().carried(id)).await;
+    tasks.keep(PeerMonitor {
+        settings: Arc::clone(settings),
+        conditions: base.conditions.clone(),
+        state: base.state.clone(),
+        host: host.clone(),
+        node: node.clone(),
+        peers: router.peer_addresses.clone(),
+        linked: paths.linked,
+        mtu: router.facts.mtu,
+        has_password: router.facts.has_password,
+        can_hand_over: router.notes.is_some(),
+        suspected: Default::default(),
+    });
     if router.facts.has_password {
         let vault = router.vault.clone();
         tasks.keep(Snapshots::new(node.clone(), base.state.clone(), vault));

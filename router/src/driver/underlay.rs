@@ -1,5 +1,7 @@
 //! Detects the underlay at the start, and follows changes of its MTU and addresses.
 
+pub(crate) mod peers;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -9,7 +11,7 @@ use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Trouble, vxlan};
 
 use super::NodeHandle;
-use crate::host::{Host, Underlay};
+use crate::host::{Host, MtuInUse, Underlay};
 use crate::reconcile::{Findings, Reconciler, changed, found};
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -26,45 +28,55 @@ pub(crate) fn detect(
     has_password: bool,
 ) -> anyhow::Result<(Underlay, u16)> {
     let mut underlay = host.lock().underlay(peers)?;
-    let is_ipv4 = underlay.overhead == vxlan::OVERHEAD_IPV4;
-    if has_password && settings.encryption != Some(false) {
-        underlay.overhead += SEALED_OVERHEAD;
-    }
-    // Links may move to an underlay of IPv6.
-    let may_move = is_ipv4 && underlay.addresses.iter().any(IpAddr::is_ipv6);
+    underlay.overhead += sealing(settings, has_password);
+    let automatic = automatic_mtu(settings, &underlay, has_password);
     let in_use = host.lock().mtu_in_use()?;
-    let choose = || pods_mtu(settings.ranges, &underlay, may_move, in_use);
+    let choose = || at_least(settings.ranges, kept_mtu(automatic, in_use));
     let mtu = settings.mtu.unwrap_or_else(choose);
     tracing::info!(
-        underlay_mtu = underlay.mtu,
+        underlay_mtu = underlay.narrowest,
         mtu,
+        automatic,
         found = underlay.reason,
         "underlay detected"
     );
     Ok((underlay, mtu))
 }
 
-/// The pods' MTU, unless it is set. With both families it leaves room for an underlay of IPv6, if
-/// the links `may_move` there. A bridge with pods keeps its choice, which is `in_use`, because it
-/// silently drops packets that are too large for a pod.
-fn pods_mtu(ranges: Ranges, underlay: &Underlay, may_move: bool, in_use: Option<u32>) -> u16 {
-    let largest = largest_mtu(ranges, underlay);
-    let spare = vxlan::OVERHEAD_IPV6 - vxlan::OVERHEAD_IPV4;
-    let smaller = largest.saturating_sub(spare).max(IPV6_MIN_MTU).min(largest);
-    let mut choices = [largest, smaller].into_iter();
-    match choices.find(|mtu| in_use == Some(u32::from(*mtu))) {
-        Some(kept) => kept,
-        None if may_move && ranges.embedded().is_some() => smaller,
-        None => largest,
+/// The bytes that encryption adds to a frame.
+fn sealing(settings: &Settings, has_password: bool) -> u16 {
+    match has_password && settings.encryption != Some(false) {
+        true => SEALED_OVERHEAD,
+        false => 0,
     }
 }
 
-/// The largest MTU that pods should have. IPv6 needs 1280 bytes, even if the router has to fragment
-/// such packets.
-fn largest_mtu(ranges: Ranges, underlay: &Underlay) -> u16 {
+/// The MTU for a node without pods. With both families it leaves room for an underlay of IPv6, if
+/// the links may move there.
+fn automatic_mtu(settings: &Settings, underlay: &Underlay, has_password: bool) -> u16 {
+    let may_move = underlay.addresses.iter().any(IpAddr::is_ipv6);
+    let header = match underlay.uses_ipv6 || may_move && settings.ranges.embedded().is_some() {
+        true => vxlan::OVERHEAD_IPV6,
+        false => vxlan::OVERHEAD_IPV4,
+    };
+    let overhead = header + sealing(settings, has_password);
+    at_least(settings.ranges, underlay.narrowest.saturating_sub(overhead))
+}
+
+/// A bridge with pods keeps its MTU, because it silently drops packets that are too large for a pod.
+/// A pod's configuration can change its port's MTU, and another program that of the bridge. So the
+/// median counts: any two of the three values outvote the third.
+fn kept_mtu(automatic: u16, in_use: Option<MtuInUse>) -> u16 {
+    in_use.map_or(automatic, |MtuInUse { bridge, pods }| {
+        automatic.clamp(bridge.min(pods), bridge.max(pods))
+    })
+}
+
+/// IPv6 needs 1280 bytes, even if the router has to fragment such packets.
+fn at_least(ranges: Ranges, mtu: u16) -> u16 {
     match ranges.has_ipv6() {
-        true => underlay.overlay_mtu().max(IPV6_MIN_MTU),
-        false => underlay.overlay_mtu(),
+        true => mtu.max(IPV6_MIN_MTU),
+        false => mtu,
     }
 }
 
@@ -107,14 +119,16 @@ impl UnderlayMonitor {
         let before = self.underlay.borrow().clone();
         // The overhead depends on the settings, which do not change.
         now.overhead = before.overhead;
-        if (before.mtu, &before.addresses) == (now.mtu, &now.addresses) {
+        if (before.mtu, before.narrowest, &before.addresses)
+            == (now.mtu, now.narrowest, &now.addresses)
+        {
             return Ok(());
         }
         let own = self.host.blocking(Host::own_addresses).await??;
         self.underlay.send_replace(now.clone());
         tracing::info!(
-            before = before.mtu,
-            mtu = now.mtu,
+            before = before.narrowest,
+            mtu = now.narrowest,
             addresses = ?now.addresses,
             found = now.reason,
             "underlay changed"
@@ -125,22 +139,25 @@ impl UnderlayMonitor {
 }
 
 /// The message if the pods' MTU does not fit the underlay. The pods' MTU does not change, because
-/// running pods keep theirs. Pods that send larger packets get an ICMP error.
+/// running pods keep theirs.
 fn too_large(settings: &Settings, underlay: &Underlay, mtu: u16) -> Option<String> {
-    let fits = largest_mtu(settings.ranges, underlay);
-    if mtu <= fits {
+    let fits = at_least(settings.ranges, underlay.overlay_mtu());
+    // The MTU from before encryption costs little, because the router carries all frames anyway.
+    let is_sealed = underlay.overhead > vxlan::OVERHEAD_IPV6;
+    let tolerated = sealing(settings, is_sealed && settings.mtu.is_none());
+    if mtu <= fits.saturating_add(tolerated) {
         return None;
     }
     let remedy = match settings.mtu {
         Some(_) => format!("set --mtu to {fits} or less, or leave it out"),
         None => format!(
-            "restore the underlay's {}, or restart the router and then the pods",
+            "restore the underlay's {}, or set --mtu to {fits} and recreate the pods",
             mtu.saturating_add(underlay.overhead)
         ),
     };
     Some(format!(
         "the pods' MTU of {mtu} does not fit the underlay's MTU of {} minus {} for the \
-        encapsulation, so packets are fragmented or dropped: {remedy}",
+        encapsulation, so the router splits packets: {remedy}",
         underlay.mtu, underlay.overhead
     ))
 }
@@ -150,25 +167,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_change_of_the_families_changes_the_mtu_of_a_bridge_with_pods() {
-        let ranges = ["10.32.0.0/12", "dual"].map(|text| text.parse().unwrap());
-        let states = ranges
-            .map(|ranges| [(ranges, false), (ranges, true)])
-            .concat();
-        for mtu in (1330..1360).chain([1500, 9000]) {
-            let underlay = Underlay {
-                mtu,
-                overhead: vxlan::OVERHEAD_IPV4,
-                addresses: Vec::new(),
-                reason: String::new(),
-            };
-            for (ranges, may_move) in &states {
-                let first = pods_mtu(*ranges, &underlay, *may_move, None);
-                for (ranges, may_move) in &states {
-                    let next = pods_mtu(*ranges, &underlay, *may_move, Some(first.into()));
-                    assert_eq!(next, first, "{mtu}");
-                }
-            }
+    fn a_bridge_with_pods_keeps_its_mtu() {
+        let kept = |automatic, bridge, pods| kept_mtu(automatic, Some(MtuInUse { bridge, pods }));
+        for other in [1230, 1414, 1430, 8950] {
+            assert_eq!(kept_mtu(other, None), other);
+            assert_eq!(kept(other, 1450, 1450), 1450);
+            assert_eq!(kept(1450, other, 1450), 1450);
+            assert_eq!(kept(1450, 1450, other), 1450);
         }
     }
 }

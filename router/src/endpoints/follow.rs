@@ -11,6 +11,7 @@ use super::annotations::AnnotationCheck;
 use super::cleanup::Cleanup;
 use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
+use super::mtu::MtuCheck;
 use super::range::RangeCheck;
 use super::routed::{ExportedRoutes, RoutedNodes};
 use super::upkeep::Upkeep;
@@ -95,6 +96,10 @@ pub(crate) async fn after_store(tasks: &mut Tasks, endpoints: &Arc<Endpoints>, h
         inventory: inventory.clone(),
     };
     tasks.keep_now(ipv6).await;
+    tasks.keep(MtuCheck {
+        endpoints: Arc::clone(endpoints),
+        host: host.clone(),
+    });
     tasks.keep(ExportedRoutes {
         settings: Arc::clone(settings),
         host,

@@ -1,9 +1,13 @@
 //! Finds and removes the kernel's VXLAN devices on the bridge. `kernel_path` creates them.
 
+mod routes;
+
 use hostnet::link::PortFlag;
 use hostnet::{Link, LinkKind, Netlink};
 
 use crate::rules::{IpFamily, vxlan_device_of};
+pub use routes::DeviceRoutes;
+pub(super) use routes::is_of_devices;
 
 /// Whether it is one of weft's devices. It has no alias yet if the router was killed while it
 /// created the device.
@@ -24,11 +28,12 @@ pub(crate) fn existing(netlink: &mut Netlink, bridge: &str) -> anyhow::Result<Ve
     Ok(found)
 }
 
-/// Deletes the devices of the router with this bridge.
+/// Deletes the devices of the router with this bridge, and their routes.
 ///
 /// # Errors
 /// The kernel refuses.
 pub fn delete(netlink: &mut Netlink, bridge: &str) -> anyhow::Result<()> {
+    routes::delete(netlink, bridge)?;
     let mut links = existing(netlink, bridge)?.into_iter();
     Ok(links.try_for_each(|link| netlink.delete_link(link.index))?)
 }

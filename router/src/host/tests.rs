@@ -24,7 +24,7 @@ pub(crate) fn settings(line: &[&str]) -> Settings {
 }
 
 /// Runs a test in a new network namespace and removes it afterwards.
-fn in_namespace(name: &str, test: impl FnOnce() + Send) {
+pub(super) fn in_namespace(name: &str, test: impl FnOnce() + Send) {
     struct Remove(String);
     impl Drop for Remove {
         fn drop(&mut self) {
@@ -136,7 +136,7 @@ fn i7_bridge_with_pods_is_adopted() {
         let after = netlink.link("br").unwrap().unwrap();
         assert_eq!(
             (after.index, after.mac, after.mtu),
-            (before.index, before.mac, 1400)
+            (before.index, before.mac, 1450)
         );
         assert!(
             netlink

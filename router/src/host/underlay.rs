@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use wire::vxlan;
 
+use crate::rules::LOOPBACK_INDEX;
+
 /// MTU of Ethernet (RFC 894), used if there is no interface.
 const ASSUMED_MTU: u16 = 1500;
 
@@ -36,15 +38,41 @@ pub struct Route {
     pub mtu: Option<u32>,
 }
 
+impl Route {
+    /// Stands for the peers that reach this machine at one of its addresses.
+    pub(super) fn of_own(to: IpAddr, interfaces: &[Interface]) -> Option<Self> {
+        let mut outer = interfaces
+            .iter()
+            .filter(|one| !one.inner && one.index != LOOPBACK_INDEX);
+        let oif = outer
+            .find(|one| one.addresses.iter().any(|own| own.addr() == to))?
+            .index;
+        Some(Self { to, oif, mtu: None })
+    }
+
+    /// The largest IP packet on it. `None` if its interface is not in the list.
+    fn largest(&self, interfaces: &[Interface]) -> Option<u16> {
+        let interface = interfaces.iter().find(|one| one.index == self.oif)?;
+        let mtu = interface.mtu.min(self.mtu.unwrap_or(u32::MAX));
+        Some(u16::try_from(mtu).unwrap_or(u16::MAX))
+    }
+}
+
 /// The detected underlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
-    /// Largest IP packet that fits all routes, in bytes.
+    /// Largest IP packet that links try, in bytes.
     pub mtu: u16,
+    /// Largest IP packet that fits the routes to all peers, in bytes.
+    pub narrowest: u16,
+    /// Whether any peer is reached by IPv6.
+    pub uses_ipv6: bool,
     /// Overhead of the encapsulation, in bytes.
     pub overhead: u16,
     /// This node's addresses for other nodes, best first.
     pub addresses: Vec<IpAddr>,
+    /// The addresses of tunnel interfaces, with their prefixes.
+    pub tunnels: Vec<IpNet>,
     /// How the underlay was selected, for the log.
     pub reason: String,
 }
@@ -53,6 +81,30 @@ impl Underlay {
     /// The largest MTU for pods.
     pub fn overlay_mtu(&self) -> u16 {
         self.mtu.saturating_sub(self.overhead)
+    }
+
+    /// Adds the routes to peers that are not in the settings. A narrow one does not limit the links
+    /// to other peers. The order of the addresses stays, or a failover would confirm itself.
+    pub(super) fn with_learned(
+        mut self,
+        interfaces: &[Interface],
+        to_peers: &[Route],
+        to_learned: &[Route],
+    ) -> Self {
+        let largest = |route: &Route| route.largest(interfaces);
+        let all = to_peers.iter().chain(to_learned).filter_map(largest);
+        self.narrowest = all.min().unwrap_or(self.narrowest);
+        if !to_learned.is_empty() {
+            self.reason += ", and the routes to learned peers";
+        }
+        self.uses_ipv6 |= to_learned.iter().any(|route| route.to.is_ipv6());
+        if to_peers.iter().find_map(largest).is_none() {
+            self.mtu = to_learned
+                .iter()
+                .filter_map(largest)
+                .fold(self.mtu, u16::max);
+        }
+        self
     }
 }
 
@@ -85,6 +137,8 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
         false => interfaces.iter().filter(|one| is_chosen(one)).collect(),
     };
     let addresses = sort_addresses(&candidates, &chosen, to_world);
+    let tunnels = interfaces.iter().filter(|one| one.tunnel);
+    let tunnels = tunnels.flat_map(|one| one.addresses.clone()).collect();
     let smallest = used
         .iter()
         .map(|interface| interface.mtu)
@@ -93,8 +147,11 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
     let Some(smallest) = smallest else {
         return Underlay {
             mtu: ASSUMED_MTU,
+            narrowest: ASSUMED_MTU,
+            uses_ipv6: false,
             overhead: vxlan::OVERHEAD_IPV4,
             addresses,
+            tunnels,
             reason: "assumed, because only loopback has an address".to_owned(),
         };
     };
@@ -104,16 +161,19 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
         .iter()
         .map(|interface| interface.name.as_str())
         .collect();
+    // Some interfaces have an MTU above the limit of an IP packet, such as loopback with 65,536.
+    let mtu = u16::try_from(smallest).unwrap_or(u16::MAX);
     Underlay {
-        // Some interfaces have an MTU above the limit of an IP packet, such as loopback with
-        // 65,536.
-        mtu: u16::try_from(smallest).unwrap_or(u16::MAX),
+        mtu,
+        narrowest: mtu,
+        uses_ipv6: six,
         overhead: if six {
             vxlan::OVERHEAD_IPV6
         } else {
             vxlan::OVERHEAD_IPV4
         },
         addresses,
+        tunnels,
         reason: format!("{why}: {}", names.join(", ")),
     }
 }
@@ -239,6 +299,24 @@ mod tests {
             route("192.0.2.2", 2, Some(1400)),
         ];
         assert_eq!(find(&machine(), &routes, &[]).mtu, 1400);
+    }
+
+    #[test]
+    fn learned_peers_count_for_pods_and_narrow_no_other_link() {
+        let all = machine();
+        let [card, jumbo, vpn] = [2, 3, 4].map(|oif| route("198.18.0.2", oif, None));
+        let own = Route::of_own([10, 0, 0, 1].into(), &all).unwrap();
+        for (set, learned, expected) in [
+            (&[][..], &[vpn][..], (1420, 1500)),
+            (&[], &[jumbo], (9001, 9001)),
+            (&[], &[own], (9001, 9001)),
+            (&[], &[jumbo, vpn], (1420, 9001)),
+            (&[card], &[card, vpn], (1420, 1500)),
+            (&[card], &[jumbo], (1500, 1500)),
+        ] {
+            let found = find(&all, set, &[card]).with_learned(&all, set, learned);
+            assert_eq!((found.narrowest, found.mtu), expected, "{learned:?}");
+        }
     }
 
     /// On hosts that speak BGP with their switches.

@@ -16,7 +16,7 @@ use wire::kernel_probe::{ADDRESS, device_mac};
 use wire::{Mac, PeerId};
 
 use super::fdb::{Indices, Plan};
-use crate::host::devices::{existing, is_device};
+use crate::host::devices::{DeviceRoutes, existing, is_device};
 use crate::rules::{IpFamily, vxlan_device_of};
 use crate::settings::Settings;
 
@@ -34,6 +34,7 @@ pub struct Devices {
     tap: String,
     mac: Mac,
     mtu: u16,
+    routes: DeviceRoutes,
     /// By the family of the underlay. `None`: the router does not listen on that family.
     wanted: [Option<Device>; 2],
 }
@@ -93,6 +94,7 @@ impl Devices {
             tap: settings.tap.clone(),
             mac: device_mac(me),
             mtu,
+            routes: DeviceRoutes::new(&settings.bridge, listen, port),
             wanted,
         })
     }
@@ -104,6 +106,12 @@ impl Devices {
     pub fn has_routed_device(&mut self) -> anyhow::Result<bool> {
         let links = existing(&mut self.netlink, &self.bridge)?;
         Ok(links.iter().any(|link| link.up && link.master.is_none()))
+    }
+
+    /// Sets the MTU for the next repair, and lets packets of that size pass to these peers.
+    pub fn keep_mtu(&mut self, mtu: u16, peers: &BTreeSet<IpAddr>) {
+        self.mtu = mtu;
+        self.routes.keep(&mut self.netlink, peers);
     }
 
     /// Creates and repairs the devices. `up` says which are needed; `None` leaves them as they are.

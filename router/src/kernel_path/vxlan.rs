@@ -434,7 +434,15 @@ impl Keeper {
         let has_fault = |underlay| kernel.kept.faults[underlay as usize].is_some();
         let is_needed = |underlay: IpFamily| admitted().any(|at| underlay.has(*at));
         let up = IpFamily::ALL.map(|family| has_rules && (is_needed(family) || has_fault(family)));
-        let Ok(mut kept) = devices.blocking(move |all| all.keep(Some(up))).await else {
+        // It falls when the last pod with a former MTU ends.
+        let mtu = self.host.blocking(|host| host.port_mtu()).await;
+        let (mtu, peers) = (mtu.unwrap_or(kernel.mtu), admitted().copied().collect());
+        kernel.mtu = mtu;
+        let keep = move |all: &mut Devices| {
+            all.keep_mtu(mtu, &peers);
+            all.keep(Some(up))
+        };
+        let Ok(mut kept) = devices.blocking(keep).await else {
             return;
         };
         if std::mem::take(&mut kept.has_lost_tap) {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{REQUEST, connection, record_of};
-use crate::inventory::{NodeAddress, NodeFacts};
+use crate::inventory::{NodeAddress, NodeFacts, Nodes};
 
 /// A client for the API server.
 #[derive(Clone)]
@@ -117,16 +117,20 @@ impl Cluster {
     /// # Errors
     /// The API server does not answer, or refuses.
     pub async fn node_addresses(&self) -> Result<Vec<IpAddr>, ApiFailure> {
+        let nodes = self.list_nodes().await?.into_values();
+        Ok(nodes
+            .flat_map(|node| node.addresses)
+            .filter(|has| has.internal)
+            .map(|has| has.address)
+            .collect())
+    }
+
+    pub(crate) async fn list_nodes(&self) -> Result<Nodes, ApiFailure> {
         let nodes = self.nodes();
         // Read from the server's cache, because many nodes may start at once.
         let params = ListParams::default().match_any();
         let nodes = call("list nodes".to_owned(), nodes.list(&params)).await?;
-        let addresses = nodes.iter().filter_map(facts);
-        let addresses = addresses.flat_map(|(_, node)| node.addresses);
-        Ok(addresses
-            .filter(|has| has.internal)
-            .map(|has| has.address)
-            .collect())
+        Ok(nodes.iter().filter_map(facts).collect())
     }
 
     fn records(&self) -> Api<ConfigMap> {

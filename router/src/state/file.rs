@@ -34,13 +34,15 @@ pub enum StateFile {
     Peers,
     /// The entries of other nodes.
     Nodes,
+    /// The addresses at which links have reached other nodes.
+    Links,
     /// The router's changes in Docker.
     Docker,
 }
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -54,6 +56,7 @@ impl StateFile {
         Self::Targets,
         Self::Peers,
         Self::Nodes,
+        Self::Links,
         Self::Docker,
     ];
 
@@ -73,6 +76,7 @@ impl StateFile {
             Self::Targets => "targets.json",
             Self::Peers => "peers.json",
             Self::Nodes => "nodes",
+            Self::Links => "links.json",
             Self::Docker => "docker.json",
         }
     }

@@ -179,7 +179,7 @@ impl Reporter {
             tap: settings.tap.clone(),
             queues,
             mtu: facts.mtu,
-            underlay_mtu: self.underlay.borrow().mtu,
+            underlay_mtu: self.underlay.borrow().narrowest,
             vni: settings.vni.get(),
             vxlan_port: settings.vxlan_port,
             sleeve_port: settings.sleeve_port,

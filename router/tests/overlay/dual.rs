@@ -1,5 +1,7 @@
 //! Pods with both families: their paths, difficult hosts, and the change from one family to two.
 
+mod mtu;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -197,7 +199,7 @@ fn a_narrow_node_becomes_dual_and_returns() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
-fn pods_with_a_policy_are_told_of_a_narrow_link() {
+fn pods_with_a_policy_pass_a_narrow_link() {
     let policies = Policies::new();
     let from_pods = "{podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}";
     policies.apply("pods", from_pods);
@@ -214,9 +216,7 @@ fn pods_with_a_policy_are_told_of_a_narrow_link() {
         sh(&world.nodes[0].netns, "nft list tables").contains("weft_policy")
     });
     let six = to.addresses().nth(1).unwrap();
-    eventually("the pod sends smaller packets", || {
-        pings(&from.netns, six, 1400)
-    });
+    eventually("the fragments arrive", || pings(&from.netns, six, 1400));
     assert!(counter(&world.nodes[0].status().unwrap(), "too_big_reports") > 0);
 }
 

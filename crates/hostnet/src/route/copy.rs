@@ -15,6 +15,8 @@ use crate::netlink::{Answer, Netlink, NetlinkError};
 /// linux/rtnetlink.h.
 const RTA_ENCAP_TYPE: u16 = 21;
 const RTA_ENCAP: u16 = 22;
+const RTNH_F_DEAD: u8 = 1;
+const RTNH_F_ONLINK: u8 = 4;
 /// The attributes that say where packets go. The ID of a nexthop object is left out, because routes
 /// with one object share the cached path MTUs.
 const COPIED: [u16; 7] = [
@@ -111,8 +113,30 @@ fn read_hops(answer: &Answer<'_>) -> Result<Option<(Route, NextHops)>, &'static 
         let hops = NextHops {
             scope: route.scope,
             onlink: route.onlink,
-            attributes: copied.map(|(kind, value)| (kind, value.to_vec())).collect(),
+            attributes: copied
+                .map(|(kind, value)| match kind {
+                    libc::RTA_MULTIPATH => (kind, usable_hops(value)),
+                    _ => (kind, value.to_vec()),
+                })
+                .collect(),
         };
         (route, hops)
     }))
+}
+
+/// A list of `struct rtnexthop` without dead hops and flags of state, which the kernel refuses.
+fn usable_hops(mut list: &[u8]) -> Vec<u8> {
+    let mut usable = Vec::new();
+    while let Some(&len) = list.first_chunk::<2>()
+        && let Some((hop, rest)) = list.split_at_checked(usize::from(u16::from_ne_bytes(len)))
+        && let Some((&[_, _, flags], tail)) = hop.split_first_chunk::<3>()
+    {
+        if flags & RTNH_F_DEAD == 0 {
+            usable.extend_from_slice(&len);
+            usable.push(flags & RTNH_F_ONLINK);
+            usable.extend_from_slice(tail);
+        }
+        list = rest;
+    }
+    usable
 }

@@ -1,0 +1,212 @@
+//! Records where the links reach the peers, and compares the pods' MTU with these links.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use wire::ethernet::IPV6_MIN_MTU;
+use wire::{Encapsulation, Link, PeerId, Trouble, vxlan};
+
+use super::automatic_mtu;
+use crate::conditions::Conditions;
+use crate::driver::{NodeHandle, NodeView};
+use crate::host::Host;
+use crate::reconcile::{Ended, Findings, Reconciler, found};
+use crate::settings::Settings;
+use crate::shared::Shared;
+use crate::state::{PATIENCE, StateDir, StateFile};
+
+/// The address of each peer's last direct link.
+pub(crate) fn linked(state: &StateDir) -> BTreeMap<PeerId, IpAddr> {
+    let stored: Vec<_> = StateFile::Links.load(state.path());
+    stored.into_iter().collect()
+}
+
+/// Follows the links to the peers.
+#[derive(Debug)]
+pub(crate) struct PeerMonitor {
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) conditions: Conditions,
+    pub(crate) state: StateDir,
+    pub(crate) host: Shared<Host>,
+    pub(crate) node: NodeHandle,
+    /// The addresses in the settings.
+    pub(crate) peers: Vec<IpAddr>,
+    pub(crate) linked: BTreeMap<PeerId, IpAddr>,
+    /// The pods' MTU.
+    pub(crate) mtu: u16,
+    pub(crate) has_password: bool,
+    /// Whether a next router would take over.
+    pub(crate) can_hand_over: bool,
+    /// The findings of the last run. A link is narrow for a moment while its MTU is searched.
+    pub(crate) suspected: BTreeSet<(Trouble, PeerId)>,
+}
+
+impl Reconciler for PeerMonitor {
+    const NAME: &str = "the check of the links' MTU";
+    const WAITS: Duration = PATIENCE;
+
+    /// The first pod may follow soon after `weft connect`.
+    fn interval(&self) -> Duration {
+        Duration::from_secs(if self.linked.is_empty() { 1 } else { 5 })
+    }
+
+    async fn run(&mut self) -> Findings {
+        let Some(view) = self.node.view().await else {
+            return Ok(Vec::new());
+        };
+        // The next router knows the peer, and a link that moves only raises the MTU. So a
+        // flapping link causes no series of restarts.
+        if let Some(before) = self.record(&view).await?
+            && let Some(mtu) = self.better_mtu().await?
+            && (mtu > self.mtu || self.linked.keys().any(|id| !before.contains_key(id)))
+            && self.state.saved(StateFile::Links, PATIENCE).await.is_ok()
+        {
+            tracing::info!(
+                before = self.mtu,
+                mtu,
+                "restarting with the MTU of the routes to the peers"
+            );
+            return Err(Ended::Mtu.into());
+        }
+        Ok(found(self.compare(&view)))
+    }
+}
+
+impl PeerMonitor {
+    /// Returns the former addresses, if they have changed.
+    async fn record(
+        &mut self,
+        view: &NodeView,
+    ) -> anyhow::Result<Option<BTreeMap<PeerId, IpAddr>>> {
+        let known = view.known.iter().map(|node| node.entry.id);
+        let known: BTreeSet<_> = known.chain(view.peers.iter().map(|peer| peer.id)).collect();
+        let mut linked = self.linked.clone();
+        linked.retain(|id, _| known.contains(id));
+        for (id, (_, link)) in view.link_table.peers() {
+            if link.relay.is_none() {
+                linked.insert(*id, link.endpoint.ip().to_canonical());
+            }
+        }
+        if linked == self.linked {
+            return Ok(None);
+        }
+        let addresses = linked.values().copied().collect();
+        self.host
+            .blocking(|host| host.learn_peers(addresses))
+            .await?;
+        let text = serde_json::to_vec(&Vec::from_iter(&linked))?;
+        self.state.store(StateFile::Links, text);
+        Ok(Some(std::mem::replace(&mut self.linked, linked)))
+    }
+
+    /// The MTU that the next router would choose, if it differs.
+    async fn better_mtu(&self) -> anyhow::Result<Option<u16>> {
+        let is_free = self.can_hand_over && self.settings.mtu.is_none();
+        if !is_free || self.host.blocking(Host::mtu_in_use).await??.is_some() {
+            return Ok(None);
+        }
+        let peers = self.peers.clone();
+        let underlay = self.host.blocking(move |host| host.underlay(&peers));
+        let mtu = automatic_mtu(&self.settings, &underlay.await??, self.has_password);
+        Ok((mtu != self.mtu).then_some(mtu))
+    }
+
+    fn compare(&mut self, view: &NodeView) -> [(Trouble, Option<String>); 2] {
+        let (settings, own) = (&self.settings, self.mtu);
+        let least = if settings.ranges.has_ipv6() {
+            IPV6_MIN_MTU
+        } else {
+            0
+        };
+        let has_device = settings.has_kernel_path(self.has_password);
+        let before = std::mem::take(&mut self.suspected);
+        let mut lasting = Vec::new();
+        for peer in &view.peers {
+            let has_devices = has_device && peer.kernel_port == settings.kernel_vxlan_port();
+            if let Some((_, link)) = view.link_table.peers().get(&peer.id)
+                && let Some(other) = peer.mtu
+                && let Some(trouble) = judge(link, [own, other], least, has_devices)
+            {
+                self.suspected.insert((trouble, peer.id));
+                if before.contains(&(trouble, peer.id)) {
+                    lasting.push((trouble, link.mtu, &peer.name, other));
+                }
+            }
+        }
+        // That condition has the cause.
+        if self.conditions.has(Trouble::MtuTooLarge, "") {
+            lasting.clear();
+        }
+        [Trouble::PathMtu, Trouble::MtuMismatch].map(|trouble| {
+            let all = || lasting.iter().filter(|(kind, ..)| *kind == trouble);
+            let message = all().min().map(|(_, fits, name, other)| {
+                let cause = match trouble {
+                    Trouble::PathMtu => format!(
+                        "the network to {name} carries only {fits} bytes of the pods' MTU of {own}, \
+                         so the router splits packets"
+                    ),
+                    _ => format!(
+                        "pods have an MTU of {own} here and of {other} on {name}, so there is no \
+                         kernel path"
+                    ),
+                };
+                let more = match all().count() {
+                    1 => String::new(),
+                    count => format!(" ({count} links in all)"),
+                };
+                let fits = least.max(*fits);
+                format!("{cause}{more}: set WEFT_MTU={fits} on all nodes, and recreate the pods")
+            });
+            (trouble, message)
+        })
+    }
+}
+
+/// What another MTU for the pods of both nodes would improve. It cannot be below `least`.
+fn judge(link: &Link, [own, other]: [u16; 2], least: u16, has_devices: bool) -> Option<Trouble> {
+    // The headers of sleeve and of encryption are no fault of the network.
+    let spare = match link.encapsulation {
+        Encapsulation::Vxlan => 0,
+        Encapsulation::Sleeve => {
+            Encapsulation::Sleeve.overhead(link.endpoint.ip(), true) - vxlan::OVERHEAD_IPV4
+        }
+    };
+    if link.relay.is_some() {
+        None
+    } else if link.mtu.saturating_add(spare).max(least) < own.min(other) {
+        Some(Trouble::PathMtu)
+    } else {
+        let could_switch = has_devices && link.encapsulation == Encapsulation::Vxlan;
+        (could_switch && own != other && link.mtu >= least).then_some(Trouble::MtuMismatch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_another_mtu_improves_is_a_condition() {
+        use Encapsulation::{Sleeve, Vxlan};
+        use Trouble::{MtuMismatch, PathMtu};
+        for case @ (encapsulation, mtu, pods, least, has_devices, expected) in [
+            (Vxlan, 1450, [1450, 1450], 0, true, None),
+            (Vxlan, 1449, [1450, 1450], 0, true, Some(PathMtu)),
+            (Vxlan, 1414, [1450, 1414], 0, true, Some(MtuMismatch)),
+            (Vxlan, 1414, [1414, 1450], 0, true, Some(MtuMismatch)),
+            (Vxlan, 1414, [1450, 1414], 0, false, None),
+            (Vxlan, 1230, [1280, 1280], 1280, true, None),
+            (Vxlan, 1230, [1450, 1450], 1280, true, Some(PathMtu)),
+            (Sleeve, 1414, [1450, 1450], 0, true, None),
+            (Sleeve, 1314, [1414, 1414], 0, false, Some(PathMtu)),
+        ] {
+            let link = Link {
+                encapsulation,
+                ..Link::vxlan(None, ([192, 0, 2, 1], 6784).into(), mtu)
+            };
+            assert_eq!(judge(&link, pods, least, has_devices), expected, "{case:?}");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Lists the pods that keep the bridge at a former MTU.
+
+use std::sync::Arc;
+
+use wire::Trouble;
+
+use super::{Endpoints, find_pods};
+use crate::host::Host;
+use crate::reconcile::{Findings, Reconciler, found};
+use crate::shared::Shared;
+
+/// Most pods that the condition names.
+const NAMED: usize = 10;
+
+/// Finds pods with a larger MTU than new ones get. The bridge drops a packet that exceeds the MTU
+/// of its recipient, and no router sees it.
+#[derive(Debug)]
+pub(super) struct MtuCheck {
+    pub(super) endpoints: Arc<Endpoints>,
+    pub(super) host: Shared<Host>,
+}
+
+impl Reconciler for MtuCheck {
+    const NAME: &str = "the check of the pods' MTU";
+
+    async fn run(&mut self) -> Findings {
+        let mtu = self.endpoints.mtu;
+        if self.host.blocking(|host| host.port_mtu()).await? == mtu {
+            return Ok(Vec::new());
+        }
+        let bridge = self.endpoints.settings.bridge.clone();
+        let pods = tokio::task::spawn_blocking(move || find_pods(&bridge)).await??;
+        let attachments = self.endpoints.attachments.lock();
+        let old = pods.iter().filter(|pod| pod.mtu > mtu.into());
+        let names = old.map(|pod| {
+            let entry = attachments.iter().find(|(of, _)| **of == pod.attachment);
+            let named = entry.and_then(|(of, entry)| entry.pod_of(of));
+            named.map_or_else(
+                || pod.attachment.container_id.clone(),
+                |named| named.pod.to_string(),
+            )
+        });
+        let mut names: Vec<_> = names.collect();
+        let count = names.len();
+        names.sort();
+        names.truncate(NAMED);
+        let message = format!(
+            "new pods get an MTU of {mtu}, and lose larger datagrams from this node and its older \
+             pods: recreate {} ({count} in all)",
+            names.join(", ")
+        );
+        Ok(found([(Trouble::PodMtu, (count > 0).then_some(message))]))
+    }
+}
