@@ -55,6 +55,7 @@ pub(crate) fn link_config(
         sealed: has_password && !settings.password_transition,
         seals_on_demand: has_password && settings.password_transition,
         trusted: settings.plain_subnets(),
+        tunnels: underlay.tunnels.clone(),
         public_failover: settings.public_failover,
         ..LinkConfig::new(me.id, me.run, random::number()?)
     })

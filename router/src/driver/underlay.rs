@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use control::Ranges;
+use mesh::links::LinkInput;
 use tokio::sync::watch;
 use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Trouble, vxlan};
@@ -133,6 +134,7 @@ impl UnderlayMonitor {
             found = now.reason,
             "underlay changed"
         );
+        self.node.tell_links(LinkInput::Tunnels(now.tunnels)).await;
         self.node.underlay(now.mtu, now.addresses, own).await;
         Ok(())
     }
