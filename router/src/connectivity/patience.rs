@@ -33,7 +33,10 @@ pub const fn works(link: &LinkView) -> bool {
 
 /// How long an answer takes on a link. Zero if that is unknown.
 pub fn round_trip(link: &LinkView) -> Duration {
-    link.quality.rtt.filter(|_| works(link)).unwrap_or_default()
+    link.quality
+        .delay
+        .filter(|_| works(link))
+        .unwrap_or_default()
 }
 
 /// Whether a link works, but loses packets at random.
