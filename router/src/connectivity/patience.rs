@@ -11,8 +11,8 @@ pub const TRIES: u16 = 16;
 const LONGEST: Duration = Duration::from_secs(4);
 /// Loss of probes in percent from which a link counts as lossy.
 const LOSSY: u8 = 10;
-/// Time for TCP to repeat a segment four times.
-const RETRANSMISSIONS: Duration = Duration::from_secs(3);
+/// Time for TCP to repeat a segment five times.
+const RETRANSMISSIONS: Duration = Duration::from_secs(7);
 
 /// The wait for an answer after a packet was sent this many times. All waits together take 2.5 s
 /// and 2.5 round trips.

@@ -454,6 +454,9 @@ impl Participant {
 fn no_answer(candidate: &Candidate, own: &str, waited: Duration) -> String {
     let secs = waited.as_secs();
     match candidate.version.as_deref() {
+        _ if secs > GATHERING.as_secs() => {
+            format!("did not answer within {secs}s, on a slow or lossy network")
+        }
         Some(version) if version != own => {
             format!("runs weft {version}, which does not support this test: update it")
         }
