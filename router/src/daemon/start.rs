@@ -379,7 +379,8 @@ impl Base {
         }
         let own = self.host.lock().own_addresses()?;
         let sessions = keys.map(|keys| sessions::config(settings, identity, keys, &self.state));
-        let peer_links = link_config(settings, &mesh.me, &machine.underlay, has_password)?;
+        let mut peer_links = link_config(settings, &mesh.me, &machine.underlay, has_password)?;
+        peer_links.last_addresses.clone_from(&machine.linked);
         Ok(node::Config {
             unix_ms: unix_ms(),
             mesh,

@@ -1,5 +1,6 @@
 //! Configuration of the links.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub struct LinkConfig {
     pub tunnels: Vec<IpNet>,
     /// Whether unencrypted frames may move from a tunnel or private address to a public one.
     pub public_failover: bool,
+    /// Where the last router has reached each peer.
+    pub last_addresses: BTreeMap<PeerId, IpAddr>,
     /// Seed for jitter and nonces.
     pub seed: u64,
     /// Table sizes.
@@ -159,6 +162,7 @@ impl LinkConfig {
             trusted: Vec::new(),
             tunnels: Vec::new(),
             public_failover: false,
+            last_addresses: BTreeMap::new(),
             seed,
             limits: LinkLimits::default(),
             timing: LinkTiming::default(),

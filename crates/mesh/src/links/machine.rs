@@ -106,7 +106,9 @@ pub struct Links {
 
 impl Links {
     /// Creates a state machine without links.
-    pub fn new(config: LinkConfig) -> Self {
+    pub fn new(mut config: LinkConfig) -> Self {
+        let mut confined = std::mem::take(&mut config.last_addresses);
+        confined.retain(|_, address| config.is_private(*address));
         let timing = &config.timing;
         Self {
             rng: SplitMix64::new(config.seed),
@@ -114,7 +116,7 @@ impl Links {
             peers: BTreeMap::new(),
             relayed: BTreeSet::new(),
             at: BTreeMap::new(),
-            confined: BTreeMap::new(),
+            confined,
             budget: Budget::new(timing),
             repaired_until: Duration::ZERO,
             answers: Bucket::new(config.limits.answers, config.limits.answers),

@@ -59,10 +59,12 @@ impl Links {
         let vxlan = encapsulation == Encapsulation::Vxlan;
         let elsewhere = self.config.sealed && self.plain_at(peer) != Some(from.ip());
         let exposes = self.exposes(probe.source, from.ip());
-        if exposes && !arrived.relayed && !peer.is_well() {
+        // While the private path works, a public source is only a NAT or an asymmetric route.
+        let has_fled = exposes && !peer.is_well();
+        if has_fled && !arrived.relayed {
             peer.barred = Some(from.ip());
         }
-        if (exposes && !self.config.sealed)
+        if (has_fled && !self.config.sealed)
             || (vxlan && (self.is_vxlan_disabled(peer) || elsewhere))
         {
             self.counters.answers_barred += 1;

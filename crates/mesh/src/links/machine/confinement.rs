@@ -1,8 +1,9 @@
 //! Keeps unencrypted frames in the VPN or private network in which their link has run.
 //!
-//! Without a password, probes to and from a public address then count for nothing, also those of a
-//! relay. As they get no answer, a peer that does not know this rule cannot move there either. With
-//! a password, the link may move, and is encrypted while it is there.
+//! Without a password, answers from a public address then count for nothing, also those of a relay.
+//! While the private path fails, requests from there get no answer, so a peer that does not know
+//! this rule cannot stay there either. With a password, the link may move, and is encrypted while
+//! it is there.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -10,6 +11,7 @@ use ipnet::Ipv4Net;
 use wire::PeerId;
 
 use super::Links;
+use crate::links::LinkConfig;
 use crate::links::peer::{PathKind, Peer};
 use crate::links::view::LinkState;
 
@@ -24,21 +26,23 @@ pub(super) fn why_barred(address: IpAddr) -> String {
     )
 }
 
-impl Links {
+impl LinkConfig {
     /// Whether an address is in a tunnel's subnet, or is not routed on the internet.
     pub(super) fn is_private(&self, address: IpAddr) -> bool {
         let is_local = match address {
             IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || SHARED.contains(&ip),
             IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
         };
-        is_local || self.config.tunnels.iter().any(|net| net.contains(&address))
+        is_local || self.tunnels.iter().any(|net| net.contains(&address))
     }
+}
 
+impl Links {
     /// Whether the rule applies to an address: it is public, and frames to it would be unencrypted
     /// although no trusted subnet names it.
     fn is_unprotected(&self, address: IpAddr) -> bool {
         let is_clear = !self.config.sealed || self.trusts_all(address);
-        is_clear && !self.config.public_failover && !self.is_private(address)
+        is_clear && !self.config.public_failover && !self.config.is_private(address)
     }
 
     /// Whether a peer's frames would leave their private network by way of this address.
@@ -48,7 +52,7 @@ impl Links {
     }
 
     /// Remembers that a peer's link runs in a private network.
-    pub(super) fn confine(&mut self, id: PeerId, address: IpAddr) {
+    fn confine(&mut self, id: PeerId, address: IpAddr) {
         if self.confined.len() > self.config.limits.peers {
             self.confined.retain(|id, _| self.peers.contains_key(id));
         }
@@ -75,13 +79,13 @@ impl Links {
             .facts
             .addresses
             .first()
-            .is_some_and(|first| self.is_private(*first));
+            .is_some_and(|first| self.config.is_private(*first));
         let is_tunnelled = self
             .config
             .tunnels
             .iter()
             .any(|net| net.addr() == here.ip());
-        if is_tunnelled || self.is_private(address) {
+        if is_tunnelled || self.config.is_private(address) {
             // A link that is only passing through on its way to the preferred address stays free.
             let stays = path.is_alive() && !path.candidates.has_better(&peer.facts.interfaces);
             if is_used && (met_privately || stays) {
@@ -90,7 +94,8 @@ impl Links {
             }
             return true;
         }
-        if self.exposes(id, address) {
+        // It may be the same address as before, if its route has left the tunnel.
+        if self.confined.contains_key(&id) && self.is_unprotected(address) {
             if is_direct && (is_used || path.is_failing()) {
                 peer.barred = Some(address);
             }

@@ -22,11 +22,7 @@ impl Links {
             .relay
             .map_or_else(Reach::default, |relay| Reach::Only(vec![relay]));
         if link.relay.is_none() {
-            let address = link.endpoint.ip();
-            facts.addresses.insert(0, address);
-            if self.is_private(address) {
-                self.confine(id, address);
-            }
+            facts.addresses.insert(0, link.endpoint.ip());
         }
         self.set_facts(id, Arc::new(facts), now);
         if let Some(peer) = self.peers.get_mut(&id) {

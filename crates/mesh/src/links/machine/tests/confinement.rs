@@ -112,3 +112,14 @@ fn a_tunnel_is_private_whatever_its_addresses() {
         assert!(!has_exposed(&net, 0), "/{prefix}");
     }
 }
+
+#[test]
+fn a_link_stays_private_when_both_routers_restart_during_the_stall() {
+    let mut net = stalled(0, |_| false);
+    for (node, other) in [(0, 1), (1, 0)] {
+        let last = (net.nodes[other].id, net.nodes[other].seen_at());
+        net.restart(node, |config| config.last_addresses = [last].into());
+    }
+    net.run(S(30));
+    assert!(!has_exposed(&net, 0) && !has_exposed(&net, 1));
+}
