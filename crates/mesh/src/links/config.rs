@@ -62,8 +62,9 @@ impl Default for LinkLimits {
         Self {
             peers: 5000,
             addresses: 8,
-            // Twice what a thousand peers send when this node restarts.
-            answers: 2000,
+            // What a thousand peers send while they doubt both paths. With less, the limit itself
+            // would keep them in doubt.
+            answers: 20_000,
             // Enough for a path MTU search while all paths are probed.
             answers_per_peer: 100,
         }

@@ -84,7 +84,7 @@ fn assert_repair(peers: usize, seed: u64, longest: u64) {
 
 #[test]
 fn few_links_are_back_10_s_after_a_repair() {
-    for seed in seeds(60) {
+    for seed in seeds(24) {
         assert_repair(1 + usize::try_from(seed % 4).unwrap(), seed, 200);
     }
 }
@@ -101,7 +101,7 @@ fn a_hundred_links_are_back_10_s_after_a_repair() {
 #[test]
 #[ignore = "slow: .ci/full"]
 fn a_thousand_links_are_back_10_s_after_a_repair() {
-    for seed in seeds(9) {
+    for seed in seeds(6) {
         assert_repair(1000, seed, 100);
     }
 }

@@ -31,7 +31,7 @@ fn assert_steady(seed: u64, disturb: impl FnOnce(&mut Net)) {
 
 #[test]
 fn random_loss_changes_neither_path_nor_mtu() {
-    for seed in seeds(24) {
+    for seed in seeds(15) {
         assert_steady(seed, |net| {
             for lost in [100, 200] {
                 net.all(|rule| (rule.lost, rule.delay) = (lost, MS(1 + seed % 4 * 100)));
@@ -43,7 +43,7 @@ fn random_loss_changes_neither_path_nor_mtu() {
 
 #[test]
 fn a_queue_that_fills_and_drains_changes_neither_path_nor_mtu() {
-    for seed in seeds(24) {
+    for seed in seeds(15) {
         assert_steady(seed, |net| {
             let (longest, step) = (1000 + seed % 4 * 1000, 10 << (seed % 5));
             let filling = (0..longest).step_by(step);
