@@ -1,6 +1,6 @@
 //! Keeps the rules that enforce network policies in the kernel.
 
-use hostnet::nft::{Family, NftError};
+use hostnet::nft::{Expr, Family, NftError, Table, Verdict};
 use policy::Tables;
 
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
@@ -12,6 +12,8 @@ pub struct PolicyKeeper {
     rules: PolicyRules,
     installed: InstalledTables,
     state: Option<State>,
+    /// Whether the kernel has the module for resets.
+    can_reset: bool,
 }
 
 /// What the kernel has.
@@ -34,6 +36,7 @@ impl PolicyKeeper {
             rules,
             installed: InstalledTables::open()?,
             state: None,
+            can_reset: true,
         })
     }
 
@@ -75,10 +78,17 @@ impl PolicyKeeper {
                 self.next(last, last.next(self.rules.marks))
             }
         };
-        let tables = self.rules.tables(&wanted, generation);
+        let tables = self.tables(&wanted, generation);
         match &self.state {
             Some(_) => self.installed.change(&tables)?,
-            None => drop(self.installed.restore(&tables)?),
+            None => match self.installed.restore(&tables) {
+                Err(NftError::Missing(missing)) => {
+                    self.installed.restore(&without_resets(tables))?;
+                    self.can_reset = false;
+                    tracing::warn!(%missing, "lost connections are dropped instead of reset");
+                }
+                restored => drop(restored?),
+            },
         }
         self.state = Some(State {
             enforced: wanted,
@@ -86,6 +96,14 @@ impl PolicyKeeper {
             reserved,
         });
         Ok(())
+    }
+
+    fn tables(&self, enforced: &Enforced, generation: Generation) -> [Table; 2] {
+        let tables = self.rules.tables(enforced, generation);
+        match self.can_reset {
+            true => tables,
+            false => without_resets(tables),
+        }
     }
 
     /// The next generation, and the reserved one after that.
@@ -115,10 +133,21 @@ impl PolicyKeeper {
         match &self.state {
             Some(_) if self.installed.is_intact()? => Ok(false),
             Some(state) => {
-                let tables = self.rules.tables(&state.enforced, state.generation);
+                let tables = self.tables(&state.enforced, state.generation);
                 self.installed.restore(&tables)
             }
             None => self.installed.delete_copies(&self.rules.table()),
         }
     }
+}
+
+fn without_resets(mut tables: [Table; 2]) -> [Table; 2] {
+    let chains = tables.iter_mut().flat_map(|table| &mut table.chains);
+    let rules = chains.flat_map(|chain| &mut chain.rules);
+    for expr in rules.flat_map(|rule| &mut rule.0) {
+        if *expr == Expr::Reset {
+            *expr = Expr::Verdict(Verdict::Drop);
+        }
+    }
+    tables
 }

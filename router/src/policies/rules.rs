@@ -34,7 +34,7 @@ use hostnet::nft::{
 };
 use policy::Tables;
 
-use self::recovery::{RECORD, RECOVER, RECOVER_INPUT};
+use self::recovery::{RECORD, RECOVER, RECOVER_INPUT, RESET_UNKNOWN};
 use self::roles::{End, Roles};
 use crate::rules::{
     ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
@@ -213,7 +213,9 @@ impl PolicyRules {
             rules,
         };
         let denied = |direction: &Direction| {
+            let is_lost = [has_state(NEW_CONNECTION), tcp_flags(SYN), vec![is(&[0])]].concat();
             let mut denied = vec![
+                rule([is_lost, vec![jump(RESET_UNKNOWN)]].concat()),
                 rule([Expr::Count(direction.counter.to_owned())]),
                 log(DENIED),
                 rule([Expr::Verdict(Verdict::Drop)]),
@@ -224,14 +226,14 @@ impl PolicyRules {
             }
             chain(direction.denied, None, denied)
         };
-        let mut chains = vec![
+        let mut chains = recovery::chains();
+        chains.extend([
             denied(&EGRESS),
             denied(&INGRESS),
             chain("strays", None, strays()),
             chain(SAVED_COPY, None, saved_copy()),
             chain("audit", None, vec![log(AUDITED)]),
-        ];
-        chains.extend(recovery::chains());
+        ]);
         for family in IpFamily::ALL {
             chains.extend([EGRESS, INGRESS].map(|one| one.chain(family, Roles::Tracked)));
             let of_family = [
@@ -265,7 +267,9 @@ impl PolicyRules {
                 accept(),
             ]),
             if_saved_copy(),
-            rule([jump(RECOVER)]),
+            // An entry with an earlier generation's mark has the right roles.
+            rule([self.is_unmarked(), vec![jump(RECOVER)]].concat()),
+            rule([has_state(NO_CONNECTION), vec![jump(RECOVER)]].concat()),
             rule([has_state(NO_CONNECTION), vec![jump("strays")]].concat()),
         ]);
         let judged = |family: IpFamily| [family.packets(), vec![goto(&family.name(JUDGE))]];
@@ -295,6 +299,13 @@ impl PolicyRules {
             rules.extend(both.map(|rest| rule([family.packets(), rest].concat())));
         }
         rules
+    }
+
+    fn is_unmarked(&self) -> Vec<Expr> {
+        match self.marks {
+            0 => Vec::new(),
+            marks => flags(Tracked::Mark, marks, is).to_vec(),
+        }
     }
 
     /// Accepts packets of connections that were allowed in this generation.

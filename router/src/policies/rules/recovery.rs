@@ -28,9 +28,10 @@ use crate::rules::{
 pub(super) const RECORD: &str = "record";
 /// The chain that judges forwarded packets, or returns if their entry has the right roles.
 pub(super) const RECOVER: &str = "recover";
-/// The chain that accepts pods' packets to their node, if the node is the client.
+/// The same for pods' packets to their node.
 pub(super) const RECOVER_INPUT: &str = "recover_input";
-const RESET_UNKNOWN: &str = "reset_unknown";
+/// The chain that resets a TCP connection without a record, and returns for others.
+pub(super) const RESET_UNKNOWN: &str = "reset_unknown";
 const SEND_RESET: &str = "send_reset";
 
 const RETURN: Expr = Expr::Verdict(Verdict::Return);
@@ -132,6 +133,9 @@ pub(super) fn chains() -> Vec<Chain> {
         let unknown = UNKNOWN_ROLES.chain(family);
         let mut tcp = judge_recorded(&TCP_ROLES, family);
         tcp.extend(of_isolated_pods(family, &[goto(&unknown)]));
+        // No policy applies yet. A later one must not trust the entry's roles.
+        let noted = UNKNOWN_ROLES.renew(family, Roles::Tracked);
+        tcp.extend([UNKNOWN_ROLES.rule(family, &[noted]), rule([accept()])]);
         let udp = judge_recorded(&UDP_ROLES, family);
         chains.extend([
             chain(&unknown, None, judge_unknown(family)),
@@ -210,14 +214,19 @@ fn recover() -> Vec<Rule> {
     rules
 }
 
-/// No policy applies to connections from a node to its own pods.
 fn recover_input() -> Vec<Rule> {
-    let is_reply = [tracked(Tracked::IsReply, ADDRESS), is(&[1]), goto(RECORD)];
-    let mut rules = vec![skip_syn(Vec::new()), rule(is_reply)];
+    let is_reply = || vec![tracked(Tracked::IsReply, ADDRESS), is(&[1])];
+    let mut rules = vec![skip_syn(is_original())];
     for family in IpFamily::ALL {
-        let all = [TCP_ROLES, UDP_ROLES];
-        rules.extend(all.map(|records| accept_recorded(&records, family, Roles::FromServer)));
+        for records in [TCP_ROLES, UDP_ROLES] {
+            let is_mirrored = records.has(family, Roles::Mirrored);
+            let judge = vec![goto(&records.chain(family))];
+            rules.push(records.rule(family, &[is_reply(), is_mirrored, judge]));
+            // No policy applies to connections from a node to its own pods.
+            rules.push(accept_recorded(&records, family, Roles::FromServer));
+        }
     }
+    rules.push(rule([is_reply(), vec![goto(RECORD)]].concat()));
     rules
 }
 

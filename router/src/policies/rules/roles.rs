@@ -53,8 +53,7 @@ impl Roles {
     /// The name of a chain that exists for several roles.
     pub(super) fn name(self, common: &str) -> String {
         let suffix = match self {
-            Self::Tracked => "",
-            Self::Mirrored => "_mirrored",
+            Self::Tracked | Self::Mirrored => "",
             Self::FromClient => "_from_client",
             Self::FromServer => "_from_server",
         };

@@ -228,3 +228,45 @@ fn connections_without_a_record_are_reset_and_listed() {
         });
     }
 }
+
+/// Only a cluster-wide policy can deny a pod its own node.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn connections_with_the_node_keep_their_verdicts() {
+    let policies = Policies::new();
+    let world = settled_cluster(1, "vxlan", &policies.args());
+    isolate(&world, &policies, BOTH);
+    let (node, pod) = (&world.nodes[0].netns, &world.pods[0]);
+    let gateway = pod.gateway.unwrap();
+    let open = |from, to| {
+        let talk = Talk::open(Type::STREAM, from, to, Via::Address);
+        talk.round_trip(b"open");
+        [talk]
+    };
+    let to_node = open(&pod.netns, (node, gateway));
+    let to_pod = open(node, (&pod.netns, address(pod, 0)));
+    flush(&world, &world.nodes);
+    assert_go_on(&to_node, true);
+    let deny = "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, \
+        metadata: {name: node}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}}, \
+        egress: [{action: Deny, to: [{networks: [0.0.0.0/0]}]}]}}";
+    let generation = || sh(node, "nft list set inet weft_policy generation");
+    let before = generation();
+    std::fs::write(policies.file("node"), deny).unwrap();
+    eventually("the change applies", || generation() != before);
+    assert_go_on(&to_pod, true);
+    eventually("the node's data is acknowledged", || {
+        !sh(node, "ss -Htni state established").contains("unacked")
+    });
+
+    flush(&world, &world.nodes);
+    to_node[0].server.send(&[1]).unwrap();
+    to_node[0].client.send(&[1]).unwrap();
+    assert!(!receives(&to_node[0].server));
+
+    nft(node, "flush set inet weft_policy tcp_roles");
+    let mut server = &to_pod[0].server;
+    server.write_all(&[1]).unwrap();
+    let error = server.read(&mut [0]).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+}
