@@ -36,7 +36,9 @@ use crate::rules::IpFamily;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::random;
+use crate::state::StateDir;
 use endpoint::keep_endpoint;
+pub(crate) use offload::Broken;
 use watch::keep_watch;
 
 /// Queue between the tasks for messages, for the endpoint and for its permanent checks.
@@ -91,6 +93,9 @@ pub(crate) struct Handles {
     pub(crate) rules: PacketRules,
     pub(crate) endpoints: Arc<Endpoints>,
     pub(crate) failed: broadcast::Sender<CutOff>,
+    pub(crate) state: StateDir,
+    /// What the last run knew of the network card.
+    pub(crate) broken: Option<Broken>,
 }
 
 /// What the direct routes get from the node's endpoint.
@@ -351,6 +356,8 @@ mod tests {
         on_machine("stuck-test", &[], async |mut machine| {
             let handles = Handles {
                 endpoints: endpoints(&machine, stuck_node()),
+                state: StateDir::new(&machine.settings.state_dir),
+                broken: None,
                 settings: machine.settings,
                 id: PeerId([1; 8]),
                 conditions: Conditions::default(),

@@ -11,7 +11,7 @@ use wire::Trouble;
 use super::start::{Paths, Router, Started};
 use crate::api::Api;
 use crate::conditions::Conditions;
-use crate::connectivity::task::CutOff;
+use crate::connectivity::task::{Broken, CutOff};
 use crate::docker::state::DockerState;
 use crate::driver::Opening;
 use crate::driver::questions::{SurveyEvent, TestEvent};
@@ -142,6 +142,7 @@ struct KernelPaths {
     handles: kernel_path::Handles,
     routes: DirectRoutes,
     failed: broadcast::Sender<CutOff>,
+    broken: Option<Broken>,
 }
 
 /// The nftables rules, the bridge, the data path and the VXLAN devices.
@@ -169,6 +170,7 @@ async fn keep_paths(
         routes: direct::adopt(&handles, me, &paths.left, report.clone()).await?,
         handles,
         failed: broadcast::Sender::new(FAILED_CHECKS),
+        broken: Broken::recall(settings, &base.conditions),
     };
     rules.set_switched(paths.switch.for_rules()).await;
     rules.set_docker(DockerShare::of(docker.addresses)).await;
@@ -266,6 +268,8 @@ fn keep_checks(
         rules: router.rules.clone(),
         endpoints: Arc::clone(&router.endpoints),
         failed: kernel.failed,
+        state: router.base.state.clone(),
+        broken: kernel.broken,
     };
     let (channels, endpoint) = connectivity::task::take_part(handles, requests);
     let bridge = router.facts.bridge_mac;

@@ -38,11 +38,13 @@ pub enum StateFile {
     Links,
     /// The router's changes in Docker.
     Docker,
+    /// The failed trial of the network card's tunnel offload.
+    Offload,
 }
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -58,6 +60,7 @@ impl StateFile {
         Self::Nodes,
         Self::Links,
         Self::Docker,
+        Self::Offload,
     ];
 
     /// The file's name.
@@ -78,6 +81,7 @@ impl StateFile {
             Self::Nodes => "nodes",
             Self::Links => "links.json",
             Self::Docker => "docker.json",
+            Self::Offload => "offload.json",
         }
     }
 

@@ -10,30 +10,60 @@ use std::net::IpAddr;
 use control::TestCheck;
 use hostnet::Netlink;
 use hostnet::fdb::{FdbChange, FdbEntry};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
-use wire::PeerId;
 use wire::kernel_probe::answer_mac;
+use wire::{PeerId, Trouble};
 
 use super::Command;
+use super::watch::subject;
+use crate::conditions::Conditions;
 use crate::connectivity::checks::{Outcome, Probe};
 use crate::connectivity::twin_mac;
 use crate::connectivity::watch::{Lost, Seen, Watch};
 use crate::rules::{IpFamily, vxlan_device_of};
+use crate::settings::Settings;
+use crate::state::{StateDir, StateFile};
 
 /// Connections in each half of a trial.
 const CONNECTIONS: usize = 4;
 /// Most tries that a segment with a checksum may need. More show a loss that explains the failure.
 const FEW: usize = 4;
+/// Turns after which the card does not matter, if links work and none allows the kernel path.
+const UNNEEDED: u32 = 20;
 
 /// A trial that has failed.
-#[derive(Debug)]
-pub(super) struct Broken {
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Broken {
     /// The other node. Later trials prefer it, because others may be behind another card.
     peer: PeerId,
     device: String,
+    /// Turns since the last trial, without those in which no link worked.
+    #[serde(skip)]
+    untried: u32,
+    /// The network in which it was made.
+    pub(super) range: IpNet,
 }
 
 impl Broken {
+    /// Raises the condition of the last run, before a kernel path can begin.
+    pub(crate) fn recall(settings: &Settings, conditions: &Conditions) -> Option<Self> {
+        let broken = StateFile::Offload.load::<Option<Self>>(&settings.state_dir)?;
+        let range = settings
+            .ranges
+            .networks()
+            .find(|range| *range == broken.range)?;
+        // Some settings allow no device, and so no trial.
+        Netlink::open().ok()?.link(&broken.device).ok()??;
+        conditions.raise_for(
+            Trouble::TunnelOffload,
+            subject(settings, range),
+            broken.message(),
+        );
+        Some(broken)
+    }
+
     pub(super) fn message(&self) -> String {
         format!(
             "this node's network card does not complete checksums inside VXLAN, so the router \
@@ -46,6 +76,8 @@ impl Broken {
 /// Makes trials with the first suitable one of some nodes. Each comes with its check of TCP.
 pub(super) struct Trials<'a> {
     pub(super) bridge: &'a str,
+    pub(super) range: IpNet,
+    pub(super) state: &'a StateDir,
     pub(super) commands: &'a mpsc::Sender<Command>,
 }
 
@@ -57,13 +89,31 @@ impl Trials<'_> {
         watch: &Watch,
         seen: &Seen,
     ) -> Option<Broken> {
-        let Some(broken) = before else {
+        let Some(mut broken) = before else {
             let suspects = watch.tcp_checks(|name| seen.lost(name) == Some(Lost::Tcp));
-            return self.diagnose(suspects).await;
+            let broken = self.diagnose(suspects).await?;
+            self.state.store(
+                StateFile::Offload,
+                serde_json::to_vec(&broken).unwrap_or_default(),
+            );
+            return Some(broken);
         };
         let mut peers = watch.tcp_checks(|_| true);
         peers.sort_by_key(|(id, _)| *id != broken.peer);
-        (!self.is_repaired(peers).await).then_some(broken)
+        broken.untried += u32::from(!peers.is_empty());
+        let is_over = match self.passes(peers.clone()).await {
+            Some(passes) => {
+                broken.untried = 0;
+                // Twice, because a peer that starts moves its port back to the router's path.
+                passes && self.passes(peers).await == Some(true)
+            }
+            None => broken.untried >= UNNEEDED,
+        };
+        if !is_over {
+            return Some(broken);
+        }
+        self.state.remove(StateFile::Offload);
+        None
     }
 
     /// Finds out whether TCP to these nodes fails because of the offload.
@@ -81,24 +131,18 @@ impl Trials<'_> {
         outcomes.iter().all(is_quick).then_some(broken)
     }
 
-    /// Whether the device carries segments without a checksum again.
-    async fn is_repaired(&self, peers: Vec<(PeerId, Probe)>) -> bool {
-        let Some((_, offloaded)) = self.prepare(peers).await else {
-            return false;
-        };
-        self.send(offloaded)
-            .await
-            .iter()
-            .flatten()
-            .any(Outcome::passed)
+    /// Whether the device carries segments without a checksum. `None` if no trial is possible.
+    async fn passes(&self, peers: Vec<(PeerId, Probe)>) -> Option<bool> {
+        let (_, offloaded) = self.prepare(peers).await?;
+        Some(self.send(offloaded).await?.iter().any(Outcome::passed))
     }
 
     async fn prepare(&self, peers: Vec<(PeerId, Probe)>) -> Option<(Broken, Probe)> {
         if peers.is_empty() {
             return None;
         }
-        let bridge = self.bridge.to_owned();
-        let moved = tokio::task::spawn_blocking(move || move_twin(&bridge, peers));
+        let (bridge, range) = (self.bridge.to_owned(), self.range);
+        let moved = tokio::task::spawn_blocking(move || move_twin(&bridge, range, peers));
         moved.await.ok()?
     }
 
@@ -112,7 +156,7 @@ impl Trials<'_> {
 }
 
 /// Moves the second port of the first peer that a VXLAN device admits to that device.
-fn move_twin(bridge: &str, peers: Vec<(PeerId, Probe)>) -> Option<(Broken, Probe)> {
+fn move_twin(bridge: &str, range: IpNet, peers: Vec<(PeerId, Probe)>) -> Option<(Broken, Probe)> {
     let mut netlink = Netlink::open().ok()?;
     let mut admitted = BTreeMap::<_, (u32, IpAddr)>::new();
     for underlay in IpFamily::ALL {
@@ -132,5 +176,13 @@ fn move_twin(bridge: &str, peers: Vec<(PeerId, Probe)>) -> Option<(Broken, Probe
         netlink.change_fdb(&FdbChange::Add(entry)).ok()?;
     }
     let device = vxlan_device_of(bridge, IpFamily::of(remote));
-    Some((Broken { peer, device }, probe))
+    Some((
+        Broken {
+            peer,
+            device,
+            untried: 0,
+            range,
+        },
+        probe,
+    ))
 }

@@ -25,6 +25,7 @@ use crate::connectivity::patience::{TRIES, mesh_delay, pause, strain};
 use crate::connectivity::watch::{Faults, Linked, Lost, Own, Seen, Turn, Watch};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, probes};
+use crate::settings::Settings;
 
 /// Time limit for other nodes to tell their endpoints, on a fast network and on any. Late answers
 /// count in the next turn.
@@ -55,9 +56,14 @@ pub(super) async fn keep_watch(
     let mut watch = Watch::default();
     let trials = Trials {
         bridge: &handles.settings.bridge,
+        range,
+        state: &handles.state,
         commands: &commands,
     };
-    let mut broken: Option<Broken> = None;
+    let mut broken = handles
+        .broken
+        .clone()
+        .filter(|broken| broken.range == range);
     let v4 = range.addr().is_ipv4();
     let ticker = handles
         .loops
@@ -75,7 +81,7 @@ pub(super) async fn keep_watch(
                 for trouble in CONDITIONS {
                     handles
                         .conditions
-                        .clear_for(trouble, subject(handles, range));
+                        .clear_for(trouble, subject(&handles.settings, range));
                 }
             }
             continue;
@@ -128,7 +134,11 @@ pub(super) async fn keep_watch(
             handles,
             range,
             Trouble::TunnelOffload,
-            broken.as_ref().map(Broken::message),
+            // Without a peer, no trial could end the condition.
+            broken
+                .as_ref()
+                .filter(|_| !links.is_empty())
+                .map(Broken::message),
         );
         if broken.is_some() && !was_broken {
             // The losses are explained, and the condition ends the kernel path.
@@ -359,7 +369,7 @@ async fn report(
 
 /// Raises or clears a condition of a network.
 fn tell(handles: &Handles, range: IpNet, trouble: Trouble, message: Option<String>) {
-    let subject = subject(handles, range);
+    let subject = subject(&handles.settings, range);
     let message = match subject {
         "" => message,
         // What stops both families is said once.
@@ -373,8 +383,8 @@ fn tell(handles: &Handles, range: IpNet, trouble: Trouble, message: Option<Strin
 }
 
 /// The subject of a network's conditions. Only that of the counterparts has one.
-fn subject(handles: &Handles, range: IpNet) -> &'static str {
-    match range == handles.settings.ranges.ring() {
+pub(super) fn subject(settings: &Settings, range: IpNet) -> &'static str {
+    match range == settings.ranges.ring() {
         true => "",
         false => "IPv6",
     }

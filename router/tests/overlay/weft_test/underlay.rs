@@ -46,7 +46,7 @@ fn conditions(world: &World) -> Vec<Condition> {
 
 /// The router carries the frames without loss for this time, and the kernel after the repair.
 fn assert_falls_back(args: &[&str], broken: usize, span: Duration) {
-    let world = cluster(2, 1, args);
+    let mut world = cluster(2, 1, args);
     settle(&world, VXLAN);
     let node = &world.nodes[broken];
     let _card = break_card(node, &world.nodes[1 - broken]);
@@ -60,6 +60,16 @@ fn assert_falls_back(args: &[&str], broken: usize, span: Duration) {
         "{told:?}"
     );
     assert_eq!(node.status().unwrap().conditions[0].name, "tunnel_offload");
+
+    world.end_router(broken, Signal::SIGTERM).unwrap();
+    world.start_router_again(broken, &[]).unwrap();
+    let node = &world.nodes[broken];
+    eventually("the router answers", || node.status().is_ok());
+    assert!(
+        conditions(&world)
+            .iter()
+            .any(|told| told.name == "tunnel_offload")
+    );
 
     let repair = || ethtool::set("weft-vx", Feature::TxChecksum, false);
     node.netns.run(repair).unwrap().unwrap();
