@@ -171,7 +171,9 @@ impl<Underlay: TrainSink> EgressBatch<'_, Underlay> {
                 counters.lost_group_messages(1);
             }
         }
-        if forwarding.flood().is_empty() {
+        // A flood would copy the traffic of a failed link to all nodes, in whatever network they are.
+        let is_cut_off = dst.is_unicast() && forwarding.resolver().is_cut_off(frame, forwarding);
+        if is_cut_off || forwarding.flood().is_empty() {
             return Err(DropReason::NoPeer);
         }
         let recipients = match known {

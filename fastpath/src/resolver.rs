@@ -21,7 +21,7 @@ mod pending;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV6, HEADER_LEN};
+use wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, HEADER_LEN};
 use wire::{Mac, Owner, arp, ndp};
 
 pub use owners::OwnerMap;
@@ -89,6 +89,15 @@ impl Resolver {
         })
     }
 
+    /// Whether a frame is an IP packet for an address of a peer without a link.
+    pub(crate) fn is_cut_off(&self, frame: &[u8], forwarding: &Forwarding) -> bool {
+        let owner = self
+            .0
+            .as_ref()
+            .and_then(|plan| plan.owners.owner(ip_destination(frame)?));
+        matches!(owner, Some(Owner::Peer(peer)) if forwarding.peer(peer).is_none())
+    }
+
     /// Checks whether a frame received on a link answers a query.
     #[inline]
     pub(crate) fn observe(&self, frame: &[u8], slot: Slot, forwarding: &Forwarding, now: u32) {
@@ -152,6 +161,21 @@ fn answer_target(frame: &[u8]) -> Option<IpAddr> {
         ETHERTYPE_IPV6 => ndp::advertisement(frame).map(IpAddr::from),
         _ => None,
     }
+}
+
+fn ip_destination(frame: &[u8]) -> Option<IpAddr> {
+    match ethertype(frame)? {
+        ETHERTYPE_IPV4 => Some((*frame.get(HEADER_LEN + 16..)?.first_chunk::<4>()?).into()),
+        ETHERTYPE_IPV6 if !is_neighbour_discovery(frame) => {
+            Some((*frame.get(HEADER_LEN + 24..)?.first_chunk::<16>()?).into())
+        }
+        _ => None,
+    }
+}
+
+/// Like ARP, it must find an address that has left its owner.
+fn is_neighbour_discovery(frame: &[u8]) -> bool {
+    ndp::solicitation(frame).is_some() || ndp::advertisement(frame).is_some()
 }
 
 /// A cheap check that excludes most frames.

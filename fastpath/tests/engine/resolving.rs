@@ -9,7 +9,7 @@ use wire::arp::Arp;
 use wire::{Mac, ndp, vxlan};
 use wire::{OwnedRange, Owner};
 
-use crate::frames::{Node, OWN, POD_A, POD_B, endpoint, forwarding, peer, read};
+use crate::frames::{Node, OWN, POD_A, POD_B, endpoint, forwarding, peer, read, udp_partial};
 
 const ASKER: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 7);
 const ASKER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 7);
@@ -378,6 +378,18 @@ proptest! {
                 node.now += 1;
             }
             prop_assert!(reached);
+        }
+    }
+}
+
+#[test]
+fn packets_for_a_node_without_a_link_are_not_flooded() {
+    for (owner, to) in [(2, &ALL[..]), (4, &[]), (9, &ALL)] {
+        let [mut four, mut six] = [false, true].map(|v6| udp_partial(v6, 1, (7, 7), b"text"));
+        four[30..34].copy_from_slice(&of(owner).octets());
+        six[38..54].copy_from_slice(&of6(owner.into()).octets());
+        for frame in [four, six] {
+            assert_eq!(goes_to(&mut node(), &frame), to, "node {owner}");
         }
     }
 }
