@@ -307,16 +307,18 @@ impl Node {
     }
 
     fn inherit(&mut self, inherited: &[Link], now: Duration) {
-        let mut stored: BTreeMap<_, _> = self.mesh.stored_facts().collect();
-        for link in inherited {
-            let Some((id, facts)) = link.peer.and_then(|id| stored.remove_entry(&id)) else {
+        let inherited: BTreeMap<_, _> = inherited.iter().map(|link| (link.peer, link)).collect();
+        for (id, facts) in self.mesh.stored_facts() {
+            let link = inherited.get(&Some(id)).copied();
+            // The mesh cannot dial a peer behind a NAT, so its link counts even if it was down.
+            if link.is_none() && facts.sleeve_seen.is_none() {
                 continue;
-            };
+            }
             if let Some(sessions) = &mut self.sessions {
                 sessions.set_peer(id, Some(facts.public_key), now);
             }
             if let Some(links) = &mut self.peer_links {
-                links.inherit(facts, link, now);
+                links.inherit(id, facts, link, now);
             }
         }
     }

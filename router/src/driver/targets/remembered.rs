@@ -11,7 +11,7 @@ use crate::shared::clock::since_1970;
 use crate::state::{StateDir, StateFile};
 
 /// What a node was at the last write. Only changes of this are written.
-type Summary = (PeerId, PeerName, bool);
+type Summary = (PeerId, PeerName, Option<SocketAddr>, bool);
 
 /// The addresses and entries of other nodes, with their files.
 #[derive(Debug)]
@@ -65,7 +65,14 @@ impl Remembered {
 const AWAY: Duration = Duration::from_secs(60);
 
 fn summary(nodes: &[KnownNode]) -> Vec<Summary> {
-    let one = |node: &KnownNode| (node.entry.id, node.entry.name.clone(), node.idle >= AWAY);
+    let one = |KnownNode { entry, idle }: &KnownNode| {
+        (
+            entry.id,
+            entry.name.clone(),
+            entry.sleeve_seen,
+            *idle >= AWAY,
+        )
+    };
     let mut all: Vec<_> = nodes.iter().map(one).collect();
     all.sort();
     all

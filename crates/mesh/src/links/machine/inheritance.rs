@@ -11,18 +11,23 @@ use crate::links::peer::Reported;
 use crate::links::{LinkChange, PeerFacts, Reach};
 
 impl Links {
-    /// Adds a peer from its stored entry, which may be old, and the link that worked a moment ago.
-    pub fn inherit(&mut self, mut facts: PeerFacts, link: &Link, now: Duration) {
-        let Some(id) = link.peer else {
-            return;
-        };
-        facts.mtu = facts.mtu.max(link.mtu);
-        facts.sleeve_seen = link.sleeve.or(facts.sleeve_seen);
-        facts.reach = link
-            .relay
-            .map_or_else(Reach::default, |relay| Reach::Only(vec![relay]));
-        if link.relay.is_none() {
-            facts.addresses.insert(0, link.endpoint.ip());
+    /// Adds a peer from its stored entry, which may be old, and its link if that worked a moment ago.
+    pub fn inherit(
+        &mut self,
+        id: PeerId,
+        mut facts: PeerFacts,
+        link: Option<&Link>,
+        now: Duration,
+    ) {
+        if let Some(link) = link {
+            facts.mtu = facts.mtu.max(link.mtu);
+            facts.sleeve_seen = link.sleeve.or(facts.sleeve_seen);
+            facts.reach = link
+                .relay
+                .map_or_else(Reach::default, |relay| Reach::Only(vec![relay]));
+            if link.relay.is_none() {
+                facts.addresses.insert(0, link.endpoint.ip());
+            }
         }
         self.set_facts(id, Arc::new(facts), now);
         if let Some(peer) = self.peers.get_mut(&id) {

@@ -300,7 +300,7 @@ impl Net {
                 sleeve_seen: None,
                 ..self.nodes[number(id)].facts.clone()
             };
-            links.inherit(stored, &link, self.now);
+            links.inherit(id, stored, Some(&link), self.now);
         }
         (self.nodes[node].links, self.hubs) = (links, 0);
         self.carry_out(node);
