@@ -258,7 +258,7 @@ impl Links {
     }
 
     /// Adds a peer or updates its data.
-    fn set_facts(&mut self, id: PeerId, facts: Arc<PeerFacts>, now: Duration) {
+    fn set_facts(&mut self, id: PeerId, mut facts: Arc<PeerFacts>, now: Duration) {
         if id == self.config.me {
             return;
         }
@@ -266,6 +266,7 @@ impl Links {
             self.counters.peers_full += 1;
             return;
         }
+        self.prefer_private(id, &mut facts);
         // A change in what it reaches may open relayed paths.
         let old = self.peers.get(&id).map(|peer| &peer.facts.reach);
         if old.unwrap_or(&Reach::default()) != &facts.reach {

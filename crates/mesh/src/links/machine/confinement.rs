@@ -6,14 +6,15 @@
 //! it is there.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use wire::PeerId;
 
 use super::Links;
-use crate::links::LinkConfig;
 use crate::links::peer::{PathKind, Peer};
 use crate::links::view::LinkState;
+use crate::links::{LinkConfig, PeerFacts};
 
 /// Shared address space (RFC 6598), which VPNs such as Tailscale use.
 const SHARED: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
@@ -49,6 +50,15 @@ impl Links {
     pub(super) fn exposes(&self, id: PeerId, address: IpAddr) -> bool {
         let home = self.confined.get(&id);
         home.is_some_and(|home| *home != address) && self.is_unprotected(address)
+    }
+
+    /// Puts a confined peer's public addresses last, so that its link returns from them. The peer
+    /// itself prefers the address to which its control connections have moved.
+    pub(super) fn prefer_private(&self, id: PeerId, facts: &mut Arc<PeerFacts>) {
+        let exposes = |address: &IpAddr| self.exposes(id, *address);
+        if !facts.interfaces.iter().is_sorted_by_key(exposes) {
+            Arc::make_mut(facts).interfaces.sort_by_key(exposes);
+        }
     }
 
     /// Remembers that a peer's link runs in a private network.

@@ -69,6 +69,10 @@ fn unencrypted_frames_stay_in_the_private_network() {
         );
 
         net.broken.clear();
+        if seed % 3 != 1 {
+            net.nodes[1].facts.interfaces.reverse();
+            net.join();
+        }
         net.until(S(10), Net::is_whole).unwrap();
         net.until(S(20), |net| net.path(0, 1).contains("direct 10.0.0.2"))
             .unwrap();
