@@ -142,6 +142,7 @@ pub(crate) async fn keep(
         carried: Totals::new(),
         owners: BTreeMap::new(),
         own: Vec::new(),
+        mtu: 0,
         turn: 0,
     };
     let ticker = handles
@@ -247,6 +248,8 @@ struct Keeper<'a> {
     owners: BTreeMap<IpNet, PeerId>,
     /// This node's blocks.
     own: Vec<IpNet>,
+    /// The pods' MTU, once the test endpoint has told it.
+    mtu: u16,
     turn: u32,
 }
 
@@ -393,6 +396,7 @@ impl Keeper<'_> {
             table.selected.extend(selected);
         }
         let hosts = own.ready.families().map(|ready| ready.host);
+        self.mtu = own.ready.mtu;
         self.set(table, hosts.collect()).await;
     }
 
@@ -449,10 +453,10 @@ impl Keeper<'_> {
                 .routes
                 .retain(|net, _| before.routes.contains_key(net));
         }
-        let sources = hosts.clone();
+        let (sources, mtu) = (hosts.clone(), self.mtu);
         let applied = self
             .routes
-            .blocking(move |routes| routes.apply(&wanted, &sources));
+            .blocking(move |routes| routes.apply(&wanted, &sources, mtu));
         match applied.await {
             Ok(Ok(refused)) => {
                 let now = self.started.elapsed();

@@ -77,12 +77,17 @@ impl KernelRoutes {
     }
 
     /// Gives the kernel the routes of the table, and deletes all others of weft. `hosts` are the
-    /// bridge's addresses, which packets of this node get. Returns the routes
-    /// that it refuses.
+    /// bridge's addresses, which packets of this node get, and `mtu` is the pods'. Returns the
+    /// routes that it refuses.
     ///
     /// # Errors
     /// The kernel does not answer, or keeps a route.
-    pub fn apply(&mut self, table: &Table, hosts: &[IpAddr]) -> anyhow::Result<Vec<Refused>> {
+    pub fn apply(
+        &mut self,
+        table: &Table,
+        hosts: &[IpAddr],
+        mtu: u16,
+    ) -> anyhow::Result<Vec<Refused>> {
         let has = self.routes()?;
         let mut refused = Vec::new();
         for (dst, wanted) in &table.routes {
@@ -94,6 +99,8 @@ impl KernelRoutes {
                 gateway: Some(wanted.gateway.address),
                 oif: Some(wanted.gateway.interface),
                 src: hosts.iter().copied().find(|host| family.has(*host)),
+                // Otherwise fragments that conntrack has joined leave whole, too large for the pod.
+                mtu: Some(mtu.into()),
                 protocol: PROTOCOL,
                 // Another program's route to the same network comes first, and is never replaced.
                 priority: Some(PRIORITY),
@@ -132,7 +139,7 @@ impl KernelRoutes {
     /// # Errors
     /// The kernel refuses.
     pub fn clear(&mut self) -> anyhow::Result<()> {
-        self.apply(&Table::default(), &[]).map(drop)
+        self.apply(&Table::default(), &[], 0).map(drop)
     }
 
     /// Reads the MAC addresses of these neighbours, each an address on an interface. Returns those
