@@ -160,9 +160,12 @@ fn changed_path_ends_a_flow() {
             Via::Address,
         );
         talk.speed_up(&world.nodes);
-        sh(node, &format!("ip route add blackhole {to}"));
-        eventually("the flow ends", || !talk.arrives());
-        sh(node, &format!("ip route delete blackhole {to}"));
+        eventually("the flow ends", || {
+            // The router deletes such routes every few seconds.
+            sh(node, &format!("ip route replace blackhole {to}"));
+            !talk.arrives()
+        });
+        sh(node, &format!("ip route delete blackhole {to} || true"));
         talk.speed_up(&world.nodes);
     }
 
