@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use wire::ethernet::IPV6_MIN_MTU;
-use wire::{Encapsulation, Link, PeerId, Trouble, vxlan};
+use wire::{Encapsulation, Link, PeerId, Protection, Trouble, vxlan};
 
 use super::automatic_mtu;
 use crate::conditions::Conditions;
@@ -85,7 +85,11 @@ impl PeerMonitor {
         let mut linked = self.linked.clone();
         linked.retain(|id, _| known.contains(id));
         for (id, (_, link)) in view.link_table.peers() {
-            if link.relay.is_none() {
+            // Such a link may have left its private network, which the next router must know.
+            let has_fled = self.settings.encryption == Some(false)
+                && link.protection == Protection::Sealed
+                && linked.contains_key(id);
+            if link.relay.is_none() && !has_fled {
                 linked.insert(*id, link.endpoint.ip().to_canonical());
             }
         }
