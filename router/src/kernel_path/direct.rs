@@ -515,7 +515,13 @@ impl Network {
             return Vec::new();
         }
         let (bridge, family) = (handles.settings.bridge.clone(), self.range.into());
-        let look = move |routes: &mut KernelRoutes| hops::look_up(routes, &bridge, family, asked);
+        let is_wanted = handles.settings.datapath == Some(NextHop::Direct);
+        let look = move |routes: &mut KernelRoutes| {
+            if is_wanted {
+                hops::loosen_rp_filter(&bridge);
+            }
+            hops::look_up(routes, &bridge, family, asked)
+        };
         let (found, moved) = routes.blocking(look).await.unwrap_or_default();
         self.hops.extend(found);
         moved

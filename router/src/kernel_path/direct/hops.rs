@@ -62,6 +62,19 @@ pub(super) fn look_up(
     (found, moved.unwrap_or_default())
 }
 
+/// A remote pod's ARP request arrives on the bridge, but the route back is the direct one. With a
+/// strict filter, the node would not answer. The larger of the two settings counts.
+pub(super) fn loosen_rp_filter(bridge: &str) {
+    let [all, own] =
+        ["all", bridge].map(|name| sysctl::interface(sysctl::Family::V4, name, "rp_filter"));
+    let mode = sysctl::read(&all).ok().max(sysctl::read(&own).ok());
+    if mode.as_deref() == Some("1")
+        && let Err(error) = sysctl::write(&own, "2")
+    {
+        tracing::debug!(%error, "cannot loosen the reverse path filter");
+    }
+}
+
 /// The next hop to a peer on this node's link. IPv4 can have a gateway of either family. IPv6 needs
 /// one of its own, on the same interface.
 fn direct(
