@@ -29,16 +29,25 @@ impl LinkEvents {
     /// The same, and also for routes, routing rules, neighbours and the FDBs.
     pub fn with_paths() -> io::Result<Self> {
         let events = Self::open()?;
+        events.0.join(libc::RTNLGRP_NEIGH)?;
+        events.with_routes()
+    }
+
+    /// Only for routes and routing rules.
+    pub fn of_routes() -> io::Result<Self> {
+        Self(Socket::open(NETLINK_ROUTE, 0)?).with_routes()
+    }
+
+    fn with_routes(self) -> io::Result<Self> {
         for group in [
             libc::RTNLGRP_IPV4_ROUTE,
             libc::RTNLGRP_IPV6_ROUTE,
             libc::RTNLGRP_IPV4_RULE,
             libc::RTNLGRP_IPV6_RULE,
-            libc::RTNLGRP_NEIGH,
         ] {
-            events.0.join(group)?;
+            self.0.join(group)?;
         }
-        Ok(events)
+        Ok(self)
     }
 
     /// Discards the queued notifications. Returns whether there were any, or may have been: the

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use datapath::{Datapath, Prober};
-use hostnet::Netlink;
 use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
+use hostnet::{LinkEvents, Netlink};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep_until;
 use wire::kernel_probe::{self, KernelProbe};
@@ -32,6 +32,7 @@ use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, SwitchedPeers};
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::shared::readable::Readable;
 
 /// Shortest interval between changes of the kernel. Many peers change at once when nodes start.
 const STEP: Duration = Duration::from_millis(20);
@@ -204,6 +205,13 @@ pub(crate) async fn keep(
         forwarder,
         host,
     } = channels;
+    let mut routes = match LinkEvents::of_routes().and_then(Readable::new) {
+        Ok(routes) => routes,
+        Err(error) => {
+            tracing::error!(%error, "cannot follow the host's routes");
+            return "the kernel path";
+        }
+    };
     let loops = handles.loops.clone();
     let ticker = loops.register_slow("the kernel path", SLOW_COMMIT);
     let now = Instant::now();
@@ -252,6 +260,12 @@ pub(crate) async fn keep(
                     next_turn = next_turn.min(last_turn + QUICK_TURN);
                 }
                 due = None;
+            }
+            () = routes.wait() => {
+                // The devices use copies of the host's routes.
+                while routes.get_mut().take() {
+                    next_turn = next_turn.min(last_turn + QUICK_TURN);
+                }
             }
             Ok(lost) = failed.recv() => {
                 let now = keeper.kernel.now();
