@@ -10,6 +10,7 @@ use wire::NextHop;
 
 use super::{Node, PATIENCE, SETTLE_POLL, World};
 use crate::interrupt::Interrupt;
+use crate::layout::IFNAME;
 use crate::probe::port;
 
 /// More than a pod has to send until its port gets the shortcut, and a connection until it takes it.
@@ -78,7 +79,7 @@ fn is_ready(node: &Node) -> anyhow::Result<bool> {
     let mut netlink = Netlink::open_in(&node.netns)?;
     for link in netlink.links()? {
         let is_wanted = match link.kind {
-            Some(LinkKind::Veth) => link.master.is_some() || is_direct,
+            Some(LinkKind::Veth) => link.master.is_some() || is_direct && link.name == IFNAME,
             Some(LinkKind::Vxlan) => true,
             _ => link.name == status.overlay.tap,
         };
