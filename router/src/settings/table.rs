@@ -287,7 +287,7 @@ const PACKETS: &[Setting] = &[
         "mtu",
         "BYTES|auto",
         "auto",
-        "the pods' MTU; auto is the underlay's minus the encapsulation",
+        "the pods' MTU; auto is the narrowest route's to a peer, minus the encapsulation",
     ),
     one(
         "vxlan_port",
