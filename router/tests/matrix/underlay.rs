@@ -58,7 +58,7 @@ pub(crate) struct Underlay {
     pub(crate) name: &'static str,
     pub(crate) shape: Shape,
     /// The cable of the servers' node.
-    line: Option<Quality>,
+    pub(crate) line: Option<Quality>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
