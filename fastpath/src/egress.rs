@@ -172,7 +172,7 @@ impl<Underlay: TrainSink> EgressBatch<'_, Underlay> {
             }
         }
         // A flood would copy the traffic of a failed link to all nodes, in whatever network they are.
-        let is_cut_off = dst.is_unicast() && forwarding.resolver().is_cut_off(frame, forwarding);
+        let is_cut_off = dst.is_unicast() && forwarding.resolver().is_cut_off(frame);
         if is_cut_off || forwarding.flood().is_empty() {
             return Err(DropReason::NoPeer);
         }

@@ -18,11 +18,12 @@
 mod owners;
 mod pending;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, HEADER_LEN};
-use wire::{Mac, Owner, arp, ndp};
+use wire::{LinkKey, Mac, Owner, arp, ndp};
 
 pub use owners::OwnerMap;
 pub use pending::PendingQueries;
@@ -40,6 +41,7 @@ struct Plan {
     owners: Arc<OwnerMap>,
     /// Shared by successive snapshots.
     pending: Arc<PendingQueries>,
+    failed: BTreeSet<LinkKey>,
 }
 
 /// The destination of a query.
@@ -57,7 +59,17 @@ impl Resolver {
     /// Creates a resolver for this plan.
     pub fn new(owners: Arc<OwnerMap>, pending: Arc<PendingQueries>) -> Self {
         let known = !owners.is_empty();
-        Self(known.then_some(Plan { owners, pending }))
+        Self(known.then_some(Plan {
+            owners,
+            pending,
+            failed: BTreeSet::new(),
+        }))
+    }
+
+    /// Adds the links that have worked and are gone.
+    #[must_use]
+    pub fn with_failed(self, failed: BTreeSet<LinkKey>) -> Self {
+        Self(self.0.map(|plan| Plan { failed, ..plan }))
     }
 
     /// The destination of a frame from the TAP if it is a query. Returns `None` for other frames
@@ -89,13 +101,13 @@ impl Resolver {
         })
     }
 
-    /// Whether a frame is an IP packet for an address of a peer without a link.
-    pub(crate) fn is_cut_off(&self, frame: &[u8], forwarding: &Forwarding) -> bool {
-        let owner = self
-            .0
-            .as_ref()
-            .and_then(|plan| plan.owners.owner(ip_destination(frame)?));
-        matches!(owner, Some(Owner::Peer(peer)) if forwarding.peer(peer).is_none())
+    /// Whether a frame is an IP packet for an address of a peer whose link has failed. An owner that
+    /// never had a link may only have taken another node's name.
+    pub(crate) fn is_cut_off(&self, frame: &[u8]) -> bool {
+        self.0.as_ref().is_some_and(|plan| {
+            let owner = ip_destination(frame).and_then(|to| plan.owners.owner(to));
+            matches!(owner, Some(Owner::Peer(peer)) if plan.failed.contains(&LinkKey::Peer(peer)))
+        })
     }
 
     /// Checks whether a frame received on a link answers a query.

@@ -255,7 +255,7 @@ impl Links {
         });
         let resolver = Resolver::new(Arc::clone(&state.owners), Arc::clone(&state.pending));
         Forwarding::new(self.vni, self.me, state.own, self.sealed, links)
-            .with_resolver(resolver)
+            .with_resolver(resolver.with_failed(state.gone.keys().copied().collect()))
             .with_groups(Arc::new(state.group_table()))
     }
 

@@ -383,13 +383,15 @@ proptest! {
 }
 
 #[test]
-fn packets_for_a_node_without_a_link_are_not_flooded() {
+fn packets_for_a_node_whose_link_has_failed_are_not_flooded() {
     for (owner, to) in [(2, &ALL[..]), (4, &[]), (9, &ALL)] {
         let [mut four, mut six] = [false, true].map(|v6| udp_partial(v6, 1, (7, 7), b"text"));
         four[30..34].copy_from_slice(&of(owner).octets());
         six[38..54].copy_from_slice(&of6(owner.into()).octets());
         for frame in [four, six] {
-            assert_eq!(goes_to(&mut node(), &frame), to, "node {owner}");
+            assert_eq!(goes_to(&mut node(), &frame), ALL, "no link has failed");
+            let mut node = node_with(resolver().with_failed([wire::LinkKey::Peer(peer(4))].into()));
+            assert_eq!(goes_to(&mut node, &frame), to, "node {owner}");
         }
     }
 }
