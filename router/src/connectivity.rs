@@ -28,6 +28,6 @@ pub mod watch;
 
 pub use endpoint::Endpoint;
 pub use message::{Message, Ready, Target};
-pub use tap::twin_mac;
+pub use tap::{first_port, twin_mac};
 pub use tester::Tester;
 pub use watch::Watch;

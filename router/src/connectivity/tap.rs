@@ -24,6 +24,11 @@ pub fn holder(node: PeerId) -> String {
     format!("weft:test:{node}")
 }
 
+/// The first port of a node's endpoint. It is unique in the cluster, and so is its MAC address.
+pub fn first_port(node: PeerId, bridge: &str) -> AttachmentRef {
+    AttachmentRef::new(holder(node), bridge)
+}
+
 /// The second port of a node's endpoint. It has the same IP address as the first.
 pub fn twin(node: PeerId) -> AttachmentRef {
     AttachmentRef::new(holder(node), "twin")

@@ -14,8 +14,9 @@ use tokio::time::{sleep_until, timeout};
 use wire::{Mac, NextHop, Owner, PeerId};
 
 use super::Handles;
+use crate::connectivity::first_port;
 use crate::connectivity::message::{CHANNEL, Message, Ready};
-use crate::connectivity::offer::Ping;
+use crate::connectivity::offer::{Ping, ProbeKind};
 use crate::connectivity::task::{Command, EndpointChannels};
 use crate::connectivity::watch::Own;
 use crate::driver::NodeView;
@@ -180,23 +181,27 @@ pub(crate) async fn keep(
             keeper.apply(own).await;
         }
         while let Some(output) = keeper.poll_output() {
-            match output {
+            let (to, via, kind, offer) = match output {
                 Output::Ask(id) => {
                     let ask = Message::Where.encode();
                     // Never too large.
                     let _ = handles.node.gossip(Some(id), CHANNEL, ask).await;
+                    continue;
                 }
-                Output::Probe { to, kind, offer } => {
-                    let probe = Command::Probe {
-                        to,
-                        via,
-                        kind,
-                        offer,
-                    };
-                    if channels.commands.send(probe).await.is_err() {
-                        return;
-                    }
+                Output::Tell { peer, to, offer } => {
+                    let port = first_port(peer, &handles.settings.bridge);
+                    (to, port.mac(), ProbeKind::Ping(0), offer)
                 }
+                Output::Probe { to, kind, offer } => (to, via, kind, offer),
+            };
+            let probe = Command::Probe {
+                to,
+                via,
+                kind,
+                offer,
+            };
+            if channels.commands.send(probe).await.is_err() {
+                return;
             }
         }
         for network in &mut keeper.networks {

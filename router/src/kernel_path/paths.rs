@@ -88,6 +88,15 @@ pub struct Table {
 pub enum Output {
     /// Ask a peer for its endpoint.
     Ask(PeerId),
+    /// Send a small ping to a peer's endpoint by the bridge, whatever the routes are.
+    Tell {
+        /// The peer.
+        peer: PeerId,
+        /// The address of its endpoint.
+        to: IpAddr,
+        /// What the ping carries.
+        offer: Offer,
+    },
     /// Send a probe from this node's endpoint by the routes.
     Probe {
         /// The destination.
@@ -249,7 +258,7 @@ impl Paths {
                     self.rounds.remove(&peer.renumber(self.nonce));
                     self.rounds.insert(self.nonce, id);
                 }
-                self.outputs.extend(peer.attempt(self.me, now));
+                self.outputs.extend(peer.attempt(self.me, id, now));
             }
             if peer.asks(now) {
                 self.outputs.push_back(Output::Ask(id));

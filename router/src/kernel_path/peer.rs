@@ -17,7 +17,7 @@ use crate::connectivity::Ready;
 use crate::connectivity::offer::Offer;
 use lookup::Lookup;
 pub(super) use round::Fault;
-use round::{KERNEL, OFFER, Order, ROUTE, Round};
+use round::{BRIDGED, KERNEL, OFFER, Order, ROUTE, Round};
 
 /// How long a route that works stays after this node stopped using it, because the peer may still
 /// use its own.
@@ -199,7 +199,7 @@ impl Peer {
         let has_changed = self.offer.replace(offer) != Some(offer);
         if let State::Failed { at, until } = self.state
             && is_willing
-            && (now >= at + JOIN || (has_changed && until <= at + QUICK))
+            && (now >= until.min(at + JOIN) || (has_changed && until <= at + QUICK))
         {
             self.enter(State::Idle, now);
         }
@@ -351,14 +351,18 @@ impl Peer {
         std::mem::replace(&mut self.round, Round::new(first)).first
     }
 
-    /// Returns the probes of the next attempt.
-    pub(super) fn attempt(&mut self, from: PeerId, now: Duration) -> Vec<Output> {
+    /// Returns the probes of the next attempt. `from` is this node.
+    pub(super) fn attempt(&mut self, from: PeerId, peer: PeerId, now: Duration) -> Vec<Output> {
         // Only the blocks' route leads to the bridge's address.
         let Stance {
             is_willing,
             is_routed,
         } = self.stance();
         let asks_kernel = is_routed && !self.probes.is_over();
+        // A peer without a route back drops the probes, and so would never hear of the trial.
+        let is_unheard = matches!(self.state, State::Trial(_))
+            && !self.probes.is_over()
+            && !self.round.has(OFFER);
         self.probes.attempt(now);
         let offer = Offer {
             from,
@@ -371,7 +375,16 @@ impl Peer {
             .iter()
             .chain(KERNEL.iter().filter(|_| asks_kernel));
         let probe = |number: &u32| self.round.probe(*number, self.endpoint()?, self.mtu, offer);
-        numbers.filter_map(probe).collect()
+        let nonce = self.round.first + BRIDGED;
+        let bridged = self
+            .endpoint()
+            .filter(|_| is_unheard)
+            .map(|at| Output::Tell {
+                peer,
+                to: at.address,
+                offer: Offer { nonce, ..offer },
+            });
+        numbers.filter_map(probe).chain(bridged).collect()
     }
 
     /// The probes that a round needs answers to.

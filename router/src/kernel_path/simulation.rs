@@ -208,6 +208,32 @@ fn a_thousand_paths_that_fail_at_once_are_back_within_10_s() {
     }
 }
 
+/// The outage loses the offer with which one end begins its trial.
+#[test]
+fn trial_that_begins_during_an_outage_passes_after_it() {
+    for seed in 0..6 {
+        let (mut world, good) = (World::new(12, seed), Weather::default());
+        world.run(good, S(5));
+        let slow = Weather {
+            delay: MS(300),
+            loss: 10,
+            is_flooded: true,
+            ..good
+        };
+        world.run(slow, S(3));
+        world.run(
+            Weather {
+                is_filtered: true,
+                ..slow
+            },
+            S(6 + seed),
+        );
+        world.run(Weather { loss: 100, ..slow }, MS(1500));
+        world.run(good, S(6));
+        world.assert_paths(&format!("seed {seed}"));
+    }
+}
+
 /// The links are held up, so that only the paths' own probes decide.
 #[test]
 #[ignore = "slow: .ci/run"]

@@ -19,7 +19,7 @@ use crate::connectivity::message::{Ready, Target};
 use crate::connectivity::offer::Ping;
 use crate::connectivity::packet::{Packet, Station, Transport};
 use crate::connectivity::patience::{strain, works};
-use crate::connectivity::tap::{EndpointTap, holder, twin};
+use crate::connectivity::tap::{EndpointTap, first_port, holder, twin};
 use crate::connectivity::tester::{GATHERING, Input};
 use crate::connectivity::watch::Own;
 use crate::driver::{refusal, reports};
@@ -177,9 +177,9 @@ pub(super) async fn keep_endpoint(
     }
 }
 
-/// The attachment of this node's endpoint. It is unique in the cluster, and so is its MAC address.
+/// The attachment of this node's endpoint.
 fn attachment(handles: &Handles) -> AttachmentRef {
-    AttachmentRef::new(holder(handles.id), &handles.settings.bridge)
+    first_port(handles.id, &handles.settings.bridge)
 }
 
 /// Attaches the endpoint. Without a test, it only takes an address that no pod needs soon.

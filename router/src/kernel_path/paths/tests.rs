@@ -211,19 +211,23 @@ impl World {
             let known = is_known.then_some((id(1 - n), facts));
             paths.update(known.into_iter().collect(), &[block(n)], self.now);
             paths.handle_timeout(self.now);
-            let mut probes = Vec::new();
+            let (mut probes, mut told) = (Vec::new(), None);
             while let Some(output) = paths.poll_output() {
                 match output {
                     Output::Ask(_) if both_run && self.now >= self.attached => {
                         paths.found(id(1 - n), ready, self.now);
                     }
                     Output::Ask(_) => {}
+                    Output::Tell { offer, .. } => told = Some(offer),
                     Output::Probe { to, kind, offer } => probes.push((to, kind, offer)),
                 }
             }
             self.apply(n);
             for (to, kind, offer) in probes {
                 self.probe(n, to, kind, offer);
+            }
+            if let (Some(offer), Some(paths)) = (told, &mut self.machines[1 - n].paths) {
+                paths.received(endpoint(n).address, offer, self.now);
             }
             self.apply(n);
             self.apply(1 - n);

@@ -17,6 +17,8 @@ const SMALL_OF_KERNEL: u32 = 2;
 const LARGE_OF_KERNEL: u32 = 3;
 const UDP: u32 = 4;
 const TCP: u32 = 5;
+/// The ping that bypasses the route. Its answer proves nothing.
+pub(super) const BRIDGED: u32 = 6;
 /// The probes that only carry an offer, those that test a route, and those that need no router.
 pub(super) const OFFER: &[u32] = &[SMALL];
 pub(super) const ROUTE: &[u32] = &[SMALL, LARGE, UDP, TCP];

@@ -247,6 +247,18 @@ impl Node {
         while let Some(output) = self.paths.poll_output() {
             self.outbox.push(match output {
                 Output::Ask(id) => (index(id), Message::Where),
+                Output::Tell { peer, to, offer } => {
+                    let (kind, is_routed) = (ProbeKind::Ping(0), false);
+                    (
+                        index(peer),
+                        Message::Probe {
+                            to,
+                            kind,
+                            offer,
+                            is_routed,
+                        },
+                    )
+                }
                 Output::Probe { to, kind, offer } => {
                     let IpAddr::V4(address) = to else {
                         unreachable!()
