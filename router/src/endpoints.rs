@@ -13,6 +13,7 @@ mod found;
 mod gateway;
 pub(crate) mod ipv6;
 mod mtu;
+mod node_routes;
 pub(crate) mod range;
 #[cfg(test)]
 pub(crate) mod reconciler_tests;

@@ -14,6 +14,7 @@ mod network;
 pub mod overlap;
 mod ports;
 pub mod preflight;
+pub mod route_copies;
 mod routes;
 mod underlay;
 

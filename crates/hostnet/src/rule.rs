@@ -60,8 +60,9 @@ impl AnyRule {
         }
     }
 
-    /// Selects a table for this machine's UDP datagrams to a port, just before the rule `next`.
-    pub fn for_port(port: u16, table: u32, next: &Rule) -> Self {
+    /// Selects a table just before the rule `next`, for packets from one interface. With a port,
+    /// only for UDP datagrams to it.
+    pub fn before(next: &Rule, table: u32, port: Option<u16>) -> Self {
         let all = IpNet::new_assert(everywhere(next.to), 0);
         let rule = Rule {
             from: all,
@@ -72,7 +73,7 @@ impl AnyRule {
         Self {
             rule,
             suppressed: None,
-            port: Some(port),
+            port,
             has_more: true,
         }
     }
@@ -91,12 +92,16 @@ impl AnyRule {
 impl Netlink {
     /// Adds an exception. Succeeds if it exists.
     pub fn add_exception(&mut self, network: IpNet, priority: u32) -> Result<(), NetlinkError> {
-        self.add_any_rule(&AnyRule::exception(network, priority))
+        self.add_any_rule(&AnyRule::exception(network, priority), None)
     }
 
-    /// Adds an exception or a rule for a port. Succeeds if it exists.
-    pub fn add_any_rule(&mut self, any: &AnyRule) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::NewRule(any.message());
+    /// Adds a rule for packets from an interface, or from all. This machine's own come from `lo`.
+    /// Succeeds if the rule exists.
+    pub fn add_any_rule(&mut self, any: &AnyRule, from: Option<&str>) -> Result<(), NetlinkError> {
+        let mut message = any.message();
+        let from = from.map(|name| RuleAttribute::Iifname(name.to_owned()));
+        message.attributes.extend(from);
+        let message = RouteNetlinkMessage::NewRule(message);
         let operation = format_args!("add {}", any.rule);
         match self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore) {
             Err(error) if error.is_exists() => Ok(()),
@@ -175,8 +180,6 @@ impl AnyRule {
         message.attributes.extend(suppressed);
         if let Some(port) = self.port {
             message.attributes.extend([
-                // Without it, the kernel dissects each packet that it receives.
-                RuleAttribute::Iifname("lo".to_owned()),
                 RuleAttribute::IpProtocol(IpProtocol::Udp),
                 RuleAttribute::DestinationPortRange(RulePortRange {
                     start: port,

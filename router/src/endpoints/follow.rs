@@ -12,6 +12,7 @@ use super::cleanup::Cleanup;
 use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
 use super::mtu::MtuCheck;
+use super::node_routes::NodeRoutes;
 use super::range::RangeCheck;
 use super::routed::{ExportedRoutes, RoutedNodes};
 use super::upkeep::Upkeep;
@@ -55,6 +56,7 @@ pub(crate) async fn after_rules(
         endpoints: Arc::clone(endpoints),
         failure: None,
     });
+    tasks.keep(NodeRoutes::new(&endpoints.settings, &endpoints.inventory));
     tasks.keep(BlockNames {
         blocks: endpoints.node.blocks(),
         range: endpoints.settings.ranges.ring(),

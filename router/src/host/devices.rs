@@ -1,13 +1,10 @@
 //! Finds and removes the kernel's VXLAN devices on the bridge. `kernel_path` creates them.
 
-mod routes;
-
 use hostnet::link::PortFlag;
 use hostnet::{Link, LinkKind, Netlink};
 
+use super::route_copies::{self, vxlan_table};
 use crate::rules::{IpFamily, vxlan_device_of};
-pub use routes::DeviceRoutes;
-pub(super) use routes::is_of_devices;
 
 /// Whether it is one of weft's devices. It has no alias yet if the router was killed while it
 /// created the device.
@@ -33,7 +30,7 @@ pub(crate) fn existing(netlink: &mut Netlink, bridge: &str) -> anyhow::Result<Ve
 /// # Errors
 /// The kernel refuses.
 pub fn delete(netlink: &mut Netlink, bridge: &str) -> anyhow::Result<()> {
-    routes::delete(netlink, bridge)?;
+    route_copies::delete(netlink, vxlan_table(bridge))?;
     let mut links = existing(netlink, bridge)?.into_iter();
     Ok(links.try_for_each(|link| netlink.delete_link(link.index))?)
 }

@@ -13,7 +13,7 @@ use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::route::{AnyRoute, Route};
 use ipnet::IpNet;
 
-use super::{Host, devices};
+use super::{Host, route_copies};
 use crate::rules::LOOPBACK_INDEX;
 
 /// Marks weft's routes (`rtm_protocol`). No other program in /etc/iproute2/rt_protos has it.
@@ -108,7 +108,7 @@ impl Host {
 
     fn keep_route_to(&mut self, network: IpNet) -> anyhow::Result<Option<String>> {
         let mut rules = self.netlink.all_rules()?;
-        rules.retain(|any| !devices::is_of_devices(any));
+        rules.retain(|any| !route_copies::selects_copies(any));
         // Reading all routes takes long on a machine that has many.
         let others = match rules.iter().all(|any| USUAL.contains(&any.rule.table)) {
             true => Vec::new(),

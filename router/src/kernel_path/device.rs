@@ -16,7 +16,8 @@ use wire::kernel_probe::{ADDRESS, device_mac};
 use wire::{Mac, PeerId};
 
 use super::fdb::{Indices, Plan};
-use crate::host::devices::{DeviceRoutes, existing, is_device};
+use crate::host::devices::{existing, is_device};
+use crate::host::route_copies::{RouteCopies, Traffic};
 use crate::rules::{IpFamily, vxlan_device_of};
 use crate::settings::Settings;
 
@@ -34,7 +35,7 @@ pub struct Devices {
     tap: String,
     mac: Mac,
     mtu: u16,
-    routes: DeviceRoutes,
+    routes: RouteCopies,
     /// By the family of the underlay. `None`: the router does not listen on that family.
     wanted: [Option<Device>; 2],
 }
@@ -94,7 +95,7 @@ impl Devices {
             tap: settings.tap.clone(),
             mac: device_mac(me),
             mtu,
-            routes: DeviceRoutes::new(&settings.bridge, listen, port),
+            routes: RouteCopies::new(&settings.bridge, Traffic::Vxlan { port, listen }),
             wanted,
         })
     }

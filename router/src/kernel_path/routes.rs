@@ -12,7 +12,7 @@ use wire::Mac;
 
 use super::Table;
 use super::paths::{self, Gateway};
-use crate::host::{PROTOCOL, devices};
+use crate::host::{PROTOCOL, devices, route_copies};
 use crate::rules::{IpFamily, PeerRoutes};
 
 /// The priority of weft's routes (metric).
@@ -210,8 +210,8 @@ impl KernelRoutes {
     }
 }
 
-/// Deletes the routes to addresses of these networks, or else all of weft, and the VXLAN devices of
-/// the router with this bridge.
+/// Deletes the routes to addresses of these networks, or else all of weft, and the routing tables
+/// and VXLAN devices of the router with this bridge.
 ///
 /// # Errors
 /// The kernel refuses.
@@ -221,5 +221,6 @@ pub fn withdraw(netlink: &mut Netlink, bridge: &str, range: &[IpNet]) -> anyhow:
             netlink.del_route(&route)?;
         }
     }
+    route_copies::delete(netlink, route_copies::pod_table(bridge))?;
     devices::delete(netlink, bridge)
 }

@@ -81,10 +81,15 @@ pub(crate) fn check_mismatch(cluster: &Cluster) -> Result<()> {
     })
 }
 
+/// Whether pods send to the cards of other nodes. The last release loses their packets after that.
+fn sends_to_cards(cluster: &Cluster) -> bool {
+    let case = cluster.case;
+    let has_route = case.underlay.shape != Shape::Nat && case.path.carrier != Carrier::Relay;
+    case.host.open && has_route && !cluster.has_old_router()
+}
+
 fn with_nodes(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
     let (case, world) = (cluster.case, &cluster.world);
-    let reach_cards =
-        case.host.open && case.underlay.shape != Shape::Nat && case.path.carrier != Carrier::Relay;
     let mut pairs = Vec::new();
     for (node, pod) in [(CLIENTS, cluster.open()), (SERVERS, cluster.client())] {
         let (netns, ends) = (&world.nodes[node].netns, Ends::of(pod, pod, family));
@@ -94,8 +99,7 @@ fn with_nodes(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
             ..ends
         };
         pairs.push(("node to pod", from_node));
-        // The last release loses pods' packets after this.
-        if reach_cards && !cluster.has_old_router() {
+        if sends_to_cards(cluster) {
             let card = case.underlay.address(world, node, family);
             pairs.push(("pod to node", ends.with_receiver(netns, card)));
         }
@@ -103,7 +107,8 @@ fn with_nodes(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
     Ok(pairs)
 }
 
-/// The clients' node translates a Service and its NodePort, as kube-proxy does.
+/// The clients' node translates a Service and its NodePort, as kube-proxy does. The servers' node
+/// translates a NodePort for its own pod.
 fn between_pods(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
     let (client, node) = (cluster.client(), &cluster.world.nodes[CLIENTS].netns);
     let (ip, service) = [("ip", "10.96.0.11"), ("ip6", "fd96::11")][family];
@@ -129,7 +134,7 @@ fn between_pods(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
         destination,
         ..Ends::of(client, cluster.open(), family)
     };
-    Ok(vec![
+    let mut pairs = vec![
         ("pod to pod", Ends::of(client, cluster.server(), family)),
         (
             "pod to local pod",
@@ -137,7 +142,24 @@ fn between_pods(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
         ),
         ("pod to Service", through(service.parse()?)),
         ("pod to NodePort", through(card)),
-    ])
+    ];
+    if sends_to_cards(cluster) {
+        let card = cluster
+            .case
+            .underlay
+            .address(&cluster.world, SERVERS, family);
+        let proxy = format!(
+            "nft 'table {ip} sizes {{
+                chain services {{
+                    type nat hook prerouting priority -100
+                    {ip} daddr {card} meta l4proto {{ tcp, udp }} th dport >= 32768 dnat to {backend}
+                }}
+            }}'"
+        );
+        shell(&cluster.world.nodes[SERVERS].netns, &proxy)?;
+        pairs.push(("pod to remote NodePort", through(card)));
+    }
+    Ok(pairs)
 }
 
 fn any(family: usize) -> IpAddr {

@@ -32,9 +32,18 @@ const COPIED: [u16; 7] = [
 /// Where a route sends packets, in the kernel's encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextHops {
+    mtu: Option<u32>,
     scope: Option<u8>,
     onlink: bool,
     attributes: BTreeMap<u16, Vec<u8>>,
+}
+
+impl NextHops {
+    /// Replaces the MTU. `None`: that of the interface.
+    #[must_use]
+    pub fn with_mtu(self, mtu: Option<u32>) -> Self {
+        Self { mtu, ..self }
+    }
 }
 
 impl Netlink {
@@ -81,6 +90,7 @@ impl Netlink {
         let mut message = message(&Route {
             table,
             protocol,
+            mtu: hops.mtu,
             scope: hops.scope,
             onlink: hops.onlink,
             ..Route::to(destination.into())
@@ -111,6 +121,7 @@ fn read_hops(answer: &Answer<'_>) -> Result<Option<(Route, NextHops)>, &'static 
         let all = answer.attributes(HEADER_LEN);
         let copied = all.filter(|(kind, _)| COPIED.contains(kind));
         let hops = NextHops {
+            mtu: route.mtu,
             scope: route.scope,
             onlink: route.onlink,
             attributes: copied

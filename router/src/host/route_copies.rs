@@ -1,9 +1,5 @@
-//! Keeps the VXLAN devices from obeying the path MTUs that the host has cached for its peers.
-//!
-//! Any ICMP error lowers the cached value for ten minutes, and a device then refuses full-size
-//! packets of pods (`skb_tunnel_check_pmtu`). The kernel stores the value in the route that a lookup
-//! without ports finds. So a rule for the devices' UDP port selects a table with copies of the
-//! routes to the peers. The host's other traffic keeps its path MTU discovery.
+//! Gives some traffic to other nodes its own MTU. A routing rule selects a table with copies of the
+//! host's routes to them, so the host's other traffic keeps its path MTU discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,49 +15,79 @@ use crate::rules::IpFamily;
 /// Shortest time between two comparisons of all routes, for each peer.
 const PACE: Duration = Duration::from_millis(5);
 
+/// The packets that take the copies.
+#[derive(Debug, Clone, Copy)]
+pub enum Traffic {
+    /// Those of the VXLAN devices, which must ignore cached path MTUs.
+    ///
+    /// Any ICMP error lowers the cached value for ten minutes, and a device then refuses full-size
+    /// packets of pods (`skb_tunnel_check_pmtu`). The kernel stores the value in the route that a
+    /// lookup without ports finds, so never in a copy.
+    Vxlan {
+        /// The devices' UDP port.
+        port: u16,
+        /// The address of the router's sockets.
+        listen: IpAddr,
+    },
+    /// Those of pods, which must not leave larger than the bridge's MTU.
+    ///
+    /// `br_netfilter` joins IPv6 fragments and forgets their size. If the datagram fits the card,
+    /// it leaves whole. A NodePort then cannot forward it to a pod, because routers do not
+    /// fragment IPv6.
+    Pods,
+}
+
 /// The routing table of the devices on this bridge. Its first byte is weft's protocol number.
-fn table_of(bridge: &str) -> u32 {
+pub fn vxlan_table(bridge: &str) -> u32 {
     let mix = |hash: u32, byte: u8| hash.wrapping_mul(131).wrapping_add(byte.into());
     u32::from(PROTOCOL) << 24 | bridge.bytes().fold(0, mix) & 0x00ff_ffff
 }
 
-/// Whether the rule selects the table of any router's devices.
-pub(in crate::host) fn is_of_devices(any: &AnyRule) -> bool {
-    any.port.is_some() && any.rule.table >> 24 == u32::from(PROTOCOL)
+/// The routing table of the pods on this bridge.
+pub fn pod_table(bridge: &str) -> u32 {
+    // No interface has a slash in its name.
+    vxlan_table(&format!("{bridge}/"))
 }
 
-/// The routes of one router's devices.
+/// Whether the rule selects the copies of any router.
+pub(super) fn selects_copies(any: &AnyRule) -> bool {
+    any.rule.table >> 24 == u32::from(PROTOCOL)
+}
+
+/// One table of copies, and its rules.
 #[derive(Debug)]
-pub struct DeviceRoutes {
+pub struct RouteCopies {
+    bridge: String,
+    traffic: Traffic,
     table: u32,
-    port: u16,
-    /// The devices' source address, if they are bound to one.
-    source: Option<IpAddr>,
     /// For each peer, the table from which its route is copied.
     origins: BTreeMap<IpAddr, Option<u32>>,
     next_comparison: Instant,
     has_warned: bool,
 }
 
-impl DeviceRoutes {
-    /// Changes nothing yet. `listen` is the address of the router's sockets.
-    pub fn new(bridge: &str, listen: IpAddr, port: u16) -> Self {
+impl RouteCopies {
+    /// Changes nothing yet.
+    pub fn new(bridge: &str, traffic: Traffic) -> Self {
         Self {
-            table: table_of(bridge),
-            port,
-            source: Some(listen).filter(|listen| !listen.is_unspecified()),
+            bridge: bridge.to_owned(),
+            traffic,
+            table: match traffic {
+                Traffic::Vxlan { .. } => vxlan_table(bridge),
+                Traffic::Pods => pod_table(bridge),
+            },
             origins: BTreeMap::new(),
             next_comparison: Instant::now(),
             has_warned: false,
         }
     }
 
-    /// Follows the host's routes to these peers. Without a copy, a device uses the original.
+    /// Follows the host's routes to these peers. Without a copy, packets take the original.
     pub fn keep(&mut self, netlink: &mut Netlink, peers: &BTreeSet<IpAddr>) {
         let copied = self.keep_routes(netlink, peers);
         let result = copied.and(self.keep_rules(netlink));
         if let (Err(error), false) = (&result, self.has_warned) {
-            tracing::warn!(%error, "cannot protect the kernel path from cached path MTUs");
+            tracing::warn!(%error, table = self.table, "cannot copy the routes to other nodes");
         }
         self.has_warned =
             result.is_err() || self.has_warned && self.origins.values().any(Option::is_none);
@@ -100,15 +126,18 @@ impl DeviceRoutes {
         result
     }
 
-    /// Returns the table of the original, if the peer has a route.
+    /// Returns the table of the original, if the peer gets a copy.
     fn copy(
         &self,
         netlink: &mut Netlink,
         peer: IpAddr,
         copy: Option<&NextHops>,
     ) -> Result<Option<u32>, NetlinkError> {
-        let source = self.source.filter(|own| own.is_ipv4() == peer.is_ipv4());
-        let Some((origin, hops)) = netlink.next_hops(peer, source)? else {
+        let wanted = match self.traffic {
+            Traffic::Vxlan { listen, .. } => for_devices(netlink, listen, peer)?,
+            Traffic::Pods => for_pods(netlink, &self.bridge, peer)?,
+        };
+        let Some((origin, hops)) = wanted else {
             return Ok(None);
         };
         if copy != Some(&hops) {
@@ -118,8 +147,13 @@ impl DeviceRoutes {
     }
 
     /// A rule comes just before those of the originals. No earlier, because the operator may have one
-    /// for the port, and `wg-quick` numbers its rules downwards from the first one.
+    /// for the traffic, and `wg-quick` numbers its rules downwards from the first one.
     fn keep_rules(&self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+        let (from, port) = match self.traffic {
+            // Without the interface, the kernel dissects each packet that it receives.
+            Traffic::Vxlan { port, .. } => ("lo", Some(port)),
+            Traffic::Pods => (&*self.bridge, None),
+        };
         let rules = netlink.all_rules()?;
         for family in IpFamily::ALL {
             let peers = self.origins.iter().filter(|(peer, _)| family.has(**peer));
@@ -129,9 +163,9 @@ impl DeviceRoutes {
                 of_origin.min_by_key(|any| !any.always_applies_to(*peer))
             });
             let first = selecting.min_by_key(|any| any.rule.priority);
-            let wanted = first.map(|first| AnyRule::for_port(self.port, self.table, &first.rule));
+            let wanted = first.map(|first| AnyRule::before(&first.rule, self.table, port));
             if let Some(missing) = wanted.filter(|wanted| !rules.contains(wanted)) {
-                netlink.add_any_rule(&missing)?;
+                netlink.add_any_rule(&missing, Some(from))?;
             }
             for own in of_family().filter(|any| any.rule.table == self.table) {
                 if Some(*own) != wanted {
@@ -143,9 +177,39 @@ impl DeviceRoutes {
     }
 }
 
-/// Deletes the rules and routes of the devices on this bridge.
-pub(super) fn delete(netlink: &mut Netlink, bridge: &str) -> Result<(), NetlinkError> {
-    let table = table_of(bridge);
+/// The table of the original route to a peer, and the copy for [`Traffic::Vxlan`].
+fn for_devices(
+    netlink: &mut Netlink,
+    listen: IpAddr,
+    peer: IpAddr,
+) -> Result<Option<(u32, NextHops)>, NetlinkError> {
+    let is_bound = !listen.is_unspecified() && listen.is_ipv4() == peer.is_ipv4();
+    let found = netlink.next_hops(peer, is_bound.then_some(listen))?;
+    Ok(found.map(|(origin, hops)| (origin, hops.with_mtu(None))))
+}
+
+/// The same for [`Traffic::Pods`]. A route that is no wider than the bridge needs no copy.
+fn for_pods(
+    netlink: &mut Netlink,
+    bridge: &str,
+    peer: IpAddr,
+) -> Result<Option<(u32, NextHops)>, NetlinkError> {
+    let (Some(bridge), Some(route)) = (netlink.link(bridge)?, netlink.route_to(peer)?) else {
+        return Ok(None);
+    };
+    let of_card = netlink.link_by_index(route.oif)?.map(|card| card.mtu);
+    if route.mtu.or(of_card) <= Some(bridge.mtu) {
+        return Ok(None);
+    }
+    let found = netlink.next_hops(peer, None)?;
+    Ok(found.map(|(origin, hops)| (origin, hops.with_mtu(Some(bridge.mtu)))))
+}
+
+/// Deletes a table of copies, and its rules.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn delete(netlink: &mut Netlink, table: u32) -> Result<(), NetlinkError> {
     // A kernel without policy routing cannot list rules.
     for any in netlink.all_rules().unwrap_or_default() {
         if any.rule.table == table {
@@ -171,7 +235,8 @@ mod tests {
                 ip address add fd00::1/64 dev eth0 nodad",
             );
             let mut netlink = Netlink::open().unwrap();
-            let mut routes = DeviceRoutes::new("br", [0; 16].into(), 6786);
+            let (port, listen) = (6786, [0; 16].into());
+            let mut routes = RouteCopies::new("br", Traffic::Vxlan { port, listen });
             let table = routes.table;
             for (ip, peer, net) in [
                 ("ip", "198.18.0.2", "192.0.2."),
@@ -212,10 +277,44 @@ mod tests {
                         );
                     }
                 }
-                delete(&mut netlink, "br").unwrap();
+                delete(&mut netlink, table).unwrap();
                 let left = shell(&format!("{ip} rule; {ip} route show table all"));
                 assert!(!left.contains(&table.to_string()), "{left}");
             }
+        });
+    }
+
+    #[test]
+    #[ignore = "needs namespaces: .ci/test"]
+    fn pods_get_the_mtu_of_the_bridge_unless_the_route_is_narrower() {
+        in_namespace("pod-copies", || {
+            shell(
+                "ip link add eth0 up type veth peer name far && ip link set far up
+                ip link set lo up && ip address add fd00::1/64 dev eth0 nodad
+                ip link add name br up mtu 1430 type bridge",
+            );
+            let mut netlink = Netlink::open().unwrap();
+            let mut routes = RouteCopies::new("br", Traffic::Pods);
+            let nodes = ["fd00::1", "fd00::2"].map(|node| node.parse().unwrap());
+            let mtu = |from| {
+                let get = format!("ip -6 route get fd00::2 {from} | grep -o 'mtu [0-9]*' || :");
+                shell(&get).trim().replace("mtu ", "")
+            };
+            for (change, expected) in [
+                ("link set dev br up", ["1430", ""]),
+                ("link set dev br mtu 1400", ["1400", ""]),
+                ("link set eth0 mtu 1350", ["", ""]),
+                ("link set eth0 mtu 9000", ["1400", ""]),
+                ("route add fd00::2 dev eth0 mtu 1500", ["1400", "1500"]),
+                ("route replace fd00::2 dev eth0 mtu 1300", ["1300", "1300"]),
+            ] {
+                shell(&format!("ip {change}"));
+                routes.next_comparison = Instant::now();
+                routes.keep(&mut netlink, &nodes.into());
+                assert_eq!(["iif br", ""].map(mtu), expected, "{change}");
+            }
+            let left = shell("ip -6 rule; ip -6 route show table all");
+            assert!(!left.contains(&routes.table.to_string()), "{left}");
         });
     }
 }
