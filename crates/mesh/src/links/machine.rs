@@ -209,7 +209,8 @@ impl Links {
                 (true, Agreement::None) => (None, Some(format!("not used: {}", why_sealed(peer)))),
                 (true, Agreement::Refused) => (None, Some(format!("not used: {UNTRUSTED}"))),
             };
-            let unanswered = sealed.is_none() && peer.barred.is_none() && path.is_unanswered();
+            let unanswered =
+                sealed.is_none() && peer.refused_address.is_none() && path.is_unanswered();
             let (state, reason) = match sealed {
                 Some(reason) => (LinkState::Down, Some(reason)),
                 None => (path.state(), path.reason().map(str::to_owned)),

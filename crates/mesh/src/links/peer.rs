@@ -111,7 +111,7 @@ pub(super) struct Peer {
     /// Whether `facts` are those of the last router, and the mesh has said nothing yet.
     pub(super) inherited: bool,
     /// A public address at which the peer answers, but to which frames may not move.
-    pub(super) barred: Option<IpAddr>,
+    pub(super) refused_address: Option<IpAddr>,
     pub(super) answers: Bucket,
     /// Addresses under which the peer is in `Links::at`.
     pub(super) at: Vec<IpAddr>,
@@ -146,7 +146,7 @@ impl Peer {
             heard: None,
             doubted: false,
             inherited: false,
-            barred: None,
+            refused_address: None,
             answers: Bucket::new(rate, rate),
             at: Vec::new(),
         }

@@ -54,7 +54,7 @@ pub(super) struct Sent {
     pub(super) expires: Duration,
     pub(super) expired: bool,
     /// Whether a small probe that left with it was answered.
-    pub(super) witnessed: bool,
+    pub(super) small_answered: bool,
     pub(super) endpoint: SocketAddr,
     pub(super) purpose: Purpose,
 }
@@ -93,7 +93,7 @@ pub(super) struct ProbedPath {
     /// The kernel's last error, until an answer arrives or a probe is lost without an error.
     error: Option<String>,
     /// The slots that an answer gives back to the probe budget.
-    pub(super) deposit: Option<(Urgency, u32)>,
+    pub(super) refundable: Option<(Urgency, u32)>,
     /// Whether the next probe is due at once.
     hurried: bool,
     /// When an observed address was last probed.
@@ -145,7 +145,7 @@ impl ProbedPath {
             failed: now,
             alive_since: now,
             error: None,
-            deposit: None,
+            refundable: None,
             hurried: false,
             learned: None,
             better_asked: now,
@@ -364,7 +364,7 @@ impl ProbedPath {
         if !matches!(sent.purpose, Purpose::Size(_)) {
             self.streak = self.streak.saturating_add(1);
             for other in &mut self.outstanding {
-                other.witnessed |= other.at == sent.at;
+                other.small_answered |= other.at == sent.at;
             }
         }
         if self.is_alive() {

@@ -86,10 +86,10 @@ impl PeerMonitor {
         linked.retain(|id, _| known.contains(id));
         for (id, (_, link)) in view.link_table.peers() {
             // Such a link may have left its private network, which the next router must know.
-            let has_fled = self.settings.encryption == Some(false)
+            let is_outside = self.settings.encryption == Some(false)
                 && link.protection == Protection::Sealed
                 && linked.contains_key(id);
-            if link.relay.is_none() && !has_fled {
+            if link.relay.is_none() && !is_outside {
                 linked.insert(*id, link.endpoint.ip().to_canonical());
             }
         }

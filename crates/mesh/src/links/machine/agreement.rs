@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::confinement::why_barred;
+use super::confinement::why_confined;
 use super::{Links, Timer};
 use crate::links::candidates::Candidates;
 use crate::links::peer::Peer;
@@ -24,8 +24,8 @@ pub(super) const UNTRUSTED: &str =
 
 /// Status text for a peer without an agreement.
 pub(super) fn why_sealed(peer: &Peer) -> String {
-    match peer.barred {
-        Some(address) => format!("frames are encrypted: {}", why_barred(address)),
+    match peer.refused_address {
+        Some(address) => format!("frames are encrypted: {}", why_confined(address)),
         None => "frames are encrypted".to_owned(),
     }
 }
@@ -111,7 +111,8 @@ impl Links {
         let there = sent.endpoint.ip().to_canonical();
         let here = observed.ip().to_canonical();
         let agreement = match (
-            self.trusts(there).filter(|_| peer.barred != Some(there)),
+            self.trusts(there)
+                .filter(|_| peer.refused_address != Some(there)),
             plain,
         ) {
             (None, _) => Agreement::None,

@@ -60,11 +60,11 @@ impl Links {
         let elsewhere = self.config.sealed && self.plain_at(peer) != Some(from.ip());
         let exposes = self.exposes(probe.source, from.ip());
         // While the private path works, a public source is only a NAT or an asymmetric route.
-        let has_fled = exposes && !peer.is_well();
-        if has_fled && !arrived.relayed {
-            peer.barred = Some(from.ip());
+        let is_outside = exposes && !peer.is_well();
+        if is_outside && !arrived.relayed {
+            peer.refused_address = Some(from.ip());
         }
-        if (has_fled && !self.config.sealed)
+        if (is_outside && !self.config.sealed)
             || (vxlan && (self.is_vxlan_disabled(peer) || elsewhere))
         {
             self.counters.answers_barred += 1;
@@ -228,7 +228,7 @@ impl Links {
                 }
             }
         }
-        if let Some((urgency, count)) = path.deposit.take() {
+        if let Some((urgency, count)) = path.refundable.take() {
             self.budget.refund(urgency, count);
         }
         let change = path.answered(sent, now);

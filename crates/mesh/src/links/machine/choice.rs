@@ -6,7 +6,7 @@ use std::time::Duration;
 use wire::{Encapsulation, Link, PeerId, Protection};
 
 use super::agreement::{UNTRUSTED, why_sealed};
-use super::confinement::why_barred;
+use super::confinement::why_confined;
 use super::waiting::lost;
 use super::{Agreement, Links, Timer};
 use crate::links::change::LinkChange;
@@ -266,8 +266,8 @@ fn why_not(peer: &Peer, kind: PathKind) -> String {
     if path.candidates.is_empty() {
         return "no known address".to_owned();
     }
-    if let Some(address) = peer.barred.filter(|_| !path.is_alive()) {
-        return why_barred(address);
+    if let Some(address) = peer.refused_address.filter(|_| !path.is_alive()) {
+        return why_confined(address);
     }
     match path.reason() {
         Some(reason) if !path.is_alive() => reason.to_owned(),

@@ -20,7 +20,7 @@ use crate::links::{LinkConfig, PeerFacts};
 const SHARED: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
 
 /// Status text for a peer that is heard only at a public address.
-pub(super) fn why_barred(address: IpAddr) -> String {
+pub(super) fn why_confined(address: IpAddr) -> String {
     format!(
         "no reply in the private network, and unencrypted frames move to {address} only with \
          --public-failover on"
@@ -100,14 +100,14 @@ impl Links {
             let stays = path.is_alive() && !path.candidates.has_better(&peer.facts.interfaces);
             if is_used && (met_privately || stays) {
                 self.confine(id, address);
-                peer.barred = None;
+                peer.refused_address = None;
             }
             return true;
         }
         // It may be the same address as before, if its route has left the tunnel.
         if self.confined.contains_key(&id) && self.is_unprotected(address) {
             if is_direct && (is_used || path.is_failing()) {
-                peer.barred = Some(address);
+                peer.refused_address = Some(address);
             }
             return self.config.sealed;
         }

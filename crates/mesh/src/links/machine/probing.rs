@@ -114,7 +114,7 @@ impl Links {
         // The limits are for probes that go nowhere. So each path that is back makes room for the
         // next, and a repair takes about as long with any number of peers.
         let is_doubted = path.state() == LinkState::Down || path.is_suspect() || path.is_hurried();
-        path.deposit = (is_doubted || urgency == Urgency::Repair).then_some((urgency, count));
+        path.refundable = (is_doubted || urgency == Urgency::Repair).then_some((urgency, count));
         for target in endpoint.into_iter().chain(path.candidates.next(others)) {
             let purpose = match endpoint {
                 Some(current) if current != target => Purpose::Address,
@@ -234,7 +234,7 @@ impl Links {
             at: now,
             expires,
             expired: false,
-            witnessed: false,
+            small_answered: false,
             endpoint,
             purpose,
         });

@@ -45,7 +45,7 @@ impl Links {
         match sent.purpose {
             Purpose::Address => {}
             Purpose::Loss => path.meter.overdue(false),
-            Purpose::Size(size) if sent.witnessed => path.pmtu.unanswered(size, now),
+            Purpose::Size(size) if sent.small_answered => path.pmtu.unanswered(size, now),
             Purpose::Size(size) => path.pmtu.postpone(size),
             Purpose::Alive => {
                 if path.missed(sent, &reason, timing, now) == Change::WentDown {
