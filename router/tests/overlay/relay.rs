@@ -87,7 +87,7 @@ fn blocked_nodes_use_a_relay_until_they_are_reconnected() {
         way(&world, 0, 1) == DIRECT
     });
 
-    // Full-size packets of pods do not fit. They are fragmented or cause an ICMP error.
+    // Full-size packets of pods do not fit. The router splits them.
     let (a, c) = (&world.pods[0], &world.pods[2]);
     assert!(pings(&a.netns, v4(c), 1450 - 28));
 

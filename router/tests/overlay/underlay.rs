@@ -61,7 +61,7 @@ fn mtu_changes_of_the_path_are_detected() {
             .any(|line| line.contains("vxlan") && line.contains("1250")),
         "{links}"
     );
-    // Full-size packets of pods are fragmented or cause an ICMP error, but are not lost.
+    // Full-size packets of pods are split, and not lost.
     assert!(pings(&world.pods[0].netns, v4(&world.pods[1]), 1450 - 28));
     for port in ["node1", "node2"] {
         set_mtu(&underlay, port, 1500);
