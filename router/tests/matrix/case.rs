@@ -108,6 +108,11 @@ impl Case {
         self.settings.password || self.begins_encrypted() || self.event.name == ENCRYPTION.name
     }
 
+    /// Whether unencrypted nodes in one subnet get direct routes.
+    pub(crate) fn has_routes(self) -> bool {
+        self.path.carrier == Carrier::Routes && self.host.routes
+    }
+
     /// Direct routes fall back to the kernel's VXLAN where routed packets do not pass unchanged.
     /// [`routed`] has their other differences from a switch. Only the routers get through a NAT.
     pub(crate) fn carrier(self, encrypts: bool) -> Carrier {

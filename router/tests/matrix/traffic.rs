@@ -313,18 +313,21 @@ fn check_shortcut(cluster: &Cluster) -> Result<()> {
         let (near, _far, target) = ends.udp()?;
         for node in [CLIENTS, SERVERS] {
             let node = &cluster.world.nodes[node];
-            let mut paths = status(node)?
-                .peers
-                .into_iter()
-                .filter_map(|peer| peer.kernel);
-            let has_routes = paths.any(|path| path.next_hop == Some(NextHop::Direct));
-            // Routes can work while a firewall is flushed.
-            if cluster.case.event.name != "flush" {
-                let qdiscs = shell(&node.netns, "tc qdisc show dev eth0")?;
+            wait(|| {
+                let peers = status(node)?.peers.into_iter();
+                let mut paths = peers.filter_map(|peer| peer.kernel);
+                let has_routes = paths.any(|path| path.next_hop == Some(NextHop::Direct));
+                let filters = shell(&node.netns, "tc filter show dev eth0 ingress")?;
                 ensure!(
-                    qdiscs.contains("clsact") == has_routes,
-                    "only direct routes need the program on the underlay: {qdiscs}"
+                    filters.contains("weft-shortcut") == has_routes,
+                    "only direct routes need the program on the underlay: {filters}"
                 );
+                Ok(())
+            })?;
+            // Routes can work while a firewall is flushed.
+            if !cluster.case.has_routes() && cluster.case.event.name != "flush" {
+                let qdiscs = shell(&node.netns, "tc qdisc show dev eth0")?;
+                ensure!(!qdiscs.contains("clsact"), "the underlay has {qdiscs}");
             }
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
