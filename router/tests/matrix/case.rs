@@ -121,10 +121,10 @@ impl Case {
             Carrier::Relay => Carrier::Relay,
             _ if encrypts => Carrier::Encrypted,
             _ if shape == Shape::Nat => Carrier::Router,
+            _ if self.has_routes() && shape != Shape::Gateway => Carrier::Routes,
             // IPv6 needs an MTU of 1280, which leaves no room for VXLAN.
             _ if shape == Shape::Vpn && self.settings.dual => Carrier::Router,
-            Carrier::Encrypted => Carrier::Vxlan,
-            Carrier::Routes if !self.host.routes || shape == Shape::Gateway => Carrier::Vxlan,
+            Carrier::Encrypted | Carrier::Routes => Carrier::Vxlan,
             carrier => carrier,
         }
     }
