@@ -284,6 +284,8 @@ pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
     let (carrier, node) = (cluster.carrier(), &cluster.world.nodes[SERVERS].netns);
     let mut probe = Probe::new(cluster)?;
     for family in cluster.families() {
+        // This waits behind the queue of a slow line, which would fill the captures.
+        probe.run(family, true, udp)?;
         let (mut tap, mut wire) = (capture(node, "weft-tap")?, capture(node, IFNAME)?);
         let seen = probe.run(family, true, udp)?;
         ensure!(seen.iter().all(|seen| seen.is_whole()), "UDP: {seen:?}");
