@@ -89,6 +89,7 @@ impl Case {
                 check_carrier(&cluster).context("at the end"),
                 sizes::check_mismatch(&cluster),
                 check_refusals(&cluster),
+                wait(|| cluster.check_health()).context("at the end"),
                 check_names(&cluster).context("DNS"),
             ],
             (event, traffic) => vec![event, traffic],

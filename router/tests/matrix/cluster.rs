@@ -213,6 +213,14 @@ impl Cluster {
         }
     }
 
+    /// No node may call a working network bad.
+    pub(crate) fn check_health(&self) -> Result<()> {
+        let mut faults = self.faults()?;
+        faults.retain(|fault| fault.health == Health::Bad);
+        ensure!(faults.is_empty(), "weft status says {faults:?}");
+        Ok(())
+    }
+
     /// Disturbs the line, and checks for a while that the routers keep their links, carriers and MTUs,
     /// and that none calls its health bad.
     pub(crate) fn disturb(&self) -> Result<()> {
@@ -221,9 +229,7 @@ impl Cluster {
         };
         let look = || {
             self.check_status()?;
-            let mut faults = self.faults()?;
-            faults.retain(|fault| fault.health == Health::Bad);
-            ensure!(faults.is_empty(), "weft status says {faults:?}");
+            self.check_health()?;
             let peers = self.linked(CLIENTS)?.peers.into_iter();
             let peers = peers.chain(self.linked(SERVERS)?.peers);
             let far_ends = peers.filter(|peer| peer.name != self.world.nodes[THIRD].layout.name);

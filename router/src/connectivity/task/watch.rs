@@ -24,7 +24,7 @@ use crate::connectivity::packet::Station;
 use crate::connectivity::patience::{TRIES, mesh_delay, pause, strain};
 use crate::connectivity::watch::{Faults, Linked, Lost, Own, Seen, Turn, Watch};
 use crate::rules::packet_rules::SLOW_COMMIT;
-use crate::rules::{IpFamily, probes};
+use crate::rules::{IpFamily, LOOPBACK_INDEX, probes};
 use crate::settings::Settings;
 
 /// Time limit for other nodes to tell their endpoints, on a fast network and on any. Late answers
@@ -202,10 +202,10 @@ async fn look(
     let passed = endpoints
         .into_iter()
         .filter(|(name, _)| seen.lost(name).is_none());
-    let reached = passed.map(|(name, address)| {
-let (endpoint, rtt) = (SocketAddr::new(address, ECHO_PORT), seen.rtt(&name));
-// Twice, to outlast the trial of a direct route, or three lost ARP requests of the kernel.
-async move { (answers(endpoint, rtt).await || answers(endpoint, rtt).await).then_some(name) }
+    let reached = passed.map(async |(name, address)| {
+        let (endpoint, rtt) = (SocketAddr::new(address, ECHO_PORT), seen.rtt(&name));
+        // Twice, to outlast the trial of a direct route, or three lost ARP requests of the kernel.
+        (answers(endpoint, rtt).await || answers(endpoint, rtt).await).then_some(name)
     });
     let me = &handles.settings.name;
     let lost = |Outcome { result, .. }: &Outcome| {
@@ -245,7 +245,9 @@ async fn beyond(handles: &Handles, v4: bool) -> Option<Station> {
         let bridge = netlink.link(&bridge).ok()??;
         let route = netlink.route_to(ip).ok()??;
         let mac = bridge.mac;
-        (route.oif != bridge.index).then_some(Station { mac, ip })
+        // Test networks give the address to a node.
+        let leaves = ![bridge.index, LOOPBACK_INDEX].contains(&route.oif);
+        leaves.then_some(Station { mac, ip })
     };
     tokio::task::spawn_blocking(look).await.ok().flatten()
 }
