@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use wire::ethernet::IPV6_MIN_MTU;
-use wire::{Encapsulation, Link, PeerId, Protection, Trouble, vxlan};
+use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 
 use super::automatic_mtu;
 use crate::conditions::Conditions;
@@ -129,9 +129,10 @@ impl PeerMonitor {
         let mut lasting = Vec::new();
         for peer in &view.peers {
             let has_devices = has_device && peer.kernel_port == settings.kernel_vxlan_port();
+            let wanted = has_devices.then(|| settings.datapath.unwrap_or(NextHop::Vxlan));
             if let Some((_, link)) = view.link_table.peers().get(&peer.id)
                 && let Some(other) = peer.mtu
-                && let Some(trouble) = judge(link, [own, other], least, has_devices)
+                && let Some(trouble) = judge(link, [own, other], least, wanted)
             {
                 self.suspected.insert((trouble, peer.id));
                 if before.contains(&(trouble, peer.id)) {
@@ -169,7 +170,13 @@ impl PeerMonitor {
 }
 
 /// What another MTU for the pods of both nodes would improve. It cannot be below `least`.
-fn judge(link: &Link, [own, other]: [u16; 2], least: u16, has_devices: bool) -> Option<Trouble> {
+/// `wanted` is the kernel path that the settings allow.
+fn judge(
+    link: &Link,
+    [own, other]: [u16; 2],
+    least: u16,
+    wanted: Option<NextHop>,
+) -> Option<Trouble> {
     // The headers of sleeve and of encryption are no fault of the network.
     let spare = match link.encapsulation {
         Encapsulation::Vxlan => 0,
@@ -182,8 +189,10 @@ fn judge(link: &Link, [own, other]: [u16; 2], least: u16, has_devices: bool) -> 
     } else if link.mtu.saturating_add(spare).max(least) < own.min(other) {
         Some(Trouble::PathMtu)
     } else {
-        let could_switch = has_devices && link.encapsulation == Encapsulation::Vxlan;
-        (could_switch && own != other && link.mtu >= least).then_some(Trouble::MtuMismatch)
+        // A direct route needs no room for VXLAN.
+        let would_fit = wanted? == NextHop::Direct || link.mtu >= least;
+        let is_plain = link.encapsulation == Encapsulation::Vxlan;
+        (is_plain && would_fit && own != other).then_some(Trouble::MtuMismatch)
     }
 }
 
@@ -195,22 +204,25 @@ mod tests {
     fn only_what_another_mtu_improves_is_a_condition() {
         use Encapsulation::{Sleeve, Vxlan};
         use Trouble::{MtuMismatch, PathMtu};
-        for case @ (encapsulation, mtu, pods, least, has_devices, expected) in [
-            (Vxlan, 1450, [1450, 1450], 0, true, None),
-            (Vxlan, 1449, [1450, 1450], 0, true, Some(PathMtu)),
-            (Vxlan, 1414, [1450, 1414], 0, true, Some(MtuMismatch)),
-            (Vxlan, 1414, [1414, 1450], 0, true, Some(MtuMismatch)),
-            (Vxlan, 1414, [1450, 1414], 0, false, None),
-            (Vxlan, 1230, [1280, 1280], 1280, true, None),
-            (Vxlan, 1230, [1450, 1450], 1280, true, Some(PathMtu)),
-            (Sleeve, 1414, [1450, 1450], 0, true, None),
-            (Sleeve, 1314, [1414, 1414], 0, false, Some(PathMtu)),
+        let (vxlan, direct) = (Some(NextHop::Vxlan), Some(NextHop::Direct));
+        for case @ (encapsulation, mtu, pods, least, wanted, expected) in [
+            (Vxlan, 1450, [1450, 1450], 0, vxlan, None),
+            (Vxlan, 1449, [1450, 1450], 0, vxlan, Some(PathMtu)),
+            (Vxlan, 1414, [1450, 1414], 0, vxlan, Some(MtuMismatch)),
+            (Vxlan, 1414, [1414, 1450], 0, vxlan, Some(MtuMismatch)),
+            (Vxlan, 1414, [1450, 1414], 0, None, None),
+            (Vxlan, 1230, [1280, 1280], 1280, vxlan, None),
+            (Vxlan, 1230, [1450, 1450], 1280, vxlan, Some(PathMtu)),
+            (Vxlan, 1230, [1430, 1280], 1280, vxlan, None),
+            (Vxlan, 1230, [1430, 1280], 1280, direct, Some(MtuMismatch)),
+            (Sleeve, 1414, [1450, 1450], 0, vxlan, None),
+            (Sleeve, 1314, [1414, 1414], 0, None, Some(PathMtu)),
         ] {
             let link = Link {
                 encapsulation,
                 ..Link::vxlan(None, ([192, 0, 2, 1], 6784).into(), mtu)
             };
-            assert_eq!(judge(&link, pods, least, has_devices), expected, "{case:?}");
+            assert_eq!(judge(&link, pods, least, wanted), expected, "{case:?}");
         }
     }
 }
