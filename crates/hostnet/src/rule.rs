@@ -60,8 +60,8 @@ impl AnyRule {
         }
     }
 
-    /// Selects a table just before the rule `next`, for packets from one interface. With a port,
-    /// only for UDP datagrams to it.
+    /// Selects a table just before the rule `next`. With a port, only for UDP datagrams to it.
+    /// [`Netlink::add_any_rule`] has to get an interface for it.
     pub fn before(next: &Rule, table: u32, port: Option<u16>) -> Self {
         let all = IpNet::new_assert(everywhere(next.to), 0);
         let rule = Rule {
@@ -97,10 +97,10 @@ impl Netlink {
 
     /// Adds a rule for packets from an interface, or from all. This machine's own come from `lo`.
     /// Succeeds if the rule exists.
-    pub fn add_any_rule(&mut self, any: &AnyRule, from: Option<&str>) -> Result<(), NetlinkError> {
+    pub fn add_any_rule(&mut self, any: &AnyRule, iif: Option<&str>) -> Result<(), NetlinkError> {
         let mut message = any.message();
-        let from = from.map(|name| RuleAttribute::Iifname(name.to_owned()));
-        message.attributes.extend(from);
+        let iif = iif.map(|name| RuleAttribute::Iifname(name.to_owned()));
+        message.attributes.extend(iif);
         let message = RouteNetlinkMessage::NewRule(message);
         let operation = format_args!("add {}", any.rule);
         match self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore) {

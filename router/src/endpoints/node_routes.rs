@@ -35,7 +35,7 @@ impl Reconciler for NodeRoutes {
     fn interval(&self) -> Duration {
         self.inventory
             .as_ref()
-            .map_or(RARELY, |_| Duration::from_secs(2))
+            .map_or(RARELY, |_| Duration::from_secs(5))
     }
 
     async fn run(&mut self) -> Findings {

@@ -1,6 +1,8 @@
 //! Gives some traffic to other nodes its own MTU. A routing rule selects a table with copies of the
 //! host's routes to them, so the host's other traffic keeps its path MTU discovery.
 
+mod pods;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -31,22 +33,27 @@ pub enum Traffic {
     },
     /// Those of pods, which must not leave larger than the bridge's MTU.
     ///
-    /// `br_netfilter` joins IPv6 fragments and forgets their size. If the datagram fits the card,
+    /// `br_netfilter` reassembles IPv6 fragments and forgets their size. If the datagram fits the card,
     /// it leaves whole. A NodePort then cannot forward it to a pod, because routers do not
     /// fragment IPv6.
     Pods,
 }
 
-/// The routing table of the devices on this bridge. Its first byte is weft's protocol number.
-pub fn vxlan_table(bridge: &str) -> u32 {
+/// A routing table for this name. Its first byte is weft's protocol number.
+fn table_of(name: &str) -> u32 {
     let mix = |hash: u32, byte: u8| hash.wrapping_mul(131).wrapping_add(byte.into());
-    u32::from(PROTOCOL) << 24 | bridge.bytes().fold(0, mix) & 0x00ff_ffff
+    u32::from(PROTOCOL) << 24 | name.bytes().fold(0, mix) & 0x00ff_ffff
+}
+
+/// The routing table of the devices on this bridge.
+pub fn vxlan_table(bridge: &str) -> u32 {
+    table_of(bridge)
 }
 
 /// The routing table of the pods on this bridge.
 pub fn pod_table(bridge: &str) -> u32 {
     // No interface has a slash in its name.
-    vxlan_table(&format!("{bridge}/"))
+    table_of(&format!("{bridge}/"))
 }
 
 /// Whether the rule selects the copies of any router.
@@ -84,33 +91,34 @@ impl RouteCopies {
 
     /// Follows the host's routes to these peers. Without a copy, packets take the original.
     pub fn keep(&mut self, netlink: &mut Netlink, peers: &BTreeSet<IpAddr>) {
-        let copied = self.keep_routes(netlink, peers);
+        let compares_all = Instant::now() >= self.next_comparison;
+        let copied = self.keep_routes(netlink, peers, compares_all);
         let result = copied.and(self.keep_rules(netlink));
         if let (Err(error), false) = (&result, self.has_warned) {
             tracing::warn!(%error, table = self.table, "cannot copy the routes to other nodes");
         }
-        self.has_warned =
-            result.is_err() || self.has_warned && self.origins.values().any(Option::is_none);
+        self.has_warned = result.is_err() || self.has_warned && !compares_all;
     }
 
     fn keep_routes(
         &mut self,
         netlink: &mut Netlink,
         peers: &BTreeSet<IpAddr>,
+        compares_all: bool,
     ) -> Result<(), NetlinkError> {
         let mut copies = BTreeMap::new();
-        if Instant::now() >= self.next_comparison {
+        if compares_all {
             copies = netlink.host_routes(self.table)?;
             self.origins.clear();
             let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
             self.next_comparison = Instant::now() + PACE * count;
         }
-        let mut result = Ok(());
+        let (mut result, mut mtus) = (Ok(()), pods::Mtus::default());
         for peer in peers {
             if self.origins.contains_key(peer) {
                 continue;
             }
-            let copied = self.copy(netlink, *peer, copies.get(peer));
+            let copied = self.copy(netlink, &mut mtus, *peer, copies.get(peer));
             let origin = copied.unwrap_or_else(|error| {
                 result = Err(error);
                 None
@@ -130,12 +138,13 @@ impl RouteCopies {
     fn copy(
         &self,
         netlink: &mut Netlink,
+        mtus: &mut pods::Mtus,
         peer: IpAddr,
         copy: Option<&NextHops>,
     ) -> Result<Option<u32>, NetlinkError> {
         let wanted = match self.traffic {
             Traffic::Vxlan { listen, .. } => for_devices(netlink, listen, peer)?,
-            Traffic::Pods => for_pods(netlink, &self.bridge, peer)?,
+            Traffic::Pods => mtus.copy(netlink, &self.bridge, peer)?,
         };
         let Some((origin, hops)) = wanted else {
             return Ok(None);
@@ -149,7 +158,7 @@ impl RouteCopies {
     /// A rule comes just before those of the originals. No earlier, because the operator may have one
     /// for the traffic, and `wg-quick` numbers its rules downwards from the first one.
     fn keep_rules(&self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
-        let (from, port) = match self.traffic {
+        let (iif, port) = match self.traffic {
             // Without the interface, the kernel dissects each packet that it receives.
             Traffic::Vxlan { port, .. } => ("lo", Some(port)),
             Traffic::Pods => (&*self.bridge, None),
@@ -162,10 +171,14 @@ impl RouteCopies {
                 let of_origin = of_family().filter(|any| Some(any.rule.table) == *origin);
                 of_origin.min_by_key(|any| !any.always_applies_to(*peer))
             });
-            let first = selecting.min_by_key(|any| any.rule.priority);
-            let wanted = first.map(|first| AnyRule::before(&first.rule, self.table, port));
+            let next = match self.traffic {
+                Traffic::Vxlan { .. } => selecting.min_by_key(|any| any.rule.priority),
+                // An early rule for one node must not take pods past the rules for the others.
+                Traffic::Pods => selecting.max_by_key(|any| any.rule.priority),
+            };
+            let wanted = next.map(|next| AnyRule::before(&next.rule, self.table, port));
             if let Some(missing) = wanted.filter(|wanted| !rules.contains(wanted)) {
-                netlink.add_any_rule(&missing, Some(from))?;
+                netlink.add_any_rule(&missing, Some(iif))?;
             }
             for own in of_family().filter(|any| any.rule.table == self.table) {
                 if Some(*own) != wanted {
@@ -185,24 +198,7 @@ fn for_devices(
 ) -> Result<Option<(u32, NextHops)>, NetlinkError> {
     let is_bound = !listen.is_unspecified() && listen.is_ipv4() == peer.is_ipv4();
     let found = netlink.next_hops(peer, is_bound.then_some(listen))?;
-    Ok(found.map(|(origin, hops)| (origin, hops.with_mtu(None))))
-}
-
-/// The same for [`Traffic::Pods`]. A route that is no wider than the bridge needs no copy.
-fn for_pods(
-    netlink: &mut Netlink,
-    bridge: &str,
-    peer: IpAddr,
-) -> Result<Option<(u32, NextHops)>, NetlinkError> {
-    let (Some(bridge), Some(route)) = (netlink.link(bridge)?, netlink.route_to(peer)?) else {
-        return Ok(None);
-    };
-    let of_card = netlink.link_by_index(route.oif)?.map(|card| card.mtu);
-    if route.mtu.or(of_card) <= Some(bridge.mtu) {
-        return Ok(None);
-    }
-    let found = netlink.next_hops(peer, None)?;
-    Ok(found.map(|(origin, hops)| (origin, hops.with_mtu(Some(bridge.mtu)))))
+    Ok(found.map(|(route, hops)| (route.table, hops.with_mtu(None))))
 }
 
 /// Deletes a table of copies, and its rules.
@@ -295,7 +291,7 @@ mod tests {
             );
             let mut netlink = Netlink::open().unwrap();
             let mut routes = RouteCopies::new("br", Traffic::Pods);
-            let nodes = ["fd00::1", "fd00::2"].map(|node| node.parse().unwrap());
+            let nodes = ["fd00::1", "fd00::2", "fd00::3"].map(|node| node.parse().unwrap());
             let mtu = |from| {
                 let get = format!("ip -6 route get fd00::2 {from} | grep -o 'mtu [0-9]*' || :");
                 shell(&get).trim().replace("mtu ", "")
@@ -305,14 +301,32 @@ mod tests {
                 ("link set dev br mtu 1400", ["1400", ""]),
                 ("link set eth0 mtu 1350", ["", ""]),
                 ("link set eth0 mtu 9000", ["1400", ""]),
+                (
+                    "route add fd00::/64 dev eth0 mtu 2000 table 9",
+                    ["1400", ""],
+                ),
+                ("-6 rule add priority 900 iif br lookup 9", ["2000", ""]),
+                (
+                    "-6 rule add priority 100 to fd00::3 lookup main",
+                    ["2000", ""],
+                ),
+                ("-6 rule delete priority 900", ["1400", ""]),
+                ("-6 rule add priority 900 iif lo lookup 9", ["", "2000"]),
+                ("-6 rule delete priority 900", ["1400", ""]),
                 ("route add fd00::2 dev eth0 mtu 1500", ["1400", "1500"]),
-                ("route replace fd00::2 dev eth0 mtu 1300", ["1300", "1300"]),
+                (
+                    "route replace fd00::2 dev eth0 mtu 1300 expires 99",
+                    ["1300", "1300"],
+                ),
             ] {
                 shell(&format!("ip {change}"));
                 routes.next_comparison = Instant::now();
                 routes.keep(&mut netlink, &nodes.into());
                 assert_eq!(["iif br", ""].map(mtu), expected, "{change}");
             }
+            shell("echo 1300 > /proc/sys/net/ipv6/conf/eth0/mtu");
+            routes.next_comparison = Instant::now();
+            routes.keep(&mut netlink, &nodes.into());
             let left = shell("ip -6 rule; ip -6 route show table all");
             assert!(!left.contains(&routes.table.to_string()), "{left}");
         });

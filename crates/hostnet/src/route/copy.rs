@@ -47,16 +47,16 @@ impl NextHops {
 }
 
 impl Netlink {
-    /// The table and the next hops of the unicast route that this machine's packets take.
+    /// The unicast route that this machine's packets take, and its next hops.
     pub fn next_hops(
         &mut self,
         destination: IpAddr,
         source: Option<IpAddr>,
-    ) -> Result<Option<(u32, NextHops)>, NetlinkError> {
+    ) -> Result<Option<(Route, NextHops)>, NetlinkError> {
         let source = source.map(|source| RouteAttribute::Source(source.into()));
         let (flags, mut found) = (matching(destination), None);
         self.look_up(destination, flags, source.as_slice(), |answer| {
-            found = read_hops(answer)?.map(|(route, hops)| (route.table, hops));
+            found = read_hops(answer)?;
             Ok(())
         })?;
         Ok(found)
