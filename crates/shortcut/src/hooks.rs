@@ -80,8 +80,7 @@ impl Hooks {
         })
     }
 
-    /// Attaches the program to new ports, and to these interfaces of direct routes. Removes it from
-    /// all others.
+    /// Attaches the program to new ports, and to these interfaces of direct routes.
     pub fn keep(&mut self, underlay: BTreeSet<String>) -> Result<Attached, Error> {
         let is_due = self.checked.is_none_or(|at| at.elapsed() >= CHECK);
         let mut states = self.interfaces.values();
@@ -113,16 +112,11 @@ impl Hooks {
             let is_pod = is_port && link.kind == Some(LinkKind::Veth);
             let is_tunnel =
                 is_port && (link.kind == Some(LinkKind::Vxlan) || link.name == self.tap);
-            let qdisc = qdiscs.get(&link.index).copied();
-            let state = before.remove(&link.index);
             if !is_pod && !is_tunnel && !self.underlay.contains(&link.name) {
-                // The qdisc stays, because deleting it drops packets.
-                if qdisc == Some(FilterQdisc::Clsact) && (reattaches || state.is_some()) {
-                    self.netlink
-                        .del_filters(link.index, filter_of(&self.bridge))?;
-                }
                 continue;
             }
+            let qdisc = qdiscs.get(&link.index).copied();
+            let state = before.remove(&link.index);
             let has_plugins = is_pod && !link.name.starts_with(DOCKER_PREFIX);
             let may_be_new =
                 has_plugins && qdisc.is_none() && link.stats.rx_packets < STARTED_PACKETS;

@@ -315,21 +315,20 @@ fn check_shortcut(cluster: &Cluster) -> Result<()> {
         let (near, _far, target) = ends.udp()?;
         for node in [CLIENTS, SERVERS] {
             let node = &cluster.world.nodes[node];
-            wait(|| {
-                let peers = status(node)?.peers.into_iter();
-                let mut paths = peers.filter_map(|peer| peer.kernel);
-                let has_routes = paths.any(|path| path.next_hop == Some(NextHop::Direct));
-                let filters = shell(&node.netns, "tc filter show dev eth0 ingress")?;
-                ensure!(
-                    filters.contains("weft-shortcut") == has_routes,
-                    "only direct routes need the program on the underlay: {filters}"
-                );
-                Ok(())
-            })?;
+            let peers = status(node)?.peers.into_iter();
+            let mut paths = peers.filter_map(|peer| peer.kernel);
+            let has_routes = paths.any(|path| path.next_hop == Some(NextHop::Direct));
             // Routes can work while a firewall is flushed.
-            if !cluster.case.has_routes() && cluster.case.event.name != "flush" {
-                let qdiscs = shell(&node.netns, "tc qdisc show dev eth0")?;
-                ensure!(!qdiscs.contains("clsact"), "the underlay has {qdiscs}");
+            if cluster.case.event.name != "flush" {
+                let show = "tc qdisc show dev eth0; tc filter show dev eth0 ingress";
+                let found = shell(&node.netns, show)?;
+                // The qdisc of former routes stays, because deleting it drops packets.
+                let may_have_qdisc = has_routes || cluster.case.has_routes();
+                ensure!(
+                    found.contains("weft-shortcut") == has_routes
+                        && (may_have_qdisc || !found.contains("clsact")),
+                    "only direct routes need the program on the underlay: {found}"
+                );
             }
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
