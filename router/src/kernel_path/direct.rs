@@ -188,7 +188,7 @@ pub(crate) async fn keep(
                     let _ = handles.node.gossip(Some(id), CHANNEL, ask).await;
                     continue;
                 }
-                Output::Tell { peer, to, offer } => {
+                Output::BridgedPing { peer, to, offer } => {
                     let port = first_port(peer, &handles.settings.bridge);
                     (to, port.mac(), ProbeKind::Ping(0), offer)
                 }

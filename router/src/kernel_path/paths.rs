@@ -89,7 +89,7 @@ pub enum Output {
     /// Ask a peer for its endpoint.
     Ask(PeerId),
     /// Send a small ping to a peer's endpoint by the bridge, whatever the routes are.
-    Tell {
+    BridgedPing {
         /// The peer.
         peer: PeerId,
         /// The address of its endpoint.

@@ -379,7 +379,7 @@ impl Peer {
         let bridged = self
             .endpoint()
             .filter(|_| is_unheard)
-            .map(|at| Output::Tell {
+            .map(|at| Output::BridgedPing {
                 peer,
                 to: at.address,
                 offer: Offer { nonce, ..offer },

@@ -81,7 +81,7 @@ pub(crate) fn check_mismatch(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Whether pods send to the cards of other nodes. The last release loses their packets after that.
+/// Whether pods send to the cards of other nodes. That breaks the kernel path of the last release.
 fn sends_to_cards(cluster: &Cluster) -> bool {
     let case = cluster.case;
     let has_route = case.underlay.shape != Shape::Nat && case.path.carrier != Carrier::Relay;

@@ -337,7 +337,7 @@ impl ProbedPath {
         }
     }
 
-    /// Probes it like a new path, because what barred it has ended.
+    /// Probes it like a new path, because it may be used again.
     pub(super) fn reconnect(&mut self, now: Duration) {
         self.enter(LinkState::Connecting, None, now);
         (self.misses, self.hurried) = (0, true);

@@ -245,7 +245,7 @@ async fn beyond(handles: &Handles, v4: bool) -> Option<Station> {
         let bridge = netlink.link(&bridge).ok()??;
         let route = netlink.route_to(ip).ok()??;
         let mac = bridge.mac;
-        // Test networks give the address to a node.
+        // The probe does not leave a node that has its address.
         let leaves = ![bridge.index, LOOPBACK_INDEX].contains(&route.oif);
         leaves.then_some(Station { mac, ip })
     };

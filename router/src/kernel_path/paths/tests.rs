@@ -218,7 +218,7 @@ impl World {
                         paths.found(id(1 - n), ready, self.now);
                     }
                     Output::Ask(_) => {}
-                    Output::Tell { offer, .. } => told = Some(offer),
+                    Output::BridgedPing { offer, .. } => told = Some(offer),
                     Output::Probe { to, kind, offer } => probes.push((to, kind, offer)),
                 }
             }

@@ -247,7 +247,7 @@ impl Node {
         while let Some(output) = self.paths.poll_output() {
             self.outbox.push(match output {
                 Output::Ask(id) => (index(id), Message::Where),
-                Output::Tell { peer, to, offer } => {
+                Output::BridgedPing { peer, to, offer } => {
                     let (kind, is_routed) = (ProbeKind::Ping(0), false);
                     (
                         index(peer),
