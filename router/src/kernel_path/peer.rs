@@ -199,7 +199,7 @@ impl Peer {
         let has_changed = self.offer.replace(offer) != Some(offer);
         if let State::Failed { at, until } = self.state
             && is_willing
-            && (now >= until.min(at + JOIN) || (has_changed && until <= at + QUICK))
+            && (now >= at + JOIN || (has_changed && until <= at + QUICK))
         {
             self.enter(State::Idle, now);
         }
@@ -211,8 +211,9 @@ impl Peer {
         if has_changed {
             // It may have restarted, and then lacks this node's offer.
             self.probes.hurry(now);
-        } else if self.probes.is_lost() {
-            self.probes.prompt(now);
+        } else if self.probes.is_lost() && self.probes.prompt(now) && is_willing {
+            // A peer in its trial answers the first attempt by a route, and this node drops that.
+            self.probes.wait_anew(now);
         }
     }
 
