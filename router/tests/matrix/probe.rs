@@ -14,6 +14,7 @@ use hostnet::packet::PacketSocket;
 use lab::layout::IFNAME;
 use lab::probe::port::dropped_at_pods;
 use lab::world::{Pod, WARM_UP_PACKETS};
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use wire::ethernet;
 
@@ -438,7 +439,10 @@ pub(crate) fn carries(mut from: &TcpStream, mut to: &TcpStream, bytes: &[u8]) ->
 pub(crate) fn capture(netns: &NetNs, interface: &str) -> Result<PacketSocket> {
     let link = Netlink::open_in(netns)?.link(interface)?;
     let index = link.with_context(|| format!("no {interface}"))?.index;
-    Ok(netns.run(|| PacketSocket::bind(index))??)
+    let socket = netns.run(|| PacketSocket::bind(index))??;
+    // The default holds about 100 frames, and routers probe meanwhile.
+    setsockopt(&socket, sockopt::RcvBufForce, &(4 << 20))?;
+    Ok(socket)
 }
 
 /// The captured frames that contain [`MARK`].
