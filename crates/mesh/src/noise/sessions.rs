@@ -196,9 +196,12 @@ impl Sessions {
             return;
         };
         peer.active = Some(now);
+        // An initiation would make the peer give up the handshake that this node has answered.
+        let answered = peer.slots.answered_at();
+        let is_confirming = answered.is_some_and(|at| now < at + peer.attempts.timeout());
         if let Some(pending) = &mut peer.pending {
             pending.until = until;
-        } else if peer.slots.sealing(now).is_none() {
+        } else if peer.slots.sealing(now).is_none() && !is_confirming {
             self.initiate(id, 0, until, now);
         }
     }

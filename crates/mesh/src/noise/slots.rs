@@ -45,6 +45,11 @@ impl Slots {
         self.next = Some(session);
     }
 
+    /// When this node answered the session that the peer has not used yet.
+    pub(super) fn answered_at(&self) -> Option<Duration> {
+        self.next.as_ref().map(|session| session.began)
+    }
+
     /// Handles the first datagram decrypted with `epoch`. Returns whether the sessions changed.
     pub(super) fn used(&mut self, epoch: u16) -> bool {
         let Some(next) = self.next.take_if(|next| next.opening.epoch == epoch) else {

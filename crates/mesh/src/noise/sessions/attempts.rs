@@ -43,8 +43,11 @@ impl Attempts {
     /// Until when the answer to the last initiation may be on its way.
     pub(super) fn awaited_until(&self) -> Duration {
         let last = self.unanswered.front().filter(|_| self.silent <= TRUSTED);
-        last.map_or(Duration::ZERO, |(_, sent)| {
-            *sent + (self.rtt * 3 / 2).min(LONGEST)
-        })
+        last.map_or(Duration::ZERO, |(_, sent)| *sent + self.timeout())
+    }
+
+    /// How long the peer's reaction to a message may take.
+    pub(super) fn timeout(&self) -> Duration {
+        (self.rtt * 3 / 2).min(LONGEST)
     }
 }

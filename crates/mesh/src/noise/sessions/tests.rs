@@ -87,6 +87,8 @@ struct World {
     /// The delay and the loss in percent of all packets, instead of `fates`.
     line: Option<(Duration, u64)>,
     rng: SplitMix64,
+    /// A node that measures no round trips, like release 0.2.
+    old: Option<usize>,
     handshakes: Vec<Vec<u8>>,
     /// Number of encrypted datagrams that could not be decrypted, and that could.
     lost: u64,
@@ -105,6 +107,7 @@ impl World {
             sent: 0,
             fates: fates.to_vec(),
             line: None,
+            old: None,
             rng: SplitMix64::new(0),
             handshakes: Vec::new(),
             lost: 0,
@@ -131,6 +134,10 @@ impl World {
 
     fn tell(&mut self, node: usize, input: SessionInput<'_>) {
         self.nodes[node].sessions.handle(input, self.now);
+        if self.old == Some(node) {
+            let peers = self.nodes[node].sessions.peers.values_mut();
+            peers.for_each(|peer| peer.attempts = Attempts::default());
+        }
         while let Some(output) = self.nodes[node].sessions.poll_output() {
             match output {
                 SessionOutput::Send { to, message, .. } => {
@@ -692,6 +699,23 @@ fn sessions_begin_and_are_renewed_on_slow_lines() {
             world.run(world.now + S(1));
         }
         assert_eq!(world.lost, lost, "seed {seed}, {rtt:?}");
+    }
+}
+
+#[test]
+fn sessions_with_release_0_2_begin_on_slow_lines() {
+    for (rtt, old) in (100..3600)
+        .step_by(100)
+        .flat_map(|rtt| [(MS(rtt), 0), (MS(rtt), 1)])
+    {
+        let mut world = two();
+        (world.line, world.old) = (Some((rtt / 2, 0)), Some(old));
+        world.nodes[old].sessions.config.timing.retry_max = S(5);
+        world.traffic(S(25), MS(200));
+        assert!(
+            world.frame(0, 1) && world.frame(1, 0),
+            "{rtt:?}, old node {old}"
+        );
     }
 }
 
