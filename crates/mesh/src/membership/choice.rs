@@ -136,7 +136,7 @@ mod tests {
             entry.neighbours.sort_unstable();
             EncodedEntry::new(entry)
         };
-        let mut roster = Roster::new(encoded(me, Vec::new()), Duration::ZERO);
+        let mut roster = Roster::new(encoded(me, Vec::new()));
         let mut nearest = Nearest::new();
         let others: Vec<u64> = (0..count).filter(|number| *number != me).collect();
         for number in &others {

@@ -74,7 +74,7 @@ impl Core {
         Self {
             rng: SplitMix64::new(config.seed),
             timers: Timers::default(),
-            roster: Roster::new(own, config.timing.settle),
+            roster: Roster::new(own),
             observed: ObservedAddresses::default(),
             neighbours: Neighbours::new(&config.limits),
             muted: false,

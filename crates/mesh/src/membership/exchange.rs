@@ -34,9 +34,6 @@ pub(crate) struct Exchange {
     /// Changed entries to announce, and the connections whose peers already have them.
     news: BTreeMap<PeerId, Vec<ConnId>>,
     requests: PendingRequests,
-    /// Connections that delivered an unsigned entry for a node that signs. That entry is requested
-    /// again if the node stays unreachable, because it may have been downgraded.
-    unsigned_by: BTreeMap<PeerId, ConnId>,
 }
 
 impl Exchange {
@@ -44,7 +41,6 @@ impl Exchange {
         Self {
             news: BTreeMap::new(),
             requests: PendingRequests::new(config.limits.peers, config.timing.ask),
-            unsigned_by: BTreeMap::new(),
         }
     }
 
@@ -52,13 +48,6 @@ impl Exchange {
     pub(crate) fn clear(&mut self) {
         self.news.clear();
         self.requests.clear();
-        self.unsigned_by.clear();
-    }
-
-    /// Drops the state of nodes that are no longer known.
-    pub(crate) fn sweep(&mut self, core: &Core) {
-        self.unsigned_by
-            .retain(|id, _| core.roster.get(*id).is_some());
     }
 
     /// A connection was closed: requests the missing answers from other neighbours.
@@ -79,23 +68,6 @@ impl Exchange {
         {
             conns.push(conn);
         }
-    }
-
-    /// Notes that a connection delivered an unsigned entry for a node that signs.
-    pub(crate) fn add_unsigned(&mut self, id: PeerId, conn: ConnId) {
-        self.unsigned_by.insert(id, conn);
-    }
-
-    /// Requests the unsigned entry of a node again that stayed unreachable.
-    pub(crate) fn ask_for_unsigned(&mut self, core: &mut Core, id: PeerId) {
-        if let Some(conn) = self.unsigned_by.remove(&id) {
-            core.send(conn, &Message::Ask(vec![id]));
-        }
-    }
-
-    /// A signed entry replaced the unsigned one.
-    pub(crate) fn forget_unsigned(&mut self, id: PeerId) {
-        self.unsigned_by.remove(&id);
     }
 
     /// Announces an entry to all neighbours except the one it came from. This node's own entry is
@@ -445,7 +417,7 @@ mod tests {
 
     #[test]
     fn entries_are_announced_only_to_neighbours_without_them() {
-        let mut roster = Roster::new(EncodedEntry::new(entry(5)), S(5));
+        let mut roster = Roster::new(EncodedEntry::new(entry(5)));
         for number in [7, 20] {
             roster.apply(EncodedEntry::new(entry(number)), S(0), S(0));
         }

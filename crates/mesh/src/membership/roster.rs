@@ -7,7 +7,7 @@ mod names;
 mod table;
 mod tree;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,24 +44,18 @@ pub(crate) struct Roster {
     /// Peers with an established control connection.
     direct: BTreeSet<PeerId>,
     reachable: usize,
-    /// How long a node must be unreachable before an unsigned entry may replace its signed one.
-    settle: Duration,
-    /// Versions of signed entries that were replaced by unsigned ones. They are not accepted again.
-    last_signed: BTreeMap<PeerId, u64>,
     /// Peers that became reachable (true) or unreachable (false).
     changes: Vec<(PeerId, bool)>,
 }
 
 impl Roster {
-    pub(crate) fn new(own: Arc<EncodedEntry>, settle: Duration) -> Self {
+    pub(crate) fn new(own: Arc<EncodedEntry>) -> Self {
         let mut roster = Self {
             peers: Table::default(),
             names: Names::default(),
             sums: Box::new([0; BUCKETS]),
             direct: BTreeSet::new(),
             reachable: 0,
-            settle,
-            last_signed: BTreeMap::new(),
             changes: Vec::new(),
             own,
         };
@@ -137,28 +131,18 @@ impl Roster {
     }
 
     /// Compares an entry with the known one. A signed entry replaces an unsigned one of any
-    /// version, so that nobody can make a node appear to run an older release.
-    pub(crate) fn judge(&self, stamp: Stamp, now: Duration) -> Applied {
+    /// version, and never the reverse: any member can write an unsigned entry.
+    pub(crate) fn judge(&self, stamp: Stamp) -> Applied {
         let Some(known) = self.entry(stamp.id).map(|known| known.stamp()) else {
             return Applied::New;
         };
-        let last_signed = self.last_signed.get(&stamp.id);
         match (stamp.signed, known.signed) {
             _ if stamp == known => Applied::Same,
-            (true, false) if last_signed.is_none_or(|last| *last < stamp.version) => Applied::New,
-            (false, true) if !self.may_be_older_release(stamp.id, now) => Applied::Unsigned,
+            (true, false) => Applied::New,
+            (false, true) => Applied::Unsigned,
             _ if stamp.replaces(&known) => Applied::New,
             _ => Applied::Stale,
         }
-    }
-
-    /// Whether a node that signed may have been downgraded to a release that does not sign: it
-    /// left, or it has been unreachable for a while.
-    fn may_be_older_release(&self, id: PeerId, now: Duration) -> bool {
-        self.peers.get(id).is_some_and(|peer| {
-            let lost = peer.lost.as_ref();
-            peer.entry.left || lost.is_some_and(|lost| lost.at + self.settle <= now)
-        })
     }
 
     /// Stores an entry if it is newer. `idle` is how long the owner has been unreachable according
@@ -170,18 +154,13 @@ impl Roster {
         now: Duration,
     ) -> Applied {
         let stamp = entry.stamp();
-        let judged = self.judge(stamp, now);
+        let judged = self.judge(stamp);
         if judged != Applied::New {
             return judged;
         }
         let (why, at) = (Why::Left, now);
         let gone = entry.left.then(|| Box::new(Gone { why, at }));
         let known = self.peers.get(stamp.id);
-        match known.map(|peer| peer.entry.stamp()) {
-            _ if stamp.signed => drop(self.last_signed.remove(&stamp.id)),
-            Some(known) if known.signed => drop(self.last_signed.insert(stamp.id, known.version)),
-            _ => {}
-        }
         let before = known.filter(|peer| peer.gone.is_none());
         let before = before.map(|peer| Arc::clone(&peer.entry));
         let name = known.map(|peer| peer.entry.name.clone());
@@ -222,7 +201,6 @@ impl Roster {
 
     /// Drops a removed peer completely.
     pub(crate) fn remove(&mut self, id: PeerId) {
-        self.last_signed.remove(&id);
         if let Some(peer) = self.peers.remove(id) {
             self.names.remove(&peer.entry.name, id);
         }

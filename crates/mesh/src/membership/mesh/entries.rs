@@ -46,7 +46,7 @@ impl Mesh {
                 self.own_entry_received(conn, stamp, &bytes, now);
                 continue;
             }
-            match self.core.roster.judge(stamp, now) {
+            match self.judge(stamp) {
                 Applied::Same => {
                     self.exchange.note_known_to(conn, stamp.id);
                     self.core.counters.entries_known += 1;
@@ -59,10 +59,7 @@ impl Mesh {
                 }
                 // Do not reply with the signed entry: a sender running an older release would
                 // return the unsigned one forever.
-                Applied::Unsigned => {
-                    self.core.counters.entries_refused += 1;
-                    self.exchange.add_unsigned(stamp.id, conn);
-                }
+                Applied::Unsigned => self.core.counters.entries_refused += 1,
                 Applied::New => {
                     let Some(entry) = self.checked_entry(stamp, &bytes) else {
                         continue;
@@ -74,6 +71,15 @@ impl Mesh {
             }
             self.exchange.arrived(stamp.id, stamp.version);
         }
+    }
+
+    /// Compares an entry with the known one, which may be stored and not recalled yet.
+    fn judge(&self, stamp: Stamp) -> Applied {
+        let mut stored = self.core.config.known.iter().map(|node| node.entry.stamp());
+        if !stamp.signed && stored.any(|known| known.id == stamp.id && known.signed) {
+            return Applied::Unsigned;
+        }
+        self.core.roster.judge(stamp)
     }
 
     /// Decodes an entry and checks its signature.
@@ -106,7 +112,7 @@ impl Mesh {
         let id = entry.id;
         let known = self.core.roster.get(id);
         let before = known.map(|peer| Arc::clone(&peer.entry));
-        // Any member can write an unsigned entry for a node that is away.
+        // Any member can write an unsigned entry.
         if entry.permanent && entry.stamp().signed {
             self.core.outputs.push_back(Output::Left(id));
         }
@@ -127,7 +133,6 @@ impl Mesh {
             }
         }
         self.core.counters.entries_taken += 1;
-        self.exchange.forget_unsigned(id);
         self.core.roster.apply(entry, idle, now);
         self.exchange.announce(&mut self.core, id, Some(conn), now);
         self.own.publish_sole_link(&mut self.core, id, now);
@@ -314,7 +319,6 @@ impl Mesh {
         for id in removed {
             self.core.roster.remove(id);
         }
-        self.exchange.sweep(&self.core);
         self.transport.sweep(&self.core);
         // Renew the duplicate-name condition while it persists.
         if self.core.muted {

@@ -47,7 +47,7 @@ impl Mesh {
             let gone = Output::Peer(PeerUpdate::Gone { id, why });
             self.core.outputs.push_back(gone);
         }
-        self.core.roster = Roster::new(entry, self.core.config.timing.settle);
+        self.core.roster = Roster::new(entry);
         // Their links may be inherited.
         for known in std::mem::take(&mut self.core.config.known) {
             let (id, why) = (known.entry.id, Gone::Left);

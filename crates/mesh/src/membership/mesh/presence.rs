@@ -171,7 +171,6 @@ impl Mesh {
         peer.doubted = true;
         reports::unreachable(&mut self.core, id);
         reports::groups(&mut self.core, id);
-        self.exchange.ask_for_unsigned(&mut self.core, id);
         // The machine has a new key and will not use this identity again.
         if !self.core.answers(id) && names::holder(&self.core, &name, id).is_some() {
             self.core.roster.mark_removed(id, Why::Superseded, now);

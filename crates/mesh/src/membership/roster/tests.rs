@@ -17,7 +17,7 @@ fn encoded(number: u8, version: u64, neighbours: &[u8]) -> Arc<EncodedEntry> {
 }
 
 fn roster() -> Roster {
-    Roster::new(encoded(0, 1, &[]), Duration::from_secs(5))
+    Roster::new(encoded(0, 1, &[]))
 }
 
 /// All nodes found by a breadth-first search from this one, with their distance.
@@ -193,31 +193,23 @@ fn peers_are_found_by_name() {
     assert_eq!(roster.namesakes(&"n1".parse().unwrap()), []);
 }
 
-/// Nobody can make a node appear not to sign, but it may be downgraded to a release that does not.
-#[test]
-fn signed_entries_take_precedence_over_unsigned_ones() {
-    const S: fn(u64) -> Duration = Duration::from_secs;
-    let entry = |version, left| {
-        let mut entry = entry(9);
-        (entry.version, entry.left) = (version, left);
-        entry
-    };
-    let signed = |version, left| EncodedEntry::sign(entry(version, left), Some(&mut signer(9)));
-    let unsigned = |version| EncodedEntry::new(entry(version, false));
-    let mut roster = roster();
-    let mut apply = |entry, now| roster.apply(entry, Duration::ZERO, S(now));
-    assert_eq!(apply(unsigned(1000), 0), Applied::New);
-    assert_eq!(apply(unsigned(1001), 0), Applied::New);
-    assert_eq!(apply(signed(3, false), 0), Applied::New);
-    assert_eq!(apply(unsigned(1002), 0), Applied::Unsigned);
-    // After 5 s without contact, or after it left, it may have been downgraded.
-    assert_eq!(apply(unsigned(1002), 4), Applied::Unsigned);
-    assert_eq!(apply(unsigned(2), 5), Applied::Stale);
-    assert_eq!(apply(unsigned(1002), 5), Applied::New);
-    // Its earlier signed entries are outdated, but new ones count.
-    assert_eq!(apply(signed(3, false), 5), Applied::Stale);
-    assert_eq!(apply(signed(4, true), 5), Applied::New);
-    assert_eq!(apply(unsigned(5), 5), Applied::New);
+proptest! {
+    #[test]
+    fn no_unsigned_entry_replaces_a_signed_one(
+        arrivals in prop::collection::vec((any::<[bool; 2]>(), 1..2000u64, 0..100_000u64), 1..8),
+    ) {
+        let (mut roster, mut now, mut newest) = (roster(), Duration::ZERO, (false, 0));
+        for ([is_signed, left], version, pause) in arrivals {
+            let mut entry = entry(9);
+            (entry.version, entry.left) = (version, left);
+            now += Duration::from_millis(pause);
+            let entry = EncodedEntry::sign(entry, is_signed.then(|| signer(9)).as_mut());
+            roster.apply(entry, Duration::ZERO, now);
+            newest = newest.max((is_signed, version));
+            let known = roster.entry(id(9)).unwrap().stamp();
+            prop_assert_eq!((known.signed, known.version), newest);
+        }
+    }
 }
 
 #[test]

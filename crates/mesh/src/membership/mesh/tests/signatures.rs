@@ -1,6 +1,7 @@
 //! Forged entries and gossip of a hostile member, and nodes of older releases without signatures.
 
 use super::*;
+use crate::membership::config::KnownNode;
 use crate::membership::message::{Broadcast, Parcel};
 
 /// Node 5 with the hostile neighbour 7 and the neighbour 9, which both answer probes.
@@ -69,16 +70,12 @@ fn i5_a_working_link_survives_false_reports() {
     bench.tell(hostile, [entry(7, 2, &[5, 20]), twin]);
     bench.wait(S(8));
     assert!(!bench.is_gone(9) && bench.view(9).is_some());
-    // By now the node might have been downgraded and have left.
     bench.say(
         hostile,
         &Message::Entries(vec![unsigned_entry(left(9, 1000))]),
     );
     bench.wait(S(8));
-    assert!(!bench.is_gone(9) && bench.view(9).is_none());
-    // Its link still answers.
-    bench.link_down(9);
-    assert!(bench.is_gone(9));
+    assert!(!bench.is_gone(9) && bench.view(9).is_some());
 }
 
 #[test]
@@ -125,26 +122,40 @@ fn signed_entries_are_requested_where_digests_differ() {
 }
 
 #[test]
-fn a_node_may_be_downgraded() {
+fn a_downgraded_node_needs_a_new_identity() {
     let mut bench = Bench::new(&[]);
-    let door = bench.peer(&node(7, 1));
     let conn = bench.peer(&node(9, 1));
     let reason = "reset".to_owned();
     bench.input(Input::Closed { conn, reason });
-    let older = || Message::Entries(vec![unsigned_entry(entry(9, 2, &[5]))]);
-    let conn = bench.accept(9);
-    bench.shake_hands(conn, &node(9, 2));
-    bench.say(conn, &older());
-    assert_eq!(
-        bench.view(9).unwrap().hops,
-        None,
-        "the report may be forged"
-    );
-    bench.wait(S(6));
-    bench.say(door, &Message::Pong(0));
-    assert!(bench.messages(conn).contains(&Message::Ask(vec![id(9)])));
-    bench.say(conn, &older());
-    assert_eq!(bench.view(9).unwrap().hops, Some(1));
+    bench.wait(S(60));
+    for (number, hops) in [(9, None), (20, Some(1))] {
+        let (mut node, mut entry) = (node(number, 2), entry(number, 2, &[5]));
+        node.name = "n9".parse().unwrap();
+        entry.name = node.name.clone();
+        let conn = bench.accept(number);
+        bench.shake_hands(conn, &node);
+        bench.say(conn, &Message::Entries(vec![unsigned_entry(entry)]));
+        bench.wait(S(6));
+        assert_eq!(bench.view(number).unwrap().hops, hops);
+    }
+}
+
+#[test]
+fn no_unsigned_entry_replaces_a_stored_one() {
+    let mut config = Config::new(node(5, 1), 1);
+    config.known = vec![KnownNode {
+        entry: EncodedEntry::sign(entry(9, 1, &[]), Some(&mut signer(9))),
+        idle: S(0),
+    }];
+    let mut bench = Bench::with(config);
+    let hostile = bench.peer(&node(7, 1));
+    for _ in 0..20 {
+        let forged = unsigned_entry(entry(9, 2, &[7]));
+        bench.say(hostile, &Message::Entries(vec![forged]));
+        bench.wait(S(1));
+    }
+    assert_eq!(bench.mesh.counters().entries_refused, 20);
+    assert!(bench.mesh.core.roster.entry(id(9)).unwrap().stamp().signed);
 }
 
 #[test]
