@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -372,8 +372,10 @@ impl Service {
             Lookup::Ambiguous(reason) => {
                 // Few containers have a TCP connection to Docker's server at the same time.
                 let may_retry = self.asker(flow, query) == Asker::Docker { tcp: false };
+                // No rule takes TCP to `::1`. After a failure, Docker asks its next resolver.
+                let takes_tcp = flow.server.ip() != Ipv6Addr::LOCALHOST;
                 self.names.fail(&query.name, reason, may_retry);
-                let reply = if may_retry {
+                let reply = if may_retry && takes_tcp {
                     Reply::UseTcp
                 } else {
                     Reply::Failed
