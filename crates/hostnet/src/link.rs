@@ -100,6 +100,8 @@ pub struct LinkStats {
 pub enum Ipv4Setting {
     /// Answer ARP requests for addresses that are routed to another interface.
     ProxyArp = 3,
+    /// Which ARP requests for local addresses get no answer.
+    ArpIgnore = 19,
 }
 
 /// Options of a new bridge. Spanning tree, forwarding delay and multicast snooping are always

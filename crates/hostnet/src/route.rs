@@ -168,6 +168,30 @@ impl Netlink {
         self.request(operation, message, NLM_F_CREATE | NLM_F_REPLACE, ignore)
     }
 
+    /// Makes an address local without assigning it to an interface. The route ends when the interface
+    /// goes down. Succeeds if it exists.
+    pub fn add_local_route(
+        &mut self,
+        oif: u32,
+        address: IpAddr,
+        protocol: u8,
+    ) -> Result<(), NetlinkError> {
+        let mut message = message(&Route {
+            oif: Some(oif),
+            table: LOCAL,
+            protocol,
+            scope: Some(libc::RT_SCOPE_HOST),
+            ..Route::to(address.into())
+        });
+        message.header.kind = RouteType::Local;
+        let message = RouteNetlinkMessage::NewRoute(message);
+        let operation = format_args!("add a local route to {address}");
+        match self.request(operation, message, NLM_F_CREATE, ignore) {
+            Err(e) if e.is_exists() => Ok(()),
+            result => result,
+        }
+    }
+
     /// Deletes a route. Succeeds if it does not exist.
     pub fn del_route(&mut self, route: &Route) -> Result<(), NetlinkError> {
         let dst = route.dst;

@@ -2,7 +2,7 @@
 //!
 //! - A **request** is an ARP probe (RFC 5227 §2.1.1) of full size, sent to the device's UDP port.
 //!   Bridges do not forward its destination address, so the device itself receives it. It asks for
-//!   an IPv4 address that each device has, whatever the families of pods and underlay are.
+//!   an IPv4 address that is local on each node, whatever the families of pods and underlay are.
 //! - The peer's kernel sends the **answer**, also while no router runs there. A static entry of its
 //!   device leads the answer to the UDP port of the asking router.
 //! - An **offer** goes from router to router, and says whether the sender's requests are answered.
@@ -14,7 +14,7 @@ use crate::ethernet::{self, ETHERTYPE_ARP, HEADER_LEN};
 use crate::probe::GROUP;
 use crate::{Mac, PeerId};
 
-/// The address of each device. No host configures it by itself (RFC 3927 §2.1).
+/// The address for which each device answers. No host configures it by itself (RFC 3927 §2.1).
 pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 255, 67);
 /// The ethertype of offers: local experimental ethertype 2 (IEEE 802 §9.2).
 const ETHERTYPE_OFFER: u16 = 0x88b6;

@@ -9,13 +9,13 @@ use std::net::{IpAddr, Ipv6Addr};
 use anyhow::Context as _;
 use hostnet::ethtool::{self, Feature};
 use hostnet::fdb::{FdbChange, FdbEntry};
-use hostnet::link::PortFlag;
+use hostnet::link::{Ipv4Setting, PortFlag};
 use hostnet::{Link, Netlink, VxlanOptions, sysctl};
-use ipnet::IpNet;
 use wire::kernel_probe::{ADDRESS, device_mac};
 use wire::{Mac, PeerId};
 
 use super::fdb::{Indices, Plan};
+use crate::host::PROTOCOL;
 use crate::host::devices::{existing, is_device};
 use crate::host::route_copies::{RouteCopies, Traffic};
 use crate::rules::{IpFamily, vxlan_device_of};
@@ -26,6 +26,9 @@ use crate::settings::Settings;
 const AGEING: u32 = 600;
 /// Most addresses in a device's table. Frames for further ones go to all peers in use.
 const MAX_ENTRIES: u32 = 65_536;
+/// A value of `arp_ignore` that acts like 0 (net/ipv4/arp.c). The kernel takes the maximum of it and
+/// the machine's setting, whose values 1 and 2 demand an address on the device.
+const IGNORE_NOTHING: u32 = 4;
 
 /// The devices of one router.
 #[derive(Debug)]
@@ -190,17 +193,12 @@ impl Devices {
         if up == Some(false) && link.up {
             netlink.set_down(index)?;
         }
-        if up == Some(true) {
-            let address = IpNet::from(IpAddr::from(ADDRESS));
-            if !netlink.addresses(index)?.contains(&address) {
-                netlink.add_address(index, address)?;
-            }
-            if !link.up {
-                let port = device.options.port;
-                let other = || format!("another program or device may use UDP port {port}");
-                netlink.set_up(index).with_context(other)?;
-            }
+        if up == Some(true) && !link.up {
+            let port = device.options.port;
+            let other = || format!("another program or device may use UDP port {port}");
+            netlink.set_up(index).with_context(other)?;
         }
+        answer_probes(netlink, &link, up.unwrap_or(link.up))?;
         Ok(index)
     }
 
@@ -270,4 +268,23 @@ impl Devices {
             .next()
             .map_or(Ok(()), |error| Err(error.into()))
     }
+}
+
+/// Has the kernel answer ARP probes for [`ADDRESS`]. An address on the device would do that too, but
+/// `hostname -I` lists it, and programs take that list for the node's addresses.
+fn answer_probes(netlink: &mut Netlink, device: &Link, is_up: bool) -> anyhow::Result<()> {
+    let (index, name) = (device.index, &device.name);
+    let setting = sysctl::interface(sysctl::Family::V4, name, "arp_ignore");
+    if !sysctl::read(&setting).is_ok_and(|value| value.parse() == Ok(IGNORE_NOTHING)) {
+        netlink.set_ipv4(index, Ipv4Setting::ArpIgnore, IGNORE_NOTHING)?;
+    }
+    let address = IpAddr::from(ADDRESS);
+    // 0.2 has assigned it. The kernel deletes a device's routes with its last address.
+    if netlink.addresses(index)?.contains(&address.into()) {
+        netlink.del_address(index, address.into())?;
+    }
+    if is_up {
+        netlink.add_local_route(index, address, PROTOCOL)?;
+    }
+    Ok(())
 }
