@@ -15,6 +15,7 @@
 //! | module | topic |
 //! | --- | --- |
 //! | `donation` | nodes give parts of the pool to each other |
+//! | `spread` | several nodes get a part of each subnet |
 //! | `removal` | a successor takes over the parts of a removed node, after all live nodes confirmed |
 //! | `quarantine` | addresses that another node's containers still use are not handed out |
 //! | `meeting` | when two ranges meet, the older one wins |
@@ -35,6 +36,7 @@ mod named;
 mod quarantine;
 mod removal;
 mod reset;
+mod spread;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -295,6 +297,10 @@ impl Agent {
             return Ok(held);
         }
         self.now = now;
+        // The router keeps its addresses, and direct routes need them inside a block.
+        if self.awaits_record && self.is_admitted() && key.is_of_router() {
+            return Err(AllocateError::AwaitsRecord);
+        }
         let subnet = subnet.unwrap_or(self.default_net());
         let last = fixed_subnet(self.default_net());
         let allocated = self.allocator.allocate_sparing(key, subnet, last, now);
@@ -305,6 +311,9 @@ impl Agent {
                     self.schedule(now);
                 }
                 self.request_reserve(now);
+                if !subnet.contains(&self.default_net()) {
+                    self.spread(subnet, now);
+                }
             }
             Err(
                 AllocateError::Full { .. }
@@ -315,7 +324,7 @@ impl Agent {
             }
             Err(_) => {}
         }
-        allocated.map_err(|error| self.explained(error))
+        allocated.map_err(|error| self.explained(error, subnet))
     }
 
     /// The address of `key` in a subnet, or in the default subnet or the whole range if none is
@@ -356,7 +365,13 @@ impl Agent {
             }
             self.want(Range::single(at), now);
         }
-        claimed.map_err(|error| self.explained(error))
+        let is_unconfirmed = at.is_some_and(|at| self.round.ranges.contains(at));
+        claimed.map_err(|error| match error {
+            AllocateError::AddressWithheld { .. } if is_unconfirmed => AllocateError::Unconfirmed {
+                waiting: self.unacknowledged(),
+            },
+            error => self.explained(error, self.default_net()),
+        })
     }
 
     /// See [`Allocator::release`].
@@ -420,7 +435,7 @@ impl Agent {
     /// The error that the allocation would return.
     pub fn available(&self) -> Result<(), AllocateError> {
         let available = self.allocator.available(self.default_net());
-        available.map_err(|error| self.explained(error))
+        available.map_err(|error| self.explained(error, self.default_net()))
     }
 
     /// Records an address that a pod already has, whoever owns it. Returns false if it is in use

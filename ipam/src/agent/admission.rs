@@ -13,7 +13,8 @@
 //! it has lost its state and does not know what it gave away. It then claims its part of the pool
 //! again by a take-over from itself.
 //!
-//! A node whose roster has no other live node admits itself.
+//! A node whose roster has no other live node admits itself. So does one that learns from the
+//! cluster's record that it was not removed.
 
 use std::time::Duration;
 
@@ -236,6 +237,14 @@ impl Agent {
         let next = known.incarnation.max(known.gone).saturating_add(1);
         if next > incarnation {
             self.choose(next, false, lost_state, now);
+        }
+    }
+
+    /// Admits this node without an answer. The caller knows that no node has removed it since it was
+    /// last admitted. Every confirmed take-over then has its acknowledgement, and is on its disk.
+    pub fn confirm_membership(&mut self, now: Duration) {
+        if !self.is_fresh() && !self.has_lost_state() {
+            self.admit(now);
         }
     }
 

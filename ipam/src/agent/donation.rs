@@ -284,7 +284,7 @@ impl Agent {
     /// The highest free CIDR block in a window, with at most half of all free addresses. Of a
     /// Namespace's subnet it is at most half too, so that no failing node takes all of it along.
     /// This node itself allocates the lowest first.
-    fn largest_part(
+    pub(super) fn largest_part(
         &self,
         window: Range,
         size: u128,

@@ -10,6 +10,7 @@ mod named;
 mod nightly;
 mod schedules;
 mod space;
+mod spread;
 mod takeover;
 mod world;
 

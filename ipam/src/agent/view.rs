@@ -39,6 +39,10 @@ pub struct Notice {
 /// A snapshot of the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentView {
+    /// See [`Agent::is_admitted`].
+    pub is_admitted: bool,
+    /// Whether the next address would come from a block.
+    pub has_room_in_blocks: bool,
     /// All known nodes, ordered by name.
     pub peers: Vec<PeerSpace>,
     /// Taken-over ranges that are not confirmed yet.
@@ -98,7 +102,12 @@ impl Agent {
                 .collect();
             of_mine.into_iter().map(|range| (range, holder.clone()))
         });
+        let hosts = Range::of(self.default_net()).hosts();
+        let blocks = self.own_ranges().filter_map(|own| own.overlap(&hosts?));
+        let room: u128 = blocks.map(|own| self.usable().size_within(own)).sum();
         AgentView {
+            is_admitted: self.is_admitted(),
+            has_room_in_blocks: room > 0,
             peers: peers.collect(),
             unconfirmed: self.round.ranges.iter().collect(),
             waiting: self.unacknowledged(),
@@ -214,7 +223,7 @@ impl Agent {
     }
 
     /// Replaces an error of the allocator by one that explains why this node has so little space.
-    pub(super) fn explained(&self, error: AllocateError) -> AllocateError {
+    pub(super) fn explained(&self, error: AllocateError, subnet: IpNet) -> AllocateError {
         let none = matches!(
             error,
             AllocateError::Full { .. }
@@ -226,7 +235,8 @@ impl Agent {
             return error;
         }
         if let Err(waits) = self.admitted() {
-            let full = matches!(error, AllocateError::Full { .. });
+            let full =
+                matches!(error, AllocateError::Full { .. }) && subnet.contains(&self.default_net());
             let waiting = self.unheard();
             return match full && !self.blocks.is_empty() && !waiting.is_empty() {
                 true => AllocateError::BlockFull {
@@ -241,10 +251,7 @@ impl Agent {
                 waiting: self.unacknowledged(),
             };
         }
-        match &error {
-            AllocateError::Full { subnet, .. } => self.held_by_others(*subnet).unwrap_or(error),
-            _ => error,
-        }
+        self.held_by_others(subnet).unwrap_or(error)
     }
 
     /// If no reachable node has free addresses, returns an error that names the nodes that keep
@@ -258,7 +265,8 @@ impl Agent {
             let peer = self.peers.get(name).filter(|peer| peer.reachable);
             peer.is_some_and(|peer| peer.free != Some(0)) && pool_of(name) > 0
         };
-        if others().any(|name| has_free(name)) {
+        // Nodes report their free addresses in total, not by subnet.
+        if subnet.contains(&self.default_net()) && others().any(|name| has_free(name)) {
             return None;
         }
         let absent = others().filter(|name| roster.is_alive(name) && !self.is_reachable(name));

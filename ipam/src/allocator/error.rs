@@ -145,7 +145,7 @@ pub enum AllocateError {
     },
     /// All addresses are in use, except those of an unreachable node.
     #[error(
-        "{subnet} is full. {node}, unreachable for {}, owns {owned} more addresses",
+        "no reachable node has a free address of {subnet}. Node {node}, unreachable for {}, owns {owned} addresses there",
         rounded(*away)
     )]
     HeldByAbsent {
@@ -177,6 +177,9 @@ pub enum AllocateError {
         /// The nodes that still have to confirm.
         waiting: Vec<PeerName>,
     },
+    /// The router's own addresses wait for this node's blocks.
+    #[error("the cluster's record has not confirmed this node's blocks yet")]
+    AwaitsRecord,
     /// Another container uses the address.
     #[error("address {address} is in use by {by}")]
     AddressInUse {
@@ -214,8 +217,8 @@ impl AllocateError {
                 "start the container on a node that owns part of the subnet (weft status), or use another subnet"
                     .to_owned()
             }
-            Self::Full { .. } => "delete containers that are not needed, or start the cluster \
-                with a larger --range"
+            Self::Full { .. } => "delete containers that are not needed, or use a larger subnet or \
+                a larger --range"
                 .to_owned(),
             Self::SubnetOutside { range, .. } => format!("use a subnet of {range}"),
             Self::SubnetHostBits { network, .. } => format!("use {network}"),
@@ -251,7 +254,7 @@ impl AllocateError {
                 format!("more are available once {} answers", names.join(" or "))
             }
             Self::HeldByAbsent { node, .. } => {
-                format!("if it is permanently gone: weft rmpeer {node}")
+                format!("start it. If it is permanently gone, delete its Node or run weft rmpeer {node}")
             }
             Self::HeldByRemoved { nodes, .. } => {
                 let names: Vec<&str> = nodes.iter().map(PeerName::as_str).collect();
@@ -260,6 +263,7 @@ impl AllocateError {
                     names.join(" ")
                 )
             }
+            Self::AwaitsRecord => "check that this node reaches the API server".to_owned(),
             Self::AddressInUse { by, .. } => format!("delete {by}, or use another address"),
             Self::HoldsAnother { .. } => {
                 "release it first (CNI DEL), or ask without naming an address".to_owned()

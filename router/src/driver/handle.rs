@@ -328,6 +328,26 @@ impl NodeHandle {
         let _: Result<(), _> = self.ask_pool(node::Request::FreedUpTo(number)).await;
     }
 
+    /// See [`ipam::Agent::confirm_membership`].
+    pub async fn confirm_membership(&self) {
+        // A peer's answer admits the node too.
+        let _: Result<(), _> = self.ask_pool(node::Request::ConfirmMembership).await;
+    }
+
+    /// See [`ipam::Agent::spread`].
+    pub async fn spread(&self, subnets: Vec<IpNet>) {
+        // The caller repeats it.
+        let _: Result<(), _> = self.ask_pool(node::Request::Spread(subnets)).await;
+    }
+
+    /// Whether an address is outside of this node's blocks, and a new one would be inside.
+    pub async fn is_misplaced(&self, address: IpAddr) -> bool {
+        let has_it = |block: &NodeBlock| block.range.covers(&ipam::Range::of(address.into()));
+        let is_inside = self.blocks.borrow().iter().any(has_it);
+        let has_room = |view: AddressView| view.refusal.is_none() && view.agent.has_room_in_blocks;
+        !is_inside && self.pool_view().await.is_ok_and(has_room)
+    }
+
     /// Returns whether the address pool was reset since the last call.
     pub fn take_pool_reset(&self) -> bool {
         self.pool_reset.swap(false, Relaxed)

@@ -90,6 +90,7 @@ pub(super) fn api_error(error: RequestError) -> ApiError {
             AllocateError::Undecided { .. }
             | AllocateError::OtherRange { .. }
             | AllocateError::NotAdmitted { .. }
+            | AllocateError::AwaitsRecord
             | AllocateError::Unconfirmed { .. } => ApiError::not_ready(message, remedy),
             AllocateError::NothingOwned { .. }
             | AllocateError::SubnetOfPeers { .. }

@@ -52,6 +52,10 @@ pub enum Request {
     StartRange(RangeId),
     /// See [`ipam::Agent::freed_up_to`].
     FreedUpTo(Option<u32>),
+    /// See [`ipam::Agent::confirm_membership`].
+    ConfirmMembership,
+    /// See [`ipam::Agent::spread`].
+    Spread(Vec<IpNet>),
     /// Asks for the state of the pool.
     View,
 }
@@ -159,6 +163,16 @@ impl Addresses {
                 }
                 Ok(Answer::Done)
             }
+            Request::ConfirmMembership => self.own_range().map(|()| {
+                self.agent.confirm_membership(now);
+                Answer::Done
+            }),
+            Request::Spread(subnets) => self.own_range().map(|()| {
+                for subnet in subnets {
+                    self.agent.spread(subnet, now);
+                }
+                Answer::Done
+            }),
             Request::Lookup(_) | Request::View => Ok(self.read(&request).unwrap_or(Answer::Done)),
         };
         answers.push((ticket, answer));
@@ -362,6 +376,7 @@ fn may_change(error: &AllocateError) -> bool {
         AllocateError::Undecided { .. }
             | AllocateError::OtherRange { .. }
             | AllocateError::NotAdmitted { .. }
+            | AllocateError::AwaitsRecord
             | AllocateError::Unconfirmed { .. }
             | AllocateError::NothingOwned { .. }
             | AllocateError::SubnetOfPeers { .. }

@@ -429,10 +429,15 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
     );
     let text = error.to_string();
     assert!(
-        text.starts_with("10.0.0.0/26 is full. c, unreachable for 2 hours, owns "),
+        text.starts_with(
+            "no reachable node has a free address of 10.0.0.0/26. Node c, unreachable for 2 hours"
+        ),
         "{text}"
     );
-    assert_eq!(error.remedy(), "if it is permanently gone: weft rmpeer c");
+    assert_eq!(
+        error.remedy(),
+        "start it. If it is permanently gone, delete its Node or run weft rmpeer c"
+    );
     world.remove("b", "c");
     world.crash("a");
     world.remove("b", "a");

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::Without;
 use super::world::{World, key};
+use crate::Agent;
 use crate::ring::tests::name;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -42,6 +43,8 @@ struct Schedule {
     live: BTreeMap<&'static str, BTreeMap<String, u128>>,
     /// A node that has lost its disk and has not returned.
     forgetful: Option<&'static str>,
+    /// The cluster's record: nodes that were removed or lost their disk.
+    doubted: BTreeSet<&'static str>,
     pods: usize,
 }
 
@@ -54,6 +57,7 @@ impl Schedule {
             random: Random(seed),
             live: BTreeMap::new(),
             forgetful: None,
+            doubted: BTreeSet::new(),
             pods: 0,
         }
     }
@@ -62,7 +66,7 @@ impl Schedule {
         let node = self.random.name();
         let other = self.random.name();
         let up = self.world.is_up(node);
-        match self.random.below(40) {
+        match self.random.below(44) {
             0 if up => {
                 self.live.remove(node);
                 self.world.crash(node);
@@ -82,6 +86,7 @@ impl Schedule {
                 self.world.crash(node);
                 self.world.lose_disk(node);
                 self.forgetful = Some(node);
+                self.doubted.insert(node);
                 format!("{node} loses its disk")
             }
             5 if node != other => {
@@ -96,6 +101,7 @@ impl Schedule {
                 self.world.ask(node, |agent, now| {
                     let _ = agent.remove(&name(other), now);
                 });
+                self.doubted.insert(other);
                 format!("{node} removes {other}")
             }
             9..=12 if up => {
@@ -119,6 +125,20 @@ impl Schedule {
             14 | 15 => {
                 self.world.advance(Duration::from_secs(2));
                 "time passes".to_owned()
+            }
+            40..=42 if up => {
+                if self.world.agent(node).is_admitted() {
+                    self.doubted.remove(node);
+                } else if !self.doubted.contains(node) {
+                    self.world.ask(node, Agent::confirm_membership);
+                }
+                format!("{node} reads the record")
+            }
+            43 if up => {
+                let subnet = format!("10.0.0.{}/29", 8 * self.random.below(8));
+                let spread = |agent: &mut Agent, now| agent.spread(subnet.parse().unwrap(), now);
+                self.world.ask(node, spread);
+                format!("{node} spreads {subnet}")
             }
             n => {
                 self.world.deliver_any(n + self.random.below(1 << 16));
