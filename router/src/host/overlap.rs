@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use control::first_few;
 use ipnet::{IpNet, Ipv4Net};
 
 /// The machine's networks, without the overlay.
@@ -56,6 +57,16 @@ const OFFERED: [(u8, u8); 19] = [
 ];
 /// Their prefix length. Most Service ranges are not larger.
 const OFFERED_LEN: u8 = 12;
+/// Interfaces that flannel and Calico leave on a node.
+const LEFT_BY_CNI: [&str; 7] = [
+    "cni0",
+    "flannel.1",
+    "flannel-v6.1",
+    "flannel-wg",
+    "flannel-wg-v6",
+    "vxlan.calico",
+    "vxlan-v6.calico",
+];
 
 impl Network {
     /// Describes everything in the range that must stay reachable.
@@ -117,11 +128,52 @@ impl Network {
         alone.or_else(|| offered.first()).copied()
     }
 
+    /// The commands that free the range, if only another pod network is in the way.
+    fn removal(&self, range: IpNet) -> Option<String> {
+        let (mut rest, mut devices) = (self.clone(), BTreeSet::new());
+        let is_left = |interface: &str| LEFT_BY_CNI.contains(&interface);
+        let addresses = rest.addresses.extract_if(.., |(at, interface)| {
+            range.contains(&*at) && is_left(interface)
+        });
+        devices.extend(addresses.map(|(_, interface)| interface));
+        let routes = rest.routes.extract_if(.., |route| {
+            range.contains(&route.to) && is_left(&route.interface)
+        });
+        devices.extend(routes.map(|route| route.interface));
+        // flannel's backend host-gw routes to the other nodes.
+        let is_to_node =
+            |via| !devices.is_empty() || (self.service.is_some() && self.peers.contains(&via));
+        let routes = rest.routes.extract_if(.., |route| {
+            range.contains(&route.to) && route.via.is_some_and(is_to_node)
+        });
+        let ip = if range.addr().is_ipv6() {
+            "ip -6"
+        } else {
+            "ip"
+        };
+        let flush =
+            routes.map(|route| format!("{ip} route flush root {range} dev {}", route.interface));
+        let flush: BTreeSet<_> = flush.collect();
+        let deletions = devices.iter().map(|name| format!("ip link delete {name}"));
+        let commands: Vec<_> = deletions.chain(flush).collect();
+        rest.conflicts(range)
+            .is_empty()
+            .then(|| commands.join("; "))
+    }
+
     /// Why one of these ranges cannot be used here, with a remedy; `None` if all can.
     pub fn refusal(&self, ranges: impl IntoIterator<Item = IpNet>) -> Option<String> {
         let ranges: Vec<_> = ranges.into_iter().collect();
         let mut all = ranges.iter().map(|range| (*range, self.conflicts(*range)));
         let (range, conflicts) = all.find(|(_, conflicts)| !conflicts.is_empty())?;
+        if let Some(commands) = self.removal(range) {
+            return Some(format!(
+                "the range {range} is in use on this machine by {}, as flannel and other pod networks \
+                leave them. Uninstall that network, and remove its file in /etc/cni/net.d. Then reboot \
+                the node, or remove the routes and recreate its pods: {commands}",
+                first_few(&conflicts, 2)
+            ));
+        }
         let free = match (range, self.free()) {
             (IpNet::V4(_), Some(free)) if ranges.len() > 1 => format!(", such as {free} for IPv4"),
             (IpNet::V4(_), Some(free)) => format!(", such as --range {free}"),
@@ -159,6 +211,33 @@ mod tests {
     }
 
     const RANGE: &str = "10.32.0.0/12";
+
+    #[test]
+    fn routes_of_flannel_are_to_be_removed() {
+        let on = |interface: &str, to, via| KnownRoute {
+            interface: interface.to_owned(),
+            ..route(to, via)
+        };
+        let own = on("cni0", "10.244.0.0/24", None);
+        for (other, advice) in [
+            (
+                on("flannel.1", "10.244.1.0/24", Some("10.244.1.0")),
+                "cni0; ip link delete flannel.1",
+            ),
+            (
+                on("flannel-wg", "10.244.0.0/16", None),
+                "cni0; ip link delete flannel-wg",
+            ),
+            (
+                on("eth0", "10.244.1.0/24", Some("192.0.2.2")),
+                "cni0; ip route flush root 10.244.0.0/16 dev eth0",
+            ),
+            (on("eth1", "10.244.9.0/24", None), "choose a free range"),
+        ] {
+            let refusal = network(vec![own.clone(), other]).refusal("10.244.0.0/16".parse().ok());
+            assert!(refusal.as_ref().unwrap().contains(advice), "{refusal:?}");
+        }
+    }
 
     #[test]
     fn networks_inside_the_range_conflict() {
