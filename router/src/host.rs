@@ -200,6 +200,13 @@ impl Host {
     pub fn raise_bridge(&mut self, mtu: u16, addresses: Vec<IpNet>) -> anyhow::Result<()> {
         self.set_pod_mtu(mtu)?;
         self.spec.addresses = addresses;
+        if let Some(bridge) = self
+            .netlink
+            .link(&self.spec.name)?
+            .filter(|_| self.is_closed)
+        {
+            forget_exceptions(&mut self.netlink, bridge.index)?;
+        }
         // Without its state directory, the node has a new ID. Existing pods know the gateway by its
         // old MAC address.
         if self.has_pods()? {
@@ -468,6 +475,7 @@ impl Host {
             let before = done.len();
             done.extend(changed);
             done.extend(self.end_proxy_arp()?);
+            self.end_link_local()?;
             if !self.apply_steps(others)? {
                 continue;
             }
@@ -504,6 +512,23 @@ impl Host {
         self.netlink
             .set_ipv4(bridge.index, Ipv4Setting::ProxyArp, 0)?;
         Ok(Some(format!("set {name} to 0")))
+    }
+
+    /// Leaves the bridge of a second network without a link-local address.
+    fn end_link_local(&mut self) -> anyhow::Result<()> {
+        if self.is_closed
+            && let Some(bridge) = self.netlink.link(&self.spec.name)?
+        {
+            if bridge.link_local {
+                self.netlink.set_no_link_local(bridge.index)?;
+            }
+            for address in self.netlink.addresses(bridge.index)? {
+                if !is_reachable(address.addr()) {
+                    self.netlink.del_address(bridge.index, address)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Gives the bridge or the TAP its name back. Returns the change.
@@ -636,7 +661,7 @@ fn read_block(name: &str, prefix: &str) -> Option<NodeBlock> {
 }
 
 /// Whether other machines may be able to reach the address.
-fn is_reachable(address: IpAddr) -> bool {
+pub(crate) fn is_reachable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => !v4.is_loopback() && !v4.is_link_local(),
         IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),

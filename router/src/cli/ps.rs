@@ -54,7 +54,8 @@ fn table(status: &Status) -> String {
         .map(|pod| ((&pod.container_id, &pod.ifname), pod))
         .collect();
     let networks = status.overlay.bridge_addresses.iter().map(IpNet::trunc);
-    let networks: Vec<_> = networks.chain([status.ipam.range]).collect();
+    let networks = networks.chain([status.ipam.range]);
+    let networks: Vec<_> = networks.chain(status.ipam.ipv6_network).collect();
     let longest = |net: &IpNet| format!("{}/{}", net.broadcast(), net.prefix_len()).len();
     let width = networks.iter().map(longest).fold(18, usize::max);
     let shown_address = |address: &IpAddr| match networks.iter().find(|net| net.contains(address)) {

@@ -331,7 +331,7 @@ fn write_overlay(out: &mut String, overlay: &OverlayStatus) -> fmt::Result {
         ..
     } = overlay;
     let addresses = match overlay.bridge_addresses.as_slice() {
-        [] => "no address yet".to_owned(),
+        [] => "no address".to_owned(),
         addresses => join(addresses),
     };
     writeln!(

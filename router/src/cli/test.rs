@@ -92,9 +92,15 @@ impl fmt::Display for Page<'_> {
             }
         }
         if report.passed {
-            f.write_str(
-                "passed: ping, full-size packets, TCP, DNS-sized UDP, and from pods to nodes\n",
-            )?;
+            let has = |check| report.results.iter().any(|result| result.check == check);
+            f.write_str(match (has(TestCheck::Host), has(TestCheck::Pod)) {
+                (true, _) => {
+                    "passed: ping, full-size packets, TCP, DNS-sized UDP, and from pods to nodes\n"
+                }
+                // A second network.
+                (false, true) => "passed: ping, full-size packets, TCP and DNS-sized UDP\n",
+                (false, false) => "passed: a port was attached; there is no other node to check\n",
+            })?;
         }
         Ok(())
     }

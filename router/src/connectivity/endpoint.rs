@@ -95,7 +95,9 @@ impl Endpoint {
                     ..Probe::new(name, check, address)
                 });
             };
-            add(TestCheck::Host, ready.host);
+            if ready.has_host() {
+                add(TestCheck::Host, ready.host);
+            }
             if *name != self.name {
                 add(TestCheck::Pod, ready.address);
                 add(TestCheck::FullSize, ready.address);

@@ -67,7 +67,7 @@ pub enum Message {
 pub struct Ready {
     /// Its address.
     pub address: IpAddr,
-    /// The address of its node's bridge.
+    /// The address of its node's bridge. If that has none, `address` again: 0.2 pings it.
     pub host: IpAddr,
     /// The MTU of the node's pods.
     pub mtu: u16,
@@ -80,6 +80,11 @@ pub struct Ready {
 }
 
 impl Ready {
+    /// Whether the node itself has an address in the network.
+    pub fn has_host(self) -> bool {
+        self.host != self.address
+    }
+
     /// One value for each family, without counterparts.
     pub fn families(self) -> impl Iterator<Item = Self> {
         let first = [self.address, self.host];

@@ -309,7 +309,9 @@ impl Watch {
             tcp,
             ..Probe::new(me, TestCheck::Pod, address)
         }));
-        turn.probes.push(Probe::new(me, TestCheck::Host, host));
+        if own.ready.has_host() {
+            turn.probes.push(Probe::new(me, TestCheck::Host, host));
+        }
         let chosen = self.chosen.iter().filter_map(|id| self.peers.get(id));
         for (peer, ready) in chosen.filter_map(|peer| Some((peer, peer.ready?))) {
             turn.endpoints.push((peer.link.name.clone(), ready.address));

@@ -118,7 +118,8 @@ async fn stop_forwarding(router: &Router) -> Result<anyhow::Result<bool>, JoinEr
         tracing::info!("keeping the bridge, because other machines reach pods through this one");
         return Ok(Ok(false));
     }
-    if router.facts.has_password && !router.targets.has_left().await {
+    let has_route = !router.base.settings.is_second_network();
+    if router.facts.has_password && has_route && !router.targets.has_left().await {
         tracing::info!("keeping the bridge, because there is a password");
         return Ok(Ok(false));
     }

@@ -47,6 +47,10 @@ pub(crate) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
     };
     // A machine with pods was not removed from the cluster.
     let has_pods = live.iter().any(|(key, _)| !key.is_of_router());
+    let has_ports = host.has_pods()?;
+    // An address of an earlier range may lie in the new one, but not in this node's block.
+    let stays = |net: &IpNet| !settings.is_second_network() && (has_ports || net.trunc() == ring);
+    live.retain(|(key, net)| key.container_id() != BRIDGE_HOLDER || stays(net));
     let of_bridge = live
         .iter()
         .filter(|(key, _)| key.container_id() == BRIDGE_HOLDER);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use control::{AttachmentRef, is_of_router, pending};
 
 use super::Endpoints;
+use crate::driver::reports;
 use crate::host::Host;
 use crate::reconcile::{Findings, Reconciler};
 use crate::shared::Shared;
@@ -81,7 +82,13 @@ impl Endpoints {
             .map(|(attachment, _)| attachment.clone())
             .collect();
         let now = self.started.elapsed();
-        let due = self.absences.lock().due(expected.into_iter(), &veths, now);
+        let is_gone = |of: &AttachmentRef| !veths.contains(&of.host_veth());
+        let ipam = reports::ipam(&self.node).await;
+        let due: Vec<_> = match ipam.is_ok_and(|ipam| ipam.range != self.settings.ranges.ring()) {
+            // No pod is being attached, and the new range waits for these addresses.
+            true => expected.into_iter().filter(is_gone).collect(),
+            false => self.absences.lock().due(expected.into_iter(), &veths, now),
+        };
         for attachment in due {
             let _one_at_a_time = self.shard(&attachment).await;
             let (container, interface) = (&attachment.container_id, &attachment.ifname);

@@ -1,5 +1,7 @@
 //! The bridge's own address and its counterpart, which are the pods' gateways. It comes from the
 //! address pool like any other. Another node has it if this one was declared gone and came back.
+//!
+//! The bridge of a second network has no address. Calico and Talos would take it for the node's.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use super::{Attachments, Endpoints, key, left};
 use crate::driver::forwarder::Forwarder;
 use crate::driver::{NodeHandle, reports};
 use crate::host::Host;
-use crate::reconcile::{Findings, Reconciler};
+use crate::reconcile::{Findings, RARELY, Reconciler};
 use crate::rules::IpFamily;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -36,6 +38,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct Gateway {
     bridge: String,
     ranges: Ranges,
+    is_needed: bool,
+    /// Whether the address moves into a block. Docker's containers would be connected again for it.
+    follows_blocks: bool,
     mac: Mac,
     host: Shared<Host>,
     node: NodeHandle,
@@ -57,6 +62,8 @@ impl Gateway {
         Self {
             bridge: settings.bridge.clone(),
             ranges: settings.ranges,
+            is_needed: !settings.is_second_network(),
+            follows_blocks: settings.kubernetes,
             mac,
             host,
             node,
@@ -78,6 +85,9 @@ impl Gateway {
 
     /// Gives the bridge an address if it has none, or if the pool has started anew since.
     pub(super) async fn ensure(&self, deadline: Duration) -> Result<Vec<IpNet>, ApiError> {
+        if !self.is_needed {
+            return Ok(Vec::new());
+        }
         let (key, end) = (self.key()?, Instant::now() + deadline);
         loop {
             // Without the lock, so that each caller gets the reason at its own deadline. Returns
@@ -97,8 +107,8 @@ impl Gateway {
     }
 
     /// Replaces the bridge's address if it now belongs to another node, because this node was
-    /// declared gone and came back. While the node has pods the bridge keeps its address, because
-    /// their default routes use it.
+    /// declared gone and came back. Also if it is outside of the blocks, where no direct route leads.
+    /// While the node has pods the bridge keeps its address, because their default routes use it.
     async fn renew(
         &self,
         attachments: &Shared<Attachments>,
@@ -108,9 +118,14 @@ impl Gateway {
             let _one_at_a_time = self.changing.lock().await;
             let key = self.key()?;
             let holder = key.to_string();
+            let mut own = self.addresses().into_iter();
+            let is_misplaced = match own.find(|own| self.ranges.ring().contains(own)) {
+                Some(own) => self.follows_blocks && self.node.is_misplaced(own.addr()).await,
+                None => false,
+            };
             let is_lost = |ipam: &IpamStatus| {
                 let mut lost = ipam.owned_elsewhere.iter();
-                lost.any(|held| held.holder == holder)
+                is_misplaced || lost.any(|held| held.holder == holder)
             };
             if !is_lost(&reports::ipam(&self.node).await?) {
                 return Ok(());
@@ -209,6 +224,7 @@ impl Reconciler for GatewayUpkeep {
 
     fn interval(&self) -> Duration {
         match self.failure {
+            None if !self.endpoints.gateway.is_needed => RARELY,
             None => RENEW_INTERVAL,
             Some(ErrorCode::Deadline) => Self::PAUSE,
             Some(_) => PAUSE,
@@ -218,6 +234,8 @@ impl Reconciler for GatewayUpkeep {
     async fn run(&mut self) -> Findings {
         let (gateway, attachments) = (&self.endpoints.gateway, &self.endpoints.attachments);
         let kept = match gateway.ensure(ATTEMPT).await {
+            // 0.2 has allocated one.
+            Ok(_) if !gateway.is_needed => gateway.node.release(gateway.key()?).await.map(drop),
             Ok(_) => gateway.renew(attachments, ATTEMPT).await,
             Err(error) => Err(error),
         };

@@ -7,23 +7,24 @@
 //!   way, so conntrack would call them invalid, and kube-proxy and firewalls would drop them.
 //!
 //! A closed network:
-//! - Nothing is routed into it or out of it. Only pings and answers reach the node.
+//! - Nothing is routed into it or out of it, and nothing reaches the node.
 //! - Pods of the main network cannot send frames to other nodes' routers under their node's address.
 //! - Packets with an address outside of the range are not tracked. So they meet no NAT rule of the
 //!   main network, and create no conntrack entry that its policies would trust.
+//! - The others are tracked for `weft flows` and the shortcut. The first translation of a connection
+//!   counts, so one that changes nothing keeps the main network's NAT away from them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use hostnet::nft::{Base, ChainKind, Expr, Hook, HookPoint, Meta, Register, Rule, Table};
+use hostnet::nft::{ChainKind, Expr, Hook, HookPoint, Meta, Rule, Table};
 use hostnet::nft::{Tracked, Verdict};
 use ipnet::IpNet;
 
 use super::Side::{self, Destination, Source};
 use super::{
-    CLOSED_NETWORK, DST_NAT, ICMPV6, IpFamily, NEIGHBOUR_ADVERT, PodInterface, RTN_LOCAL,
-    RuleSettings, accept, chain, drop_as, filter, flags, is, is_not, load, lookup, octets, rule,
-    set,
+    CLOSED_NETWORK, DST_NAT, IpFamily, PodInterface, RTN_LOCAL, RuleSettings, accept, chain,
+    drop_as, filter, flags, is, is_not, lookup, octets, rule, set,
 };
 
 /// The sets of the nodes' addresses, and of those of this node's pods.
@@ -33,11 +34,8 @@ const LOCAL_PODS: &str = "local_pods";
 const RAW: i32 = -301;
 const FILTER: i32 = -1;
 const SRCNAT: i32 = 99;
-/// RFC 792, RFC 4443 §4.1 and RFC 4861 §4.3.
-const ICMP: u8 = 1;
-const ECHO: u8 = 8;
-const ECHO6: u8 = 128;
-const NEIGHBOUR_SOLICIT: u8 = 135;
+/// The lowest priority that the kernel allows for NAT.
+const FIRST_NAT: i32 = -199;
 
 /// What may pass between the overlay and other networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,45 +128,49 @@ impl RuleSettings {
             let same = [family.load(Source), Expr::TranslateSource(family.field())];
             rule([&leaves[..], &flags(Tracked::Status, DST_NAT, is), &same].concat())
         });
-        let nat = Hook {
-            kind: ChainKind::Nat,
-            at: HookPoint::PostRouting,
-            priority: SRCNAT,
-        };
         table.chains.extend([
             chain("transit", filter(HookPoint::PreRouting, RAW), transit),
-            chain("own_source", Some(nat), kept.collect()),
+            chain(
+                "own_source",
+                nat(HookPoint::PostRouting, SRCNAT),
+                kept.collect(),
+            ),
         ]);
     }
 
     fn close(&self, table: &mut Table) {
         let inside = |range| [Source.within(range, is), Destination.within(range, is)].concat();
         let accepted = |parts: &[Vec<Expr>]| rule([parts.concat(), vec![accept()]].concat());
-        let message = |protocol, kind| {
-            let of_kind = [load(Base::Transport, 0, 1), is(&[kind])];
-            [[Expr::Meta(Meta::L4Proto), is(&[protocol])], of_kind].concat()
-        };
-        let to = Register::FIRST;
-        let key = Tracked::IsReply;
-        let is_answer = vec![Expr::Tracked { key, to }, is(&[1])];
-
         let others = accepted(&[self.not_of_bridge()]);
-        let (mut arriving, mut input) = (vec![others.clone()], vec![others]);
-        for range in self.ranges.networks() {
-            let ping = match range {
-                IpNet::V4(_) => message(ICMP, ECHO),
-                IpNet::V6(_) => message(ICMPV6, ECHO6),
-            };
-            arriving.push(accepted(&[inside(range)]));
-            input.extend([ping, is_answer.clone()].map(|kind| accepted(&[inside(range), kind])));
-        }
+        let mut arriving = vec![others.clone()];
+        arriving.extend(
+            self.ranges
+                .networks()
+                .map(|range| accepted(&[inside(range)])),
+        );
         arriving.push(rule([Expr::NoTrack]));
-        let discovery = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT];
-        input.extend(discovery.map(|kind| accepted(&[message(ICMPV6, kind)])));
-        input.push(rule([is_for_node(), drop_as(CLOSED_NETWORK)].concat()));
-        input.push(rule([Expr::Verdict(Verdict::Drop)]));
+        let input = vec![
+            others,
+            rule([is_for_node(), drop_as(CLOSED_NETWORK)].concat()),
+            rule([Expr::Verdict(Verdict::Drop)]),
+        ];
 
         let bridge = self.bridge_name();
+        let unchanged = |name, at, interface, side| {
+            let rules = self.ranges.networks().map(|range| {
+                let family = IpFamily::from(range);
+                let translate = match side {
+                    Source => Expr::TranslateSource(family.field()),
+                    Destination => Expr::Translate {
+                        family: family.field(),
+                        port: None,
+                    },
+                };
+                let on_bridge = vec![Expr::Meta(interface), is(&bridge)];
+                rule([on_bridge, inside(range), vec![family.load(side), translate]].concat())
+            });
+            chain(name, nat(at, FIRST_NAT), rules.collect())
+        };
         let crossing = |inner, outer| -> Rule {
             let sides = [
                 Expr::Meta(inner),
@@ -186,6 +188,13 @@ impl RuleSettings {
         table.counters.push(CLOSED_NETWORK.to_owned());
         table.chains.extend([
             chain("guests", filter(HookPoint::PreRouting, RAW), arriving),
+            unchanged(
+                "same_destination",
+                HookPoint::PreRouting,
+                Meta::InName,
+                Destination,
+            ),
+            unchanged("same_source", HookPoint::PostRouting, Meta::OutName, Source),
             chain("closed_input", filter(HookPoint::Input, FILTER), input),
             chain(
                 "closed_forward",
@@ -194,6 +203,11 @@ impl RuleSettings {
             ),
         ]);
     }
+}
+
+const fn nat(at: HookPoint, priority: i32) -> Option<Hook> {
+    let kind = ChainKind::Nat;
+    Some(Hook { kind, at, priority })
 }
 
 /// Matches packets for an address of this machine.

@@ -103,7 +103,7 @@ impl Reporter {
         reasons.extend(broken.filter(|_| closed).map(of_condition));
         match ipam {
             Ok(ipam) if ipam.ready => {
-                if self.endpoints.gateways().is_empty() {
+                if self.endpoints.gateways().is_empty() && !self.settings.is_second_network() {
                     let bridge = &self.settings.bridge;
                     reasons.push(other(format!("the bridge {bridge} has no address yet")));
                 }

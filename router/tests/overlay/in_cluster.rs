@@ -68,6 +68,11 @@ impl Member {
         self.process = Self::spawn(&self.dir, self.name, &self.machine, kubeconfig);
     }
 
+    /// Sets the configuration file for the next start.
+    pub(crate) fn configure(&self, settings: &str) {
+        std::fs::write(self.dir.path().join(SETTINGS), settings).unwrap();
+    }
+
     fn spawn(dir: &TempDir, name: &str, machine: &Stranger, kubeconfig: &Path) -> Router {
         let path = |name: &str| dir.path().join(name);
         let config = format!("--config={}", path(SETTINGS).display());
@@ -93,7 +98,7 @@ impl Member {
 
     /// Waits for a status. The limit leaves room for the router's timers of up to 30 seconds.
     #[track_caller]
-    fn until(&self, wanted: impl Fn(&Status) -> bool) -> Status {
+    pub(crate) fn until(&self, wanted: impl Fn(&Status) -> bool) -> Status {
         let end = Instant::now() + 2 * PATIENCE;
         wait(self.dir.path(), None, end, &Interrupt::default(), wanted).unwrap()
     }
@@ -162,14 +167,23 @@ impl Kubernetes {
 
     /// Starts the routers of n1 and n2 with this configuration file, and waits for their link.
     pub(crate) fn pair(&self, settings: &str) -> [Member; 2] {
-        let members = [("n1", 111), ("n2", 112)].map(|(name, host)| {
-            let machine = Stranger::join(&self.world, host);
-            let address = machine.address.to_string();
-            self.server.set_node(name, &format!("uid-{name}"), &address);
-            Member::start_with(name, machine, &self.kubeconfig, settings)
-        });
+        let members = [("n1", 111), ("n2", 112)]
+            .map(|(name, host)| self.start_on(name, self.machine(name, host), settings));
         members.iter().for_each(Member::await_link);
         members
+    }
+
+    /// A machine with a Node.
+    pub(crate) fn machine(&self, name: &str, host: u8) -> Stranger {
+        let machine = Stranger::join(&self.world, host);
+        let address = machine.address.to_string();
+        self.server.set_node(name, &format!("uid-{name}"), &address);
+        machine
+    }
+
+    /// Starts a router with this configuration file.
+    pub(crate) fn start_on(&self, name: &'static str, machine: Stranger, settings: &str) -> Member {
+        Member::start_with(name, machine, &self.kubeconfig, settings)
     }
 }
 

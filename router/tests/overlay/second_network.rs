@@ -260,21 +260,17 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
     nft(machine, &service);
     let (guest, own) = attach(node, &config(node, &Value::Null));
     let own = addresses(&own);
-    let gateways = node.status().unwrap().overlay.bridge_addresses;
-    let [four, six] = [0, 1].map(|family| gateways[family].addr());
+    let [four, six] = ["10.81.0.1", "fe80::1"].map(|gateway| gateway.parse::<IpAddr>().unwrap());
     let mac = sh(machine, "ip -br link show weft-vms | awk '{print $3}'");
     let script = format!(
-        "ip route add default via {four}; ip route add default via {six}
+        "ip route add default via {four}; ip route add default via {six} dev eth0
+        ip neigh replace {six} dev eth0 lladdr {0}
         ip neigh replace {four} dev eth0 lladdr {0}
         ip address add 10.244.0.99/32 dev eth0; ip address add 192.168.7.7/32 dev eth0
         ip address add fd24::99/128 dev eth0 nodad",
         mac.trim()
     );
     sh(&guest.netns, &script);
-    assert!(pings(&guest.netns, four, 56) && pings(&guest.netns, six, 56));
-    eventually("the node reaches the guest", || {
-        seen_as(machine, &guest.netns, own[0]).is_some()
-    });
 
     let listen = |netns: &NetNs| {
         let socket = udp(netns, (Ipv6Addr::UNSPECIFIED, 9));
@@ -292,7 +288,7 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
     let sources = [own.clone(), parse("10.244.0.99 192.168.7.7 fd24::99")].concat();
     let others =
         "10.244.0.1 fd24::1 10.96.0.10 10.99.0.111 10.99.0.112 255.255.255.255 224.0.0.1 ff02::1";
-    let targets = [addresses(&added), vec![four, six], parse(others)].concat();
+    let targets = [addresses(&added), parse(others)].concat();
     for source in sources {
         let socket = udp(&guest.netns, (source, 0));
         socket.set_broadcast(true).unwrap();
@@ -317,7 +313,69 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
     eventually("a pod of the main network reaches no router", || {
         counter(&node.status().unwrap(), "drop_pod_router_port") > 0
     });
-    assert_eq!(seen_as(&guest.netns, machine, four), None);
     assert_eq!(seen_as(&main.netns, &guest.netns, own[0]), None);
     assert!(counter(&node.status().unwrap(), "drop_closed_network") > 0);
+}
+
+/// Calico, Talos and MicroK8s choose among the node's addresses. EKS masquerades nearly everything.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn node_has_no_part_in_the_network() {
+    let (kube, mut nodes) = start("range = \"dual\"");
+    let pods = nodes
+        .each_ref()
+        .map(|node| attach(node, &config(node, &Value::Null)));
+    for node in &mut nodes {
+        node.process.kill().unwrap();
+        // The addresses of 0.2, and the setting of kube-proxy's strictARP.
+        let script = "ip address add 10.81.200.1/16 dev weft-vms; ip address add fe80::7/64 dev weft-vms
+            ip address add fd32::10.81.200.1/112 dev weft-vms; sysctl -q net.ipv4.conf.all.arp_ignore=1
+            ip address add 169.254.255.67/32 dev $(ip -br link show type vxlan | awk '{print $1; exit}')";
+        sh(&node.machine.netns, script);
+        let nat = "table inet main {
+            chain in { type nat hook prerouting priority -150; iifname != eth0 meta l4proto udp redirect; }
+            chain out { type nat hook postrouting priority 50; masquerade; }
+        }";
+        nft(&node.machine.netns, nat);
+        node.restart(&kube.kubeconfig);
+    }
+    let [(one, from), (two, to)] = &pods;
+    for (from, to) in addresses(from).into_iter().zip(addresses(to)) {
+        eventually("no NAT applies", || {
+            seen_as(&one.netns, &two.netns, to) == Some(from)
+        });
+    }
+    for node in &nodes {
+        node.until(|status| {
+            let path = status
+                .peers
+                .first()
+                .and_then(|peer| peer.kernel.as_ref()?.next_hop);
+            status.not_ready.is_empty() && path == Some(NextHop::Vxlan)
+        });
+        let seen = sh(&node.machine.netns, "ip -o address; ip route; ip -6 route");
+        let is_own = |line: &str| line.contains(" eth0 ") || line.contains(" lo ");
+        assert!(seen.lines().all(is_own), "{seen}");
+    }
+    let tested = weft(&nodes[0], "test");
+    assert!(tested.status.success(), "{tested:?}");
+
+    let [node, _] = &mut nodes;
+    one.call(
+        &node.machine.netns,
+        "DEL",
+        &config(node, &Value::Null),
+        None,
+    )
+    .expect_ok();
+    drop(node.process.child.stdin.take());
+    node.process.wait().unwrap();
+    let left = sh(
+        &node.machine.netns,
+        "ip link; nft list tables; ip rule; ip route show table all",
+    );
+    assert!(
+        !left.contains("vms") && !left.contains("proto 67"),
+        "{left}"
+    );
 }

@@ -51,9 +51,10 @@ impl Path {
             true => packet.to,
             false => packet.from,
         };
+        let is_host = own.ready.has_host() && other == own.ready.host;
         match self {
-            Self::FromNode | Self::ToNode => other == own.ready.host,
-            Self::Pods | Self::Large => range.contains(&other) && other != own.ready.host,
+            Self::FromNode | Self::ToNode => is_host,
+            Self::Pods | Self::Large => range.contains(&other) && !is_host,
             Self::Outside => !range.contains(&other),
         }
     }

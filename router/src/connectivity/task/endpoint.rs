@@ -45,7 +45,7 @@ enum End {
     Stopped,
     /// The ports have to be created again, with the same address.
     Renewed,
-    /// A pod may need its address, or another node owns it now.
+    /// A pod may need its address, another node owns it now, or it is outside of the blocks.
     Yielded,
 }
 
@@ -221,12 +221,11 @@ async fn attach(handles: &Handles, for_test: bool) -> anyhow::Result<Ports> {
         let mut addresses = attached.addresses.iter().map(IpNet::addr);
         let mut gateways = attached.gateways.iter().copied();
         let is_it = |address: &IpAddr| address.is_ipv4() == v4;
-        Some([addresses.find(is_it)?, gateways.find(is_it)?])
+        let address = addresses.find(is_it)?;
+        Some([address, gateways.find(is_it).unwrap_or(address)])
     };
     let mut families = [true, false].into_iter().filter_map(of_family);
-    let [address, host] = families
-        .next()
-        .context("the endpoint or the bridge has no address")?;
+    let [address, host] = families.next().context("the endpoint has no address")?;
     let ready = Ready {
         address,
         host,
@@ -375,7 +374,9 @@ async fn serve(
             }
             _ = needed.tick(), if run.is_none() => {
                 let ipam = reports::ipam(&handles.node).await;
-                if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(handles, &ipam)) {
+                if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(handles, &ipam))
+                    || handles.node.is_misplaced(own.ready.address).await
+                {
                     return End::Yielded;
                 }
                 let gateways = handles.endpoints.gateways();

@@ -187,6 +187,15 @@ async fn look(
     }
     let watch = Command::Watch(own.ready.address, turn, reply);
     commands.send(watch).await.ok()?;
+    if !own.ready.has_host() {
+        // The node's own packets would take its default route.
+        return Some(Seen {
+            outcomes: results.await.ok()?,
+            answers_node: true,
+            reached: endpoints.into_iter().map(|(name, _)| name).collect(),
+            ..Seen::default()
+        });
+    }
     let endpoint = SocketAddr::new(own.ready.address, ECHO_PORT);
     let (outcomes, answers_node, refuses) = tokio::join!(
         results,

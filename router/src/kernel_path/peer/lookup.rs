@@ -32,6 +32,8 @@ impl Lookup {
             Some(endpoint) if self.is_stale && !endpoint.direct => ASK_SOON,
             Some(_) if self.is_stale => ASK,
             Some(_) if is_usable => return None,
+            // Its addresses are about to move into its blocks.
+            Some(endpoint) if endpoint.direct && self.asks < FIRST_ASKS => ASK,
             Some(_) => ASK_AGAIN,
         };
         Some(self.asked.map_or(Duration::ZERO, |asked| asked + pause))
