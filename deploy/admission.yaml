@@ -1,6 +1,6 @@
 # Limits what routers can do beyond RBAC. A router may only change the status of its own Node, but
-# not its labels, which determine where pods are placed. And it may only create the ConfigMap of the
-# cluster's record. Needs Kubernetes 1.30: kubectl apply -f admission.yaml
+# not its labels, which determine where pods are placed. And it may only create the ConfigMap of its
+# network's record. Needs Kubernetes 1.30: kubectl apply -f admission.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -21,8 +21,11 @@ spec:
         resources: [configmaps]
   matchConditions:
     - name: by-a-router
-      expression: request.userInfo.username == "system:serviceaccount:kube-system:weft"
+      # A second network has the account weft-NAME.
+      expression: request.userInfo.username.matches("^system:serviceaccount:kube-system:weft(-.+)?$")
   variables:
+    - name: account
+      expression: request.userInfo.username.split(":")[3]
     # The node of the pod that the token belongs to.
     - name: node
       expression: request.userInfo.extra[?"authentication.kubernetes.io/node-name"][0].orValue("")
@@ -35,8 +38,8 @@ spec:
         object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({}) &&
         object.metadata.?annotations.orValue({}) == oldObject.metadata.?annotations.orValue({})
       message: a router may not change a node's labels or annotations
-    - expression: request.resource.resource != "configmaps" || object.metadata.name == "weft"
-      message: a router may create no ConfigMap but weft
+    - expression: request.resource.resource != "configmaps" || object.metadata.name == variables.account
+      messageExpression: '"a router may create no ConfigMap but " + variables.account'
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
