@@ -10,14 +10,14 @@ spec:
     rollingUpdate:
       maxUnavailable: 0
       maxSurge: 1
-  # A new router that is not ready after 20 s exits, and the old one goes on.
-  minReadySeconds: 30
+  # A new router is on trial for 40 s. If it fails, it exits, and the old one goes on.
+  minReadySeconds: 50
   template:
     spec:
       containers:
         - name: weft
           command: [/usr/local/bin/weft, run, --replace]
           # The new router answers the probes of both pods. Kubernetes would delete an old pod that
-          # is not Ready, and go on to the next node. So it outlasts two such attempts in a row.
+          # is not Ready, and go on to the next node. So it outlasts a trial.
           readinessProbe:
             failureThreshold: 12

@@ -9,6 +9,7 @@ mod shutdown;
 mod signals;
 mod start;
 mod tasks;
+mod trial;
 
 use std::fs;
 use std::path::Path;
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 use zeroize::Zeroizing;
 
 use crate::driver::forwarder::{Forwarder, INHERITED};
+use crate::endpoints::ipv6::fit_ranges;
 use crate::handover::{self, Kit, Supervisor};
 use crate::host::Host;
 use crate::host::preflight;
@@ -33,9 +35,7 @@ use crate::settings::{self, Settings};
 use crate::shared::Shared;
 use crate::state::lock::{Lock, LockError};
 use crate::state::{self, StateDir, durable};
-use crate::status::Reporter;
-use crate::status::metrics::Observed as _;
-use crate::supervisor::{RESTARTS, Supervised, TRIAL};
+use crate::supervisor::{Predecessor, RESTARTS, Supervised};
 use resources::{Listeners, Resources, api_socket, remove_socket};
 use shutdown::{hand_over, shut_down, stop_at_last, wind_down};
 pub use signals::Stop;
@@ -55,7 +55,7 @@ pub enum Failure {
     /// A setting or the machine prevents the start.
     Start(anyhow::Error),
     /// The router has to start again: it was told so, the cluster has got or lost its password,
-    /// the MTU changes, or the TAP is gone.
+    /// the MTU or the range changes, or the TAP is gone.
     Restart,
     /// A part of the running router failed.
     Crash(anyhow::Error),
@@ -75,15 +75,17 @@ pub fn run(
     settings: Settings,
     password: Option<Zeroizing<String>>,
     stop: Stop,
-    supervised: Option<Supervised>,
+    mut supervised: Option<Supervised>,
 ) -> Result<(), Failure> {
     hostnet::memory::keep_heaps_small();
     hostnet::sysctl::stay_in_namespace();
+    let predecessor = supervised.as_mut().and_then(|of| of.predecessor.take());
     let (supervisor, kit) = supervised.map(|of| (of.supervisor, of.kit)).unzip();
     let mut succession = Succession {
         terms: handover::terms(&settings, password.as_deref().map(String::as_str)),
         forwarder: Forwarder::default(),
         supervisor: supervisor.clone(),
+        predecessor,
         resumed: None,
     };
     let (forwarder, mut patience) = (succession.forwarder.clone(), LAST_GONE);
@@ -135,8 +137,6 @@ fn run_checked(
     stop: Stop,
     last: (Succession, Option<String>),
 ) -> Result<(), Failure> {
-    crate::endpoints::ipv6::fit_ranges(&mut settings)
-        .context("read the addresses of the bridge")?;
     let passwords = StartPasswords::find(&settings, password)?;
     settings.check_password(passwords.are_expected())?;
     // The cluster's password alone does not encrypt pods' frames.
@@ -149,7 +149,7 @@ fn run_checked(
         .enable_all()
         .build()
         .context("start the control plane's threads")?;
-    let result = runtime.block_on(serve(Arc::new(settings), passwords, stop, last));
+    let result = runtime.block_on(serve(settings, passwords, stop, last));
     // A pending name lookup cannot be interrupted.
     runtime.shutdown_background();
     result
@@ -183,13 +183,16 @@ fn check_machine(settings: &Settings, has_udp: bool, patience: Duration) -> anyh
 }
 
 async fn serve(
-    settings: Arc<Settings>,
+    mut settings: Settings,
     passwords: StartPasswords,
     stop: Stop,
-    (succession, crash): (Succession, Option<String>),
+    (mut succession, crash): (Succession, Option<String>),
 ) -> Result<(), Failure> {
     let mut signals = Signals::install(&stop)?;
-    let state = StateDir::new(&settings.state_dir);
+    fit_ranges(&mut settings).context("read the addresses of the bridge")?;
+    let (state, settings) = (StateDir::new(&settings.state_dir), Arc::new(settings));
+    let predecessor = succession.predecessor.take();
+    trial::defer_files(&state, predecessor.is_some());
     let resources = Resources::acquire(&settings, &state)?;
     // A new identity should be on disk before peers see it. A condition reports a failure.
     let _ = state.flush(durable::START_PATIENCE).await;
@@ -217,7 +220,15 @@ async fn serve(
     };
     let result = match started {
         Ok((router, started)) => {
-            run_tasks(&router, started, resources.listeners, &mut signals, crash).await
+            run_tasks(
+                &router,
+                started,
+                resources.listeners,
+                &mut signals,
+                crash,
+                predecessor,
+            )
+            .await
         }
         Err(stopped) => {
             if let Err(error) = host.lock().undo() {
@@ -248,6 +259,7 @@ async fn run_tasks(
     listeners: Listeners,
     signals: &mut Signals,
     crash: Option<String>,
+    predecessor: Option<Predecessor>,
 ) -> Result<(), Failure> {
     let settings = &router.base.settings;
     let mut tasks = Tasks::new(router.base.conditions.clone(), router.base.loops.clone());
@@ -266,8 +278,9 @@ async fn run_tasks(
         listeners.metrics,
         listeners.health,
     );
-    if let Some(supervisor) = router.supervisor.clone() {
-        tasks.spawn(report_readiness(Arc::clone(&api.reporter), supervisor));
+    if let Some((predecessor, supervisor)) = predecessor.zip(router.supervisor.clone()) {
+        let (reporter, state) = (Arc::clone(&api.reporter), router.base.state.clone());
+        tasks.spawn(trial::watch(predecessor, supervisor, reporter, state));
     }
     let (closing, closed) = watch::channel(false);
     let socket = api_socket(settings.socket.clone(), listeners.api);
@@ -308,18 +321,6 @@ async fn run_tasks(
     result
 }
 
-/// Tells the supervisor if the router becomes ready during its trial. Never returns.
-async fn report_readiness(reporter: Arc<Reporter>, supervisor: Supervisor) -> Ended {
-    let report = async {
-        while !reporter.readiness().await.is_healthy() {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-        supervisor.ready();
-    };
-    let _ = tokio::time::timeout(TRIAL, report).await;
-    std::future::pending().await
-}
-
 /// What the end of a background task means, and whether the next router can use this data path.
 fn unexpected(ended: Ended, tap: &str) -> (Result<(), Failure>, bool) {
     let tap_is_gone = || {
@@ -332,7 +333,7 @@ fn unexpected(ended: Ended, tap: &str) -> (Result<(), Failure>, bool) {
             (Err(Failure::Restart), false)
         }
         Ended::Mtu => (Err(Failure::Restart), true),
-        Ended::Password => (Err(Failure::Restart), false),
+        Ended::Password | Ended::Range => (Err(Failure::Restart), false),
         ended => (Err(Failure::Crash(ended.into())), true),
     }
 }

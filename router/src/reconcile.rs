@@ -97,6 +97,12 @@ pub enum Ended {
     /// The router has to hand over to one that chooses the MTU again.
     #[error("a new peer changes the pods' MTU")]
     Mtu,
+    /// The router has to start again.
+    #[error("the cluster has another range")]
+    Range,
+    /// The router that this one has replaced has to go on.
+    #[error("{0}")]
+    Trial(String),
     /// The part with this name has stopped.
     #[error("{0} ended unexpectedly")]
     Part(&'static str),

@@ -5,8 +5,10 @@
 //! [the handover](crate::handover), and dies with its child's status if that cannot start, or
 //! crashes at once again and again.
 
+mod attempts;
 mod ending;
 mod origin;
+pub(crate) mod trial;
 
 use std::io::Write as _;
 use std::net::Shutdown;
@@ -26,12 +28,15 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
 use zeroize::Zeroizing;
 
+use crate::conditions::unix_now;
 use crate::handover::{self, Kit, Message, Supervisor};
 use crate::settings::Settings;
+use attempts::Attempts;
 pub use ending::{CRASHED, LastError, RESTARTS};
 use ending::{Ending, ending};
 pub use origin::Origin;
 use origin::{Before, Reload};
+use trial::Baseline;
 
 /// A router that lives for less did not recover from the crash.
 const SHORT: Duration = Duration::from_secs(10);
@@ -41,10 +46,11 @@ const COLD: u32 = 2;
 const MOST: u32 = 5;
 /// A router that has not handed over after this time is killed.
 const HANDOVER: Duration = Duration::from_secs(5);
-/// Time for a successor's router to become ready. Afterwards the replaced one goes on, before
-/// Kubernetes takes its pod for not ready or the new one for available (deploy/surge.yaml). After a
-/// reload, the router only has to start in this time.
-pub(crate) const TRIAL: Duration = Duration::from_secs(20);
+/// Time for a successor's router to do all that the replaced one did ([`trial`]). After a reload, the
+/// router only has to start in this time.
+const TRIAL: Duration = Duration::from_secs(20);
+/// A router on trial hangs if it is silent for this long.
+const SILENCE: Duration = Duration::from_secs(8);
 /// Time for a successor to say that it is one.
 const GREETING: Duration = Duration::from_secs(1);
 /// Signals for the router.
@@ -69,6 +75,27 @@ pub struct Supervised {
     pub(crate) supervisor: Supervisor,
     /// The last router's kit; empty if there is none.
     pub(crate) kit: Vec<OwnedFd>,
+    /// Set if the router is on trial.
+    pub(crate) predecessor: Option<Predecessor>,
+}
+
+/// A replaced supervisor. It gets each kit, and goes on if its successor ends.
+#[derive(Debug)]
+pub(crate) struct Predecessor {
+    socket: UnixStream,
+    /// What its router gave the node.
+    pub(crate) baseline: Baseline,
+    pub(crate) replaced: Instant,
+}
+
+impl Predecessor {
+    /// Whether it has not been stopped yet. It sends nothing.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(
+            first_ready([self.socket.as_fd()], Some(Duration::ZERO)),
+            Ok(None)
+        )
+    }
 }
 
 /// What routers have sent.
@@ -80,7 +107,9 @@ struct Held {
     fallback: Vec<OwnedFd>,
     has_started: bool,
     has_failed: bool,
-    was_ready: bool,
+    /// The last sign of a router on trial.
+    alive: Option<Instant>,
+    has_passed: bool,
 }
 
 impl Held {
@@ -92,7 +121,8 @@ impl Held {
             }
             Some(Message::Fallback) => self.fallback = descriptors,
             Some(Message::Failed) => self.has_failed = true,
-            Some(Message::Ready) => self.was_ready = true,
+            Some(Message::Alive) => self.alive = Some(Instant::now()),
+            Some(Message::Passed) => self.has_passed = true,
             Some(Message::Replace | Message::Router | Message::Return) | None => {}
         }
     }
@@ -163,8 +193,9 @@ struct Parent {
     check: Option<Pid>,
     /// Whether a reload waits for the next router.
     is_reload_due: bool,
-    /// The supervisor that this one has replaced. It gets each kit, and goes on if this one ends.
-    predecessor: Option<UnixStream>,
+    predecessor: Option<Predecessor>,
+    /// Set in a Kubernetes pod.
+    attempts: Option<Attempts>,
     /// The supervisor that replaces this one.
     successor: Option<UnixStream>,
     is_stopped: bool,
@@ -207,6 +238,9 @@ pub fn supervise(
         check: None,
         is_reload_due: false,
         predecessor: None,
+        attempts: std::env::var("POD_NAME")
+            .ok()
+            .map(|pod| Attempts::new(&pod, settings, &terms)),
         successor: None,
         is_stopped: false,
         crashes: 0,
@@ -223,7 +257,15 @@ pub fn supervise(
             Side::Child => {
                 of_router.thread_unblock().context("unblock signals")?;
                 let (supervisor, kit) = (Supervisor::new(to_parent), parent.held.kit);
-                return Ok(Role::Router(last, Supervised { supervisor, kit }));
+                let predecessor = parent.predecessor.filter(|_| !parent.held.has_passed);
+                return Ok(Role::Router(
+                    last,
+                    Supervised {
+                        supervisor,
+                        kit,
+                        predecessor,
+                    },
+                ));
             }
             Side::Parent(pid) => Child::new(Pid::from_raw(pid), socket, last),
         };
@@ -244,6 +286,12 @@ pub fn supervise(
 }
 
 impl Parent {
+    fn has_predecessor(&self) -> bool {
+        self.predecessor
+            .as_ref()
+            .is_some_and(Predecessor::is_waiting)
+    }
+
     /// Has the router before this supervisor hand over.
     fn begin(&mut self, before: Before, terms: &[String]) -> anyhow::Result<Next> {
         match before {
@@ -265,14 +313,22 @@ impl Parent {
                 self.held.fallback = fallback;
                 return next;
             }
-            Before::Replaced(socket) => {
+            Before::Replaced(socket, baseline) => {
+                if let Some(attempts) = &self.attempts {
+                    attempts.check(unix_now())?;
+                }
                 tracing::info!("replacing the running router");
                 let asked = Message::Replace.send(&socket, &self.held.kit);
                 socket.set_read_timeout(Some(4 * HANDOVER))?;
                 let answer = asked.and_then(|()| Message::receive(&socket));
                 let (message, kit) = answer.context("the running router does not hand over")?;
                 self.held.take(message, kit);
-                self.predecessor = Some(socket);
+                let replaced = Instant::now();
+                self.predecessor = Some(Predecessor {
+                    socket,
+                    baseline,
+                    replaced,
+                });
             }
         }
         Ok(Next::Router(String::new()))
@@ -294,7 +350,7 @@ impl Parent {
         if !is_planned && (!has_started || short_lives >= COLD) {
             self.undo_reload(&mut child)?;
         }
-        let has_fallback = !is_planned && self.predecessor.as_ref().is_some_and(is_open);
+        let has_fallback = !is_planned && self.has_predecessor();
         let goes_on = !self.is_stopped && !has_failed && !has_fallback;
         if goes_on && short_lives < COLD && !self.held.kit.is_empty() {
             self.short_lives = short_lives;
@@ -308,12 +364,19 @@ impl Parent {
             Ending::Final(0) if is_planned => Ending::Restart,
             ending => ending,
         };
+        if let Some(attempts) = self.attempts.as_ref().filter(|_| has_fallback) {
+            match &ending {
+                Ending::Final(0) | Ending::Restart => {}
+                Ending::Final(_) => attempts.record(&child.last.read(), unix_now()),
+                Ending::Crash(cause) => attempts.record(cause, unix_now()),
+            }
+        }
         match &ending {
             Ending::Final(code) => return Ok(Next::Exit(ExitCode::from(*code))),
             _ if self.is_stopped => return Ok(Next::Exit(ExitCode::SUCCESS)),
             Ending::Restart => self.take(Some(Message::Kit), Vec::new()),
             Ending::Crash(cause) if has_fallback => {
-                tracing::error!(cause, "router crashed: the one before it goes on");
+                tracing::error!(cause, "new router failed: the one before it goes on");
                 return Ok(Next::Exit(ExitCode::FAILURE));
             }
             Ending::Crash(cause) if short_lives >= MOST => {
@@ -363,14 +426,15 @@ impl Parent {
             if self.held.has_started && now >= child.started + TRIAL {
                 self.held.fallback.clear();
             }
-            let is_tried = !self.held.was_ready && self.predecessor.as_ref().is_some_and(is_open)
-                || !self.held.fallback.is_empty();
-            let trial = is_tried.then(|| child.started + TRIAL);
+            let is_tried =
+                !self.held.has_passed && self.has_predecessor() || !self.held.fallback.is_empty();
+            let silent = self.held.alive.map_or(child.started, |at| at + SILENCE);
+            let trial = is_tried.then(|| silent.max(child.started + TRIAL));
             let end = child.asked.map(|at| at + HANDOVER).or(trial);
             let mut left = end.map(|end| end.saturating_duration_since(now));
             if left.take_if(|left| left.is_zero()).is_some() {
                 if child.asked.is_none() && child.status.is_none() {
-                    tracing::error!("the new router is not ready after {TRIAL:?}: killing it");
+                    tracing::error!("the new router hangs: killing it");
                 }
                 child.signal(Signal::SIGKILL);
             }
@@ -426,7 +490,7 @@ impl Parent {
         self.held.take(message, descriptors);
         if message == Some(Message::Kit) {
             let kit = &self.held.kit;
-            let is_gone = |socket: &mut _| Message::Kit.send(socket, kit).is_err();
+            let is_gone = |to: &mut Predecessor| Message::Kit.send(&to.socket, kit).is_err();
             self.predecessor.take_if(is_gone);
         }
     }
@@ -476,7 +540,7 @@ impl Parent {
                 self.refuse_reload(&format!("`run --check --replace` has failed: {cause}"));
             }
             // It would start its router beside this one.
-            _ if self.predecessor.as_ref().is_some_and(is_open) => {
+            _ if self.has_predecessor() => {
                 self.refuse_reload("the replaced `weft run` has to be stopped first");
             }
             Some(child) if is_free(child) => {
@@ -503,14 +567,6 @@ fn accept(listener: &UnixListener) -> Option<UnixStream> {
     socket.set_read_timeout(Some(GREETING)).ok()?;
     let is_own = [0, geteuid().as_raw()].contains(&user);
     (is_own && Message::receive(&socket).ok()?.0 == Some(Message::Replace)).then_some(socket)
-}
-
-/// Whether a predecessor still waits. It sends nothing.
-fn is_open(socket: &UnixStream) -> bool {
-    matches!(
-        first_ready([socket.as_fd()], Some(Duration::ZERO)),
-        Ok(None)
-    )
 }
 
 /// The index of the first descriptor that can be read, unless `limit` passes.

@@ -197,8 +197,11 @@ not about the password. A setting that only kubectl has changed leaves the check
   {{- if $surges }}
     {{- /* As deploy/surge.yaml. */}}
     {{- $router := first $spec.template.spec.containers }}
-    {{- $_ := set $spec.updateStrategy "rollingUpdate" (dict "maxUnavailable" 0 "maxSurge" $most) }}
-    {{- $_ := set $spec "minReadySeconds" 30 }}
+    {{- /* The first router with a new password would fail its trial. */}}
+    {{- if not (include "weft.passwordSplits" $root) }}
+      {{- $_ := set $spec.updateStrategy "rollingUpdate" (dict "maxUnavailable" 0 "maxSurge" $most) }}
+    {{- end }}
+    {{- $_ := set $spec "minReadySeconds" 50 }}
     {{- $_ := set $router "command" (append $router.command "--replace") }}
     {{- $_ := set $router.readinessProbe "failureThreshold" 12 }}
   {{- end }}

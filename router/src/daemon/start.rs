@@ -49,6 +49,7 @@ use crate::shortcuts::Shortcut;
 use crate::state::identity::Identity;
 use crate::state::{StateDir, StateFile};
 use crate::status::Facts;
+use crate::supervisor::Predecessor;
 
 /// Time limit for the kernel to remove the TAP of a killed router.
 const TAP_GONE: Duration = Duration::from_secs(1);
@@ -88,6 +89,8 @@ pub(super) struct Succession {
     pub(super) terms: Vec<String>,
     pub(super) forwarder: Forwarder,
     pub(super) supervisor: Option<Supervisor>,
+    /// Set if this router is on trial.
+    pub(super) predecessor: Option<Predecessor>,
     /// The last router's data path, which runs in `forwarder`.
     pub(super) resumed: Option<Running>,
 }

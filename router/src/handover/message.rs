@@ -26,8 +26,10 @@ pub enum Message {
     Listener = b'l',
     /// The router cannot start, and no other one should follow it.
     Failed = b'f',
-    /// The router is ready.
-    Ready = b'y',
+    /// The router is on trial, and does not hang.
+    Alive = b'a',
+    /// The router's trial is over.
+    Passed = b'y',
     /// From a successor: stop your router, and send its kit.
     Replace = b'r',
     /// From a supervisor to its new executable: the running router's socket and last error.
@@ -39,11 +41,12 @@ pub enum Message {
 }
 
 impl Message {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Kit,
         Self::Listener,
         Self::Failed,
-        Self::Ready,
+        Self::Alive,
+        Self::Passed,
         Self::Replace,
         Self::Router,
         Self::Fallback,
@@ -102,9 +105,14 @@ impl Supervisor {
         self.tell(Message::Failed, &[]);
     }
 
-    /// Says that this router is ready.
-    pub fn ready(&self) {
-        self.tell(Message::Ready, &[]);
+    /// Says that this router's trial goes on.
+    pub fn keep_alive(&self) {
+        self.tell(Message::Alive, &[]);
+    }
+
+    /// Says that this router's trial is over.
+    pub fn pass(&self) {
+        self.tell(Message::Passed, &[]);
     }
 
     /// Says that this router has started, and has the supervisor wait for a successor. The caller

@@ -44,6 +44,8 @@ struct Inner {
 struct Slot {
     /// The latest change, until it is on disk.
     unsaved: Option<Arc<Change>>,
+    /// Whether changes stay in memory.
+    is_deferred: bool,
     /// Numbers of the last attempt that was requested, and of the last one that has ended.
     requested: u64,
     ended: u64,
@@ -101,6 +103,13 @@ impl StateDir {
     /// Removes a file, and returns at once.
     pub fn remove(&self, file: StateFile) {
         self.request(file, Some(Change::Remove));
+    }
+
+    /// Keeps changes of a file in memory, or writes them. Deferring has to precede the first change.
+    pub fn defer(&self, file: StateFile, is_deferred: bool) {
+        self.slot(file)
+            .send_modify(|slot| slot.is_deferred = is_deferred);
+        self.request(file, None);
     }
 
     /// Waits until the disk has the changes of a file so far. Repeats a write that has failed.
@@ -258,6 +267,9 @@ impl StateDir {
                 Some(change) => slot.unsaved = Some(Arc::new(change)),
                 None if slot.unsaved.is_none() || slot.writing.is_some() => return false,
                 None => {}
+            }
+            if slot.is_deferred {
+                return false;
             }
             slot.requested += 1;
             if slot.writing.is_none() {

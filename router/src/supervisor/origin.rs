@@ -14,12 +14,13 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context as _, ensure};
+use control::Client;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::prctl;
 use nix::unistd::Pid;
 use zeroize::Zeroizing;
 
-use super::{Child, Held, LastError};
+use super::{Baseline, Child, Held, LastError};
 use crate::handover::{Message, socket_path};
 use crate::password;
 use crate::settings::Settings;
@@ -40,7 +41,7 @@ pub(super) enum Before {
     /// The router of the last executable.
     Reloaded(Child, Held),
     /// Another supervisor, whose router still runs.
-    Replaced(UnixStream),
+    Replaced(UnixStream, Baseline),
     /// A new executable whose router did not start, with its kit.
     Failed(Failed, Vec<OwnedFd>),
 }
@@ -95,7 +96,7 @@ impl Origin {
     pub fn failed_reload(&self) -> Option<(PathBuf, &str)> {
         match &self.0 {
             Before::Failed(failed, _) => Some((path_of(&failed.settings), &failed.error)),
-            Before::Nothing | Before::Reloaded(..) | Before::Replaced(_) => None,
+            Before::Nothing | Before::Reloaded(..) | Before::Replaced(..) => None,
         }
     }
 
@@ -104,16 +105,19 @@ impl Origin {
     /// # Errors
     /// That router has to go on: it cannot hand over, or these settings are invalid.
     pub fn or_replace(self, settings: &Settings) -> anyhow::Result<Self> {
-        let (dir, end) = (&settings.state_dir, Instant::now() + SETTLING);
         if !matches!(self.0, Before::Nothing) {
             return Ok(self);
         }
+        // Without an answer, the new router only has to be ready and free of faults.
+        let status = Client::new(&settings.socket, SETTLING).status();
+        let baseline = status.as_ref().map(Baseline::of).unwrap_or_default();
+        let (dir, end) = (&settings.state_dir, Instant::now() + SETTLING);
         loop {
             if let Ok(socket) = UnixStream::connect(socket_path(dir)) {
                 if let Some(error) = &settings.refused {
                     anyhow::bail!("{error}\nthe running router is not replaced");
                 }
-                return Ok(Self(Before::Replaced(socket)));
+                return Ok(Self(Before::Replaced(socket, baseline)));
             }
             if !matches!(Lock::of_state(dir), Err(LockError::Held { .. })) {
                 return Ok(self);
@@ -131,7 +135,7 @@ impl Origin {
 
     /// Whether another supervisor goes on if this one's router cannot start.
     pub const fn has_fallback(&self) -> bool {
-        matches!(self.0, Before::Replaced(_))
+        matches!(self.0, Before::Replaced(..))
     }
 }
 

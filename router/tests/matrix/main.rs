@@ -12,6 +12,8 @@ mod line;
 mod probe;
 mod sample;
 mod sizes;
+#[path = "../common/successor.rs"]
+mod successor;
 mod traffic;
 mod underlay;
 mod values;
@@ -26,7 +28,9 @@ use libtest_mimic::{Arguments, Failed, Trial};
 
 use case::Case;
 use underlay::{Shape, UNDERLAYS};
-use values::{Carrier, HANDOVERS, HOSTS, LONE_RELOAD, OLD_PEER, PATHS, SETTINGS, UPDATE, UPDATED};
+use values::{
+    Carrier, HANDOVERS, HOSTS, LONE_RELOAD, OLD_PEER, PATHS, SETTINGS, SURGE, UPDATE, UPDATED,
+};
 
 /// Cases that run at once for each CPU. A case waits most of the time.
 const PER_CPU: usize = 3;
@@ -129,6 +133,8 @@ fn short_form_covers_every_value() {
     let underlays = UNDERLAYS.iter().map(|underlay| underlay.name);
     assert_eq!(names(|case| case.underlay.name), underlays.collect());
     let events = values::all_events().map(|event| event.name);
+    // A trial takes 40 s.
+    let events = events.filter(|name| *name != SURGE.name);
     assert_eq!(names(|case| case.event.name), events.collect());
     for case in cases {
         assert_eq!(
@@ -177,7 +183,14 @@ fn updates_and_handovers() -> impl Iterator<Item = Case> {
             _ => &HANDOVERS[0],
         },
     });
-    updates.chain(handovers).chain(reloads)
+    let surges = UNDERLAYS.iter().map(|underlay| Case {
+        path: &PATHS[2],
+        settings: &SETTINGS[1],
+        host: &HOSTS[0],
+        underlay,
+        event: &SURGE,
+    });
+    updates.chain(handovers).chain(reloads).chain(surges)
 }
 
 fn trial(case: Case) -> Trial {

@@ -13,6 +13,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, wait};
 use crate::datagrams::IN_FLIGHT;
+use crate::successor::Successor;
 use crate::underlay::switch;
 
 /// The first path, host and event are those of the oracle.
@@ -93,11 +94,16 @@ pub(crate) const OLD_PEER: Event =
 pub(crate) const LONE_RELOAD: Event =
     Event { name: "lone_reload", happen: lone_reload, keeps: Keeps::Forwarded(0) };
 
+/// A second `weft run` replaces the clients' router, passes its trial, and is killed.
+#[rustfmt::skip]
+pub(crate) const SURGE: Event =
+    Event { name: "surge", happen: surge, keeps: Keeps::Forwarded(IN_FLIGHT) };
+
 pub(crate) fn all_events() -> impl Iterator<Item = &'static Event> {
     EVENTS
         .iter()
         .chain(HANDOVERS)
-        .chain([&UPDATE, &OLD_PEER, &LONE_RELOAD])
+        .chain([&UPDATE, &OLD_PEER, &LONE_RELOAD, &SURGE])
 }
 
 /// A path between the clients' and the servers' node.
@@ -239,6 +245,13 @@ fn reload(cluster: &mut Cluster) -> Result<()> {
 
 fn reload_clients(cluster: &mut Cluster) -> Result<()> {
     cluster.hand_over(CLIENTS, Node::router_pid, Signal::SIGUSR2)
+}
+
+fn surge(cluster: &mut Cluster) -> Result<()> {
+    let world = &cluster.world;
+    let has_passed = Successor::start(world, CLIENTS, &[]).passes(&world.nodes[CLIENTS]);
+    ensure!(has_passed, "a good update has failed its trial");
+    cluster.settle()
 }
 
 fn lone_reload(cluster: &mut Cluster) -> Result<()> {

@@ -1,13 +1,10 @@
 //! Encrypted traffic while routers are reloaded, replaced and killed.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::net::UdpSocket;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::{Child, Command};
 use std::time::Duration;
 
 use lab::world::World;
@@ -19,12 +16,13 @@ use crate::cluster::{Stranger, WEFT, assert_all_reach, counter, eventually, supe
 use crate::datagrams::{Datagrams, IN_FLIGHT};
 use crate::encrypted::{MARK, Password, capture, holding, is_up, send_marks, status};
 use crate::relay::{move_behind_nat, part, relayed_by, way};
+use crate::successor::Successor;
 use crate::verbs::try_weft;
 
-const PASSWORD: &str = "a long password for tests\n";
+pub(crate) const PASSWORD: &str = "a long password for tests\n";
 const RESUMED: &str = "forwarding with the links of the last router";
 
-fn log(world: &World, node: usize) -> String {
+pub(crate) fn log(world: &World, node: usize) -> String {
     fs::read_to_string(&world.nodes[node].layout.log).unwrap()
 }
 
@@ -33,7 +31,7 @@ fn signal(pid: Option<u32>, signal: Signal) {
 }
 
 /// Does what starts another router, and waits until that has its links.
-fn succeed<T>(world: &World, node: usize, start: impl FnOnce() -> T) -> T {
+pub(crate) fn succeed<T>(world: &World, node: usize, start: impl FnOnce() -> T) -> T {
     let starts = || log(world, node).matches("router started").count();
     let (before, result) = (starts(), start());
     eventually("the next router has its links", || {
@@ -176,35 +174,6 @@ fn i4_recorded_datagrams_are_refused_after_a_crash() {
     });
 }
 
-/// `weft run --replace` with the other arguments of a node's router. It logs to the same file.
-struct Successor(Child);
-
-impl Successor {
-    fn start(world: &World, node: usize, further: &[&str]) -> Self {
-        let node = &world.nodes[node];
-        let line = fs::read(format!("/proc/{}/cmdline", node.router_pid().unwrap())).unwrap();
-        let line = line.split(|byte| *byte == 0).skip(1).map(OsStr::from_bytes);
-        let mut command = Command::new(WEFT);
-        command.args(line.filter(|word| !word.is_empty() && *word != "--exit-with-stdin"));
-        let log = File::options().append(true).open(&node.layout.log).unwrap();
-        command.arg("--replace").args(further).stderr(log);
-        Self(node.netns.run(|| command.spawn()).unwrap().unwrap())
-    }
-
-    fn fails(mut self) {
-        eventually("it ends", || self.0.try_wait().unwrap().is_some());
-        assert!(!self.0.wait().unwrap().success());
-    }
-}
-
-impl Drop for Successor {
-    fn drop(&mut self) {
-        // It may have ended.
-        let _ = self.0.kill();
-        self.0.wait().unwrap();
-    }
-}
-
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn replaced_router_returns_unless_it_is_stopped() {
@@ -214,9 +183,9 @@ fn replaced_router_returns_unless_it_is_stopped() {
     let replace = |further: &[&str]| Successor::start(&world, 1, further);
     assert_loses_at_most(0, &world, || {
         // One fails before it takes over, and one afterwards.
-        replace(&["--mtu", "none"]).fails();
+        assert!(!replace(&["--mtu", "none"]).passes(&world.nodes[1]));
         succeed(&world, 1, || {
-            replace(&["--metrics-address", "192.0.2.77:1"]).fails()
+            assert!(!replace(&["--metrics-address", "192.0.2.77:1"]).passes(&world.nodes[1]));
         });
     });
 
@@ -234,22 +203,6 @@ fn replaced_router_returns_unless_it_is_stopped() {
         "{ended:?}{}",
         world.log_tails()
     );
-}
-
-#[test]
-#[ignore = "needs namespaces: .ci/full"]
-fn replaced_router_returns_if_the_new_one_is_not_ready() {
-    let password = Password::new(PASSWORD);
-    let world = supervised(2, &password.args());
-    assert_all_reach(&world);
-    let mut ready = succeed(&world, 0, || Successor::start(&world, 0, &[]));
-    let unready = succeed(&world, 1, || {
-        Successor::start(&world, 1, &["--mtu", "9000"])
-    });
-    succeed(&world, 1, || unready.fails());
-    assert!(log(&world, 1).contains("is not ready after 20s"));
-    assert!(ready.0.try_wait().unwrap().is_none());
-    assert_all_reach(&world);
 }
 
 #[test]
@@ -402,7 +355,7 @@ fn router_goes_on_if_no_other_can_take_over() {
 
     // As with a release without handover, nobody listens.
     let world = crate::cluster::cluster(1, 1, &[]);
-    Successor::start(&world, 0, &[]).fails();
+    assert!(!Successor::start(&world, 0, &[]).passes(&world.nodes[0]));
     assert!(
         log(&world, 0).contains("cannot hand over"),
         "{}",

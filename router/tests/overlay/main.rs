@@ -69,7 +69,10 @@ mod spoofing;
 mod starvation;
 mod stopped;
 mod stream;
+#[path = "../common/successor.rs"]
+mod successor;
 mod survey;
+mod trial;
 mod trusted;
 mod underlay;
 mod verbs;

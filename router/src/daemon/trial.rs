@@ -1,0 +1,52 @@
+//! The trial of a router that has replaced another one with `--replace`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::handover::Supervisor;
+use crate::reconcile::Ended;
+use crate::state::{StateDir, StateFile};
+use crate::status::Reporter;
+use crate::supervisor::Predecessor;
+use crate::supervisor::trial::{Loss, Trial};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sets whether the password and the settings stay off the disk. The replaced router would return
+/// with them.
+pub(super) fn defer_files(state: &StateDir, is_deferred: bool) {
+    for file in [StateFile::Keys, StateFile::Secret, StateFile::Settings] {
+        state.defer(file, is_deferred);
+    }
+}
+
+/// Returns if the replaced router has to go on.
+pub(super) async fn watch(
+    predecessor: Predecessor,
+    supervisor: Supervisor,
+    reporter: Arc<Reporter>,
+    state: StateDir,
+) -> Ended {
+    let mut trial = Trial::default();
+    while predecessor.is_waiting() {
+        supervisor.keep_alive();
+        let losses = match reporter.status().await {
+            Ok(status) => predecessor.baseline.losses(&status),
+            Err(error) => vec![Loss::new("it has no status", &error.message)],
+        };
+        match trial.judge(&losses, predecessor.replaced.elapsed()) {
+            None => tokio::time::sleep(INTERVAL).await,
+            Some(Ok(())) => break,
+            Some(Err(Loss {
+                summary, detail, ..
+            })) => {
+                return Ended::Trial(format!("trial failed: {summary}\n{detail}"));
+            }
+        }
+    }
+    tracing::info!("trial over");
+    defer_files(&state, false);
+    supervisor.pass();
+    drop(predecessor);
+    std::future::pending().await
+}

@@ -1,0 +1,169 @@
+//! Decides whether a new router gives its node all that the replaced one did.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use control::{PeerStatus, Status};
+use wire::Trouble;
+
+use super::TRIAL;
+
+/// How long a new router is watched. `minReadySeconds` in deploy/surge.yaml is longer.
+const WATCHED: Duration = Duration::from_secs(40);
+/// How long losses may last without getting fewer. A large cluster needs time for all links.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Something that the replaced router had.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Loss {
+    /// The same text whenever this is lost.
+    pub(crate) summary: String,
+    /// The cause and the remedy.
+    pub(crate) detail: String,
+    /// Whether waiting cannot help.
+    is_final: bool,
+}
+
+impl Loss {
+    /// A loss that may end by itself.
+    pub(crate) fn new(summary: impl Into<String>, detail: &str) -> Self {
+        Self {
+            summary: summary.into(),
+            detail: detail.to_owned(),
+            is_final: false,
+        }
+    }
+}
+
+/// What a router gives its node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Baseline {
+    conditions: BTreeSet<String>,
+    /// The peers with a link, and those among them that need no relay.
+    linked: BTreeSet<String>,
+    direct: BTreeSet<String>,
+}
+
+impl Baseline {
+    /// That of the router with this status.
+    pub(crate) fn of(status: &Status) -> Self {
+        let linked = status
+            .peers
+            .iter()
+            .filter(|peer| peer.id.is_some() && peer.state.is_open());
+        let name = |peer: &PeerStatus| peer.name.clone();
+        Self {
+            conditions: status
+                .conditions
+                .iter()
+                .map(|one| one.name.clone())
+                .collect(),
+            direct: linked
+                .clone()
+                .filter(|peer| peer.via.is_none())
+                .map(name)
+                .collect(),
+            linked: linked.map(name).collect(),
+        }
+    }
+
+    /// What the router with this status lacks, causes first.
+    pub(crate) fn losses(&self, status: &Status) -> Vec<Loss> {
+        let new = status
+            .conditions
+            .iter()
+            .filter(|one| !self.conditions.contains(&one.name));
+        let harms = new.filter_map(|one| {
+            Some(Loss {
+                is_final: one.name == Trouble::PasswordRefused.name(),
+                ..Loss::new(one.harm_to_pods()?, &one.message)
+            })
+        });
+        let unready = status
+            .unready()
+            .map(|(_, why)| Loss::new("it is not ready", why));
+        let now = Self::of(status);
+        let links = self.linked.iter().filter_map(|name| {
+            let state = match now.linked.contains(name) {
+                false => "down",
+                true if self.direct.contains(name) && !now.direct.contains(name) => "relayed",
+                true => return None,
+            };
+            let peer = status.peers.iter().find(|peer| peer.name == *name);
+            let reason = peer.and_then(|peer| peer.reason.as_deref());
+            Some(Loss::new(
+                format!("the link to {name} is {state}"),
+                reason.unwrap_or_default(),
+            ))
+        });
+        harms.chain(unready).chain(links).collect()
+    }
+}
+
+/// The state of a trial.
+#[derive(Debug, Default)]
+pub(crate) struct Trial {
+    /// The fewest losses since there were none, and the time of that number.
+    best: Option<(usize, Duration)>,
+}
+
+impl Trial {
+    /// The verdict, once there is one. `now` is the time since the router's start.
+    pub(crate) fn judge<'a>(
+        &mut self,
+        losses: &'a [Loss],
+        now: Duration,
+    ) -> Option<Result<(), &'a Loss>> {
+        let Some(first) = losses.first() else {
+            self.best = None;
+            return (now >= WATCHED).then_some(Ok(()));
+        };
+        self.best.take_if(|(fewest, _)| losses.len() < *fewest);
+        let (_, since) = *self.best.get_or_insert((losses.len(), now));
+        let lasting = (now >= TRIAL.max(since + PATIENCE)).then_some(first);
+        losses
+            .iter()
+            .find(|loss| loss.is_final)
+            .or(lasting)
+            .map(Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a router passes that has so many losses in each second, and when that is decided.
+    fn verdict(count: impl Fn(u64) -> u64) -> (bool, u64) {
+        let mut trial = Trial::default();
+        let mut verdicts = (0..1000).filter_map(|second| {
+            let losses: Vec<_> = (0..count(second)).map(|_| Loss::new("", "")).collect();
+            Some((
+                trial.judge(&losses, Duration::from_secs(second))?.is_ok(),
+                second,
+            ))
+        });
+        verdicts.next().unwrap()
+    }
+
+    #[test]
+    fn lasting_loss_fails_whenever_it_begins() {
+        for begin in 0..=40 {
+            let expected = (false, 20.max(begin + 5));
+            assert_eq!(verdict(|second| (second >= begin).into()), expected);
+            let wavering = |second: u64| second.checked_sub(begin).map_or(0, |n| 1 + n % 3);
+            assert_eq!(verdict(wavering), expected);
+        }
+    }
+
+    #[test]
+    fn short_losses_and_slow_starts_pass() {
+        for at in 0..100 {
+            assert!(verdict(|second| (at..at + 5).contains(&second).into()).0);
+            assert_eq!(
+                verdict(|second| at.saturating_sub(second / 4)),
+                (true, 40.max(4 * at))
+            );
+        }
+    }
+}

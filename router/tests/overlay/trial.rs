@@ -1,0 +1,142 @@
+//! A router that gives its node less than the one it has replaced makes way for that one.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use lab::world::World;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::cluster::{assert_all_reach, eventually, sh, supervised};
+use crate::encrypted::{Password, is_up, status};
+use crate::handover::{PASSWORD, log, succeed};
+use crate::relay::part;
+use crate::successor::Successor;
+
+/// The node that is updated.
+const NODE: usize = 1;
+
+fn await_links(world: &World) {
+    let others = || (0..world.nodes.len()).filter(|other| *other != NODE);
+    eventually("all links are up", || {
+        others().all(|other| is_up(world, NODE, other) && is_up(world, other, NODE))
+    });
+    assert_all_reach(world);
+}
+
+fn assert_undone(world: &World, flags: &[&str]) {
+    await_links(world);
+    let mut successor = Successor::start(world, NODE, flags);
+    assert!(
+        !successor.passes(&world.nodes[NODE]),
+        "{}",
+        log(world, NODE)
+    );
+    assert!(!log(world, NODE).contains("Usage:"), "{}", log(world, NODE));
+    await_links(world);
+    eventually("the old router is ready", || {
+        let status = status(world, NODE);
+        status.not_ready.is_empty()
+            && status
+                .conditions
+                .iter()
+                .all(|one| one.harm_to_pods().is_none())
+    });
+}
+
+/// The old router would keep a password that the new one has stored.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn first_password_is_undone() {
+    assert_undone(&supervised(2, &[]), &Password::new(PASSWORD).args());
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn mistyped_password_is_undone() {
+    let [right, wrong] = [PASSWORD, "a long pasword for tests"].map(Password::new);
+    assert_undone(&supervised(2, &right.args()), &wrong.args());
+}
+
+/// The router is ready, because one of its links works.
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn incomplete_list_of_identities_is_undone() {
+    let password = Password::new(PASSWORD);
+    let world = supervised(3, &password.args());
+    assert_undone(
+        &world,
+        &["--allow-identity", &status(&world, 0).node.fingerprint],
+    );
+}
+
+macro_rules! wrong_settings {
+    ($($test:ident: $flag:literal $value:literal,)*) => {$(
+        #[test]
+        #[ignore = "needs namespaces: .ci/full"]
+        fn $test() {
+            assert_undone(&supervised(2, &[]), &[$flag, $value]);
+        }
+    )*};
+}
+
+wrong_settings! {
+    wrong_vni_is_undone: "--vni" "7",
+    wrong_mtu_is_undone: "--mtu" "9000",
+    wrong_range_is_undone: "--range" "10.80.0.0/12",
+    wrong_name_is_undone: "--name" "other",
+    wrong_address_is_undone: "--listen" "127.0.0.1",
+    wrong_bridge_is_undone: "--bridge" "other",
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn release_that_fails_after_15_s_is_undone() {
+    let fails = |signal: Option<Signal>| {
+        let world = supervised(2, &[]);
+        await_links(&world);
+        let mut successor = succeed(&world, NODE, || Successor::start(&world, NODE, &[]));
+        sleep(Duration::from_secs(15));
+        let netns = &world.nodes[NODE].netns;
+        let router = sh(netns, &format!("pgrep -P {}", successor.0.id()));
+        match signal {
+            Some(signal) => kill(Pid::from_raw(router.trim().parse().unwrap()), signal).unwrap(),
+            None => part(&world, 0, NODE, "meta l4proto udp"),
+        }
+        assert!(
+            !successor.passes(&world.nodes[NODE]),
+            "{}",
+            log(&world, NODE)
+        );
+        for node in world.nodes.iter().filter(|_| signal.is_none()) {
+            sh(&node.netns, "nft delete table inet parted");
+        }
+        await_links(&world);
+    };
+    std::thread::scope(|scope| {
+        for signal in [Some(Signal::SIGKILL), Some(Signal::SIGSTOP), None] {
+            scope.spawn(move || fails(signal));
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn good_update_passes_while_a_peer_is_down() {
+    let password = Password::new(PASSWORD);
+    let mut world = supervised(3, &password.args());
+    await_links(&world);
+    world.end_router(2, Signal::SIGKILL).unwrap();
+    eventually("the link is down", || {
+        status(&world, NODE)
+            .peers
+            .iter()
+            .any(|peer| !peer.state.is_open())
+    });
+    let mut successor = Successor::start(&world, NODE, &["--encryption", "off"]);
+    assert!(
+        successor.passes(&world.nodes[NODE]),
+        "{}",
+        log(&world, NODE)
+    );
+}
