@@ -21,8 +21,8 @@ password: ""
 existingSecret: ""
 existingSecretKey: ""
 
-# Variables of docs/settings.md, such as WEFT_RANGE: 10.80.0.0/12. Choose the range before the
-# first installation.
+# Variables of docs/settings.md, such as WEFT_RANGE: 10.80.0.0/12. Without a range, a new cluster
+# takes its own pod CIDR. The range cannot change later.
 settings: {}
 
 # Where the nodes' container runtime looks for CNI plugins (/opt/cni/bin) and for their

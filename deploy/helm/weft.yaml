@@ -31,6 +31,10 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [list]
+  # To report weft's annotations outside of a pod template. A router asks for metadata only.
+  - apiGroups: [apps]
+    resources: [replicasets, statefulsets]
+    verbs: [get]
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
@@ -42,7 +46,7 @@ rules:
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
-  # To report problems of a node where `kubectl describe node` lists them.
+  # To report problems of a node or pod where `kubectl describe` lists them.
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create, patch]
@@ -82,6 +86,11 @@ rules:
     resources: [secrets]
     resourceNames: [weft-password]
     verbs: [get, patch]
+  # For the cluster's pod CIDR.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [kube-proxy, kubeadm-config]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -117,9 +126,9 @@ metadata:
   labels:
     app.kubernetes.io/name: weft
 data:
-  # Must be the same on all nodes, and must not change while there are pods, except that an IPv6
-  # range can be added: 10.32.0.0/12,fd32::/48.
-  WEFT_RANGE: 10.32.0.0/12
+  # If empty, a running cluster keeps its range, and a new one takes kube-proxy's clusterCIDR, or else
+  # 10.32.0.0/12. Must not change while there are pods, except that an IPv6 range can be added.
+  WEFT_RANGE: ""
   WEFT_LOG_LEVEL: info
   WEFT_PASSWORD_SECRET: weft-password
   # Encrypts pods' frames between nodes:

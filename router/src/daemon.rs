@@ -28,6 +28,7 @@ use crate::endpoints::ipv6::fit_ranges;
 use crate::handover::{self, Kit, Supervisor};
 use crate::host::Host;
 use crate::host::preflight;
+use crate::kubernetes::range_choice;
 pub use crate::kubernetes::report_failed_start;
 use crate::password::follow::StartPasswords;
 use crate::reconcile::{Ended, Tasks};
@@ -189,6 +190,7 @@ async fn serve(
     (mut succession, crash): (Succession, Option<String>),
 ) -> Result<(), Failure> {
     let mut signals = Signals::install(&stop)?;
+    range_choice::choose(&mut settings).await?;
     fit_ranges(&mut settings).context("read the addresses of the bridge")?;
     let (state, settings) = (StateDir::new(&settings.state_dir), Arc::new(settings));
     let predecessor = succession.predecessor.take();

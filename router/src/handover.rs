@@ -57,7 +57,14 @@ const DECISIVE: [&str; 21] = [
 /// What two routers must have in common for a handover: one line for each setting. `password` is
 /// that of the environment.
 pub fn terms(settings: &Settings, password: Option<&str>) -> Vec<String> {
-    let all: toml::Table = settings.to_toml().parse().unwrap_or_default();
+    let mut all: toml::Table = settings.to_toml().parse().unwrap_or_default();
+    // An open range counts as the default, which the manifest of 0.2 has set.
+    if let Some(open) = all
+        .get_mut("range")
+        .filter(|range| range.as_str() == Some(""))
+    {
+        *open = settings.ranges.to_string().into();
+    }
     let line = |key| Some(format!("{key} {}", all.get(key)?));
     let hash = |text: &str| hex(digest(&SHA256, text.as_bytes()).as_ref());
     let password = password.map(|text| format!("password {}", hash(text)));

@@ -9,18 +9,23 @@
 //! | key | value |
 //! | --- | --- |
 //! | `range` | the overlay's range |
+//! | `ranges` | the same with the IPv6 range, for nodes without `--range` |
 //! | `id` | ID of the range ([`ipam::RangeId`]) |
 //! | `seeds` | the node that started the range; only for releases before node blocks |
 //! | `node.NAME` | UID of the Node with that name whose router registered last |
+//! | `admitted.NAME` | `yes` if no node has removed that one since it was last admitted, else `no` |
 //! | `heir.UID` | name of the successor: the node that takes over the addresses of the node with this UID |
 //! | `deleted.NAME` | time of the takeover, in seconds since 1970; the node's block is still reserved |
 //! | `freed.NAME` | number of that node's block, which is being freed |
 //! | `password` | `yes` if the cluster has a password |
 
+pub(crate) mod annotations;
 pub(crate) mod api;
 mod connection;
 mod events;
+mod hints;
 mod own_pods;
+pub(crate) mod proxy;
 mod secret;
 mod services;
 mod watch;
@@ -29,6 +34,7 @@ use std::time::Duration;
 
 pub use api::{ApiFailure, Cluster};
 pub use events::Notice;
+pub use hints::Hints;
 pub use secret::{ClusterPassword, PasswordSearch};
 pub use services::Services;
 pub(crate) use watch::{Watched, watched};

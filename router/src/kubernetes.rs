@@ -1,8 +1,11 @@
 //! Connects the Kubernetes watcher to the router: implements [`RouterActions`].
 
+mod admission;
 pub mod cluster;
 mod events;
+mod proxy_check;
 mod range;
+pub(crate) mod range_choice;
 mod reconciler;
 #[cfg(test)]
 mod tests;
@@ -13,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use control::RemoveRequest;
 use hostnet::netlink::Netlink;
-use ipam::RangeId;
+use ipam::{PeerSpace, RangeId};
 use ipnet::IpNet;
 use mesh::Target;
 use tokio::time::{sleep, timeout};
@@ -24,16 +27,18 @@ use crate::driver::names::STARTUP_TIMEOUT;
 use crate::driver::targets::Targets;
 use crate::driver::{NodeHandle, refusal};
 use crate::inventory::{Inventory, Nodes};
-use crate::kube::{ApiFailure, Cluster};
+use crate::kube::{ApiFailure, Cluster, Hints, Notice, api};
 use crate::kubernetes::cluster::{GRACE, wrong_network};
 use crate::kubernetes::events::Events;
 use crate::policies::enforcement::Enforcement;
 use crate::policies::watch::follow_policies;
-use crate::settings::{NodeAddressChoice, Settings};
+use crate::reconcile::{Ended, Tasks};
+use crate::settings::{self, NodeAddressChoice, Settings};
 use crate::shared::Shared;
 use crate::status::Reporter;
+use proxy_check::ProxyCheck;
 pub use range::RangeView;
-pub use reconciler::{ReconcilerOptions, Report, RouterActions, keep};
+pub use reconciler::{Members, ReconcilerOptions, Report, RouterActions, keep};
 
 /// How long the API server may be unavailable before the condition is raised. A rolling update
 /// takes that long.
@@ -60,11 +65,24 @@ pub(crate) struct Handles {
     pub(crate) reporter: Arc<Reporter>,
 }
 
-pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
+/// Starts the watcher and the check of kube-proxy.
+pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, cluster: Cluster) {
+    if handles.settings.is_pod_network() {
+        tasks.keep(ProxyCheck {
+            settings: Arc::clone(&handles.settings),
+            cluster: cluster.clone(),
+            fits: false,
+        });
+    }
+    tasks.spawn(watch(handles, cluster));
+}
+
+async fn watch(handles: Handles, cluster: Cluster) -> Ended {
     let settings = &handles.settings;
     let options = ReconcilerOptions {
         me: settings.name.clone(),
         range: settings.ranges.ring(),
+        ranges: (!settings.lacks_ipv6).then(|| settings.ranges.to_string()),
         starts_range: settings.cluster_starts,
         sets_condition: settings.is_pod_network(),
         within: settings.node_address.as_ref().and_then(network),
@@ -80,21 +98,26 @@ pub(crate) async fn follow(handles: Handles, cluster: Cluster) -> &'static str {
         trouble: Shared::default(),
     };
     let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
+    if settings.is_range_open && !fabric.confirm_range(&cluster).await {
+        return Ended::Range;
+    }
+    let hints = Hints::default();
     let policies = async {
         if settings.is_pod_network() {
-            follow_policies(
+            let watches = follow_policies(
                 cluster.clone(),
                 node,
                 &handles.enforcement,
                 &handles.inventory,
                 conditions,
-            )
-            .await;
+                &hints,
+            );
+            tokio::join!(watches, hints.publish(&cluster, node));
         }
     };
     let events = publish_events(node, &handles.reporter, &cluster);
     tokio::join!(keep(cluster.clone(), options, &fabric), policies, events);
-    "the Kubernetes watcher"
+    "the Kubernetes watcher".into()
 }
 
 /// The addresses that the watcher will dial, and that of this node. `None` without an answer.
@@ -152,11 +175,16 @@ async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
 }
 
 /// Tells Kubernetes that this node's router cannot start, so that no new pods come. The next router
-/// that can attach pods takes it back.
+/// that can attach pods takes it back. A Node with another pod network only gets an Event.
 pub fn report_failed_start(node: &str, why: &str) {
     let told = async {
         let cluster = Cluster::infer(&Default::default()).await?;
         let reason = "WeftCannotStart";
+        let found = cluster.node(node).await?;
+        if found.is_some_and(|found| api::is_ready(&found) && !api::has_weft(&found)) {
+            let (reason, note) = (reason.to_owned(), why.to_owned());
+            return cluster.events(node).publish(&Notice { reason, note }).await;
+        }
         cluster.set_network_unavailable(node, reason, why).await
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -209,6 +237,22 @@ struct NodeActions<'a> {
 }
 
 impl NodeActions<'_> {
+    /// Waits for the API server. Returns whether the provisional range is the cluster's.
+    async fn confirm_range(&self, cluster: &Cluster) -> bool {
+        let mut chosen = Settings::clone(&self.handles.settings);
+        let last = settings::last_ranges(&chosen);
+        loop {
+            match range_choice::of_cluster(&chosen, cluster, last).await {
+                Ok(ranges) => {
+                    chosen.set_ranges(ranges);
+                    return chosen.ranges == self.handles.settings.ranges;
+                }
+                Err(error) => self.report(Report::Trouble(error.to_string())),
+            }
+            sleep(2 * INTERVAL).await;
+        }
+    }
+
     fn target(&self, address: IpAddr) -> Option<Target> {
         let port = self.handles.settings.control_port;
         SocketAddr::new(address, port).to_string().parse().ok()
@@ -241,13 +285,25 @@ impl RouterActions for NodeActions<'_> {
         }
     }
 
-    async fn members(&self) -> Option<Vec<PeerName>> {
-        let status = self.handles.node.pool_status().await.ok()?;
+    async fn members(&self) -> Option<Members> {
+        let view = self.handles.node.pool_view().await.ok()?.agent;
         let me = &self.handles.settings.name;
-        let peers = status.peers.into_iter();
-        let members =
-            peers.filter(|peer| peer.name != *me && !(peer.gone && peer.owned == peer.reserved));
-        Some(members.map(|peer| peer.name).collect())
+        let names = |is_wanted: fn(&PeerSpace) -> bool| {
+            let peers = view
+                .peers
+                .iter()
+                .filter(|peer| peer.name != *me && is_wanted(peer));
+            peers.map(|peer| peer.name.clone()).collect()
+        };
+        Some(Members {
+            others: names(|peer| !(peer.gone && peer.owned == peer.reserved)),
+            removed: names(|peer| peer.gone),
+            is_admitted: view.is_admitted,
+        })
+    }
+
+    async fn confirm_membership(&self) {
+        self.handles.node.confirm_membership().await;
     }
 
     async fn remove(&self, name: PeerName) -> Result<(), String> {

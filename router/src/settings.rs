@@ -19,7 +19,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use control::{Network, shortened};
+use control::{Network, Ranges, shortened};
 pub use endpoint::{Endpoint, ParseEndpointError};
 pub use given::{Given, Source};
 pub use options::Options;
@@ -203,10 +203,21 @@ fn last(given: &Options, host_name: &str) -> Option<Settings> {
         .default_of(KEY);
     let default = || own.as_deref().or(table::find(KEY).map(|one| one.default));
     let dir = given.text(KEY).or_else(default);
-    let path = StateFile::Settings.path(Path::new(dir.filter(|_| is_kubernetes(given))?));
-    let text = named_file::read(&path, MAX_FILE).ok()?;
-    let (last, _) = read_file(&path, &text).ok()?;
+    let last = stored(Path::new(dir.filter(|_| is_kubernetes(given))?))?;
     validate::validate(&given.only("name").or(last), host_name, Vec::new()).ok()
+}
+
+fn stored(state_dir: &Path) -> Option<Options> {
+    let path = StateFile::Settings.path(state_dir);
+    let text = named_file::read(&path, MAX_FILE).ok()?;
+    Some(read_file(&path, &text).ok()?.0)
+}
+
+/// The range of the last start in Kubernetes.
+pub fn last_ranges(settings: &Settings) -> Option<Ranges> {
+    let last = stored(&settings.state_dir)?;
+    let texts: Vec<_> = last.get("range").iter().map(|one| &one.text[..]).collect();
+    texts.join(",").parse().ok()
 }
 
 /// Keeps the settings with which the router has started, for [`load_or_last`].

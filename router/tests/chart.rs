@@ -618,7 +618,8 @@ fn platforms_have_their_documented_ranges() {
         let [pods, services] = [cells[2], cells[3]].map(|net| net.parse::<IpNet>().unwrap());
         assert!(!pods.contains(&services) && !services.contains(&pods));
         let found = match cells[4].trim_matches('`') {
-            "none" => chart(&json!({})),
+            // The routers take the cluster's range.
+            "none" => continue,
             name => {
                 files += 1;
                 assert!(page.contains(&format!("-f deploy/helm/platforms/{name}")));

@@ -144,6 +144,7 @@ fn rbac_only_allows_what_is_used() {
         BTreeSet::from(
             [
                 "get nodes",
+                "get replicasets,statefulsets",
                 "list nodes",
                 "watch nodes",
                 "patch nodes/status",
@@ -166,6 +167,7 @@ fn rbac_only_allows_what_is_used() {
             [
                 "create configmaps",
                 "get configmaps weft",
+                "get configmaps kube-proxy,kubeadm-config",
                 "patch configmaps weft",
                 "get secrets weft-password",
                 "patch secrets weft-password"

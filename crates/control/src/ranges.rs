@@ -167,6 +167,12 @@ fn last_bits(address: Ipv6Addr) -> Ipv4Addr {
     Ipv4Addr::new(a, b, c, d)
 }
 
+impl Default for Ranges {
+    fn default() -> Self {
+        DEFAULT.parse().expect("a valid range")
+    }
+}
+
 /// One range alone.
 impl From<IpNet> for Ranges {
     fn from(ring: IpNet) -> Self {

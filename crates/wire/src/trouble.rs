@@ -105,6 +105,8 @@ troubles! {
         "a firewall of the host may drop what pods send: weft cannot read all of its rules. If pods do not reach each other, run the command in the text";
     RangeInUse, "range_in_use", "pods cannot reach another network of this machine",
         "another network of the machine, another node, or the Service range has addresses of the overlay's range. They cannot be reached. The text offers a free range";
+    ClusterCidr, "cluster_cidr", "",
+        "kube-proxy takes pods for external clients, because its `clusterCIDR` is not weft's range. At Services, pods lose their source address, so network policies deny allowed clients. The text has the remedy";
     Ipv6Missing, "ipv6_missing", "pods get no IPv6 addresses",
         "`WEFT_RANGE` is dual-stack, but the kernel has no IPv6, so pods of this node get IPv4 alone. Remove `ipv6.disable=1` from the kernel's command line, and reboot";
     Ipv6Range, "ipv6_range", "some pods do not reach each other over IPv6",

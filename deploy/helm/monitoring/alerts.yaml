@@ -332,6 +332,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach another network of this machine'
             description: 'another network of the machine, another node, or the Service range has addresses of the overlay''s range. They cannot be reached. The text offers a free range. `weft status` on the node shows the text.'
+        - alert: WeftClusterCidr
+          expr: weft_conditions{condition="cluster_cidr"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: cluster cidr'
+            description: 'kube-proxy takes pods for external clients, because its `clusterCIDR` is not weft''s range. At Services, pods lose their source address, so network policies deny allowed clients. The text has the remedy. `weft status` on the node shows the text.'
         - alert: WeftIpv6Missing
           expr: weft_conditions{condition="ipv6_missing"} > 0
           for: 5m

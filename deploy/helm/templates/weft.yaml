@@ -5,7 +5,9 @@
 {{- $object := fromYaml . }}
 {{- if eq $object.kind "ConfigMap" }}
   {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" $) "-settings")) }}
-  {{- if and $live (ne $live $object.data.WEFT_RANGE) (not ($.Values.settings | default dict).WEFT_RANGE) }}
+  {{- /* The chart of 0.2 has set this one by itself. The routers keep it. */}}
+  {{- $default := ternary "10.32.0.0/12" "" (eq (include "weft.name" $) "weft") }}
+  {{- if and $live (ne $live $default) (not ($.Values.settings | default dict).WEFT_RANGE) }}
     {{- fail (printf "the cluster has the range %s, and these values have none: add --reuse-values, or set settings.WEFT_RANGE" $live) }}
   {{- end }}
   {{- $_ := set $object "data" $settings }}

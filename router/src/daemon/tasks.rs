@@ -92,7 +92,7 @@ pub(super) async fn start(
             inventory: base.inventory.clone(),
             reporter: Arc::clone(&reporter),
         };
-        tasks.spawn(kubernetes::follow(handles, cluster));
+        kubernetes::follow(tasks, handles, cluster);
     } else {
         keep_containers(tasks, router, &reporter, started.docker, started.is_new);
     }

@@ -13,7 +13,7 @@ use wire::Trouble;
 
 use super::fixed::{Plan, Wanted};
 use super::{Endpoints, left};
-use crate::policies::manifests::ADDRESSES;
+use crate::kube::annotations::ADDRESSES;
 use crate::reconcile::{Findings, Reconciler, found};
 
 /// The interface of the pod network. Multus gives others to further attachments.
@@ -82,15 +82,11 @@ impl Endpoints {
                 allocated => return allocated,
             }
         }
-        match (allocate(left(end)).await, address, subnet) {
-            (Err(error), Some(address), _) if error.code == ErrorCode::Conflict => {
+        match (allocate(left(end)).await, address) {
+            (Err(error), Some(address)) if error.code == ErrorCode::Conflict => {
                 self.refuse_held(address).and(Err(error))
             }
-            (Err(mut error), None, Some(subnet)) if error.code == ErrorCode::NoSpace => {
-                error.remedy += &format!("; or use a larger subnet than {subnet}");
-                Err(error)
-            }
-            (allocated, ..) => allocated,
+            (allocated, _) => allocated,
         }
     }
 
@@ -113,8 +109,8 @@ impl Endpoints {
         Err(ApiError::conflict(
             format!("address {address} is in use by {namespace}/{name} on node {node}"),
             format!(
-                "stop that one first. If {node} is permanently powered off, delete its Node or run weft \
-                rmpeer {node}"
+                "stop that one first. If {node} is powered off, taint its Node with \
+                node.kubernetes.io/out-of-service, or run weft rmpeer {node}"
             ),
         ))
     }
@@ -177,5 +173,33 @@ impl Reconciler for AnnotationCheck {
             more => format!("{first} (and {more} more pods)"),
         });
         Ok(found([(Trouble::AddressAnnotation, message)]))
+    }
+}
+
+/// Spreads the Namespaces' subnets over several nodes, also before they have a pod.
+#[derive(Debug)]
+pub(super) struct SubnetSpread(pub(super) Arc<Endpoints>);
+
+impl Reconciler for SubnetSpread {
+    const NAME: &str = "the spread of subnets";
+    /// The address pool answers each request in time, if only with an error.
+    const WAITS: Duration = Duration::from_secs(60);
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(2)
+    }
+
+    async fn run(&mut self) -> Findings {
+        let plan = self.0.plan();
+        let subnets: Vec<_> = self.0.enforcement.read(|policies| {
+            let values = policies.manifests().subnets();
+            values
+                .filter_map(|value| plan.valid_subnet(value))
+                .collect()
+        });
+        if !subnets.is_empty() {
+            self.0.node.spread(subnets).await;
+        }
+        Ok(Vec::new())
     }
 }

@@ -7,10 +7,7 @@ use ipam::Range;
 use ipnet::IpNet;
 use policy::Labels;
 
-use crate::policies::manifests::{ADDRESSES, SUBNET};
-
-/// The annotation of a pod with its address. Pods of a StatefulSet have [`ADDRESSES`].
-const ADDRESS: &str = "weft/address";
+use crate::kube::annotations::{ADDRESS, ADDRESSES, SUBNET};
 
 /// Where a pod's address comes from, in the family of the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +83,12 @@ impl Plan {
             )),
             None => Ok(Wanted::Address(address)),
         }
+    }
+
+    /// The subnet in a value of [`SUBNET`], unless that is invalid.
+    pub(super) fn valid_subnet(self, value: &str) -> Option<IpNet> {
+        let (of, key) = ("a Namespace", SUBNET);
+        self.subnet(Annotation { of, key, value }).ok()
     }
 
     fn address(self, pod: &PodRef, own: &Labels) -> Result<Option<IpAddr>, ApiError> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::addresses::{BlockNames, OwnAddresses, release_ended};
-use super::annotations::AnnotationCheck;
+use super::annotations::{AnnotationCheck, SubnetSpread};
 use super::cleanup::Cleanup;
 use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
@@ -113,6 +113,7 @@ pub(crate) async fn after_store(tasks: &mut Tasks, endpoints: &Arc<Endpoints>, h
     });
     if settings.is_pod_network() {
         tasks.keep(AnnotationCheck(Arc::clone(endpoints)));
+        tasks.keep(SubnetSpread(Arc::clone(endpoints)));
     }
     let identify = unknown::identify(Arc::clone(endpoints), handles.cluster, handles.conditions);
     tasks.spawn(identify);

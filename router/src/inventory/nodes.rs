@@ -17,6 +17,9 @@ pub struct NodeFacts {
     pub addresses: Vec<NodeAddress>,
     /// The condition `NetworkUnavailable`, if the node has it.
     pub network_unavailable: Option<bool>,
+    /// Whether the operator has declared that the machine is off, and its kubelet is silent.
+    #[serde(default)]
+    pub is_out_of_service: bool,
     /// The labels, for network policies.
     pub labels: Labels,
 }

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::net::IpAddr;
 
 use control::Network;
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::runtime::watcher;
 use kube::{Api, Client};
@@ -137,11 +137,9 @@ impl Cluster {
         Api::default_namespaced(self.client.clone())
     }
 
-    /// Whether a node with this name exists now. Asks the server, not the watch.
-    pub(crate) async fn node_exists(&self, name: &str) -> Result<bool, ApiFailure> {
-        let nodes = self.nodes();
-        let got = call(format!("read node {name}"), nodes.get_metadata_opt(name)).await?;
-        Ok(got.is_some())
+    /// The Node with this name as it is now. Asks the server, not the watch.
+    pub(crate) async fn node(&self, name: &str) -> Result<Option<Node>, ApiFailure> {
+        call(format!("read node {name}"), self.nodes().get_opt(name)).await
     }
 
     pub(crate) async fn record(&self) -> Result<Option<Record>, ApiFailure> {
@@ -320,16 +318,35 @@ pub(crate) fn facts(node: &Node) -> Option<(String, NodeFacts)> {
         let address: IpAddr = has.address.parse().ok()?;
         Some(NodeAddress { internal, address })
     });
-    let conditions = status.and_then(|status| status.conditions.as_deref());
-    let unavailable = conditions
-        .unwrap_or_default()
+    let unavailable = condition(node, "NetworkUnavailable");
+    let mut taints = node
+        .spec
         .iter()
-        .find(|condition| condition.type_ == "NetworkUnavailable");
+        .flat_map(|spec| spec.taints.iter().flatten());
+    let is_tainted = taints.any(|taint| taint.key == "node.kubernetes.io/out-of-service");
     let facts = NodeFacts {
         uid: node.metadata.uid.clone().unwrap_or_default(),
         addresses: addresses.collect(),
         network_unavailable: unavailable.map(|condition| condition.status != "False"),
+        // Kubernetes demands both before it gives up the node's pods.
+        is_out_of_service: is_tainted && !is_ready(node),
         labels: labels.cloned().unwrap_or_default(),
     };
     Some((name, facts))
+}
+
+/// Whether kubelet runs, and has a pod network.
+pub(crate) fn is_ready(node: &Node) -> bool {
+    condition(node, "Ready").is_some_and(|ready| ready.status == "True")
+}
+
+/// Whether weft was the last to set the Node's condition `NetworkUnavailable`.
+pub(crate) fn has_weft(node: &Node) -> bool {
+    let reason = condition(node, "NetworkUnavailable").and_then(|one| one.reason.as_ref());
+    reason.is_some_and(|reason| reason.starts_with("Weft"))
+}
+
+fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
+    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == kind)
 }

@@ -1,4 +1,4 @@
-//! Kubernetes Events on this node's Node, as `kubectl describe node` lists them.
+//! Kubernetes Events on this node's Node and pods, as `kubectl describe` lists them.
 
 use std::fmt;
 
@@ -7,52 +7,59 @@ use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 
 use super::api::{ApiFailure, Cluster, call};
 
+/// The limit of `note` in events.k8s.io/v1, in bytes.
+const LONGEST: usize = 1024;
+
 /// An event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
     /// The kind of fault as one word.
     pub reason: String,
-    /// The text that `weft status --all` shows.
+    /// The cause and the remedy.
     pub note: String,
 }
 
 /// Publishes events.
 #[derive(Clone)]
-pub struct NodeEvents {
+pub struct Publisher {
     recorder: Recorder,
-    node: ObjectReference,
+    object: ObjectReference,
 }
 
 impl Cluster {
     /// Events on this node.
-    pub fn events(&self, node: &str) -> NodeEvents {
+    pub fn events(&self, node: &str) -> Publisher {
+        let object = ObjectReference {
+            kind: Some("Node".to_owned()),
+            name: Some(node.to_owned()),
+            // Like the kubelet's events. `kubectl describe` looks for both this and the UID.
+            uid: Some(node.to_owned()),
+            // No namespace: `kubectl describe node` selects events with an empty one.
+            ..ObjectReference::default()
+        };
+        self.events_on(node, object)
+    }
+
+    /// Events of this node's router on any object.
+    pub(super) fn events_on(&self, node: &str, object: ObjectReference) -> Publisher {
         let reporter = Reporter {
             controller: "weft".to_owned(),
             instance: Some(node.to_owned()),
         };
-        NodeEvents {
-            recorder: Recorder::new(self.client(), reporter),
-            node: ObjectReference {
-                kind: Some("Node".to_owned()),
-                name: Some(node.to_owned()),
-                // Like the kubelet's events. `kubectl describe` looks for both this and the UID.
-                uid: Some(node.to_owned()),
-                // No namespace: `kubectl describe node` selects events with an empty one.
-                ..ObjectReference::default()
-            },
-        }
+        let recorder = Recorder::new(self.client(), reporter);
+        Publisher { recorder, object }
     }
 }
 
-impl fmt::Debug for NodeEvents {
+impl fmt::Debug for Publisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeEvents")
-            .field("node", &self.node.name)
+        f.debug_struct("Publisher")
+            .field("object", &self.object.name)
             .finish_non_exhaustive()
     }
 }
 
-impl NodeEvents {
+impl Publisher {
     /// Publishes an event.
     ///
     /// # Errors
@@ -61,11 +68,11 @@ impl NodeEvents {
         let event = Event {
             type_: EventType::Warning,
             reason: notice.reason.clone(),
-            note: Some(notice.note.clone()),
+            note: Some(notice.note[..notice.note.floor_char_boundary(LONGEST)].to_owned()),
             action: "Check".to_owned(),
             secondary: None,
         };
-        let published = self.recorder.publish(&event, &self.node);
+        let published = self.recorder.publish(&event, &self.object);
         call("create an event".to_owned(), published).await
     }
 }

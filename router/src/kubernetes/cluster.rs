@@ -67,6 +67,11 @@ pub fn wrong_network(me: &str, nodes: &Nodes, within: IpNet) -> Option<String> {
     ))
 }
 
+/// Whether a Node is deleted or out of service.
+pub fn is_gone(nodes: &Nodes, name: &str) -> bool {
+    nodes.get(name).is_none_or(|node| node.is_out_of_service)
+}
+
 /// Members of the address pool whose node is gone, each with the time when that was first seen.
 #[derive(Debug)]
 pub struct Departures {
@@ -103,14 +108,14 @@ impl Departures {
         members: &[PeerName],
         now: Duration,
     ) -> Vec<PeerName> {
-        if !nodes.contains_key(me) {
+        if is_gone(nodes, me) {
             self.since.clear();
             self.failures.clear();
             return Vec::new();
         }
         let absent: BTreeSet<_> = members
             .iter()
-            .filter(|name| !nodes.contains_key(name.as_str()))
+            .filter(|name| is_gone(nodes, name.as_str()))
             .collect();
         self.since.retain(|name, _| absent.contains(name));
         self.failures.retain(|name, _| absent.contains(name));
@@ -252,7 +257,7 @@ pub fn task(record: &BTreeMap<String, String>, name: &str, me: &str, nodes: &Nod
     };
     match record.get(&successor_key(&uid)) {
         Some(successor) if successor == me => Task::Ours { uid },
-        Some(successor) if nodes.contains_key(successor) => Task::Theirs(successor.clone()),
+        Some(successor) if !is_gone(nodes, successor) => Task::Theirs(successor.clone()),
         _ => Task::Claim { uid },
     }
 }
@@ -264,7 +269,7 @@ pub fn taken_over(
     nodes: &Nodes,
 ) -> Vec<(PeerName, String)> {
     let names = record.keys().filter_map(|key| key.strip_prefix("node."));
-    let deleted = names.filter(|name| !nodes.contains_key(*name));
+    let deleted = names.filter(|name| is_gone(nodes, name));
     let ours = deleted.filter_map(|name| match task(record, name, me, nodes) {
         Task::Ours { uid } => Some((name.parse().ok()?, uid)),
         Task::NotOurs | Task::Theirs(_) | Task::Claim { .. } => None,
@@ -288,6 +293,7 @@ mod tests {
                 })
                 .collect(),
             network_unavailable: None,
+            is_out_of_service: false,
             labels: policy::Labels::new(),
         }
     }

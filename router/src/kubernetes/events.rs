@@ -11,8 +11,6 @@ use crate::kube::Notice;
 const LASTING: Duration = Duration::from_secs(30);
 /// Events are repeated, because Kubernetes deletes them after an hour.
 const REPEATED: Duration = Duration::from_secs(1800);
-/// Largest text, in bytes. `note` in events.k8s.io/v1 takes 1,024, also for the network's name.
-const LONGEST: usize = 960;
 
 /// The faults that last, by reason.
 #[derive(Debug, Default)]
@@ -88,11 +86,9 @@ fn note(node: &str, fault: Fault) -> String {
     };
     let problems = problems(&survey);
     let problem = problems.first();
-    let mut note = problem.map_or_else(String::new, |one| {
+    problem.map_or_else(String::new, |one| {
         format!("{}: {}", one.summary(), one.detail)
-    });
-    note.truncate(note.floor_char_boundary(LONGEST));
-    note
+    })
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipam::RangeId;
 use node::addresses::AddressView;
 use tokio::time::Instant;
-use wire::PeerName;
+use wire::{PeerName, Trouble};
 
+use super::admission::{admitted_key, is_intact};
 use super::cluster::{BlockTask, Search, block_task, deleted_key, freed_key, node_key, taken_over};
 use super::reconciler::{Reconciler, RouterActions};
 use crate::inventory::Nodes;
@@ -28,6 +29,8 @@ pub struct RangeView {
     pub blocks: BTreeMap<PeerName, u32>,
     /// Whether this node may not use its block before [`RouterActions::freed_up_to`] is called.
     pub awaits_record: bool,
+    /// Whether all this is about an earlier range or name, which pods still use.
+    pub is_foreign: bool,
 }
 
 impl From<AddressView> for RangeView {
@@ -37,6 +40,7 @@ impl From<AddressView> for RangeView {
             without: view.without_range,
             blocks: view.block_numbers,
             awaits_record: view.awaits_record,
+            is_foreign: view.refusal_notice == Some(Trouble::IpamForeign),
         }
     }
 }
@@ -64,6 +68,10 @@ impl<F: RouterActions> Reconciler<'_, F> {
             return Ok(());
         }
         let mut record = self.cluster.record().await?;
+        let me = self.options.me.as_str();
+        let own = record.as_ref().zip(nodes.get(me));
+        self.admission.is_recorded =
+            own.is_some_and(|(record, own)| is_intact(&record.data, me, &own.uid));
         // On a full disk, the router could not store this yet.
         if !self.range.reported_freed || self.actions.range().await.awaits_record {
             record = self.report_freed(nodes, record).await?;
@@ -78,6 +86,9 @@ impl<F: RouterActions> Reconciler<'_, F> {
             )));
         }
         let view = self.actions.range().await;
+        if view.is_foreign {
+            return Ok(());
+        }
         let Some(id) = view.range else {
             return self.start_range(nodes, &view, record.as_ref()).await;
         };
@@ -86,6 +97,14 @@ impl<F: RouterActions> Reconciler<'_, F> {
         // Of two ranges that meet, the greater ID wins.
         if written.is_none_or(|written| written < id) {
             self.write_range(record.as_ref(), id).await?;
+        } else if let Some(ranges) = self.options.ranges.as_ref().filter(|_| settled.is_none())
+            && record
+                .as_ref()
+                .is_some_and(|record| record.data.get("ranges") != Some(ranges))
+        {
+            // The router that has started last has the newest settings.
+            let change = ("ranges".to_owned(), Some(ranges.as_str()));
+            self.cluster.change_record(None, &[change]).await?;
         }
         let me = self.options.me.as_str();
         let record = record.unwrap_or_default();
@@ -98,7 +117,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if nodes.keys().next().is_some_and(|first| first == me) {
             self.free_blocks(nodes, &view, &record).await?;
         }
-        self.range.settled = Some(Instant::now());
+        // The node gets no block while it waits for the record.
+        self.range.settled = (!view.awaits_record).then(Instant::now);
         Ok(())
     }
 
@@ -168,17 +188,27 @@ impl<F: RouterActions> Reconciler<'_, F> {
     }
 
     async fn write_range(&self, record: Option<&Record>, id: RangeId) -> Result<(), ApiFailure> {
-        let (range, id) = (self.options.range.to_string(), id.to_string());
-        let me = self.options.me.as_str();
+        let mut data = BTreeMap::from([
+            ("range".to_owned(), self.options.range.to_string()),
+            ("id".to_owned(), id.to_string()),
+        ]);
+        data.extend(
+            self.options
+                .ranges
+                .clone()
+                .map(|all| ("ranges".to_owned(), all)),
+        );
         match record {
             None => {
-                let data = [("range", range), ("id", id), ("seeds", me.to_owned())];
-                let data = data.map(|(key, value)| (key.to_owned(), value));
-                self.cluster.create_record(BTreeMap::from(data)).await?;
+                data.insert("seeds".to_owned(), self.options.me.to_string());
+                self.cluster.create_record(data).await?;
                 tracing::info!("cluster's record written");
             }
             Some(record) => {
-                let changes = [("id".to_owned(), Some(id.as_str()))];
+                let changes = data
+                    .iter()
+                    .map(|(key, value)| (key.clone(), Some(value.as_str())));
+                let changes: Vec<_> = changes.collect();
                 let version = record.version.as_deref();
                 self.cluster.change_record(version, &changes).await?;
             }
@@ -206,6 +236,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
             let text = number.map(|number| number.to_string());
             let changes = [
                 (deleted_key(&name), None),
+                (admitted_key(&name), None),
                 (freed_key(&name), text.as_deref()),
             ];
             let version = record.version.as_deref();

@@ -15,6 +15,7 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use wire::PeerName;
 
+use super::admission::{AdmissionState, NO, admitted_key};
 use super::cluster::{Departures, Task, deleted_key, node_key, peers, successor_key, task};
 use super::range::RangeState;
 use super::range::RangeView;
@@ -31,9 +32,11 @@ pub trait RouterActions: Send + Sync {
     /// Stops trying to connect to a node.
     fn forget(&self, address: IpAddr) -> impl Future<Output = ()> + Send;
 
-    /// The members of the address pool, without this node and those that are completely removed.
-    /// `None` if not known now.
-    fn members(&self) -> impl Future<Output = Option<Vec<PeerName>>> + Send;
+    /// The members of the address pool. `None` if not known now.
+    fn members(&self) -> impl Future<Output = Option<Members>> + Send;
+
+    /// Reports that no node has removed this one while it was away.
+    fn confirm_membership(&self) -> impl Future<Output = ()> + Send;
 
     /// Removes a member that is gone: this node takes over its part of the pool.
     fn remove(&self, name: PeerName) -> impl Future<Output = Result<(), String>> + Send;
@@ -67,6 +70,17 @@ pub trait RouterActions: Send + Sync {
     fn report(&self, report: Report);
 }
 
+/// The members of the address pool.
+#[derive(Debug, Clone)]
+pub struct Members {
+    /// The other nodes, without those that are completely removed.
+    pub others: Vec<PeerName>,
+    /// The nodes that are removed, completely or not.
+    pub removed: Vec<PeerName>,
+    /// Whether this node may use its part of the pool.
+    pub is_admitted: bool,
+}
+
 /// State of the connection to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
@@ -83,6 +97,8 @@ pub struct ReconcilerOptions {
     pub me: PeerName,
     /// The overlay's range.
     pub range: IpNet,
+    /// The value of `--range` for new nodes; `None` if this node serves only a part of it.
+    pub ranges: Option<String>,
     /// Whether the cluster's record decides who starts the range.
     pub starts_range: bool,
     /// Whether the Node's condition `NetworkUnavailable` is about this network.
@@ -134,6 +150,7 @@ pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions
         reported_refused: false,
         departures,
         range: RangeState::default(),
+        admission: AdmissionState::default(),
         taken_over: BTreeSet::new(),
     };
     let mut turns = interval(reconciler.options.turn);
@@ -165,6 +182,7 @@ pub(crate) struct Reconciler<'a, F> {
     reported_refused: bool,
     departures: Departures,
     pub(crate) range: RangeState,
+    pub(super) admission: AdmissionState,
     /// Nodes whose successor is this one, and whose entries in the record can be removed.
     pub(crate) taken_over: BTreeSet<(PeerName, String)>,
 }
@@ -193,7 +211,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
                 range,
                 self.register(&nodes).await,
                 self.update_availability(&nodes).await,
-                self.take_over_deleted(&nodes).await,
+                self.settle_members(&nodes).await,
             ] {
                 if let Err(error) = result {
                     trouble.get_or_insert_with(|| error.to_string());
@@ -242,11 +260,14 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if self.registered.as_ref() == Some(&own.uid) {
             return Ok(());
         }
-        let changes = [
+        let mut changes = vec![
             (node_key(me), Some(own.uid.as_str())),
             // The node is back within a day, so it keeps its block.
             (deleted_key(me), None),
         ];
+        // The registration hides that the Node was deleted.
+        self.admission.is_recorded &= self.registered.is_none();
+        changes.extend((!self.admission.is_recorded).then(|| (admitted_key(me), Some(NO))));
         match self.cluster.change_record(None, &changes).await {
             Ok(()) => self.registered = Some(own.uid.clone()),
             // There is no record yet, or the range does not use one.
@@ -286,16 +307,28 @@ impl<F: RouterActions> Reconciler<'_, F> {
         Ok(())
     }
 
-    /// Takes over the addresses of deleted nodes. Each has exactly one successor.
-    async fn take_over_deleted(&mut self, nodes: &Nodes) -> Result<(), ApiFailure> {
-        let now = self.started.elapsed();
+    async fn settle_members(&mut self, nodes: &Nodes) -> Result<(), ApiFailure> {
         let Some(members) = self.actions.members().await else {
             return Ok(());
         };
+        let admission = self.settle_admission(nodes, &members).await;
+        self.take_over_gone(nodes, &members.others)
+            .await
+            .and(admission)
+    }
+
+    /// Takes over the addresses of nodes that are deleted or out of service. Each has exactly one
+    /// successor.
+    async fn take_over_gone(
+        &mut self,
+        nodes: &Nodes,
+        members: &[PeerName],
+    ) -> Result<(), ApiFailure> {
+        let now = self.started.elapsed();
         let me = self.options.me.clone();
         let me = me.as_str();
-        let due = self.departures.due(me, nodes, &members, now);
-        self.remove_finished(&members).await?;
+        let due = self.departures.due(me, nodes, members, now);
+        self.remove_finished(members).await?;
         if due.is_empty() {
             return Ok(());
         }
@@ -311,7 +344,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
                     let version = record.version.as_deref();
                     match self.cluster.change_record(version, &[change]).await {
                         Ok(()) => {
-                            tracing::info!(node = %name, uid, "taking over addresses of a deleted node")
+                            tracing::info!(node = %name, uid, "taking over addresses of a departed node")
                         }
                         // Another node changed the record first.
                         Err(ApiFailure::Conflict) => {}
@@ -327,8 +360,9 @@ impl<F: RouterActions> Reconciler<'_, F> {
     }
 
     async fn take_over(&mut self, name: PeerName, uid: String) -> Result<(), ApiFailure> {
-        // Checks again that the Node is absent. A node that has returned keeps its addresses.
-        if self.cluster.node_exists(name.as_str()).await? {
+        // Checks again that the Node is gone. A node that has returned keeps its addresses.
+        let node = self.cluster.node(name.as_str()).await?;
+        if node.is_some_and(|node| facts(&node).is_none_or(|(_, node)| !node.is_out_of_service)) {
             return Ok(());
         }
         match self.actions.remove(name.clone()).await {
@@ -338,7 +372,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
             Err(reason) => {
                 // Its router runs until its pod is deleted, usually for most of a minute.
                 if self.departures.is_new_failure(&name, &reason) {
-                    tracing::warn!(node = %name, reason, "cannot take over addresses of a deleted node yet");
+                    tracing::warn!(node = %name, reason, "cannot take over addresses of a departed node yet");
                 }
             }
         }
@@ -359,11 +393,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
             let mut changes = vec![(successor_key(&uid), None)];
             if record.data.get(&node_key(name.as_str())) == Some(&uid) {
                 changes.push((node_key(name.as_str()), None));
+                changes.push((admitted_key(name.as_str()), None));
                 changes.push((deleted_key(name.as_str()), Some(now.as_str())));
             }
             let version = record.version.as_deref();
             match self.cluster.change_record(version, &changes).await {
-                Ok(()) => tracing::info!(node = %name, "took over addresses of a deleted node"),
+                Ok(()) => tracing::info!(node = %name, "took over addresses of a departed node"),
                 Err(ApiFailure::Conflict) => return Ok(()),
                 Err(error) => return Err(error),
             }

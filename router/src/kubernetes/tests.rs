@@ -1,4 +1,5 @@
 mod apiserver;
+mod outages;
 mod secret;
 
 use std::collections::BTreeSet;
@@ -11,7 +12,7 @@ use ipam::RangeId;
 use tokio::task::JoinHandle;
 use wire::PeerName;
 
-use super::{RangeView, ReconcilerOptions, Report, RouterActions, keep};
+use super::{Members, RangeView, ReconcilerOptions, Report, RouterActions, keep};
 use crate::kube::*;
 use crate::reconcile::tests::step_clock;
 use apiserver::{ApiServer, Fault};
@@ -28,6 +29,7 @@ struct Recorder {
     removed: Mutex<Vec<PeerName>>,
     /// Whether other nodes have not confirmed removals yet.
     unconfirmed: AtomicBool,
+    admitted: AtomicBool,
     ready: AtomicBool,
     refusal: Mutex<Option<String>>,
     range: Mutex<RangeView>,
@@ -49,8 +51,16 @@ impl RouterActions for Arc<Recorder> {
         assert!(self.connected.lock().unwrap().remove(&address));
     }
 
-    async fn members(&self) -> Option<Vec<PeerName>> {
-        Some(self.members.lock().unwrap().iter().cloned().collect())
+    async fn members(&self) -> Option<Members> {
+        Some(Members {
+            others: self.members.lock().unwrap().iter().cloned().collect(),
+            removed: self.removed.lock().unwrap().clone(),
+            is_admitted: self.admitted.load(Relaxed),
+        })
+    }
+
+    async fn confirm_membership(&self) {
+        self.admitted.store(true, Relaxed);
     }
 
     async fn remove(&self, name: PeerName) -> Result<(), String> {
@@ -134,6 +144,7 @@ impl Running {
         let options = ReconcilerOptions {
             me: me.parse().unwrap(),
             range: "10.32.0.0/12".parse().unwrap(),
+            ranges: None,
             starts_range: true,
             sets_condition: true,
             within: None,

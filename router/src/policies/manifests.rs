@@ -10,13 +10,7 @@ use policy::{
 };
 use serde_json::Value;
 
-/// With this annotation and the value `true`, a policy only reports what it would deny.
-const AUDIT: &str = "weft/audit";
-/// The annotations of a Namespace: the fixed addresses that its pods may ask for, and the subnet of
-/// its other pods.
-pub(crate) const ADDRESSES: &str = "weft/addresses";
-/// See [`ADDRESSES`].
-pub(crate) const SUBNET: &str = "weft/subnet";
+use crate::kube::annotations::{ADDRESSES, AUDIT, SUBNET};
 /// Most problems of a manifest that are named.
 const SHOWN: usize = 5;
 
@@ -243,6 +237,15 @@ impl Manifests {
         let all = manifest.value["metadata"]["annotations"].as_object();
         let all = all.into_iter().flatten();
         Some(all.map(|(key, value)| (key.clone(), text(value))).collect())
+    }
+
+    /// The Namespaces' values of `weft/subnet`.
+    pub fn subnets(&self) -> impl Iterator<Item = &str> {
+        let namespaces = self
+            .0
+            .iter()
+            .filter(|(name, _)| name.kind == Kind::Namespace);
+        namespaces.filter_map(|(_, one)| one.value["metadata"]["annotations"][SUBNET].as_str())
     }
 
     pub(super) fn namespaces(&self) -> BTreeMap<String, Labels> {

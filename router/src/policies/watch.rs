@@ -23,7 +23,7 @@ use wire::Trouble;
 
 use crate::conditions::Conditions;
 use crate::inventory::{Inventory, PodDescription};
-use crate::kube::{ApiFailure, Cluster, Watched, watched};
+use crate::kube::{ApiFailure, Cluster, Hints, Watched, watched};
 use crate::policies::enforcement::{Enforcement, Progress};
 use crate::policies::{Kind, Name};
 
@@ -47,12 +47,14 @@ pub async fn follow_policies(
     enforcement: &Enforcement,
     inventory: &Inventory,
     conditions: &Conditions,
+    hints: &Hints,
 ) {
     let follower = Follower {
         client: cluster.client(),
         enforcement,
         inventory,
         conditions,
+        hints,
         listed: AtomicUsize::new(0),
     };
     tokio::join!(
@@ -74,6 +76,7 @@ struct Follower<'a> {
     enforcement: &'a Enforcement,
     inventory: &'a Inventory,
     conditions: &'a Conditions,
+    hints: &'a Hints,
     /// Watches that have listed their objects.
     listed: AtomicUsize,
 }
@@ -93,6 +96,11 @@ impl Follower<'_> {
                 let resource = ApiResource::from_gvk_with_plural(&of, plural);
                 let api: Api<DynamicObject> = Api::all_with(self.client.clone(), &resource);
                 let stream = self.watch(kind.as_str(), api, watcher::Config::default());
+                let stream = stream.inspect(|event| {
+                    if kind == Kind::Namespace {
+                        self.hints.note_namespace(event);
+                    }
+                });
                 if self.follow_manifests(kind, stream, &mut is_listed).await {
                     was_missing = false;
                 }
@@ -155,7 +163,8 @@ impl Follower<'_> {
     async fn pods(&self, node: &str) {
         let api: Api<Pod> = Api::all(self.client.clone());
         let own = watcher::Config::default().fields(&format!("spec.nodeName={node}"));
-        let mut stream = pin!(self.watch(POD, api, own));
+        let stream = self.watch(POD, api, own);
+        let mut stream = pin!(stream.inspect(|event| self.hints.note_pod(event)));
         let (mut names, mut is_listed) = (BTreeSet::new(), false);
         while let Some(event) = next(POD, &mut stream, self.conditions).await {
             match event {

@@ -50,6 +50,10 @@ pub struct Settings {
     pub health_address: Option<SocketAddr>,
     /// The address ranges of the pods.
     pub ranges: Ranges,
+    /// Whether `ranges` is only a default, and the cluster has yet to decide.
+    pub is_range_open: bool,
+    /// Whether an open range gets IPv6 even if the cluster has none.
+    pub(super) is_dual: bool,
     /// Whether the IPv6 range was left out of `ranges`, because the kernel has no IPv6.
     pub lacks_ipv6: bool,
     /// Subnet of the ring for pods whose network has none; `None` for the whole range.
@@ -196,6 +200,15 @@ impl Settings {
     /// Whether this network is in a Kubernetes cluster that has another pod network.
     pub fn is_second_network(&self) -> bool {
         self.kubernetes && !self.network.is_default()
+    }
+
+    /// Replaces an open range by the cluster's.
+    pub fn set_ranges(&mut self, ranges: Ranges) {
+        let dual = Ranges::parse("dual", &ranges.to_string()).ok();
+        self.ranges = dual.filter(|_| self.is_dual).unwrap_or(ranges);
+        let mut file: toml::Table = self.file.parse().unwrap_or_default();
+        file.insert("range".to_owned(), self.ranges.to_string().into());
+        self.file = file.to_string();
     }
 
     /// The addresses of the ring that can move between nodes, if the range is large enough.

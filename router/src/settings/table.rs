@@ -159,7 +159,7 @@ const ADDRESSES: &[Setting] = &[
             "range",
             "CIDR",
             "the pod CIDR, the same on all nodes; for dual-stack an IPv4 and an IPv6 range, or dual \
-             for 10.32.0.0/12,fd32::/48",
+             to add fd32::/48 to the default; in Kubernetes, the default is the cluster's own",
         )
     },
     one(

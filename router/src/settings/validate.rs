@@ -62,6 +62,10 @@ pub(super) fn validate(
         metrics_address: v.read("metrics_address", address_or_off),
         health_address: v.read("health_address", address_or_off),
         ranges,
+        is_range_open: false,
+        is_dual: options
+            .text("range")
+            .is_some_and(|text| text.eq_ignore_ascii_case("dual")),
         lacks_ipv6: false,
         default_subnet: v.default_subnet(ranges),
         // Without `seeds`, the cluster's record decides.
@@ -106,6 +110,14 @@ pub(super) fn validate(
     for seed in &mut settings.seeds {
         if seed.as_str().eq_ignore_ascii_case(settings.name.as_str()) {
             seed.clone_from(&settings.name);
+        }
+    }
+    // A default subnet is a part of the default range.
+    if settings.is_pod_network() && settings.cluster_starts && settings.default_subnet.is_none() {
+        let is_unset = options.get("range").is_empty();
+        settings.is_range_open = is_unset || settings.is_dual;
+        if is_unset {
+            v.effective.insert("range", "".into());
         }
     }
     v.together(&settings);
@@ -307,7 +319,9 @@ impl Validator<'_> {
             let subnet = subnet(text)?;
             ranges.ring_subnet(subnet).ok_or_else(|| {
                 let range = ranges.ring();
-                format!("{subnet} is not part of the range: use a subnet of {range}")
+                format!(
+                    "{subnet} is not part of the range: use a subnet of {range}, or set the range"
+                )
             })
         })
     }

@@ -17,8 +17,8 @@ enum Runtime {
     Other,
 }
 
-struct Pod<'a> {
-    ns: PodNs,
+pub(crate) struct Pod<'a> {
+    pub(crate) ns: PodNs,
     node: &'a Member,
     added: Outcome,
 }
@@ -29,7 +29,7 @@ fn config(node: &Member) -> Value {
 }
 
 /// Calls the plugin for the pod `namespace/name`, with the annotations if the runtime has them.
-fn add<'a>(node: &'a Member, pod: &str, annotations: Option<&Value>) -> Pod<'a> {
+pub(crate) fn add<'a>(node: &'a Member, pod: &str, annotations: Option<&Value>) -> Pod<'a> {
     let (ns, mut config) = (PodNs::new(), config(node));
     if let Some(annotations) = annotations {
         config["runtimeConfig"] = json!({ cni_shim::POD_ANNOTATIONS: annotations });
@@ -189,4 +189,86 @@ fn i1_one_of_two_pods_gets_an_address_and_a_dead_node_keeps_it() {
     while !ask(&nodes, other).0 {
         assert!(Instant::now() < end, "{}", nodes[other].log());
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn restarted_node_starts_pods_of_each_kind_while_its_peer_is_down() {
+    let (kube, mut nodes) = cluster();
+    let (none, fixed) = (json!({}), json!({"weft/address": "10.32.0.50"}));
+    let seed = kube.server.record()["seeds"].clone();
+    let (starter, other): (usize, usize) = if seed == "n1" { (0, 1) } else { (1, 0) };
+    let mail = add(&nodes[other], "shop/mail", Some(&fixed));
+    mail.added.expect_ok();
+    mail.delete();
+    nodes[other].until(|status| {
+        status
+            .ipam
+            .owned
+            .iter()
+            .any(|own| own.range.starts_with("10.32.2."))
+    });
+    eventually("both admissions are recorded", || {
+        let record = kube.server.record();
+        ["admitted.n1", "admitted.n2"]
+            .iter()
+            .all(|key| record.get(*key).is_some_and(|value| value == "yes"))
+    });
+    nodes[starter].process.kill().unwrap();
+    nodes[other].restart(&kube.kubeconfig);
+    let node = &nodes[other];
+    node.until(|status| status.ipam.free > 256);
+    for (pod, annotations, prefix) in [
+        ("open/web", &none, "10."),
+        ("shop/web", &none, "10.32.2."),
+        ("shop/mail", &fixed, "10.32.0.50"),
+    ] {
+        let address = add(node, pod, Some(annotations)).address();
+        assert!(address.to_string().starts_with(prefix), "{pod}: {address}");
+    }
+    let unused = json!({"weft/address": "10.32.1.1"});
+    add(node, "shop/db", Some(&unused)).is_refused(&format!("node {seed}"));
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn ignored_annotations_get_one_event_on_their_pod() {
+    let (kube, _nodes) = cluster();
+    let metadata =
+        |name, key: &str| json!({"metadata": {"name": name, "annotations": {key: "10.32.0.50"}}});
+    kube.server
+        .set("namespaces", metadata("typo", "weft.io/subnet"));
+    kube.server
+        .set("replicasets", metadata("mail-1", "weft/address"));
+    describe(
+        &kube,
+        0,
+        "shop/right",
+        &json!({"weft/address": "10.32.0.50"}),
+    );
+    describe(&kube, 0, "open/short", &json!({"weft/ip": "10.32.0.50"}));
+    describe(&kube, 0, "typo/plain", &json!({}));
+    eventually("the first Event is there", || {
+        !kube.server.events_on("plain").is_empty()
+    });
+    let owner =
+        json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "mail-1", "uid": "1"});
+    kube.server.set(
+        "pods",
+        json!({
+            "metadata": {"name": "owned", "namespace": "shop", "ownerReferences": [owner]},
+            "spec": {"nodeName": "n1", "containers": []},
+        }),
+    );
+    for (pod, remedy) in [
+        ("owned", "spec.template"),
+        ("short", "weft/address"),
+        ("plain", "weft/subnet"),
+    ] {
+        eventually(
+            pod,
+            || matches!(&kube.server.events_on(pod)[..], [one] if one.contains(remedy)),
+        );
+    }
+    assert_eq!(kube.server.events_on("right"), [""; 0]);
 }

@@ -11,6 +11,7 @@ mod capture;
 mod chained;
 mod churn;
 mod cluster;
+mod cluster_range;
 mod cni;
 mod containerd;
 mod damage;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use futures::StreamExt as _;
@@ -40,6 +40,8 @@ struct Data {
     objects: BTreeMap<&'static str, BTreeMap<String, Value>>,
     record: Option<Value>,
     secret: Option<Value>,
+    /// Kubernetes Events.
+    published: Vec<Value>,
     /// Events of watches, each with its version and collection.
     history: Vec<(u64, &'static str, Value)>,
     faults: Vec<(&'static str, Fault)>,
@@ -138,6 +140,22 @@ impl ApiServer {
             .route(
                 "/api/v1/namespaces/kube-system/secrets/weft-password",
                 get(secret).patch(fill),
+            )
+            .route(
+                "/api/v1/namespaces/kube-system/configmaps/kube-proxy",
+                object("configmaps"),
+            )
+            .route(
+                "/api/v1/namespaces/kube-system/configmaps/kubeadm-config",
+                object("configmaps"),
+            )
+            .route(
+                "/apis/apps/v1/namespaces/{namespace}/replicasets/{name}",
+                object("replicasets"),
+            )
+            .route(
+                "/apis/events.k8s.io/v1/namespaces/{namespace}/events",
+                axum::routing::post(publish),
             )
             .with_state(shared);
         self.task = Some(tokio::spawn(async move {
@@ -250,6 +268,16 @@ impl ApiServer {
         secret["data"]["password"].as_str().map(str::to_owned)
     }
 
+    /// The texts of the Events on the object with this name.
+    pub(crate) fn events_on(&self, name: &str) -> Vec<String> {
+        let data = self.data.lock().unwrap();
+        let own = data
+            .published
+            .iter()
+            .filter(|event| event["regarding"]["name"] == name);
+        own.map(|event| event["note"].to_string()).collect()
+    }
+
     pub(crate) fn delete_record(&self) {
         self.data.lock().unwrap().record = None;
     }
@@ -293,6 +321,24 @@ fn faulty(fault: Option<Fault>) -> Option<Response> {
         Some(Fault::Status(code)) => Some(refusal(code, "Test")),
         _ => None,
     }
+}
+
+/// Reads an object that was set without a namespace.
+fn object(collection: &'static str) -> MethodRouter<Shared> {
+    get(move |State(shared): State<Shared>, uri: Uri| async move {
+        let name = uri.path().rsplit('/').next().unwrap();
+        let mut data = shared.data.lock().unwrap();
+        match data.objects.entry(collection).or_default().get(name) {
+            Some(object) => object.to_string().into_response(),
+            None => refusal(404, "NotFound"),
+        }
+    })
+}
+
+async fn publish(State(shared): State<Shared>, body: String) -> Response {
+    let event = serde_json::from_str(&body).unwrap();
+    shared.data.lock().unwrap().published.push(event);
+    (StatusCode::CREATED, body).into_response()
 }
 
 /// Lists and watches a collection.
@@ -402,14 +448,16 @@ async fn node(State(shared): State<Shared>, Path(name): Path<String>) -> Respons
     if let Some(response) = faulty(shared.note("get node")) {
         return response;
     }
-    match shared.data.lock().unwrap().objects["nodes"].get(&name) {
-        Some(node) => {
-            let partial = json!({
-                "apiVersion": "meta.k8s.io/v1", "kind": "PartialObjectMetadata",
-                "metadata": node["metadata"],
-            });
-            partial.to_string().into_response()
-        }
+    match shared
+        .data
+        .lock()
+        .unwrap()
+        .objects
+        .entry("nodes")
+        .or_default()
+        .get(&name)
+    {
+        Some(node) => node.to_string().into_response(),
         None => refusal(404, "NotFound"),
     }
 }

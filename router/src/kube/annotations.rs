@@ -1,0 +1,208 @@
+//! weft's annotations, and keys that were meant as one of them but have no effect.
+
+use kube::api::ObjectMeta;
+use strsim::damerau_levenshtein as distance;
+
+/// Of a pod: its address.
+pub(crate) const ADDRESS: &str = "weft/address";
+/// Of a StatefulSet's pods: their addresses. Of a Namespace: those that its pods may ask for.
+pub(crate) const ADDRESSES: &str = "weft/addresses";
+/// Of a Namespace: the subnet of its other pods.
+pub(crate) const SUBNET: &str = "weft/subnet";
+/// With the value `true`, a policy only reports what it would deny.
+pub(crate) const AUDIT: &str = "weft/audit";
+
+/// Names that people use for each annotation.
+const NAMES: [(&str, &[&str]); 4] = [
+    (
+        ADDRESS,
+        &[
+            "address",
+            "addr",
+            "ip",
+            "ipv4",
+            "ipv6",
+            "ipaddress",
+            "fixedip",
+            "staticip",
+        ],
+    ),
+    (
+        ADDRESSES,
+        &["addresses", "addrs", "ips", "ipaddrs", "ipaddresses"],
+    ),
+    (SUBNET, &["subnet", "cidr", "range", "pool", "ippool"]),
+    (AUDIT, &["audit"]),
+];
+/// Most mistakes that are reported for one object.
+const MOST: usize = 3;
+
+/// The object that has a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Pod,
+    Namespace,
+    /// The metadata of a pod's controller, outside of the pod template.
+    Workload,
+}
+
+/// One sentence for each mistaken annotation or label, with the remedy.
+pub(super) fn mistakes(place: Place, metadata: &ObjectMeta) -> Vec<String> {
+    let annotations = metadata
+        .annotations
+        .iter()
+        .flatten()
+        .map(|one| (one, false));
+    let labels = metadata.labels.iter().flatten().map(|one| (one, true));
+    // Templates leave values empty.
+    let all = annotations
+        .chain(labels)
+        .filter(|((_, value), _)| !value.trim().is_empty());
+    let mistakes = all.filter_map(|((key, _), is_label)| mistake(place, key, is_label));
+    mistakes.take(MOST).collect()
+}
+
+fn mistake(place: Place, key: &str, is_label: bool) -> Option<String> {
+    let (object, valid): (_, &[&str]) = match place {
+        Place::Pod => ("the pod", &[ADDRESS, ADDRESSES]),
+        Place::Namespace => ("its Namespace", &[ADDRESSES, SUBNET]),
+        Place::Workload => ("its workload", &[]),
+    };
+    if !is_label && valid.contains(&key) {
+        return None;
+    }
+    let is_own = !is_label && key.starts_with(control::ANNOTATIONS);
+    let remedy = match (meant(key), place) {
+        (None, _) if !is_own => return None,
+        (None, _) => format!(
+            "pods take {ADDRESS} or {ADDRESSES}, and Namespaces take {ADDRESSES} and {SUBNET}"
+        ),
+        (Some(AUDIT), _) => format!("annotate a network policy with {AUDIT}"),
+        (Some(SUBNET), _) => format!("annotate the Namespace with {SUBNET}"),
+        (Some(_), Place::Namespace) => {
+            format!("annotate the Namespace with {ADDRESSES}, and the pod with {ADDRESS}")
+        }
+        (Some(right), Place::Pod) => format!("annotate the pod with {right}"),
+        (Some(right), Place::Workload) => {
+            format!("put {right} into spec.template.metadata.annotations")
+        }
+    };
+    let kind = if is_label { "label" } else { "annotation" };
+    Some(format!(
+        "The {kind} {key} of {object} has no effect: {remedy}."
+    ))
+}
+
+/// The annotation that a key resembles.
+fn meant(key: &str) -> Option<&'static str> {
+    let key = key.to_ascii_lowercase();
+    let (prefix, name) = key
+        .split_once('/')
+        .or_else(|| key.split_once(['.', '-', '_']))?;
+    if !prefix.split(['.', '-']).any(|part| part == "weft") && distance(prefix, "weft") > 1 {
+        return None;
+    }
+    let name = &name.replace(['.', '-', '_'], "");
+    let near = NAMES.iter().flat_map(|(right, names)| {
+        let names = names
+            .iter()
+            .map(|known| (distance(name, known), known.len() / 3));
+        names.filter_map(|(found, allowed)| (found <= allowed).then_some((found, *right)))
+    });
+    near.min().map(|(_, right)| right)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misplaced_keys_and_synonyms_get_the_right_annotation() {
+        for (place, key, is_label, remedy) in [
+            (Place::Pod, "weft/ip", false, "pod with weft/address."),
+            (
+                Place::Pod,
+                "weft.io/address",
+                false,
+                "pod with weft/address.",
+            ),
+            (
+                Place::Pod,
+                "cni.weft.dev/ipAddrs",
+                false,
+                "pod with weft/addresses.",
+            ),
+            (
+                Place::Pod,
+                "weft.ip-address",
+                false,
+                "pod with weft/address.",
+            ),
+            (Place::Pod, ADDRESS, true, "pod with weft/address."),
+            (Place::Pod, SUBNET, false, "Namespace with weft/subnet."),
+            (Place::Pod, "weft/mac", false, "pods take weft/address"),
+            (
+                Place::Namespace,
+                ADDRESS,
+                false,
+                "Namespace with weft/addresses,",
+            ),
+            (
+                Place::Namespace,
+                "weft.io/cidr",
+                false,
+                "Namespace with weft/subnet.",
+            ),
+            (
+                Place::Workload,
+                ADDRESS,
+                false,
+                "weft/address into spec.template",
+            ),
+        ] {
+            let found = mistake(place, key, is_label).unwrap_or_default();
+            assert!(
+                found.contains(key) && found.contains(remedy),
+                "{key}: {found}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_dropped_doubled_or_swapped_letter_is_recognised() {
+        for right in [ADDRESS, ADDRESSES, SUBNET] {
+            for at in (0..right.len() - 1).filter(|at| !right[*at..at + 2].contains('/')) {
+                let (before, after) = (&right[..at], &right[at + 2..]);
+                let (one, next) = (&right[at..=at], &right[at + 1..at + 2]);
+                for middle in [
+                    next.to_owned(),
+                    [one, one, next].concat(),
+                    [next, one].concat(),
+                ] {
+                    let key = [before, &middle, after].concat();
+                    // `weft/addresss` is as near to the singular.
+                    assert!(
+                        meant(&key).is_some_and(|found| right.starts_with(found)),
+                        "{key}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn valid_keys_and_those_of_other_programs_are_no_mistakes() {
+        for key in [
+            ADDRESS,
+            ADDRESSES,
+            "address",
+            "example.com/address",
+            "west/zone",
+            "weft-test",
+        ] {
+            assert_eq!(mistake(Place::Pod, key, false), None);
+        }
+        assert_eq!(mistake(Place::Pod, "weft/port.http", true), None);
+        assert_eq!(mistake(Place::Namespace, SUBNET, false), None);
+    }
+}

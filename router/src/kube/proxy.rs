@@ -1,0 +1,151 @@
+//! The pod CIDR that the rest of Kubernetes assumes.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::Api;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::api::{ApiFailure, Cluster, call};
+
+/// kube-proxy's default `metricsBindAddress`.
+const METRICS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 10_249);
+const DEADLINE: Duration = Duration::from_secs(1);
+/// Largest answer, in bytes.
+const LARGEST: u64 = 1 << 20;
+
+/// How kube-proxy tells pods from external clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Proxy {
+    /// `clusterCIDR`.
+    pub(crate) cidrs: Vec<IpNet>,
+    /// `detectLocalMode`.
+    pub(crate) mode: LocalMode,
+}
+
+/// The source of kube-proxy's knowledge of pods.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum LocalMode {
+    #[default]
+    ClusterCidr,
+    NodeCidr,
+    Interface,
+}
+
+impl Proxy {
+    /// Asks this node's kube-proxy. In k3s, MicroK8s and Talos, it has no ConfigMap.
+    async fn running() -> Option<Self> {
+        let mut stream = TcpStream::connect(METRICS).await.ok()?;
+        // HTTP/1.0 has no chunks, and the connection ends with the body.
+        stream
+            .write_all(b"GET /configz HTTP/1.0\r\n\r\n")
+            .await
+            .ok()?;
+        let mut answer = String::new();
+        stream
+            .take(LARGEST)
+            .read_to_string(&mut answer)
+            .await
+            .ok()?;
+        let all: Value = serde_json::from_str(answer.split_once("\r\n\r\n")?.1).ok()?;
+        all.get("kubeproxy.config.k8s.io").map(Self::read)
+    }
+
+    /// Reads a `KubeProxyConfiguration`. `/configz` has the fields of Go's type, which vary.
+    fn read(config: &Value) -> Self {
+        let field = |paths: &[&str]| paths.iter().find_map(|path| config.pointer(path));
+        let found = field(&["/clusterCIDR", "/ClusterCIDR", "/DetectLocal/ClusterCIDRs"]);
+        let mode = match field(&["/detectLocalMode", "/DetectLocalMode"]).and_then(Value::as_str) {
+            None | Some("" | "ClusterCIDR") => LocalMode::ClusterCidr,
+            Some("NodeCIDR") => LocalMode::NodeCidr,
+            Some(_) => LocalMode::Interface,
+        };
+        let cidrs = found.map(cidrs).unwrap_or_default();
+        Self { cidrs, mode }
+    }
+}
+
+impl Cluster {
+    /// The configuration of kube-proxy, if it can be read.
+    pub(crate) async fn proxy(&self) -> Result<Option<Proxy>, ApiFailure> {
+        if let Ok(Some(running)) = timeout(DEADLINE, Proxy::running()).await {
+            return Ok(Some(running));
+        }
+        let config = self.configuration("kube-proxy", "config.conf").await?;
+        Ok(config.as_ref().map(Proxy::read))
+    }
+
+    /// kubeadm's `podSubnet`.
+    pub(crate) async fn pod_subnets(&self) -> Result<Vec<IpNet>, ApiFailure> {
+        let config = self
+            .configuration("kubeadm-config", "ClusterConfiguration")
+            .await?;
+        Ok(cidrs(
+            &config.unwrap_or_default()["networking"]["podSubnet"],
+        ))
+    }
+
+    /// A YAML file in a ConfigMap of `kube-system`.
+    async fn configuration(&self, name: &str, key: &str) -> Result<Option<Value>, ApiFailure> {
+        let api: Api<ConfigMap> = Api::namespaced(self.client(), "kube-system");
+        match call(format!("read ConfigMap {name}"), api.get(name)).await {
+            Ok(found) => Ok(found
+                .data
+                .and_then(|data| serde_saphyr::from_str(data.get(key)?).ok())),
+            // The manifest of 0.2 does not allow it.
+            Err(ApiFailure::NotFound { .. } | ApiFailure::Forbidden { status: 403, .. }) => {
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// The networks in a list, or in a text with commas. Kubernetes ignores host bits.
+fn cidrs(value: &Value) -> Vec<IpNet> {
+    if let Some(list) = value.as_array() {
+        return list.iter().flat_map(cidrs).collect();
+    }
+    let items = value.as_str().unwrap_or_default().split(',');
+    items
+        .filter_map(|item| Some(item.trim().parse::<IpNet>().ok()?.trunc()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_form_of_the_configuration_is_read() {
+        let read = |text| Proxy::read(&serde_saphyr::from_str(text).unwrap());
+        let both = ["10.244.0.0/16", "fd00::/56"].map(|net| net.parse::<IpNet>().unwrap());
+        for text in [
+            "clusterCIDR: 10.244.0.0/16,fd00::/56\ndetectLocalMode: \"\"",
+            "# clusterCIDR: 10.0.0.0/8\r\nclusterCIDR: '10.244.0.1/16, FD00::/56' # pods\r\n",
+            r#"{"ClusterCIDR": "10.244.0.0/16,fd00::/56", "DetectLocalMode": "ClusterCIDR"}"#,
+            r#"{"DetectLocal": {"ClusterCIDRs": ["10.244.0.0/16", "fd00::/56"]}}"#,
+        ] {
+            let Proxy { cidrs, mode } = read(text);
+            assert_eq!(
+                (&cidrs[..], mode),
+                (&both[..], LocalMode::ClusterCidr),
+                "{text}"
+            );
+        }
+        for text in [
+            "clusterCIDR: ''",
+            "clusterCIDR: null",
+            "mode: nftables",
+            "[]",
+        ] {
+            assert_eq!(read(text), Proxy::default());
+        }
+        assert_eq!(read("detectLocalMode: NodeCIDR").mode, LocalMode::NodeCidr);
+    }
+}

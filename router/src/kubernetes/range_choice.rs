@@ -1,0 +1,163 @@
+//! Chooses the range of a pod network whose settings name none. The first that exists counts:
+//!
+//! 1. the range of this node's pods;
+//! 2. that in the cluster's record;
+//! 3. that of this node's last start, if it was in this cluster;
+//! 4. kube-proxy's `clusterCIDR`, or else kubeadm's `podSubnet`, if weft can use it;
+//! 5. the default.
+
+use std::net::IpAddr;
+
+use control::Ranges;
+use hostnet::{Netlink, NetlinkError};
+use ipnet::IpNet;
+use tokio::time::timeout;
+
+use crate::driver::names::STARTUP_TIMEOUT;
+use crate::endpoints::find_pods;
+use crate::host::is_reachable;
+use crate::kube::api::{Record, has_weft};
+use crate::kube::{ApiFailure, Cluster};
+use crate::settings::{self, Settings};
+
+/// Sets the range before the start. If the API server is needed and silent, it stays open.
+pub(crate) async fn choose(settings: &mut Settings) -> anyhow::Result<()> {
+    if !settings.is_range_open {
+        return Ok(());
+    }
+    let last = settings::last_ranges(settings);
+    let in_use = networks_with_pods(&settings.bridge)?;
+    let is_in_use = |ranges: &Ranges| in_use.contains(&ranges.ring());
+    let mut chosen = last.filter(is_in_use);
+    if chosen.is_none() {
+        let cluster = Cluster::infer(&settings.network).await?;
+        // A node that has run before may carry traffic.
+        let is_new = last.is_none() && in_use.is_empty();
+        let limit = STARTUP_TIMEOUT * if is_new { 4 } else { 1 };
+        let answer = timeout(limit, of_cluster(settings, &cluster, last)).await;
+        chosen = answer.ok().and_then(Result::ok);
+        if let Some(first) = in_use.first() {
+            chosen = chosen.filter(is_in_use).or(Some(Ranges::from(*first)));
+        }
+    }
+    settings.is_range_open = chosen.is_none();
+    if let Some(ranges) = chosen.or(last) {
+        settings.set_ranges(ranges);
+    }
+    tracing::info!(range = %settings.ranges, provisional = settings.is_range_open, "range chosen");
+    Ok(())
+}
+
+/// The networks of the pods on the bridge, IPv4 first.
+fn networks_with_pods(bridge: &str) -> Result<Vec<IpNet>, NetlinkError> {
+    let (mut netlink, pods) = (Netlink::open()?, find_pods(bridge)?);
+    let Some(bridge) = netlink.link(bridge)?.filter(|_| !pods.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    // Pods can give themselves any address, so the bridge's count.
+    let mut addresses = netlink.addresses(bridge.index)?;
+    addresses.retain(|address| is_reachable(address.addr()));
+    addresses.sort_by_key(|address| address.addr().is_ipv6());
+    Ok(addresses.iter().map(IpNet::trunc).collect())
+}
+
+/// The range for a node without pods. `last` is that of its last start.
+pub(super) async fn of_cluster(
+    settings: &Settings,
+    cluster: &Cluster,
+    last: Option<Ranges>,
+) -> Result<Ranges, ApiFailure> {
+    if let Some(record) = cluster.record().await?
+        && let Some(ranges) = recorded(&record, last)
+    {
+        return Ok(ranges);
+    }
+    // Somebody has deleted the record. After `kubeadm reset`, the Node is new too.
+    if let Some(last) = last
+        && cluster
+            .node(settings.name.as_str())
+            .await?
+            .is_some_and(|node| has_weft(&node))
+    {
+        return Ok(last);
+    }
+    let mut cidrs = cluster.proxy().await?.unwrap_or_default().cidrs;
+    if cidrs.is_empty() {
+        cidrs = cluster.pod_subnets().await?;
+    }
+    if cidrs.is_empty() {
+        return Ok(Ranges::default());
+    }
+    Ok(
+        usable(&cidrs, &cluster.node_addresses().await?).unwrap_or_else(|| {
+            tracing::warn!(
+                ?cidrs,
+                "the cluster's pod CIDR is no valid range, or contains a node"
+            );
+            Ranges::default()
+        }),
+    )
+}
+
+fn recorded(record: &Record, last: Option<Ranges>) -> Option<Ranges> {
+    let read = |key| record.data.get(key)?.parse::<Ranges>().ok();
+    let ring = read("range").or(last.filter(|_| record.data.contains_key("id")))?;
+    // 0.2 records no IPv6 range.
+    let mut whole = [read("ranges"), last].into_iter().flatten();
+    whole
+        .find(|whole| whole.ring() == ring.ring())
+        .or(Some(ring))
+}
+
+/// Both families of a pod CIDR, or else the primary one.
+fn usable(cidrs: &[IpNet], nodes: &[IpAddr]) -> Option<Ranges> {
+    let texts: Vec<_> = cidrs.iter().map(IpNet::to_string).collect();
+    let candidates = [texts.join(","), texts.first()?.clone()];
+    let mut valid = candidates
+        .iter()
+        .filter_map(|text| text.parse::<Ranges>().ok());
+    valid.find(|ranges| !nodes.iter().any(|node| ranges.contains(*node)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_cidr_is_taken_as_far_as_weft_can_use_it() {
+        for (cidrs, taken) in [
+            ("10.244.0.0/16", "10.244.0.0/16"),
+            ("fd00::/56 10.244.0.0/16", "fd00::/56,10.244.0.0/16"),
+            ("10.244.0.0/16 fd00::/112", "10.244.0.0/16"),
+            ("192.168.0.0/16", ""),
+            ("0.0.0.0/0", ""),
+        ] {
+            let cidrs: Vec<_> = cidrs.split(' ').map(|net| net.parse().unwrap()).collect();
+            assert_eq!(
+                usable(&cidrs, &[[192, 168, 1, 7].into()]),
+                taken.parse().ok()
+            );
+        }
+    }
+
+    #[test]
+    fn record_outranks_the_last_start() {
+        for (ranges, last, taken) in [
+            ("", "10.244.0.0/16", "10.32.0.0/12"),
+            ("", "dual", "dual"),
+            ("dual", "10.32.0.0/12", "dual"),
+            ("10.32.0.0/12", "dual", "10.32.0.0/12"),
+            ("10.244.0.0/16,fd00::/56", "", "10.32.0.0/12"),
+        ] {
+            let data = [("range", "10.32.0.0/12"), ("ranges", ranges)];
+            let data = data
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .into();
+            let record = Record {
+                data,
+                version: None,
+            };
+            assert_eq!(recorded(&record, last.parse().ok()), taken.parse().ok());
+        }
+    }
+}
