@@ -190,7 +190,10 @@ async fn serve(
     (mut succession, crash): (Succession, Option<String>),
 ) -> Result<(), Failure> {
     let mut signals = Signals::install(&stop)?;
-    range_choice::choose(&mut settings).await?;
+    if settings.is_range_open {
+        range_choice::choose(&mut settings).await?;
+        handover::set_range(&mut succession.terms, settings.ranges);
+    }
     fit_ranges(&mut settings).context("read the addresses of the bridge")?;
     let (state, settings) = (StateDir::new(&settings.state_dir), Arc::new(settings));
     let predecessor = succession.predecessor.take();

@@ -13,9 +13,10 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use control::Ranges;
 use ring::digest::{SHA256, digest};
 
-use crate::settings::Settings;
+use crate::settings::{Settings, last_ranges};
 use crate::state::identity::hex;
 pub use message::{Message, Supervisor, socket_path};
 pub use notes::{NoteFile, Notes, Owner};
@@ -58,18 +59,30 @@ const DECISIVE: [&str; 21] = [
 /// that of the environment.
 pub fn terms(settings: &Settings, password: Option<&str>) -> Vec<String> {
     let mut all: toml::Table = settings.to_toml().parse().unwrap_or_default();
-    // An open range counts as the default, which the manifest of 0.2 has set.
+    // The cluster's range is known only after the handover.
     if let Some(open) = all
         .get_mut("range")
         .filter(|range| range.as_str() == Some(""))
     {
-        *open = settings.ranges.to_string().into();
+        *open = last_ranges(settings)
+            .unwrap_or(settings.ranges)
+            .to_string()
+            .into();
     }
     let line = |key| Some(format!("{key} {}", all.get(key)?));
     let hash = |text: &str| hex(digest(&SHA256, text.as_bytes()).as_ref());
     let password = password.map(|text| format!("password {}", hash(text)));
     let lines = DECISIVE.into_iter().filter_map(line).chain(password);
     lines.chain([format!("format {FORMAT}")]).collect()
+}
+
+/// Puts the range that the cluster has chosen into the terms.
+pub fn set_range(terms: &mut [String], ranges: Ranges) {
+    // `dual` stays as it is written.
+    let is_cidr = |line: &&mut String| line.starts_with("range ") && line.contains('/');
+    if let Some(line) = terms.iter_mut().find(is_cidr) {
+        *line = format!("range \"{ranges}\"");
+    }
 }
 
 /// The first setting that differs.

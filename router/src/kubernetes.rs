@@ -35,6 +35,7 @@ use crate::policies::watch::follow_policies;
 use crate::reconcile::{Ended, Tasks};
 use crate::settings::{self, NodeAddressChoice, Settings};
 use crate::shared::Shared;
+use crate::state::{StateDir, StateFile};
 use crate::status::Reporter;
 use proxy_check::ProxyCheck;
 pub use range::RangeView;
@@ -57,6 +58,7 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(600);
 /// What the watcher needs.
 pub(crate) struct Handles {
     pub(crate) settings: Arc<Settings>,
+    pub(crate) state: StateDir,
     pub(crate) conditions: Conditions,
     pub(crate) node: NodeHandle,
     pub(crate) targets: Arc<Targets>,
@@ -116,8 +118,11 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
         }
     };
     let events = publish_events(node, &handles.reporter, &cluster);
-    tokio::join!(keep(cluster.clone(), options, &fabric), policies, events);
-    "the Kubernetes watcher".into()
+    let all = async { tokio::join!(keep(cluster.clone(), options, &fabric), policies, events) };
+    tokio::select! {
+        _ = all => "the Kubernetes watcher".into(),
+        true = range_choice::is_overruled(settings, &cluster), if settings.is_range_open => Ended::Range,
+    }
 }
 
 /// The addresses that the watcher will dial, and that of this node. `None` without an answer.
@@ -181,7 +186,8 @@ pub fn report_failed_start(node: &str, why: &str) {
         let cluster = Cluster::infer(&Default::default()).await?;
         let reason = "WeftCannotStart";
         let found = cluster.node(node).await?;
-        if found.is_some_and(|found| api::is_ready(&found) && !api::has_weft(&found)) {
+        let is_own = |node: &_| api::network_reason(node).starts_with("Weft");
+        if found.is_some_and(|found| api::is_ready(&found) && !is_own(&found)) {
             let (reason, note) = (reason.to_owned(), why.to_owned());
             return cluster.events(node).publish(&Notice { reason, note }).await;
         }
@@ -245,7 +251,9 @@ impl NodeActions<'_> {
             match range_choice::of_cluster(&chosen, cluster, last).await {
                 Ok(ranges) => {
                     chosen.set_ranges(ranges);
-                    return chosen.ranges == self.handles.settings.ranges;
+                    let own = self.handles.settings.ranges;
+                    return own == chosen.ranges
+                        || (chosen.lacks_ipv6 && own.ring() == chosen.ranges.ring());
                 }
                 Err(error) => self.report(Report::Trouble(error.to_string())),
             }
@@ -329,6 +337,10 @@ impl RouterActions for NodeActions<'_> {
 
     async fn freed_up_to(&self, number: Option<u32>) {
         self.handles.node.freed_up_to(number).await;
+    }
+
+    fn is_on_trial(&self) -> bool {
+        self.handles.state.is_deferred(StateFile::Settings)
     }
 
     async fn is_ready(&self) -> bool {

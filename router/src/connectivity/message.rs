@@ -67,7 +67,7 @@ pub enum Message {
 pub struct Ready {
     /// Its address.
     pub address: IpAddr,
-    /// The address of its node's bridge. If that has none, `address` again: 0.2 pings it.
+    /// The address of its node's bridge. If that has none, `address` again: weft 0.2 pings it.
     pub host: IpAddr,
     /// The MTU of the node's pods.
     pub mtu: u16,

@@ -113,7 +113,7 @@ impl Succession {
 
 /// The last router's data path cannot go on.
 #[derive(Debug, thiserror::Error)]
-#[error("the last router had another identity, or differed in having a password")]
+#[error("the last router had another identity or range, or differed in having a password")]
 pub(super) struct OtherOwner;
 
 /// What the start leaves to the tasks.

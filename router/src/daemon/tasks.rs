@@ -84,6 +84,7 @@ pub(super) async fn start(
     }
     if let Some(cluster) = cluster {
         let handles = kubernetes::Handles {
+            state: base.state.clone(),
             settings: Arc::clone(settings),
             conditions: conditions.clone(),
             node: node.clone(),

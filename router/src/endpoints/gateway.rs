@@ -234,7 +234,7 @@ impl Reconciler for GatewayUpkeep {
     async fn run(&mut self) -> Findings {
         let (gateway, attachments) = (&self.endpoints.gateway, &self.endpoints.attachments);
         let kept = match gateway.ensure(ATTEMPT).await {
-            // 0.2 has allocated one.
+            // weft 0.2 has allocated one.
             Ok(_) if !gateway.is_needed => gateway.node.release(gateway.key()?).await.map(drop),
             Ok(_) => gateway.renew(attachments, ATTEMPT).await,
             Err(error) => Err(error),

@@ -279,7 +279,7 @@ fn answer_probes(netlink: &mut Netlink, device: &Link, is_up: bool) -> anyhow::R
         netlink.set_ipv4(index, Ipv4Setting::ArpIgnore, IGNORE_NOTHING)?;
     }
     let address = IpAddr::from(ADDRESS);
-    // 0.2 has assigned it. The kernel deletes a device's routes with its last address.
+    // weft 0.2 has assigned it. The kernel deletes a device's routes with its last address.
     if netlink.addresses(index)?.contains(&address.into()) {
         netlink.del_address(index, address.into())?;
     }

@@ -16,6 +16,9 @@ use tokio::time::timeout;
 use super::{REQUEST, connection, record_of};
 use crate::inventory::{NodeAddress, NodeFacts, Nodes};
 
+/// The reason with which a router clears `NetworkUnavailable`.
+pub(crate) const IS_UP: &str = "WeftIsUp";
+
 /// A client for the API server.
 #[derive(Clone)]
 pub struct Cluster {
@@ -195,7 +198,7 @@ impl Cluster {
     /// Tells the scheduler that pods can run on this node.
     pub(crate) async fn set_network_available(&self, name: &str) -> Result<(), ApiFailure> {
         let message = "weft can attach pods";
-        self.set_network_condition(name, "False", "WeftIsUp", message)
+        self.set_network_condition(name, "False", IS_UP, message)
             .await
     }
 
@@ -340,10 +343,10 @@ pub(crate) fn is_ready(node: &Node) -> bool {
     condition(node, "Ready").is_some_and(|ready| ready.status == "True")
 }
 
-/// Whether weft was the last to set the Node's condition `NetworkUnavailable`.
-pub(crate) fn has_weft(node: &Node) -> bool {
-    let reason = condition(node, "NetworkUnavailable").and_then(|one| one.reason.as_ref());
-    reason.is_some_and(|reason| reason.starts_with("Weft"))
+/// The reason of the Node's condition `NetworkUnavailable`, which names the network that has set it.
+pub(crate) fn network_reason(node: &Node) -> &str {
+    let reason = condition(node, "NetworkUnavailable").and_then(|one| one.reason.as_deref());
+    reason.unwrap_or_default()
 }
 
 fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {

@@ -153,7 +153,7 @@ async fn of_workload(
     let api: Api<DynamicObject> = Api::namespaced_with(cluster.client(), namespace, &resource);
     match call(format!("read {kind} {name}"), api.get_metadata(name)).await {
         Ok(found) => Ok(mistakes(Place::Workload, &found.metadata)),
-        // The manifest of 0.2 does not allow it.
+        // The manifest of weft 0.2 does not allow it.
         Err(ApiFailure::NotFound { .. } | ApiFailure::Forbidden { .. }) => Ok(Vec::new()),
         Err(error) => Err(error),
     }

@@ -73,10 +73,16 @@ impl Proxy {
 impl Cluster {
     /// The configuration of kube-proxy, if it can be read.
     pub(crate) async fn proxy(&self) -> Result<Option<Proxy>, ApiFailure> {
-        if let Ok(Some(running)) = timeout(DEADLINE, Proxy::running()).await {
+        let answer = timeout(DEADLINE, Proxy::running()).await;
+        if let Ok(Some(running)) = answer {
             return Ok(Some(running));
         }
         let config = self.configuration("kube-proxy", "config.conf").await?;
+        if config.is_none() && answer.is_err() {
+            let action = "read the configuration of kube-proxy".to_owned();
+            let reason = format!("no answer on port {}: set WEFT_RANGE", METRICS.1);
+            return Err(ApiFailure::Unavailable { action, reason });
+        }
         Ok(config.as_ref().map(Proxy::read))
     }
 
@@ -97,7 +103,7 @@ impl Cluster {
             Ok(found) => Ok(found
                 .data
                 .and_then(|data| serde_saphyr::from_str(data.get(key)?).ok())),
-            // The manifest of 0.2 does not allow it.
+            // The manifest of weft 0.2 does not allow it.
             Err(ApiFailure::NotFound { .. } | ApiFailure::Forbidden { status: 403, .. }) => {
                 Ok(None)
             }

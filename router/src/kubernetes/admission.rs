@@ -35,6 +35,9 @@ pub(super) fn admitted_key(name: &str) -> String {
 pub(super) struct AdmissionState {
     /// Whether the record has `yes` for this node.
     pub(super) is_recorded: bool,
+    /// Whether the record has had `yes` for this admission. It must not get it again: the node may
+    /// have been removed without hearing of it.
+    was_recorded: bool,
     /// Whether the record was asked, or a peer has answered.
     is_decided: bool,
     /// Removed nodes for which the record has no `yes`.
@@ -55,14 +58,19 @@ impl<F: RouterActions> Reconciler<'_, F> {
         };
         if members.is_admitted {
             self.admission.is_decided = true;
-            if !self.admission.is_recorded {
+            self.admission.was_recorded |= self.admission.is_recorded;
+            // The replaced router may be of weft 0.2, and may return.
+            if !self.admission.was_recorded && !self.actions.is_on_trial() {
                 let changes = [(admitted_key(me), Some(YES)), (successor_key(uid), None)];
                 self.cluster.change_record(None, &changes).await?;
-                self.admission.is_recorded = true;
+                (self.admission.is_recorded, self.admission.was_recorded) = (true, true);
             }
             return self.revoke(nodes, members).await;
         }
-        self.admission.is_recorded &= !self.admission.is_decided;
+        if std::mem::take(&mut self.admission.was_recorded) {
+            // The node has heard of its removal.
+            self.admission.is_recorded = false;
+        }
         if !self.admission.is_decided && self.started.elapsed() >= PEERS_FIRST {
             let record = self.cluster.record().await?.unwrap_or_default();
             let range = self.actions.range().await.range;
@@ -108,7 +116,7 @@ fn admits(record: &BTreeMap<String, String>, me: &str, uid: &str, range: RangeId
     let mut registered = record.keys().filter_map(|key| key.strip_prefix("node."));
     is_intact(record, me, uid)
         && record.get("id") == Some(&range.to_string())
-        // A node without an entry runs 0.2, which records no `weft rmpeer`.
+        // A node without an entry runs weft 0.2, which records no `weft rmpeer`.
         && registered.all(|name| record.contains_key(&admitted_key(name)))
 }
 

@@ -52,6 +52,8 @@ pub(crate) struct RangeState {
     reported_freed: bool,
     /// Whether this node may register in the record.
     pub(crate) is_read: bool,
+    /// Whether the router was on trial in the last turn.
+    was_on_trial: bool,
     /// When the record was last found to be correct.
     settled: Option<Instant>,
 }
@@ -61,6 +63,10 @@ impl<F: RouterActions> Reconciler<'_, F> {
     pub(crate) async fn settle_range(&mut self, nodes: &Nodes) -> Result<(), ApiFailure> {
         if self.actions.take_pool_reset() {
             // The record still names the range before the reset.
+            self.range.settled = None;
+        }
+        let is_on_trial = self.actions.is_on_trial();
+        if std::mem::replace(&mut self.range.was_on_trial, is_on_trial) != is_on_trial {
             self.range.settled = None;
         }
         let settled = self.range.settled;
@@ -98,6 +104,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if written.is_none_or(|written| written < id) {
             self.write_range(record.as_ref(), id).await?;
         } else if let Some(ranges) = self.options.ranges.as_ref().filter(|_| settled.is_none())
+            && !is_on_trial
             && record
                 .as_ref()
                 .is_some_and(|record| record.data.get("ranges") != Some(ranges))

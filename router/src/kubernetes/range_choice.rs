@@ -7,24 +7,25 @@
 //! 5. the default.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use control::Ranges;
 use hostnet::{Netlink, NetlinkError};
 use ipnet::IpNet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::driver::names::STARTUP_TIMEOUT;
 use crate::endpoints::find_pods;
 use crate::host::is_reachable;
-use crate::kube::api::{Record, has_weft};
+use crate::kube::api::{IS_UP, Record, network_reason};
 use crate::kube::{ApiFailure, Cluster};
 use crate::settings::{self, Settings};
 
-/// Sets the range before the start. If the API server is needed and silent, it stays open.
+/// Interval between reads of a record that does not exist yet.
+const RECORD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Sets an open range before the start. Without pods, it stays open until the record confirms it.
 pub(crate) async fn choose(settings: &mut Settings) -> anyhow::Result<()> {
-    if !settings.is_range_open {
-        return Ok(());
-    }
     let last = settings::last_ranges(settings);
     let in_use = networks_with_pods(&settings.bridge)?;
     let is_in_use = |ranges: &Ranges| in_use.contains(&ranges.ring());
@@ -40,11 +41,11 @@ pub(crate) async fn choose(settings: &mut Settings) -> anyhow::Result<()> {
             chosen = chosen.filter(is_in_use).or(Some(Ranges::from(*first)));
         }
     }
-    settings.is_range_open = chosen.is_none();
+    settings.is_range_open = in_use.is_empty();
     if let Some(ranges) = chosen.or(last) {
         settings.set_ranges(ranges);
     }
-    tracing::info!(range = %settings.ranges, provisional = settings.is_range_open, "range chosen");
+    tracing::info!(range = %settings.ranges, provisional = chosen.is_none(), "range chosen");
     Ok(())
 }
 
@@ -54,7 +55,7 @@ fn networks_with_pods(bridge: &str) -> Result<Vec<IpNet>, NetlinkError> {
     let Some(bridge) = netlink.link(bridge)?.filter(|_| !pods.is_empty()) else {
         return Ok(Vec::new());
     };
-    // Pods can give themselves any address, so the bridge's count.
+    // Pods can give themselves any address, so only the bridge's addresses are used.
     let mut addresses = netlink.addresses(bridge.index)?;
     addresses.retain(|address| is_reachable(address.addr()));
     addresses.sort_by_key(|address| address.addr().is_ipv6());
@@ -77,7 +78,7 @@ pub(super) async fn of_cluster(
         && cluster
             .node(settings.name.as_str())
             .await?
-            .is_some_and(|node| has_weft(&node))
+            .is_some_and(|node| network_reason(&node) == IS_UP)
     {
         return Ok(last);
     }
@@ -99,10 +100,20 @@ pub(super) async fn of_cluster(
     )
 }
 
+/// Waits until the record has a range. Returns whether the first node has chosen another one.
+pub(super) async fn is_overruled(settings: &Settings, cluster: &Cluster) -> bool {
+    loop {
+        sleep(RECORD_INTERVAL).await;
+        if let Ok(Some(record)) = cluster.record().await {
+            return recorded(&record, None).is_some_and(|own| own.ring() != settings.ranges.ring());
+        }
+    }
+}
+
 fn recorded(record: &Record, last: Option<Ranges>) -> Option<Ranges> {
     let read = |key| record.data.get(key)?.parse::<Ranges>().ok();
     let ring = read("range").or(last.filter(|_| record.data.contains_key("id")))?;
-    // 0.2 records no IPv6 range.
+    // weft 0.2 records no IPv6 range.
     let mut whole = [read("ranges"), last].into_iter().flatten();
     whole
         .find(|whole| whole.ring() == ring.ring())

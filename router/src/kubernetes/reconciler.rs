@@ -57,6 +57,9 @@ pub trait RouterActions: Send + Sync {
     /// `None` if the record does not know this node.
     fn freed_up_to(&self, number: Option<u32>) -> impl Future<Output = ()> + Send;
 
+    /// Whether the router that this one has replaced may still return.
+    fn is_on_trial(&self) -> bool;
+
     /// Whether pods can be attached.
     fn is_ready(&self) -> impl Future<Output = bool> + Send;
 
@@ -267,7 +270,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
         ];
         // The registration hides that the Node was deleted.
         self.admission.is_recorded &= self.registered.is_none();
-        changes.extend((!self.admission.is_recorded).then(|| (admitted_key(me), Some(NO))));
+        if !self.admission.is_recorded {
+            changes.push((
+                admitted_key(me),
+                (!self.actions.is_on_trial()).then_some(NO),
+            ));
+        }
         match self.cluster.change_record(None, &changes).await {
             Ok(()) => self.registered = Some(own.uid.clone()),
             // There is no record yet, or the range does not use one.

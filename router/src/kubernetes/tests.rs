@@ -30,6 +30,7 @@ struct Recorder {
     /// Whether other nodes have not confirmed removals yet.
     unconfirmed: AtomicBool,
     admitted: AtomicBool,
+    on_trial: AtomicBool,
     ready: AtomicBool,
     refusal: Mutex<Option<String>>,
     range: Mutex<RangeView>,
@@ -94,6 +95,10 @@ impl RouterActions for Arc<Recorder> {
         self.range.lock().unwrap().awaits_record &= self.disk_full.load(Relaxed);
     }
 
+    fn is_on_trial(&self) -> bool {
+        self.on_trial.load(Relaxed)
+    }
+
     async fn is_ready(&self) -> bool {
         self.ready.load(Relaxed)
     }
@@ -144,7 +149,7 @@ impl Running {
         let options = ReconcilerOptions {
             me: me.parse().unwrap(),
             range: "10.32.0.0/12".parse().unwrap(),
-            ranges: None,
+            ranges: Some("dual".to_owned()),
             starts_range: true,
             sets_condition: true,
             within: None,

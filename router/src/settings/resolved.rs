@@ -50,7 +50,7 @@ pub struct Settings {
     pub health_address: Option<SocketAddr>,
     /// The address ranges of the pods.
     pub ranges: Ranges,
-    /// Whether `ranges` is only a default, and the cluster has yet to decide.
+    /// Whether the cluster may still replace `ranges`, which the settings do not name.
     pub is_range_open: bool,
     /// Whether an open range gets IPv6 even if the cluster has none.
     pub(super) is_dual: bool,

@@ -112,6 +112,11 @@ impl StateDir {
         self.request(file, None);
     }
 
+    /// Whether changes of a file stay in memory.
+    pub fn is_deferred(&self, file: StateFile) -> bool {
+        self.slot(file).borrow().is_deferred
+    }
+
     /// Waits until the disk has the changes of a file so far. Repeats a write that has failed.
     ///
     /// # Errors

@@ -12,6 +12,8 @@ use super::TRIAL;
 const WATCHED: Duration = Duration::from_secs(40);
 /// How long losses may last without getting fewer. A large cluster needs time for all links.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// Conditions that follow from any change of the MTU, until the pods are recreated.
+const EXPECTED: [Trouble; 2] = [Trouble::PodMtu, Trouble::Ipv6Mtu];
 
 /// Something that the replaced router had.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +47,7 @@ pub(crate) struct Baseline {
 }
 
 impl Baseline {
-    /// That of the router with this status.
+    /// Reads the links and conditions from a status.
     pub(crate) fn of(status: &Status) -> Self {
         let linked = status
             .peers
@@ -73,6 +75,7 @@ impl Baseline {
             .conditions
             .iter()
             .filter(|one| !self.conditions.contains(&one.name));
+        let new = new.filter(|one| EXPECTED.iter().all(|kind| kind.name() != one.name));
         let harms = new.filter_map(|one| {
             Some(Loss {
                 is_final: one.name == Trouble::PasswordRefused.name(),

@@ -71,7 +71,7 @@ fn new_cluster_takes_its_pod_cidr_and_keeps_it() {
     assert_eq!(networks(&first), NETWORKS);
 }
 
-/// The manifest of 0.2 has named the range.
+/// The manifest of weft 0.2 has named the range.
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn running_cluster_keeps_its_range_when_the_setting_goes() {
@@ -113,7 +113,7 @@ fn running_flannel_stops_the_router_but_not_the_node() {
     let proxy = lab::probe::port::tcp(&machine.netns, (Ipv4Addr::LOCALHOST, 10_249)).unwrap();
     std::thread::spawn(move || {
         let body = json!({"kubeproxy.config.k8s.io": {"ClusterCIDR": "10.42.0.0/16"}});
-        for mut stream in proxy.incoming().flatten().take(2) {
+        for mut stream in proxy.incoming().flatten() {
             assert!(stream.read(&mut [0; 100]).unwrap() > 0);
             write!(stream, "HTTP/1.0 200 OK\r\n\r\n{body}").unwrap();
         }

@@ -32,7 +32,9 @@ fn assert_undone(world: &World, flags: &[&str]) {
         "{}",
         log(world, NODE)
     );
-    assert!(!log(world, NODE).contains("Usage:"), "{}", log(world, NODE));
+    eventually("the old router returns", || {
+        log(world, NODE).contains("the successor has ended")
+    });
     await_links(world);
     eventually("the old router is ready", || {
         let status = status(world, NODE);
@@ -133,7 +135,7 @@ fn good_update_passes_while_a_peer_is_down() {
             .iter()
             .any(|peer| !peer.state.is_open())
     });
-    let mut successor = Successor::start(&world, NODE, &["--encryption", "off"]);
+    let mut successor = Successor::start(&world, NODE, &["--mtu", "1300"]);
     assert!(
         successor.passes(&world.nodes[NODE]),
         "{}",

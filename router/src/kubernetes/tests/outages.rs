@@ -105,3 +105,43 @@ async fn node_with_an_earlier_range_reads_the_record_again() {
     })
     .await;
 }
+
+/// The node is cut off from its peers, but not from the API server.
+#[tokio::test(start_paused = true)]
+async fn i1_running_node_leaves_the_trace_of_its_removal() {
+    step_clock();
+    for is_deleted in [false, true] {
+        let server = three_nodes();
+        let _running = admitted(&server, "c", &[]).await;
+        match is_deleted {
+            true => server.set_node("c", "uid-c2", "192.0.2.3"),
+            false => server.write_record("admitted.c", "no"),
+        }
+        eventually("it is revoked", || server.record()["admitted.c"] == "no").await;
+        let reads = server.requests("get");
+        eventually("it is read", || server.requests("get") > reads + 3).await;
+        assert_eq!(server.record()["admitted.c"], "no");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn router_on_trial_records_neither_its_ranges_nor_its_admission() {
+    step_clock();
+    let server = three_nodes();
+    drop(admitted(&server, "a", &[]).await);
+    server.write_record("ranges", "former");
+    let running = Running::start(&server, "c", &[]);
+    running.actions.on_trial.store(true, Relaxed);
+    running.actions.admitted.store(true, Relaxed);
+    let reads = server.requests("get");
+    eventually("it is read", || server.requests("get") > reads + 4).await;
+    let written = || {
+        [
+            server.record()["ranges"] == "dual",
+            server.record().contains_key("admitted.c"),
+        ]
+    };
+    assert_eq!(written(), [false; 2]);
+    running.actions.on_trial.store(false, Relaxed);
+    eventually("both follow", || written() == [true; 2]).await;
+}
