@@ -57,8 +57,11 @@ const OFFERED: [(u8, u8); 19] = [
 ];
 /// Their prefix length. Most Service ranges are not larger.
 const OFFERED_LEN: u8 = 12;
-/// Interfaces that flannel and Calico leave on a node.
-const LEFT_BY_CNI: [&str; 7] = [
+/// Interfaces that flannel, Calico, Cilium and kube-router leave on a node.
+const LEFT_BY_CNI: [&str; 10] = [
+    "cilium_host",
+    "kube-bridge",
+    "tunl0",
     "cni0",
     "flannel.1",
     "flannel-v6.1",
@@ -141,8 +144,7 @@ impl Network {
         });
         devices.extend(routes.map(|route| route.interface));
         // flannel's backend host-gw routes to the other nodes.
-        let is_to_node =
-            |via| !devices.is_empty() || (self.service.is_some() && self.peers.contains(&via));
+        let is_to_node = |via| !devices.is_empty() || self.peers.contains(&via);
         let routes = rest.routes.extract_if(.., |route| {
             range.contains(&route.to) && route.via.is_some_and(is_to_node)
         });
@@ -154,7 +156,11 @@ impl Network {
         let flush =
             routes.map(|route| format!("{ip} route flush root {range} dev {}", route.interface));
         let flush: BTreeSet<_> = flush.collect();
-        let deletions = devices.iter().map(|name| format!("ip link delete {name}"));
+        let deletions = devices.iter().map(|name| match name.as_str() {
+            // The kernel keeps this device.
+            "tunl0" => "ip address flush tunl0".to_owned(),
+            name => format!("ip link delete {name}"),
+        });
         let commands: Vec<_> = deletions.chain(flush).collect();
         rest.conflicts(range)
             .is_empty()
@@ -181,6 +187,7 @@ impl Network {
         };
         let cluster = match self.service.is_some_and(|address| range.contains(&address)) {
             true => ". If kube-proxy has a clusterCIDR, use that one: see docs/platforms.md",
+            false if self.service.is_some() => ". kube-proxy's clusterCIDR has to match it",
             false => "",
         };
         Some(format!(
@@ -231,6 +238,10 @@ mod tests {
             (
                 on("eth0", "10.244.1.0/24", Some("192.0.2.2")),
                 "cni0; ip route flush root 10.244.0.0/16 dev eth0",
+            ),
+            (
+                on("tunl0", "10.244.9.0/26", Some("192.0.2.2")),
+                "ip address flush tunl0",
             ),
             (on("eth1", "10.244.9.0/24", None), "choose a free range"),
         ] {
