@@ -14,6 +14,7 @@ use control::{
 use policy::MAX_TEXT;
 use serde::Serialize;
 use serde_json::Value;
+use wire::Trouble;
 
 use super::print_error;
 use super::router::RouterArgs;
@@ -191,10 +192,25 @@ fn why(args: &WhyArgs) -> ExitCode {
         to: to.trim_matches(['[', ']']).to_owned(),
         port: port.to_owned(),
     };
-    let answer = args.output.router.client().why(&question);
+    let client = args.output.router.client();
+    let answer = client.why(&question);
     // The other family is only there if its verdict differs.
     let is_allowed = |answer: &PolicyAnswer| answer.allowed && answer.other_family.is_none();
-    args.output.print(answer, show_answer, is_allowed)
+    // Without a policy on the server's side, the source address does not matter.
+    let needs_source = |answer: &PolicyAnswer| answer.allowed && answer.ingress.is_some();
+    let status = answer
+        .as_ref()
+        .is_ok_and(needs_source)
+        .then(|| client.status());
+    let code = args.output.print(answer, show_answer, is_allowed);
+    let conditions = status.into_iter().flatten().flat_map(|all| all.conditions);
+    for one in conditions.filter(|one| one.name == Trouble::ClusterCidr.name()) {
+        print_error(format_args!(
+            "a connection through a Service may still fail: {}",
+            one.message
+        ));
+    }
+    code
 }
 
 impl OutputArgs {

@@ -42,7 +42,8 @@ impl Reconciler for ProxyCheck {
         } = &*self.settings;
         let ranges = ranges.of_new_pods();
         let message = match self.cluster.proxy().await? {
-            Some(proxy) => mismatch(ranges, default_subnet.unwrap_or(ranges.ring()), &proxy),
+            Some(proxy) => mismatch(ranges, default_subnet.unwrap_or(ranges.ring()), &proxy)
+                .or_else(|| unusable_pair(ranges, &proxy.cidrs)),
             None => {
                 let node = self.cluster.node(name.as_str()).await?;
                 let cidr = node.and_then(|node| node.spec?.pod_cidr?.parse().ok());
@@ -74,6 +75,18 @@ fn mismatch(ranges: Ranges, used: IpNet, proxy: &Proxy) -> Option<String> {
         )),
         LocalMode::Interface => None,
     }
+}
+
+/// Why weft is single-stack in a dual-stack cluster, unless that is the operator's choice.
+fn unusable_pair(ranges: Ranges, cidrs: &[IpNet]) -> Option<String> {
+    let ([first, second], None) = (cidrs, ranges.embedded()) else {
+        return None;
+    };
+    let error = format!("{first},{second}").parse::<Ranges>().err()?;
+    Some(format!(
+        "kube-proxy's clusterCIDR is {first},{second}, but pods get addresses of {ranges} only: \
+         {error}. Change clusterCIDR, and set WEFT_RANGE to the same value"
+    ))
 }
 
 /// Distributions give kube-proxy the range from which Nodes get their `podCIDR`.
@@ -124,6 +137,18 @@ mod tests {
                     .contains(named.unwrap_or_default())
             );
             assert!(check(LocalMode::NodeCidr).is_some() && check(LocalMode::Interface).is_none());
+        }
+    }
+
+    #[test]
+    fn ipv6_cidr_that_is_too_small_is_reported() {
+        for length in 32..=120 {
+            let cidrs: [IpNet; 2] =
+                ["10.244.0.0/16", &format!("fd00::/{length}")].map(|net| net.parse().unwrap());
+            assert_eq!(
+                unusable_pair(cidrs[0].into(), &cidrs).is_some(),
+                length > 96
+            );
         }
     }
 

@@ -89,15 +89,12 @@ pub(super) async fn of_cluster(
     if cidrs.is_empty() {
         return Ok(Ranges::default());
     }
-    Ok(
-        usable(&cidrs, &cluster.node_addresses().await?).unwrap_or_else(|| {
-            tracing::warn!(
-                ?cidrs,
-                "the cluster's pod CIDR is no valid range, or contains a node"
-            );
-            Ranges::default()
-        }),
-    )
+    let ranges = usable(&cidrs, &cluster.node_addresses().await?);
+    if ranges.is_none_or(|ranges| ranges.networks().count() < cidrs.len()) {
+        let reason = "it contains a node, or is no valid range: dual-stack needs an IPv6 /96";
+        tracing::warn!(?cidrs, reason, "pod CIDR of the cluster not taken in full");
+    }
+    Ok(ranges.unwrap_or_default())
 }
 
 /// Waits until the record has a range. Returns whether the first node has chosen another one.
@@ -105,14 +102,16 @@ pub(super) async fn is_overruled(settings: &Settings, cluster: &Cluster) -> bool
     loop {
         sleep(RECORD_INTERVAL).await;
         if let Ok(Some(record)) = cluster.record().await {
-            return recorded(&record, None).is_some_and(|own| own.ring() != settings.ranges.ring());
+            return recorded(&record, Some(settings.ranges))
+                .is_some_and(|own| own.ring() != settings.ranges.ring());
         }
     }
 }
 
 fn recorded(record: &Record, last: Option<Ranges>) -> Option<Ranges> {
     let read = |key| record.data.get(key)?.parse::<Ranges>().ok();
-    let ring = read("range").or(last.filter(|_| record.data.contains_key("id")))?;
+    let is_started = record.data.contains_key("id");
+    let ring = read("range").or(is_started.then(|| last.unwrap_or_default()))?;
     // weft 0.2 records no IPv6 range.
     let mut whole = [read("ranges"), last].into_iter().flatten();
     whole
