@@ -220,6 +220,13 @@ pub fn last_ranges(settings: &Settings) -> Option<Ranges> {
     texts.join(",").parse().ok()
 }
 
+/// Whether the last start in Kubernetes has answered probes elsewhere.
+pub fn has_moved_probes(settings: &Settings) -> bool {
+    let last = stored(&settings.state_dir);
+    let last = last.and_then(|last| values::address_or_off(last.text("health_address")?).ok());
+    last.is_some_and(|last| last != settings.health_address)
+}
+
 /// Keeps the settings with which the router has started, for [`load_or_last`].
 pub fn keep(settings: &Settings, state: &StateDir) {
     if settings.kubernetes && settings.refused.is_none() {

@@ -138,6 +138,8 @@ struct Child {
     started: Instant,
     /// When it was told to make room for the next one.
     asked: Option<Instant>,
+    /// Whether it was killed during its trial.
+    has_hung: bool,
     status: Option<WaitStatus>,
 }
 
@@ -149,6 +151,7 @@ impl Child {
             last,
             started: Instant::now(),
             asked: None,
+            has_hung: false,
             status: None,
         }
     }
@@ -173,6 +176,9 @@ impl Child {
         };
         self.status = Some(status);
         Ok(match (ending(status), self.last.read()) {
+            (Ending::Crash(_), _) if self.has_hung => {
+                Ending::Crash("it hung, and was killed".to_owned())
+            }
             // A panic that the router survived does not explain a signal.
             (Ending::Crash(how), error)
                 if !error.is_empty() && matches!(status, WaitStatus::Exited(..)) =>
@@ -435,6 +441,7 @@ impl Parent {
             if left.take_if(|left| left.is_zero()).is_some() {
                 if child.asked.is_none() && child.status.is_none() {
                     tracing::error!("the new router hangs: killing it");
+                    child.has_hung = true;
                 }
                 child.signal(Signal::SIGKILL);
             }

@@ -132,6 +132,7 @@ fn reporter(
         names: dns::resolver::Names::default(),
         endpoints: Arc::clone(&router.endpoints),
         awaits_docker: Arc::default(),
+        was_probed: false.into(),
         http_dropped: Arc::default(),
         surveys_refused: 0.into(),
         flows: FlowReader::new(router.base.settings.name.as_str()),

@@ -1,10 +1,12 @@
 //! The trial of a router that has replaced another one with `--replace`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::handover::Supervisor;
 use crate::reconcile::Ended;
+use crate::settings;
 use crate::state::{StateDir, StateFile};
 use crate::status::Reporter;
 use crate::supervisor::Predecessor;
@@ -28,12 +30,18 @@ pub(super) async fn watch(
     state: StateDir,
 ) -> Ended {
     let mut trial = Trial::default();
+    // Without answers, kubelet would end both routers.
+    let needs_probe = settings::has_moved_probes(&reporter.settings);
     while predecessor.is_waiting() {
         supervisor.keep_alive();
-        let losses = match reporter.status().await {
+        let mut losses = match reporter.status().await {
             Ok(status) => predecessor.baseline.losses(&status),
             Err(error) => vec![Loss::new("it has no status", &error.message)],
         };
+        if needs_probe && !reporter.was_probed.load(Relaxed) {
+            let remedy = "give the pod's probes the port of WEFT_HEALTH_ADDRESS";
+            losses.push(Loss::new("it gets no readiness probe", remedy));
+        }
         match trial.judge(&losses, predecessor.replaced.elapsed()) {
             None => tokio::time::sleep(INTERVAL).await,
             Some(Ok(())) => break,

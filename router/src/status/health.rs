@@ -39,6 +39,7 @@ impl Observed for Reporter {
     }
 
     async fn readiness(&self) -> Health {
+        self.was_probed.store(true, Relaxed);
         let (ipam, mesh) = tokio::join!(reports::ipam(&self.node), reports::mesh(&self.node));
         let mut reasons = self.cannot_attach(ipam.as_ref());
         reasons.extend(self.wrong_settings());

@@ -50,6 +50,8 @@ pub struct Reporter {
     pub(crate) endpoints: Arc<Endpoints>,
     /// Whether Docker runs and has yet to get its first network from this router.
     pub(crate) awaits_docker: Arc<AtomicBool>,
+    /// Whether a readiness probe has arrived.
+    pub(crate) was_probed: AtomicBool,
     /// HTTP connections closed to make room for new ones.
     pub(crate) http_dropped: Arc<AtomicU64>,
     /// Messages and requests of surveys that were invalid, or too many at once.

@@ -20,7 +20,7 @@ use nix::sys::prctl;
 use nix::unistd::Pid;
 use zeroize::Zeroizing;
 
-use super::{Baseline, Child, Held, LastError};
+use super::{Baseline, Child, Held, LastError, trial};
 use crate::handover::{Message, socket_path};
 use crate::password;
 use crate::settings::Settings;
@@ -103,7 +103,7 @@ impl Origin {
     /// Connects to the supervisor of the router that uses the state directory, if there is one.
     ///
     /// # Errors
-    /// That router has to go on: it cannot hand over, or these settings are invalid.
+    /// That router has to go on: it cannot hand over, or these settings are wrong.
     pub fn or_replace(self, settings: &Settings) -> anyhow::Result<Self> {
         if !matches!(self.0, Before::Nothing) {
             return Ok(self);
@@ -114,7 +114,8 @@ impl Origin {
         let (dir, end) = (&settings.state_dir, Instant::now() + SETTLING);
         loop {
             if let Ok(socket) = UnixStream::connect(socket_path(dir)) {
-                if let Some(error) = &settings.refused {
+                let objection = || trial::objection(status.as_ref().ok()?, settings);
+                if let Some(error) = settings.refused.clone().or_else(objection) {
                     anyhow::bail!("{error}\nthe running router is not replaced");
                 }
                 return Ok(Self(Before::Replaced(socket, baseline)));

@@ -7,6 +7,7 @@ use control::{PeerStatus, Status};
 use wire::Trouble;
 
 use super::TRIAL;
+use crate::settings::Settings;
 
 /// How long a new router is watched. `minReadySeconds` in deploy/surge.yaml is longer.
 const WATCHED: Duration = Duration::from_secs(40);
@@ -101,6 +102,45 @@ impl Baseline {
         });
         harms.chain(unready).chain(links).collect()
     }
+}
+
+/// Why these settings cannot pass, given the running router's status. A trial would only do harm.
+pub(super) fn objection(status: &Status, settings: &Settings) -> Option<String> {
+    let Status {
+        node,
+        overlay,
+        ipam,
+        ..
+    } = status;
+    // A router that has no addresses may be the one with the wrong value.
+    let has_pods = node.pods > 0 && ipam.ready;
+    let port = node.control.map_or(settings.control_port, |at| at.port());
+    let changes: [(_, _, &dyn ToString, &dyn ToString); 4] = [
+        ("bridge", true, &overlay.bridge, &settings.bridge),
+        ("name", has_pods, &node.name, &settings.name),
+        (
+            "range",
+            has_pods && !settings.is_range_open,
+            &ipam.range,
+            &settings.ranges.ring(),
+        ),
+        // Nodes are dialled at the router's own port.
+        (
+            "control_port",
+            settings.kubernetes && node.connections > 0,
+            &port,
+            &settings.control_port,
+        ),
+    ];
+    changes.into_iter().find_map(|(key, is_in_use, old, new)| {
+        let (old, new) = (old.to_string(), new.to_string());
+        (is_in_use && old != new).then(|| {
+            format!(
+                "{key} is {new}, and this node uses {old}: correct it, or update without --replace \
+             (in Kubernetes, without surge)"
+            )
+        })
+    })
 }
 
 /// The state of a trial.

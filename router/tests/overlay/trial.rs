@@ -72,6 +72,32 @@ fn incomplete_list_of_identities_is_undone() {
     );
 }
 
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn settings_that_pods_depend_on_get_no_trial() {
+    let world = supervised(2, &[]);
+    let (node, router) = (&world.nodes[NODE], world.nodes[NODE].supervised_pid());
+    for (key, value) in [
+        ("range", "10.80.0.0/12"),
+        ("name", "other"),
+        ("bridge", "other"),
+    ] {
+        assert!(!Successor::start(&world, NODE, &[&format!("--{key}"), value]).passes(node));
+        assert!(log(&world, NODE).contains(&format!("{key} is {value}, and")));
+        assert_eq!(node.supervised_pid(), router);
+    }
+}
+
+/// Only routers in Kubernetes store their settings.
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn health_address_without_probes_is_undone() {
+    let world = supervised(2, &[]);
+    let stored = format!("{}/settings.toml", status(&world, NODE).node.state_dir);
+    std::fs::write(stored, "health_address = '127.0.0.1:6785'").unwrap();
+    assert_undone(&world, &["--health-address", "127.0.0.1:7777"]);
+}
+
 macro_rules! wrong_settings {
     ($($test:ident: $flag:literal $value:literal,)*) => {$(
         #[test]
@@ -85,10 +111,7 @@ macro_rules! wrong_settings {
 wrong_settings! {
     wrong_vni_is_undone: "--vni" "7",
     wrong_mtu_is_undone: "--mtu" "9000",
-    wrong_range_is_undone: "--range" "10.80.0.0/12",
-    wrong_name_is_undone: "--name" "other",
     wrong_address_is_undone: "--listen" "127.0.0.1",
-    wrong_bridge_is_undone: "--bridge" "other",
 }
 
 #[test]
