@@ -37,21 +37,6 @@ const IMAGE: &str = "WEFT_TEST_IMAGE";
 /// Held by the running step. A failed step poisons the lock, so that the next ones are skipped.
 static TURN: Mutex<()> = Mutex::new(());
 
-/// Builds an image with only busybox, `weft-test:1`. Its default command waits, so that it can
-/// serve as a sandbox image.
-const PACK_BUSYBOX: &str = r#"
-mkdir -p root/bin
-cp "$(command -v busybox)" root/bin
-tar --create --file layer.tar -C root bin
-layer=$(sha256sum layer.tar | cut -d' ' -f1)
-arch=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
-echo "{\"architecture\":\"$arch\",\"os\":\"linux\",
-  \"config\":{\"Entrypoint\":[\"/bin/busybox\",\"tail\",\"-f\",\"/dev/null\"]},
-  \"rootfs\":{\"type\":\"layers\",\"diff_ids\":[\"sha256:$layer\"]}}" > config.json
-echo '[{"Config":"config.json","RepoTags":["docker.io/library/weft-test:1"],"Layers":["layer.tar"]}]' > manifest.json
-tar --create --file busybox.tar config.json manifest.json layer.tar
-"#;
-
 fn main() -> ExitCode {
     let (short, others): (Vec<_>, Vec<_>) = std::env::args().partition(|word| word == "--short");
     let mut arguments = Arguments::from_iter(others);
@@ -134,10 +119,16 @@ fn images_are_built_and_loaded() {
         sh(&format!("{unset}; deploy/image -o {dir}/weft.tar"));
         format!("{dir}/weft.tar")
     });
-    sh(&format!("cd {dir}\n{PACK_BUSYBOX}"));
-    for image in [weft, format!("{dir}/busybox.tar")] {
-        sh(&format!("sh -euc \"${LOAD}\" load '{image}'"));
-    }
+    load(&weft);
+    sh(&format!(
+        "install -D -t {dir}/busybox/bin $(command -v busybox)
+         .ci/cluster/pack {dir}/busybox 'busybox tail -f /dev/null' docker.io/library/weft-test:1"
+    ));
+    load(&format!("{dir}/busybox.tar"));
+}
+
+fn load(archive: &str) {
+    sh(&format!("sh -euc \"${LOAD}\" load '{archive}'"));
 }
 
 fn manifest_is_applied() {
@@ -469,6 +460,7 @@ fn uninstalling_leaves_nothing() {
 /// Removes weft with these commands, and checks that nothing is left.
 fn uninstall(commands: &str) {
     sh("kubectl -n weft-test delete service,daemonset pod
+        kubectl -n kube-system delete deployment coredns --ignore-not-found --cascade=foreground
         kubectl -n weft-test wait --for=delete pod -l app=pod --timeout=5m");
     sh(commands);
     let kinds = "clusterroles,clusterrolebindings,roles,rolebindings,serviceaccounts,configmaps,secrets,daemonsets";
