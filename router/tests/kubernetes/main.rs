@@ -2,15 +2,17 @@
 //! `docs/install.md`, first with Helm and then with the manifest.
 //!
 //! `.ci/kubernetes` and `.ci/kind` provide a cluster. With the argument `--short`, the test installs
-//! the chart and tries only pods, a Service and a policy.
+//! the chart and tries only pods, a Service and a policy. `--traffic=VARIANT` runs [`traffic`].
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
 mod addresses;
 mod helm;
 mod pages;
+mod probe;
 mod restart;
 mod second_network;
+mod traffic;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,6 +21,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use libtest_mimic::{Arguments, Completion, Trial};
 use serde_json::Value;
 
@@ -38,23 +41,24 @@ const IMAGE: &str = "WEFT_TEST_IMAGE";
 static TURN: Mutex<()> = Mutex::new(());
 
 fn main() -> ExitCode {
-    let (short, others): (Vec<_>, Vec<_>) = std::env::args().partition(|word| word == "--short");
+    let words: Vec<_> = std::env::args().collect();
+    if words[0] == probe::NAME {
+        probe::main(&words[1..]);
+        return ExitCode::SUCCESS;
+    }
+    let (forms, others): (Vec<_>, Vec<_>) = words
+        .into_iter()
+        .partition(|word| word == "--short" || word.starts_with("--traffic="));
     let mut arguments = Arguments::from_iter(others);
     arguments.test_threads = Some(1);
-    let mut trials = vec![
-        step(images_are_built_and_loaded),
-        step(helm::chart_is_installed),
-        step(nodes_become_ready),
-        step(pods_start_on_all_nodes),
-        step(pods_reach_pods),
-    ];
-    if short.is_empty() {
-        trials.extend(later_steps());
-    } else {
-        trials.extend([
+    let mut trials = vec![step(images_are_built_and_loaded)];
+    match forms.first().map(|form| form.strip_prefix("--traffic=")) {
+        Some(Some(variant)) => trials.extend(traffic::steps(variant)),
+        Some(None) => trials.extend(first_steps().chain([
             step(pods_reach_a_service),
             step(policies_decide_who_reaches_pods),
-        ]);
+        ])),
+        None => trials.extend(first_steps().chain(later_steps())),
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
     assert!(
@@ -62,6 +66,17 @@ fn main() -> ExitCode {
         "no step matches the arguments: --list shows the names"
     );
     conclusion.exit_code()
+}
+
+fn first_steps() -> impl Iterator<Item = Trial> {
+    [
+        step(helm::chart_is_installed),
+        step(nodes_become_ready),
+        step(pods_start_on_all_nodes),
+        step(pods_are_in_the_range_of_the_cluster),
+        step(pods_reach_pods),
+    ]
+    .into_iter()
 }
 
 fn later_steps() -> Vec<Trial> {
@@ -146,6 +161,27 @@ fn pods_start_on_all_nodes() {
     sh("kubectl apply -f router/tests/kubernetes/pods.yaml
         kubectl -n weft-test rollout status daemonset node --timeout=5m
         kubectl -n weft-test rollout status daemonset pod --timeout=5m");
+}
+
+/// The test's pods have one address in each range of kubeadm's `podSubnet`.
+fn pods_are_in_the_range_of_the_cluster() {
+    let ranges = sh(
+        "kubectl -n kube-system get configmap kubeadm-config -o yaml | sed -n 's/ podSubnet://p'",
+    );
+    let ranges: Vec<IpNet> = ranges
+        .split(',')
+        .map(|range| range.parse().unwrap())
+        .collect();
+    let pods = names("weft-test", "app!=node");
+    assert!(!pods.is_empty());
+    for pod in pods {
+        let found = addresses(&pod, "{.status.podIPs[*].ip}", 0);
+        let mut pairs = ranges.iter().zip(&found);
+        assert!(
+            found.len() == ranges.len() && pairs.all(|(range, own)| range.contains(&own.ip())),
+            "{pod} has {found:?}, but the cluster has {ranges:?}"
+        );
+    }
 }
 
 fn pods_reach_pods() {
