@@ -95,7 +95,7 @@ pub(crate) fn forgotten_range_is_refused() {
     let printed = sh(&format!(
         "{UPGRADE} --dry-run=server --set password={FIRST} 2>&1 || true"
     ));
-    patch("10.32.0.0/12");
+    patch("");
     assert!(
         printed.contains("the cluster has the range 10.42.0.0/16"),
         "{printed}"

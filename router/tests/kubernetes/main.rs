@@ -147,7 +147,12 @@ fn load(archive: &str) {
 }
 
 fn manifest_is_applied() {
-    sh(&documented(INSTALL));
+    // The cluster is dual-stack. weft gets IPv6 in `cluster_becomes_dual`.
+    let manifest = concat!(env!("CARGO_TARGET_TMPDIR"), "/weft.yaml");
+    sh(&format!(
+        "sed 's|WEFT_RANGE: .*|WEFT_RANGE: 10.32.0.0/12|' deploy/weft.yaml >{manifest}"
+    ));
+    sh(&documented(INSTALL).replace("deploy/weft.yaml", manifest));
     nodes_become_ready();
     pods_start_on_all_nodes();
     pods_reach_pods();
