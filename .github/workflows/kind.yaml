@@ -1,4 +1,4 @@
-# Runs .ci/kind. It replaces the part `cluster`, because the runners lack cgroup v1.
+# Runs .ci/kind. It replaces the part `cluster`, which has not been tried on GitHub's runners.
 name: kind
 
 on:

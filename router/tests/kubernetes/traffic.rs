@@ -1,5 +1,5 @@
 //! Sends TCP and UDP through each type of Service, with and without policies, in the cluster of
-//! `.ci/kubernetes`. `docs/testing.md` lists the variants and the checks.
+//! `.ci/kubernetes`. `docs/platforms.md` lists the variants and the checks.
 //!
 //! Each node has one pod of each role, named like `server1`. Each Service has one server, so the test
 //! knows which nodes a packet crosses.
