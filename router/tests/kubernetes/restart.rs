@@ -1,6 +1,5 @@
 //! Traffic between the pods of two nodes while all routers are replaced.
 
-use std::collections::BTreeSet;
 use std::thread;
 
 use crate::{
@@ -15,7 +14,7 @@ const ANSWERS: &str = "/dev/shm/answers-";
 const PORT: u16 = 9000;
 /// The pings that are counted after an update. They take at least 6 s, in which a new router takes
 /// over the policies' rules.
-const LATER_PINGS: i32 = 600;
+const LATER_PINGS: i64 = 600;
 const ROLLED_OUT: &str = "kubectl -n kube-system rollout status daemonset weft";
 
 /// With the manifest's password, and a policy that allows the pods by a label.
@@ -84,6 +83,7 @@ fn loses_no_packet(prepare: impl FnOnce(), update: impl FnOnce()) {
     for pod in [first, second] {
         exec(pod, &format!("rm -f {ANSWERS}*; touch {RUNNING}"));
     }
+    let before: Vec<_> = paths.iter().map(Pings::of).collect();
     let lines = thread::scope(|scope| {
         let stop = Stop([first, second]);
         for (from, to) in &paths {
@@ -100,17 +100,16 @@ fn loses_no_packet(prepare: impl FnOnce(), update: impl FnOnce()) {
         eventually("the server listens", || has_socket("LISTEN"));
         let lines = scope.spawn(|| exec(first, &send_lines(&paths[0].1)));
         eventually("the connection is open", || has_socket("ESTABLISHED"));
-        eventually("all pings run", || {
-            paths
-                .iter()
-                .all(|(from, to)| !answered(from, to).is_empty())
-        });
+        await_pings(&paths, 1);
 
         leaves_pods_alone(update);
-        assert_no_ping_is_lost(&paths);
+        await_pings(&paths, LATER_PINGS);
         drop(stop);
         lines.join().unwrap()
     });
+    for (path, before) in paths.iter().zip(&before) {
+        assert_no_ping_is_lost(path, before);
+    }
     let numbers = lines
         .strip_suffix("\nend")
         .unwrap_or_else(|| panic!("the connection broke: {lines}"));
@@ -177,36 +176,61 @@ fn send_lines(to: &str) -> String {
     )
 }
 
-/// Waits for the answer to each ping so far, and to [`LATER_PINGS`] more.
-fn assert_no_ping_is_lost(paths: &[(&String, String)]) {
-    let lasts = paths
-        .iter()
-        .map(|(from, to)| answered(from, to).last().unwrap() + LATER_PINGS);
-    for ((from, to), last) in paths.iter().zip(lasts.collect::<Vec<_>>()) {
-        let mut lost = Vec::new();
-        let is_complete = becomes_true(|| {
-            let answered = answered(from, to);
-            lost = (0..=last).filter(|seq| !answered.contains(seq)).collect();
-            lost.is_empty()
-        });
-        assert!(is_complete, "lost from {from} to {to}: {lost:?}");
-    }
+/// Waits until each pod has sent this many more pings.
+fn await_pings(paths: &[(&String, String)], more: i64) {
+    let before: Vec<_> = paths.iter().map(Pings::of).collect();
+    eventually("all pings run", || {
+        let mut paths = paths.iter().zip(&before);
+        paths.all(|(path, before)| Pings::of(path).sent >= before.sent + more)
+    });
 }
 
-/// The numbers of the pings that have an answer so far.
-fn answered(from: &str, to: &str) -> BTreeSet<i32> {
-    let output = exec(from, &format!("cat {ANSWERS}{to} || true"));
-    let parse = |text: &str| text.split_once(' ')?.0.parse::<u16>().ok();
-    let sequence = output.split("seq=").skip(1).filter_map(parse);
-    // ICMP's sequence number wraps after 11 minutes.
-    let (mut previous, mut number) = (0, 0);
-    sequence
-        .map(|seq| {
-            number += i32::from(seq.wrapping_sub(previous).cast_signed());
-            previous = seq;
-            number
-        })
-        .collect()
+fn assert_no_ping_is_lost(path: &(&String, String), before: &Pings) {
+    let (from, to) = path;
+    let lost = || Pings::of(path).unanswered - before.unanswered;
+    assert!(
+        becomes_true(|| lost() == 0),
+        "{} pings lost from {from} to {to}",
+        lost()
+    );
+    // A duplicate would make up for a loss. The numbers wrap at 65,536.
+    let numbers = format!("grep -o seq=[0-9]* {ANSWERS}{to} | head -n 60000");
+    let duplicates = exec(from, &format!("{numbers} | sort | uniq -d"));
+    assert_eq!(duplicates, "", "duplicates from {from} to {to}");
+}
+
+/// The kernel's counters for one pod and family. busybox's `ping` has a receive buffer of 7 KB, so it
+/// misses some of the answers that arrive together after a handover.
+struct Pings {
+    sent: i64,
+    unanswered: i64,
+}
+
+impl Pings {
+    fn of((from, to): &(&String, String)) -> Self {
+        let (counters, names) = if to.contains(':') {
+            (
+                exec(from, "cat /proc/net/snmp6"),
+                ["Icmp6OutEchos", "Icmp6InEchoReplies"],
+            )
+        } else {
+            (
+                exec(from, "grep Icmp: /proc/net/snmp"),
+                ["OutEchos", "InEchoReps"],
+            )
+        };
+        let words: Vec<_> = counters.split_whitespace().collect();
+        // IPv6 has a line for each counter. IPv4 has a line of names, and one of values.
+        let distance = if to.contains(':') { 1 } else { words.len() / 2 };
+        let [sent, answered] = names.map(|name| {
+            let index = words.iter().position(|word| *word == name).unwrap();
+            words[index + distance].parse::<i64>().unwrap()
+        });
+        Self {
+            sent,
+            unanswered: sent - answered,
+        }
+    }
 }
 
 /// Runs a script in a pod. It must not contain a single quote.
