@@ -101,6 +101,7 @@ fn later_steps() -> Vec<Trial> {
         step(restart::rolling_restart_loses_no_packet),
         step(frames_are_encrypted_on_request),
         step(restart::update_with_surge_loses_no_encrypted_packet),
+        step(restart::wrong_password_stops_at_the_first_node),
         step(addresses_of_a_deleted_node_come_back),
         step(uninstalling_leaves_nothing),
         step(second_network::pods_get_a_second_network),
@@ -559,6 +560,10 @@ fn addresses(objects: &str, path: &str, port: u16) -> Vec<SocketAddr> {
     found
         .map(|address| SocketAddr::new(address.parse().unwrap(), port))
         .collect()
+}
+
+fn routers() -> Vec<String> {
+    names("kube-system", "app.kubernetes.io/name=weft")
 }
 
 fn names(namespace: &str, selector: &str) -> Vec<String> {

@@ -3,7 +3,8 @@
 use std::thread;
 
 use crate::{
-    SURGE, all_routers_say, becomes_true, documented, eventually, names, pods_reach_pods, sh,
+    SURGE, all_routers_say, becomes_true, documented, eventually, names, pods_reach_pods, routers,
+    sh,
 };
 
 /// The probes run in a pod for as long as this file exists.
@@ -34,31 +35,58 @@ pub(crate) fn rolling_restart_loses_no_packet() {
 
 /// The same with encryption. Afterwards, a release that cannot start stops at the first node.
 pub(crate) fn update_with_surge_loses_no_encrypted_packet() {
-    let routers = || names("kube-system", "app.kubernetes.io/name=weft");
     loses_no_packet(
         || (),
         || {
-            let pause = r#"kubectl -n kube-system patch daemonset weft -p '{"spec":{"minReadySeconds":0}}'"#;
-            sh(&format!("{}\n{pause}\n{ROLLED_OUT}", documented(SURGE)));
+            let surge = documented(SURGE);
+            let no_pause = r#"kubectl -n kube-system patch daemonset weft -p '{"spec":{"minReadySeconds":0}}'"#;
+            sh(&format!("{surge}\n{no_pause}\n{ROLLED_OUT}"));
             eventually("the old pods are gone", || routers().len() == 2);
-
-            let before = routers();
-            sh(&format!(
-                "{}\nkubectl -n kube-system set env daemonset/weft -c weft WEFT_METRICS_ADDRESS=192.0.2.77:1",
-                pause.replace(":0", ":30")
-            ));
-            eventually("a router has failed and the old one is back", || {
-                let log = |router| sh(&format!("kubectl -n kube-system logs {router} -c weft"));
-                before
-                    .iter()
-                    .any(|router| log(router).contains("the successor has ended"))
-            });
-            sh("kubectl -n kube-system set env daemonset/weft -c weft WEFT_METRICS_ADDRESS-");
-            eventually("only the old pods are left", || routers() == before);
-            sh(pause);
+            // Restores the pause. Kubernetes replaces all pods at once that are younger than it.
+            sh(&format!("{surge}\n{ROLLED_OUT}"));
+            stops_at_the_first_node(
+                "kubectl -n kube-system set env daemonset/weft -c weft WEFT_METRICS_ADDRESS=192.0.2.77:1",
+                "this update has failed",
+            );
         },
     );
     eventually("links are encrypted", || all_routers_say(" up, encrypted"));
+}
+
+/// Surge is on. The node is cut off during each trial.
+pub(crate) fn wrong_password_stops_at_the_first_node() {
+    leaves_pods_alone(|| {
+        stops_at_the_first_node(
+            "kubectl -n kube-system create secret generic weft --from-literal=password=a-mistyped-password
+             kubectl -n kube-system rollout restart daemonset weft",
+            "this update has failed twice",
+        );
+    });
+    sh("kubectl -n kube-system delete secret weft");
+    eventually("health is good", || all_routers_say("health     good"));
+}
+
+/// Starts a bad update, waits until the new pod logs `verdict`, and rolls back.
+fn stops_at_the_first_node(update: &str, verdict: &str) {
+    let before = routers();
+    sh(update);
+    eventually(verdict, || {
+        let (old, new): (Vec<_>, Vec<_>) =
+            routers().into_iter().partition(|pod| before.contains(pod));
+        assert!(
+            old == before && new.len() <= 1,
+            "the update goes on: {old:?}, {new:?}"
+        );
+        let log = |pod| {
+            sh(&format!(
+                "kubectl -n kube-system logs {pod} -c weft || true"
+            ))
+        };
+        new.iter().any(|pod| log(pod).contains(verdict))
+    });
+    pods_reach_pods();
+    sh("kubectl -n kube-system rollout undo daemonset weft");
+    eventually("only the old pods are left", || routers() == before);
 }
 
 fn loses_no_packet(prepare: impl FnOnce(), update: impl FnOnce()) {

@@ -108,6 +108,10 @@ pub(crate) fn pods_get_a_second_network() {
     );
     sh("kubectl -n kube-system get configmap/weft-vms secret/weft-vms-password");
     assert_eq!(untouched(), before);
+    for node in &nodes {
+        let visible = "ip -o address show weft-vms; ip route show dev weft-vms; ip -6 route show dev weft-vms";
+        assert_eq!(on(node, visible), "");
+    }
 
     for block in [0, 1] {
         sh(&example(PAGE, ("Remove", block)));

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::probe::{self, Check, PORT};
 use crate::{
-    all_routers_say, eventually, json, load, names, nodes_become_ready,
-    pods_are_in_the_range_of_the_cluster, sh, step,
+    all_routers_say, eventually, json, load, nodes_become_ready,
+    pods_are_in_the_range_of_the_cluster, routers, sh, step,
 };
 
 const NODES: [u16; 2] = [1, 2];
@@ -437,10 +437,6 @@ fn families() -> &'static [bool] {
 
 fn on_each_node(role: &'static str) -> [Client; 2] {
     NODES.map(|node| (role, node))
-}
-
-fn routers() -> Vec<String> {
-    names("kube-system", "app.kubernetes.io/name=weft")
 }
 
 fn create(objects: impl IntoIterator<Item = Value>) {
