@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use wire::Trouble;
+use wire::{PeerId, Trouble};
 
 use super::connection::ConnId;
 use super::core::Core;
@@ -42,12 +42,15 @@ pub(crate) fn raise(
     core.raise_refusal(kind, ip, &who, reason, now);
 }
 
-/// The other side accepted this node: ends the conditions about its address.
-pub(crate) fn end(core: &mut Core, conn: ConnId, now: Duration) {
+/// The other side accepted this node: ends the conditions about each of its addresses.
+pub(crate) fn end(core: &mut Core, conn: ConnId, id: PeerId, now: Duration) {
     let remote = core.neighbours.get(conn).and_then(|c| c.remote);
-    let Some(remote) = remote else { return };
-    let subject = remote.ip().to_canonical().to_string();
-    for kind in ENDED_BY_CONNECTION {
-        core.end_condition(kind, &subject, now);
+    let known = core.roster.entry(id).cloned();
+    let known = known.iter().flat_map(|entry| entry.addresses.iter());
+    for address in known.chain(&remote) {
+        let subject = address.ip().to_canonical().to_string();
+        for kind in ENDED_BY_CONNECTION {
+            core.end_condition(kind, &subject, now);
+        }
     }
 }

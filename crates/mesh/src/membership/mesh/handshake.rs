@@ -170,7 +170,7 @@ impl Mesh {
         // A random start spreads the pings of many connections.
         connection.next_ping = now + self.core.rng.up_to(self.core.config.timing.ping);
         self.core.counters.established += 1;
-        refusals::end(&mut self.core, conn, now);
+        refusals::end(&mut self.core, conn, id, now);
         self.core.schedule_attention(conn);
         self.dialler
             .attempt_succeeded(&mut self.core, conn, id, now);

@@ -110,6 +110,22 @@ fn a_refusal_names_the_setting_to_change() {
 }
 
 #[test]
+fn a_connection_ends_the_refusals_at_all_addresses_of_its_node() {
+    let mut bench = Bench::new(&[]);
+    let (conn, mut known) = (bench.peer(&node(7, 1)), entry(2, 1, &[]));
+    known.addresses = [2, 3].into_iter().map(address).collect();
+    bench.tell(conn, [known]);
+    for remote in [2, 3, 4].map(address) {
+        let core = &mut bench.mesh.core;
+        crate::membership::refusals::raise(core, remote, RefusalCode::Password, "why", bench.now);
+    }
+    bench.peer(&node(2, 2));
+    let left = bench.mesh.conditions(bench.now).into_iter();
+    let left: Vec<_> = left.map(|condition| condition.subject).collect();
+    assert_eq!(left, [address(4).ip().to_string()]);
+}
+
+#[test]
 fn a_dial_to_this_node_itself_is_not_repeated_soon() {
     let mut bench = Bench::new(&["10.0.0.5", "cluster.example"]);
     let mut dials = BTreeMap::new();
