@@ -190,10 +190,11 @@ fn links_take_the_expected_path() {
             _ => json!("vxlan"),
         };
         routers().iter().all(|router| {
-            let paths = json(&format!(
+            let paths = sh(&format!(
                 "kubectl -n kube-system exec {router} -- weft status links -o json || :"
             ));
-            let mut paths = paths.as_array().unwrap().iter();
+            let paths: Vec<Value> = serde_json::from_str(&paths).unwrap_or_default();
+            let mut paths = paths.iter();
             paths.any(|path| path["in_use"] == true && path["kernel"]["next_hop"] == expected)
         })
     });
