@@ -117,7 +117,7 @@ fn a_connection_ends_the_refusals_at_all_addresses_of_its_node() {
     bench.tell(conn, [known]);
     for remote in [2, 3, 4].map(address) {
         let core = &mut bench.mesh.core;
-        crate::membership::refusals::raise(core, remote, RefusalCode::Password, "why", bench.now);
+        refusals::raise(core, remote, RefusalCode::Password, "why", bench.now);
     }
     bench.peer(&node(2, 2));
     let left = bench.mesh.conditions(bench.now).into_iter();
