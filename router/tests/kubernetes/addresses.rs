@@ -2,6 +2,16 @@
 
 use crate::{eventually, example, names, sh};
 
+pub(crate) fn misspelt_annotation_is_an_event() {
+    let pod = &names("weft-test", "app=pod")[0];
+    sh(&format!(
+        "kubectl -n weft-test annotate {pod} weft/ip=10.32.0.50"
+    ));
+    eventually("the Event names the right annotation", || {
+        sh(&format!("kubectl -n weft-test describe {pod}")).contains("with weft/address")
+    });
+}
+
 pub(crate) fn pods_keep_their_addresses_on_another_node() {
     let commands = example("fixed-addresses.md", ("Kubernetes", 0));
     // Nobody types before the Namespace has its service account.

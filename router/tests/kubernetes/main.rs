@@ -75,6 +75,7 @@ fn first_steps() -> impl Iterator<Item = Trial> {
         step(pods_start_on_all_nodes),
         step(pods_are_in_the_range_of_the_cluster),
         step(pods_reach_pods),
+        step(addresses::misspelt_annotation_is_an_event),
     ]
     .into_iter()
 }
