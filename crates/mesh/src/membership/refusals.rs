@@ -46,8 +46,8 @@ pub(crate) fn raise(
 pub(crate) fn end(core: &mut Core, conn: ConnId, id: PeerId, now: Duration) {
     let remote = core.neighbours.get(conn).and_then(|c| c.remote);
     let known = core.roster.entry(id).cloned();
-    let known = known.iter().flat_map(|entry| entry.addresses.iter());
-    for address in known.chain(&remote) {
+    let known = known.iter().flat_map(|entry| entry.all_addresses());
+    for address in known.chain(remote) {
         let subject = address.ip().to_canonical().to_string();
         for kind in ENDED_BY_CONNECTION {
             core.end_condition(kind, &subject, now);

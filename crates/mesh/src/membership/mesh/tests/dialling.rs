@@ -113,7 +113,7 @@ fn a_refusal_names_the_setting_to_change() {
 fn a_connection_ends_the_refusals_at_all_addresses_of_its_node() {
     let mut bench = Bench::new(&[]);
     let (conn, mut known) = (bench.peer(&node(7, 1)), entry(2, 1, &[]));
-    known.addresses = [2, 3].into_iter().map(address).collect();
+    (known.addresses, known.interfaces) = (vec![address(2)], vec![address(3)]);
     bench.tell(conn, [known]);
     for remote in [2, 3, 4].map(address) {
         let core = &mut bench.mesh.core;
