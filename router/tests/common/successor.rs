@@ -1,5 +1,7 @@
 //! A router that replaces a node's own, as in an update with surge.
 
+#![allow(clippy::unwrap_used, reason = "a failed setup fails the test")]
+
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt as _;
