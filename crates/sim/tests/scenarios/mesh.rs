@@ -512,7 +512,7 @@ fn i1_one_of_two_copies_gives_out_addresses() {
     });
 }
 
-/// During an upgrade, releases with and without signatures coexist.
+/// During an upgrade, releases with and without signatures coexist. A rollback needs a new identity.
 #[test]
 fn nodes_can_be_upgraded_to_signatures_and_back() {
     run(1150..1190, |cluster| {
@@ -530,6 +530,9 @@ fn nodes_can_be_upgraded_to_signatures_and_back() {
                     cluster.leave(*victim);
                 }
                 cluster.crash(*victim);
+                if !signed {
+                    cluster.lose_state(*victim);
+                }
                 let pause = moment(cluster, 10);
                 cluster.run_for(pause);
                 cluster.start(*victim);
