@@ -168,6 +168,14 @@ fn check(settings: &Settings, has_variable: bool) -> ExitCode {
         return ExitCode::from(EXIT_USAGE);
     }
     let mut text = settings.to_toml().to_owned();
+    if settings.is_range_open {
+        let range = settings::last_ranges(settings).unwrap_or(settings.ranges);
+        let comment = "# Not set: the cluster decides. This is the last range, or the default.";
+        text = text.replace(
+            "\nrange = \"\"",
+            &format!("\n{comment}\nrange = \"{range}\""),
+        );
+    }
     if let Some(file) = settings
         .password_file
         .as_ref()
