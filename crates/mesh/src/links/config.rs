@@ -135,7 +135,7 @@ impl LinkTiming {
     ///
     /// The node's total probe rate grows with the logarithm of the number of nodes: one probe per
     /// [`Self::idle_share`] for each doubling.
-    pub(super) fn idle_interval(&self, links: usize) -> Duration {
+    pub fn idle_interval(&self, links: usize) -> Duration {
         let links = u32::try_from(links).unwrap_or(u32::MAX / 2).max(1);
         // Hundredths, interpolated between two powers of two.
         let nodes = links + 1;

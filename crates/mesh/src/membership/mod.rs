@@ -34,6 +34,7 @@ mod refusals;
 mod reports;
 mod roster;
 mod signature;
+pub mod stand_in;
 mod target;
 mod transport;
 
