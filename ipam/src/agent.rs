@@ -37,6 +37,7 @@ mod quarantine;
 mod removal;
 mod reset;
 mod spread;
+pub(crate) mod stand_in;
 mod state;
 #[cfg(test)]
 mod tests;

@@ -20,6 +20,7 @@ mod ring;
 mod roster;
 mod space;
 
+pub use agent::stand_in::StandIns;
 pub use agent::{
     Agent, AgentSettings, AgentView, HandedOver, Input, Notice, Outgoing, PeerSpace, RemoveError,
     Removed,
