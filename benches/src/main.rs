@@ -8,6 +8,7 @@ mod cni;
 mod compare;
 mod cost;
 mod cpu;
+mod crowd;
 mod events;
 mod flows;
 mod ipam;
@@ -62,6 +63,8 @@ enum Verb {
     Mtu(mtu::Args),
     /// Measure the time until routers have links to each other
     Mesh(mesh::Args),
+    /// Measure what a Kubernetes cluster of up to 10,000 stand-in nodes costs one real router
+    Crowd(crowd::Args),
     /// Measure ADD and DEL of weft-cni, compared with the plugins bridge and host-local
     Cni(cni::Args),
     /// Measure TCP, small UDP packets and round trips between two nodes, compared with the kernel's
@@ -122,6 +125,7 @@ fn main() -> ExitCode {
             Verb::Overhead(args) => overhead::run(&args, &interrupt),
             Verb::Mtu(args) => mtu::run(&args, &interrupt),
             Verb::Mesh(args) => mesh::run(&args, &interrupt),
+            Verb::Crowd(args) => crowd::run(&args, &interrupt),
             Verb::Cni(args) => cni::run(&args, &interrupt),
             Verb::Pair(args) => pair::run(&args, &interrupt),
             Verb::Report(args) => report::run(&args),

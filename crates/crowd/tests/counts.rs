@@ -1,0 +1,63 @@
+//! Checks that an event costs the same in a small and a large cluster. Compares counts, never times.
+//!
+//! Needs root, and the router in `WEFT_TEST_EXECUTABLE`. The parts `crowd` of `.ci/run` and
+//! `.ci/full` each run one test.
+
+use clap::Parser;
+use crowd::{Options, Outcome};
+use lab::interrupt::Interrupt;
+
+const PER_EVENT: [&str; 2] = ["churn: set elements per event", "churn: disk kB per event"];
+
+/// Limits for a cluster of any size.
+const LIMITS: [(&str, f64); 6] = [
+    ("start: connections", 40.0),
+    ("start: handshake messages from each peer", 3.0),
+    ("start: handshake messages to each peer", 3.0),
+    ("churn: disk kB per event", 30.0),
+    ("status: healthy, missing nodes", 0.0),
+    ("status: many faults, missing nodes", 0.0),
+];
+/// Up to 100 nodes, each peer has its own series.
+const SERIES: (&str, f64) = ("scrape: series", 800.0);
+
+#[test]
+fn counts_do_not_grow_from_100_to_1000_nodes() {
+    let short = "--phases churn,scrape,status --seconds 10 --settle 5";
+    let [small, large] = [100, 1000].map(|nodes| measure(&format!("--nodes {nodes} {short}")));
+    // Ten times the nodes would show as a factor of ten. The events and their batches vary less.
+    let same = PER_EVENT.map(|row| (row, 2.0 * small.figure(row).unwrap_or(0.0) + 1.0));
+    check(&small, &LIMITS);
+    check(&large, &[&LIMITS[..], &same, &[SERIES]].concat());
+}
+
+#[test]
+fn a_release_build_carries_5000_nodes() {
+    let outcome = measure("--nodes 5000");
+    let more = [
+        SERIES,
+        ("start: links lost", 0.0),
+        ("delete: afterwards, packets to them", 0.0),
+    ];
+    check(&outcome, &[&LIMITS[..], &more].concat());
+    assert_eq!(outcome.late, None);
+}
+
+fn measure(args: &str) -> Outcome {
+    let weft = std::env::var_os("WEFT_TEST_EXECUTABLE").expect("WEFT_TEST_EXECUTABLE is set");
+    let options = Options::parse_from(["crowd"].into_iter().chain(args.split(' ')));
+    crowd::measure(weft.as_ref(), &options, &Interrupt::default()).expect("the cluster starts")
+}
+
+#[track_caller]
+fn check(outcome: &Outcome, limits: &[(&str, f64)]) {
+    let mut failures = outcome.failures.clone();
+    for &(row, limit) in limits {
+        match outcome.figure(row) {
+            Some(value) if value <= limit => {}
+            Some(value) => failures.push(format!("{row}: {value:.1} exceeds {limit:.1}")),
+            None => failures.push(format!("{row}: not measured")),
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
