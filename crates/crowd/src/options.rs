@@ -71,7 +71,7 @@ pub(crate) enum Phase {
     Join,
     /// Prometheus scrapes the metrics
     Scrape,
-    /// weft status --all, also with 50 faults in each report
+    /// weft status --all, also with as many faults as the reports hold
     Status,
     /// The main views of weft ui
     Page,

@@ -1,7 +1,7 @@
 //! The stand-in nodes, all on one thread.
 //!
-//! Each peer has a key, a signed entry, addresses, pods, and the real state machines for its link to
-//! the router. Peers do not talk to each other. They generate the gossip that one node of a real
+//! Each peer has a key, a signed entry, addresses, pods, and the real state machines for its link
+//! to the router. Peers do not talk to each other. They generate the gossip that one node of a real
 //! cluster would receive.
 
 mod addresses;

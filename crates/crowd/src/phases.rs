@@ -95,7 +95,7 @@ fn note_late(bench: &mut Bench<'_>, late: u32, handled: u32) {
     if late > handled / LATE_ONE_IN {
         bench.note("late answers of peers", late);
         bench.outcome.late.get_or_insert(format!(
-            "{}: {late} of the peers' {handled} answers were late: use fewer nodes or an idle machine",
+            "{}: {late} of the peers' {handled} answers were late: the machine is too busy",
             bench.phase
         ));
     }

@@ -1,4 +1,4 @@
-//! Checks that an event costs the same in a small and a large cluster. Compares counts, never times.
+//! Checks that an event costs the same in small and large clusters. Compares counts, never times.
 //!
 //! Needs root, and the router in `WEFT_TEST_EXECUTABLE`. The parts `crowd` of `.ci/run` and
 //! `.ci/full` each run one test.

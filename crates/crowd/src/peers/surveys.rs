@@ -11,23 +11,26 @@ use super::gossip::SURVEYS;
 use super::{Peers, Timer};
 use crate::cluster::peer_name;
 
-/// The nodes of a large cluster answer within this time.
-const SPREAD: Duration = Duration::from_millis(300);
-/// The router waits for a second at least.
-const LATE: Duration = Duration::from_secs(1);
+/// The router waits at least this long after the last report is due.
+const LATE: Duration = Duration::from_millis(700);
 
 #[derive(Default)]
 pub(super) struct Surveys {
     /// The report as JSON.
     report: Option<String>,
     faults: usize,
-    /// The start of each survey, and its answer.
+    /// When the last report of each survey is due, and its text.
     answers: BTreeMap<u64, (Duration, String)>,
 }
 
 impl Peers {
-    /// Requests the router's report. The copies will list this many faults instead of its own.
-    pub(crate) fn copy_report(&mut self, faults: usize) {
+    /// Requests the router's report. The copies list no faults, or as many as a report holds.
+    pub(crate) fn copy_report(&mut self, has_faults: bool) {
+        let faults = if has_faults {
+            self.survey_limits().1
+        } else {
+            0
+        };
         (self.surveys.report, self.surveys.faults) = (None, faults);
         let request = json!({ "kind": "ask", "run": 1, "request": {} });
         self.unicast(0, SURVEYS, request.to_string().into());
@@ -50,17 +53,33 @@ impl Peers {
                 _ => &json!(NodeReport::default()).to_string(),
             };
             let answer = format!(r#"{{"kind":"report","run":{run},"report":{report}}}"#);
-            self.surveys.answers.insert(run, (self.now(), answer));
+            let (spread, _) = self.survey_limits();
+            self.surveys
+                .answers
+                .insert(run, (self.now() + spread, answer));
             for index in 0..self.all.len() {
-                self.within(SPREAD, Timer::Report(index, run));
+                self.within(spread, Timer::Report(index, run));
             }
         }
     }
 
     pub(super) fn report(&mut self, index: usize, run: u64) {
-        if let Some((asked, answer)) = self.surveys.answers.get(&run).cloned() {
-            self.counts.note_delay(self.now() - asked, LATE);
+        if let Some((due, answer)) = self.surveys.answers.get(&run).cloned() {
+            self.counts.note_delay(self.now().saturating_sub(due), LATE);
             self.unicast(index, SURVEYS, answer.into());
+        }
+    }
+
+    /// The time over which nodes spread their reports, and the most faults in one. These are the
+    /// values of `router::survey` in the router's release.
+    fn survey_limits(&self) -> (Duration, usize) {
+        let nodes = self.all.len();
+        match &self.router {
+            Some(router) if router.version.starts_with("0.2.") => (Duration::from_millis(300), 50),
+            _ => (
+                Duration::from_millis(nodes.min(3000) as u64),
+                (10_000 / nodes).clamp(5, 50),
+            ),
         }
     }
 }

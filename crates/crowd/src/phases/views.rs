@@ -12,9 +12,6 @@ use serde::de::IgnoredAny;
 use crate::bench::{Bench, SECOND};
 use crate::cluster::{namespace, peer_name};
 
-/// Most faults that a node reports.
-const FAULTS: usize = 50;
-
 #[derive(Deserialize)]
 struct Survey {
     reports: Vec<IgnoredAny>,
@@ -37,8 +34,8 @@ pub(super) fn scrape(bench: &mut Bench<'_>) -> anyhow::Result<()> {
 
 pub(super) fn status(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let nodes = bench.peers.call(|peers| peers.count())? + 1;
-    for (faults, case) in [(0, "healthy"), (FAULTS, "many faults")] {
-        copy_report(bench, faults)?;
+    for (has_faults, case) in [(false, "healthy"), (true, "many faults")] {
+        copy_report(bench, has_faults)?;
         let mut command = bench.router.command(&["status", "--all", "-o", "json"]);
         let began = Instant::now();
         let output = bench.network.node.run(|| command.output())??;
@@ -55,7 +52,7 @@ pub(super) fn status(bench: &mut Bench<'_>) -> anyhow::Result<()> {
 }
 
 pub(super) fn page(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    copy_report(bench, 0)?;
+    copy_report(bench, false)?;
     let mut command = bench.router.command(&["ui", "--port", "0"]);
     let mut server = bench
         .network
@@ -106,8 +103,10 @@ fn fetch_views(bench: &mut Bench<'_>, server: &mut Child) -> anyhow::Result<()> 
     Ok(())
 }
 
-fn copy_report(bench: &Bench<'_>, faults: usize) -> anyhow::Result<()> {
-    bench.peers.call(move |peers| peers.copy_report(faults))?;
+fn copy_report(bench: &Bench<'_>, has_faults: bool) -> anyhow::Result<()> {
+    bench
+        .peers
+        .call(move |peers| peers.copy_report(has_faults))?;
     let has_report = || bench.peers.call(|peers| peers.has_report());
     ensure!(
         bench.until(30 * SECOND, SECOND / 10, has_report)?,
