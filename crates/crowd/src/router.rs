@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::Context;
 use hostnet::NetNs;
@@ -42,6 +42,7 @@ impl Router {
             .env("WEFT_PASSWORD_SECRET", SECRET)
             .envs(options.encryption.then_some(("WEFT_ENCRYPTION", "on")))
             .args(&options.router_args);
+        launch.command = in_own_session(&launch.command);
         let (child, dir) = (launch.spawn(netns)?, dir.to_owned());
         Ok(Self {
             weft: weft.to_owned(),
@@ -117,4 +118,16 @@ impl Router {
         let sum: Option<f64> = both.into_iter().map(|pid| read(pid?)).sum();
         sum.context("the router has ended")
     }
+}
+
+/// A session has its own share of the CPUs, like a pod ("autogroup" in sched(7)). Otherwise the
+/// peers' priority would starve the router on a busy machine.
+fn in_own_session(inner: &Command) -> Command {
+    let variables = inner
+        .get_envs()
+        .filter_map(|(name, value)| Some((name, value?)));
+    let mut command = Command::new("setsid");
+    command.arg(inner.get_program()).args(inner.get_args());
+    command.env_clear().envs(variables).stdin(Stdio::null());
+    command
 }
