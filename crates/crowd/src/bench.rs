@@ -74,7 +74,7 @@ impl<'a> Bench<'a> {
             options,
             interrupt,
             resting: 0.0,
-            phase: String::new(),
+            phase: "start".to_owned(),
             outcome: Outcome::default(),
             _dir: dir,
         })
