@@ -8,6 +8,7 @@ pub mod devices;
 mod docker;
 pub(crate) mod follow;
 mod forwarding;
+mod limits;
 mod monitor;
 mod mtu;
 mod network;

@@ -357,6 +357,11 @@ impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Errno::EPERM => f.write_str(": this needs CAP_NET_ADMIN in the namespace"),
+            Errno::EXFULL => write!(
+                f,
+                ": a Linux bridge has at most {} ports. Use another node or a second network",
+                crate::link::BRIDGE_PORTS
+            ),
             _ => Ok(()),
         }
     }

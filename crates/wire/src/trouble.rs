@@ -81,6 +81,16 @@ troubles! {
         "more than 90 % of the conntrack table is in use. When it is full, new connections fail. Look for a pod that opens very many, or run the command in the text. In Kubernetes, kube-proxy sets the limit when it starts: set `conntrack.maxPerCore` in its configuration, too";
     ConntrackFull, "conntrack_full", "some new connections fail",
         "the conntrack table is full, so some new connections of pods and of the node fail. Do as for `conntrack_nearly_full`";
+    BridgeNearlyFull, "bridge_nearly_full", "",
+        "more than 90 % of the 1,023 ports of a Linux bridge are in use. Start further containers on another node, or in a second network";
+    BridgeFull, "bridge_full", "new pods cannot start",
+        "all 1,023 ports of the bridge are in use. Do as for `bridge_nearly_full`";
+    NeighboursNearlyFull, "neighbours_nearly_full", "",
+        "the kernel's neighbour table is nearly full, or too small for the nodes in this node's subnet. At its limit, packets to further addresses are lost. Run the command in the text";
+    NeighboursFull, "neighbours_full", "some packets are lost",
+        "the kernel has refused entries of its neighbour table. Run the command in the text";
+    IpamBlocks, "ipam_blocks", "",
+        "nodes have more than 90 % of the range's blocks. Further nodes share the pool, and after a restart they need a peer's answer before they start pods. Free the blocks of scrapped machines with `weft rmpeer --forget`, or move to a larger range";
     PoliciesNotEnforced, "policies_not_enforced", "network policies are not enforced",
         "the kernel refuses the rules of network policies. The last ones that it took apply, and pods cannot start. The text has the kernel's reason";
     PoliciesUnreadable, "policies_unreadable", "network policies cannot be read",

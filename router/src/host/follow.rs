@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::forwarding::keep::Forwarding;
+use super::limits::Limits;
 use super::monitor::Monitor;
 use super::{Host, conntrack};
 use crate::reconcile::Tasks;
@@ -37,6 +38,7 @@ pub(crate) async fn follow(
         tasks.keep(tables);
     }
     tasks.keep(monitor);
+    tasks.keep(Limits::new(host.clone()));
     tasks.keep(conntrack::Watch::default());
     Ok(interfaces)
 }

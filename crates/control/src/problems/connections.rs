@@ -246,6 +246,7 @@ const fn stops_packets(trouble: wire::Trouble) -> bool {
             | T::ConntrackFull
             | T::ForwardingBlocked
             | T::ForwardingOff
+            | T::NeighboursFull
             | T::NodeCutOff
             | T::OutsideCutOff
             | T::PodsCutOff
