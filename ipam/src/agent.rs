@@ -17,6 +17,7 @@
 //! | `donation` | nodes give parts of the pool to each other |
 //! | `spread` | several nodes get a part of each subnet |
 //! | `removal` | a successor takes over the parts of a removed node, after all live nodes confirmed |
+//! | `expiry` | names that own nothing leave the roster |
 //! | `quarantine` | addresses that another node's containers still use are not handed out |
 //! | `meeting` | when two ranges meet, the older one wins |
 //! | `named` | mesh entries name the blocks, so a hostile member cannot take one through the ring |
@@ -29,6 +30,7 @@ mod block;
 mod contact;
 mod donation;
 mod exchange;
+mod expiry;
 mod leave;
 mod meeting;
 mod message;
@@ -73,8 +75,8 @@ const REPEAT: Duration = Duration::from_secs(1);
 /// left different. A digest and its answer take 1.5 KB, whatever the size of the cluster.
 const REPAIR: Duration = Duration::from_secs(30);
 
-/// Segments per message. This keeps a message within the mesh's limit of 128 KiB.
-const PART: usize = 4096;
+/// Most bytes of a delta in one message. The mesh carries 1 MiB.
+const PART: usize = 1_000_000;
 
 /// Settings of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -481,7 +483,7 @@ impl Agent {
             } => {
                 self.note_free(from, free);
                 self.inquiry.answered(from);
-                if self.merge(from, &delta, now) {
+                if self.merge(from, &self.without_expired(delta), now) {
                     self.heard(from, incarnation, admitted, now);
                     // A fresh node syncs by itself. Pushing the ring here would send it from every
                     // peer at once.
@@ -493,7 +495,7 @@ impl Agent {
             }
             Message::Update { delta, free } => {
                 self.note_free(from, free);
-                self.merge(from, &delta, now);
+                self.merge(from, &self.without_expired(delta), now);
             }
             Message::Request(request) => self.donate(from, &request, now),
             Message::Denied { free, .. } => self.denied(from, free, now),
@@ -538,6 +540,7 @@ impl Agent {
         }
         if self.repair_at <= now {
             self.repair_at = now + REPAIR;
+            self.expire_names(now);
             self.sync_next();
             self.forget_freed();
             self.tidy(now);
@@ -552,15 +555,18 @@ impl Agent {
 
     /// Schedules retries only while a request is pending, so that an idle cluster sends nothing.
     fn schedule(&mut self, now: Duration) {
-        let busy = !self.is_admitted()
-            || !self.round.ranges.is_empty()
-            || !self.removing.is_empty()
-            || !self.wants.is_empty()
-            || self.is_settling()
-            || self.seeks_block(now);
-        if busy && self.repeat_at.is_none() {
+        if self.repeat_at.is_none() && self.is_busy(now) {
             self.repeat_at = Some(now + REPEAT);
         }
+    }
+
+    fn is_busy(&self, now: Duration) -> bool {
+        !self.is_admitted()
+            || !self.round.ranges.is_empty()
+            || !self.removed_owners().is_empty()
+            || !self.wants.is_empty()
+            || self.is_settling()
+            || self.seeks_block(now)
     }
 
     fn send(&mut self, to: Option<&PeerName>, message: &Message) {

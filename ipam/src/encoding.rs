@@ -50,6 +50,9 @@ struct MemberMessage {
     incarnation: u32,
     #[prost(uint32, tag = "3")]
     gone: u32,
+    /// The last day on which the name was in use.
+    #[prost(uint32, tag = "4")]
+    day: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -155,11 +158,15 @@ impl Delta {
             // The last segment may end at the highest possible address. Then no segment follows.
             next = range.last().saturating_add(1);
         }
-        let members = self.roster.iter().map(|(name, member)| MemberMessage {
-            name: name.as_str().to_owned(),
-            incarnation: member.incarnation,
-            gone: member.gone,
-        });
+        let members = self
+            .roster
+            .dated()
+            .map(|(name, member, day)| MemberMessage {
+                name: name.as_str().to_owned(),
+                incarnation: member.incarnation,
+                gone: member.gone,
+                day,
+            });
         let members = members.collect();
         let universe = self.universe.to_string();
         let owners = owners.into_iter().map(str::to_owned).collect();
@@ -212,13 +219,14 @@ impl Delta {
             name,
             incarnation,
             gone,
+            day,
         } in &message.members
         {
             let name = name
                 .parse()
                 .map_err(|e: wire::peer::ParsePeerNameError| bad("member", e.to_string()))?;
             let (incarnation, gone) = (*incarnation, *gone);
-            roster.note(&name, Member { incarnation, gone });
+            roster.note_dated(&name, Member { incarnation, gone }, *day);
         }
         Ok(Self {
             universe,

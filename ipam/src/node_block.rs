@@ -43,7 +43,7 @@ pub fn fixed_subnet(network: IpNet) -> Option<IpNet> {
 pub(crate) fn places(name: &PeerName, network: Range) -> impl Iterator<Item = Range> + use<'_> {
     let size = size(network);
     let all = network.size() / size;
-    let reserved = all / 16;
+    let reserved = all - count(network);
     (0u32..).map(move |attempt| {
         let mut hash = Hash::new();
         hash.add_text(name.as_str()).add(&attempt.to_be_bytes());
@@ -51,6 +51,12 @@ pub(crate) fn places(name: &PeerName, network: Range) -> impl Iterator<Item = Ra
         let first = network.first() + place * size;
         Range::new(first, first + (size - 1)).expect("a block has two addresses or more")
     })
+}
+
+/// Number of places for blocks in a network.
+pub(crate) fn count(network: Range) -> u128 {
+    let all = network.size() / size(network);
+    all - all / 16
 }
 
 /// The block place that contains an address.

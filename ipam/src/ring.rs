@@ -212,6 +212,24 @@ impl Ring {
         self.roster.note(name, member)
     }
 
+    pub(crate) fn roster_mut(&mut self) -> &mut Roster {
+        &mut self.roster
+    }
+
+    /// Whether merging the delta would succeed and change nothing.
+    pub(crate) fn includes(&self, delta: &Delta) -> bool {
+        let has = |segment: &Segment| {
+            self.claims_within(segment.range)
+                .all(|mine| mine >= Some(&segment.claim))
+        };
+        delta.universe == self.universe
+            && delta.segments.iter().all(has)
+            && !delta
+                .roster
+                .iter()
+                .any(|(name, member)| self.roster.lacks(name, member))
+    }
+
     /// Number of tokens. Memory and message size grow with it.
     pub fn tokens(&self) -> usize {
         self.tokens.len()
@@ -219,17 +237,32 @@ impl Ring {
 
     /// All ranges with their claims, in order. They cover the whole universe.
     pub fn ranges(&self) -> impl Iterator<Item = (Range, Option<&Claim>)> + '_ {
-        let end = self.universe.range().last();
-        let lasts = self
-            .tokens
+        self.ranges_from(0)
+    }
+
+    fn ranges_from(&self, token: usize) -> impl Iterator<Item = (Range, Option<&Claim>)> + '_ {
+        let (tokens, end) = (&self.tokens[token..], self.universe.range().last());
+        let lasts = tokens
             .iter()
             .skip(1)
             .map(|next| next.start - 1)
             .chain([end]);
-        self.tokens.iter().zip(lasts).map(|(token, last)| {
+        tokens.iter().zip(lasts).map(|(token, last)| {
             let range = Range::new(token.start, last).expect("tokens are sorted and unique");
             (range, token.claim.as_ref())
         })
+    }
+
+    /// The parts of a window with their claims, in order.
+    pub(crate) fn ranges_within(
+        &self,
+        window: Range,
+    ) -> impl Iterator<Item = (Range, Option<&Claim>)> + '_ {
+        let behind = self
+            .tokens
+            .partition_point(|token| token.start <= window.first());
+        let ranges = self.ranges_from(behind.saturating_sub(1));
+        ranges.map_while(move |(range, claim)| Some((range.overlap(&window)?, claim)))
     }
 
     /// The claim on an address of the universe.
@@ -310,22 +343,17 @@ impl Ring {
 
     /// The claims within some windows, without roster entries. The windows must be sorted.
     pub(crate) fn delta_within(&self, windows: &[Range]) -> Delta {
-        let mut segments = Vec::new();
-        let mut windows = windows.iter().peekable();
-        for (range, claim) in self.ranges() {
-            while let Some(window) = windows.peek() {
-                if let (Some(range), Some(claim)) = (range.overlap(window), claim) {
-                    segments.push(Segment {
-                        range,
-                        claim: claim.clone(),
-                    });
-                }
-                if window.last() > range.last() {
-                    break;
-                }
-                windows.next();
-            }
-        }
+        let parts = windows
+            .iter()
+            .flat_map(|window| self.ranges_within(*window));
+        let segments = parts
+            .filter_map(|(range, claim)| {
+                Some(Segment {
+                    range,
+                    claim: claim?.clone(),
+                })
+            })
+            .collect();
         Delta {
             universe: self.universe,
             segments,

@@ -179,10 +179,11 @@ impl Agent {
     /// The parts of this node's blocks that the ring assigns to other nodes.
     pub(super) fn unrecorded(&self) -> RangeSet {
         let foreign = |claim: &Claim| claim.owner != self.me;
-        let ranges = self.ring().ranges();
+        let ranges = self
+            .own_ranges()
+            .flat_map(|own| self.ring().ranges_within(own));
         let foreign = ranges.filter(|(_, claim)| claim.is_some_and(foreign));
-        let own: RangeSet = self.own_ranges().collect();
-        foreign.flat_map(|(range, _)| own.within(range)).collect()
+        foreign.map(|(range, _)| range).collect()
     }
 
     /// Records the blocks in the ring where they lie in this node's own part of the pool. Otherwise
@@ -254,12 +255,15 @@ impl Agent {
     /// Whether this node needs a block and leaves enough to others. A node never gives a block back.
     /// So half of the range stays with the pool, which moves to the nodes that need it.
     fn may_take_block(&self) -> bool {
-        let window = Range::of(self.default_net());
-        let ranges = self.plan().ranges();
+        let half = Range::of(self.default_net()).size() / 2;
+        self.needs_block() && (self.blocks.is_empty() || self.in_blocks() < half)
+    }
+
+    /// Number of addresses in the blocks of all nodes.
+    pub(super) fn in_blocks(&self) -> u128 {
+        let ranges = self.plan().ranges_within(Range::of(self.default_net()));
         let blocks = ranges.filter(|(_, claim)| claim.is_some_and(Claim::is_node_block));
-        let blocks = blocks.filter_map(|(range, _)| range.overlap(&window));
-        let taken: u128 = blocks.map(|block| block.size()).sum();
-        self.needs_block() && (self.blocks.is_empty() || taken < window.size() / 2)
+        blocks.map(|(range, _)| range.size()).sum()
     }
 
     /// Whether a request for this place is settled: the place is a block of this node that the ring

@@ -98,7 +98,7 @@ impl Inquiry {
 impl Agent {
     pub(super) fn reachable(&mut self, peer: &PeerName, now: Duration) {
         // A node that had lost contact with all others and reaches one again has come back.
-        self.leaving &= !self.reachable_peers().is_empty();
+        self.leaving = self.leaving && self.peers.values().any(|peer| peer.reachable);
         self.peers.entry(peer.clone()).or_default().reachable = true;
         self.ask_to_confirm(peer);
         self.compare_held(peer);
@@ -113,9 +113,11 @@ impl Agent {
         if peer.reachable {
             peer.lost_at = Some(now);
         }
-        (peer.reachable, peer.neighbour) = (false, false);
-        self.forget_freed();
-        self.seek_admission(now);
+        peer.reachable = false;
+        // Others may be lost by the thousand, and each question costs a digest.
+        if std::mem::take(&mut peer.neighbour) {
+            self.seek_admission(now);
+        }
         self.ask(now);
     }
 

@@ -278,7 +278,9 @@ impl Agent {
 
     /// The part of the pool that a joining node gets with its block.
     pub(super) fn share_beside(&self, block: Range) -> Option<Range> {
-        self.largest_part(Range::of(self.default_net()), MOST, false, Some(block))
+        let share = self.largest_part(Range::of(self.default_net()), MOST, false, Some(block));
+        // A place for a block is lost for as long as it has several owners.
+        share.filter(|share| share.size() >= block.size())
     }
 
     /// The highest free CIDR block in a window, with at most half of all free addresses. Of a

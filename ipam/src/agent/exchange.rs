@@ -36,7 +36,10 @@ impl Agent {
             Err(error) => return self.refuse(from, error.to_string()),
         };
         let mut parts = parts(&delta);
-        let last = parts.pop().unwrap_or(delta);
+        let own = delta.roster.get(from);
+        let mut last = parts.pop().unwrap_or(delta);
+        // The other parts may be lost, and the peer must learn if it was removed.
+        last.roster.note(from, own);
         let free = self.free();
         for part in parts {
             self.send(Some(from), &Message::Update { delta: part, free });
@@ -68,16 +71,13 @@ impl Agent {
     /// Records a peer's incarnation. If it is new, this node tells all others before it answers the
     /// peer. The next successor then asks the peer, even if this node is gone by that time.
     pub(super) fn note_incarnation(&mut self, peer: &PeerName, incarnation: u32, now: Duration) {
-        let mut ring = self.ring().clone();
-        if incarnation > 0
-            && ring.note(
-                peer,
-                Member {
-                    incarnation,
-                    gone: 0,
-                },
-            )
-        {
+        let member = Member {
+            incarnation,
+            gone: 0,
+        };
+        if self.ring().roster().lacks(peer, member) {
+            let mut ring = self.ring().clone();
+            ring.note(peer, member);
             self.set_ring(ring, now);
             let news = self.roster_entry_of(peer);
             self.send_update(None, &news);
@@ -95,6 +95,9 @@ impl Agent {
 
     /// Merges a delta from a peer. Returns false if that fails.
     pub(super) fn merge(&mut self, from: &PeerName, delta: &Delta, now: Duration) -> bool {
+        if self.ring().includes(delta) {
+            return true;
+        }
         let mut ring = self.ring().clone();
         let reassigned = match ring.merge(delta) {
             Ok(reassigned) => reassigned,
@@ -103,9 +106,7 @@ impl Agent {
                 return false;
             }
         };
-        if ring == *self.ring() {
-            return true;
-        }
+
         let defence = self.defence(&ring, &reassigned);
         if !defence.segments().is_empty() && ring.merge(&defence).is_ok() {
             self.set_ring(ring, now);
@@ -226,20 +227,21 @@ impl Agent {
     }
 }
 
-/// Splits a delta into parts that fit into one message each. Returns at least one part.
+/// Splits a delta into parts that fit into one message each, the claims first. Returns at least one.
 pub(super) fn parts(delta: &Delta) -> Vec<Delta> {
-    let mut parts: Vec<Delta> = delta
-        .segments
-        .chunks(PART)
-        .map(|segments| Delta {
-            universe: delta.universe,
-            segments: segments.to_vec(),
-            roster: Roster::new(),
-        })
-        .collect();
-    match parts.last_mut() {
-        Some(last) => last.roster = delta.roster.clone(),
-        None => parts.push(delta.clone()),
+    if delta.encode().len() <= PART {
+        return vec![delta.clone()];
     }
-    parts
+    let Delta {
+        segments, roster, ..
+    } = delta;
+    let half = (segments.len() + roster.len()) / 2;
+    let (first, second) = segments.split_at(half.min(segments.len()));
+    let middle = roster.iter().nth(half - first.len()).map(|(name, _)| name);
+    let halves = [(first, true), (second, false)].map(|(segments, is_first)| Delta {
+        universe: delta.universe,
+        segments: segments.to_vec(),
+        roster: roster.only(|name, _, _| (Some(name) < middle) == is_first),
+    });
+    halves.iter().flat_map(parts).collect()
 }

@@ -92,7 +92,7 @@ impl Agent {
     }
 
     /// The blocks that other nodes announce.
-    fn named_blocks(&self) -> impl Iterator<Item = (&PeerName, NodeBlock)> {
+    pub(super) fn named_blocks(&self) -> impl Iterator<Item = (&PeerName, NodeBlock)> {
         let all = self.named.iter();
         all.flat_map(|(name, blocks)| blocks.iter().map(move |block| (name, *block)))
     }
@@ -114,11 +114,12 @@ impl Agent {
         if self.ring.is_undecided() {
             return self.allocator.set_ring(self.ring.clone());
         }
-        let (mut taken, mut disputed) = (RangeSet::new(), RangeSet::new());
-        for (_, block) in self.named_blocks() {
-            let twice: Vec<Range> = taken.within(block.range).collect();
-            disputed.extend(twice);
-            taken.insert(block.range);
+        let mut named: Vec<_> = self.named_blocks().collect();
+        named.sort_unstable_by_key(|(_, block)| block.range);
+        let (mut end, mut disputed) = (None::<u128>, RangeSet::new());
+        for (_, NodeBlock { range, .. }) in &named {
+            disputed.extend(end.and_then(|end| Range::new(range.first(), range.last().min(end))));
+            end = end.max(Some(range.last()));
         }
         let claim = |owner: &PeerName, block: NodeBlock| Claim {
             epoch: 0,
@@ -126,8 +127,16 @@ impl Agent {
             block: block.number,
             owner: owner.clone(),
         };
-        let mut parts = Vec::new();
-        for (name, block) in self.named_blocks() {
+        let mut parts = Vec::with_capacity(named.len() + MAX_BLOCKS);
+        for (name, block) in named {
+            if disputed.is_empty()
+                && self
+                    .own_ranges()
+                    .all(|own| own.overlap(&block.range).is_none())
+            {
+                parts.push((block.range, Some(claim(name, block))));
+                continue;
+            }
             let mut clear = RangeSet::from_iter([block.range]);
             let others: Vec<Range> = disputed.within(block.range).collect();
             for part in others.into_iter().chain(self.own_ranges()) {
@@ -140,31 +149,40 @@ impl Agent {
             parts.push((own.range, Some(claim(&self.me, *own))));
         }
         parts.extend(disputed.iter().map(|part| (part, None)));
-        parts.sort_unstable_by_key(|(part, _)| *part);
+        parts.sort_by_key(|(part, _)| *part);
         self.allocator.set_ring(self.ring.replaced(&parts));
     }
 
-    /// Forgets blocks of unreachable nodes that were freed: the ring has a greater, even number
-    /// there. Any member can write that, so it does not count while a node restarts.
-    pub(super) fn forget_freed(&mut self) {
-        let (ring, peers) = (&self.ring, &self.peers);
-        let is_freed = |block: &NodeBlock| {
-            let mut claims = ring.claims_within(block.range);
-            claims.all(|claim| {
-                claim.is_some_and(|claim| !claim.is_node_block() && claim.block > block.number)
-            })
+    /// Whether the ring has a greater number at a node's block: in the pool, or already in the block
+    /// of another node.
+    pub(super) fn is_freed(&self, name: &PeerName, block: NodeBlock) -> bool {
+        let is_later = |claim: &Claim| {
+            claim.block > block.number
+                && (!claim.is_node_block() || (claim.owner != *name && !self.is_reachable(name)))
         };
-        let mut forgotten = false;
-        for (name, blocks) in &mut self.named {
-            let away = peers.get(name).and_then(|peer| peer.lost_at);
-            let away = away.is_some_and(|lost| lost + AWAY <= self.now);
-            if away || self.forgetting.contains(name) {
-                let before = blocks.len();
-                blocks.retain(|block| !is_freed(block));
-                forgotten |= blocks.len() < before;
-            }
+        self.ring
+            .claims_within(block.range)
+            .all(|claim| claim.is_some_and(is_later))
+    }
+
+    /// Forgets blocks of unreachable nodes that were freed. Any member can write that, so it does not
+    /// count while a node restarts.
+    pub(super) fn forget_freed(&mut self) {
+        let is_away = |name| {
+            let lost = self.peers.get(name).and_then(|peer| peer.lost_at);
+            lost.is_some_and(|lost| lost + AWAY <= self.now) || self.forgetting.contains(name)
+        };
+        let freed = self
+            .named_blocks()
+            .filter(|(name, block)| self.is_freed(name, *block) && is_away(*name));
+        let freed: Vec<_> = freed.map(|(name, block)| (name.clone(), block)).collect();
+        for (name, block) in &freed {
+            self.named
+                .entry(name.clone())
+                .or_default()
+                .retain(|other| other != block);
         }
-        if forgotten {
+        if !freed.is_empty() {
             self.unsaved = true;
             self.update_plan();
         }

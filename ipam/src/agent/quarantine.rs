@@ -53,9 +53,13 @@ impl Agent {
     /// Exchanges used addresses with a node that is reachable again. Both may have missed
     /// announcements.
     pub(super) fn compare_held(&mut self, peer: &PeerName) {
-        let theirs = self.plan().owned_by(peer);
         let held = self.held();
-        if held.iter().any(|run| theirs.size_within(run) > 0) {
+        if held
+            .iter()
+            .flat_map(|run| self.plan().claims_within(run))
+            .flatten()
+            .any(|claim| claim.owner == *peer)
+        {
             self.send_held(peer);
         }
         if self.blocked.contains_key(peer) {

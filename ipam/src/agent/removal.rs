@@ -122,35 +122,11 @@ impl Agent {
     /// # Errors
     /// See [`RemoveError`].
     pub fn remove(&mut self, name: &PeerName, now: Duration) -> Result<Removed, RemoveError> {
-        let name = name.clone();
-        if name == self.me {
-            return Err(RemoveError::Myself { name });
-        }
-        if self.is_reachable(&name) {
-            return Err(RemoveError::Connected { name });
-        }
-        let owns = !self.plan().owned_by(&name).is_empty();
-        let member = self.ring().roster().get(&name);
-        if !owns && member == Member::default() {
-            return Err(RemoveError::Unknown { name });
-        }
-        let open = !self.round.ranges.is_empty() && !self.round.acknowledged.contains(&name);
-        let unheard = self.removing.iter().filter(|gone| open && **gone != name);
+        self.check_removal(name)?;
+        let open = !self.round.ranges.is_empty() && !self.round.acknowledged.contains(name);
+        let unheard = self.removing.iter().filter(|gone| open && *gone != name);
         let unheard = unheard.cloned().collect();
-        let mut ring = self.ring().clone();
-        let gone = member.incarnation.max(1);
-        if ring.note(
-            &name,
-            Member {
-                incarnation: 0,
-                gone,
-            },
-        ) {
-            self.set_ring(ring, now);
-            let news = self.roster_entry_of(&name);
-            self.send_update(None, &news);
-        }
-        self.removing.insert(name);
+        self.mark_removed(&[name], now);
         let before = self.round.ranges.size();
         self.take_over_removed(now);
         self.schedule(now);
@@ -161,21 +137,92 @@ impl Agent {
         })
     }
 
+    /// Removes or [forgets](Self::forget) several nodes in one take-over. Returns those that cannot
+    /// be removed.
+    pub fn remove_all(
+        &mut self,
+        names: &[PeerName],
+        forget: bool,
+        now: Duration,
+    ) -> Vec<(PeerName, RemoveError)> {
+        let (mut removed, mut refused) = (Vec::new(), Vec::new());
+        for name in names {
+            match self.check_removal(name) {
+                Ok(()) => removed.push(name),
+                Err(error) => refused.push((name.clone(), error)),
+            }
+        }
+        self.mark_removed(&removed, now);
+        if forget {
+            self.forgetting.extend(removed.into_iter().cloned());
+        }
+        self.take_over_removed(now);
+        self.schedule(now);
+        refused
+    }
+
+    fn check_removal(&self, name: &PeerName) -> Result<(), RemoveError> {
+        let name = name.clone();
+        if name == self.me {
+            return Err(RemoveError::Myself { name });
+        }
+        if self.is_reachable(&name) {
+            return Err(RemoveError::Connected { name });
+        }
+        if !self.ring().roster().contains(&name) && self.plan().owned_by(&name).is_empty() {
+            return Err(RemoveError::Unknown { name });
+        }
+        Ok(())
+    }
+
+    fn mark_removed(&mut self, names: &[&PeerName], now: Duration) {
+        let (mut ring, mut news) = (self.ring().clone(), self.only(Vec::new()));
+        for name in names {
+            let gone = ring.roster().get(name).incarnation.max(1);
+            if ring.note(
+                name,
+                Member {
+                    incarnation: 0,
+                    gone,
+                },
+            ) {
+                news.roster.note(name, ring.roster().get(name));
+            }
+        }
+        if !news.is_empty() {
+            self.set_ring(ring, now);
+            self.send_update(None, &news);
+        }
+        self.removing.extend(names.iter().copied().cloned());
+    }
+
+    /// The nodes that this one has removed, and that still have something to take over.
+    pub(super) fn removed_owners(&self) -> BTreeSet<&PeerName> {
+        if self.removing.is_empty() {
+            return BTreeSet::new();
+        }
+        let claims = self.ring().ranges().filter_map(|(_, claim)| claim);
+        let owners = claims.filter_map(|claim| match claim.is_node_block() {
+            true => self.forgetting.get(&claim.owner),
+            false => self.removing.get(&claim.owner),
+        });
+        let named = self
+            .named_blocks()
+            .filter_map(|(name, _)| self.forgetting.get(name));
+        owners.chain(named).collect()
+    }
+
     /// Takes over everything that removed nodes are known to own. Called again when the ring
     /// changes.
     pub(super) fn take_over_removed(&mut self, now: Duration) {
         if !self.is_admitted() {
             return;
         }
-        let roster = self.ring().roster();
-        let back: Vec<PeerName> = self.removing.iter().cloned().collect();
-        let back = back.into_iter().filter(|name| roster.is_alive(name));
-        for name in back.collect::<Vec<_>>() {
-            self.removing.remove(&name);
-            self.forgetting.remove(&name);
-        }
+        let roster = self.ring.roster();
+        self.removing.retain(|name| !roster.is_alive(name));
+        self.forgetting.retain(|name| !roster.is_alive(name));
         let mut ring = self.ring().clone();
-        for name in &self.removing {
+        for name in self.removed_owners() {
             #[cfg(test)]
             if self.without == Some(super::tests::Without::Epochs) {
                 for range in ring.owned_by(name).iter() {
@@ -230,6 +277,15 @@ impl Agent {
             .filter(|(_, claim)| claim.is_some_and(unconfirmed))
             .map(|(range, _)| range)
             .collect();
+        self.round.asked = match ranges.is_empty() {
+            true => BTreeSet::new(),
+            false => self
+                .ring()
+                .roster()
+                .alive_except(&self.me)
+                .cloned()
+                .collect(),
+        };
         if ranges != self.round.ranges {
             self.round.number += 1;
             self.round.acknowledged.clear();
@@ -242,15 +298,10 @@ impl Agent {
     }
 
     /// Whether a node was removed that had been asked to confirm and had not answered. It may have
-    /// defended a range, and would insist on that when it returns. Also updates the set of asked
-    /// nodes.
-    fn misses_acknowledgement(&mut self) -> bool {
-        let roster = self.ring().roster();
-        let alive: BTreeSet<PeerName> = roster.alive_except(&self.me).cloned().collect();
-        let mut silent = self.round.asked.difference(&alive);
-        let lost = silent.any(|name| !self.round.acknowledged.contains(name));
-        self.round.asked = alive;
-        lost && !self.round.ranges.is_empty()
+    /// defended a range, and would insist on that when it returns.
+    fn misses_acknowledgement(&self) -> bool {
+        let mut silent = self.round.asked.difference(&self.round.acknowledged);
+        !self.round.ranges.is_empty() && silent.any(|name| !self.ring().roster().is_alive(name))
     }
 
     pub(super) fn ask_to_confirm(&mut self, peer: &PeerName) {
@@ -338,7 +389,9 @@ impl Agent {
             return self.send_confirm(from, news);
         }
         self.round.acknowledged.insert(from.clone());
-        self.finish_round(now);
+        if self.round.acknowledged.len() >= self.round.asked.len() {
+            self.finish_round(now);
+        }
     }
 
     /// Live nodes that have not acknowledged the unconfirmed claims.

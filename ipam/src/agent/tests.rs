@@ -8,6 +8,7 @@ mod hostile;
 mod model;
 mod named;
 mod nightly;
+mod replacement;
 mod schedules;
 mod space;
 mod spread;

@@ -7,7 +7,7 @@ use wire::{PeerName, Trouble};
 
 use super::Agent;
 use crate::allocator::AllocateError;
-use crate::node_block::NodeBlock;
+use crate::node_block::{self, NodeBlock};
 use crate::range::Range;
 
 /// A node's share of the address range.
@@ -62,8 +62,8 @@ pub struct AgentView {
 }
 
 impl Agent {
-    /// Returns a snapshot.
-    pub fn view(&self) -> AgentView {
+    /// All known nodes, ordered by name.
+    pub fn peer_spaces(&self) -> Vec<PeerSpace> {
         let ring = self.plan();
         let owners = ring.owners();
         let mut blocks = BTreeMap::new();
@@ -94,6 +94,20 @@ impl Agent {
                 gone,
             }
         });
+        peers.collect()
+    }
+
+    /// Returns a snapshot.
+    pub fn view(&self) -> AgentView {
+        AgentView {
+            peers: self.peer_spaces(),
+            ..self.own_view()
+        }
+    }
+
+    /// Returns a snapshot without the list of all nodes.
+    pub fn own_view(&self) -> AgentView {
+        let ring = self.plan();
         let blocked = self.blocked.iter().flat_map(|(holder, held)| {
             let mine = ring.owned_by(&self.me);
             let of_mine: Vec<Range> = held
@@ -108,7 +122,7 @@ impl Agent {
         AgentView {
             is_admitted: self.is_admitted(),
             has_room_in_blocks: room > 0,
-            peers: peers.collect(),
+            peers: Vec::new(),
             unconfirmed: self.round.ranges.iter().collect(),
             waiting: self.unacknowledged(),
             blocked: blocked.collect(),
@@ -181,6 +195,7 @@ impl Agent {
             });
         }
         notices.extend(self.range_notice());
+        notices.extend(self.blocks_notice());
         if let Some((peer, why)) = &self.refusal {
             notices.push(Notice {
                 kind: Trouble::IpamRefused,
@@ -188,6 +203,20 @@ impl Agent {
             });
         }
         notices
+    }
+
+    /// Reports that more than 90 % of the blocks are taken.
+    fn blocks_notice(&self) -> Option<Notice> {
+        let (net, window) = (self.default_net(), Range::of(self.default_net()));
+        let all = node_block::count(window);
+        (self.in_blocks() * 10 > all * node_block::size(window) * 9).then(|| Notice {
+            kind: Trouble::IpamBlocks,
+            message: format!(
+                "nodes have more than 90 % of the {all} blocks of {net}. Nodes without a block \
+                 share the rest, and need a peer's answer after a restart. Free the blocks of \
+                 scrapped machines (weft rmpeer --forget), or move to a larger --range"
+            ),
+        })
     }
 
     /// Reports nodes with different `--range` settings. Those in the lesser range have to change

@@ -82,6 +82,10 @@ impl Ring {
 impl Roster {
     /// The hashes of its parts.
     pub(crate) fn hashes(&self) -> Vec<u64> {
+        self.hashes.get_or_init(|| self.hash_parts()).clone()
+    }
+
+    fn hash_parts(&self) -> Vec<u64> {
         let mut hashes = vec![Hash::new(); ROSTER_PARTS];
         for (name, member) in self.iter() {
             hashes[part_of(name)]
@@ -95,14 +99,13 @@ impl Roster {
     /// The entries in the parts that differ from those with these hashes. Without hashes, all.
     pub(crate) fn differing(&self, theirs: &[u64]) -> Self {
         let mine = self.hashes();
-        let differs = |(name, _): &(&PeerName, _)| {
+        if mine == theirs {
+            return Self::new();
+        }
+        self.only(|name, _, _| {
             let part = part_of(name);
             theirs.get(part) != mine.get(part)
-        };
-        let entries = self.iter().filter(differs);
-        entries
-            .map(|(name, member)| (name.clone(), member))
-            .collect()
+        })
     }
 }
 

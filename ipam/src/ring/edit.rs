@@ -267,6 +267,9 @@ impl Ring {
             segments,
             roster: Roster::new(),
         };
+        if delta.is_empty() {
+            return Ok(delta);
+        }
         match self.merge(&delta) {
             Ok(_) => Ok(delta),
             Err(_) => Err(self.exhausted(self.universe.range())),

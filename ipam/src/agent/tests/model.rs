@@ -13,10 +13,12 @@ use std::time::Duration;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use super::Without;
+use super::replacement::START;
 use super::world::key;
 use crate::range::Range;
 use crate::range_set::RangeSet;
 use crate::ring::tests::{name, universe};
+use crate::roster::UNDATED;
 use crate::{Agent, AgentSettings, Allocation, Allocator, Input, NodeBlock, RangeId, Ring};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -51,6 +53,9 @@ struct Cluster {
     linked: BTreeSet<(usize, usize)>,
     allocations: [u8; 3],
     crashes: u8,
+    expiries: u8,
+    /// The number of each node's freed block, as the cluster's record has it.
+    freed: [u32; 3],
     removals: u8,
     returns: u8,
     /// Connections that returned nodes may still make.
@@ -65,6 +70,8 @@ enum Action {
     Return(usize),
     Connect(usize, usize),
     Remove(usize, usize),
+    /// More than a week passes on the clock of this node alone.
+    Expire(usize),
 }
 
 /// The budgets, and the disabled part of the protocol.
@@ -81,6 +88,9 @@ struct Protocol {
     removals: u8,
     returns: u8,
     connections: u8,
+    /// If there are any, removals also free the blocks. Between them, a node keeps all names and takes
+    /// back expired ones, like weft 0.2.
+    expiries: u8,
     /// A node is not removed if only it knows of a running node or of a node's block.
     known: bool,
 }
@@ -91,6 +101,7 @@ impl Cluster {
     }
 
     fn start(&mut self, i: usize, protocol: &Protocol) {
+        let freed = self.freed[i];
         let node = self.node(i);
         let hold_down = Duration::ZERO;
         let allocator = Allocator::restore(
@@ -105,7 +116,7 @@ impl Cluster {
         let mut agent = Agent::start(allocator, &node.state, settings, NOW).unwrap();
         agent.without = protocol.without;
         agent.block_limit = Some(protocol.blocks);
-        agent.ring_changed(NOW);
+        agent.freed_up_to(Some(freed), NOW);
         node.agent = Some(agent);
         node.live.clear();
         self.flush(i);
@@ -239,6 +250,8 @@ impl Model for Protocol {
             linked: BTreeSet::new(),
             allocations: [0, 0, 1],
             crashes: self.crashes,
+            expiries: self.expiries,
+            freed: [0; 3],
             removals: self.removals,
             returns: self.returns,
             connections: u8::MAX,
@@ -272,6 +285,9 @@ impl Model for Protocol {
             }
             if up(i) && state.crashes > 0 && self.mortal.contains(&i) {
                 actions.push(Action::Crash(i));
+            }
+            if up(i) && state.expiries > 0 && state.removals < self.removals {
+                actions.push(Action::Expire(i));
             }
             if !up(i) && state.returns > 0 {
                 actions.push(Action::Return(i));
@@ -314,6 +330,26 @@ impl Model for Protocol {
                 next.connections -= 1;
                 next.connect(i, j);
             }
+            Action::Expire(i) => {
+                next.expiries -= 1;
+                next.ask(i, |agent| {
+                    for unix_ms in [START, START * 2] {
+                        agent.set_clock(unix_ms);
+                        agent.expire_names(NOW);
+                    }
+                    agent.set_clock(0);
+                    agent.ring.roster_mut().redate(|_, _| UNDATED);
+                });
+                let names = |cluster: &Cluster| cluster.nodes[i].ring.roster().len();
+                return (names(&next) < names(last)).then_some(next);
+            }
+            Action::Remove(i, j) if self.expiries > 0 => {
+                next.removals -= 1;
+                let gone = [name(NAMES[j])];
+                next.freed[j] =
+                    next.ask(i, |agent| agent.block_numbers().get(&gone[0]).copied())??;
+                next.ask(i, |agent| agent.remove_all(&gone, true, NOW));
+            }
             Action::Remove(i, j) => {
                 next.removals -= 1;
                 next.ask(i, |agent| agent.remove(&name(NAMES[j]), NOW).ok());
@@ -324,6 +360,13 @@ impl Model for Protocol {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
+            Property::sometimes(
+                "a node returns after its name has expired",
+                |_, state: &Cluster| {
+                    let a = state.nodes[0].agent.as_ref();
+                    state.expiries == 0 && a.is_some_and(Agent::is_admitted)
+                },
+            ),
             Property::always(
                 "I1: an address has at most one user",
                 |_, state: &Cluster| {
@@ -387,6 +430,7 @@ const WHOLE: Protocol = Protocol {
     removals: 1,
     returns: 2,
     connections: 1,
+    expiries: 0,
     known: false,
 };
 
@@ -435,6 +479,25 @@ fn i1_and_i2_hold_with_further_blocks() {
         "{states} states: the budget was not used up"
     );
     checker.assert_properties();
+}
+
+#[test]
+fn i1_and_i2_hold_when_names_expire() {
+    let protocol = Protocol {
+        expiries: 2,
+        crashes: 1,
+        returns: 1,
+        ..WHOLE
+    };
+    let checker = protocol.checker().threads(2).spawn_dfs().join();
+    for (name, path) in checker.discoveries() {
+        let is_example = matches!(
+            checker.model().property(name).expectation,
+            stateright::Expectation::Sometimes
+        );
+        assert!(is_example, "{name}: {:?}", path.into_actions());
+    }
+    checker.assert_any_discovery("a node returns after its name has expired");
 }
 
 /// The condition of R6 in docs/internals/ipam.md.
