@@ -25,6 +25,7 @@
 //! - Two peers use at most one control connection with each other. The node with the smaller
 //!   identity chooses it, so both sides agree in whatever order messages arrive.
 
+mod bucket;
 pub mod links;
 mod membership;
 pub mod noise;
@@ -36,3 +37,6 @@ pub use membership::*;
 pub use rng::SplitMix64;
 pub use stream::{PREAMBLE_LEN, PreambleError, Refusal, RefusalCode, VERSION, preamble};
 pub use timers::Timers;
+
+/// Most peers of a node, including those that are down.
+pub const MAX_PEERS: usize = 12_000;

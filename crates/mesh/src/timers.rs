@@ -22,6 +22,9 @@ impl<K> Default for Timers<K> {
 impl<K: Ord + Clone> Timers<K> {
     /// Sets or replaces a key's deadline.
     pub fn set(&mut self, key: K, at: Duration) {
+        if self.get(&key) == Some(at) {
+            return;
+        }
         self.cancel(&key);
         self.at.insert(key.clone(), at);
         self.order.insert((at, key));

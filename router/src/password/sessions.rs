@@ -11,8 +11,6 @@ use crate::shared::random;
 use crate::state::StateDir;
 use crate::state::identity::{self, Identity};
 
-/// Limit on sessions with peers; equals the limit on links.
-const MAX_SESSIONS: usize = 8192;
 /// Bytes that each cipher encrypts to measure its speed.
 const TEST_BYTES: usize = 1 << 20;
 
@@ -50,7 +48,7 @@ pub(crate) fn config(
         allowed: keys.allowed.clone(),
         seed: random::bytes()?,
         timing: SessionTiming::renewed_after(settings.rekey_interval),
-        peers: MAX_SESSIONS,
+        peers: mesh::MAX_PEERS,
     })
 }
 

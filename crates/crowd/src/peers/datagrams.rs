@@ -34,8 +34,7 @@ impl Peers {
             let mut link = Link::new(peer, router, &self.options, &mut self.random, now);
             // A peer that joins later has no links yet, so it does not wait.
             if index < nodes && !self.options.storm {
-                let spread = Duration::from_millis(10)
-                    * u32::try_from(nodes.saturating_sub(32)).unwrap_or(0);
+                let spread = mesh::links::LinkTiming::greeting_spread(nodes);
                 link.greets_at += spread.mul_f64(self.random.f64());
             }
             peer.link = Some(link);

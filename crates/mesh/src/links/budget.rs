@@ -6,6 +6,7 @@ use std::time::Duration;
 use wire::PeerId;
 
 use super::config::LinkTiming;
+use crate::bucket::Bucket;
 
 /// The class of a probe. Each has its own rate limit and queue, so none can delay another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,44 +21,6 @@ pub(super) enum Urgency {
     Repair,
     /// Peers that neither probes nor the mesh reach.
     Absent,
-}
-
-/// A rate limit with a burst, by the generic cell rate algorithm (ITU-T I.371 §A).
-#[derive(Debug, Clone)]
-pub(super) struct Bucket {
-    interval: Duration,
-    burst: Duration,
-    /// The theoretical arrival time.
-    due: Duration,
-}
-
-impl Bucket {
-    /// Allows `rate` probes per second, and up to `burst` at once.
-    pub(super) fn new(rate: u32, burst: u32) -> Self {
-        let interval = Duration::from_secs(1) / rate.max(1);
-        Self {
-            interval,
-            burst: interval * burst.saturating_sub(1),
-            due: Duration::ZERO,
-        }
-    }
-
-    /// Takes a slot if one is free now.
-    pub(super) fn take(&mut self, now: Duration) -> bool {
-        let free = self.free_at() <= now;
-        if free {
-            self.charge(1, now);
-        }
-        free
-    }
-
-    const fn free_at(&self) -> Duration {
-        self.due.saturating_sub(self.burst)
-    }
-
-    fn charge(&mut self, count: u32, now: Duration) {
-        self.due = self.due.max(now) + self.interval * count;
-    }
 }
 
 /// A rate limit, and the peers that wait for it. Each waits at most once.
@@ -109,8 +72,7 @@ impl Budget {
 
     /// Gives back the slots of probes that were answered.
     pub(super) fn refund(&mut self, urgency: Urgency, count: u32) {
-        let bucket = &mut self.0[urgency as usize].bucket;
-        bucket.due = bucket.due.saturating_sub(bucket.interval * count);
+        self.0[urgency as usize].bucket.refund(count);
     }
 
     /// A peer whose wait is over.

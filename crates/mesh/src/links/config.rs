@@ -60,7 +60,7 @@ pub struct LinkLimits {
 impl Default for LinkLimits {
     fn default() -> Self {
         Self {
-            peers: 5000,
+            peers: crate::MAX_PEERS,
             addresses: 8,
             // What a thousand peers send while they doubt both paths. With less, the limit itself
             // would keep them in doubt.
@@ -130,7 +130,17 @@ impl Default for LinkTiming {
 /// Factor by which spare paths of an idle link are probed less often than the one in use.
 pub(super) const SPARE: u32 = 6;
 
+/// Peers that may greet a starting router at once, and its time for each further one.
+const GREETED_AT_ONCE: usize = 32;
+const GREETING: Duration = Duration::from_millis(10);
+
 impl LinkTiming {
+    /// The time over which the nodes of a cluster spread their first probes to a router that has just
+    /// started. `links` is the number of a node's working links.
+    pub fn greeting_spread(links: usize) -> Duration {
+        GREETING * u32::try_from(links.saturating_sub(GREETED_AT_ONCE)).unwrap_or(u32::MAX)
+    }
+
     /// Interval between probes on each idle link of a node with `links` links.
     ///
     /// The node's total probe rate grows with the logarithm of the number of nodes: one probe per

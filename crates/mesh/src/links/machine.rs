@@ -27,9 +27,9 @@ use wire::{Encapsulation, PeerId, vxlan};
 pub(crate) use self::agreement::Agreement;
 use self::agreement::{UNTRUSTED, why_sealed};
 use self::choice::addresses;
-use super::budget::{Bucket, Budget};
+use super::budget::Budget;
 use super::change::LinkChange;
-use super::config::LinkConfig;
+use super::config::{LinkConfig, LinkTiming};
 use super::counters::LinkCounters;
 use super::facts::{Activity, Gone, PeerFacts, PeerUpdate};
 use super::input::LinkInput;
@@ -38,6 +38,7 @@ use super::output::LinkOutput;
 use super::peer::{PathKind, Peer, Reported};
 use super::probed_path::ProbedPath;
 use super::view::{LinkState, LinkView, PathView, Quality};
+use crate::bucket::Bucket;
 use crate::links::Reach;
 use crate::rng::SplitMix64;
 use crate::timers::Timers;
@@ -80,8 +81,10 @@ pub struct Links {
     rng: SplitMix64,
     timers: Timers<Timer>,
     peers: BTreeMap<PeerId, Box<Peer>>,
-    /// Peers with a relayed path, in use or on trial.
-    relayed: BTreeSet<PeerId>,
+    /// Peers with a relayed path, in use or on trial, and these relays.
+    relayed: BTreeMap<PeerId, [Option<PeerId>; 2]>,
+    /// The limit for searches for relays of idle links. Each reads all peers.
+    searches: Bucket,
     /// Peers by the addresses of their working paths.
     at: BTreeMap<IpAddr, BTreeSet<PeerId>>,
     /// The tunnel or private address at which a peer was last reached. It outlasts the peer's
@@ -114,7 +117,8 @@ impl Links {
             rng: SplitMix64::new(config.seed),
             timers: Timers::default(),
             peers: BTreeMap::new(),
-            relayed: BTreeSet::new(),
+            relayed: BTreeMap::new(),
+            searches: Bucket::new(timing.urgent_rate, timing.urgent_rate),
             at: BTreeMap::new(),
             confined,
             budget: Budget::new(timing),
@@ -253,6 +257,21 @@ impl Links {
         ids.filter_map(|id| self.view(*id, now)).collect()
     }
 
+    /// The peers in ring order after `id`, each with the state of its link.
+    pub fn after(&self, id: PeerId) -> impl Iterator<Item = (PeerId, LinkState)> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        let peers = self
+            .peers
+            .range((Excluded(id), Unbounded))
+            .chain(self.peers.range(..=id));
+        peers.map(|(id, peer)| (*id, peer.state))
+    }
+
+    /// The state of each link. Cheaper than [`Self::views`].
+    pub fn states(&self) -> impl Iterator<Item = (PeerId, LinkState)> {
+        self.peers.iter().map(|(id, peer)| (*id, peer.state))
+    }
+
     /// Counts since the start.
     pub const fn counters(&self) -> LinkCounters {
         self.counters
@@ -273,6 +292,7 @@ impl Links {
         if old.unwrap_or(&Reach::default()) != &facts.reach {
             self.search_again(now);
         }
+        let is_new = !self.peers.contains_key(&id);
         // The run that was stored may be an earlier one.
         let knows_run = !self.end_inheritance(id);
         let peer = self.peers.entry(id).or_insert_with(|| {
@@ -281,6 +301,10 @@ impl Links {
             Box::new(peer)
         });
         let restarted = knows_run && peer.facts.run != facts.run;
+        let spread = LinkTiming::greeting_spread(self.at.len());
+        if (is_new || restarted) && !spread.is_zero() {
+            peer.spared_until = now + self.rng.up_to(spread);
+        }
         let back = std::mem::take(&mut peer.doubted);
         for kind in PathKind::ALL {
             let Some(path) = peer.path_mut(kind) else {
@@ -493,7 +517,10 @@ impl Links {
         let before = std::mem::replace(&mut peer.at, at.clone());
         self.index(id, &before, &at, now);
         if peer.relay.is_some() || peer.trial.is_some() {
-            self.relayed.insert(id);
+            self.relayed.insert(
+                id,
+                [PathKind::Relay, PathKind::Trial].map(|kind| peer.via(kind)),
+            );
         } else {
             self.relayed.remove(&id);
         }

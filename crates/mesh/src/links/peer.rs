@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use wire::{Encapsulation, Link, PeerId};
 
-use super::budget::Bucket;
 use super::config::{LinkLimits, LinkTiming};
 use super::facts::PeerFacts;
 use super::machine::Agreement;
 use super::probed_path::ProbedPath;
 use super::view::LinkState;
+use crate::bucket::Bucket;
 use crate::links::route::Route;
 
 /// Failed relays remembered per peer. The one that expires first is evicted.
@@ -108,6 +108,8 @@ pub(super) struct Peer {
     heard: Option<Duration>,
     /// Whether the peer became unreachable over control connections.
     pub(super) doubted: bool,
+    /// Its router has just started, and gets no probe before this time unless it sends one.
+    pub(super) spared_until: Duration,
     /// Whether `facts` are those of the last router, and the mesh has said nothing yet.
     pub(super) inherited: bool,
     /// A public address at which the peer answers, but to which frames may not move.
@@ -145,6 +147,7 @@ impl Peer {
             sent: None,
             heard: None,
             doubted: false,
+            spared_until: Duration::ZERO,
             inherited: false,
             refused_address: None,
             answers: Bucket::new(rate, rate),

@@ -105,7 +105,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             // The largest simulated network.
-            peers: 5000,
+            peers: crate::MAX_PEERS,
             // Weave's value. A node in a network of 5,000 nodes needs 16.
             connections: 200,
             handshakes: 256,

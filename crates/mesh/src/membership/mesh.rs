@@ -404,6 +404,31 @@ impl Mesh {
         living.map(|(id, peer)| self.view(id, peer, now)).collect()
     }
 
+    /// A peer, unless it was removed.
+    pub fn peer(&self, id: PeerId, now: Duration) -> Option<PeerView> {
+        let peer = self
+            .core
+            .roster
+            .get(id)
+            .filter(|peer| peer.gone.is_none())?;
+        Some(self.view(id, peer, now))
+    }
+
+    /// Number of reachable nodes, including this one.
+    pub const fn size(&self) -> usize {
+        self.core.roster.size()
+    }
+
+    /// Whether gossip reaches a node with this name.
+    pub fn reaches(&self, name: &PeerName) -> bool {
+        let roster = &self.core.roster;
+        roster
+            .namesakes(name)
+            .into_iter()
+            .filter_map(|id| roster.get(id))
+            .any(|peer| peer.is_reachable())
+    }
+
     /// All targets that the operator added.
     pub fn targets(&self, now: Duration) -> Vec<TargetView> {
         self.dialler.targets(&self.core, now)

@@ -60,6 +60,8 @@ pub(crate) enum Why {
     Left,
     /// Another reachable node has its name. Usually the same machine with a new key.
     Superseded,
+    /// It is unreachable, and the caller says that it is no member any more.
+    Expelled,
     /// It was unreachable for too long.
     Forgotten,
 }

@@ -53,6 +53,7 @@ pub(crate) fn gone(core: &mut Core, id: PeerId) {
     };
     let why = match peer.gone.as_ref().map(|gone| gone.why) {
         Some(Why::Left) => Gone::Left,
+        Some(Why::Expelled) => Gone::Removed("it was removed from the network".to_owned()),
         _ => Gone::Removed(format!(
             "another node has the name {}, or it was forgotten",
             peer.entry.name

@@ -23,6 +23,7 @@ use super::keys::{CipherChoice, FEATURES, SessionKeys};
 use super::random::Entropy;
 use super::secret::{Fingerprint, Psk, identity};
 use super::slots::Slots;
+use crate::bucket::Bucket;
 use crate::timers::Timers;
 use attempts::Attempts;
 pub use config::{SessionConfig, SessionTiming};
@@ -37,6 +38,9 @@ pub struct Sessions {
     offered: u8,
     peers: HashMap<PeerId, Peer>,
     gate: Gate,
+    /// Limits repeated initiations. Without it, a node that is late with thousands of answers would
+    /// spend all its time on replacing them.
+    repeats: Bucket,
     entropy: Entropy,
     /// Sequence number of the last initiation.
     number: u64,
@@ -78,6 +82,9 @@ struct Pending {
 /// A peer counts as heard for this long after a report. Reports come once a second.
 const HEARD: Duration = Duration::from_secs(5);
 
+/// Repeated initiations per second that lead to no session.
+const REPEATS: u32 = 100;
+
 impl Sessions {
     /// Creates a state machine without sessions.
     pub fn new(config: SessionConfig, now: Duration) -> Self {
@@ -97,6 +104,7 @@ impl Sessions {
             peers: HashMap::new(),
             gate: Gate::new(config.timing.initiations, &mut entropy, now),
             entropy,
+            repeats: Bucket::new(REPEATS, REPEATS),
             number: 0,
             timers: Timers::default(),
             outputs: VecDeque::new(),
@@ -308,7 +316,15 @@ impl Sessions {
             .map(|pending| (pending.attempt + 1, pending.until))
         {
             if until > now {
-                return self.initiate(id, attempt, until, now);
+                if self.repeats.take(now) {
+                    return self.initiate(id, attempt, until, now);
+                }
+                // Those that have failed less often ask sooner, so dead peers do not crowd them out.
+                let again = now + self.config.timing.backoff(attempt - 1);
+                peer.pending
+                    .iter_mut()
+                    .for_each(|pending| pending.again = again);
+                return self.tell(id, now);
             }
             peer.pending = None;
             self.counters.given_up += 1;

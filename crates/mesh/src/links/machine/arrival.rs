@@ -35,6 +35,7 @@ impl Links {
             self.counters.unknown_peer += 1;
             return;
         };
+        peer.spared_until = Duration::ZERO;
         let from = SocketAddr::new(arrived.from.ip().to_canonical(), arrived.from.port());
         match probe.kind {
             ProbeKind::Request => self.request(&mut peer, &probe, from, arrived, now),

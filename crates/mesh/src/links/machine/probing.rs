@@ -27,6 +27,9 @@ const VERIFY_IDLE: u32 = 60;
 impl Links {
     /// Sends the probes that are due for a peer. Returns when to call again.
     pub(super) fn probe(&mut self, id: PeerId, peer: &mut Peer, now: Duration) -> Option<Duration> {
+        if now < peer.spared_until && peer.traffic(now) == Traffic::None {
+            return Some(peer.spared_until);
+        }
         let mut next = peer.conflict.as_ref().map(|conflict| conflict.until);
         for kind in PathKind::ALL {
             let due = self.probe_path(id, peer, kind, now);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use wire::PeerId;
 
 use super::{Links, Timer};
-use crate::links::peer::{PathKind, Peer, Relay};
+use crate::links::peer::{PathKind, Peer, Relay, Traffic};
 use crate::links::probed_path::ProbedPath;
 use crate::links::route::{Graph, Reach, Route};
 use crate::links::view::LinkState;
@@ -50,6 +50,10 @@ impl Links {
             peer.relay = peer.trial.take();
         }
         if peer.trial.is_some() || peer.search_at > now {
+            return;
+        }
+        if peer.traffic(now) == Traffic::None && !self.searches.take(now) {
+            peer.search_at = now + self.rng.around(SEARCH);
             return;
         }
         let (mut route, hops) = self.routes(id, peer);
@@ -134,12 +138,8 @@ impl Links {
 
     /// Rechecks the paths through a peer whose own sleeve path changed.
     pub(super) fn relay_changed(&mut self, id: PeerId, now: Duration) {
-        for other in &self.relayed {
-            let through = |peer: &Peer| {
-                let via = [PathKind::Relay, PathKind::Trial].map(|kind| peer.via(kind));
-                via.contains(&Some(id))
-            };
-            if self.peers.get(other).is_some_and(|peer| through(peer)) {
+        for (other, relays) in &self.relayed {
+            if relays.contains(&Some(id)) {
                 self.timers.set(Timer::Peer(*other), now);
             }
         }

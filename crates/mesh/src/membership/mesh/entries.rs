@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::{PeerId, Trouble};
+use wire::{PeerId, PeerName, Trouble};
 
 use super::{Mesh, Output};
 use crate::links::{Gone, PeerFacts, PeerUpdate};
@@ -287,6 +287,31 @@ impl Mesh {
         self.peer_removed(id, now);
         self.core.roster.remove(id);
         true
+    }
+
+    /// Ends the entries and links of unreachable nodes that were removed from the network.
+    /// `is_removed` gets a node's name, and for how long it has been unreachable.
+    pub fn end_removed(&mut self, is_removed: impl Fn(&PeerName, Duration) -> bool, now: Duration) {
+        let (mut ended, mut returned) = (Vec::new(), Vec::new());
+        for (id, peer) in self.core.roster.iter() {
+            let is_removed = || is_removed(&peer.entry.name, peer.idle(now));
+            match peer.gone.as_ref().map(|gone| gone.why) {
+                None if peer.is_reachable() || self.core.neighbours.contains(id) => {}
+                None if is_removed() => ended.push(id),
+                Some(Why::Expelled) if !is_removed() => returned.push(id),
+                _ => {}
+            }
+        }
+        for id in ended {
+            self.core.roster.mark_removed(id, Why::Expelled, now);
+            self.peer_removed(id, now);
+        }
+        // The entry of its return may be the one that was ended.
+        for id in returned {
+            reports::gone(&mut self.core, id);
+            self.core.roster.remove(id);
+            Exchange::inquire(&mut self.core, &[id]);
+        }
     }
 
     /// Removes peers that have been unreachable for too long, and drops removed ones after a while.

@@ -60,6 +60,11 @@ pub struct SessionTiming {
 }
 
 impl SessionTiming {
+    /// The wait for an answer after this many earlier attempts.
+    pub(super) fn backoff(&self, attempt: u32) -> Duration {
+        (self.retry * 2_u32.pow(attempt.min(10))).min(self.retry_max)
+    }
+
     /// The defaults, with sessions renewed at another age. It must not exceed the default.
     pub fn renewed_after(renew: Duration) -> Self {
         let usual = Self::default();

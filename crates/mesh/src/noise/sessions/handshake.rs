@@ -72,10 +72,9 @@ impl Sessions {
         mac1.copy_from_slice(Macs { whole: &message }.mac1());
 
         let timing = &self.config.timing;
-        let wait = timing.retry * 2_u32.pow(attempt.min(10));
+
         // Jitter separates two sides that started at once.
-        let wait =
-            wait.min(timing.retry_max) + timing.retry.mul_f64(fraction(&mut self.entropy)) / 4;
+        let wait = timing.backoff(attempt) + timing.retry.mul_f64(fraction(&mut self.entropy)) / 4;
         peer.attempts.sent(index, now);
         peer.pending = Some(Box::new(Pending {
             index,
@@ -310,6 +309,7 @@ impl Sessions {
         let session = session(pending.state, true, terms, psk, renew, timing, now);
         peer.attempts.answered(index, now);
         peer.slots.completed(session);
+        self.repeats.refund(u32::from(pending.attempt > 0));
         self.counters.completed += 1;
         self.tell(from, now);
         self.outputs.push_back(SessionOutput::Confirm(from));

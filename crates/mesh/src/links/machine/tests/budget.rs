@@ -1,6 +1,9 @@
 //! The rate of probes.
 
+use wire::PeerId;
+
 use super::*;
+use crate::links::LinkInput;
 use crate::links::facts::PeerUpdate;
 
 /// Probes and answers per second of the busiest node, averaged over the last `seconds`.
@@ -110,4 +113,30 @@ fn a_new_node_connects_as_soon_as_its_peers_probe_it() {
     }
     let took = net.until(S(60), |net| net.nodes[0].table.len() == count - 1);
     assert!(took.unwrap() < S(4), "{took:?}");
+}
+
+#[test]
+fn a_large_cluster_does_not_greet_a_new_router_at_once() {
+    let mut net = Net::new(80, 3);
+    net.join();
+    net.run(S(30));
+    let (id, now) = (PeerId([0xee; 8]), net.now);
+    let facts = std::sync::Arc::new(net.nodes[0].facts.clone());
+    let greeted = net.nodes[1..].iter_mut().map(|node| {
+        let facts = std::sync::Arc::clone(&facts);
+        node.links.update_peer(PeerUpdate::Known { id, facts }, now);
+        (0..=5).find(|tenth| {
+            node.links
+                .handle(LinkInput::Timeout, now + S(1) * *tenth / 10);
+            std::iter::from_fn(|| node.links.poll_output()).any(
+                |output| matches!(output, crate::links::LinkOutput::Probe(probe) if probe.to == id),
+            )
+        })
+    });
+    let greeted: Vec<_> = greeted.collect();
+    let within = |tenth| greeted.iter().filter(|at| **at == Some(tenth)).count();
+    assert!(
+        !greeted.contains(&None) && (0..=5).all(|tenth| within(tenth) < 30),
+        "{greeted:?}"
+    );
 }

@@ -207,3 +207,31 @@ fn i6_handshakes_and_targets_are_bounded() {
     assert_eq!(refused, [Some(RefusalCode::Busy), None, None]);
     assert_eq!(refusal(&bench.messages(known)), None);
 }
+
+#[test]
+fn a_removed_peer_is_neither_probed_nor_dialled() {
+    let mut bench = Bench::new(&[]);
+    let conn = bench.peer(&node(9, 1));
+    bench.mesh.end_removed(|_, _| true, bench.now);
+    assert!(bench.view(9).is_some(), "it is connected");
+    let reason = "reset".into();
+    bench.input(Input::Closed { conn, reason });
+    bench.mesh.end_removed(|_, _| true, bench.now);
+    bench.input(Input::Timeout);
+    assert!(bench.view(9).is_none() && bench.is_gone(9));
+    bench.take();
+    assert_eq!(bench.next_dial(S(2 * 3600)), None);
+    assert_eq!(bench.mesh.core.roster.len(), 0);
+}
+
+#[test]
+fn an_ended_entry_is_accepted_again_when_its_node_has_returned() {
+    let mut bench = Bench::new(&[]);
+    let conn = bench.peer(&node(9, 1));
+    bench.tell(conn, [entry(8, 1, &[])]);
+    for is_removed in [true, false] {
+        bench.mesh.end_removed(|_, _| is_removed, bench.now);
+        bench.tell(conn, [entry(8, 1, &[])]);
+        assert_eq!(bench.view(8).is_none(), is_removed);
+    }
+}
