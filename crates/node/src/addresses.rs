@@ -198,6 +198,11 @@ impl Addresses {
         member.gone > 0 && !member.is_alive()
     }
 
+    /// Whether a node has never joined the pool, or its name has expired.
+    pub(crate) fn is_unlisted(&self, name: &PeerName) -> bool {
+        self.agent.is_admitted() && !self.agent.ring().roster().contains(name)
+    }
+
     /// Adds the prefix length of the whole range, so that all pods are on-link, whatever subnet was
     /// requested.
     fn on_link(&self, address: IpNet) -> IpNet {
@@ -293,7 +298,7 @@ impl Addresses {
         self.process_if_idle(now);
         if self.owners_changed && self.owners_due <= now {
             self.owners_changed = false;
-            self.owners_due = now + OWNERS_PAUSE;
+            self.owners_due = now + OWNERS_PAUSE.max(crate::pace(self.peers.len()));
             self.outputs.push_back(Output::Owners(self.owners()));
         }
     }

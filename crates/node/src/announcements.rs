@@ -30,7 +30,7 @@ const ANSWER: Duration = Duration::from_millis(200);
 /// How long the records of a peer stay valid while it is away. The mesh lists it for as long.
 const FORGET: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Most peers, more than the mesh has. A new one replaces the one that has been away longest.
-const MAX_PEERS: usize = 8192;
+const MAX_PEERS: usize = mesh::MAX_PEERS + 1000;
 /// Most stopped peers in one [`Output::Inquire`].
 const INQUIRED: usize = 64;
 /// Most records of a node, and their size in bytes. Kubernetes recommends at most 110 pods per
@@ -290,8 +290,8 @@ impl Announcements {
 
     /// A machine that has lost its key returns with another identity and the same name.
     fn end_replaced(&mut self, name: &PeerName) {
-        let mut peers = self.peers.values();
-        if peers.any(|peer| peer.is_current && peer.name == *name) {
+        let namesakes = self.select(|peer| peer.name == *name);
+        if namesakes.len() > 1 && namesakes.iter().any(|id| self.peers[id].is_current) {
             self.end_if(|peer| peer.presence == Presence::Stopped && peer.name == *name);
         }
     }

@@ -27,3 +27,9 @@ pub use joining::JoinRequest;
 pub use node::{ADDRESS_CHANNEL, ANNOUNCEMENT_CHANNEL, Config, Input, Node, Output};
 pub use sessions::{ActiveSession, PeerSessions, SessionEvent};
 pub use targets::{TargetChanges, Targets};
+
+/// The pause between two passes over the state of all peers, which gathers their changes. So such
+/// passes take the same share of a CPU in a cluster of any size. Small clusters need no pause.
+pub fn pace(peers: usize) -> std::time::Duration {
+    std::time::Duration::from_micros(300 * peers.saturating_sub(64) as u64)
+}

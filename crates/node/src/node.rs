@@ -32,6 +32,12 @@ pub const ANNOUNCEMENT_CHANNEL: u8 = 3;
 /// The node's own request to the address pool. Callers choose other tickets.
 const LEAVING: Ticket = Ticket(u64::MAX);
 
+/// Interval between checks for entries of removed nodes. Other nodes may still pass them on.
+const REMOVALS: Duration = Duration::from_secs(10);
+
+/// A node that is away for this long counts as removed if the address pool does not list it.
+const UNLISTED: Duration = Duration::from_secs(24 * 3600);
+
 /// Settings of a node.
 #[derive(Debug)]
 pub struct Config {
@@ -198,6 +204,9 @@ pub struct Node {
     links_changed: bool,
     groups: Option<PodGroups>,
     announcements: Option<Announcements>,
+    removals_checked: Duration,
+    /// See [`Node::revision`].
+    revision: u64,
     outputs: VecDeque<Output>,
 }
 
@@ -230,6 +239,8 @@ impl Node {
             links_changed: true,
             groups: config.bridge.map(|bridge| PodGroups::new(bridge, now)),
             announcements: config.announces.then(|| Announcements::new(seed, now)),
+            removals_checked: now,
+            revision: 0,
             outputs: VecDeque::new(),
         };
         node.exchange(now);
@@ -270,7 +281,7 @@ impl Node {
             Input::Announce(records) => self.with_announcements(|all| all.set_own(records)),
             Input::Recall(peers) => self.recall(peers, now),
             Input::Inherit(links) => self.inherit(&links, now),
-            Input::Request(ticket, request) => self.request(ticket, request, now),
+            Input::Request(ticket, request) => self.request(ticket, request),
             Input::Cancelled(ticket) => {
                 self.joining.cancel(ticket);
                 self.with_addresses(|addresses| addresses.cancel(ticket));
@@ -279,6 +290,9 @@ impl Node {
             Input::Stored(result) => self.with_addresses(|pool| pool.stored(result, now)),
             Input::Clock(unix_ms) => {
                 self.with_addresses(|pool| pool.set_clock(Clock::new(unix_ms, now)));
+                if now >= self.removals_checked + REMOVALS {
+                    self.end_removed(now);
+                }
             }
         }
         // After every input, because a flood of inputs leaves the caller no time for a timeout.
@@ -341,17 +355,20 @@ impl Node {
         }
     }
 
-    fn request(&mut self, ticket: Ticket, request: Request, now: Duration) {
+    fn request(&mut self, ticket: Ticket, request: Request) {
         if let Request::Allocate { key, .. } = &request
             && let Some(why) = self.cannot_allocate(key)
         {
             let answer = Err(RequestError::NameInUse(why));
             return self.outputs.push_back(Output::Answer(ticket, answer));
         }
-        if let Request::Remove { name, .. } | Request::ResetPool(name) = &request {
-            let peers = self.mesh.peers(now);
-            let is_it = |peer: &mesh::PeerView| peer.name == *name && peer.hops.is_some();
-            if !peers.iter().any(is_it) {
+        let removed = match &request {
+            Request::Remove { name, .. } | Request::ResetPool(name) => std::slice::from_ref(name),
+            Request::RemoveAll { names, .. } => names,
+            _ => &[],
+        };
+        for name in removed {
+            if !self.mesh.reaches(name) {
                 // Other nodes may not know yet that it is gone. The operator says so.
                 self.with_addresses(|pool| pool.unreachable(name.clone()));
             }
@@ -400,10 +417,18 @@ impl Node {
         }
     }
 
-    fn end_removed(&mut self) {
-        if let (Some(all), Some(pool)) = (&mut self.announcements, &self.addresses) {
+    /// Ends the records, entries and links of nodes that were removed.
+    fn end_removed(&mut self, now: Duration) {
+        self.removals_checked = now;
+        let Some(pool) = &self.addresses else {
+            return;
+        };
+        if let Some(all) = &mut self.announcements {
             all.end_removed(|name| pool.is_removed(name));
         }
+        let is_removed =
+            |name: &_, away| pool.is_removed(name) || (away >= UNLISTED && pool.is_unlisted(name));
+        self.mesh.end_removed(is_removed, now);
     }
 
     /// Calls the announcements, if this node takes part in them.
@@ -450,6 +475,16 @@ impl Node {
     pub fn peer_links(&self, now: Duration) -> Vec<LinkView> {
         let links = self.peer_links.as_ref();
         links.map_or_else(Vec::new, |links| links.views(now))
+    }
+
+    /// The state machine of those links.
+    pub const fn probed_links(&self) -> Option<&Links> {
+        self.peer_links.as_ref()
+    }
+
+    /// Grows when a link changes, or what the mesh knows of a peer.
+    pub const fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// The mesh.
@@ -536,6 +571,7 @@ impl Node {
             }
         }
         if std::mem::take(&mut self.links_changed) {
+            self.revision += 1;
             self.outputs.push_back(Output::Links);
         }
     }
@@ -588,7 +624,7 @@ impl Node {
             addresses::Output::Answer(ticket, answer) => Output::Answer(ticket, answer),
             addresses::Output::Owners(owners) => {
                 // This output follows each change of the ring.
-                self.end_removed();
+                self.end_removed(now);
                 Output::Owners(owners)
             }
         };
@@ -690,7 +726,13 @@ impl Node {
                 self.with_addresses(|addresses| addresses.unreachable(name.clone()));
                 self.with_announcements(|all| all.unreachable(id, now));
                 // The operator may have known it first.
-                self.end_removed();
+                if self
+                    .addresses
+                    .as_ref()
+                    .is_some_and(|pool| pool.is_removed(name))
+                {
+                    self.end_removed(now);
+                }
             }
             mesh::Output::Dial { .. }
             | mesh::Output::Send { .. }
@@ -704,6 +746,7 @@ impl Node {
 
     /// Hands what the mesh knows of a peer to the parts that reach it.
     fn take_peer_update(&mut self, update: PeerUpdate, now: Duration) {
+        self.revision += 1;
         if let PeerUpdate::Gone { id, why } = &update {
             self.with_announcements(|all| match why {
                 // If the node has left for good, `mesh::Output::Left` came before.

@@ -44,6 +44,13 @@ pub enum Request {
         /// Whether its blocks are free as well, because its machine was wiped.
         forget: bool,
     },
+    /// The same for several nodes, in one take-over.
+    RemoveAll {
+        /// The nodes.
+        names: Vec<PeerName>,
+        /// Whether their blocks are free as well.
+        forget: bool,
+    },
     /// Starts the pool again, because this member has damaged it.
     ResetPool(PeerName),
     /// Gives away all free addresses, because this node is about to leave.
@@ -78,6 +85,8 @@ pub enum Answer {
     Found(Option<IpNet>),
     /// To [`Request::Remove`] and [`Request::ResetPool`].
     Removed(Removed),
+    /// To [`Request::RemoveAll`]: the nodes that were not removed.
+    Refused(Vec<(PeerName, ipam::RemoveError)>),
     /// To [`Request::HandOver`], and to [`JoinRequest::Leave`](crate::JoinRequest::Leave).
     HandedOver(HandedOver),
     /// To all other join requests.
@@ -150,6 +159,9 @@ impl Addresses {
                 ))
             }
             Request::Remove { name, forget } => self.remove(&name, forget, now),
+            Request::RemoveAll { names, forget } => self
+                .own_range()
+                .map(|()| Answer::Refused(self.agent.remove_all(&names, forget, now))),
             Request::ResetPool(name) => self.reset_pool(&name, now),
             Request::HandOver => self.hand_over(now),
             Request::StartRange(id) => {

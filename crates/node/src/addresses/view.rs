@@ -85,11 +85,13 @@ impl Addresses {
         }
         AddressView {
             allocations,
+            agent: self.agent.view(),
+            block_numbers: self.agent.block_numbers(),
             ..self.summary()
         }
     }
 
-    /// Like [`view`](Self::view), without the allocations.
+    /// Like [`view`](Self::view), without the allocations and the lists of all nodes.
     pub fn summary(&self) -> AddressView {
         let agent = &self.agent;
         let unable = self.foreign.clone().or_else(|| self.failure.clone());
@@ -113,11 +115,11 @@ impl Addresses {
             owned: agent.plan().owned_by(agent.me()).iter().collect(),
             usage: agent.allocator().usage(),
             allocations: Vec::new(),
-            agent: agent.view(),
+            agent: agent.own_view(),
             waiting: self.waiting.len(),
             range: agent.range(),
             without_range: agent.without_range().cloned().collect(),
-            block_numbers: agent.block_numbers(),
+            block_numbers: BTreeMap::new(),
             awaits_record: self.config.awaits_record,
             counters: self.counters(),
         }
