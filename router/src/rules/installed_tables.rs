@@ -2,8 +2,33 @@
 //! delete them.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use hostnet::nft::{Family, Nft, NftError, Observed, Step, Table, TableRef, plan};
+use hostnet::nft::{Elements, Family, Nft, NftError, Observed, Set, Step, Table, TableRef, plan};
+
+/// Large sets are compared with the kernel's only after this time for each element above
+/// [`QUICKLY_READ`]. Programs such as kube-proxy change other tables all the time.
+const PAUSE_PER_ELEMENT: Duration = Duration::from_millis(3);
+const QUICKLY_READ: usize = 1000;
+
+/// The steps that delete elements from sets of an `inet` table, and then add others.
+pub fn replace_elements(table: String, old: Vec<Set>, new: Vec<Set>) -> Vec<Step> {
+    let table = TableRef {
+        family: Family::Inet,
+        name: table,
+    };
+    let of = |set: Set| {
+        (!set.elements.is_empty()).then(|| Elements {
+            table: table.clone(),
+            set: set.name,
+            elements: set.elements,
+        })
+    };
+    let deleted = old.into_iter().filter_map(of).map(Step::DelElements);
+    deleted
+        .chain(new.into_iter().filter_map(of).map(Step::AddElements))
+        .collect()
+}
 
 /// The tables.
 #[derive(Debug)]
@@ -14,6 +39,10 @@ pub struct InstalledTables {
     last_seen: BTreeMap<TableRef, Observed>,
     /// The kernel's last transaction when the tables were found complete.
     checked: Option<u32>,
+    /// The sets that grow with the cluster. `last_seen` lacks their elements.
+    large: Vec<String>,
+    /// When they are compared again.
+    large_due: Instant,
     /// Counters of tables that were replaced since.
     counted: BTreeMap<String, u64>,
 }
@@ -28,17 +57,44 @@ impl InstalledTables {
             nft: Nft::open()?,
             last_seen: BTreeMap::new(),
             checked: None,
+            large: Vec::new(),
+            large_due: Instant::now(),
             counted: BTreeMap::new(),
         })
     }
 
-    /// Whether no program has changed any rule since [`restore`](Self::restore) found the tables
-    /// complete. Reading them takes long if they are large.
+    /// Names the sets whose elements the caller changes itself, see [`Self::try_change`].
+    #[must_use]
+    pub fn with_large_sets(self, large: Vec<String>) -> Self {
+        Self { large, ..self }
+    }
+
+    /// Whether [`restore`](Self::restore) is unnecessary. Reading all elements takes long.
     ///
     /// # Errors
     /// The kernel does not answer.
     pub fn is_intact(&mut self) -> Result<bool, NftError> {
-        Ok(self.checked == Some(self.nft.generation()?))
+        if self.checked == Some(self.nft.generation()?) {
+            return Ok(true);
+        }
+        if Instant::now() >= self.large_due {
+            return Ok(false);
+        }
+        for (table, seen) in self
+            .last_seen
+            .iter()
+            .filter(|(_, seen)| !seen.chains.is_empty())
+        {
+            if self
+                .nft
+                .observe_without(table.family, &table.name, &self.large)?
+                .as_ref()
+                != Some(seen)
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Installs the tables if the kernel's differ. Returns whether another program had changed
@@ -47,7 +103,7 @@ impl InstalledTables {
     /// # Errors
     /// The kernel refuses. Then its rules are unchanged.
     pub fn restore(&mut self, tables: &[Table]) -> Result<bool, NftError> {
-        self.checked = None;
+        (self.checked, self.large_due) = (None, Instant::now());
         let generation = self.nft.generation()?;
         let mut steps = Vec::new();
         let mut lost = BTreeMap::new();
@@ -55,9 +111,13 @@ impl InstalledTables {
         for table in tables {
             let observed = self.nft.observe(table.family, &table.name)?;
             let of_table = plan(observed.as_ref(), table);
-            if !of_table.is_empty() {
-                let last_seen = self.last_seen.get(&table.reference());
-                is_changed |= last_seen.is_some_and(|seen| of_table != plan(Some(seen), table));
+            if !of_table.is_empty()
+                && let Some(mut seen) = self.last_seen.get(&table.reference()).cloned()
+            {
+                let sets = table.as_observed().sets.into_iter();
+                seen.sets
+                    .extend(sets.filter(|(name, _)| self.large.contains(name)));
+                is_changed |= of_table != plan(Some(&seen), table);
             }
             // The counters of a copy are from the time when it was saved.
             let has_counted = observed.is_some_and(|observed| !observed.is_copy());
@@ -71,6 +131,12 @@ impl InstalledTables {
             *self.counted.entry(name).or_default() += counted.packets;
         }
         self.remember(tables);
+        let large = tables
+            .iter()
+            .flat_map(|table| &table.sets)
+            .filter(|set| self.large.contains(&set.name));
+        let elements: usize = large.map(|set| set.elements.len()).sum();
+        self.large_due += PAUSE_PER_ELEMENT.mul_f64(elements.saturating_sub(QUICKLY_READ) as f64);
         self.checked = steps.is_empty().then_some(generation);
         Ok(is_changed)
     }
@@ -80,18 +146,24 @@ impl InstalledTables {
     /// # Errors
     /// As [`restore`](Self::restore).
     pub fn change(&mut self, tables: &[Table]) -> Result<(), NftError> {
-        let steps: Vec<_> = tables
+        // Another program may have changed a table.
+        self.try_change(tables, Vec::new())
+            .or_else(|_| self.restore(tables).map(drop))
+    }
+
+    /// Changes some of the tables, whose large sets are given empty. `of_large` changes the elements
+    /// of these sets in the same transaction.
+    ///
+    /// # Errors
+    /// The kernel refuses. [`restore`](Self::restore) may then succeed.
+    pub fn try_change(&mut self, tables: &[Table], of_large: Vec<Step>) -> Result<(), NftError> {
+        let steps = tables
             .iter()
-            .flat_map(|table| plan(self.last_seen.get(&table.reference()), table))
-            .collect();
-        match self.nft.apply(&steps) {
-            Ok(()) => {
-                self.remember(tables);
-                Ok(())
-            }
-            // Another program has changed a table.
-            Err(_) => self.restore(tables).map(drop),
-        }
+            .flat_map(|table| plan(self.last_seen.get(&table.reference()), table));
+        let steps: Vec<_> = of_large.into_iter().chain(steps).collect();
+        self.nft.apply(&steps)?;
+        self.remember(tables);
+        Ok(())
     }
 
     /// Deletes the tables with this name if they [are copies](Observed::is_copy). Returns whether
@@ -112,10 +184,17 @@ impl InstalledTables {
     }
 
     fn remember(&mut self, tables: &[Table]) {
-        let tables = tables.iter();
-        self.last_seen = tables
-            .map(|table| (table.reference(), table.as_observed()))
-            .collect();
+        for table in tables {
+            let mut seen = table.as_observed();
+            for (_, set) in seen
+                .sets
+                .iter_mut()
+                .filter(|(name, _)| self.large.contains(name))
+            {
+                set.elements.clear();
+            }
+            self.last_seen.insert(table.reference(), seen);
+        }
     }
 
     /// Packets that these tables have counted since the router started, by counter.

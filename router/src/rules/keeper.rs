@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use control::AttachmentRef;
 use hostnet::netlink::Netlink;
-use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Table};
+use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table};
 use hostnet::{iptables, sysctl};
 use ipnet::IpNet;
 use shortcut::Routed;
@@ -16,7 +16,7 @@ use wire::NextHop;
 
 use super::capture::log;
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
-use super::installed_tables::InstalledTables;
+use super::installed_tables::{InstalledTables, replace_elements};
 use super::route_counters::{RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, USED};
 use crate::rules::{
@@ -116,7 +116,7 @@ impl RulesKeeper {
     ) -> Result<Self, NftError> {
         Ok(Self {
             settings,
-            installed: InstalledTables::open()?,
+            installed: InstalledTables::open()?.with_large_sets(SwitchedPeers::set_names()),
             pods,
             outer: OuterInterfaces::default(),
             routes: PeerRoutes::default(),
@@ -325,14 +325,18 @@ impl RulesKeeper {
             self.routes = paths;
             return Ok(());
         }
+        let (old, new) = (&self.routes.switched, &paths.switched);
+        let (ended, started) = (old.without(new), new.without(old));
         // Elements that are removed lose their counters.
-        for hop in [NextHop::Direct, NextHop::Vxlan] {
-            if !counted_networks(&self.routes, hop).is_subset(&counted_networks(&paths, hop)) {
-                self.read_counters(hop)?;
-            }
+        if !self.routes.networks.is_subset(&paths.networks) {
+            self.read_counters(NextHop::Direct)?;
+        }
+        if !ended.used.is_empty() {
+            self.read_counters(NextHop::Vxlan)?;
         }
         let before = std::mem::replace(&mut self.routes, paths);
-        self.apply().inspect_err(|_| self.routes = before)
+        let steps = replace_elements(self.settings.table(), ended.sets(), started.sets());
+        self.apply(steps).inspect_err(|_| self.routes = before)
     }
 
     /// What a kernel path has sent to each network and received from it, since the router started.
@@ -381,7 +385,7 @@ impl RulesKeeper {
         let before = self.containers;
         change(&mut self.containers);
         match self.containers != before && self.is_installed {
-            true => self.apply(),
+            true => self.apply(Vec::new()),
             false => Ok(()),
         }
     }
@@ -393,7 +397,7 @@ impl RulesKeeper {
 
     /// Applies a change of the pods.
     fn apply_pods(&mut self) -> Result<(), NftError> {
-        self.apply()?;
+        self.apply(Vec::new())?;
         self.route_loopback();
         Ok(())
     }
@@ -414,10 +418,22 @@ impl RulesKeeper {
         }
     }
 
-    /// Applies a change without reading the kernel's rules first.
-    fn apply(&mut self) -> Result<(), NftError> {
-        let tables = self.tables();
-        self.installed.change(&tables)
+    /// Applies a change without reading the kernel's rules first. `of_peers` changes the sets of the
+    /// VXLAN devices' peers.
+    fn apply(&mut self, of_peers: Vec<Step>) -> Result<(), NftError> {
+        let sample = self.routes.switched.sample();
+        let all = std::mem::replace(&mut self.routes.switched, sample);
+        let (mut tables, large) = (self.tables(), SwitchedPeers::set_names());
+        self.routes.switched = all;
+        let sets = tables.iter_mut().flat_map(|table| &mut table.sets);
+        for set in sets.filter(|set| large.contains(&set.name)) {
+            set.elements.clear();
+        }
+        match self.is_installed && self.installed.try_change(&tables, of_peers).is_ok() {
+            true => Ok(()),
+            // Another program may have changed a table.
+            false => self.installed.restore(&self.tables()).map(drop),
+        }
     }
 
     /// Packets that the rules have dropped since the router started, by counter.

@@ -137,10 +137,13 @@ impl PacketRules {
         changed.is_some()
     }
 
-    /// Says which addresses in routed networks are those of nodes.
-    pub async fn set_nodes(&self, nodes: BTreeSet<IpAddr>) {
+    /// Says which addresses in routed networks are those of nodes. Returns whether the rules are in
+    /// place.
+    pub async fn set_nodes(&self, nodes: BTreeSet<IpAddr>) -> bool {
         let set = move |all: &mut PeerRoutes| all.nodes = nodes;
-        self.change(move |rules| rules.change_paths(set)).await;
+        self.change(move |rules| rules.change_paths(set))
+            .await
+            .is_some()
     }
 
     /// See [`RulesKeeper::carried`].

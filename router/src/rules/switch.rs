@@ -64,6 +64,41 @@ impl SwitchedPeers {
         }
     }
 
+    /// The peers that `other` lacks.
+    pub(super) fn without(&self, other: &Self) -> Self {
+        let used = self
+            .used
+            .iter()
+            .filter(|(at, id)| other.used.get(at) != Some(id));
+        Self {
+            admitted: &self.admitted - &other.admitted,
+            used: used.map(|(at, id)| (*at, *id)).collect(),
+        }
+    }
+
+    /// A few of the peers, which need the same rules as all of them.
+    pub(super) fn sample(&self) -> Self {
+        // IPv4 comes first.
+        let used = [self.used.first_key_value(), self.used.last_key_value()];
+        Self {
+            admitted: self.admitted.first().into_iter().copied().collect(),
+            used: used
+                .into_iter()
+                .flatten()
+                .map(|(at, id)| (*at, *id))
+                .collect(),
+        }
+    }
+
+    /// The names of [`Self::sets`].
+    pub(super) fn set_names() -> Vec<String> {
+        Self::default()
+            .sets()
+            .into_iter()
+            .map(|set| set.name)
+            .collect()
+    }
+
     /// The families of the underlay in which peers are in use.
     fn families(&self) -> impl Iterator<Item = IpFamily> {
         let is_used = |family: &IpFamily| self.used.keys().any(|address| family.has(*address));

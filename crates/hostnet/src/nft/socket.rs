@@ -247,6 +247,19 @@ impl Nft {
     /// # Errors
     /// If the kernel's rules cannot be read.
     pub fn observe(&mut self, family: Family, table: &str) -> Result<Option<Observed>, NftError> {
+        self.observe_without(family, table, &[])
+    }
+
+    /// Like [`observe`](Self::observe), but leaves these sets empty.
+    ///
+    /// # Errors
+    /// If the kernel's rules cannot be read.
+    pub fn observe_without(
+        &mut self,
+        family: Family,
+        table: &str,
+        skipped: &[String],
+    ) -> Result<Option<Observed>, NftError> {
         let chains = self.dump(
             "list chains",
             Kind::GetChain,
@@ -301,7 +314,7 @@ impl Nft {
         }
         for (name, mut set, is_dynamic) in sets {
             // Packets decide what a dynamic set holds.
-            if !is_dynamic {
+            if !is_dynamic && !skipped.contains(&name) {
                 set.elements = self.contents(family, table, &name, set.ranges)?;
             }
             observed.sets.insert(name, set);
