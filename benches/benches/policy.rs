@@ -65,7 +65,7 @@ fn cluster() -> Cluster {
                 name: index.to_string(),
                 node: (index / (PODS / NODES)).to_string(),
                 addresses: vec![IpAddr::V4((0x0a20_0000 + index).into())],
-                labels: labels(&[("app", index / NAMESPACES % 4), ("pod", index)]),
+                labels: Arc::new(labels(&[("app", index / NAMESPACES % 4), ("pod", index)])),
                 ports: Vec::new(),
             })
         })
@@ -88,7 +88,8 @@ fn compile(c: &mut Criterion) {
     policy.ingress = None;
     let after = cluster.compile("0");
     c.bench_function("policy, 10,000 pods, 1,000 policies: compare", |b| {
-        b.iter(|| black_box(before.may_forbid(&after)));
+        let update = before.update_to(after.clone());
+        b.iter(|| black_box(before.may_forbid(&update)));
     });
 }
 

@@ -243,7 +243,7 @@ fn cluster(count: u32) -> Cluster {
         name: number.to_string(),
         node: (number / (LOCAL + 1)).to_string(),
         addresses: vec![address(number).into()],
-        labels: Labels::from([("pod".to_owned(), number.to_string())]),
+        labels: Arc::new(Labels::from([("pod".to_owned(), number.to_string())])),
         ports: Vec::new(),
     };
     let policies = (0..namespaces).map(|number| {

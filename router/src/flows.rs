@@ -159,11 +159,12 @@ impl Table {
     pub fn read(
         &mut self,
         cluster: &Cluster,
+        inventory: Option<&Arc<crate::inventory::Snapshot>>,
         queues: BTreeMap<IpAddr, TcpQueues>,
         now: Duration,
     ) -> Reading<'_> {
         let sums = &mut self.sums;
-        sums.names = Arc::new(sums.names.next(cluster, now));
+        sums.names = Arc::new(sums.names.next(cluster, inventory, now));
         sums.flows.clear();
         (sums.others, sums.uncounted, sums.without_counters) = (None, 0, 0);
         self.readings += u32::from(self.counts);

@@ -4,10 +4,13 @@
 //! announcements. [`Inventory`] publishes them as a [`Snapshot`]. All else is pure.
 
 mod announcement;
+mod changes;
 mod handle;
+mod labels;
 mod lookup;
 mod names;
 mod nodes;
+mod peer_map;
 mod peers;
 mod ports;
 mod saved;
@@ -26,9 +29,11 @@ use wire::{PeerId, PeerName};
 use crate::rules::PodInterface;
 use announcement::Announcement;
 pub use handle::Inventory;
+use labels::LabelSets;
 pub use lookup::{Service, is_named, may_be_service, pods_named};
 pub use names::{LONGEST_NAME, NodeNames, valid_names};
 pub use nodes::{NodeAddress, NodeFacts, Nodes};
+use peer_map::PeerMap;
 pub use peers::{News, Peer};
 pub use ports::protocol_and_port;
 pub use workload::workload;
@@ -55,7 +60,10 @@ pub struct Snapshot {
     descriptions: BTreeMap<(String, String), Arc<PodDescription>>,
     /// Whether the API server has listed them since the start.
     is_listed: bool,
-    peers: BTreeMap<PeerId, Arc<Peer>>,
+    peers: PeerMap,
+    /// The peers by the subnets of their pods, and by their own addresses.
+    places: Arc<BTreeSet<(IpAddr, PeerId)>>,
+    labels: LabelSets,
     /// The number of announcements so far.
     announced: u64,
 }
@@ -100,7 +108,9 @@ impl Snapshot {
             pods: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             is_listed: false,
-            peers: BTreeMap::new(),
+            peers: PeerMap::default(),
+            places: Arc::default(),
+            labels: LabelSets::default(),
             announced: 0,
         }
     }
@@ -115,13 +125,10 @@ impl Snapshot {
         self.ranges
     }
 
-    /// Replaces the nodes of the Kubernetes cluster. Returns whether they have changed.
-    pub fn set_nodes(&mut self, nodes: &Nodes) -> bool {
-        let changed = *self.nodes != *nodes;
-        if changed {
-            self.nodes = Arc::new(nodes.clone());
-        }
-        changed
+    /// Replaces the nodes of the Kubernetes cluster. Returns true, for [`Inventory::update`].
+    pub fn set_nodes(&mut self, nodes: Arc<Nodes>) -> bool {
+        self.nodes = nodes;
+        true
     }
 
     /// Replaces this node's addresses, outside the overlay and on it. Returns whether they have
@@ -130,15 +137,16 @@ impl Snapshot {
         let changed = self.addresses != addresses;
         self.addresses = addresses;
         if changed {
-            self.drop_stale(self.announced);
+            self.drop_stale(self.addresses.iter().flatten().copied().collect());
         }
         changed
     }
 
     /// Adds a pod to this node. Returns true, for [`Inventory::update`].
     pub fn add_pod(&mut self, attachment: AttachmentRef, pod: OwnPod) -> bool {
+        let addresses = pod.interface.addresses.clone();
         self.pods.insert(attachment, Arc::new(pod));
-        self.drop_stale(self.announced);
+        self.drop_stale(addresses);
         true
     }
 
@@ -189,10 +197,21 @@ impl Snapshot {
     }
 
     /// The pod of another node with this address.
-    pub fn holder(&self, address: IpAddr) -> Option<&Pod> {
-        let mut pods = self.peers.values().flat_map(|peer| &peer.pods);
-        pods.find(|pod| pod.addresses.contains(&address))
-            .map(Arc::as_ref)
+    pub fn holder(&self, address: IpAddr) -> Option<&Arc<Pod>> {
+        let pods = self.peers_near(address).filter_map(|(_, peer)| {
+            let pod = peer
+                .pods
+                .iter()
+                .find(|pod| pod.addresses.contains(&address))?;
+            self.is_credible(pod).then_some((peer.number, pod))
+        });
+        Some(pods.max_by_key(|(number, _)| *number)?.1)
+    }
+
+    /// A hostile node could cut pods off from this one by announcing its addresses.
+    fn is_credible(&self, pod: &Pod) -> bool {
+        let is_own = |address| self.addresses.iter().any(|own| own.contains(address));
+        !pod.addresses.iter().any(is_own)
     }
 
     fn described(&self, pod: &PodRef) -> Option<&PodDescription> {
@@ -207,7 +226,14 @@ impl Snapshot {
 
     /// What this node announces to all others.
     pub fn announcements(&self) -> BTreeSet<Vec<u8>> {
-        let [addresses, overlay_addresses] = self.addresses.clone();
+        let [mut addresses, overlay_addresses] = self.addresses.clone();
+        // In a large cluster, most routers do not watch this one's Node.
+        let listed = self
+            .nodes
+            .get(self.node.as_str())
+            .into_iter()
+            .flat_map(|own| &own.addresses);
+        addresses.extend(listed.map(|has| has.address));
         let node = Announcement::node(addresses, overlay_addresses);
         let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
         let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
@@ -244,26 +270,36 @@ impl Snapshot {
 
     /// All pods and nodes, without policies. This node's pods come first.
     pub fn cluster(&self) -> Cluster {
-        let own = self.pods.values().map(|pod| Arc::new(self.pod(pod)));
+        let mut pods: Vec<_> = self.local_pods().collect();
         // Of two nodes that announce an address, the later one has it.
         let peers = self.peers_by_age().into_iter().rev();
         let others = peers.flat_map(|(_, peer)| &peer.pods);
-        // A hostile node could cut pods off from this one.
-        let is_own = |address| self.addresses.iter().any(|own| own.contains(address));
-        let others = others.filter(|pod| !pod.addresses.iter().any(is_own));
+        pods.extend(others.filter(|pod| self.is_credible(pod)).cloned());
         Cluster {
-            pods: own.chain(others.cloned()).collect(),
+            pods,
             nodes: self.nodes(),
             ..Cluster::default()
         }
     }
 
+    /// Only this node and its pods.
+    pub fn local(&self) -> Cluster {
+        Cluster {
+            pods: self.local_pods().collect(),
+            nodes: self.nodes_named(|name| name == self.node.as_str()),
+            ..Cluster::default()
+        }
+    }
+
+    fn local_pods(&self) -> impl Iterator<Item = Arc<Pod>> {
+        self.pods.values().map(|pod| Arc::new(self.pod(pod)))
+    }
+
     /// Those of these addresses that are in the range, and that no known pod has.
     pub fn unused(&self, mut addresses: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-        addresses.retain(|address| self.ranges.contains(*address));
-        let own = self.interfaces().flat_map(|pod| &pod.addresses);
-        let others = self.peers.values().flat_map(|peer| &peer.pods);
-        for used in own.chain(others.flat_map(|pod| &pod.addresses)) {
+        addresses
+            .retain(|address| self.ranges.contains(*address) && self.holder(*address).is_none());
+        for used in self.interfaces().flat_map(|pod| &pod.addresses) {
             addresses.remove(used);
         }
         addresses
@@ -284,7 +320,7 @@ impl Snapshot {
             name: pod.pod.name.clone(),
             node: self.node.to_string(),
             addresses: pod.interface.addresses.clone(),
-            labels,
+            labels: Arc::new(labels),
             ports,
         }
     }

@@ -3,6 +3,7 @@
 //! [`enforcement`] collects the inputs from [`watch`] or [`files`] and has the result enforced by
 //! [`keeper`]. All else is pure.
 
+mod compiled;
 pub mod enforcement;
 pub mod files;
 pub(crate) mod follow;
@@ -39,6 +40,8 @@ pub struct Policies {
     inventory: Inventory,
     /// Namespaces and policies.
     manifests: Manifests,
+    /// Grows when they may have changed.
+    revision: u64,
     /// Addresses of the range that belong to no pod.
     strangers: BTreeSet<IpAddr>,
 }
@@ -49,14 +52,15 @@ impl Policies {
         Self {
             inventory,
             manifests: Manifests::default(),
+            revision: 0,
             strangers: BTreeSet::new(),
         }
     }
 
     /// Continues with the result of [`Snapshot::save`]. Returns false if it cannot be read.
-    pub fn restore(&mut self, saved: &[u8]) -> bool {
+    pub fn restore(&mut self, saved: &[u8], journal: &[u8]) -> bool {
         self.inventory.update(|inventory| {
-            let Some(manifests) = inventory.restore(saved) else {
+            let Some(manifests) = inventory.restore(saved, journal) else {
                 return false;
             };
             for manifest in manifests {
@@ -75,6 +79,7 @@ impl Policies {
 
     /// See [`manifests`](Self::manifests).
     pub const fn manifests_mut(&mut self) -> &mut Manifests {
+        self.revision += 1;
         &mut self.manifests
     }
 
@@ -111,7 +116,27 @@ impl Policies {
         self.cluster_of(&self.inventory.snapshot(), &self.manifests, true)
     }
 
+    /// Whether a policy selects nodes by their labels.
+    pub fn selects_nodes(&self) -> bool {
+        let policies = self.manifests.cluster_policies(true);
+        let rules = policies.flat_map(|policy| policy.ingress.iter().chain(&policy.egress));
+        rules
+            .flat_map(|rule| &rule.rule.peers)
+            .any(|peer| matches!(peer, RulePeer::Nodes(_)))
+    }
+
     fn cluster_of(&self, inventory: &Snapshot, manifests: &Manifests, audited: bool) -> Cluster {
+        self.complete(inventory.cluster(), inventory, manifests, audited)
+    }
+
+    /// Adds the policies to pods and nodes of the inventory.
+    fn complete(
+        &self,
+        cluster: Cluster,
+        inventory: &Snapshot,
+        manifests: &Manifests,
+        audited: bool,
+    ) -> Cluster {
         let mut network_policies: Vec<NetworkPolicy> =
             manifests.network_policies(audited).cloned().collect();
         let mut cluster_policies: Vec<ClusterPolicy> =
@@ -126,7 +151,7 @@ impl Policies {
                 peers.extend(inventory.ranges().networks().map(RulePeer::NewPods));
             }
         }
-        let cluster = inventory.cluster();
+
         let own = cluster.pods.iter().take(inventory.interfaces().len());
         let unknown = own.filter(|pod| pod.labels.contains_key(UNKNOWN));
         let unknown: BTreeSet<_> = unknown.map(|pod| &pod.namespace).collect();

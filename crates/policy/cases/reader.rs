@@ -173,14 +173,17 @@ impl Template {
                 name: pod.to_owned(),
                 node: format!("node{}", index % 2),
                 addresses: vec![format!("10.32.0.{}", 10 + index).parse().unwrap()],
-                labels: self.pods.get(name).unwrap_or(labels).clone(),
+                labels: Arc::new(self.pods.get(name).unwrap_or(labels).clone()),
                 ports: ports.clone(),
             }));
         }
         for index in 0..2 {
             cluster.nodes.push(Node {
                 name: format!("node{index}"),
-                labels: Labels::from([("kubernetes.io/os".to_owned(), "linux".to_owned())]),
+                labels: Arc::new(Labels::from([(
+                    "kubernetes.io/os".to_owned(),
+                    "linux".to_owned(),
+                )])),
                 // Hosts often have addresses of both families.
                 addresses: [
                     format!("192.0.2.{}", 10 + index),

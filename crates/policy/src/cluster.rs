@@ -33,7 +33,7 @@ pub struct Cluster {
 }
 
 /// A pod with addresses of its own.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
     /// The namespace.
     pub namespace: String,
@@ -44,7 +44,7 @@ pub struct Pod {
     /// One address of each family.
     pub addresses: Vec<IpAddr>,
     /// The pod's own labels, without those of its namespace.
-    pub labels: Labels,
+    pub labels: Arc<Labels>,
     /// The ports that its containers name.
     pub ports: Vec<NamedPort>,
 }
@@ -55,7 +55,7 @@ pub struct Node {
     /// The name.
     pub name: String,
     /// The labels.
-    pub labels: Labels,
+    pub labels: Arc<Labels>,
     /// The addresses outside the overlay, from `status.addresses`.
     pub addresses: Vec<IpAddr>,
     /// The addresses on the bridge `weft`. Pods of other nodes see them if a NodePort forwards a

@@ -4,6 +4,8 @@
 
 mod areas;
 mod classes;
+mod incremental;
+mod kinds;
 mod limit;
 mod profile;
 mod rules;
@@ -12,9 +14,11 @@ mod work;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 pub use areas::areas;
 use classes::{Classes, Classifier};
+pub use incremental::{Claimant, Compiler};
 pub use limit::Closed;
 #[cfg(test)]
 pub(crate) use limit::WORK_FOR_EACH;
@@ -30,6 +34,8 @@ use crate::ports::PortSet;
 use crate::rules::Direction;
 use crate::tables::Tables;
 
+type Owners<'a> = BTreeMap<IpAddr, Owner<'a>>;
+
 impl Cluster {
     /// The tables that enforce the policies on the pods of this node.
     pub fn compile(&self, node: &str) -> Tables {
@@ -39,11 +45,21 @@ impl Cluster {
 
     /// The same, up to an amount of work.
     pub(crate) fn compile_within(&self, node: &str, limit: usize) -> Result<Tables, TooLarge> {
+        self.compile_for(&self.owners(), node, limit)
+    }
+
+    /// The same for these addresses, instead of those of the cluster's pods and nodes.
+    fn compile_for(
+        &self,
+        owners: &Owners<'_>,
+        node: &str,
+        limit: usize,
+    ) -> Result<Tables, TooLarge> {
         if self.network_policies.is_empty() && self.cluster_policies.is_empty() {
             return Ok(Tables::default());
         }
         let work = Work::up_to(limit);
-        let owners = self.owners();
+
         let local: Vec<_> = owners
             .iter()
             .filter_map(|(address, owner)| match owner {
@@ -78,11 +94,11 @@ impl Cluster {
             .flat_map(port_names)
             .collect();
 
-        let classifier = Classifier::new(self, node, &rules, names, &work)?;
+        let classifier = Classifier::new(self, owners, node, &rules, names, &work)?;
         let mut tables = Tables::default();
         let mut classes = Classes::default();
         classifier.add_networks(&mut tables, &mut classes)?;
-        classifier.add_peers(&owners, &mut tables, &mut classes)?;
+        classifier.add_peers(owners, &mut tables, &mut classes)?;
         let own: BTreeMap<_, _> = local
             .iter()
             .map(|&(address, pod)| {

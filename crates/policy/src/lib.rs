@@ -3,7 +3,7 @@
 //! A [`Cluster`] has pods, nodes and policies. [`Cluster::judge`] evaluates the policies for one
 //! connection, the way their documentation describes, and names the deciding rule.
 //! [`Cluster::compile`] returns the [`Tables`] from which the kernel of one node gets the same
-//! verdicts with a few lookups, however many policies there are.
+//! verdicts with a few lookups, however many policies there are. A [`Compiler`] follows changes.
 //!
 //! Policies are deserialized from Kubernetes manifests. [`calico::translate`] makes such manifests
 //! from Calico's policies. This crate does no I/O.
@@ -26,7 +26,7 @@ mod tests;
 extern crate self as policy;
 
 pub use cluster::{Cluster, NAMESPACE_NAME, Node, Owner, Pod};
-pub use compile::{Closed, areas};
+pub use compile::{Claimant, Closed, Compiler, areas};
 pub use id::{ClassId, PortSetId, ProfileId};
 pub use judge::{Connection, Decision, Judgement, Reason};
 pub use labels::{Labels, Operator, Requirement, Selector};
@@ -39,4 +39,4 @@ pub use rules::{
     Action, Block, ClusterPolicy, ClusterRule, Direction, Namespaces, NetworkPolicy, Peer,
     PodSelector, Rule, Tier,
 };
-pub use tables::{DirectionTables, Tables};
+pub use tables::{DirectionTables, Tables, Update};

@@ -37,7 +37,45 @@ pub struct DirectionTables {
     pub verdicts: BTreeMap<(ProfileId, ClassId), PortSetId>,
 }
 
+/// A change of [`Tables`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Update {
+    /// The entries of [`Tables::peers`] that change. `None` removes one.
+    pub peers: BTreeMap<IpAddr, Option<ClassId>>,
+    /// All other tables, if they may have changed.
+    pub rest: Option<Tables>,
+}
+
 impl Tables {
+    /// The change that leads to the next tables.
+    pub fn update_to(&self, mut next: Self) -> Update {
+        let new = std::mem::take(&mut next.peers);
+        let addresses = self.peers.keys().chain(new.keys());
+        let changed = addresses.filter(|address| self.peers.get(address) != new.get(address));
+        Update {
+            peers: changed
+                .map(|address| (*address, new.get(address).copied()))
+                .collect(),
+            rest: Some(next),
+        }
+    }
+
+    /// Applies a change. Returns the change that undoes it.
+    pub fn apply(&mut self, mut update: Update) -> Update {
+        let mut peers = std::mem::take(&mut self.peers);
+        if let Some(rest) = &mut update.rest {
+            std::mem::swap(self, rest);
+        }
+        for (address, class) in &mut update.peers {
+            *class = match *class {
+                Some(class) => peers.insert(*address, class),
+                None => peers.remove(address),
+            };
+        }
+        self.peers = peers;
+        update
+    }
+
     /// The verdict that the node's kernel finds for a connection.
     #[cfg(test)]
     pub(crate) fn allows(&self, connection: &Connection) -> bool {
@@ -62,8 +100,14 @@ impl Tables {
 
     /// The class of an address. `None` if no pod of the node has a profile.
     pub(crate) fn class(&self, address: IpAddr) -> Option<ClassId> {
-        let network = || Some(self.networks.range(..=address).next_back()?.1);
-        self.peers.get(&address).or_else(network).copied()
+        self.peers
+            .get(&address)
+            .copied()
+            .or_else(|| self.network(address))
+    }
+
+    fn network(&self, address: IpAddr) -> Option<ClassId> {
+        Some(*self.networks.range(..=address).next_back()?.1)
     }
 
     fn ports(
@@ -76,24 +120,29 @@ impl Tables {
         ports.map(|ports| &self.port_sets[ports])
     }
 
-    /// Whether the next tables may forbid what these allow, so that open connections must be judged
+    /// Whether a change may forbid what these tables allow, so that open connections must be judged
     /// again.
     ///
     /// That is assumed of all changes but one: a pod elsewhere comes or goes. This is frequent and
     /// rarely forbids anything, so the ports of its old and new class are compared.
-    pub fn may_forbid(&self, next: &Self) -> bool {
-        if has_new(&self.ingress.pods, &next.ingress.pods)
-            || has_new(&self.egress.pods, &next.egress.pods)
-            || has_new(&self.hairpin, &next.hairpin)
-            || self.networks != next.networks
-        {
+    pub fn may_forbid(&self, update: &Update) -> bool {
+        let next = update.rest.as_ref().unwrap_or(self);
+        let has_new_rules = |next: &Self| {
+            has_new(&self.ingress.pods, &next.ingress.pods)
+                || has_new(&self.egress.pods, &next.egress.pods)
+                || has_new(&self.hairpin, &next.hairpin)
+                || self.networks != next.networks
+        };
+        if update.rest.as_ref().is_some_and(has_new_rules) {
             return true;
         }
-        let addresses = self.peers.keys().chain(next.peers.keys());
-        let addresses =
-            addresses.filter(|address| self.peers.get(address) != next.peers.get(address));
-        let classes: BTreeSet<_> = addresses
-            .filter_map(|&address| self.class(address).zip(next.class(address)))
+        let classes: BTreeSet<_> = update
+            .peers
+            .iter()
+            .filter_map(|(&address, new)| {
+                self.class(address)
+                    .zip(new.or_else(|| next.network(address)))
+            })
             .collect();
         let directions = [(&self.ingress, &next.ingress), (&self.egress, &next.egress)];
         directions.into_iter().any(|(before, after)| {

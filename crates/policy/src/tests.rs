@@ -42,10 +42,10 @@ fn cluster() -> Cluster {
             name: name.to_owned(),
             node: format!("node{}", index % 2),
             addresses: vec![address(name)],
-            labels: match name {
+            labels: Arc::new(match name {
                 "dns" => labels(&[("app", name), ("k8s-app", "kube-dns")]),
                 _ => labels(&[("app", name)]),
-            },
+            }),
             ports: vec![NamedPort {
                 name: "http".to_owned(),
                 protocol: Protocol::Tcp,
@@ -56,7 +56,7 @@ fn cluster() -> Cluster {
     for name in ["node0", "node1"] {
         cluster.nodes.push(Node {
             name: name.to_owned(),
-            labels: labels(&[("kubernetes.io/hostname", name)]),
+            labels: Arc::new(labels(&[("kubernetes.io/hostname", name)])),
             addresses: vec![address(name)],
             overlay_addresses: vec![address(&format!("{name} weft"))],
         });

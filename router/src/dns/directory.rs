@@ -68,7 +68,12 @@ pub(super) fn project(pod: &Pod) -> Option<&str> {
 impl Directory {
     /// The names in an inventory.
     pub fn new(network: Network, inventory: &Snapshot) -> Self {
-        let peers = || inventory.peers().map(|(_, peer)| peer);
+        let named = inventory
+            .peers()
+            .map(|(_, peer)| peer)
+            .filter(|peer| !peer.names.is_empty());
+        let named: Vec<_> = named.collect();
+        let peers = || named.iter();
         let away = peers().filter(|peer| peer.is_away);
         let mut views = BTreeMap::new();
         for (pod, _) in inventory.own_pods() {

@@ -26,7 +26,7 @@ use super::resolver::{Names, OtherAddresses};
 use super::rules::{HOST_TCP, HostAskers, NameRules};
 use super::server::{Server, Service};
 use crate::host::Host;
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Snapshot};
 use crate::policies::enforcement::Enforcement;
 use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
 use crate::rules::firewall::Effect;
@@ -65,8 +65,8 @@ struct NameService {
     handles: Handles,
     changes: watch::Receiver<u64>,
     docker: watch::Receiver<Arc<DockerAskers>>,
-    /// The change of the inventory that the names are from.
-    change: Option<u64>,
+    /// The latest inventory that has the names of the directory.
+    seen: Option<Arc<Snapshot>>,
     /// The host's end of each named container's interface, with the container's addresses.
     ports: BTreeMap<String, Vec<IpAddr>>,
     /// Until when one of them is new.
@@ -95,7 +95,7 @@ impl Reconciler for NameService {
 
     async fn woken(&mut self) {
         tokio::select! {
-            () = changed(&mut self.changes) => {}
+            () = names_changed(&mut self.changes, &self.handles.inventory, &mut self.seen) => {}
             () = changed(&mut self.docker) => {}
             () = changed(&mut self.handles.gateways) => {}
             () = changed(&mut self.handles.lost_tables) => {}
@@ -138,6 +138,26 @@ impl Reconciler for NameService {
     }
 }
 
+/// Passes over changes of pods without names, such as those of Kubernetes.
+async fn names_changed(
+    changes: &mut watch::Receiver<u64>,
+    inventory: &Inventory,
+    seen: &mut Option<Arc<Snapshot>>,
+) {
+    loop {
+        changed(changes).await;
+        let current = inventory.snapshot();
+        if seen
+            .as_ref()
+            .is_none_or(|seen| current.has_other_names(seen))
+        {
+            return;
+        }
+        *seen = Some(current);
+        tokio::time::sleep(NameService::PAUSE).await;
+    }
+}
+
 impl NameService {
     fn new(handles: Handles) -> Self {
         let settings = &handles.settings;
@@ -152,7 +172,7 @@ impl NameService {
         Self {
             changes: handles.inventory.changes(),
             docker: handles.names.docker.subscribe(),
-            change: None,
+            seen: None,
             ports: BTreeMap::new(),
             settled: Instant::now(),
             keeper: Shared::new(NamesKeeper::new(&settings.bridge)),
@@ -167,11 +187,12 @@ impl NameService {
 
     /// Returns whether the names may have changed.
     fn read_inventory(&mut self) -> bool {
-        let change = Some(*self.changes.borrow_and_update());
-        if std::mem::replace(&mut self.change, change) == change {
+        self.changes.mark_unchanged();
+        let (handles, inventory) = (&self.handles, self.handles.inventory.snapshot());
+        let seen = self.seen.replace(Arc::clone(&inventory));
+        if seen.is_some_and(|seen| !inventory.has_other_names(&seen)) {
             return false;
         }
-        let (handles, inventory) = (&self.handles, self.handles.inventory.snapshot());
         let network = handles.settings.network.clone();
         handles.names.set(Directory::new(network, &inventory));
         let ports = inventory.named_interfaces();

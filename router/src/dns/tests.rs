@@ -39,9 +39,11 @@ fn container(project: Option<&str>, service: &str, node: &str, last: u8) -> Cont
         name: name.clone(),
         node: node.to_owned(),
         addresses: vec![IpAddr::from([10, 32, 0, last])],
-        labels: labels
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect(),
+        labels: Arc::new(
+            labels
+                .map(|(key, value)| (key.into(), value.into()))
+                .collect(),
+        ),
         ports: Vec::new(),
     };
     Container {
@@ -192,7 +194,7 @@ fn what_docker_answers_wrongly_is_reported() {
     let twice = [(Trouble::ContainerTwice, "shop/shop-db-3".to_owned())];
     assert_eq!(find("c", &all), twice);
     let labels = &mut Arc::make_mut(&mut all[3].pod).labels;
-    labels.insert("weft/replicated".to_owned(), String::new());
+    Arc::make_mut(labels).insert("weft/replicated".to_owned(), String::new());
     assert_eq!(find("c", &all), []);
 }
 

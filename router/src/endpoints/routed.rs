@@ -12,7 +12,7 @@ use wire::Trouble;
 use crate::driver::NodeHandle;
 use crate::driver::targets::Targets;
 use crate::host::Host;
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Snapshot};
 use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
@@ -93,6 +93,8 @@ pub(super) struct RoutedNodes {
     inventory: Inventory,
     changes: watch::Receiver<u64>,
     rules: PacketRules,
+    /// The inventory that the rules have.
+    applied: Option<Arc<Snapshot>>,
 }
 
 impl RoutedNodes {
@@ -102,6 +104,7 @@ impl RoutedNodes {
             inventory: inventory.clone(),
             changes: inventory.changes(),
             rules: rules.clone(),
+            applied: None,
         }
     }
 }
@@ -115,10 +118,17 @@ impl Reconciler for RoutedNodes {
     }
 
     async fn run(&mut self) -> Findings {
-        let nodes = self.inventory.snapshot().nodes().into_iter();
+        let inventory = self.inventory.snapshot();
+        let last = self.applied.replace(Arc::clone(&inventory));
+        if last.is_some_and(|last| !inventory.has_other_nodes(&last)) {
+            return Ok(Vec::new());
+        }
+        let nodes = inventory.nodes().into_iter();
         let mut addresses: BTreeSet<_> = nodes.flat_map(|node| node.addresses).collect();
         addresses.retain(|address| self.networks.iter().any(|net| net.contains(address)));
-        self.rules.set_nodes(addresses).await;
+        if !self.rules.set_nodes(addresses).await {
+            self.applied = None;
+        }
         Ok(Vec::new())
     }
 }

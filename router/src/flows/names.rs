@@ -10,7 +10,7 @@ use hostnet::nft::TrackedConnection;
 use ipnet::IpNet;
 use policy::{Cluster, Pod};
 
-use crate::inventory::{is_named, workload};
+use crate::inventory::{Snapshot, is_named, workload};
 
 /// How long the name of an ended pod is remembered. Its connections stay listed as long.
 const REMEMBERED: Duration = Duration::from_secs(120);
@@ -21,6 +21,8 @@ pub(super) struct Names {
     /// This node.
     pub(super) here: Arc<str>,
     owners: HashMap<IpAddr, Owner>,
+    /// Has the pods of other nodes, which `owners` need not repeat.
+    inventory: Option<Arc<Snapshot>>,
     /// When addresses were lately seen to pass from one pod to another.
     reused: HashMap<IpAddr, Duration>,
 }
@@ -46,12 +48,18 @@ impl Names {
         Self {
             here: here.into(),
             owners: HashMap::new(),
+            inventory: None,
             reused: HashMap::new(),
         }
     }
 
     /// The pods and nodes of the cluster, and the pods that have ended lately.
-    pub(super) fn next(&self, cluster: &Cluster, now: Duration) -> Self {
+    pub(super) fn next(
+        &self,
+        cluster: &Cluster,
+        inventory: Option<&Arc<Snapshot>>,
+        now: Duration,
+    ) -> Self {
         let mut owners = HashMap::with_capacity(self.owners.len());
         for pod in &cluster.pods {
             for address in &pod.addresses {
@@ -73,32 +81,62 @@ impl Names {
         owners.extend(loopback.map(|address| (address, Owner::Node(Arc::clone(&self.here)))));
         let mut reused = self.reused.clone();
         reused.retain(|_, since| now.saturating_sub(*since) < REMEMBERED);
-        for (address, owner) in &self.owners {
-            let Owner::Pod { pod, ended } = owner else {
-                continue;
-            };
-            if matches!(owners.get(address), Some(Owner::Pod { pod: new, .. }) if differ(pod, new))
-            {
-                reused.insert(*address, now);
-            }
-            let ended = ended.unwrap_or(now);
-            if now.saturating_sub(ended) < REMEMBERED {
-                owners.entry(*address).or_insert_with(|| Owner::Pod {
-                    pod: Arc::clone(pod),
-                    ended: Some(ended),
-                });
-            }
-        }
         let here = Arc::clone(&self.here);
-        Self {
+        let mut next = Self {
             here,
             owners,
+            inventory: inventory.cloned(),
             reused,
+        };
+
+        let kept = self
+            .owners
+            .iter()
+            .filter_map(|(address, owner)| match owner {
+                Owner::Pod { pod, ended } => Some((*address, pod, ended.unwrap_or(now))),
+                Owner::Node(_) => None,
+            });
+        let changed = inventory
+            .iter()
+            .zip(&self.inventory)
+            .flat_map(|(new, old)| new.changed_peers(old));
+        let changed = changed
+            .filter_map(|(_, [old, _])| old)
+            .flat_map(|peer| &peer.pods);
+        let changed = changed.flat_map(|pod| {
+            pod.addresses
+                .iter()
+                .map(move |address| (*address, pod, now))
+        });
+        for (address, pod, ended) in kept.chain(changed) {
+            match next.owner(address) {
+                Some(Owner::Pod { pod: new, .. }) if differ(pod, &new) => {
+                    next.reused.insert(address, now);
+                }
+                None if now.saturating_sub(ended) < REMEMBERED => {
+                    next.owners.insert(
+                        address,
+                        Owner::Pod {
+                            pod: Arc::clone(pod),
+                            ended: Some(ended),
+                        },
+                    );
+                }
+                _ => {}
+            }
         }
+        next
+    }
+
+    fn owner(&self, address: IpAddr) -> Option<Owner> {
+        self.owners.get(&address).cloned().or_else(|| {
+            let pod = Arc::clone(self.inventory.as_ref()?.holder(address)?);
+            Some(Owner::Pod { pod, ended: None })
+        })
     }
 
     pub(super) fn end(&self, address: IpAddr) -> End {
-        let owner = self.owners.get(&address).cloned();
+        let owner = self.owner(address);
         End { address, owner }
     }
 
@@ -112,7 +150,7 @@ impl Names {
                 name: name.to_owned(),
                 node: String::new(),
                 addresses: Vec::new(),
-                labels: policy::Labels::new(),
+                labels: Arc::default(),
                 ports: Vec::new(),
             });
             let ended = Some(Duration::ZERO);
@@ -123,7 +161,7 @@ impl Names {
 
     /// Whether a pod runs with this address, and if so whether on this node.
     pub(super) fn runs_here(&self, address: IpAddr) -> Option<bool> {
-        match self.owners.get(&address)? {
+        match self.owner(address)? {
             Owner::Pod { pod, ended: None } => Some(*pod.node == *self.here),
             Owner::Pod { .. } | Owner::Node(_) => None,
         }
@@ -131,7 +169,7 @@ impl Names {
 
     /// Whether the last owner of this address was a pod that has ended.
     pub(super) fn has_ended(&self, address: IpAddr) -> bool {
-        let owner = self.owners.get(&address);
+        let owner = self.owner(address);
         matches!(owner, Some(Owner::Pod { ended: Some(_), .. }))
     }
 
@@ -143,8 +181,7 @@ impl Names {
 
     /// The IPv4 address of the pod with this IPv6 address.
     pub(super) fn ipv4_of(&self, address: IpAddr) -> Option<IpAddr> {
-        let Owner::Pod { pod, .. } = self.owners.get(&address).filter(|_| address.is_ipv6())?
-        else {
+        let Owner::Pod { pod, .. } = self.owner(address).filter(|_| address.is_ipv6())? else {
             return None;
         };
         pod.addresses.iter().copied().find(IpAddr::is_ipv4)
@@ -152,7 +189,7 @@ impl Names {
 
     /// Whether another pod has the end's address by now.
     pub(super) fn has_replaced(&self, end: &End) -> bool {
-        match (self.owners.get(&end.address), &end.owner) {
+        match (&self.owner(end.address), &end.owner) {
             (Some(Owner::Pod { pod, .. }), Some(Owner::Pod { pod: then, .. })) => differ(pod, then),
             (Some(Owner::Pod { .. }), _) => true,
             _ => false,
@@ -163,10 +200,10 @@ impl Names {
     /// that forwards it to a pod elsewhere. The pod sees that node's address then.
     pub(super) fn reports(&self, connection: &TrackedConnection) -> bool {
         let [client, server] =
-            [connection.client, connection.server].map(|address| self.owners.get(&address));
+            [connection.client, connection.server].map(|address| self.owner(address));
         match (client, server) {
             (Some(Owner::Pod { pod, .. }), _) => *pod.node == *self.here,
-            (Some(Owner::Node(node)), Some(Owner::Pod { .. })) => *node == self.here,
+            (Some(Owner::Node(node)), Some(Owner::Pod { .. })) => node == self.here,
             (None, Some(Owner::Pod { pod, .. })) => {
                 connection.asked != connection.server || *pod.node == *self.here
             }

@@ -216,7 +216,11 @@ impl Reconciler for Readings {
                 .into_iter()
                 .filter_map(inspect)
                 .collect();
-            let mut reading = table.read(&snapshot.cluster(), queues, begun - started);
+            let cluster = policy::Cluster {
+                nodes: snapshot.nodes(),
+                ..snapshot.local()
+            };
+            let mut reading = table.read(&cluster, Some(&snapshot), queues, begun - started);
             let bypassed = shortcut.bypassed();
             let add = |one: &_| reading.add(&bypassed.complete(one));
             let listed: Result<(), NftError> = Nft::open().and_then(|mut nft| nft.connections(add));

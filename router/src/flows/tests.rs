@@ -31,7 +31,7 @@ fn pod(name: &str, node: &str, address: &str) -> Arc<Pod> {
         name: name.to_owned(),
         node: node.to_owned(),
         addresses: vec![ip(address)],
-        labels: label.into_iter().collect(),
+        labels: Arc::new(label.into_iter().collect()),
         ports: Vec::new(),
     })
 }
@@ -39,7 +39,7 @@ fn pod(name: &str, node: &str, address: &str) -> Arc<Pod> {
 fn node(name: &str, underlay: &str, overlay: &str) -> Node {
     Node {
         name: name.to_owned(),
-        labels: Labels::new(),
+        labels: Arc::new(Labels::new()),
         addresses: vec![ip(underlay)],
         overlay_addresses: vec![ip(overlay)],
     }
@@ -81,7 +81,7 @@ fn connection(client: &str, server: &str, [sent, received]: [u64; 2]) -> Tracked
 }
 
 fn read(table: &mut Table, at: Duration, connections: &[TrackedConnection]) {
-    let mut reading = table.read(&cluster(), BTreeMap::new(), at);
+    let mut reading = table.read(&cluster(), None, BTreeMap::new(), at);
     connections.iter().for_each(|one| reading.add(one));
     reading.end();
 }
@@ -124,7 +124,7 @@ fn a_failure_of_ipv6_alone_says_so() {
             ..connection(six[0], six[1], [0, 0])
         };
         for at in [SECOND, 9 * SECOND] {
-            let mut reading = table.read(&cluster, BTreeMap::new(), at);
+            let mut reading = table.read(&cluster, None, BTreeMap::new(), at);
             reading.add(&connection(WEB, DB, [0, 0]));
             reading.add(&over_ipv6);
             reading.end();
@@ -185,7 +185,7 @@ fn a_flow_that_another_node_denies_is_one_row() {
 fn ended_pods_keep_their_names_for_two_minutes() {
     let mut table = Table::new("node-1");
     let mut name_at = |secs, cluster: &Cluster| {
-        let mut reading = table.read(cluster, BTreeMap::new(), secs * SECOND);
+        let mut reading = table.read(cluster, None, BTreeMap::new(), secs * SECOND);
         reading.add(&connection(WEB, DB, [0, 0]));
         reading.end();
         shown(&table.sums().answer(&all(FlowsBy::Pod), &[], secs * SECOND))

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use policy::{Labels, NamedPort, Pod, Protocol};
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ pub(super) struct AnnouncedPod {
     name: String,
     addresses: Vec<IpAddr>,
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    labels: Labels,
+    pub(super) labels: Arc<Labels>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     ports: Vec<(String, String, u16)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -85,12 +86,15 @@ impl AnnouncedPod {
                 port,
             })
         });
+        let (mut ports, mut addresses): (Vec<_>, _) = (ports.collect(), self.addresses);
+        ports.shrink_to_fit();
+        addresses.shrink_to_fit();
         Pod {
-            ports: ports.collect(),
+            ports,
             namespace: self.namespace,
             name: self.name,
             node: node.to_string(),
-            addresses: self.addresses,
+            addresses,
             labels: self.labels,
         }
     }

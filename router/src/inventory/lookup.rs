@@ -103,7 +103,7 @@ mod tests {
                 name: name.to_owned(),
                 node: "node-1".to_owned(),
                 addresses: vec![[10, 32, 0, number].into()],
-                labels: labels.map(|(key, value)| (key.into(), value.into())).into(),
+                labels: Arc::new(labels.map(|(key, value)| (key.into(), value.into())).into()),
                 ports: Vec::new(),
             })
         };

@@ -48,6 +48,11 @@ impl NodeNames {
         Self(named.into())
     }
 
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Each name with its container.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Arc<Pod>)> {
         self.0.iter().map(|(name, pod)| (&**name, pod))

@@ -1,7 +1,8 @@
 //! The nodes, as the API server describes them and as they announce themselves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use policy::{Labels, Node};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ pub struct NodeFacts {
     #[serde(default)]
     pub is_out_of_service: bool,
     /// The labels, for network policies.
-    pub labels: Labels,
+    pub labels: Arc<Labels>,
 }
 
 /// An address of a node.
@@ -39,40 +40,39 @@ pub type Nodes = BTreeMap<String, NodeFacts>;
 impl Snapshot {
     /// Nodes have labels in Kubernetes only. What they announce is known without it, too.
     pub fn nodes(&self) -> Vec<Node> {
-        let mut nodes: BTreeMap<&str, Node> = BTreeMap::new();
-        let mut add = |name, [outside, overlay]: [Vec<IpAddr>; 2], labels: Option<&Labels>| {
-            let node = nodes.entry(name).or_insert_with(|| Node {
-                name: name.to_owned(),
-                labels: Labels::new(),
-                addresses: Vec::new(),
-                overlay_addresses: Vec::new(),
-            });
+        self.nodes_named(|_| true)
+    }
+
+    pub(super) fn nodes_named(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Node> {
+        let new = |name: &str, labels| Node {
+            name: name.to_owned(),
+            labels,
+            addresses: Vec::new(),
+            overlay_addresses: Vec::new(),
+        };
+        let listed = self.nodes.iter().filter(|(name, _)| is_wanted(name));
+        let listed = listed.map(|(name, facts)| {
+            let addresses = facts.addresses.iter().map(|has| has.address).collect();
+            (
+                name.as_str(),
+                Node {
+                    addresses,
+                    ..new(name, Arc::clone(&facts.labels))
+                },
+            )
+        });
+        let mut nodes: BTreeMap<_, _> = listed.collect();
+        let announced = self
+            .peers()
+            .map(|(_, peer)| (peer.name.as_str(), &peer.addresses));
+        let announced = announced.chain([(self.node.as_str(), &self.addresses)]);
+        for (name, [outside, overlay]) in announced.filter(|(name, _)| is_wanted(name)) {
+            let node = nodes
+                .entry(name)
+                .or_insert_with(|| new(name, Arc::default()));
             node.addresses.extend(outside);
             node.overlay_addresses.extend(overlay);
-            node.labels.extend(
-                labels
-                    .into_iter()
-                    .flatten()
-                    .map(|(key, value)| (key.clone(), value.clone())),
-            );
-        };
-        for (name, facts) in &*self.nodes {
-            let addresses = facts.addresses.iter().map(|has| has.address);
-            add(name, [addresses.collect(), Vec::new()], Some(&facts.labels));
         }
-        let list = |addresses: &BTreeSet<IpAddr>| addresses.iter().copied().collect();
-        for peer in self.peers.values() {
-            add(
-                peer.name.as_str(),
-                peer.addresses.each_ref().map(list),
-                None,
-            );
-        }
-        add(
-            self.node.as_str(),
-            self.addresses.each_ref().map(list),
-            None,
-        );
         nodes.into_values().collect()
     }
 }

@@ -3,9 +3,8 @@
 //! It stays valid while a node's router is away. But that node cannot say that a pod has ended. So
 //! it loses each address that has got a newer owner.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use node::Record;
@@ -30,12 +29,13 @@ pub struct Peer {
     /// Its name.
     pub name: PeerName,
     /// Grows with each announcement of any node.
-    number: u64,
+    pub(super) number: u64,
     /// Whether its router is away.
     pub is_away: bool,
     /// Its addresses outside the overlay, and on its bridge.
     pub addresses: [BTreeSet<IpAddr>; 2],
-    pub(super) pods: Vec<Arc<Pod>>,
+    /// Its pods.
+    pub pods: Vec<Arc<Pod>>,
     /// The names of its containers.
     pub names: NodeNames,
 }
@@ -46,12 +46,28 @@ impl Peer {
         self.addresses.iter().flatten().chain(of_pods)
     }
 
-    /// Removes these addresses, and the pods that have one of them.
-    fn give_up(&mut self, taken: &HashSet<IpAddr>) {
+    /// Its keys in the index of addresses.
+    fn places(&self) -> BTreeSet<IpAddr> {
+        let of_pods = self
+            .pods
+            .iter()
+            .flat_map(|pod| &pod.addresses)
+            .copied()
+            .map(subnet);
+        self.addresses
+            .iter()
+            .flatten()
+            .copied()
+            .chain(of_pods)
+            .collect()
+    }
+
+    /// Removes this address, and the pods that have it.
+    fn give_up(&mut self, taken: IpAddr) {
         for addresses in &mut self.addresses {
-            addresses.retain(|address| !taken.contains(address));
+            addresses.remove(&taken);
         }
-        let is_valid = |pod: &Pod| !pod.addresses.iter().any(|address| taken.contains(address));
+        let is_valid = |pod: &Pod| !pod.addresses.contains(&taken);
         let before = self.pods.len();
         self.pods.retain(|pod| is_valid(pod));
         if self.pods.len() < before {
@@ -60,27 +76,34 @@ impl Peer {
     }
 }
 
+/// The first of the 256 addresses around this one. They are usually the block of one node.
+fn subnet(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() & !0xff).into(),
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !0xff).into(),
+    }
+}
+
 impl Snapshot {
     /// Applies events about other nodes, the oldest first.
     pub fn update_peers(&mut self, news: impl IntoIterator<Item = (PeerId, News)>) {
-        let mut since = self.announced;
         for (id, news) in news {
             match news {
-                News::Announced(_, records) if records.is_empty() => drop(self.peers.remove(&id)),
+                News::Announced(_, records) if records.is_empty() => self.set_peer(id, None),
                 News::Announced(name, records) => {
                     let records = records.iter();
                     let records = records.filter_map(|record| Announcement::decode(record));
                     self.set_announced(id, name, records, false);
                 }
                 News::Away => {
-                    if let Some(peer) = self.peers.get_mut(&id) {
+                    if let Some(peer) = self.peers.part_mut(id).get_mut(&id) {
                         Arc::make_mut(peer).is_away = true;
-                        since = 0;
+                        let addresses = peer.all_addresses().copied().collect();
+                        self.drop_stale(addresses);
                     }
                 }
             }
         }
-        self.drop_stale(since);
     }
 
     /// The other nodes whose announcements are known.
@@ -90,12 +113,12 @@ impl Snapshot {
 
     /// What another node has announced.
     pub fn peer(&self, id: PeerId) -> Option<&Peer> {
-        self.peers.get(&id).map(Arc::as_ref)
+        self.peers.get(id).map(Arc::as_ref)
     }
 
     /// Whether the router of another node is away. After a start, all are until they announce.
     pub fn has_away_peers(&self) -> bool {
-        self.peers.values().any(|peer| peer.is_away)
+        self.peers().any(|(_, peer)| peer.is_away)
     }
 
     /// The other nodes in the order of their last announcements.
@@ -105,26 +128,62 @@ impl Snapshot {
         peers
     }
 
-    /// Nodes that are away lose the addresses that this node or a later announcement has. So their
-    /// labels do not apply again when the newer pod ends. They have lost those of the announcements
-    /// up to the number `since` already.
-    pub(super) fn drop_stale(&mut self, since: u64) {
-        if !self.has_away_peers() {
-            return;
-        }
-        let own = self.interfaces().flat_map(|pod| &pod.addresses);
-        let own = self.addresses.iter().flatten().chain(own);
-        let mut taken: HashSet<_> = own.copied().collect();
-        let mut peers: Vec<_> = self.peers.values_mut().collect();
-        peers.sort_unstable_by_key(|peer| Reverse(peer.number));
-        for peer in peers {
-            if peer.is_away && peer.all_addresses().any(|address| taken.contains(address)) {
-                Arc::make_mut(peer).give_up(&taken);
+    /// The peers that may have this address.
+    pub(super) fn peers_near(&self, address: IpAddr) -> impl Iterator<Item = (PeerId, &Peer)> {
+        let at = |key| {
+            self.places
+                .range((key, PeerId([0; 8]))..=(key, PeerId([u8::MAX; 8])))
+        };
+        let found = at(address).chain(at(subnet(address)));
+        found.filter_map(|(_, id)| Some((*id, self.peer(*id)?)))
+    }
+
+    /// Nodes that are away lose those of these addresses that this node or a later announcement has.
+    /// So their labels do not apply again when the newer pod ends.
+    pub(super) fn drop_stale(&mut self, addresses: Vec<IpAddr>) {
+        for address in addresses {
+            if !self.peers_near(address).any(|(_, peer)| peer.is_away) {
+                continue;
             }
-            if peer.number > since {
-                taken.extend(peer.all_addresses());
+            let own = self.interfaces().flat_map(|pod| &pod.addresses);
+            let is_own = self
+                .addresses
+                .iter()
+                .flatten()
+                .chain(own)
+                .any(|own| *own == address);
+            let holders = || {
+                self.peers_near(address)
+                    .filter(|(_, peer)| peer.all_addresses().any(|has| *has == address))
+            };
+            let latest = holders()
+                .map(|(_, peer)| peer.number)
+                .max()
+                .filter(|_| !is_own);
+            let stale = holders().filter(|(_, peer)| peer.is_away && Some(peer.number) != latest);
+            for (id, mut peer) in stale
+                .map(|(id, peer)| (id, peer.clone()))
+                .collect::<Vec<_>>()
+            {
+                peer.give_up(address);
+                self.set_peer(id, Some(peer));
             }
         }
+    }
+
+    fn set_peer(&mut self, id: PeerId, peer: Option<Peer>) {
+        let [old, new] =
+            [self.peer(id), peer.as_ref()].map(|peer| peer.map(Peer::places).unwrap_or_default());
+        for place in old.difference(&new) {
+            Arc::make_mut(&mut self.places).remove(&(*place, id));
+        }
+        for place in new.difference(&old) {
+            Arc::make_mut(&mut self.places).insert((*place, id));
+        }
+        match peer {
+            Some(peer) => self.peers.part_mut(id).insert(id, Arc::new(peer)),
+            None => self.peers.part_mut(id).remove(&id),
+        };
     }
 
     pub(super) fn set_announced(
@@ -151,6 +210,7 @@ impl Snapshot {
                 }
                 Announcement::Pod(mut pod) => {
                     names.push(std::mem::take(&mut pod.names));
+                    self.labels.share(&mut pod.labels);
                     peer.pods.push(Arc::new(pod.on(&peer.name)));
                 }
             }
@@ -158,7 +218,9 @@ impl Snapshot {
         let inside: Vec<_> = peer.pods.iter().map(|pod| self.inside(pod)).collect();
         let named = inside.iter().zip(names.iter().map(Vec::as_slice));
         peer.names = NodeNames::new(named.filter(|(pod, _)| !pod.addresses.is_empty()));
-        self.peers.insert(id, Arc::new(peer));
+        let addresses = peer.all_addresses().copied().collect();
+        self.set_peer(id, Some(peer));
+        self.drop_stale(addresses);
     }
 
     /// A pod without its addresses outside of the ranges. A member must not lead containers there

@@ -76,7 +76,10 @@ fn readers_keep_their_snapshot_and_share_its_pods() {
     let is_node = |all: &Snapshot| matches!(all.cluster().owner(address), policy::Owner::Node(_));
     assert!(is_node(&after) && !is_node(&before));
     let id = PeerId([2; 8]);
-    assert!(Arc::ptr_eq(&before.peers[&id], &after.peers[&id]));
+    assert!(Arc::ptr_eq(
+        before.peers.get(id).unwrap(),
+        after.peers.get(id).unwrap()
+    ));
 
     inventory.announced(id, "n2".parse().unwrap(), Vec::new());
     assert!(changes.has_changed().unwrap());

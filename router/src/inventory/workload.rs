@@ -60,7 +60,7 @@ mod tests {
                 name: name.to_owned(),
                 node: "node-1".to_owned(),
                 addresses: Vec::new(),
-                labels: labels.into_iter().collect(),
+                labels: std::sync::Arc::new(labels.into_iter().collect()),
                 ports: Vec::new(),
             };
             assert_eq!(workload(&pod), expected, "{name} {label:?}");

@@ -9,15 +9,13 @@ mod denied;
 mod saved;
 mod strangers;
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use control::{ApiError, PodRef};
 use hostnet::nft::{Nft, NftError};
-use policy::{Closed, Cluster};
+use policy::{Closed, Tables};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use wire::Trouble;
@@ -25,9 +23,10 @@ use wire::Trouble;
 use crate::conditions::Conditions;
 use crate::inventory::Inventory;
 use crate::policies::Policies;
+use crate::policies::compiled::Compiled;
 use crate::policies::keeper::PolicyKeeper;
 use crate::policies::rules::{Enforced, PolicyRules};
-use crate::rules::{PodInterface, TableKind};
+use crate::rules::TableKind;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
@@ -60,21 +59,12 @@ pub struct Enforcement {
     unknown: Shared<(u64, Vec<PodRef>)>,
     /// The last change that the kernel enforces.
     enforced: Shared<Option<u64>>,
+    /// `None` without policies, and if the kernel has missed a change.
+    compiled: Shared<Option<Compiled>>,
     /// The policies that are too large.
     closed: Shared<Closed>,
     conditions: Conditions,
     shortcut: Shortcut,
-}
-
-/// The pods to which the audited policies would apply.
-fn audited_pods(enforced: &Cluster, all: &Cluster, own: &[PodInterface]) -> BTreeSet<IpAddr> {
-    let own: BTreeSet<_> = own.iter().flat_map(|pod| &pod.addresses).collect();
-    let pods = enforced.pods.iter();
-    let pods = pods.filter(|pod| pod.addresses.iter().any(|address| own.contains(address)));
-    let audited = pods.filter(|pod| !enforced.applies_alike(all, pod));
-    audited
-        .flat_map(|pod| pod.addresses.iter().copied())
-        .collect()
 }
 
 /// How much is known after a start. Until it is enough, the kernel keeps the rules of the last run.
@@ -128,6 +118,7 @@ impl Enforcement {
             strangers: Shared::default(),
             unknown: Shared::default(),
             enforced: Shared::default(),
+            compiled: Shared::default(),
             closed: Shared::default(),
             conditions,
             shortcut,
@@ -287,19 +278,40 @@ impl Enforcement {
         if *self.enforced.lock() == Some(change) {
             return Ok(());
         }
-        let (inventory, mut cluster, with_audited) = self.read(|policies| {
-            let (inventory, manifests) = (self.inventory.snapshot(), policies.manifests());
-            let cluster = |audited| policies.cluster_of(&inventory, manifests, audited);
+        let (inventory, last) = (self.inventory.snapshot(), self.compiled.lock().take());
+        let pods = inventory.interfaces().cloned().collect();
+        if self.read(|policies| policies.manifests().policies() == 0) {
             // Without policies, the pods of other nodes do not matter.
-            let enforced = (manifests.policies() > 0).then(|| cluster(false));
-            let with_audited = manifests.has_audited().then(|| cluster(true));
-            (inventory, enforced.unwrap_or_default(), with_audited)
-        });
-        let pods: Vec<_> = inventory.interfaces().cloned().collect();
-        let audited =
-            with_audited.map_or_else(BTreeSet::new, |all| audited_pods(&cluster, &all, &pods));
-        let mut closed = self.closed.lock().clone();
-        let verdicts = cluster.compile_or_close(inventory.node().as_str(), &mut closed);
+            self.set_closed(Closed::default());
+            keeper.enforce(Enforced {
+                pods,
+                ..Enforced::default()
+            })?;
+        } else {
+            let is_first = last.is_none();
+            let mut compiled = last.unwrap_or_else(|| Compiled::new(&inventory));
+            let update = compiled.update(&self.policies, &inventory);
+            let audited = compiled.audited.clone();
+            self.set_closed(compiled.closed().clone());
+            if is_first {
+                let mut verdicts = Tables::default();
+                verdicts.apply(update);
+                keeper.enforce(Enforced {
+                    verdicts,
+                    audited,
+                    pods,
+                })?;
+            } else {
+                keeper.update(update, audited, pods)?;
+            }
+            *self.compiled.lock() = Some(compiled);
+        }
+        self.shortcut.invalidate();
+        *self.enforced.lock() = Some(change);
+        Ok(())
+    }
+
+    fn set_closed(&self, closed: Closed) {
         let names = closed.names();
         match names.first() {
             None => self.conditions.clear(Trouble::PolicyTooLarge),
@@ -317,14 +329,6 @@ impl Enforcement {
             }
         }
         *self.closed.lock() = closed;
-        keeper.enforce(Enforced {
-            verdicts,
-            audited,
-            pods,
-        })?;
-        self.shortcut.invalidate();
-        *self.enforced.lock() = Some(change);
-        Ok(())
     }
 
     /// Restores the kernel's rules if another program has changed them.

@@ -15,7 +15,7 @@ use super::files::PolicyFiles;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Snapshot};
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::Settings;
@@ -55,7 +55,8 @@ pub(crate) fn follow(
         node: node.clone(),
         changes: enforcement.changes(),
         progress: enforcement.follow_progress(),
-        is_announcing: false,
+        announced: None,
+        left_out: 0,
     });
     tasks.keep(Meeting {
         enforcement: enforcement.clone(),
@@ -102,7 +103,9 @@ struct Enforcer {
     node: NodeHandle,
     changes: watch::Receiver<u64>,
     progress: watch::Receiver<Progress>,
-    is_announcing: bool,
+    /// The inventory of the last run that could announce, and the number of pods that did not fit.
+    announced: Option<Arc<Snapshot>>,
+    left_out: usize,
 }
 
 impl Reconciler for Enforcer {
@@ -123,13 +126,16 @@ impl Reconciler for Enforcer {
     async fn run(&mut self) -> Findings {
         let enforcement = &self.enforcement;
         self.changes.mark_unchanged();
-        self.is_announcing = self.is_announcing || enforcement.may_announce();
-        let mut left_out = 0;
-        if self.is_announcing {
-            let records = self.inventory.snapshot().announcements();
-            left_out = node::left_out(&records);
-            self.node.announce(records).await;
+        if self.announced.is_some() || enforcement.may_announce() {
+            let inventory = self.inventory.snapshot();
+            let last = self.announced.replace(Arc::clone(&inventory));
+            if last.is_none_or(|last| inventory.has_other_announcements(&last)) {
+                let records = inventory.announcements();
+                self.left_out = node::left_out(&records);
+                self.node.announce(records).await;
+            }
         }
+        let left_out = self.left_out;
         // The condition says why it failed.
         let _ = enforcement.enforce().await;
         let left_out = (left_out > 0).then(|| {
@@ -199,11 +205,17 @@ impl Meeting {
     /// ones. Returns the message if it takes too long.
     async fn meet(&self) -> Option<String> {
         let (enforcement, time) = (&self.enforcement, self.started.elapsed());
-        let view = self.node.view().await?;
+        let (is_seeking, mut unannounced) = self
+            .node
+            .read(|node, now| {
+                let mesh = node.mesh();
+                (
+                    mesh.size() == 1 && !mesh.targets(now).is_empty(),
+                    node.unannounced(),
+                )
+            })
+            .await?;
         let has_policies = enforcement.read(|policies| policies.manifests().policies() > 0);
-        let is_connected = view.peers.iter().any(|peer| peer.hops.is_some());
-        let is_seeking = !view.targets.is_empty() && !is_connected;
-        let mut unannounced = view.unannounced;
         if enforcement.is_restored() {
             let lacks_peers =
                 is_seeking || !unannounced.is_empty() || self.inventory.snapshot().has_away_peers();

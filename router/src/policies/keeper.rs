@@ -1,9 +1,14 @@
 //! Keeps the rules that enforce network policies in the kernel.
 
-use hostnet::nft::{Expr, Family, NftError, Table, Verdict};
-use policy::Tables;
+use std::collections::BTreeSet;
+use std::mem;
+use std::net::IpAddr;
+
+use hostnet::nft::{Expr, Family, NftError, Observed, Table, Verdict};
+use policy::{Tables, Update};
 
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
+use crate::rules::PodInterface;
 use crate::rules::installed_tables::InstalledTables;
 
 /// The rules of a node. There are none until a policy applies to one of its pods.
@@ -34,7 +39,7 @@ impl PolicyKeeper {
     pub fn open(rules: PolicyRules) -> Result<Self, NftError> {
         Ok(Self {
             rules,
-            installed: InstalledTables::open()?,
+            installed: InstalledTables::open()?.with_large_sets(PolicyRules::large_sets()),
             state: None,
             can_reset: true,
         })
@@ -45,9 +50,16 @@ impl PolicyKeeper {
     /// # Errors
     /// The kernel does not answer.
     pub fn has_rules(&mut self) -> Result<bool, NftError> {
-        let name = self.rules.table();
-        let observed = self.installed.nft.observe(Family::Inet, &name)?;
-        Ok(observed.is_some_and(|observed| !observed.is_copy()))
+        Ok(self.observe()?.is_some())
+    }
+
+    fn observe(&mut self) -> Result<Option<Observed>, NftError> {
+        let (name, large) = (self.rules.table(), PolicyRules::large_sets());
+        let observed = self
+            .installed
+            .nft
+            .observe_without(Family::Inet, &name, &large)?;
+        Ok(observed.filter(|observed| !observed.is_copy()))
     }
 
     /// Enforces these verdicts. Open connections that they forbid end at their next packet.
@@ -55,43 +67,99 @@ impl PolicyKeeper {
     /// # Errors
     /// The kernel refuses. Then it still enforces the last verdicts.
     pub fn enforce(&mut self, wanted: Enforced) -> Result<(), NftError> {
-        let last = self.state.as_ref().map(|state| {
-            let may_forbid = state.enforced.verdicts.may_forbid(&wanted.verdicts);
-            (state.generation, state.reserved, may_forbid)
-        });
-        let (generation, reserved) = match last {
-            Some((last, reserved, true)) => self.next(last, reserved),
-            Some((last, reserved, false)) => (last, reserved),
-            None => {
-                let name = self.rules.table();
-                let observed = self.installed.nft.observe(Family::Inet, &name)?;
-                let observed = observed.filter(|observed| !observed.is_copy());
-                if observed.is_none()
-                    && wanted.verdicts == Tables::default()
-                    && wanted.audited.is_empty()
-                {
-                    return self.installed.delete_copies(&name).map(drop);
-                }
-                // Connections may have marks of an earlier router, and of rules that were deleted.
-                let last = observed.as_ref().and_then(PolicyRules::generation);
-                let last = last.unwrap_or(Generation(0));
-                self.next(last, last.next(self.rules.marks))
-            }
+        let Some(state) = &self.state else {
+            return self.install(wanted);
         };
-        let tables = self.tables(&wanted, generation);
-        match &self.state {
-            Some(_) => self.installed.change(&tables)?,
-            None => match self.installed.restore(&tables) {
-                Err(NftError::Missing(missing)) => {
-                    self.installed.restore(&without_resets(tables))?;
-                    self.can_reset = false;
-                    tracing::warn!(%missing, "lost connections are dropped instead of reset");
-                }
-                restored => drop(restored?),
-            },
+        match state.enforced == wanted {
+            true => Ok(()),
+            false => self.update(
+                state.enforced.verdicts.update_to(wanted.verdicts),
+                wanted.audited,
+                wanted.pods,
+            ),
+        }
+    }
+
+    /// Like [`Self::enforce`], with a change of the last verdicts.
+    ///
+    /// # Errors
+    /// The kernel refuses. Then it still enforces the last verdicts.
+    pub fn update(
+        &mut self,
+        update: Update,
+        audited: BTreeSet<IpAddr>,
+        pods: Vec<PodInterface>,
+    ) -> Result<(), NftError> {
+        let Some(mut state) = self.state.take() else {
+            let mut verdicts = Tables::default();
+            verdicts.apply(update);
+            return self.install(Enforced {
+                verdicts,
+                audited,
+                pods,
+            });
+        };
+        let enforced = &mut state.enforced;
+        let (generation, reserved) = match enforced.verdicts.may_forbid(&update) {
+            true => self.next(state.generation, state.reserved),
+            false => (state.generation, state.reserved),
+        };
+        let only_peers = update.rest.is_none()
+            && generation == state.generation
+            && (&audited, &pods) == (&enforced.audited, &enforced.pods);
+        let steps = self.rules.change_peers(&enforced.verdicts, &update);
+        let undo = enforced.verdicts.apply(update);
+        let before = (
+            mem::replace(&mut enforced.audited, audited),
+            mem::replace(&mut enforced.pods, pods),
+        );
+
+        let peers = mem::take(&mut enforced.verdicts.peers);
+        let rest = (!only_peers).then(|| self.tables(enforced, generation));
+        enforced.verdicts.peers = peers;
+        let changed = self
+            .installed
+            .try_change(rest.as_slice().as_flattened(), steps);
+        // Another program may have changed a table.
+        let changed = changed.or_else(|_| {
+            self.installed
+                .restore(&self.tables(enforced, generation))
+                .map(drop)
+        });
+        if changed.is_ok() {
+            (state.generation, state.reserved) = (generation, reserved);
+        } else {
+            enforced.verdicts.apply(undo);
+            (enforced.audited, enforced.pods) = before;
+        }
+        self.state = Some(state);
+        changed
+    }
+
+    /// Installs the first rules of this run, if any are needed.
+    fn install(&mut self, enforced: Enforced) -> Result<(), NftError> {
+        let observed = self.observe()?;
+        if observed.is_none()
+            && enforced.verdicts == Tables::default()
+            && enforced.audited.is_empty()
+        {
+            return self.installed.delete_copies(&self.rules.table()).map(drop);
+        }
+        // Connections may have marks of an earlier router, and of rules that were deleted.
+        let last = observed.as_ref().and_then(PolicyRules::generation);
+        let last = last.unwrap_or(Generation(0));
+        let (generation, reserved) = self.next(last, last.next(self.rules.marks));
+        let tables = self.tables(&enforced, generation);
+        match self.installed.restore(&tables) {
+            Err(NftError::Missing(missing)) => {
+                self.installed.restore(&without_resets(tables))?;
+                self.can_reset = false;
+                tracing::warn!(%missing, "lost connections are dropped instead of reset");
+            }
+            restored => drop(restored?),
         }
         self.state = Some(State {
-            enforced: wanted,
+            enforced,
             generation,
             reserved,
         });

@@ -109,6 +109,9 @@ const EMPTY: &str = "empty";
 
 /// The name of [`saved_copy`].
 const SAVED_COPY: &str = "saved_copy";
+/// The name of [`PolicyRules::to_node`].
+const TO_NODE: &str = "to_node";
+
 /// What `nft` lists in place of a rule's conditions.
 const IF_ALLOWED: Expr = Expr::Comment("if policies allow it; nft cannot show this condition");
 const IF_PEER: Expr =
@@ -242,6 +245,7 @@ impl PolicyRules {
             ];
             chains.extend(of_family.map(|(name, rules)| chain(&family.name(name), None, rules)));
         }
+        chains.push(chain(TO_NODE, None, Self::to_node()));
         let (forward, input) = (self.forward(generation), self.input(generation));
         chains.push(chain("forward", Some(HookPoint::Forward), forward));
         chains.push(chain("input", Some(HookPoint::Input), input));
@@ -285,8 +289,18 @@ impl PolicyRules {
             accept(),
         ])];
         rules.extend(self.remembered(generation));
-        rules.extend([if_saved_copy(), rule([jump(RECOVER_INPUT)])]);
-        let roles = Roles::Tracked;
+        rules.extend([
+            if_saved_copy(),
+            rule([jump(RECOVER_INPUT)]),
+            rule([goto(TO_NODE)]),
+        ]);
+        rules
+    }
+
+    /// These rules have a chain that no generation changes. The kernel reads all elements of a map for
+    /// a new rule that uses it.
+    fn to_node() -> Vec<Rule> {
+        let (mut rules, roles) = (Vec::new(), Roles::Tracked);
         for family in IpFamily::ALL {
             let remember = vec![goto(&family.name(REMEMBER))];
             let allowed = [EGRESS.allows(family, roles, PEERS), remember].concat();

@@ -1,3 +1,5 @@
+mod incremental;
+
 use std::sync::Arc;
 
 use control::PolicyQuestion;
@@ -36,7 +38,7 @@ fn change<T>(policies: &Policies, change: impl FnOnce(&mut Snapshot) -> T) {
 
 fn save(policies: &Policies) -> Vec<u8> {
     let manifests = policies.manifests.values().cloned().collect();
-    policies.inventory.snapshot().save(manifests)
+    policies.inventory.snapshot().save(1, manifests)
 }
 
 fn allows(policies: &Policies, port: u16) -> bool {
@@ -82,10 +84,10 @@ fn saved_state_is_restored() {
     let mut after = without_pods(true);
     let (attachment, pod) = own_pod("shop", "server", SERVER);
     change(&after, |all| all.add_pod(attachment, pod));
-    assert!(after.restore(&save(&before)));
+    assert!(after.restore(&save(&before), &[]));
     assert_eq!(save(&after), save(&before));
     assert!(allows(&after, 80) && !allows(&after, 81));
-    assert!(!after.restore(b"{"));
+    assert!(!after.restore(b"{", &[]));
 }
 
 /// While the API server is away, a new pod is closed only where policies may apply to it.
@@ -375,10 +377,12 @@ fn remedy_allows_only_the_client() {
         let mut cluster = policies.cluster();
         let client = cluster.pods.iter_mut().find(|pod| pod.name == "client");
         let client = Arc::make_mut(client.unwrap());
-        client.labels = labels
-            .iter()
-            .map(|key| ((*key).to_owned(), "x".to_owned()))
-            .collect();
+        client.labels = Arc::new(
+            labels
+                .iter()
+                .map(|key| ((*key).to_owned(), "x".to_owned()))
+                .collect(),
+        );
         let mut stranger = client.clone();
         let address = "10.40.0.99".parse().unwrap();
         (stranger.name, stranger.addresses) = ("stranger".to_owned(), vec![address]);

@@ -9,6 +9,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,6 +60,7 @@ struct Slot {
 
 enum Change {
     Write(Zeroizing<Vec<u8>>),
+    WriteAt(u64, Vec<u8>),
     Remove,
     /// Opens the file, or writes it again if it was deleted.
     Keep,
@@ -98,6 +100,12 @@ impl StateDir {
     /// Replaces the content of a file, and returns at once. A failed write is repeated.
     pub fn store(&self, file: StateFile, content: Vec<u8>) {
         self.request(file, Some(Change::Write(Zeroizing::new(content))));
+    }
+
+    /// Writes into an existing file, and returns at once. Its last change has to be
+    /// [saved](Self::saved).
+    pub fn store_at(&self, file: StateFile, offset: u64, content: Vec<u8>) {
+        self.request(file, Some(Change::WriteAt(offset, content)));
     }
 
     /// Removes a file, and returns at once.
@@ -322,6 +330,11 @@ fn apply(
     let path = file.path(dir);
     match (change, before) {
         (Change::Write(content), _) => durable::write(dir, file, content)?,
+        (Change::WriteAt(offset, content), _) => {
+            let open = File::options().write(true).open(&path)?;
+            open.write_all_at(content, *offset)?;
+            open.sync_data()?;
+        }
         (Change::Remove, _) => {
             // A read-only disk refuses to remove even a missing file.
             if path.try_exists()? {

@@ -28,6 +28,8 @@ pub enum StateFile {
     Attachments,
     /// The last known policies and pods.
     Policies,
+    /// Their changes since then.
+    Journal,
     /// The operator's changes of the targets.
     Targets,
     /// The addresses of other nodes.
@@ -44,7 +46,7 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -55,6 +57,7 @@ impl StateFile {
         Self::Inherited,
         Self::Attachments,
         Self::Policies,
+        Self::Journal,
         Self::Targets,
         Self::Peers,
         Self::Nodes,
@@ -76,6 +79,7 @@ impl StateFile {
             Self::Inherited => "inherited-password",
             Self::Attachments => "attachments.json",
             Self::Policies => "policies.json",
+            Self::Journal => "policies.journal",
             Self::Targets => "targets.json",
             Self::Peers => "peers.json",
             Self::Nodes => "nodes",
@@ -94,6 +98,7 @@ impl StateFile {
     pub fn draft(self, dir: &Path) -> PathBuf {
         let extension = match self {
             Self::Secret => "secret.new",
+            Self::Journal => "journal.new",
             _ => "new",
         };
         self.path(dir).with_extension(extension)

@@ -42,13 +42,13 @@ fn known(world: &World) -> Cluster {
         name: pod.layout.name.clone(),
         node: node.layout.name.clone(),
         addresses: vec![pod.address.addr()],
-        labels: Labels::new(),
+        labels: Arc::new(Labels::new()),
         ports: Vec::new(),
     });
     let nodes = world.nodes.iter().zip(&world.pods);
     let nodes = nodes.map(|(node, pod)| Node {
         name: node.layout.name.clone(),
-        labels: Labels::new(),
+        labels: Arc::new(Labels::new()),
         addresses: vec![node.layout.address.into()],
         overlay_addresses: pod.gateway.into_iter().collect(),
     });
@@ -87,7 +87,12 @@ fn real_connections_are_reported_once_with_their_bytes() {
     let mut tables = [here, there].map(|node| Table::new(&node.layout.name));
     let mut read = |secs| {
         for (table, node) in tables.iter_mut().zip(&world.nodes) {
-            let mut reading = table.read(&cluster, Default::default(), Duration::from_secs(secs));
+            let mut reading = table.read(
+                &cluster,
+                None,
+                Default::default(),
+                Duration::from_secs(secs),
+            );
             let mut nft = Nft::open_in(&node.netns).unwrap();
             nft.connections(|connection| reading.add(connection))
                 .unwrap();

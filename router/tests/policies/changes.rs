@@ -142,7 +142,7 @@ fn saved(directory: &Path, spec: &Value) -> Settings {
     let inventory = Inventory::new(&settings, std::iter::empty()).snapshot();
     fs::write(
         directory.join("policies.json"),
-        inventory.save(vec![manifest]),
+        inventory.save(1, vec![manifest]),
     )
     .unwrap();
     settings
@@ -161,7 +161,7 @@ fn pods(node: &Node, cluster: &Cluster) -> Vec<(AttachmentRef, OwnPod)> {
                 uid: None,
             },
             interface: interface.clone(),
-            labels: pod.labels.clone(),
+            labels: (*pod.labels).clone(),
         };
         (attachment, own)
     });

@@ -28,7 +28,7 @@ pub(crate) fn cluster() -> Cluster {
             name: pod.to_owned(),
             node: "node0".to_owned(),
             addresses: vec![IpAddr::from([10, 32, 0, number])],
-            labels: [("pod".to_owned(), pod.to_owned())].into(),
+            labels: Arc::new([("pod".to_owned(), pod.to_owned())].into()),
             ports: vec![NamedPort {
                 name: "http".to_owned(),
                 protocol: Protocol::Tcp,

@@ -89,7 +89,7 @@ impl Block {
 }
 
 /// The next address. IPv6 follows IPv4, as in their order. `None` after the last.
-fn after(address: IpAddr) -> Option<IpAddr> {
+pub(super) fn after(address: IpAddr) -> Option<IpAddr> {
     match address {
         IpAddr::V4(address) => Some(match u32::from(address).checked_add(1) {
             Some(next) => Ipv4Addr::from(next).into(),

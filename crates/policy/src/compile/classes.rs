@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::Owners;
 use super::areas::Areas;
 use super::profile::named_ports;
 use super::rules::{PeersId, Rules};
@@ -72,6 +73,7 @@ impl Classes<'_> {
 impl<'a> Classifier<'a> {
     pub(super) fn new(
         cluster: &'a Cluster,
+        owners: &Owners<'a>,
         node: &str,
         rules: &Rules<'a>,
         port_names: BTreeSet<&'a str>,
@@ -101,10 +103,12 @@ impl<'a> Classifier<'a> {
                 Peer::Unknown => {}
             }
         }
-        let namespaces: BTreeSet<&str> = cluster
-            .pods
-            .iter()
-            .map(|pod| pod.namespace.as_str())
+        let namespaces: BTreeSet<&str> = owners
+            .values()
+            .filter_map(|owner| match owner {
+                Owner::Pod(pod) => Some(pod.namespace.as_str()),
+                _ => None,
+            })
             .collect();
         let of_namespace = |namespace| {
             let pods = pods
@@ -159,7 +163,7 @@ impl<'a> Classifier<'a> {
     /// Adds the pods and nodes whose class differs from that of their network.
     pub(super) fn add_peers(
         &self,
-        owners: &BTreeMap<IpAddr, Owner<'a>>,
+        owners: &Owners<'a>,
         tables: &mut Tables,
         classes: &mut Classes<'a>,
     ) -> Result<(), TooLarge> {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use super::TooLarge;
+use super::{Owners, TooLarge};
 use crate::cluster::{Cluster, Pod};
 use crate::judge::Reason;
 use crate::rules::{Action, ClusterPolicy, NetworkPolicy, Rule};
@@ -12,7 +12,7 @@ use crate::tables::Tables;
 
 /// The most work for the tables of a node: that for about 40,000 separate address blocks. A debug
 /// build brings these to the kernel within two seconds.
-const LIMIT: usize = 12_000_000;
+pub(super) const LIMIT: usize = 12_000_000;
 
 /// The most work for each block or port, whatever the shape of the policies. A test checks it.
 pub(crate) const WORK_FOR_EACH: usize = 400;
@@ -92,10 +92,22 @@ impl Cluster {
     }
 
     pub(crate) fn close_beyond(&mut self, limit: usize, node: &str, closed: &mut Closed) -> Tables {
-        let compile = |cluster: &Self| cluster.compile_within(node, limit);
+        let open = self.clone();
+        self.close_for(&open.owners(), limit, node, closed)
+    }
+
+    pub(super) fn close_for(
+        &mut self,
+        owners: &Owners<'_>,
+        limit: usize,
+        node: &str,
+        closed: &mut Closed,
+    ) -> Tables {
+        let compile = |cluster: &Self| cluster.compile_for(owners, node, limit);
         let tables = self.close_until(compile, limit / WORK_FOR_EACH, node, closed);
         // The policies that are left are small.
-        tables.unwrap_or_else(|TooLarge| self.compile(node))
+        let tables = tables.or_else(|TooLarge| self.compile_for(owners, node, usize::MAX));
+        tables.expect("there is no limit")
     }
 
     /// Closes policies until `compile` succeeds, or only `fitting` blocks and ports are left. Then

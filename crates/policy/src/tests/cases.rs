@@ -514,7 +514,10 @@ spec:
     let index = cluster.pods.iter().position(|pod| pod.name == "api");
     cluster.pods.remove(index.unwrap());
     let mut before = cluster.compile("node0");
-    assert!(!before.may_forbid(&after) && after.may_forbid(&before));
+    assert!(
+        !before.may_forbid(&before.update_to(after.clone()))
+            && after.may_forbid(&after.update_to(before.clone()))
+    );
     before
         .peers
         .insert(address("api"), after.peers[&address("api")]);

@@ -142,7 +142,7 @@ fn cluster() -> impl Strategy<Value = Cluster> {
                     IpAddr::from([10, 32, 0, index]),
                     IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, index.into()]),
                 ],
-                labels,
+                labels: labels.into(),
                 ports: ports
                     .into_iter()
                     .map(|(name, protocol, port)| NamedPort {
@@ -199,7 +199,91 @@ fn tables(cluster: &Cluster) -> [Tables; 2] {
     NODES.map(|node| cluster.compile(node))
 }
 
+/// A change of a cluster.
+#[derive(Clone, Debug)]
+enum Event {
+    /// A pod starts, perhaps with the addresses of another.
+    Start(Index, u8),
+    End(Index),
+    Relabel(Index, Labels),
+    Stranger(IpAddr),
+    /// The policies and namespaces become those of another cluster.
+    Policies(Cluster),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        6 => (any::<Index>(), 1..12_u8).prop_map(|(like, host)| Event::Start(like, host)),
+        3 => any::<Index>().prop_map(Event::End),
+        2 => (any::<Index>(), labels()).prop_map(|(node, labels)| Event::Relabel(node, labels)),
+        1 => select(&FREE[..]).prop_map(|text| Event::Stranger(text.parse().unwrap())),
+        1 => cluster().prop_map(Event::Policies),
+    ]
+}
+
+/// Applies the events to a cluster without pods and to a compiler, and compares them after each.
+fn follow(mut cluster: Cluster, events: Vec<Event>) {
+    let templates = std::mem::take(&mut cluster.pods);
+    let (mut compiler, mut tables) = (Compiler::new(NODES[0]), Tables::default());
+    let of_node = |node: &Node| Claimant::Node(Arc::new(node.clone()));
+    cluster.strangers.clear();
+    compiler.set_policies(cluster.clone());
+    for node in &cluster.nodes {
+        compiler.add(&of_node(node));
+    }
+    let mut pods = Vec::new();
+    for (rank, event) in (0..).zip(events) {
+        match event {
+            Event::Start(like, host) => {
+                let mut pod = Arc::clone(like.get(&templates));
+                Arc::make_mut(&mut pod).addresses[0] = IpAddr::from([10, 32, 0, host]);
+                cluster.pods.push(Arc::clone(&pod));
+                let pod = Claimant::Pod(rank, pod);
+                compiler.add(&pod);
+                pods.push(pod);
+            }
+            Event::End(_) if pods.is_empty() => {}
+            Event::End(pod) => {
+                let index = pod.index(pods.len());
+                cluster.pods.remove(index);
+                compiler.remove(&pods.remove(index));
+            }
+            Event::Relabel(node, labels) => {
+                let node = node.get_mut(&mut cluster.nodes);
+                compiler.remove(&of_node(node));
+                node.labels = labels.into();
+                compiler.add(&of_node(node));
+            }
+            Event::Stranger(address) if cluster.strangers.remove(&address) => {
+                compiler.remove(&Claimant::Stranger(address))
+            }
+            Event::Stranger(address) => {
+                cluster.strangers.insert(address);
+                compiler.add(&Claimant::Stranger(address));
+            }
+            Event::Policies(other) => {
+                cluster.namespaces = other.namespaces;
+                cluster.network_policies = other.network_policies;
+                cluster.cluster_policies = other.cluster_policies;
+                compiler.set_policies(cluster.clone());
+            }
+        }
+        let (update, wanted) = (compiler.update(), cluster.compile(NODES[0]));
+        assert_eq!(update.peers, tables.update_to(wanted.clone()).peers);
+        tables.apply(update);
+        assert_eq!(tables, wanted);
+    }
+}
+
 proptest! {
+    #[test]
+    fn updates_equal_a_full_compile_after_each_event(
+        cluster in cluster(),
+        events in vec(event(), 1..20),
+    ) {
+        follow(cluster, events);
+    }
+
     #[test]
     fn tables_agree_with_policies(cluster in cluster()) {
         let tables = tables(&cluster);
@@ -235,10 +319,10 @@ proptest! {
         if is_gone {
             next.pods.remove(index);
         } else {
-            Arc::make_mut(&mut next.pods[index]).labels = labels;
+            Arc::make_mut(&mut next.pods[index]).labels = labels.into();
         }
         for (before, after) in tables(&cluster).into_iter().zip(tables(&next)) {
-            let forbids = before.may_forbid(&after);
+            let forbids = before.may_forbid(&before.update_to(after.clone()));
             for connection in connections(&cluster) {
                 let is_cut = before.allows(&connection) && !after.allows(&connection);
                 prop_assert!(forbids || !is_cut, "{:?}", connection);

@@ -176,8 +176,8 @@ proptest! {
         let query = all(FlowsBy::Pod);
         let answers = lists.iter().enumerate().map(|(node, listed)| {
             let mut table = Table::new(&name(node));
-            table.read(&cluster, BTreeMap::new(), SECOND).end();
-            let mut reading = table.read(&cluster, BTreeMap::new(), 2 * SECOND);
+            table.read(&cluster, None, BTreeMap::new(), SECOND).end();
+            let mut reading = table.read(&cluster, None, BTreeMap::new(), 2 * SECOND);
             listed.iter().for_each(|one| reading.add(one));
             reading.end();
             table.sums().answer(&query, &[], 2 * SECOND)

@@ -23,7 +23,9 @@ impl Watched {
     /// The flows that fail after a reading, each with its duration.
     fn at(&mut self, secs: u32, connections: &[TrackedConnection]) -> Vec<(Failure, u64)> {
         let now = secs * SECOND;
-        let mut reading = self.table.read(&self.cluster, self.queues.clone(), now);
+        let mut reading = self
+            .table
+            .read(&self.cluster, None, self.queues.clone(), now);
         connections.iter().for_each(|one| reading.add(one));
         reading.end();
         let failures = self.table.sums().failures(None, now).into_iter();

@@ -43,9 +43,9 @@ fn each_address_has_the_labels_and_the_name_of_its_last_owner() {
             let owner = owners.get(&number).map(|(owner, _)| *owner);
             let news = match below(8) {
                 0 => {
-                    let saved = inventory.save(Vec::new());
+                    let saved = inventory.save(1, Vec::new());
                     inventory = fresh(NODES);
-                    inventory.restore(&saved).unwrap();
+                    inventory.restore(&saved, &[]).unwrap();
                     None
                 }
                 1 | 2 => {
@@ -100,7 +100,7 @@ fn later_announcement_wins_after_a_restart() {
             before.update_peers([announced(node, records(node, &pods))]);
         }
         let mut after = fresh(0);
-        after.restore(&before.save(Vec::new())).unwrap();
+        after.restore(&before.save(1, Vec::new()), &[]).unwrap();
         let pods = after.cluster().pods;
         assert!(pods.iter().map(|pod| &pod.name).eq(["new"]), "{pods:?}");
     }
@@ -136,7 +136,12 @@ fn saved_labels_of_own_pods_await_the_api_server() {
     assert!(!after.awaits_labels(), "a node without pods");
     let (attachment, pod) = own_pod("shop", "server", SERVER);
     after.add_pod(attachment, pod);
-    assert!(after.restore(&two_nodes().save(Vec::new())).is_some() && after.awaits_labels());
+    assert!(
+        after
+            .restore(&two_nodes().save(1, Vec::new()), &[])
+            .is_some()
+            && after.awaits_labels()
+    );
     let listed = [("shop".to_owned(), "server".to_owned())].into();
     assert!(after.keep_descriptions(&listed) && !after.awaits_labels());
 }

@@ -300,7 +300,7 @@ mod tests {
                 name: (*name).to_owned(),
                 node: "node-1".to_owned(),
                 addresses: vec![[10, 32, 0, number].into()],
-                labels: policy::Labels::new(),
+                labels: Arc::new(policy::Labels::new()),
                 ports: Vec::new(),
             })
         };

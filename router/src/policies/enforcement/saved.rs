@@ -2,6 +2,7 @@
 //! even without the API server.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::AttachmentRef;
@@ -10,21 +11,38 @@ use tokio::time::sleep;
 
 use super::{Enforcement, Progress};
 use crate::conditions::Conditions;
-use crate::inventory::{Inventory, OwnPod};
+use crate::inventory::{Inventory, OwnPod, Snapshot};
 use crate::policies::Policies;
 use crate::settings::Settings;
+use crate::shared::random;
 use crate::shortcuts::Shortcut;
-use crate::state::{StateDir, StateFile};
+use crate::state::{PATIENCE, StateDir, StateFile};
 
 /// Shortest and longest pause between two writes.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
-/// Between them, the pause limits the writes to 100 KB per second.
+const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+
+/// Between them, the pause follows the size of the file.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
+
+/// A file up to this size in bytes is written whole for each change.
+const SMALL: usize = 16 << 10;
+
+/// What the disk has.
+struct Saved {
+    id: u32,
+    inventory: Arc<Snapshot>,
+    /// That of the manifests.
+    revision: u64,
+    /// The sizes of the file and its journal.
+    size: usize,
+    journal: usize,
+}
 
 /// Reads the file into `policies`. Returns whether there was one.
 pub(super) fn load(state_dir: &Path, policies: &mut Policies) -> bool {
     let restored = StateFile::Policies.read(state_dir);
-    let restored = restored.map(|content| policies.restore(&content));
+    let journal = StateFile::Journal.read(state_dir).unwrap_or_default();
+    let restored = restored.map(|content| policies.restore(&content, &journal));
     if restored == Some(false) {
         tracing::warn!(dir = %state_dir.display(), "cannot read the saved policies");
     }
@@ -50,21 +68,53 @@ impl Enforcement {
         }
     }
 
-    /// Stores what this node knows, unless its start is incomplete. Returns the size of the file.
-    pub async fn save(&self, state: &StateDir) -> Option<usize> {
-        if self.progress() < Progress::Enforcing {
-            return None;
+    /// Stores all that this node knows, unless its start is incomplete.
+    pub async fn save(&self, state: &StateDir) {
+        if self.progress() == Progress::Enforcing {
+            let (own, state) = (self.clone(), state.clone());
+            drop(spawn_blocking(move || own.store(&state, None)).await);
         }
-        let own = self.clone();
-        let encode = move || {
-            // New pods must not wait for the policies' lock while all pods are encoded.
-            let manifests = own.read(|policies| policies.manifests().values().cloned().collect());
-            own.inventory.snapshot().save(manifests)
+    }
+
+    /// Adds the changes to the journal, or replaces the file if the journal has outgrown it.
+    fn store(&self, state: &StateDir, last: Option<Saved>) -> Saved {
+        let last = last.filter(|last| last.size > SMALL && last.journal < last.size);
+        // New pods must not wait for the policies' lock while pods are encoded.
+        let (revision, manifests) = self.read(|policies| {
+            let is_new = last
+                .as_ref()
+                .is_none_or(|last| last.revision != policies.revision);
+            (
+                policies.revision,
+                is_new.then(|| policies.manifests().values().cloned().collect()),
+            )
+        });
+        let inventory = self.inventory.snapshot();
+        let Some(last) = last else {
+            let id = u32::from_ne_bytes(random::bytes().unwrap_or_default());
+            let content = inventory.save(id, manifests.unwrap_or_default());
+            let size = content.len();
+            state.store(StateFile::Policies, content);
+            return Saved {
+                id,
+                inventory,
+                revision,
+                size,
+                journal: 0,
+            };
         };
-        let content = spawn_blocking(encode).await.ok()?;
-        let size = content.len();
-        state.store(StateFile::Policies, content);
-        Some(size)
+        let line = inventory.save_changes(last.id, &last.inventory, manifests);
+        let journal = last.journal + line.len();
+        match last.journal {
+            0 => state.store(StateFile::Journal, line),
+            end => state.store_at(StateFile::Journal, end as u64, line),
+        }
+        Saved {
+            inventory,
+            revision,
+            journal,
+            ..last
+        }
     }
 
     /// Saves each change soon, because a router that is killed starts from the file. Never returns.
@@ -72,9 +122,24 @@ impl Enforcement {
         let [shortest, longest] = PAUSES;
         let mut changes = self.changes();
         self.enforcing().await;
+        let mut last = None;
         loop {
             changes.mark_unchanged();
-            let size = self.save(state).await.unwrap_or_default();
+            let (own, dir) = (self.clone(), state.clone());
+            last = spawn_blocking(move || own.store(&dir, last)).await.ok();
+            let (size, journal) = last
+                .as_ref()
+                .map_or((0, 0), |last| (last.size, last.journal));
+            if journal == 0 {
+                while state.saved(StateFile::Policies, PATIENCE).await.is_err() {
+                    sleep(longest).await;
+                }
+                state.remove(StateFile::Journal);
+            } else if state.saved(StateFile::Journal, PATIENCE).await.is_err() {
+                // The journal may be gone, so the next write has everything.
+                last = None;
+                changes.mark_changed();
+            }
             let pause = PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX);
             sleep(pause.clamp(shortest, longest)).await;
             // `self` has the sender.

@@ -1,19 +1,51 @@
 //! The sets and maps of the `inet` table. They hold what policies say.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use hostnet::nft::{Element, Field, Set};
-use policy::{PortSet, PortSetId, Protocol, Tables};
+use hostnet::nft::{Element, Field, Set, Step};
+use policy::{ClassId, PortSet, PortSetId, Protocol, Tables, Update};
 
 use super::{
     AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, PEERS,
-    PORTS, recovery,
+    PORTS, PolicyRules, recovery,
 };
+use crate::rules::installed_tables::replace_elements;
 use crate::rules::{IpFamily, SCTP, TCP, UDP, octets, set};
 
 /// A key of four numbers. The program `nft` crashes if such a key begins with the result of another
 /// lookup, or has ranges and several fields.
 const WIDE: [Field; 1] = [Field::Ipv6];
+
+impl PolicyRules {
+    /// The sets that grow with the cluster.
+    pub fn large_sets() -> Vec<String> {
+        IpFamily::ALL.map(|family| family.name(PEERS)).to_vec()
+    }
+
+    /// The steps that change their elements.
+    pub fn change_peers(&self, before: &Tables, update: &Update) -> Vec<Step> {
+        let old = update
+            .peers
+            .keys()
+            .filter_map(|peer| before.peers.get_key_value(peer));
+        let new = update
+            .peers
+            .iter()
+            .filter_map(|(peer, class)| Some((peer, class.as_ref()?)));
+        let [old, new] = [
+            IpFamily::ALL.map(|family| peers(family, old.clone())),
+            IpFamily::ALL.map(|family| peers(family, new.clone())),
+        ];
+        replace_elements(self.table(), old.into(), new.into())
+    }
+}
+
+fn peers<'a>(family: IpFamily, all: impl Iterator<Item = (&'a IpAddr, &'a ClassId)>) -> Set {
+    let peers = all.filter(|(peer, _)| family.has(**peer));
+    let peers = peers.map(|(peer, class)| element(octets(*peer), class.0));
+    map(&family.name(PEERS), &[family.field()], peers.collect())
+}
 
 /// All of them.
 pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
@@ -58,14 +90,12 @@ pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
 /// Those with addresses that serve both directions.
 fn of_family(family: IpFamily, enforced: &Enforced) -> [Set; 4] {
     let (verdicts, address) = (&enforced.verdicts, family.field());
-    let peers = verdicts.peers.iter().filter(|(peer, _)| family.has(**peer));
-    let peers = peers.map(|(peer, class)| element(octets(*peer), class.0));
     let hairpin = verdicts.hairpin.iter().filter(|(pod, _)| family.has(**pod));
     let hairpin = hairpin.map(|(pod, ports)| element(octets(*pod).repeat(2), ports.0));
     let audited = enforced.audited.iter().filter(|pod| family.has(**pod));
     let audited = audited.map(|pod| octets(*pod).into());
     [
-        map(&family.name(PEERS), &[address], peers.collect()),
+        peers(family, verdicts.peers.iter()),
         Set {
             ranges: true,
             ..map(

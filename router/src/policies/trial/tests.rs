@@ -123,9 +123,11 @@ fn pods() -> impl Strategy<Value = Vec<Arc<Pod>>> {
                 name: format!("p{index}"),
                 node: format!("n{node}"),
                 addresses: vec![IpAddr::from([10, 32, 0, index])],
-                labels: labels
-                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                    .into(),
+                labels: Arc::new(
+                    labels
+                        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                        .into(),
+                ),
                 ports: if has_port { vec![port] } else { Vec::new() },
             })
         });
@@ -136,7 +138,7 @@ fn pods() -> impl Strategy<Value = Vec<Arc<Pod>>> {
 fn cluster(pods: &[Arc<Pod>], (network_policies, cluster_policies): AllPolicies) -> Cluster {
     let nodes = [0, 1].map(|number: u8| Node {
         name: format!("n{number}"),
-        labels: [("app".to_owned(), number.to_string())].into(),
+        labels: Arc::new([("app".to_owned(), number.to_string())].into()),
         addresses: vec![IpAddr::from([192, 0, 2, 10 + number])],
         overlay_addresses: vec![IpAddr::from([10, 33, number, 1])],
     });
@@ -269,7 +271,7 @@ fn replicas_are_one_line() {
             name: format!("web-{index}"),
             node: "n0".to_owned(),
             addresses: vec![IpAddr::from([10, 32, 0, index])],
-            labels: Labels::from(labels),
+            labels: Arc::new(Labels::from(labels)),
             ports: Vec::new(),
         })
     });
