@@ -92,13 +92,13 @@ impl<Underlay: TrainSink> EgressBatch<'_, Underlay> {
         }
     }
 
-    /// Sends the queued frames of all links that now have a key.
-    pub fn resume(&mut self) {
+    /// Sends the queued frames of a peer that now has a key.
+    pub fn resume(&mut self, peer: wire::PeerId) {
         let forwarding = self.context.forwarding;
-        for &slot in forwarding.flood() {
-            if let Some(entry) = forwarding.link(slot) {
-                self.release(slot, entry);
-            }
+        if let Some(slot) = forwarding.peer(peer)
+            && let Some(entry) = forwarding.link(slot)
+        {
+            self.release(slot, entry);
         }
     }
 

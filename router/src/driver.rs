@@ -18,6 +18,7 @@ mod listener;
 pub(crate) mod mesh_config;
 pub(crate) mod names;
 mod outlets;
+mod peer_changes;
 mod pool_status;
 mod probes;
 pub mod questions;
@@ -30,6 +31,7 @@ mod traffic;
 pub(crate) mod underlay;
 
 use std::collections::BTreeMap;
+use std::iter::from_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -53,12 +55,13 @@ use connections::{AbortOnDrop, Connections};
 use datapath::{Datapath, ProbeArrival, Prober, SealEvent};
 use disk::{Disk, DiskReport, Job, Location};
 use handle::Request;
-pub use handle::{GossipTooLarge, NodeHandle, NodeView, OwnedBlocks};
+pub use handle::{GossipTooLarge, LinkedPeers, NodeHandle, NodeView, OwnedBlocks};
 pub use keys::Keys;
 use lateness::Lateness;
 pub use listener::listen;
 pub use outlets::Outlets;
-use outlets::log_link;
+use outlets::{Unpublished, log_link};
+pub(crate) use peer_changes::PeerChanges;
 use probes::Probes;
 use requests::Callers;
 pub use secure::ControlKeys;
@@ -87,6 +90,12 @@ const REQUEST_QUEUE: usize = 256;
 /// Queue of reports, each of at most [`connection::READ_LEN`] bytes. When it is full, readers wait,
 /// and TCP makes the peers wait.
 const REPORT_QUEUE: usize = 1024;
+/// The disk has a queue of its own, so that a busy mesh does not look like a slow disk.
+const DISK_QUEUE: usize = 4;
+
+/// Most probes, and most handshakes, between two other events.
+const DATAGRAMS: usize = 64;
+
 /// Accepted connections that are not processed yet. The kernel queues the others.
 const ACCEPT_QUEUE: usize = 16;
 /// Time limit for notifying the peers when this node stops.
@@ -147,6 +156,7 @@ pub fn start(
     }
     let (requests, inbox) = mpsc::channel(REQUEST_QUEUE);
     let (reports, reported) = mpsc::channel(REPORT_QUEUE);
+    let (disk_reports, of_disk) = mpsc::channel(DISK_QUEUE);
     let (arrivals, arrived) = mpsc::channel(ACCEPT_QUEUE);
     let disk = match &config.addresses {
         Some(addresses) => {
@@ -155,7 +165,7 @@ pub fn start(
                 me: addresses.me.clone(),
                 range: Universe::new(addresses.range)?,
             };
-            Some(Disk::start(location, reports.clone())?)
+            Some(Disk::start(location, disk_reports)?)
         }
         None => None,
     };
@@ -202,10 +212,13 @@ pub fn start(
         outlets,
         gossip_dropped: 0,
         lateness: Lateness::default(),
+        unpublished: Unpublished::default(),
+        unsent: Vec::new(),
     };
     let inboxes = Inboxes {
         requests: inbox,
         reports: reported,
+        disk: of_disk,
         arrivals: arrived,
         probes,
         seal_events,
@@ -226,6 +239,7 @@ pub fn start(
 struct Inboxes {
     requests: mpsc::Receiver<Request>,
     reports: mpsc::Receiver<Report>,
+    disk: mpsc::Receiver<Report>,
     arrivals: mpsc::Receiver<(TcpStream, SocketAddr)>,
     probes: mpsc::Receiver<ProbeArrival>,
     seal_events: mpsc::Receiver<SealEvent>,
@@ -258,6 +272,10 @@ struct Driver {
     outlets: Outlets,
     gossip_dropped: u64,
     lateness: Lateness,
+    unpublished: Unpublished,
+    /// Probes that could not be sent, for the next turn of the loop. Each input runs the timers, which
+    /// may send further probes without end.
+    unsent: Vec<mesh::links::LinkInput>,
 }
 
 impl Driver {
@@ -267,9 +285,17 @@ impl Driver {
         turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticker.tick();
+            self.take_datagrams(&mut inboxes);
             // The writers of closed connections go on until their queues are empty.
             drop(self.carry_out());
-            let due = self.node.poll_timeout();
+            let due = [
+                self.node.poll_timeout(),
+                self.unpublished.due(),
+                (!self.unsent.is_empty()).then_some(Duration::ZERO),
+            ]
+            .into_iter()
+            .flatten()
+            .min();
             let wait = due.map_or(INTERVAL, |due| due.saturating_sub(self.now()));
             tokio::select! {
                 request = inboxes.requests.recv() => match request {
@@ -280,6 +306,7 @@ impl Driver {
                     Some(report) => self.take(report),
                     None => return,
                 },
+                Some(report) = inboxes.disk.recv() => self.take(report),
                 Some((stream, remote)) = inboxes.arrivals.recv() => {
                     let now = self.now();
                     let known = self.node.is_known_address(remote.ip(), now);
@@ -289,20 +316,32 @@ impl Driver {
                 Some(event) = inboxes.seal_events.recv() => {
                     self.handle(node::Input::Session(keys::session_event(event)));
                 }
-                () = self.probes.keyed() => {
-                    let now = self.now();
-                    self.probes.send_waiting(now);
-                }
                 due = turns.tick() => {
                     self.lateness.note(due.elapsed(), self.now());
                     if self.disk.as_ref().is_some_and(Disk::has_ended) {
                         tracing::error!("the thread for the disk has ended");
                         return;
                     }
+                    while let Ok(report) = inboxes.disk.try_recv() {
+                        self.take(report);
+                    }
                     self.take_turn();
                 }
                 () = sleep(wait) => self.handle(node::Input::Timeout),
             }
+        }
+    }
+
+    /// Probes and handshakes come before gossip, because a late answer counts as lost.
+    fn take_datagrams(&mut self, inboxes: &mut Inboxes) {
+        for failed in std::mem::take(&mut self.unsent) {
+            self.handle(node::Input::Link(failed));
+        }
+        for event in from_fn(|| inboxes.seal_events.try_recv().ok()).take(DATAGRAMS) {
+            self.handle(node::Input::Session(keys::session_event(event)));
+        }
+        for probe in from_fn(|| inboxes.probes.try_recv().ok()).take(DATAGRAMS) {
+            self.handle(node::Input::Link(probes::arrived(probe)));
         }
     }
 
@@ -357,12 +396,7 @@ impl Driver {
         match request {
             // The caller may have gone.
             Request::View(reply) => drop(reply.send(self.view())),
-            Request::Addresses(reply) => drop(reply.send(self.node.mesh().addresses())),
-            Request::PoolReport(read, reply) => {
-                if let Some(pool) = self.node.addresses() {
-                    drop(reply.send(read(pool)));
-                }
-            }
+            Request::Read(read) => (read.0)(&self.node, self.now()),
             Request::Input(input) => {
                 if let node::Input::OwnAddresses(own) = &input {
                     let inputs = self.connections.set_own_addresses(own);
@@ -421,7 +455,7 @@ impl Driver {
         let peers = keys.into_iter().flat_map(Keys::peers);
         NodeView {
             peers: mesh.peers(now),
-            known: mesh.known(now),
+
             targets: mesh.targets(now),
             links: self.node.peer_links(now),
             link_table: self.node.links().clone(),
@@ -430,7 +464,7 @@ impl Driver {
             late: self.lateness.longest(now),
             left: mesh.has_left(),
             answered: mesh.is_answered(),
-            unannounced: self.node.unannounced(),
+
             announcements_evicted: self.node.announcements_evicted(),
             counters: mesh.counters(),
             password_refusal: mesh.password_refusal().map(str::to_owned),
@@ -477,14 +511,12 @@ impl Driver {
     /// that were closed.
     fn carry_out(&mut self) -> Vec<JoinHandle<()>> {
         let mut writers = Vec::new();
-        // Many change at once when nodes or an application start.
-        let (mut links, mut groups) = (false, Vec::new());
         while let Some(output) = self.node.poll_output() {
             match output {
-                Output::Links => links = true,
-                Output::PodGroups(wanted) => groups.push((None, wanted)),
+                Output::Links => self.unpublished.links = true,
+                Output::PodGroups(wanted) => self.unpublished.groups.push((None, wanted)),
                 Output::Mesh(mesh::Output::Groups { id, groups: wanted }) => {
-                    groups.push((Some(id), wanted));
+                    self.unpublished.groups.push((Some(id), wanted));
                 }
                 Output::Mesh(mesh::Output::Close { conn, reason }) => {
                     tracing::debug!(%conn, reason, "closing a control connection");
@@ -493,14 +525,9 @@ impl Driver {
                 output => self.carry_out_one(output),
             }
         }
-        let forwarder = &self.outlets.forwarder;
-        if links {
-            let links = self.node.links().links();
-            forwarder.with(|datapath| datapath.set_links(&links));
-        }
-        if !groups.is_empty() {
-            forwarder.with(|datapath| datapath.set_groups(groups));
-        }
+        let now = self.now();
+        self.unpublished
+            .publish(&self.node, &self.outlets.forwarder, now);
         writers
     }
 
@@ -509,7 +536,7 @@ impl Driver {
             Output::Mesh(output) => self.carry_out_for_mesh(output),
             Output::Probe(probe) => {
                 if let Some(failed) = self.probes.send(probe, self.started.elapsed()) {
-                    self.handle(node::Input::Link(failed));
+                    self.unsent.push(failed);
                 }
             }
             Output::Handshake {
@@ -530,6 +557,7 @@ impl Driver {
                 if let Some(keys) = &mut self.keys {
                     keys.set(id, &new);
                 }
+                self.probes.send_waiting(id, self.started.elapsed());
             }
             Output::Link(change) => log_link(&change),
             Output::ToPods(frames) => self.outlets.send_to_pods(&frames),

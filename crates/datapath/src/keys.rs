@@ -107,9 +107,13 @@ impl SealHandle {
         self.sealers.tidy();
     }
 
-    /// Sends the waiting frames and probes of peers that now have a key.
-    pub fn resume(&self) {
-        self.prober.keyed.notify_one();
+    /// Sends the waiting frames of a peer that now has a key.
+    pub fn resume(&self, peer: PeerId) {
+        self.shared
+            .keyed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(peer);
         self.shared.resume.store(true, Relaxed);
         self.waker.wake();
     }

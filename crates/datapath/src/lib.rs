@@ -18,12 +18,12 @@ mod spin;
 mod steering;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -141,6 +141,8 @@ struct Shared {
     free_core: FreeCore,
     /// New keys have arrived, and frames may wait for them.
     resume: AtomicBool,
+    /// The peers of these keys.
+    keyed: Mutex<BTreeSet<PeerId>>,
     started: Instant,
 }
 
@@ -206,6 +208,7 @@ impl Datapath {
             stop: AtomicBool::new(false),
             use_segmentation: AtomicBool::new(config.offloads),
             resume: AtomicBool::new(false),
+            keyed: Mutex::default(),
             conversations: Conversations::new(tap_capabilities.queues),
             spin,
             free_core: FreeCore::new(started),
@@ -247,7 +250,6 @@ impl Datapath {
                 vxlan: Arc::clone(&sockets.spread[0]),
                 sleeve: Arc::clone(&sockets.sleeve),
                 sealers: sealers.clone(),
-                keyed: Arc::default(),
             });
             let waker = Arc::new(Waker::new().context("create a worker's event descriptor")?);
             let counters = Arc::new(Counters::default());
@@ -369,6 +371,11 @@ impl Datapath {
         let macs = &self.shared.macs;
         self.links
             .replace(links, macs, |new| self.publish_links(new));
+    }
+
+    /// The number of links.
+    pub fn link_count(&self) -> usize {
+        self.shared.forwarding.load().flood().len()
     }
 
     fn publish_links(&self, forwarding: Forwarding) {

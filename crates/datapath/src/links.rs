@@ -13,7 +13,7 @@ use wire::{Encapsulation, Link, LinkKey, Mac, PeerId, Protection, Vni};
 use super::keys::Sealers;
 
 /// The highest slot. It exceeds the maximum number of peers and keeps snapshots small.
-const MAX_SLOT: Slot = 8191;
+const MAX_SLOT: Slot = 16_383;
 
 /// The table of links. Links that exceed the number of slots are ignored and logged.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use fastpath::{Arrival, ControlSink, Counters, DropReason, KeyEvent, Sealer};
 use hostnet::udp::UdpSocket;
 use mesh::noise::{HandshakeFilter, Screened};
 use nix::errno::Errno;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use wire::kernel_probe::KernelProbe;
 use wire::{Encapsulation, PeerId, Vni, sleeve, vxlan};
 
@@ -102,8 +102,6 @@ pub struct Prober {
     pub(super) shared: Arc<Shared>,
     /// The peers' keys, if there is encryption.
     pub(super) sealers: Option<Arc<Sealers>>,
-    /// Notified when there is a new key to seal with.
-    pub(super) keyed: Arc<Notify>,
 }
 
 /// The reason why a probe was not sent.
@@ -164,11 +162,6 @@ impl Prober {
                 error.into()
             }
         })
-    }
-
-    /// Waits until there is a new key to seal with since the last call.
-    pub async fn keyed(&self) {
-        self.keyed.notified().await;
     }
 
     fn plain_datagram(&self, to: PeerId, frame: &[u8]) -> Vec<u8> {

@@ -3,8 +3,8 @@
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use fastpath::{
@@ -324,7 +324,11 @@ impl Worker {
         let mut underlay = parts.underlay(&forwarding, counters, shared);
         let context = shared.batch(&forwarding, counters);
         let mut batch = egress.batch(context, &mut underlay);
-        batch.resume();
+        let keyed =
+            std::mem::take(&mut *shared.keyed.lock().unwrap_or_else(PoisonError::into_inner));
+        for peer in keyed {
+            batch.resume(peer);
+        }
         batch.finish();
     }
 

@@ -174,8 +174,16 @@ fn egress(node: &mut Node, mut reads: Vec<Vec<u8>>) -> Wanting {
 
 fn resume(node: &mut Node) -> Vec<Sent> {
     let mut sink = Wanting::default();
+    let links = node
+        .forwarding
+        .flood()
+        .iter()
+        .filter_map(|slot| node.forwarding.link(*slot)?.link.peer);
+    let peers: Vec<_> = links.collect();
     let mut batch = node.egress(&mut sink);
-    batch.resume();
+    for peer in peers {
+        batch.resume(peer);
+    }
     batch.finish();
     sink.0.0
 }

@@ -293,7 +293,7 @@ async fn begin(
 
 /// The links to all peers.
 pub(crate) async fn links(node: &NodeHandle) -> Vec<LinkView> {
-    node.view().await.map(|view| view.links).unwrap_or_default()
+    node.read(node::Node::peer_links).await.unwrap_or_default()
 }
 
 /// All known nodes, this one included.
@@ -323,7 +323,7 @@ pub(crate) async fn forget_removed(
     node: &NodeHandle,
     nodes: &mut BTreeMap<PeerName, Candidate>,
 ) -> Result<(), ApiError> {
-    let plan = reports::ipam(node).await?.peers;
+    let plan = reports::allocations(node).await?.peers;
     let gone = plan.into_iter().filter(|node| node.gone);
     let gone: BTreeSet<_> = gone.map(|node| node.name).collect();
     nodes.retain(|name, node| node.unreachable.is_none() || !gone.contains(name));

@@ -291,6 +291,16 @@ impl Watch {
         ask
     }
 
+    /// The node after which the next turn goes on, and those whose packets were lost. It needs their
+    /// links, and those of the next few nodes.
+    pub fn position(&self) -> (Option<PeerId>, Vec<PeerId>) {
+        let suspects = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.lost > 0 || peer.lost_by_node > 0);
+        (self.last, suspects.map(|(id, _)| *id).collect())
+    }
+
     /// Whether a node of this turn has not told its endpoint yet.
     pub fn is_waiting(&self) -> bool {
         let mut chosen = self.chosen.iter().filter_map(|id| self.peers.get(id));

@@ -197,6 +197,7 @@ async fn keep_paths(
     let latest = report.subscribe();
     driver::follow::follow(tasks, handles, move |id| latest.borrow().carried(id)).await;
     tasks.keep(PeerMonitor {
+        changes: Default::default(),
         settings: Arc::clone(settings),
         conditions: base.conditions.clone(),
         state: base.state.clone(),

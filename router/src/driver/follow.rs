@@ -10,7 +10,7 @@ use wire::PeerId;
 use super::forwarder::{Expiry, Forwarder, LinkNotes};
 use super::names::VtepNames;
 use super::refusal::Refusal;
-use super::targets::Targets;
+use super::targets::{PeerRecord, Targets};
 use super::traffic::TrafficMonitor;
 use super::underlay::UnderlayMonitor;
 use super::{NodeHandle, groups};
@@ -46,6 +46,7 @@ pub(crate) async fn follow(
 ) {
     let Handles { settings, node, .. } = handles;
     let underlay = UnderlayMonitor {
+        pace: Default::default(),
         settings: Arc::clone(&settings),
         host: handles.host,
         node: node.clone(),
@@ -75,7 +76,7 @@ pub(crate) async fn follow(
         vteps: settings.vteps.clone(),
         node: node.clone(),
     });
-    tasks.keep(handles.targets);
+    tasks.keep(PeerRecord(handles.targets, Default::default()));
     if let Some(notes) = handles.notes {
         tasks.keep(notes);
     }

@@ -264,7 +264,15 @@ impl Reconciler for LinkNotes {
 
     async fn woken(&mut self) {
         match self.forwarder.with(Datapath::links_changed) {
-            Some(changed) => changed.notified().await,
+            Some(changed) => {
+                changed.notified().await;
+                // A new peer changes the links several times.
+                let links = self
+                    .forwarder
+                    .with(Datapath::link_count)
+                    .unwrap_or_default();
+                tokio::time::sleep(node::pace(links) * 4).await;
+            }
             None => std::future::pending().await,
         }
     }

@@ -12,9 +12,9 @@ use ipnet::IpNet;
 use mesh::links::{LinkInput, LinkView};
 use mesh::noise::{Psk, SessionCounters, SessionView};
 use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
-use node::JoinRequest;
 use node::addresses::{AddressView, Addresses};
 use node::links::LinkTable;
+use node::{JoinRequest, Node};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use wire::{Owner, PeerId, PeerName};
@@ -33,7 +33,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Blocks of addresses with their owners.
 pub type OwnedBlocks = Vec<(Owner, IpNet)>;
 
-/// [`Addresses::view`], or [`Addresses::summary`], which is cheaper with many pods.
+/// [`Addresses::view`], or [`Addresses::summary`], which is cheaper with many pods or nodes.
 pub(super) type PoolReader = fn(&Addresses) -> AddressView;
 
 /// A message is too large.
@@ -59,12 +59,22 @@ pub struct NodeHandle {
     pub(super) pool_reset: Arc<AtomicBool>,
 }
 
+/// Reads the node at a time of its clock.
+pub(super) struct Reader(pub(super) Box<Read>);
+
+type Read = dyn FnOnce(&Node, Duration) + Send;
+
+impl std::fmt::Debug for Reader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reader").finish_non_exhaustive()
+    }
+}
+
 /// A request to the driver.
 #[derive(Debug)]
 pub(super) enum Request {
     View(oneshot::Sender<NodeView>),
-    Addresses(oneshot::Sender<Vec<SocketAddr>>),
-    PoolReport(PoolReader, oneshot::Sender<AddressView>),
+    Read(Reader),
     Input(node::Input),
     /// A request to the address pool.
     Pool(node::Request, Reply),
@@ -84,13 +94,22 @@ pub(super) enum Request {
     Close(oneshot::Sender<()>),
 }
 
+/// The peers and their links, without the details of [`NodeView`].
+#[derive(Debug, Clone)]
+pub struct LinkedPeers {
+    /// All peers, ordered by ID.
+    pub peers: Vec<PeerView>,
+    /// The links that frames take.
+    pub link_table: LinkTable,
+    /// Whether this node has left the network.
+    pub left: bool,
+}
+
 /// The state of mesh and sessions at one moment.
 #[derive(Debug, Clone)]
 pub struct NodeView {
     /// All peers, ordered by ID.
     pub peers: Vec<PeerView>,
-    /// The same, for the next start.
-    pub known: Vec<mesh::KnownNode>,
     /// All targets.
     pub targets: Vec<TargetView>,
     /// The links that are probed.
@@ -107,8 +126,6 @@ pub struct NodeView {
     pub left: bool,
     /// Whether another node answers on its mesh port, even if it refuses this node.
     pub answered: bool,
-    /// Reachable nodes whose announcements are not known yet.
-    pub unannounced: Vec<PeerName>,
     /// Nodes whose announcements were dropped because too many nodes were away.
     pub announcements_evicted: u64,
     /// Counters of the mesh.
@@ -131,23 +148,52 @@ impl NodeHandle {
         self.address
     }
 
-    /// The state of the node; `None` if it has stopped.
+    /// Asks the node a question, with the time of its clock. The node does nothing else meanwhile.
+    /// `None` if it has stopped.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Node, Duration) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, answer) = oneshot::channel();
+        let read = Reader(Box::new(|node, now| drop(reply.send(read(node, now)))));
+        self.send(Request::Read(read)).await;
+        answer.await.ok()
+    }
+
+    /// Copies the state of all peers; `None` if the node has stopped.
     pub async fn view(&self) -> Option<NodeView> {
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::View(reply)).await.ok()?;
         answer.await.ok()
     }
 
+    /// The [`node::pace`] of this cluster.
+    pub async fn pace(&self) -> Duration {
+        self.read(|node, _| node::pace(node.mesh().size()))
+            .await
+            .unwrap_or_default()
+    }
+
+    /// The peers and their links; `None` if the node has stopped.
+    pub async fn linked_peers(&self) -> Option<LinkedPeers> {
+        self.read(|node, now| LinkedPeers {
+            peers: node.mesh().peers(now),
+            link_table: node.links().clone(),
+            left: node.mesh().has_left(),
+        })
+        .await
+    }
+
     /// All peers, ordered by ID; none if the node has stopped.
     pub async fn peers(&self) -> Vec<PeerView> {
-        self.view().await.map(|view| view.peers).unwrap_or_default()
+        self.read(|node, now| node.mesh().peers(now))
+            .await
+            .unwrap_or_default()
     }
 
     /// Addresses where a later start can find the network; `None` if the node has stopped.
     pub async fn peer_addresses(&self) -> Option<Vec<SocketAddr>> {
-        let (reply, answer) = oneshot::channel();
-        self.requests.send(Request::Addresses(reply)).await.ok()?;
-        answer.await.ok()
+        self.read(|node, _| node.mesh().addresses()).await
     }
 
     /// The blocks of addresses of all nodes that are known.
@@ -302,9 +348,8 @@ impl NodeHandle {
     /// # Errors
     /// The pool has ended.
     pub(super) async fn pool_report(&self, read: PoolReader) -> Result<IpamStatus, ApiError> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::PoolReport(read, reply)).await;
-        answer.await.map(pool_status).map_err(|_| stopped())
+        let view = self.read(move |node, _| node.addresses().map(read)).await;
+        view.flatten().map(pool_status).ok_or_else(stopped)
     }
 
     /// The state of the address pool.
@@ -345,7 +390,8 @@ impl NodeHandle {
         let has_it = |block: &NodeBlock| block.range.covers(&ipam::Range::of(address.into()));
         let is_inside = self.blocks.borrow().iter().any(has_it);
         let has_room = |view: AddressView| view.refusal.is_none() && view.agent.has_room_in_blocks;
-        !is_inside && self.pool_view().await.is_ok_and(has_room)
+        let summary = |node: &Node, _| node.addresses().map(Addresses::summary);
+        !is_inside && self.read(summary).await.flatten().is_some_and(has_room)
     }
 
     /// Returns whether the address pool was reset since the last call.
@@ -375,6 +421,19 @@ impl NodeHandle {
             waiting: removed.waiting,
             unheard: removed.unheard,
         })
+    }
+
+    /// Removes several nodes in one take-over. Returns those that cannot be removed.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub async fn remove_all(
+        &self,
+        names: Vec<PeerName>,
+        forget: bool,
+    ) -> Result<Vec<(PeerName, ipam::RemoveError)>, ApiError> {
+        self.ask_pool(node::Request::RemoveAll { names, forget })
+            .await
     }
 
     /// Changes where this node looks for others. The result has the targets that it dials now.

@@ -150,7 +150,7 @@ impl PeerKeys {
         let slots = std::array::from_fn(|_| opening.next());
         handle.sealer(id).set(sealing, slots);
         if self.sealing.is_some() {
-            handle.resume();
+            handle.resume(id);
         }
         self.sealing.is_some() || !self.opening.is_empty()
     }

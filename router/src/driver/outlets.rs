@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use control::Ranges;
 use fastpath::OwnerMap;
@@ -9,6 +10,8 @@ use ipam::Notice;
 use mesh::ConditionChange;
 use mesh::links::LinkChange;
 
+use node::Node;
+use wire::membership::Groups;
 use wire::{OwnedRange, PeerId, PeerName, Protection};
 
 use super::forwarder::Forwarder;
@@ -95,6 +98,42 @@ impl Outlets {
                 self.conditions
                     .clear_for(condition.kind, &condition.subject);
             }
+        }
+    }
+}
+
+/// Changes that the data path lacks. Each publication copies all links, and many change at once when
+/// nodes or an application start.
+#[derive(Debug, Default)]
+pub(super) struct Unpublished {
+    pub(super) links: bool,
+    pub(super) groups: Vec<(Option<PeerId>, Groups)>,
+    paused_until: Duration,
+}
+
+impl Unpublished {
+    pub(super) fn due(&self) -> Option<Duration> {
+        (self.links || !self.groups.is_empty()).then_some(self.paused_until)
+    }
+
+    pub(super) fn publish(&mut self, node: &Node, forwarder: &Forwarder, now: Duration) {
+        if self.due().is_none_or(|due| now < due) {
+            return;
+        }
+        // Pods may be waiting for a link.
+        let paused_until = now + node::pace(node.links().peers().len()) / 2;
+        let Self { links, groups, .. } = std::mem::replace(
+            self,
+            Self {
+                paused_until,
+                ..Self::default()
+            },
+        );
+        if links {
+            forwarder.with(|datapath| datapath.set_links(&node.links().links()));
+        }
+        if !groups.is_empty() {
+            forwarder.with(|datapath| datapath.set_groups(groups));
         }
     }
 }

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use mesh::links::{Arrived, LinkInput, ProbeToSend, SendError};
+use wire::PeerId;
 
 use datapath::{ProbeArrival, ProbeSendError, Prober};
 
@@ -37,6 +38,7 @@ impl Probes {
             // than the mesh.
             ProbeSendError::Plain => return None,
             error => {
+                self.waiting.retain(|(since, _)| *since + TIMEOUT > now);
                 if matches!(error, ProbeSendError::NoSession) && self.waiting.len() < CAPACITY {
                     self.waiting.push((now, probe));
                 }
@@ -46,23 +48,16 @@ impl Probes {
         Some(LinkInput::SendFailed { id, nonce, error })
     }
 
-    /// Waits for a new session, if there are probes for one.
-    pub(super) async fn keyed(&self) {
-        match &self.prober {
-            Some(prober) if !self.waiting.is_empty() => prober.keyed().await,
-            _ => std::future::pending().await,
-        }
-    }
-
-    /// Sends the probes whose peer has a session now. The next ones would come much later.
-    pub(super) fn send_waiting(&mut self, now: Duration) {
+    /// Sends the probes for a peer whose keys have changed. The next ones would come much later.
+    pub(super) fn send_waiting(&mut self, id: PeerId, now: Duration) {
         let Some(prober) = &self.prober else {
             return;
         };
         self.waiting.retain(|(since, probe)| {
             // After any other failure, the probe counts as lost.
             *since + TIMEOUT > now
-                && matches!(try_send(prober, probe), Err(ProbeSendError::NoSession))
+                && (probe.to != id
+                    || matches!(try_send(prober, probe), Err(ProbeSendError::NoSession)))
         });
     }
 }

@@ -7,7 +7,11 @@ use wire::{PeerId, PeerName};
 /// The mesh channel of surveys.
 pub const SURVEYS: u8 = 4;
 /// Length of the queue. Further messages are dropped.
-const QUEUE: usize = 256;
+const QUEUE: usize = 4096;
+
+/// Only the first places of the queue take messages of more than [`SMALL`] bytes.
+const FOR_LARGE: usize = 128;
+const SMALL: usize = 64 << 10;
 
 /// Tells the caller the answer.
 pub type Reply<A> = oneshot::Sender<Result<A, ApiError>>;
@@ -71,6 +75,9 @@ impl<Q, A> Questions<Q, A> {
     /// Queues a message from another node. Returns false if it is dropped, because the task is
     /// busy.
     pub fn gossip(&self, from: PeerId, name: PeerName, channel: u8, payload: Vec<u8>) -> bool {
+        if payload.len() > SMALL && QUEUE - self.0.capacity() >= FOR_LARGE {
+            return false;
+        }
         let event = Event::Gossip {
             from,
             name,

@@ -35,9 +35,9 @@ impl Reconciler for Refusal {
         let why = match self.conditions.message(Trouble::OtherPassword) {
             Some(_) => self
                 .node
-                .view()
+                .read(|node, _| node.mesh().password_refusal().map(str::to_owned))
                 .await
-                .and_then(|mesh| mesh.password_refusal),
+                .flatten(),
             None => None,
         };
         self.since = why

@@ -23,7 +23,19 @@ pub async fn mesh(node: &NodeHandle) -> Result<NodeView, ApiError> {
     }
 }
 
-/// The state of the address pool, without its allocations.
+/// See [`NodeHandle::read`].
+///
+/// # Errors
+/// The node does not answer in time.
+pub async fn read<T: Send + 'static>(
+    node: &NodeHandle,
+    read: fn(&node::Node, Duration) -> T,
+) -> Result<T, ApiError> {
+    let answer = timeout(DEADLINE, node.read(read)).await;
+    answer.ok().flatten().ok_or_else(|| no_answer("mesh"))
+}
+
+/// The state of the address pool, without its allocations and the other nodes.
 ///
 /// # Errors
 /// It does not answer in time, or has ended.

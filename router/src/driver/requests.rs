@@ -46,6 +46,7 @@ contents! {
     Answer::Released(addresses) => addresses, Vec<IpNet>;
     Answer::Found(address) => address, Option<IpNet>;
     Answer::Removed(removed) => removed, Removed;
+    Answer::Refused(refused) => refused, Vec<(wire::PeerName, RemoveError)>;
     Answer::HandedOver(handed) => handed, HandedOver;
     Answer::Targets { all, unknown } => Dialled { all, unknown }, Dialled;
     Answer::View(view) => view, Box<AddressView>;

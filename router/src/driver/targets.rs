@@ -12,7 +12,7 @@ use node::JoinRequest;
 
 use wire::Trouble;
 
-use super::NodeHandle;
+use super::{NodeHandle, PeerChanges};
 use crate::conditions::Conditions;
 use crate::reconcile::{Findings, Reconciler};
 use crate::settings::Endpoint;
@@ -28,11 +28,17 @@ pub struct Targets {
     conditions: Conditions,
 }
 
-impl Reconciler for Arc<Targets> {
+/// Saves what is known of other nodes.
+pub(super) struct PeerRecord(pub(super) Arc<Targets>, pub(super) PeerChanges);
+
+impl Reconciler for PeerRecord {
     const NAME: &str = "the record of peers";
 
     async fn run(&mut self) -> Findings {
-        self.remember_peers().await;
+        let Self(targets, changes) = self;
+        if changes.are_due(&targets.node, false).await {
+            targets.remember_peers().await;
+        }
         Ok(Vec::new())
     }
 }
@@ -100,8 +106,7 @@ impl Targets {
 
     /// Whether the node has left the network.
     pub async fn has_left(&self) -> bool {
-        let view = self.node.view().await;
-        view.is_some_and(|view| view.named.has_left())
+        self.node.read(|node, _| node.targets().has_left()).await == Some(true)
     }
 
     /// Saves what is known of other nodes for the next start.
@@ -109,10 +114,10 @@ impl Targets {
         let Some(addresses) = self.node.peer_addresses().await else {
             return;
         };
-        let Some(view) = self.node.view().await else {
+        let Some(known) = self.node.read(|node, now| node.mesh().known(now)).await else {
             return;
         };
-        self.remembered.lock().keep(addresses, &view.known);
+        self.remembered.lock().keep(addresses, &known);
     }
 
     /// Parses targets from an operator.

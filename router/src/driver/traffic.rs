@@ -27,7 +27,7 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
     const NAME: &str = "the traffic monitor";
 
     fn interval(&self) -> Duration {
-        Duration::from_secs(1)
+        Duration::from_secs(1).max(node::pace(self.traffic.seen.len()) * 2)
     }
 
     async fn run(&mut self) -> Findings {
@@ -56,7 +56,7 @@ impl Traffic {
         totals: Vec<(Link, LinkTotals)>,
         by_kernel: impl Fn(PeerId) -> [Counted; 2],
     ) -> Vec<LinkInput> {
-        let before = std::mem::take(&mut self.seen);
+        let mut seen = Vec::with_capacity(totals.len());
         let (mut activity, mut heard, mut inputs) = (Vec::new(), Vec::new(), Vec::new());
         for (link, now) in totals {
             let Some(id) = link.peer else {
@@ -67,9 +67,9 @@ impl Traffic {
                 now.addressed() + sent.packets,
                 now.rx_frames + received.packets,
             ];
-            self.seen.insert(id, (now, all));
+            seen.push((id, (now, all)));
             // A new link counts from zero.
-            let (then, all_then) = before.get(&id).copied().unwrap_or_default();
+            let (then, all_then) = self.seen.get(&id).copied().unwrap_or_default();
             let [sent, received] = [0, 1].map(|way| all[way].saturating_sub(all_then[way]));
             if sent > 0 || received > 0 {
                 activity.push(Activity { id, sent, received });
@@ -82,6 +82,7 @@ impl Traffic {
                 inputs.push(LinkInput::TooBig { id, encapsulation });
             }
         }
+        self.seen = seen.into_iter().collect();
         inputs.extend((!activity.is_empty()).then_some(LinkInput::Activity(activity)));
         inputs.extend((!heard.is_empty()).then_some(LinkInput::Heard(heard)));
         inputs

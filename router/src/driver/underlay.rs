@@ -87,6 +87,7 @@ pub(super) struct UnderlayMonitor {
     pub(super) settings: Arc<Settings>,
     pub(super) host: Shared<Host>,
     pub(super) node: NodeHandle,
+    pub(super) pace: std::time::Duration,
     pub(super) interfaces: watch::Receiver<()>,
     /// The addresses whose routes select the interfaces.
     pub(super) peers: Vec<IpAddr>,
@@ -98,11 +99,17 @@ pub(super) struct UnderlayMonitor {
 impl Reconciler for UnderlayMonitor {
     const NAME: &str = "the underlay monitor";
 
+    /// Each run looks up the routes to all peers.
+    fn interval(&self) -> std::time::Duration {
+        std::time::Duration::from_secs(5).max(self.pace * 60)
+    }
+
     async fn woken(&mut self) {
         changed(&mut self.interfaces).await;
     }
 
     async fn run(&mut self) -> Findings {
+        self.pace = self.node.pace().await;
         let peers = self.peers.clone();
         let read = self.host.blocking(move |host| host.underlay(&peers));
         let now = read.await??;

@@ -65,7 +65,7 @@ impl Reconciler for RangeCheck {
 
     async fn run(&mut self) -> Findings {
         let mut nodes = self.peers.clone();
-        let targets = self.node.view().await.map(|mesh| mesh.targets);
+        let targets = self.node.read(|node, now| node.mesh().targets(now)).await;
         let targets = targets.into_iter().flatten();
         nodes.extend(targets.filter_map(|view| Some(view.target.literal()?.ip())));
         let network = self.host.blocking(move |host| host.network(&nodes));

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use control::{ApiError, IpamStatus, NotReady, Status};
-use mesh::links::{LinkState, LinkView};
+use mesh::links::LinkState;
 
 use wire::Trouble;
 
@@ -23,13 +23,17 @@ impl Observed for Reporter {
         Self::status(self).await
     }
 
+    fn names_all_peers(&self) -> bool {
+        self.settings.metrics_all_peers
+    }
+
     async fn health(&self) -> Health {
         let stuck = self.loops.stalled(STALL_TIMEOUT).into_iter();
         let mut reasons: Vec<String> = stuck
             .map(|(name, silence)| format!("{name} has been stuck for {silence:?}"))
             .collect();
         reasons.extend(self.forwarder.with(stalled).flatten());
-        if let Err(error) = reports::mesh(&self.node).await {
+        if let Err(error) = reports::read(&self.node, |_, _| ()).await {
             reasons.push(error.message);
         }
         if let Err(error) = reports::ipam(&self.node).await {
@@ -40,12 +44,18 @@ impl Observed for Reporter {
 
     async fn readiness(&self) -> Health {
         self.was_probed.store(true, Relaxed);
-        let (ipam, mesh) = tokio::join!(reports::ipam(&self.node), reports::mesh(&self.node));
+        let isolation = async {
+            match reports::read(&self.node, has_no_link).await? {
+                true => reports::mesh(&self.node).await.map(|mesh| isolated(&mesh)),
+                false => Ok(None),
+            }
+        };
+        let (ipam, isolation) = tokio::join!(reports::ipam(&self.node), isolation);
         let mut reasons = self.cannot_attach(ipam.as_ref());
         reasons.extend(self.wrong_settings());
         reasons.extend(self.awaits_docker().filter(|_| reasons.is_empty()));
-        match mesh {
-            Ok(mesh) => reasons.extend(isolated(&mesh)),
+        match isolation {
+            Ok(reason) => reasons.extend(reason),
             Err(error) => reasons.push(other(error.message)),
         }
         let reasons = reasons.into_iter().map(|(_, text)| text).collect();
@@ -137,11 +147,22 @@ fn because(cause: NotReady, why: &str) -> Reason {
     (cause, text)
 }
 
+fn has_no_link(node: &node::Node, _: Duration) -> bool {
+    let mut states = node
+        .probed_links()
+        .into_iter()
+        .flat_map(|links| links.states());
+    !states.any(|(_, state)| works(state))
+}
+
+const fn works(state: LinkState) -> bool {
+    matches!(state, LinkState::Up | LinkState::Degraded)
+}
+
 /// Why pods here reach no other node although other nodes answer on the mesh port. If none answers,
 /// they are down and this node is not at fault.
 fn isolated(mesh: &NodeView) -> Option<Reason> {
-    let works = |link: &LinkView| matches!(link.state, LinkState::Up | LinkState::Degraded);
-    if !mesh.answered || mesh.links.iter().any(works) {
+    if !mesh.answered || mesh.links.iter().any(|link| works(link.state)) {
         return None;
     }
     let links = mesh.links.iter();

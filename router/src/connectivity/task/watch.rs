@@ -9,7 +9,7 @@ use control::first_few;
 use futures::future::join_all;
 use hostnet::Netlink;
 use ipnet::IpNet;
-use mesh::links::LinkView;
+use mesh::links::{LinkState, LinkView};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
@@ -17,7 +17,7 @@ use wire::{PeerName, Trouble};
 
 use super::cause::{Dropped, Path, cause, clear_trace, ipsec_drops, trace, traced};
 use super::offload::{Broken, Trials};
-use super::{Command, CutOff, Found, Handles, links};
+use super::{Command, CutOff, Found, Handles};
 use crate::connectivity::checks::{CLOSED_PORT, ECHO_PORT, Outcome};
 use crate::connectivity::message::{CHANNEL, Message};
 use crate::connectivity::packet::Station;
@@ -41,6 +41,9 @@ const CONDITIONS: [Trouble; 4] = [
     Trouble::NodeCutOff,
     Trouble::InputBlocked,
 ];
+/// Working links that a turn reads.
+const AHEAD: usize = 100;
+
 /// Most nodes that a condition names.
 const NAMED: usize = 3;
 
@@ -94,7 +97,7 @@ pub(super) async fn keep_watch(
             false => None,
         };
         let ipsec = is_tracing.then(ipsec_drops);
-        let links = links(&handles.node).await;
+        let links = next_links(handles, &watch).await;
         let linked = links
             .iter()
             .filter_map(|link| Linked::of(link, handles.settings.masquerade));
@@ -165,6 +168,28 @@ pub(super) async fn keep_watch(
             return;
         }
     }
+}
+
+/// The links that the next turn may check. Each node of a large cluster begins at another place.
+async fn next_links(handles: &Handles, watch: &Watch) -> Vec<LinkView> {
+    let ((last, mut ids), me) = (watch.position(), handles.id);
+    let read = handles.node.read(move |node, now| {
+        let links = node.probed_links()?;
+        let mut working = 0;
+        let next = links.after(last.unwrap_or(me)).take_while(|(_, state)| {
+            working += usize::from(matches!(state, LinkState::Up | LinkState::Degraded));
+            working <= AHEAD
+        });
+        ids.extend(next.map(|(id, _)| id));
+        ids.sort_unstable();
+        ids.dedup();
+        Some(
+            ids.into_iter()
+                .filter_map(|id| links.view(id, now))
+                .collect(),
+        )
+    });
+    read.await.flatten().unwrap_or_default()
 }
 
 /// Makes the checks of a turn. `None` if the endpoint is gone.

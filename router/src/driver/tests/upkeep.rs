@@ -24,6 +24,7 @@ fn underlay_follows_addresses_mtu_and_routes() {
         let first = machine.host.lock().underlay(&[]).unwrap();
         let (underlay, latest) = watch::channel(first);
         machine.bench.tasks.keep(UnderlayMonitor {
+            pace: Default::default(),
             settings: machine.settings,
             host: machine.host,
             node: lone_node(),
@@ -168,7 +169,10 @@ async fn peers_are_saved_for_the_next_start() {
     tokio::time::pause();
     let (state, mut bench) = (StateDir::new(dir.path()), Bench::new());
     let targets = Targets::new(Remembered::load(&state), 1, b.handle, b.conditions, false);
-    bench.tasks.keep(Arc::new(targets));
+    bench.tasks.keep(crate::driver::targets::PeerRecord(
+        Arc::new(targets),
+        Default::default(),
+    ));
     pass(0).await;
     held(state.flush(crate::state::PATIENCE)).await.unwrap();
     let saved = Remembered::load(&state);

@@ -10,7 +10,7 @@ use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 
 use super::automatic_mtu;
 use crate::conditions::Conditions;
-use crate::driver::{NodeHandle, NodeView};
+use crate::driver::{LinkedPeers, NodeHandle, PeerChanges};
 use crate::host::Host;
 use crate::reconcile::{Ended, Findings, Reconciler, found};
 use crate::settings::Settings;
@@ -31,6 +31,7 @@ pub(crate) struct PeerMonitor {
     pub(crate) state: StateDir,
     pub(crate) host: Shared<Host>,
     pub(crate) node: NodeHandle,
+    pub(crate) changes: PeerChanges,
     /// The addresses in the settings.
     pub(crate) peers: Vec<IpAddr>,
     pub(crate) linked: BTreeMap<PeerId, IpAddr>,
@@ -53,7 +54,10 @@ impl Reconciler for PeerMonitor {
     }
 
     async fn run(&mut self) -> Findings {
-        let Some(view) = self.node.view().await else {
+        if self.suspected.is_empty() && !self.changes.are_due(&self.node, false).await {
+            return Ok(Vec::new());
+        }
+        let Some(view) = self.node.linked_peers().await else {
             return Ok(Vec::new());
         };
         // The next router knows the peer, and a link that moves only raises the MTU. So a
@@ -78,10 +82,12 @@ impl PeerMonitor {
     /// Returns the former addresses, if they have changed.
     async fn record(
         &mut self,
-        view: &NodeView,
+        view: &LinkedPeers,
     ) -> anyhow::Result<Option<BTreeMap<PeerId, IpAddr>>> {
-        let known = view.known.iter().map(|node| node.entry.id);
-        let known: BTreeSet<_> = known.chain(view.peers.iter().map(|peer| peer.id)).collect();
+        let Some(known) = self.node.read(|node, now| node.mesh().known(now)).await else {
+            return Ok(None);
+        };
+        let known: BTreeSet<_> = known.iter().map(|node| node.entry.id).collect();
         let mut linked = self.linked.clone();
         linked.retain(|id, _| known.contains(id));
         for (id, (_, link)) in view.link_table.peers() {
@@ -117,7 +123,7 @@ impl PeerMonitor {
         Ok((mtu != self.mtu).then_some(mtu))
     }
 
-    fn compare(&mut self, view: &NodeView) -> [(Trouble, Option<String>); 2] {
+    fn compare(&mut self, view: &LinkedPeers) -> [(Trouble, Option<String>); 2] {
         let (settings, own) = (&self.settings, self.mtu);
         let least = if settings.ranges.has_ipv6() {
             IPV6_MIN_MTU
