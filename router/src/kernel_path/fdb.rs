@@ -93,6 +93,11 @@ pub fn is_probing(id: PeerId, mac: Mac) -> bool {
 }
 
 impl Mirror {
+    /// Whether a notification only confirms a static entry of the last plan.
+    pub fn has_planned(&self, change: FdbChange) -> bool {
+        matches!(change, FdbChange::Add(entry) if self.fixed.contains(&entry))
+    }
+
     /// Replaces everything by a list of the devices' entries.
     pub fn load(&mut self, devices: Indices, mut entries: Vec<FdbEntry>) {
         let (counters, before) = (self.counters, std::mem::take(&mut self.learned));

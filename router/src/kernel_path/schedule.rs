@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use mesh::Timers;
 use mesh::links::RoundTrips;
 use wire::PeerId;
 
@@ -243,6 +244,18 @@ impl Batches {
             self.paused_until = now + PAUSE.mul_f64(due.len() as f64 / BATCH as f64);
         }
         due.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// The same for peers whose due times are kept in order. Cancels their timers.
+    pub(super) fn pop(&mut self, timers: &mut Timers<PeerId>, now: Duration) -> Vec<PeerId> {
+        let room = if self.paused_until <= now { BATCH } else { 0 };
+        let due = std::iter::from_fn(|| Some((timers.next()?, timers.pop_due(now)?)));
+        self.take(due.take(room).collect(), now)
+    }
+
+    /// When a peer that is due at this time is handled at the earliest.
+    pub(super) fn earliest(&self, due: Duration) -> Duration {
+        self.paused_until.max(due)
     }
 
     /// When the next batch is due.

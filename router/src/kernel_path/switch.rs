@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use mesh::Timers;
 use wire::kernel_probe::{KernelProbe, Offer, device_mac};
 use wire::{PeerId, PeerName};
 
@@ -86,6 +87,15 @@ pub struct Round {
     pub asks: Option<IpAddr>,
 }
 
+/// How the [`Members`] may have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Change {
+    /// Paths have come into use. The router carries their frames until the kernel knows.
+    Started,
+    /// In any other way. Frames or probes may be lost until the kernel knows.
+    Urgent,
+}
+
 /// See the module.
 #[derive(Debug)]
 pub struct Switch {
@@ -96,6 +106,10 @@ pub struct Switch {
     /// The reason against using any path.
     suspended: Option<String>,
     batches: Batches,
+    timers: Timers<PeerId>,
+    /// The peers of the last batch.
+    polled: Vec<PeerId>,
+    change: Option<Change>,
     rounds: VecDeque<Round>,
 }
 
@@ -105,14 +119,55 @@ impl Switch {
         let peers = left
             .into_iter()
             .map(|(id, place)| (id, Path::adopted(place)));
-        Self {
+        let mut switch = Self {
             me,
             port,
             peers: peers.collect(),
             suspended: None,
             batches: Batches::default(),
+            timers: Timers::default(),
+            polled: Vec::new(),
+            change: None,
             rounds: VecDeque::new(),
+        };
+        switch.all_changed();
+        switch
+    }
+
+    fn all_changed(&mut self) {
+        self.change = Some(Change::Urgent);
+        let idle = idle_interval(self.peers.len());
+        for (id, peer) in &self.peers {
+            set_timer(&mut self.timers, *id, peer.due(idle));
         }
+    }
+
+    /// Changes one path, and notes what follows from that.
+    fn change_path<T>(&mut self, id: PeerId, change: impl FnOnce(&mut Path) -> T) -> Option<T> {
+        let idle = idle_interval(self.peers.len());
+        let peer = self.peers.get_mut(&id)?;
+        let state = |peer: &Path| (peer.admitted().is_some(), peer.is_used());
+        let before = state(peer);
+        let result = change(peer);
+        if state(peer) != before {
+            self.change = self.change.max(Some(if peer.is_used() {
+                Change::Started
+            } else {
+                Change::Urgent
+            }));
+        }
+        set_timer(&mut self.timers, id, peer.due(idle));
+        Some(result)
+    }
+
+    /// How the members may have changed since the last call.
+    pub const fn take_change(&mut self) -> Option<Change> {
+        self.change.take()
+    }
+
+    /// Whether a path is in use that its link does not confirm. Only [`update`](Self::update) ends it.
+    pub fn is_in_doubt(&self) -> bool {
+        self.peers.values().any(Path::is_in_doubt)
     }
 
     /// Replaces what is known without probes. A missing peer counts as [`Access::Unknown`].
@@ -141,6 +196,7 @@ impl Switch {
             peer.update(access, now);
             is_known || peer.is_needed()
         });
+        self.all_changed();
     }
 
     /// Ends all paths until the next [`update`](Self::update).
@@ -148,6 +204,7 @@ impl Switch {
         for peer in self.peers.values_mut() {
             peer.update(Access::Closed(reason.to_owned()), now);
         }
+        self.all_changed();
     }
 
     /// With a reason, no path is used. The peers stay admitted and probed.
@@ -156,6 +213,7 @@ impl Switch {
             for peer in self.peers.values_mut() {
                 peer.suspend(reason.is_some(), now);
             }
+            self.all_changed();
         }
         self.suspended = reason;
     }
@@ -180,62 +238,49 @@ impl Switch {
         probe: KernelProbe,
         now: Duration,
     ) -> bool {
-        let Some(peer) = self
-            .peers
-            .get_mut(&id)
-            .filter(|peer| peer.admitted().is_some())
-        else {
+        if self.peers.get(&id).and_then(Path::admitted).is_none() {
             return false;
-        };
-        match probe {
+        }
+        self.change_path(id, |peer| match probe {
             KernelProbe::Answer(mac) if mac == device_mac(id) => peer.answered(source, now),
             KernelProbe::Offer(offer) if offer.from == id => peer.offered(offer, now),
             KernelProbe::Answer(_) | KernelProbe::Offer(_) => {}
-        }
+        });
         true
     }
 
     /// This node has sent unicast frames to a peer.
     pub fn busy(&mut self, id: PeerId, now: Duration) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.probes.busy(now);
-        }
+        self.change_path(id, |peer| peer.probes.busy(now));
     }
 
     /// Pods' packets to a peer are lost, although the probes may pass.
     pub fn check_failed(&mut self, id: PeerId, now: Duration) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.check_failed(now);
-        }
+        self.change_path(id, |peer| peer.check_failed(now));
     }
 
     /// Does what is due.
     pub fn handle_timeout(&mut self, now: Duration) {
-        let idle = idle_interval(self.peers.len());
-        for id in self.batches.take(self.due(), now) {
-            if let Some(peer) = self.peers.get_mut(&id) {
-                self.rounds.extend(peer.poll(self.me, id, idle, now));
-            }
+        let (me, idle) = (self.me, idle_interval(self.peers.len()));
+        let batch = self.batches.pop(&mut self.timers, now);
+        for id in &batch {
+            let round = self.change_path(*id, |peer| peer.poll(me, *id, idle, now));
+            self.rounds.extend(round.flatten());
         }
-    }
-
-    fn due(&self) -> Vec<(Duration, PeerId)> {
-        let idle = idle_interval(self.peers.len());
-        let due = |(id, peer): (&PeerId, &Path)| Some((peer.due(idle)?, *id));
-        self.peers.iter().filter_map(due).collect()
+        self.polled = batch;
     }
 
     /// The rounds that [`handle_timeout`](Self::handle_timeout) has begun at `began` have left. They
     /// waited for the kernel's rules, and that time does not count against the path.
     pub fn sent(&mut self, began: Duration, now: Duration) {
-        for peer in self.peers.values_mut() {
-            peer.probes.delay(began, now);
+        for id in std::mem::take(&mut self.polled) {
+            self.change_path(id, |peer| peer.probes.delay(began, now));
         }
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Option<Duration> {
-        self.batches.next(&self.due())
+        self.timers.next().map(|due| self.batches.earliest(due))
     }
 
     /// The next frames to send. The kernel must have the [`members`](Self::members) before.
@@ -267,6 +312,13 @@ impl Switch {
         let (port, suspended) = (self.port, self.suspended.as_deref());
         let view = |(id, peer): (&PeerId, &Path)| Some((*id, peer.view(port, suspended, now)?));
         self.peers.iter().filter_map(view).collect()
+    }
+}
+
+fn set_timer(timers: &mut Timers<PeerId>, id: PeerId, due: Option<Duration>) {
+    match due {
+        Some(due) => timers.set(id, due),
+        None => timers.cancel(&id),
     }
 }
 

@@ -19,13 +19,14 @@ use wire::{Encapsulation, Link, LinkKey, Mac, NextHop, PeerId, Protection, Troub
 
 use super::Handles;
 use crate::connectivity::task::CutOff;
+use crate::driver::PeerChanges;
 use crate::driver::forwarder::Forwarder;
 use crate::host::Host;
 use crate::host::devices;
 use crate::host::preflight::listen_address;
 use crate::kernel_path::device::{Devices, Kept};
 use crate::kernel_path::fdb::{Mirror, Plan, is_probing};
-use crate::kernel_path::switch::Members;
+use crate::kernel_path::switch::{Change, Members};
 use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, log_changes};
 use crate::rules::firewall::Blocked;
 use crate::rules::packet_rules::SLOW_COMMIT;
@@ -42,6 +43,9 @@ const QUICK_TURN: Duration = Duration::from_millis(200);
 /// Turns after which firewalls are read, and the router's table is told again what the kernel knows,
 /// so that it does not expire.
 const REFRESH: u32 = 5;
+/// Interval between reads of the counters of all peers, in [pauses](node::pace).
+const COUNT: u32 = 5;
+
 /// Shortest interval between two complete reads of the devices' tables.
 const RELOAD: Duration = Duration::from_secs(15);
 /// Batches of notifications that wait for the task. Further ones wait in the kernel.
@@ -229,6 +233,12 @@ pub(crate) async fn keep(
         is_stale: false,
         loaded: now,
         turn: 0,
+        peers: PeerChanges::default(),
+        has_news: false,
+        change: None,
+        changed: now,
+        counted: now,
+        links_mtu: 0,
     };
     let (mut last_turn, mut next_turn, mut next_step) = (now, now, now);
     // `None`: something has happened since the last step.
@@ -301,6 +311,15 @@ struct Keeper {
     is_stale: bool,
     loaded: Instant,
     turn: u32,
+    peers: PeerChanges,
+    /// Whether a device or a firewall has changed since the peers were read.
+    has_news: bool,
+    /// A change of the members that the kernel lacks, and when it got the last one.
+    change: Option<Change>,
+    changed: Instant,
+    counted: Instant,
+    /// The MTU of the data path's links to the devices.
+    links_mtu: u16,
 }
 
 impl Keeper {
@@ -325,12 +344,14 @@ impl Keeper {
         };
         let mut seen = Vec::new();
         for change in changes {
+            let is_planned = kernel.mirror.has_planned(change);
             let found = kernel.mirror.follow(change);
             seen.extend(found.map(|(mac, remote)| kernel.locate(mac, remote)));
-            self.is_dirty |= kernel.mirror.needs_plan(change, |remote| {
-                let peer = kernel.by_source.get(&remote);
-                peer.is_some_and(|id| kernel.members.used.contains(id))
-            });
+            self.is_dirty |= !is_planned
+                && kernel.mirror.needs_plan(change, |remote| {
+                    let peer = kernel.by_source.get(&remote);
+                    peer.is_some_and(|id| kernel.members.used.contains(id))
+                });
         }
         self.forwarder.with(|datapath| datapath.learn(seen));
     }
@@ -338,13 +359,53 @@ impl Keeper {
     /// Follows links, devices and traffic.
     async fn take_turn(&mut self) {
         self.turn = self.turn.wrapping_add(1);
-        let Some(view) = self.handles.node.view().await else {
-            return;
-        };
         let is_refresh = self.turn % REFRESH == 1;
         if is_refresh && self.kernel.devices.is_some() {
-            self.blocked = self.handles.rules.blocking_devices().await;
+            let blocked = self.handles.rules.blocking_devices().await;
+            self.has_news |= blocked != self.blocked;
+            self.blocked = blocked;
         }
+        let suspended = self.handles.conditions.message(Trouble::TunnelOffload);
+        self.kernel.switch.suspend(suspended, self.kernel.now());
+        let has_news = self.has_news || self.kernel.switch.is_in_doubt();
+        let has_read = self.peers.are_due(&self.handles.node, has_news).await;
+        if has_read {
+            self.read_peers(is_refresh).await;
+        }
+        let now = self.kernel.now();
+        if now >= UPDATE && !self.kernel.routing.is_empty() {
+            self.kernel.routing.clear();
+            self.handles
+                .rules
+                .set_switched(self.kernel.for_rules())
+                .await;
+        }
+        if is_refresh || !self.kernel.members.admitted.is_empty() {
+            self.keep_devices(is_refresh || has_read).await;
+        }
+        if is_refresh {
+            self.refresh();
+        }
+        // The peer's last frames through the router may have moved addresses back.
+        let joined = std::mem::take(&mut self.joined);
+        self.hand_over(&joined).await;
+        let interval = self.peers.pace * COUNT;
+        if self.counted.elapsed() >= interval {
+            self.counted = Instant::now();
+            self.count(now + interval).await;
+            // Otherwise a step publishes, when the kernel has the change.
+            if self.kernel.switch.has(&self.kernel.members) {
+                self.publish();
+            }
+        }
+    }
+
+    /// Tells the paths what the mesh and the links know.
+    async fn read_peers(&mut self, is_refresh: bool) {
+        let Some(view) = self.handles.node.linked_peers().await else {
+            return;
+        };
+        self.has_news = false;
         let kernel = &self.kernel;
         let faults = IpFamily::ALL.map(|underlay| {
             let blocked = self.blocked[underlay as usize].as_ref().map(|Blocked { by, command, .. }| {
@@ -359,32 +420,9 @@ impl Keeper {
             known.extend(access::of_unlinked(&self.handles, unlinked, &known).await);
         }
         let now = self.kernel.now();
-        let suspended = self.handles.conditions.message(Trouble::TunnelOffload);
-        self.kernel.switch.suspend(suspended, now);
         self.kernel.switch.update(known, now);
         if view.left {
             self.kernel.switch.close_all("this node has left", now);
-        }
-        if now >= UPDATE && !self.kernel.routing.is_empty() {
-            self.kernel.routing.clear();
-            self.handles
-                .rules
-                .set_switched(self.kernel.for_rules())
-                .await;
-        }
-        if is_refresh || !self.kernel.members.admitted.is_empty() {
-            self.keep_devices().await;
-        }
-        if is_refresh {
-            self.refresh();
-        }
-        // The peer's last frames through the router may have moved addresses back.
-        let joined = std::mem::take(&mut self.joined);
-        self.hand_over(&joined).await;
-        self.count(now).await;
-        // Otherwise the next step publishes, when the kernel has the change.
-        if self.kernel.switch.has(&self.kernel.members) {
-            self.publish();
         }
     }
 
@@ -392,8 +430,14 @@ impl Keeper {
     async fn step(&mut self) {
         let now = self.kernel.now();
         self.kernel.switch.handle_timeout(now);
-        if !self.kernel.switch.has(&self.kernel.members) {
+        self.change = self.change.max(self.kernel.switch.take_change());
+        let is_paused = self.changed.elapsed() < self.peers.pace;
+        let change = self
+            .change
+            .take_if(|change| *change == Change::Urgent || !is_paused);
+        if change.is_some() && !self.kernel.switch.has(&self.kernel.members) {
             self.change_members().await;
+            self.changed = Instant::now();
         } else if self.is_dirty {
             self.change_entries().await;
         }
@@ -424,10 +468,13 @@ impl Keeper {
             kernel.routing.clear();
             kernel.switch.close_all(NO_RULES, kernel.now());
         }
-        self.keep_devices().await;
-        let links = self.kernel.links();
-        let forwarder = &self.forwarder;
-        forwarder.with(|datapath| datapath.set_kernel_links(links));
+        self.keep_devices(true).await;
+        if !self.kernel.members.in_use().eq(before.in_use()) || self.kernel.mtu != self.links_mtu {
+            let links = self.kernel.links();
+            self.links_mtu = self.kernel.mtu;
+            self.forwarder
+                .with(|datapath| datapath.set_kernel_links(links));
+        }
         self.change_entries().await;
         let joined = self.kernel.members.used.difference(&before.used);
         let joined: BTreeSet<_> = joined.copied().collect();
@@ -437,7 +484,7 @@ impl Keeper {
     }
 
     /// Repairs the devices, and reads their tables if the mirror may differ.
-    async fn keep_devices(&mut self) {
+    async fn keep_devices(&mut self, with_routes: bool) {
         let kernel = &mut self.kernel;
         let Some(devices) = &kernel.devices else {
             return;
@@ -450,10 +497,14 @@ impl Keeper {
         let up = IpFamily::ALL.map(|family| has_rules && (is_needed(family) || has_fault(family)));
         // It falls when the last pod with a former MTU ends.
         let mtu = self.host.blocking(|host| host.port_mtu()).await;
-        let (mtu, peers) = (mtu.unwrap_or(kernel.mtu), admitted().copied().collect());
+        let mtu = mtu.unwrap_or(kernel.mtu);
+        self.has_news |= mtu != kernel.mtu || !has_rules;
+        let peers = (with_routes || mtu != kernel.mtu).then(|| admitted().copied().collect());
         kernel.mtu = mtu;
         let keep = move |all: &mut Devices| {
-            all.keep_mtu(mtu, &peers);
+            if let Some(peers) = peers {
+                all.keep_mtu(mtu, &peers);
+            }
             all.keep(Some(up))
         };
         let Ok(mut kept) = devices.blocking(keep).await else {
@@ -475,6 +526,7 @@ impl Keeper {
                 _ => self.is_stale = true,
             }
         }
+        self.has_news |= kept.faults != kernel.kept.faults;
         kernel.kept = kept;
     }
 
@@ -528,8 +580,8 @@ impl Keeper {
         self.forwarder.with(|datapath| datapath.learn(seen));
     }
 
-    /// Reads what the devices have carried. Tells the paths which are busy.
-    async fn count(&mut self, now: Duration) {
+    /// Reads what the devices have carried. Tells the paths which are busy until the next reading.
+    async fn count(&mut self, next: Duration) {
         let kernel = &mut self.kernel;
         self.carried.retain(|id, _| kernel.switch.knows(*id));
         let last_owners = std::mem::replace(&mut self.owners, kernel.by_source.clone());
@@ -546,7 +598,7 @@ impl Keeper {
                 // Only this counter leaves out floods, which would make all paths busy.
                 let [sent, _] = counted;
                 if sent.packets > 0 {
-                    kernel.switch.busy(*id, now);
+                    kernel.switch.busy(*id, next);
                 }
             }
         }

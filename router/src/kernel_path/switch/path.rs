@@ -87,6 +87,10 @@ impl Path {
         self.state == State::Used
     }
 
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.is_used() && (self.deadline.is_some() || !self.has_link())
+    }
+
     pub(super) fn has_link(&self) -> bool {
         self.access != Access::Unknown
     }

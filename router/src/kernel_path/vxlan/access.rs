@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mesh::PeerView;
 use wire::{Encapsulation, Link, PeerId, PeerName, Trouble};
 
-use crate::driver::{NodeView, reports};
+use crate::driver::{LinkedPeers, reports};
 use crate::kernel_path::Handles;
 use crate::kernel_path::switch::{Access, Place};
 use crate::kernel_path::{ENCRYPTED, NO_RULES};
@@ -16,7 +16,11 @@ type Known = BTreeMap<PeerId, (PeerName, Access)>;
 type Devices<'a> = (&'a [Option<String>; 2], u16);
 
 /// The access to each peer of the mesh, and to those whose link has outlasted a reload.
-pub(super) fn of_peers(handles: &Handles, view: &NodeView, device: Option<Devices<'_>>) -> Known {
+pub(super) fn of_peers(
+    handles: &Handles,
+    view: &LinkedPeers,
+    device: Option<Devices<'_>>,
+) -> Known {
     let has_rules = handles.conditions.message(Trouble::PacketRules).is_none();
     let links = view.link_table.peers();
     let linked = links.iter().map(|(id, (name, _))| (*id, (name, None)));
@@ -115,7 +119,7 @@ pub(super) async fn of_unlinked(
     if unlinked.is_empty() {
         return Known::new();
     }
-    let Ok(pool) = reports::ipam(&handles.node).await else {
+    let Ok(pool) = reports::allocations(&handles.node).await else {
         return Known::new();
     };
     let access = |(id, name): (PeerId, PeerName)| {
