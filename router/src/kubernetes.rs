@@ -3,18 +3,20 @@
 mod admission;
 pub mod cluster;
 mod events;
+mod node_list;
 mod proxy_check;
 mod range;
 pub(crate) mod range_choice;
 mod reconciler;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::RemoveRequest;
 use hostnet::netlink::Netlink;
 use ipam::{PeerSpace, RangeId};
 use ipnet::IpNet;
@@ -30,6 +32,7 @@ use crate::inventory::{Inventory, Nodes};
 use crate::kube::{ApiFailure, Cluster, Hints, Notice, api};
 use crate::kubernetes::cluster::{GRACE, wrong_network};
 use crate::kubernetes::events::Events;
+use crate::policies::Policies;
 use crate::policies::enforcement::Enforcement;
 use crate::policies::watch::follow_policies;
 use crate::reconcile::{Ended, Tasks};
@@ -39,7 +42,7 @@ use crate::state::{StateDir, StateFile};
 use crate::status::Reporter;
 use proxy_check::ProxyCheck;
 pub use range::RangeView;
-pub use reconciler::{Members, ReconcilerOptions, Report, RouterActions, keep};
+pub use reconciler::{Members, ReconcilerOptions, Refused, Report, RouterActions, keep};
 
 /// How long the API server may be unavailable before the condition is raised. A rolling update
 /// takes that long.
@@ -88,6 +91,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
         starts_range: settings.cluster_starts,
         sets_condition: settings.is_pod_network(),
         within: settings.node_address.as_ref().and_then(network),
+        discovery: settings.discovery,
         watch_secs: WATCH_SECS,
         pauses: PAUSES,
         turn: INTERVAL,
@@ -127,10 +131,19 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
 
 /// The addresses that the watcher will dial, and that of this node. `None` without an answer.
 pub(crate) async fn first_peers(settings: &Settings, api: &Cluster) -> Option<Vec<IpAddr>> {
-    let nodes = timeout(STARTUP_TIMEOUT, api.list_nodes())
-        .await
-        .ok()?
-        .ok()?;
+    let read = async {
+        let mut nodes = api.first_nodes().await?;
+        if !nodes.contains_key(settings.name.as_str()) {
+            nodes.extend(
+                api.node(settings.name.as_str())
+                    .await?
+                    .as_ref()
+                    .and_then(api::facts),
+            );
+        }
+        Ok::<_, ApiFailure>(nodes)
+    };
+    let nodes = timeout(STARTUP_TIMEOUT, read).await.ok()?.ok()?;
     let (me, within) = (
         settings.name.as_str(),
         settings.node_address.as_ref().and_then(network),
@@ -153,7 +166,8 @@ async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
     let mut events = Events::default();
     let mut has_warned = false;
     loop {
-        sleep(EVENTS).await;
+        // The status has all peers.
+        sleep((reporter.node.pace().await * 200).clamp(EVENTS, EVENTS * 8)).await;
         let Ok(status) = reporter.status().await else {
             continue;
         };
@@ -266,14 +280,17 @@ impl NodeActions<'_> {
         SocketAddr::new(address, port).to_string().parse().ok()
     }
 
-    async fn take_over(&self, name: PeerName, forget: bool) -> Result<(), String> {
-        let request = RemoveRequest {
-            name,
-            forget,
-            reset_pool: false,
-        };
-        let removed = self.handles.node.remove(request).await;
-        removed.map(drop).map_err(|error| error.to_string())
+    async fn take_over(&self, names: Vec<PeerName>, forget: bool) -> Refused {
+        match self.handles.node.remove_all(names.clone(), forget).await {
+            Ok(refused) => refused
+                .into_iter()
+                .map(|(name, why)| (name, why.to_string()))
+                .collect(),
+            Err(why) => names
+                .into_iter()
+                .map(|name| (name, why.to_string()))
+                .collect(),
+        }
     }
 }
 
@@ -314,12 +331,28 @@ impl RouterActions for NodeActions<'_> {
         self.handles.node.confirm_membership().await;
     }
 
-    async fn remove(&self, name: PeerName) -> Result<(), String> {
-        self.take_over(name, false).await
+    async fn remove(&self, names: Vec<PeerName>) -> Refused {
+        self.take_over(names, false).await
     }
 
-    async fn forget_block(&self, name: PeerName) -> Result<(), String> {
-        self.take_over(name, true).await
+    async fn forget_blocks(&self, names: Vec<PeerName>) -> Refused {
+        self.take_over(names, true).await
+    }
+
+    async fn unreached(&self, names: Vec<String>) -> BTreeSet<String> {
+        let read = self.handles.node.read(|node, _| {
+            let is_reached = |name: &str| name.parse().is_ok_and(|name| node.mesh().reaches(&name));
+            names.into_iter().filter(|name| !is_reached(name)).collect()
+        });
+        read.await.unwrap_or_default()
+    }
+
+    async fn pace(&self) -> Duration {
+        self.handles.node.pace().await
+    }
+
+    fn selects_nodes(&self) -> bool {
+        self.handles.enforcement.read(Policies::selects_nodes)
     }
 
     async fn range(&self) -> RangeView {
@@ -351,8 +384,10 @@ impl RouterActions for NodeActions<'_> {
         refusal::by_password(&self.handles.conditions)
     }
 
-    fn nodes(&self, nodes: &Nodes) {
-        self.handles.inventory.update(|all| all.set_nodes(nodes));
+    fn nodes(&self, nodes: &Arc<Nodes>) {
+        self.handles
+            .inventory
+            .update(|all| all.set_nodes(Arc::clone(nodes)));
         let handles = self.handles;
         let me = handles.settings.name.as_str();
         match self.within.and_then(|net| wrong_network(me, nodes, net)) {

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use control::Network;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
@@ -19,12 +21,17 @@ use crate::inventory::{NodeAddress, NodeFacts, Nodes};
 /// The reason with which a router clears `NetworkUnavailable`.
 pub(crate) const IS_UP: &str = "WeftIsUp";
 
+/// Nodes in a page of the list, which is ordered by name. Most routers read only the first page.
+pub(crate) const FIRST_NODES: u16 = 100;
+
 /// A client for the API server.
 #[derive(Clone)]
 pub struct Cluster {
     client: Client,
     /// Name of the network's record.
     record: String,
+    /// Whether the Secret has had a password.
+    pub(super) has_password: Arc<AtomicBool>,
 }
 
 /// Why a request failed.
@@ -95,7 +102,11 @@ impl Cluster {
         }
         let client = connection::client(&config).map_err(|error| unusable(&error))?;
         let record = record_of(network);
-        Ok(Self { client, record })
+        Ok(Self {
+            client,
+            record,
+            has_password: Arc::default(),
+        })
     }
 
     #[cfg(test)]
@@ -103,6 +114,7 @@ impl Cluster {
         Self {
             client: connection::client(config).expect("valid test configuration"),
             record: record_of(&Network::default()),
+            has_password: Arc::default(),
         }
     }
 
@@ -115,12 +127,12 @@ impl Cluster {
         Api::all(self.client.clone())
     }
 
-    /// The `InternalIP`s of all nodes.
+    /// The `InternalIP`s of the first nodes.
     ///
     /// # Errors
     /// The API server does not answer, or refuses.
     pub async fn node_addresses(&self) -> Result<Vec<IpAddr>, ApiFailure> {
-        let nodes = self.list_nodes().await?.into_values();
+        let nodes = self.first_nodes().await?.into_values();
         Ok(nodes
             .flat_map(|node| node.addresses)
             .filter(|has| has.internal)
@@ -128,10 +140,9 @@ impl Cluster {
             .collect())
     }
 
-    pub(crate) async fn list_nodes(&self) -> Result<Nodes, ApiFailure> {
+    pub(crate) async fn first_nodes(&self) -> Result<Nodes, ApiFailure> {
         let nodes = self.nodes();
-        // Read from the server's cache, because many nodes may start at once.
-        let params = ListParams::default().match_any();
+        let params = ListParams::default().limit(FIRST_NODES.into());
         let nodes = call("list nodes".to_owned(), nodes.list(&params)).await?;
         Ok(nodes.iter().filter_map(facts).collect())
     }
@@ -189,7 +200,8 @@ impl Cluster {
         }
         let records = self.records();
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
-        let changed = records.patch(&self.record, &params, &patch);
+        // Otherwise the answer would have the whole record.
+        let changed = records.patch_metadata(&self.record, &params, &patch);
         call(format!("change ConfigMap {}", self.record), changed)
             .await
             .map(drop)
@@ -333,7 +345,7 @@ pub(crate) fn facts(node: &Node) -> Option<(String, NodeFacts)> {
         network_unavailable: unavailable.map(|condition| condition.status != "False"),
         // Kubernetes demands both before it gives up the node's pods.
         is_out_of_service: is_tainted && !is_ready(node),
-        labels: labels.cloned().unwrap_or_default(),
+        labels: Arc::new(labels.cloned().unwrap_or_default()),
     };
     Some((name, facts))
 }

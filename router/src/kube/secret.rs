@@ -4,6 +4,7 @@
 //! fills an empty Secret. A newly generated password would split the cluster.
 
 use std::str;
+use std::sync::atomic::Ordering::Relaxed;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -12,7 +13,7 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::api::{ApiFailure, Cluster, call};
+use super::api::{ApiFailure, Cluster, Record, call};
 
 /// Key of the password in the Secret, and of the note in the record.
 const KEY: &str = "password";
@@ -54,16 +55,20 @@ impl Cluster {
         &self,
         search: PasswordSearch<'_>,
     ) -> Result<ClusterPassword, ApiFailure> {
+        // The record grows with the cluster.
+        if self.has_password.load(Relaxed)
+            && let Some(text) = text(&self.secret(search.secret).await?, search.secret)?
+        {
+            return Ok(ClusterPassword::Known(text));
+        }
         for _ in 0..ATTEMPTS {
             // In this order: a node that fills the Secret notes it in the record afterwards.
             let record = self.record().await?;
             let secret = self.secret(search.secret).await?;
             let noted = record.as_ref().map(|record| record.data.contains_key(KEY));
             if let Some(text) = text(&secret, search.secret)? {
-                if noted == Some(false) {
-                    let note = [(KEY.to_owned(), Some("yes"))];
-                    self.change_record(None, &note).await?;
-                }
+                self.has_password.store(true, Relaxed);
+                self.note_password(record.as_ref()).await?;
                 return Ok(ClusterPassword::Known(text));
             }
             let password = match (search.own, noted) {
@@ -83,6 +88,17 @@ impl Cluster {
             }
         }
         Err(ApiFailure::Conflict)
+    }
+
+    /// Notes in the record that there is a password, if this node has found one.
+    pub(crate) async fn note_password(&self, record: Option<&Record>) -> Result<(), ApiFailure> {
+        if self.has_password.load(Relaxed)
+            && record.is_some_and(|record| !record.data.contains_key(KEY))
+        {
+            self.change_record(None, &[(KEY.to_owned(), Some("yes"))])
+                .await?;
+        }
+        Ok(())
     }
 
     async fn secret(&self, name: &str) -> Result<Secret, ApiFailure> {

@@ -39,7 +39,7 @@ pub(super) struct AdmissionState {
     /// have been removed without hearing of it.
     was_recorded: bool,
     /// Whether the record was asked, or a peer has answered.
-    is_decided: bool,
+    pub(super) is_decided: bool,
     /// Removed nodes for which the record has no `yes`.
     revoked: BTreeSet<PeerName>,
 }

@@ -47,6 +47,26 @@ pub fn peers(me: &str, nodes: &Nodes, within: Option<IpNet>) -> BTreeMap<String,
         .collect()
 }
 
+/// Most Nodes that a router dials at a time. The mesh finds the others.
+pub const MOST_TARGETS: usize = 8;
+
+/// Selects the [`peers`] to dial: all in a small cluster, and otherwise a few that the mesh does not
+/// reach. Each round has the next ones.
+pub fn targets(
+    mut peers: BTreeMap<String, IpAddr>,
+    unreached: &BTreeSet<String>,
+    round: usize,
+) -> BTreeMap<String, IpAddr> {
+    if peers.len() > MOST_TARGETS {
+        peers.retain(|name, _| unreached.contains(name));
+    }
+    let first = round * MOST_TARGETS % peers.len().max(1);
+    let chosen = peers.iter().cycle().skip(first).take(MOST_TARGETS);
+    chosen
+        .map(|(name, address)| (name.clone(), *address))
+        .collect()
+}
+
 /// Explains that `--node-address` selects a network in which this node has no address, or none of
 /// the other nodes has one.
 pub fn wrong_network(me: &str, nodes: &Nodes, within: IpNet) -> Option<String> {
@@ -77,6 +97,8 @@ pub fn is_gone(nodes: &Nodes, name: &str) -> bool {
 pub struct Departures {
     grace: Duration,
     since: BTreeMap<PeerName, Duration>,
+    /// When the record is read again for members that this node need not take over.
+    deferred: BTreeMap<PeerName, Duration>,
     /// Why the last attempt to take over a member's addresses failed.
     failures: BTreeMap<PeerName, String>,
 }
@@ -87,8 +109,19 @@ impl Departures {
         Self {
             grace,
             since: BTreeMap::new(),
+            deferred: BTreeMap::new(),
             failures: BTreeMap::new(),
         }
+    }
+
+    /// Whether a member is absent that is not deferred.
+    pub fn is_waiting(&self) -> bool {
+        self.since.len() > self.deferred.len()
+    }
+
+    /// A member is not due again before this time.
+    pub fn defer(&mut self, name: PeerName, until: Duration) {
+        self.deferred.insert(name, until);
     }
 
     /// Records why the addresses of an absent member cannot be taken over. Returns whether the
@@ -98,7 +131,8 @@ impl Departures {
         last.as_deref() != Some(failure)
     }
 
-    /// Returns the members of the address pool that have been absent for the grace period.
+    /// Returns the members of the address pool that have been absent for the grace period. Each of
+    /// the `rank` running nodes with a lower name gets a part of that time first.
     ///
     /// A list of nodes without this node itself is wrong, and proves no absence.
     pub fn due(
@@ -106,10 +140,12 @@ impl Departures {
         me: &str,
         nodes: &Nodes,
         members: &[PeerName],
+        rank: u32,
         now: Duration,
     ) -> Vec<PeerName> {
         if is_gone(nodes, me) {
             self.since.clear();
+            self.deferred.clear();
             self.failures.clear();
             return Vec::new();
         }
@@ -119,11 +155,17 @@ impl Departures {
             .collect();
         self.since.retain(|name, _| absent.contains(name));
         self.failures.retain(|name, _| absent.contains(name));
+        self.deferred
+            .retain(|name, until| now < *until && absent.contains(name));
         for name in absent {
             self.since.entry(name.clone()).or_insert(now);
         }
-        let is_due = |since: &Duration| now.saturating_sub(*since) >= self.grace;
-        let due = self.since.iter().filter(|(_, since)| is_due(since));
+        let is_due =
+            |since: &Duration| now.saturating_sub(*since) >= self.grace + self.grace * rank / 2;
+        let due = self
+            .since
+            .iter()
+            .filter(|(name, since)| is_due(since) && !self.deferred.contains_key(*name));
         due.map(|(name, _)| name.clone()).collect()
     }
 }
@@ -164,43 +206,43 @@ pub enum BlockTask {
     Forget(String),
 }
 
-/// Selects the next step from the record, the existing nodes, and the block numbers in the address
-/// pool.
-pub fn block_task(
+/// Selects all steps that are due, from the record, the existing nodes, and the block numbers in the
+/// address pool.
+pub fn block_tasks(
     record: &BTreeMap<String, String>,
     nodes: &Nodes,
     blocks: &BTreeMap<PeerName, u32>,
     unix_secs: u64,
-) -> Option<BlockTask> {
-    let number = |name: &str| {
-        let found = blocks.iter().find(|(owner, _)| owner.as_str() == name);
-        found.map(|(_, number)| *number)
+) -> Vec<BlockTask> {
+    let number = |name: &str| blocks.get(&name.parse().ok()?).copied();
+    let absent = |prefix: &'static str| {
+        let entries = record
+            .iter()
+            .filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value)));
+        entries.filter(|(name, _)| !nodes.contains_key(*name))
     };
-    let absent = |name: &&str| !nodes.contains_key(*name);
-    let keys = |prefix: &'static str| {
-        let entries = record.iter();
-        entries.filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value)))
-    };
-    for (name, freed) in keys("freed.").filter(|(name, _)| absent(name)) {
-        let freed: u32 = freed.parse().unwrap_or(0);
-        if number(name).is_some_and(|number| number <= freed) {
-            return Some(BlockTask::FreeAgain(name.to_owned()));
-        }
-        // A node that is back has to read the entry first.
-        if !record.contains_key(&node_key(name)) {
-            return Some(BlockTask::Forget(name.to_owned()));
+    let mut tasks = BTreeMap::new();
+    for (name, freed) in absent("freed.") {
+        let is_listed = |key: String| record.contains_key(&key);
+        if number(name).is_some_and(|number| number <= freed.parse().unwrap_or(0)) {
+            tasks.insert(name, BlockTask::FreeAgain(name.to_owned()));
+        } else if !is_listed(node_key(name)) && !is_listed(deleted_key(name)) {
+            // Otherwise the node is back and has to read the entry, or has had another block since.
+            tasks.insert(name, BlockTask::Forget(name.to_owned()));
         }
     }
-    let due = |since: &String| {
-        let since = since.parse().unwrap_or(0);
-        unix_secs.saturating_sub(since) >= RESERVED.as_secs()
-    };
-    let mut deleted = keys("deleted.").filter(|(name, since)| absent(name) && due(since));
-    let (name, _) = deleted.next()?;
-    match number(name) {
-        Some(number) => Some(BlockTask::Free(name.to_owned(), number)),
-        None => Some(BlockTask::Forget(name.to_owned())),
+    for (name, since) in absent("deleted.") {
+        if unix_secs.saturating_sub(since.parse().unwrap_or(0)) >= RESERVED.as_secs() {
+            tasks.insert(
+                name,
+                match number(name) {
+                    Some(number) => BlockTask::Free(name.to_owned(), number),
+                    None => BlockTask::Forget(name.to_owned()),
+                },
+            );
+        }
     }
+    tasks.into_values().collect()
 }
 
 /// What a node knows while it looks for a range.
@@ -294,7 +336,7 @@ mod tests {
                 .collect(),
             network_unavailable: None,
             is_out_of_service: false,
-            labels: policy::Labels::new(),
+            labels: std::sync::Arc::new(policy::Labels::new()),
         }
     }
 
@@ -438,7 +480,7 @@ mod tests {
             (deleted_key("b"), "1000".to_owned()),
             (deleted_key("back"), "1000".to_owned()),
         ]);
-        let task = |record: &BTreeMap<_, _>, now| block_task(record, &nodes, &blocks, now);
+        let task = |record: &BTreeMap<_, _>, now| block_tasks(record, &nodes, &blocks, now).pop();
         assert_eq!(task(&record, 999 + day), None);
         assert_eq!(
             task(&record, 1000 + day),
@@ -474,23 +516,23 @@ mod tests {
         let mut nodes = Nodes::from([("a".into(), node("1", &[])), ("b".into(), node("2", &[]))]);
         let members = names(&["a", "b", "c"]);
         let at = Duration::from_secs;
-        assert_eq!(departures.due("a", &nodes, &members, at(100)), []);
-        assert_eq!(departures.due("a", &nodes, &members, at(119)), []);
+        assert_eq!(departures.due("a", &nodes, &members, 0, at(100)), []);
+        assert_eq!(departures.due("a", &nodes, &members, 0, at(119)), []);
         assert_eq!(
-            departures.due("a", &nodes, &members, at(120)),
+            departures.due("a", &nodes, &members, 0, at(120)),
             names(&["c"])
         );
         // The node is back for a moment, so the time starts from the beginning.
         nodes.insert("c".into(), node("3", &[]));
-        assert_eq!(departures.due("a", &nodes, &members, at(121)), []);
+        assert_eq!(departures.due("a", &nodes, &members, 0, at(121)), []);
         nodes.remove("c");
-        assert_eq!(departures.due("a", &nodes, &members, at(122)), []);
-        assert_eq!(departures.due("a", &nodes, &members, at(141)), []);
+        assert_eq!(departures.due("a", &nodes, &members, 0, at(122)), []);
+        assert_eq!(departures.due("a", &nodes, &members, 0, at(141)), []);
         // A list without this node proves nothing and restarts the time.
-        assert_eq!(departures.due("a", &Nodes::new(), &members, at(200)), []);
-        assert_eq!(departures.due("a", &nodes, &members, at(201)), []);
+        assert_eq!(departures.due("a", &Nodes::new(), &members, 0, at(200)), []);
+        assert_eq!(departures.due("a", &nodes, &members, 0, at(201)), []);
         assert_eq!(
-            departures.due("a", &nodes, &members, at(221)),
+            departures.due("a", &nodes, &members, 0, at(221)),
             names(&["c"])
         );
     }
@@ -505,7 +547,7 @@ mod tests {
         assert!(!departures.is_new_failure(c, "it is connected"));
         assert!(departures.is_new_failure(c, "the disk is full"));
         let nodes = Nodes::from([("a".into(), node("1", &[])), ("c".into(), node("3", &[]))]);
-        departures.due("a", &nodes, &names(&["c"]), GRACE);
+        departures.due("a", &nodes, &names(&["c"]), 0, GRACE);
         assert!(departures.is_new_failure(c, "the disk is full"));
     }
 

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use wire::{PeerName, Trouble};
 
 use super::admission::{admitted_key, is_intact};
-use super::cluster::{BlockTask, Search, block_task, deleted_key, freed_key, node_key, taken_over};
+use super::cluster::{BlockTask, Search, block_tasks, deleted_key, freed_key, node_key};
 use super::reconciler::{Reconciler, RouterActions};
 use crate::inventory::Nodes;
-use crate::kube::api::{ApiFailure, Record};
+use crate::kube::api::{ApiFailure, FIRST_NODES, Record};
 use crate::shared::clock::since_1970;
 use crate::shared::random;
 
@@ -55,7 +55,9 @@ pub(crate) struct RangeState {
     /// Whether the router was on trial in the last turn.
     was_on_trial: bool,
     /// When the record was last found to be correct.
-    settled: Option<Instant>,
+    pub(super) settled: Option<Instant>,
+    /// The size of the record then, in pages of Nodes.
+    pages: u32,
 }
 
 impl<F: RouterActions> Reconciler<'_, F> {
@@ -70,7 +72,13 @@ impl<F: RouterActions> Reconciler<'_, F> {
             self.range.settled = None;
         }
         let settled = self.range.settled;
-        if settled.is_some_and(|at| at.elapsed() < self.options.look) {
+        // So the bytes per second do not grow with the record.
+        let looks = if self.list.is_complete {
+            1
+        } else {
+            self.range.pages.max(1)
+        };
+        if settled.is_some_and(|at| at.elapsed() < self.options.look * looks) {
             return Ok(());
         }
         let mut record = self.cluster.record().await?;
@@ -113,19 +121,25 @@ impl<F: RouterActions> Reconciler<'_, F> {
             let change = ("ranges".to_owned(), Some(ranges.as_str()));
             self.cluster.change_record(None, &[change]).await?;
         }
+        self.cluster.note_password(record.as_ref()).await?;
         let me = self.options.me.as_str();
-        let record = record.unwrap_or_default();
+        let (is_new, record) = (record.is_none(), record.unwrap_or_default());
+        let registered = record
+            .data
+            .keys()
+            .filter(|key| key.starts_with("node."))
+            .count();
+        self.range.pages = u32::try_from(registered / usize::from(FIRST_NODES)).unwrap_or(1);
         // Somebody may have deleted the record since.
         if record.data.get(&node_key(me)) != self.registered.as_ref() {
             self.registered = None;
         }
-        // An earlier run of this router may have stopped before it removed their entries.
-        self.taken_over.extend(taken_over(&record.data, me, nodes));
-        if nodes.keys().next().is_some_and(|first| first == me) {
+        self.resume_takeovers(nodes, &record).await?;
+        if self.list.is_complete && self.rank(nodes) == 0 {
             self.free_blocks(nodes, &view, &record).await?;
         }
         // The node gets no block while it waits for the record.
-        self.range.settled = (!view.awaits_record).then(Instant::now);
+        self.range.settled = (!view.awaits_record && !is_new).then(Instant::now);
         Ok(())
     }
 
@@ -223,7 +237,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         Ok(())
     }
 
-    /// Returns the blocks of nodes that were deleted a day ago to the pool. The node with the
+    /// Returns the blocks of nodes that were deleted a day ago to the pool. The running node with the
     /// lowest name does this. It is harmless if two nodes do.
     async fn free_blocks(
         &self,
@@ -231,43 +245,36 @@ impl<F: RouterActions> Reconciler<'_, F> {
         view: &RangeView,
         record: &Record,
     ) -> Result<(), ApiFailure> {
-        let mut record = record.clone();
-        while let Some(task) = block_task(&record.data, nodes, &view.blocks, since_1970().as_secs())
-        {
+        let (mut changes, mut freed) = (Vec::new(), Vec::new());
+        for task in block_tasks(&record.data, nodes, &view.blocks, since_1970().as_secs()) {
+            if let BlockTask::Free(name, _) | BlockTask::FreeAgain(name) = &task {
+                freed.extend(name.parse::<PeerName>());
+            }
             let (name, number) = match task {
-                BlockTask::Free(name, number) => (name, Some(number)),
+                BlockTask::Free(name, number) => (name, Some(number.to_string())),
                 BlockTask::Forget(name) => (name, None),
-                BlockTask::FreeAgain(name) => return self.forget(&name).await,
+                BlockTask::FreeAgain(_) => continue,
             };
-            // The record comes first, because a returning node reads it before it uses its block.
-            let text = number.map(|number| number.to_string());
-            let changes = [
+            changes.extend([
                 (deleted_key(&name), None),
                 (admitted_key(&name), None),
-                (freed_key(&name), text.as_deref()),
-            ];
-            let version = record.version.as_deref();
-            self.cluster.change_record(version, &changes).await?;
-            if number.is_some() {
-                return self.forget(&name).await;
-            }
-            let Some(now) = self.cluster.record().await? else {
-                return Ok(());
-            };
-            record = now;
+                (freed_key(&name), number),
+            ]);
         }
-        Ok(())
-    }
-
-    async fn forget(&self, name: &str) -> Result<(), ApiFailure> {
-        if let Ok(parsed) = name.parse()
-            && let Err(reason) = self.actions.forget_block(parsed).await
-        {
-            tracing::warn!(
-                node = name,
-                reason,
-                "cannot free the block of a deleted node yet"
-            );
+        // The record comes first, because a returning node reads it before it uses its block.
+        if !changes.is_empty() {
+            let changes = changes
+                .iter()
+                .map(|(key, value)| (key.clone(), value.as_deref()));
+            self.cluster
+                .change_record(record.version.as_deref(), &Vec::from_iter(changes))
+                .await?;
+        }
+        if !freed.is_empty() {
+            tracing::info!(nodes = freed.len(), "freeing the blocks of deleted nodes");
+            for (node, reason) in self.actions.forget_blocks(freed).await {
+                tracing::warn!(%node, reason, "cannot free the block of a deleted node yet");
+            }
         }
         Ok(())
     }

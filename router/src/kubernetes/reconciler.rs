@@ -3,26 +3,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::IpAddr;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use ipam::RangeId;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::runtime::reflector::{self, Store};
-use kube::runtime::{WatchStreamExt as _, watcher};
+use kube::runtime::watcher;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use wire::PeerName;
 
 use super::admission::{AdmissionState, NO, admitted_key};
-use super::cluster::{Departures, Task, deleted_key, node_key, peers, successor_key, task};
+use super::cluster::{Departures, MOST_TARGETS, deleted_key, is_gone, node_key, peers, targets};
+use super::node_list::{NodeList, is_among_first};
 use super::range::RangeState;
 use super::range::RangeView;
 use crate::inventory::Nodes;
-use crate::kube::api::{ApiFailure, Cluster, facts};
+use crate::kube::api::{ApiFailure, Cluster, FIRST_NODES};
 use crate::kube::{Watched, watched};
-use crate::shared::clock::since_1970;
+use crate::shared::random;
+
+/// [Pauses](node::pace) between two comparisons of Nodes and members while they agree.
+const PAUSES_AT_REST: u32 = 20;
+
+/// Turns after which the next Nodes are dialled, if there are too many.
+const ROUND: u32 = 5;
+
+/// The nodes that cannot be removed, with the reasons.
+pub type Refused = BTreeMap<PeerName, String>;
 
 /// The router's actions that the cluster decides about. Tests have their own implementation.
 pub trait RouterActions: Send + Sync {
@@ -38,11 +48,20 @@ pub trait RouterActions: Send + Sync {
     /// Reports that no node has removed this one while it was away.
     fn confirm_membership(&self) -> impl Future<Output = ()> + Send;
 
-    /// Removes a member that is gone: this node takes over its part of the pool.
-    fn remove(&self, name: PeerName) -> impl Future<Output = Result<(), String>> + Send;
+    /// Removes members that are gone: this node takes over their parts of the pool.
+    fn remove(&self, names: Vec<PeerName>) -> impl Future<Output = Refused> + Send;
 
-    /// Returns the block of a removed node to the pool.
-    fn forget_block(&self, name: PeerName) -> impl Future<Output = Result<(), String>> + Send;
+    /// Returns the blocks of removed nodes to the pool.
+    fn forget_blocks(&self, names: Vec<PeerName>) -> impl Future<Output = Refused> + Send;
+
+    /// Those of these nodes that the mesh does not reach.
+    fn unreached(&self, names: Vec<String>) -> impl Future<Output = BTreeSet<String>> + Send;
+
+    /// The [`node::pace`] of the mesh.
+    fn pace(&self) -> impl Future<Output = Duration> + Send;
+
+    /// Whether a network policy needs the labels of all Nodes.
+    fn selects_nodes(&self) -> bool;
 
     /// The state of the range and of the blocks.
     fn range(&self) -> impl Future<Output = RangeView> + Send;
@@ -67,7 +86,7 @@ pub trait RouterActions: Send + Sync {
     fn refusal(&self) -> Option<String>;
 
     /// Tells network policies which nodes there are.
-    fn nodes(&self, nodes: &Nodes);
+    fn nodes(&self, nodes: &Arc<Nodes>);
 
     /// Reports the state of the connection to the API server.
     fn report(&self, report: Report);
@@ -106,6 +125,8 @@ pub struct ReconcilerOptions {
     pub starts_range: bool,
     /// Whether the Node's condition `NetworkUnavailable` is about this network.
     pub sets_condition: bool,
+    /// Whether the mesh dials the nodes that it learns from others.
+    pub discovery: bool,
     /// The network that other nodes' addresses must belong to.
     pub within: Option<IpNet>,
     /// Duration of one watch, in seconds. A server that answers nothing but keep-alive probes is
@@ -123,29 +144,19 @@ pub struct ReconcilerOptions {
 
 /// Never returns.
 pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions, actions: &F) {
-    let (store, writer) = reflector::store();
-    let config = watcher::Config::default().timeout(options.watch_secs);
-    let stream = watcher(cluster.nodes(), config)
-        .modify(|node: &mut Node| {
-            // The largest fields, and unused here.
-            node.metadata.managed_fields = None;
-            node.metadata.annotations = None;
-            if let Some(status) = &mut node.status {
-                status.images = None;
-                status.volumes_in_use = None;
-                status.volumes_attached = None;
-            }
-        })
-        .reflect(writer);
-    let mut stream = pin!(watched("nodes".to_owned(), stream, options.pauses));
     let departures = Departures::new(options.grace);
     let mut reconciler = Reconciler {
         cluster,
         options,
         actions,
-        store,
+        list: NodeList::default(),
         started: Instant::now(),
-        listed: false,
+        listed: Instant::now(),
+        compared: None,
+        unreached: BTreeSet::new(),
+        reached_first: Instant::now(),
+        first_round: random::bytes().map_or(0, u8::from_ne_bytes).into(),
+        is_successor: false,
         failed: None,
         connected: BTreeMap::new(),
         registered: None,
@@ -158,10 +169,17 @@ pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions
     };
     let mut turns = interval(reconciler.options.turn);
     turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut stream = reconciler.watch();
     loop {
-        tokio::select! {
+        let needs_other_watch = tokio::select! {
             Some(event) = stream.next() => reconciler.take(event),
-            _ = turns.tick() => reconciler.turn().await,
+            _ = turns.tick() => {
+                reconciler.turn().await;
+                reconciler.lists_again()
+            }
+        };
+        if needs_other_watch {
+            stream = reconciler.watch();
         }
     }
 }
@@ -170,10 +188,20 @@ pub(crate) struct Reconciler<'a, F> {
     pub(crate) cluster: Cluster,
     pub(crate) options: ReconcilerOptions,
     pub(crate) actions: &'a F,
-    store: Store<Node>,
+    pub(super) list: NodeList,
     pub(crate) started: Instant,
-    /// Whether a complete list of the nodes has arrived.
-    listed: bool,
+    /// When the watch began.
+    listed: Instant,
+    /// When the Nodes were last compared with the mesh and the members, unless they have changed.
+    compared: Option<Instant>,
+    /// The other Nodes that the mesh did not reach then.
+    unreached: BTreeSet<String>,
+    /// When it last reached one on the first page.
+    reached_first: Instant,
+    /// Random, so that routers dial different Nodes.
+    first_round: usize,
+    /// Whether the record has named this node as a successor.
+    pub(super) is_successor: bool,
     /// The watch's last error, until it works again.
     failed: Option<String>,
     /// The addresses that the mesh connects to, each with the name of a node.
@@ -183,7 +211,7 @@ pub(crate) struct Reconciler<'a, F> {
     reported_available: bool,
     /// Whether the Node's condition says that other nodes refuse this one.
     reported_refused: bool,
-    departures: Departures,
+    pub(super) departures: Departures,
     pub(crate) range: RangeState,
     pub(super) admission: AdmissionState,
     /// Nodes whose successor is this one, and whose entries in the record can be removed.
@@ -191,20 +219,99 @@ pub(crate) struct Reconciler<'a, F> {
 }
 
 impl<F: RouterActions> Reconciler<'_, F> {
-    fn take(&mut self, event: Watched<Node>) {
+    fn watch(&mut self) -> BoxStream<'static, Watched<Node>> {
+        let mut config = watcher::Config::default()
+            .timeout(self.options.watch_secs)
+            .page_size(FIRST_NODES.into());
+        if self.list.first.is_some() {
+            config = config.fields(&format!("metadata.name={}", self.options.me));
+        }
+        self.listed = Instant::now();
+        let events = watcher(self.cluster.nodes(), config);
+        watched("nodes".to_owned(), events, self.options.pauses).boxed()
+    }
+
+    /// Returns true if another watch is needed.
+    fn take(&mut self, event: Watched<Node>) -> bool {
         match event {
-            Watched::Event(event) => self.listed |= matches!(event, watcher::Event::InitDone),
+            Watched::Event(event) => {
+                let (was_complete, needs_all) = (self.list.is_complete, self.needs_all_nodes());
+                let is_enough = self.list.take(event, self.options.me.as_str(), needs_all);
+                if self.list.is_complete && !was_complete {
+                    self.range.settled = None;
+                }
+                return is_enough;
+            }
             Watched::Failed(failure) => self.failed = Some(failure.to_string()),
             Watched::Recovered => self.failed = None,
         }
+        false
+    }
+
+    /// Whether this router has to watch all Nodes, whatever its name. The first ones may have no
+    /// routers.
+    fn needs_all_nodes(&self) -> bool {
+        !self.options.discovery
+            || self.is_successor
+            || !self.taken_over.is_empty()
+            || self.reached_first.elapsed() > self.options.grace * 6
+            || self.actions.selects_nodes()
+    }
+
+    /// Returns true if the Nodes have to be listed from the beginning, to decide which to watch.
+    fn lists_again(&mut self) -> bool {
+        let (Some(nodes), None) = (&self.list.nodes, &self.failed) else {
+            return false;
+        };
+        let is_old = self.listed.elapsed() >= self.options.look;
+        let is_due = match self.list.first {
+            Some(_) => is_old || self.needs_all_nodes(),
+            None => {
+                is_old
+                    && !is_among_first(nodes, self.options.me.as_str())
+                    && !self.needs_all_nodes()
+            }
+        };
+        if is_due {
+            self.list.first = None;
+        }
+        is_due
+    }
+
+    /// The number of running nodes with a lower name.
+    pub(super) fn rank(&self, nodes: &Nodes) -> u32 {
+        let lower = nodes
+            .keys()
+            .take_while(|name| name.as_str() < self.options.me.as_str());
+        let running = lower.filter(|name| !self.unreached.contains(*name) && !is_gone(nodes, name));
+        u32::try_from(running.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Whether to compare all Nodes with the mesh and the members in this turn.
+    async fn compares(&mut self) -> bool {
+        let is_settled = self.connected.is_empty()
+            && !self.departures.is_waiting()
+            && self.taken_over.is_empty()
+            && self.admission.is_decided;
+        let pause = self.actions.pace().await * if is_settled { PAUSES_AT_REST } else { 2 };
+        let is_due = self.compared.is_none_or(|at| at.elapsed() >= pause);
+        if is_due {
+            self.compared = Some(Instant::now());
+        }
+        is_due
     }
 
     async fn turn(&mut self) {
         let mut trouble = self.failed.clone();
-        if self.listed {
-            let nodes: Nodes = self.store.state().iter().filter_map(|n| facts(n)).collect();
-            self.actions.nodes(&nodes);
-            self.update_targets(&nodes).await;
+        if let Some(nodes) = self.list.nodes.clone() {
+            if std::mem::take(&mut self.list.has_changed) {
+                self.actions.nodes(&nodes);
+                self.compared = None;
+            }
+            let compares = self.compares().await;
+            if compares {
+                self.update_targets(&nodes).await;
+            }
             let range =
                 match self.options.starts_range && nodes.contains_key(self.options.me.as_str()) {
                     true => self.settle_range(&nodes).await,
@@ -214,7 +321,10 @@ impl<F: RouterActions> Reconciler<'_, F> {
                 range,
                 self.register(&nodes).await,
                 self.update_availability(&nodes).await,
-                self.settle_members(&nodes).await,
+                match compares {
+                    true => self.settle_members(&nodes).await,
+                    false => Ok(()),
+                },
             ] {
                 if let Err(error) = result {
                     trouble.get_or_insert_with(|| error.to_string());
@@ -231,18 +341,47 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if !nodes.contains_key(self.options.me.as_str()) {
             return;
         }
-        let wanted = peers(self.options.me.as_str(), nodes, self.options.within);
+        let me = self.options.me.as_str();
+        let others = nodes.keys().filter(|name| *name != me).cloned().collect();
+        let before = std::mem::replace(&mut self.unreached, self.actions.unreached(others).await);
+        let reaches_first = nodes
+            .keys()
+            .take(FIRST_NODES.into())
+            .any(|name| !self.unreached.contains(name));
+        if reaches_first {
+            self.reached_first = Instant::now();
+        }
+        let mut wanted = peers(me, nodes, self.options.within);
+        if reaches_first && !self.list.is_complete {
+            // The page may be outdated, and its routers dial whoever is missing.
+            wanted.clear();
+        } else if self.options.discovery
+            && (MOST_TARGETS + 1..before.len()).contains(&self.unreached.len())
+        {
+            // The mesh is finding them by itself.
+            wanted.retain(|name, address| {
+                self.connected.contains_key(address) && self.unreached.contains(name)
+            });
+        } else if self.options.discovery {
+            let rounds =
+                self.started.elapsed().as_millis() / (self.options.turn * ROUND).as_millis();
+            wanted = targets(
+                wanted,
+                &self.unreached,
+                self.first_round + usize::try_from(rounds).unwrap_or_default(),
+            );
+        }
         // A renamed machine has two Nodes until the old one is deleted.
         let wanted: BTreeMap<_, _> = wanted.into_iter().map(|(name, at)| (at, name)).collect();
         for (address, name) in &self.connected {
             if !wanted.contains_key(address) {
-                tracing::info!(node = name, %address, "no longer connecting to node");
+                tracing::debug!(node = name, %address, "no longer connecting to node");
                 self.actions.forget(*address).await;
             }
         }
         for (address, name) in &wanted {
             if !self.connected.contains_key(address) {
-                tracing::info!(node = name, %address, "connecting to node");
+                tracing::debug!(node = name, %address, "connecting to node");
                 self.actions.connect(*address).await;
             }
         }
@@ -320,98 +459,11 @@ impl<F: RouterActions> Reconciler<'_, F> {
             return Ok(());
         };
         let admission = self.settle_admission(nodes, &members).await;
+        if !self.list.is_complete {
+            return admission;
+        }
         self.take_over_gone(nodes, &members.others)
             .await
             .and(admission)
-    }
-
-    /// Takes over the addresses of nodes that are deleted or out of service. Each has exactly one
-    /// successor.
-    async fn take_over_gone(
-        &mut self,
-        nodes: &Nodes,
-        members: &[PeerName],
-    ) -> Result<(), ApiFailure> {
-        let now = self.started.elapsed();
-        let me = self.options.me.clone();
-        let me = me.as_str();
-        let due = self.departures.due(me, nodes, members, now);
-        self.remove_finished(members).await?;
-        if due.is_empty() {
-            return Ok(());
-        }
-        // The watch may be behind.
-        let Some(record) = self.cluster.record().await? else {
-            return Ok(());
-        };
-        for name in due {
-            match task(&record.data, name.as_str(), me, nodes) {
-                Task::NotOurs | Task::Theirs(_) => {}
-                Task::Claim { uid } => {
-                    let change = (successor_key(&uid), Some(me));
-                    let version = record.version.as_deref();
-                    match self.cluster.change_record(version, &[change]).await {
-                        Ok(()) => {
-                            tracing::info!(node = %name, uid, "taking over addresses of a departed node")
-                        }
-                        // Another node changed the record first.
-                        Err(ApiFailure::Conflict) => {}
-                        Err(error) => return Err(error),
-                    }
-                    // The version has changed, so the rest has to wait for the next turn.
-                    return Ok(());
-                }
-                Task::Ours { uid } => self.take_over(name, uid).await?,
-            }
-        }
-        Ok(())
-    }
-
-    async fn take_over(&mut self, name: PeerName, uid: String) -> Result<(), ApiFailure> {
-        // Checks again that the Node is gone. A node that has returned keeps its addresses.
-        let node = self.cluster.node(name.as_str()).await?;
-        if node.is_some_and(|node| facts(&node).is_none_or(|(_, node)| !node.is_out_of_service)) {
-            return Ok(());
-        }
-        match self.actions.remove(name.clone()).await {
-            Ok(()) => {
-                self.taken_over.insert((name, uid));
-            }
-            Err(reason) => {
-                // Its router runs until its pod is deleted, usually for most of a minute.
-                if self.departures.is_new_failure(&name, &reason) {
-                    tracing::warn!(node = %name, reason, "cannot take over addresses of a departed node yet");
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes nodes from the record that have no addresses left.
-    async fn remove_finished(&mut self, members: &[PeerName]) -> Result<(), ApiFailure> {
-        let over = self
-            .taken_over
-            .iter()
-            .find(|(name, _)| !members.contains(name));
-        let Some((name, uid)) = over.cloned() else {
-            return Ok(());
-        };
-        if let Some(record) = self.cluster.record().await? {
-            let now = since_1970().as_secs().to_string();
-            let mut changes = vec![(successor_key(&uid), None)];
-            if record.data.get(&node_key(name.as_str())) == Some(&uid) {
-                changes.push((node_key(name.as_str()), None));
-                changes.push((admitted_key(name.as_str()), None));
-                changes.push((deleted_key(name.as_str()), Some(now.as_str())));
-            }
-            let version = record.version.as_deref();
-            match self.cluster.change_record(version, &changes).await {
-                Ok(()) => tracing::info!(node = %name, "took over addresses of a departed node"),
-                Err(ApiFailure::Conflict) => return Ok(()),
-                Err(error) => return Err(error),
-            }
-        }
-        self.taken_over.remove(&(name, uid));
-        Ok(())
     }
 }

@@ -1,10 +1,11 @@
 mod apiserver;
+mod large;
 mod outages;
 mod secret;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use ipam::RangeId;
 use tokio::task::JoinHandle;
 use wire::PeerName;
 
-use super::{Members, RangeView, ReconcilerOptions, Report, RouterActions, keep};
+use super::{Members, RangeView, ReconcilerOptions, Refused, Report, RouterActions, keep};
 use crate::kube::*;
 use crate::reconcile::tests::step_clock;
 use apiserver::{ApiServer, Fault};
@@ -41,6 +42,11 @@ struct Recorder {
     disk_full: AtomicBool,
     forgotten: Mutex<Vec<PeerName>>,
     report: Mutex<Option<Report>>,
+    reached: Mutex<BTreeSet<String>>,
+    selects_nodes: AtomicBool,
+    /// The numbers of known Nodes, and of calls that start a take-over.
+    nodes: AtomicUsize,
+    takeovers: AtomicUsize,
 }
 
 impl RouterActions for Arc<Recorder> {
@@ -64,18 +70,39 @@ impl RouterActions for Arc<Recorder> {
         self.admitted.store(true, Relaxed);
     }
 
-    async fn remove(&self, name: PeerName) -> Result<(), String> {
+    async fn remove(&self, names: Vec<PeerName>) -> Refused {
         if !self.unconfirmed.load(Relaxed) {
-            self.members.lock().unwrap().remove(&name);
+            self.members
+                .lock()
+                .unwrap()
+                .retain(|name| !names.contains(name));
         }
-        self.removed.lock().unwrap().push(name);
-        Ok(())
+        self.removed.lock().unwrap().extend(names);
+        self.takeovers.fetch_add(1, Relaxed);
+        Refused::new()
     }
 
-    async fn forget_block(&self, name: PeerName) -> Result<(), String> {
-        self.range.lock().unwrap().blocks.remove(&name);
-        self.forgotten.lock().unwrap().push(name);
-        Ok(())
+    async fn forget_blocks(&self, names: Vec<PeerName>) -> Refused {
+        self.range
+            .lock()
+            .unwrap()
+            .blocks
+            .retain(|name, _| !names.contains(name));
+        self.forgotten.lock().unwrap().extend(names);
+        self.takeovers.fetch_add(1, Relaxed);
+        Refused::new()
+    }
+
+    async fn unreached(&self, names: Vec<String>) -> BTreeSet<String> {
+        &BTreeSet::from_iter(names) - &self.reached.lock().unwrap()
+    }
+
+    async fn pace(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn selects_nodes(&self) -> bool {
+        self.selects_nodes.load(Relaxed)
     }
 
     async fn range(&self) -> RangeView {
@@ -107,7 +134,9 @@ impl RouterActions for Arc<Recorder> {
         self.refusal.lock().unwrap().clone()
     }
 
-    fn nodes(&self, _nodes: &crate::inventory::Nodes) {}
+    fn nodes(&self, nodes: &Arc<crate::inventory::Nodes>) {
+        self.nodes.store(nodes.len(), Relaxed);
+    }
 
     fn report(&self, report: Report) {
         *self.report.lock().unwrap() = Some(report);
@@ -152,6 +181,7 @@ impl Running {
             ranges: Some("dual".to_owned()),
             starts_range: true,
             sets_condition: true,
+            discovery: true,
             within: None,
             watch_secs: 1,
             pauses: [20, 200].map(Duration::from_millis),

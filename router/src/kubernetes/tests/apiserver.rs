@@ -367,10 +367,11 @@ async fn objects(
             collection
         }
     };
-    let node = parameter("fieldSelector").map(|selector| selector.replace("spec.nodeName%3D", ""));
-    let is_wanted = move |object: &Value| match &node {
-        Some(node) => object["spec"]["nodeName"] == **node,
-        None => true,
+    let selector = parameter("fieldSelector").unwrap_or_default();
+    let is_wanted = move |object: &Value| {
+        selector.split_once("%3D").is_none_or(|(field, value)| {
+            field.split('.').fold(object, |part, key| &part[key]) == value
+        })
     };
     if parameter("watch").is_none() {
         let fault = shared.note(kind("list"));

@@ -53,7 +53,7 @@ async fn i1_record_admits_a_returning_node_unless_it_was_removed() {
         drop(admitted(&server, "c", &[]).await);
         let peer = admitted(&server, "a", &["c"]).await;
         match event {
-            "rmpeer" => peer.actions.remove("c".parse().unwrap()).await.unwrap(),
+            "rmpeer" => drop(peer.actions.remove(vec!["c".parse().unwrap()]).await),
             "taint" => set_off(&server, "c", "out-of-service", "Unknown"),
             "deletion" => server.delete_node("c"),
             "lost record" => server.delete_record(),

@@ -1,0 +1,78 @@
+//! The Nodes that a router knows.
+//!
+//! A watch of all Nodes gets every kubelet's status, so watches by all routers would cost the API
+//! server the square of their number. Only the routers of the first [`FIRST_NODES`] names watch all,
+//! and take over from deleted ones. The others read that first page, and watch their own Node.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Node;
+use kube::runtime::watcher::Event;
+
+use crate::inventory::{NodeFacts, Nodes};
+use crate::kube::api::{FIRST_NODES, facts};
+
+/// The result of the watch.
+#[derive(Debug, Default)]
+pub(super) struct NodeList {
+    /// `None` until a list has arrived.
+    pub(super) nodes: Option<Arc<Nodes>>,
+    /// Whether these are all Nodes.
+    pub(super) is_complete: bool,
+    /// Set by each change.
+    pub(super) has_changed: bool,
+    /// The first page, while only the own Node is watched.
+    pub(super) first: Option<Nodes>,
+    /// A list that is arriving.
+    listing: Nodes,
+}
+
+impl NodeList {
+    /// Follows an event. Returns true if a watch of the own Node is enough from here on.
+    pub(super) fn take(&mut self, event: Event<Node>, me: &str, needs_all: bool) -> bool {
+        match event {
+            Event::Init => self.listing = self.first.clone().unwrap_or_default(),
+            Event::InitApply(node) => {
+                self.listing.extend(facts(&node));
+                if self.first.is_none()
+                    && !needs_all
+                    && self.listing.len() == usize::from(FIRST_NODES)
+                    && !is_among_first(&self.listing, me)
+                {
+                    self.first = Some(std::mem::take(&mut self.listing));
+                    return true;
+                }
+            }
+            Event::InitDone => {
+                self.nodes = Some(Arc::new(std::mem::take(&mut self.listing)));
+                (self.is_complete, self.has_changed) = (self.first.is_none(), true);
+            }
+            Event::Apply(node) => {
+                let facts = facts(&node).map(|(_, facts)| facts);
+                self.set(node, facts);
+            }
+            Event::Delete(node) => self.set(node, None),
+        }
+        false
+    }
+
+    fn set(&mut self, node: Node, facts: Option<NodeFacts>) {
+        if let (Some(nodes), Some(name)) = (&mut self.nodes, node.metadata.name)
+            && nodes.get(&name) != facts.as_ref()
+        {
+            self.has_changed = true;
+            match facts {
+                Some(facts) => Arc::make_mut(nodes).insert(name, facts),
+                None => Arc::make_mut(nodes).remove(&name),
+            };
+        }
+    }
+}
+
+/// Whether a name belongs on the first page.
+pub(super) fn is_among_first(nodes: &Nodes, name: &str) -> bool {
+    nodes
+        .keys()
+        .nth(usize::from(FIRST_NODES) - 1)
+        .is_none_or(|last| name <= last.as_str())
+}
