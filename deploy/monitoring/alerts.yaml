@@ -16,7 +16,10 @@ spec:
       rules:
         - alert: WeftNodeUnreachable
           # Once for each node, however many others miss it. A node that was removed has no series.
-          expr: max by (peer) (weft_link_up) == 0
+          # In a large cluster, a link that works may have none, so most nodes must report it.
+          expr: |
+            max by (peer) (weft_link_up) == 0
+              and count by (peer) (weft_link_up) * 2 > scalar(count(weft_peers_omitted > 0) or vector(0))
           for: 10m
           labels:
             severity: critical
@@ -27,7 +30,10 @@ spec:
           # Only links that were down all the time: an update restarts one router after the other.
           expr: |
             count by (instance) (
-              max_over_time(weft_link_up[10m]) == 0 unless on (peer) (max by (peer) (weft_link_up) == 0)
+              max_over_time(weft_link_up[10m]) == 0 unless on (peer) (
+                max by (peer) (weft_link_up) == 0
+                  and count by (peer) (weft_link_up) * 2 > scalar(count(weft_peers_omitted > 0) or vector(0))
+              )
             ) > 0
           for: 5m
           labels:

@@ -125,6 +125,8 @@ pub struct Settings {
     pub discovery: bool,
     /// Limit on incoming control connections.
     pub conn_limit: usize,
+    /// Whether the metrics name every peer of a large cluster.
+    pub metrics_all_peers: bool,
     /// Filter of the log.
     pub log_level: String,
     /// Why the given settings cannot be used, if these are those of the last start.

@@ -425,6 +425,10 @@ const MACHINE: &[Setting] = &[
         "[::]:6782",
         "address of /metrics (Prometheus), /healthz and /readyz; [::] includes IPv4",
     ),
+    flag(
+        "metrics_all_peers",
+        "export the series of every link, also in a cluster of more than 100 nodes",
+    ),
     one(
         "health_address",
         "ADDRESS:PORT|off",

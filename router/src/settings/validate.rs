@@ -101,6 +101,7 @@ pub(super) fn validate(
         node_address: v.optional("node_address", node_address),
         discovery: !v.read("no_discovery", switch),
         conn_limit: v.read("conn_limit", conn_limit),
+        metrics_all_peers: v.read("metrics_all_peers", switch),
         log_level: v.read("log_level", log_level),
         refused: None,
         inherits_password: false,

@@ -25,6 +25,9 @@ pub trait Observed: Send + Sync + 'static {
     /// The node's status.
     fn status(&self) -> impl Future<Output = Result<Status, control::ApiError>> + Send;
 
+    /// Whether the metrics name every peer of a large cluster.
+    fn names_all_peers(&self) -> bool;
+
     /// Whether the router's loops run.
     fn health(&self) -> impl Future<Output = Health> + Send;
 
@@ -66,7 +69,7 @@ async fn metrics<O: Observed>(State(node): State<Arc<O>>, headers: HeaderMap) ->
         }
     };
     let format = Format::requested(&headers);
-    let text = families::render(&status, unix_now(), format);
+    let text = families::render(&status, unix_now(), format, node.names_all_peers());
     ([(header::CONTENT_TYPE, format.content_type())], text).into_response()
 }
 

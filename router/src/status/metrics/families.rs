@@ -1,6 +1,7 @@
 //! The metrics that follow from a status. docs/monitoring.md lists those with a meaning of their
 //! own, in the words of this file.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -8,11 +9,18 @@ use control::{Health, PeerKind, PeerState, PeerStatus, PodStatus, Status};
 
 use super::exposition::{Exposition, Format, Labels};
 
+/// Up to this many peers, each has its series. Prometheus stores the square of their number.
+const ALL_NAMED: usize = 100;
+
+/// Beyond that, this many have series, and at most this many of them because they fail.
+const NAMED: usize = 40;
+const FAILING: usize = 30;
+
 /// Formats a status. `now` is in seconds since 1970.
-pub(super) fn render(status: &Status, now: u64, format: Format) -> String {
+pub(super) fn render(status: &Status, now: u64, format: Format, all_peers: bool) -> String {
     let mut out = Exposition::new(format);
     node(&mut out, status, now);
-    links(&mut out, status);
+    links(&mut out, status, all_peers);
     addresses(&mut out, status);
     frames(&mut out, status);
     out.finish()
@@ -104,13 +112,43 @@ fn labels(peer: &PeerStatus) -> Labels<'_> {
     vec![("peer", &peer.name)]
 }
 
-fn links(out: &mut Exposition, status: &Status) {
+/// The peers that fail, the worst first, and then those with the most traffic.
+fn notable(peers: &[PeerStatus]) -> Vec<&PeerStatus> {
+    let harm = |peer: &PeerStatus| {
+        [
+            peer.state == PeerState::Down,
+            peer.state != PeerState::Up,
+            peer.steady_loss.is_some(),
+            peer.via.is_some(),
+        ]
+    };
+    let traffic = |peer: &PeerStatus| peer.tx_bytes.saturating_add(peer.rx_bytes);
+    let mut peers: Vec<_> = peers.iter().collect();
+    // By name, so that all nodes report the same ones of many that are down.
+    peers.sort_by_key(|peer| (Reverse(harm(peer)), &peer.name));
+    let failing = peers.partition_point(|peer| harm(peer).contains(&true));
+    peers[failing.min(FAILING)..].sort_by_key(|peer| Reverse(traffic(peer)));
+    peers.truncate(NAMED);
+    peers
+}
+
+fn links(out: &mut Exposition, status: &Status, all_peers: bool) {
     let peers = &status.peers;
     let count = |state| peers.iter().filter(|peer| peer.state == state).count();
     let states = PeerState::ALL.map(|state| (state.as_str(), count(state)));
     let help = "Peers and VTEPs by the state of their link";
     out.gauge("peers", help, by("state", states));
 
+    let peers = match all_peers || peers.len() <= ALL_NAMED {
+        true => peers.iter().collect(),
+        false => notable(peers),
+    };
+    let help = "Peers without series of their own";
+    out.gauge(
+        "peers_omitted",
+        help,
+        only(status.peers.len() - peers.len()),
+    );
     let traffic = |sent: fn(&PeerStatus) -> [u64; 2]| {
         peers.iter().flat_map(move |peer| {
             let [tx, rx] = sent(peer);
@@ -251,7 +289,42 @@ mod tests {
     use super::*;
 
     fn text(status: &Status) -> String {
-        render(status, 1_000_090, Format::Text)
+        render(status, 1_000_090, Format::Text, false)
+    }
+
+    #[test]
+    fn large_cluster_names_the_failing_and_the_busiest_peers() {
+        let mut status = crate::status::sample::status();
+        let well = status
+            .peers
+            .iter()
+            .find(|peer| peer.name == "node-2")
+            .unwrap()
+            .clone();
+        let links = |text: &str| text.matches("\nweft_link_up{").count();
+        for (count, down) in [(100, 3), (101, 3), (1000, 500)] {
+            let peer = |number| PeerStatus {
+                name: format!("n{number}"),
+                tx_bytes: number as u64,
+                state: if number < down {
+                    PeerState::Down
+                } else {
+                    PeerState::Up
+                },
+                ..well.clone()
+            };
+            status.peers = (0..count).map(peer).collect();
+            let text = text(&status);
+            assert_eq!(links(&text), if count > 100 { NAMED } else { count });
+            for line in [
+                "link_up{peer=\"n0\"} 0".to_owned(),
+                format!("link_up{{peer=\"n{}\"}} 1", count - 1),
+                format!("peers{{state=\"down\"}} {down}"),
+            ] {
+                assert!(text.contains(&line), "{line}");
+            }
+            assert_eq!(links(&render(&status, 0, Format::Text, true)), count);
+        }
     }
 
     #[test]
