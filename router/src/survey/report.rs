@@ -20,6 +20,10 @@ const MOST_LINKS_OF_ALL: usize = 30_000;
 /// Most faults, and most pods without a question about some.
 const MOST_FAULTS: usize = 50;
 const MOST_SENDERS: usize = 12;
+
+/// Most faults of all nodes together, and the share that a node has at least.
+const MOST_FAULTS_OF_ALL: usize = 10_000;
+const FEWEST_FAULTS: usize = 5;
 /// Most pods of one workload.
 const MOST_MEMBERS: usize = 50;
 /// Most denied connections, failed flows and past faults of each kind, and of all nodes together.
@@ -109,7 +113,9 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
         ..
     } = inputs;
     let mut faults = status.faults(now);
-    faults.truncate(MOST_FAULTS);
+    faults.truncate(
+        (MOST_FAULTS_OF_ALL / (1 + peers(status).count())).clamp(FEWEST_FAULTS, MOST_FAULTS),
+    );
     let mut links: Vec<_> = peers(status)
         .map(|peer| link(peer, request, status, meter))
         .collect();

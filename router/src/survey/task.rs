@@ -35,9 +35,9 @@ use crate::survey::{
 const PATIENCE: Duration = Duration::from_secs(1);
 const LONGEST_PATIENCE: Duration = Duration::from_secs(6);
 /// The nodes of a large cluster answer within this time, not all at once.
-const SPREAD: Duration = Duration::from_millis(300);
+const SPREAD: Duration = Duration::from_secs(3);
 /// Part of [`SPREAD`] for each node.
-const SPREAD_OF_NODE: Duration = Duration::from_millis(3);
+const SPREAD_OF_NODE: Duration = Duration::from_millis(1);
 /// The run of a question that needs no answer: with it, nodes begin to measure.
 const MEASURE: u64 = 0;
 /// Pause until the next question.
@@ -140,6 +140,10 @@ pub(crate) async fn take_part(
     }
 }
 
+fn spread(nodes: usize) -> Duration {
+    SPREAD_OF_NODE.mul_f64(nodes as f64).min(SPREAD)
+}
+
 /// A report, with the node that has sent it.
 type Received = (PeerId, NodeReport);
 
@@ -182,15 +186,18 @@ impl Surveys {
         let (sender, mut reports) = mpsc::channel(nodes.len().max(1));
         self.running.lock().insert(run, sender);
         let _running = Running(self, run);
-        let patience = PATIENCE + mesh_delay(&links(&handles.node).await);
-        let until = tokio::time::Instant::now() + patience.min(LONGEST_PATIENCE);
+        let patience = PATIENCE + spread(nodes.len()) + mesh_delay(&links(&handles.node).await);
+        let now = tokio::time::Instant::now;
+        let (mut until, latest) = (now() + patience, now() + LONGEST_PATIENCE);
         self.ask(run, request).await;
         let mut gathering = Gathering::new(self.report(request).await?, nodes.into_values());
         while !gathering.is_complete() {
-            match timeout_at(until, reports.recv()).await {
+            match timeout_at(until.min(latest), reports.recv()).await {
                 Ok(Some((from, report))) => gathering.add(from, report),
                 Ok(None) | Err(_) => break,
             }
+            // The others may be waiting behind this one.
+            until = until.max(now() + PATIENCE / 2);
         }
         let mut survey = gathering.finish(env!("CARGO_PKG_VERSION"), request.flows.as_ref());
         name_servers(&mut survey, &handles.services).await;
@@ -227,8 +234,11 @@ impl Surveys {
             return;
         }
         let node = &self.handles.node;
-        let count = u32::try_from(node.peers().await.len()).unwrap_or(u32::MAX);
-        let spread = SPREAD_OF_NODE.saturating_mul(count).min(SPREAD);
+        let spread = spread(
+            node.read(|node, _| node.mesh().size())
+                .await
+                .unwrap_or_default(),
+        );
         let part = random::number().unwrap_or_default() as f64 / u64::MAX as f64;
         sleep_until(asked + spread.mul_f64(part)).await;
         loop {
@@ -311,6 +321,10 @@ impl Surveys {
 
     /// Adds the present to the history.
     async fn look(&self, ends_minute: bool) {
+        // The status has all peers, so a large cluster has one look a minute.
+        if !ends_minute && self.handles.node.pace().await * 100 > LOOK {
+            return;
+        }
         let status = match self.handles.reporter.status().await {
             Ok(status) => status,
             Err(error) => return tracing::debug!(%error, "no history of this moment"),
