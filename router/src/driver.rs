@@ -230,7 +230,7 @@ pub fn start(
         started,
         owned_blocks,
         blocks,
-        pool_reset: Default::default(),
+        manual_removal: Default::default(),
     };
     Ok((handle, Opening(opening)))
 }
@@ -455,7 +455,6 @@ impl Driver {
         let peers = keys.into_iter().flat_map(Keys::peers);
         NodeView {
             peers: mesh.peers(now),
-
             targets: mesh.targets(now),
             links: self.node.peer_links(now),
             link_table: self.node.links().clone(),
@@ -464,7 +463,6 @@ impl Driver {
             late: self.lateness.longest(now),
             left: mesh.has_left(),
             answered: mesh.is_answered(),
-
             announcements_evicted: self.node.announcements_evicted(),
             counters: mesh.counters(),
             password_refusal: mesh.password_refusal().map(str::to_owned),

@@ -360,8 +360,8 @@ impl RouterActions for NodeActions<'_> {
         view.map(RangeView::from).unwrap_or_default()
     }
 
-    fn take_pool_reset(&self) -> bool {
-        self.handles.node.take_pool_reset()
+    fn take_manual_removal(&self) -> bool {
+        self.handles.node.take_manual_removal()
     }
 
     async fn start_range(&self, id: RangeId) {

@@ -55,8 +55,8 @@ pub struct NodeHandle {
     pub(super) started: Instant,
     pub(super) owned_blocks: watch::Receiver<OwnedBlocks>,
     pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
-    /// The address pool was reset, and the cluster's record does not say so yet.
-    pub(super) pool_reset: Arc<AtomicBool>,
+    /// `weft rmpeer` has run, and the cluster's record does not say so yet.
+    pub(super) manual_removal: Arc<AtomicBool>,
 }
 
 /// Reads the node at a time of its clock.
@@ -394,9 +394,9 @@ impl NodeHandle {
         !is_inside && self.read(summary).await.flatten().is_some_and(has_room)
     }
 
-    /// Returns whether the address pool was reset since the last call.
-    pub fn take_pool_reset(&self) -> bool {
-        self.pool_reset.swap(false, Relaxed)
+    /// Returns whether `weft rmpeer` has run since the last call.
+    pub fn take_manual_removal(&self) -> bool {
+        self.manual_removal.swap(false, Relaxed)
     }
 
     /// Removes a node that is gone: this one takes over its part of the pool, and more if the
@@ -411,7 +411,7 @@ impl NodeHandle {
             false => node::Request::Remove { name, forget },
         };
         let removed: node::addresses::Removed = self.ask_pool(request).await?;
-        self.pool_reset.fetch_or(resets, Relaxed);
+        self.manual_removal.store(true, Relaxed);
         let reserved = removed.reserved.iter().map(ToString::to_string);
         let reserved_blocks: Vec<String> = reserved.collect();
         Ok(Removed {

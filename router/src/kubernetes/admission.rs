@@ -40,6 +40,8 @@ pub(super) struct AdmissionState {
     was_recorded: bool,
     /// Whether the record was asked, or a peer has answered.
     pub(super) is_decided: bool,
+    /// Whether `weft rmpeer` has run here. This router may not know the Node.
+    pub(super) has_removed: bool,
     /// Removed nodes for which the record has no `yes`.
     revoked: BTreeSet<PeerName>,
 }
@@ -88,7 +90,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let removed = members
             .removed
             .iter()
-            .filter(|name| nodes.contains_key(name.as_str()));
+            .filter(|name| self.admission.has_removed || nodes.contains_key(name.as_str()));
         let removed: BTreeSet<_> = removed.cloned().collect();
         if !removed.is_subset(&self.admission.revoked) {
             let record = self.cluster.record().await?.unwrap_or_default();
@@ -99,7 +101,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
                 self.cluster.change_record(None, &changes).await?;
             }
         }
-        self.admission.revoked = removed;
+        (self.admission.revoked, self.admission.has_removed) = (removed, false);
         Ok(())
     }
 }

@@ -63,9 +63,10 @@ pub(crate) struct RangeState {
 impl<F: RouterActions> Reconciler<'_, F> {
     /// Makes sure that there is one range, and that the record names it.
     pub(crate) async fn settle_range(&mut self, nodes: &Nodes) -> Result<(), ApiFailure> {
-        if self.actions.take_pool_reset() {
-            // The record still names the range before the reset.
-            self.range.settled = None;
+        if self.actions.take_manual_removal() {
+            // The record still admits the removed node, and names the range before a reset.
+            (self.range.settled, self.compared) = (None, None);
+            self.admission.has_removed = true;
         }
         let is_on_trial = self.actions.is_on_trial();
         if std::mem::replace(&mut self.range.was_on_trial, is_on_trial) != is_on_trial {
@@ -135,7 +136,13 @@ impl<F: RouterActions> Reconciler<'_, F> {
             self.registered = None;
         }
         self.resume_takeovers(nodes, &record).await?;
-        if self.list.is_complete && self.rank(nodes) == 0 {
+        // A router that is starting or cut off may not know all blocks.
+        let is_current = self.admission.is_decided && self.unreached.len() + 1 < nodes.len();
+        let is_lowest = nodes
+            .keys()
+            .next()
+            .is_some_and(|first| first == self.options.me.as_str());
+        if self.list.is_complete && (is_lowest || (is_current && self.rank(nodes) == 0)) {
             self.free_blocks(nodes, &view, &record).await?;
         }
         // The node gets no block while it waits for the record.

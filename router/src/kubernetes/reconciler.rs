@@ -28,6 +28,9 @@ use crate::shared::random;
 /// [Pauses](node::pace) between two comparisons of Nodes and members while they agree.
 const PAUSES_AT_REST: u32 = 20;
 
+/// Grace periods without a router of the first page, after which this one does their work.
+const GRACES_ALONE: u32 = 6;
+
 /// Turns after which the next Nodes are dialled, if there are too many.
 const ROUND: u32 = 5;
 
@@ -66,8 +69,8 @@ pub trait RouterActions: Send + Sync {
     /// The state of the range and of the blocks.
     fn range(&self) -> impl Future<Output = RangeView> + Send;
 
-    /// Whether the address pool was reset on this node since the last call.
-    fn take_pool_reset(&self) -> bool;
+    /// Whether `weft rmpeer` has run on this node since the last call.
+    fn take_manual_removal(&self) -> bool;
 
     /// Starts the range on this node.
     fn start_range(&self, id: RangeId) -> impl Future<Output = ()> + Send;
@@ -193,9 +196,9 @@ pub(crate) struct Reconciler<'a, F> {
     /// When the watch began.
     listed: Instant,
     /// When the Nodes were last compared with the mesh and the members, unless they have changed.
-    compared: Option<Instant>,
+    pub(super) compared: Option<Instant>,
     /// The other Nodes that the mesh did not reach then.
-    unreached: BTreeSet<String>,
+    pub(super) unreached: BTreeSet<String>,
     /// When it last reached one on the first page.
     reached_first: Instant,
     /// Random, so that routers dial different Nodes.
@@ -254,7 +257,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         !self.options.discovery
             || self.is_successor
             || !self.taken_over.is_empty()
-            || self.reached_first.elapsed() > self.options.grace * 6
+            || self.reached_first.elapsed() > self.options.grace * GRACES_ALONE
             || self.actions.selects_nodes()
     }
 

@@ -35,7 +35,7 @@ struct Recorder {
     ready: AtomicBool,
     refusal: Mutex<Option<String>>,
     range: Mutex<RangeView>,
-    pool_reset: AtomicBool,
+    manual_removal: AtomicBool,
     /// The last report of freed blocks.
     freed: Mutex<Option<Option<u32>>>,
     /// Whether the router cannot store that report.
@@ -109,8 +109,8 @@ impl RouterActions for Arc<Recorder> {
         self.range.lock().unwrap().clone()
     }
 
-    fn take_pool_reset(&self) -> bool {
-        self.pool_reset.swap(false, Relaxed)
+    fn take_manual_removal(&self) -> bool {
+        self.manual_removal.swap(false, Relaxed)
     }
 
     async fn start_range(&self, id: RangeId) {
@@ -659,7 +659,7 @@ async fn record_follows_a_pool_reset() {
     eventually("it names the range", || id() == Some(old.to_string())).await;
     let new = RangeId { reset: 7, ..old };
     running.actions.range.lock().unwrap().range = Some(new);
-    running.actions.pool_reset.store(true, Relaxed);
+    running.actions.manual_removal.store(true, Relaxed);
     eventually("it names the new one", || id() == Some(new.to_string())).await;
 }
 

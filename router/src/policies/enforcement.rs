@@ -138,8 +138,13 @@ impl Enforcement {
 
     /// Changes the policies. `change` returns whether it changed anything.
     pub fn update(&self, change: impl FnOnce(&mut Policies) -> bool) {
-        if change(&mut self.policies.lock()) {
+        let mut policies = self.policies.lock();
+        let revision = policies.revision;
+        if change(&mut policies) {
+            drop(policies);
             self.inventory.notify();
+        } else {
+            policies.revision = revision;
         }
     }
 

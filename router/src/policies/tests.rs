@@ -386,7 +386,7 @@ fn remedy_allows_only_the_client() {
         let mut stranger = client.clone();
         let address = "10.40.0.99".parse().unwrap();
         (stranger.name, stranger.addresses) = ("stranger".to_owned(), vec![address]);
-        stranger.labels.retain(|key, _| question::is_generated(key));
+        Arc::make_mut(&mut stranger.labels).retain(|key, _| question::is_generated(key));
 
         let question = PolicyQuestion {
             from: "client".to_owned(),
@@ -402,7 +402,7 @@ fn remedy_allows_only_the_client() {
             let labels = &rule["from"][0]["podSelector"]["matchLabels"];
             let client = cluster.pods.iter_mut().find(|pod| pod.name == "client");
             let labels = serde_json::from_value::<Labels>(labels.clone()).unwrap();
-            Arc::make_mut(client.unwrap()).labels.extend(labels);
+            Arc::make_mut(&mut Arc::make_mut(client.unwrap()).labels).extend(labels);
         }
         cluster.pods.push(Arc::new(stranger));
         let (_, manifest) = policy("server", json!({"podSelector": {}, "ingress": [rule]}));

@@ -169,10 +169,9 @@ async fn peers_are_saved_for_the_next_start() {
     tokio::time::pause();
     let (state, mut bench) = (StateDir::new(dir.path()), Bench::new());
     let targets = Targets::new(Remembered::load(&state), 1, b.handle, b.conditions, false);
-    bench.tasks.keep(crate::driver::targets::PeerRecord(
-        Arc::new(targets),
-        Default::default(),
-    ));
+    bench
+        .tasks
+        .keep(targets::PeerRecord(Arc::new(targets), Default::default()));
     pass(0).await;
     held(state.flush(crate::state::PATIENCE)).await.unwrap();
     let saved = Remembered::load(&state);

@@ -107,6 +107,7 @@ async fn many_deleted_nodes_need_one_takeover_and_leave_no_key() {
     // The node with the lowest name is down.
     let running = Running::start_with(&server, "n001", &members, view);
     running.actions.admitted.store(true, Relaxed);
+    reach(&running, 2..NODES);
     let keys = |prefix: &str| {
         server
             .record()
