@@ -175,6 +175,13 @@ pub fn node_key(name: &str) -> String {
     format!("node.{name}")
 }
 
+/// The names and UIDs under these keys.
+pub fn registered(record: &BTreeMap<String, String>) -> impl Iterator<Item = (&str, &String)> {
+    record
+        .iter()
+        .filter_map(|(key, uid)| Some((key.strip_prefix("node.")?, uid)))
+}
+
 /// Key of the successor of the node with this UID. The successor takes over its addresses.
 pub fn successor_key(uid: &str) -> String {
     format!("heir.{uid}")
@@ -310,7 +317,7 @@ pub fn taken_over(
     me: &str,
     nodes: &Nodes,
 ) -> Vec<(PeerName, String)> {
-    let names = record.keys().filter_map(|key| key.strip_prefix("node."));
+    let names = registered(record).map(|(name, _)| name);
     let deleted = names.filter(|name| is_gone(nodes, name));
     let ours = deleted.filter_map(|name| match task(record, name, me, nodes) {
         Task::Ours { uid } => Some((name.parse().ok()?, uid)),

@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use wire::{PeerName, Trouble};
 
 use super::admission::{admitted_key, is_intact};
-use super::cluster::{BlockTask, Search, block_tasks, deleted_key, freed_key, node_key};
+use super::cluster::{
+    BlockTask, Search, block_tasks, deleted_key, freed_key, is_gone, node_key, registered,
+};
 use super::reconciler::{Reconciler, RouterActions};
 use crate::inventory::Nodes;
 use crate::kube::api::{ApiFailure, FIRST_NODES, Record};
@@ -54,10 +56,32 @@ pub(crate) struct RangeState {
     pub(crate) is_read: bool,
     /// Whether the router was on trial in the last turn.
     was_on_trial: bool,
+    /// Whether its Node was out of service then.
+    was_gone: bool,
+    /// Some other Nodes whose routers have registered.
+    pub(super) routers: BTreeSet<String>,
+    /// Whether routers have registered, but none on the first page.
+    pub(super) first_have_none: bool,
     /// When the record was last found to be correct.
     pub(super) settled: Option<Instant>,
     /// The size of the record then, in pages of Nodes.
     pages: u32,
+}
+
+impl RangeState {
+    fn note_routers(&mut self, record: &Record, nodes: &Nodes, me: &str) {
+        let (page, names) = (usize::from(FIRST_NODES), || {
+            registered(&record.data).map(|(name, _)| name)
+        });
+        let others = names().filter(|name| *name != me && nodes.contains_key(*name));
+        self.routers = others.take(page).map(str::to_owned).collect();
+        self.first_have_none = names().next().is_some()
+            && !nodes
+                .keys()
+                .take(page)
+                .any(|name| self.routers.contains(name));
+        self.pages = u32::try_from(names().count() / page).unwrap_or(1);
+    }
 }
 
 impl<F: RouterActions> Reconciler<'_, F> {
@@ -72,6 +96,11 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if std::mem::replace(&mut self.range.was_on_trial, is_on_trial) != is_on_trial {
             self.range.settled = None;
         }
+        // A take-over has ended the registration.
+        let is_gone = is_gone(nodes, self.options.me.as_str());
+        if std::mem::replace(&mut self.range.was_gone, is_gone) && !is_gone {
+            self.range.settled = None;
+        }
         let settled = self.range.settled;
         // So the bytes per second do not grow with the record.
         let looks = if self.list.is_complete {
@@ -84,6 +113,9 @@ impl<F: RouterActions> Reconciler<'_, F> {
         }
         let mut record = self.cluster.record().await?;
         let me = self.options.me.as_str();
+        if let Some(record) = &record {
+            self.range.note_routers(record, nodes, me);
+        }
         let own = record.as_ref().zip(nodes.get(me));
         self.admission.is_recorded =
             own.is_some_and(|(record, own)| is_intact(&record.data, me, &own.uid));
@@ -125,12 +157,6 @@ impl<F: RouterActions> Reconciler<'_, F> {
         self.cluster.note_password(record.as_ref()).await?;
         let me = self.options.me.as_str();
         let (is_new, record) = (record.is_none(), record.unwrap_or_default());
-        let registered = record
-            .data
-            .keys()
-            .filter(|key| key.starts_with("node."))
-            .count();
-        self.range.pages = u32::try_from(registered / usize::from(FIRST_NODES)).unwrap_or(1);
         // Somebody may have deleted the record since.
         if record.data.get(&node_key(me)) != self.registered.as_ref() {
             self.registered = None;

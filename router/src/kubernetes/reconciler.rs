@@ -31,8 +31,8 @@ const PAUSES_AT_REST: u32 = 20;
 /// Grace periods without a router of the first page, after which this one does their work.
 const GRACES_ALONE: u32 = 6;
 
-/// Turns after which the next Nodes are dialled, if there are too many.
-const ROUND: u32 = 5;
+/// Turns of a round. If there are too many Nodes to dial, the next ones follow after two.
+const ROUND: u32 = 4;
 
 /// The nodes that cannot be removed, with the reasons.
 pub type Refused = BTreeMap<PeerName, String>;
@@ -256,6 +256,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
     fn needs_all_nodes(&self) -> bool {
         !self.options.discovery
             || self.is_successor
+            || self.range.first_have_none
             || !self.taken_over.is_empty()
             || self.reached_first.elapsed() > self.options.grace * GRACES_ALONE
             || self.actions.selects_nodes()
@@ -368,10 +369,19 @@ impl<F: RouterActions> Reconciler<'_, F> {
         } else if self.options.discovery {
             let rounds =
                 self.started.elapsed().as_millis() / (self.options.turn * ROUND).as_millis();
+            // Most Nodes may have no router. But those that have registered may be down.
+            let is_alone = self.unreached.len() + 1 == nodes.len();
+            if is_alone
+                && wanted.len() > MOST_TARGETS
+                && !self.range.routers.is_empty()
+                && rounds.is_multiple_of(2)
+            {
+                wanted.retain(|name, _| self.range.routers.contains(name));
+            }
             wanted = targets(
                 wanted,
                 &self.unreached,
-                self.first_round + usize::try_from(rounds).unwrap_or_default(),
+                self.first_round + usize::try_from(rounds / 2).unwrap_or_default(),
             );
         }
         // A renamed machine has two Nodes until the old one is deleted.

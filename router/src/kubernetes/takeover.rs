@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use wire::PeerName;
 
 use super::admission::admitted_key;
-use super::cluster::{Task, deleted_key, node_key, successor_key, taken_over, task};
+use super::cluster::{Task, deleted_key, node_key, registered, successor_key, taken_over, task};
 use super::reconciler::{Reconciler, RouterActions};
 use crate::inventory::Nodes;
 use crate::kube::api::{ApiFailure, Record, facts};
@@ -109,7 +109,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
         record: &Record,
     ) -> Result<(), ApiFailure> {
         let me = self.options.me.as_str();
-        let is_own = |(key, value): (&String, &String)| key.starts_with("heir.") && value == me;
+        let is_own =
+            |(key, value): (&String, &String)| key.starts_with(&successor_key("")) && value == me;
         self.is_successor = record.data.iter().any(is_own);
         if !self.list.is_complete {
             return Ok(());
@@ -126,11 +127,10 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let Some(members) = members.map(|members| BTreeSet::from_iter(members.others)) else {
             return Ok(());
         };
-        let registered = record.data.iter().filter_map(|(key, uid)| {
-            Some((key.strip_prefix("node.")?.parse::<PeerName>().ok()?, uid))
-        });
-        let left = registered
-            .filter(|(name, _)| !nodes.contains_key(name.as_str()) && !members.contains(name));
+        let all = registered(&record.data)
+            .filter_map(|(name, uid)| Some((name.parse::<PeerName>().ok()?, uid)));
+        let left =
+            all.filter(|(name, _)| !nodes.contains_key(name.as_str()) && !members.contains(name));
         for (name, uid) in Vec::from_iter(left.take(BATCH)) {
             if self.cluster.node(name.as_str()).await?.is_none() {
                 self.taken_over.insert((name, uid.clone()));

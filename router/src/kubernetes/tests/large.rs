@@ -49,6 +49,15 @@ async fn router_dials_few_nodes_and_none_that_it_reaches() {
     running.until_connected(&["192.0.2.129"]).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn new_router_finds_the_only_other_one_beyond_the_first_page() {
+    step_clock();
+    let server = cluster().await;
+    server.write_record(&node_key("n125"), "uid-125");
+    let running = Running::start_with(&server, "n120", &[], RangeView::default());
+    running.until_connected(&["192.0.2.125"]).await;
+}
+
 #[test]
 fn each_unreached_node_gets_its_turn() {
     for count in 1..50 {
@@ -70,6 +79,7 @@ async fn later_names_watch_all_nodes_only_while_they_need_them() {
     step_clock();
     let server = cluster().await;
     server.write_record(&node_key("n125"), "uid-125");
+    server.write_record(&node_key("n003"), "uid-3");
     let running = Running::start(&server, "n120", &["n125"]);
     reach(&running, 0..100);
     until_known(&running, 101).await;
