@@ -28,6 +28,7 @@ fn begin_day(world: &mut World, nodes: &[&str], day: u32) {
 
 fn scrap(world: &mut World, node: &str) {
     world.crash(node);
+    world.end_entry(node);
     world.ask("a", |agent, now| {
         assert_eq!(agent.remove_all(&[name(node)], true, now), [])
     });
@@ -119,19 +120,26 @@ fn join(agent: &mut Agent, node: &PeerName, now: Duration) -> NodeBlock {
     }
 }
 
-/// One agent gives blocks to 500 nodes a day, removes them, and frees their blocks a day later. That
-/// goes on for a year with `WEFT_SIM_ROUNDS`.
 #[test]
-#[ignore = "slow: .ci/run"]
-fn addresses_last_and_no_table_grows_with_500_replaced_nodes_a_day() {
-    const WAVES: u32 = 50;
+fn no_table_grows_while_nodes_are_replaced() {
+    replace_nodes(30, 1);
+}
+
+#[test]
+#[cfg(not(debug_assertions))]
+fn addresses_last_a_year_with_500_replaced_nodes_a_day() {
+    replace_nodes(365, 50);
+}
+
+/// One agent gives blocks to waves of nodes, removes them, and frees their blocks a day later.
+fn replace_nodes(days: u32, waves: u32) {
     const NODES: usize = 10;
-    let days = super::rounds().map_or(KEPT_DAYS + 4, |_| 365);
+    let daily = NODES * waves as usize;
     let mut world = World::new("10.32.0.0/12");
     world.start_range("a", START);
     let (mut agent, mut reserved) = (world.agent("a").clone(), VecDeque::new());
-    for wave in 0..days * WAVES {
-        let passed = DAY_MS * u64::from(wave) / u64::from(WAVES);
+    for wave in 0..days * waves {
+        let passed = DAY_MS * u64::from(wave) / u64::from(waves);
         let now = Duration::from_millis(passed);
         agent.set_clock(START + passed);
         let nodes: Vec<_> = (0..NODES)
@@ -144,7 +152,7 @@ fn addresses_last_and_no_table_grows_with_500_replaced_nodes_a_day() {
         agent.note_blocks(blocks, now);
         assert_eq!(agent.remove_all(&nodes, false, now), []);
         reserved.push_back(nodes);
-        if wave >= WAVES {
+        if wave >= waves {
             assert_eq!(
                 agent.remove_all(&reserved.pop_front().unwrap(), true, now),
                 []
@@ -159,13 +167,18 @@ fn addresses_last_and_no_table_grows_with_500_replaced_nodes_a_day() {
             agent.named.len(),
             agent.removing.len(),
             agent.forgetting.len(),
-            agent.ring().tokens(),
         ];
         assert!(
-            sizes.iter().all(|size| *size <= 4600),
+            sizes
+                .iter()
+                .all(|size| *size <= daily * (KEPT_DAYS as usize + 2) + NODES + 1),
             "wave {wave}: {sizes:?}"
         );
-        assert!(agent.in_blocks() <= 501 * 256, "wave {wave}");
+        assert!(agent.ring().tokens() <= 4096, "wave {wave}");
+        assert!(
+            agent.in_blocks() <= (daily as u128 + 1) * 256,
+            "wave {wave}"
+        );
     }
 }
 

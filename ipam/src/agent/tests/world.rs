@@ -277,6 +277,13 @@ impl World {
         }
     }
 
+    /// The mesh drops the entry of a removed node.
+    pub(super) fn end_entry(&mut self, node: &str) {
+        for known in self.entries.values_mut() {
+            known.remove(&name(node));
+        }
+    }
+
     pub(super) fn lose_disk(&mut self, node: &str) {
         self.disks.remove(&name(node));
     }
