@@ -68,10 +68,11 @@ spec:
             description: 'Pods cannot be attached there, or reach no other node. `weft status` on the node gives the reason and the remedy.'
         - alert: WeftPacketsLost
           # Full queues drop a few packets whenever TCP looks for the limit, so only a lasting part
-          # of the traffic counts.
+          # of the traffic counts. In a large cluster, only the TAP counts the frames of all links.
           expr: |
             sum by (instance) (rate(weft_drops_total{reason=~"tap_queue_full|tap_refused|underlay_busy|underlay_queue_full"}[10m]))
-              > 0.01 * sum by (instance) (rate(weft_link_frames_total[10m])) > 1
+              > 0.01 * sum by (instance) (rate(weft_link_frames_total[10m]))
+              > 0.01 * sum by (instance) (rate(weft_tap_rx_frames_total[10m]) + rate(weft_tap_tx_frames_total[10m])) > 1
           for: 15m
           labels:
             severity: warning
@@ -242,6 +243,46 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: some new connections fail'
             description: 'the conntrack table is full, so some new connections of pods and of the node fail. Do as for `conntrack_nearly_full`. `weft status` on the node shows the text.'
+        - alert: WeftBridgeNearlyFull
+          expr: weft_conditions{condition="bridge_nearly_full"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: bridge nearly full'
+            description: 'more than 90 % of the 1,023 ports of a Linux bridge are in use. Start further containers on another node, or in a second network. `weft status` on the node shows the text.'
+        - alert: WeftBridgeFull
+          expr: weft_conditions{condition="bridge_full"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: new pods cannot start'
+            description: 'all 1,023 ports of the bridge are in use. Do as for `bridge_nearly_full`. `weft status` on the node shows the text.'
+        - alert: WeftNeighboursNearlyFull
+          expr: weft_conditions{condition="neighbours_nearly_full"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: neighbours nearly full'
+            description: 'the kernel''s neighbour table is nearly full, or too small for the nodes in this node''s subnet. At its limit, packets to further addresses are lost. Run the command in the text. `weft status` on the node shows the text.'
+        - alert: WeftNeighboursFull
+          expr: weft_conditions{condition="neighbours_full"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: some packets are lost'
+            description: 'the kernel has refused entries of its neighbour table. Run the command in the text. `weft status` on the node shows the text.'
+        - alert: WeftIpamBlocks
+          expr: weft_conditions{condition="ipam_blocks"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: ipam blocks'
+            description: 'nodes have more than 90 % of the range''s blocks. Further nodes share the pool, and after a restart they need a peer''s answer before they start pods. Free the blocks of scrapped machines with `weft rmpeer --forget`, or move to a larger range. `weft status` on the node shows the text.'
         - alert: WeftPoliciesNotEnforced
           expr: weft_conditions{condition="policies_not_enforced"} > 0
           for: 5m

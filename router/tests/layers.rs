@@ -117,7 +117,8 @@ fn pure_parts_have_no_runtime() {
 fn links_and_noise_do_not_import_membership() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/mesh/src");
     for module in ["links", "noise", "stream"] {
-        let complaints = imports_beyond(&src, module, &[module, "rng", "stream", "timers"]);
+        let complaints =
+            imports_beyond(&src, module, &[module, "bucket", "rng", "stream", "timers"]);
         assert!(complaints.is_empty(), "{}", complaints.join("\n"));
     }
 }

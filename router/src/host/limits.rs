@@ -150,10 +150,13 @@ impl TableWatch {
         };
         let version = if table.ipv6 { 6 } else { 4 };
         let wanted = (4 * nodes.max(table.limit)).next_power_of_two();
-        let setting = format!("net.ipv{version}.neigh.default.gc_thresh3={wanted}");
+        // Above `gc_thresh2`, the kernel drops entries after 5 s.
+        let [soft, hard] = [(2, wanted / 2), (3, wanted)].map(|(level, value)| {
+            format!("net.ipv{version}.neigh.default.gc_thresh{level}={value}")
+        });
         let message = format!(
-            "the neighbour table holds at most {} entries, and {state}. Run: sysctl -w {setting} \
-             && echo {setting} >/etc/sysctl.d/90-neighbours{version}.conf",
+            "the neighbour table holds at most {} entries, and {state}. Run: sysctl -w {soft} \
+             {hard} >/etc/sysctl.d/90-neighbours{version}.conf",
             table.limit
         );
         Some(Finding {
