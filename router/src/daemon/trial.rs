@@ -43,7 +43,7 @@ pub(super) async fn watch(
             losses.push(Loss::new("it gets no readiness probe", remedy));
         }
         match trial.judge(&losses, predecessor.replaced.elapsed()) {
-            None => tokio::time::sleep(INTERVAL).await,
+            None => tokio::time::sleep(INTERVAL.max(reporter.node.pace().await * 2)).await,
             Some(Ok(())) => break,
             Some(Err(Loss {
                 summary, detail, ..

@@ -225,7 +225,9 @@ async fn write(
         let _ = reports.send(report).await;
         return;
     }
-    // Everything is sent: close the connection.
+    // Everything is sent: close the connection. The kernel would retransmit to a dead node for
+    // minutes.
+    let _ = socket2::SockRef::from(stream.as_ref()).set_tcp_user_timeout(Some(WRITE_DEADLINE));
     let _ = timeout(WRITE_DEADLINE, stream.shutdown()).await;
 }
 
