@@ -36,6 +36,7 @@ fn i2_a_cluster_that_grows_and_shrinks_every_night_never_runs_out() {
         }
         for node in &nodes {
             world.remove("base", node);
+            world.end_entry(node);
         }
         world.pass(SOON);
         for node in &nodes {
