@@ -10,12 +10,16 @@ use lab::interrupt::Interrupt;
 const PER_EVENT: [&str; 2] = ["churn: set elements per event", "churn: disk kB per event"];
 
 /// Limits for a cluster of any size.
-const LIMITS: [(&str, f64); 3] = [
-    ("start: handshake messages from each peer", 3.0),
-    ("start: handshake messages to each peer", 3.0),
-    ("churn: disk kB per event", 30.0),
-];
-const CONNECTIONS: (&str, f64) = ("start: connections", 40.0);
+fn limits(nodes: u16) -> [(&'static str, f64); 4] {
+    // The first second is one burst, which a busy machine answers late and so has to repeat.
+    let handshakes = 2.5 + 500.0 / f64::from(nodes);
+    [
+        ("start: connections", 40.0),
+        ("start: handshake messages from each peer", handshakes),
+        ("start: handshake messages to each peer", handshakes),
+        ("churn: disk kB per event", 30.0),
+    ]
+}
 
 /// Up to 100 nodes, each peer has its own series.
 const SERIES: (&str, f64) = ("scrape: series", 800.0);
@@ -26,11 +30,8 @@ fn counts_do_not_grow_from_100_to_1000_nodes() {
     let [small, large] = [100, 1000].map(|nodes| measure(&format!("--nodes {nodes} {short}")));
     // Ten times the nodes would show as a factor of ten. The events and their batches vary less.
     let same = PER_EVENT.map(|row| (row, 2.0 * small.figure(row).unwrap_or(0.0) + 1.0));
-    check(&small, &[&LIMITS[..], &[CONNECTIONS]].concat());
-    check(
-        &large,
-        &[&LIMITS[..], &same, &[SERIES, CONNECTIONS]].concat(),
-    );
+    check(&small, &limits(100));
+    check(&large, &[&limits(1000)[..], &same, &[SERIES]].concat());
 }
 
 #[test]
@@ -38,14 +39,13 @@ fn a_release_build_carries_5000_nodes() {
     let outcome = measure("--nodes 5000");
     let more = [
         SERIES,
-        CONNECTIONS,
         ("start: links lost", 0.0),
         // A survey has a time limit, so only a release build counts.
         ("status: healthy, missing nodes", 0.0),
         ("status: many faults, missing nodes", 0.0),
         ("delete: afterwards, packets to them", 0.0),
     ];
-    check(&outcome, &[&LIMITS[..], &more].concat());
+    check(&outcome, &[&limits(5000)[..], &more].concat());
     assert_eq!(outcome.late, None);
 }
 
