@@ -7,7 +7,7 @@ use mesh::noise::{
     ProbedAddresses, Psk, Route, SessionConfig, SessionCounters, SessionInput, SessionOutput,
     SessionView, Sessions,
 };
-use wire::PeerId;
+use wire::{Encapsulation, PeerId};
 
 use crate::Output;
 use crate::links::LinkTable;
@@ -183,7 +183,7 @@ impl PeerSessions {
         }
     }
 
-    /// The addresses for a message to a peer: back to the sender, or along the path of frames.
+    /// The addresses for a message to a peer: back to the sender, or where sleeve reaches it.
     /// While no link works, all addresses that are probed.
     fn addresses(
         &self,
@@ -196,7 +196,13 @@ impl PeerSessions {
             Route::Back(origin) => vec![origin],
             Route::Link => {
                 let mut addresses = self.probed_addresses.of(to, now);
-                let link = links.peers().get(&to).map(|(_, link)| link.endpoint);
+                let link = links
+                    .peers()
+                    .get(&to)
+                    .and_then(|(_, link)| match link.encapsulation {
+                        Encapsulation::Sleeve => Some(link.endpoint),
+                        Encapsulation::Vxlan => link.sleeve,
+                    });
                 addresses.extend(link.filter(|link| !addresses.contains(link)));
                 addresses
             }

@@ -206,6 +206,23 @@ fn i4_nothing_of_a_pod_is_readable_on_the_underlay() {
     assert_eq!(mode & 0o777, 0o600);
 }
 
+/// Such links use VXLAN, whose port takes no handshake. Their agreement needs the session.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn sessions_of_unencrypted_links_are_renewed_before_they_expire() {
+    let password = Password::new("a long password for tests\n");
+    let [flag, path] = password.args();
+    let world = cluster(
+        2,
+        1,
+        &[flag, path, "--encryption", "off", "--rekey-interval", "1s"],
+    );
+    // For the first 15 s, handshakes also go to the addresses of the first probes.
+    let both = |name| counter(&status(&world, 0), name) + counter(&status(&world, 1), name);
+    eventually("sessions are renewed", || both("handshake_completed") >= 22);
+    assert!(both("handshake_initiations_sent") < 2 * both("handshake_completed"));
+}
+
 /// Without a password, the same search finds them.
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
