@@ -19,6 +19,9 @@ const DOWN: Duration = Duration::from_secs(4);
 /// How long all absent peers are expected back after one of them has answered.
 const REPAIR: Duration = Duration::from_secs(10);
 
+/// Encrypted probes that are further apart than this need a handshake each.
+const SESSION: Duration = Duration::from_secs(60);
+
 impl Links {
     /// When the next probe of a path is due, and its class.
     pub(super) fn rhythm(
@@ -97,6 +100,10 @@ impl Links {
             // The remaining tenth is for jitter.
             Traffic::None if self.is_translated(kind, path) => {
                 (idle.min(timing.keep_alive * 9 / 10), Urgency::Busy)
+            }
+            // Only an agreement needs this path, and new traffic checks it at once.
+            Traffic::None if peer.chosen != Some(kind) && idle > SESSION => {
+                (idle * SPARE, Urgency::Idle)
             }
             Traffic::None => (idle, Urgency::Idle),
         };
