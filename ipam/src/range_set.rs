@@ -126,9 +126,23 @@ fn run(first: u128, last: u128) -> Range {
 
 impl FromIterator<Range> for RangeSet {
     fn from_iter<I: IntoIterator<Item = Range>>(ranges: I) -> Self {
-        let mut set = Self::new();
-        set.extend(ranges);
-        set
+        let mut runs: Vec<_> = ranges
+            .into_iter()
+            .map(|range| (range.first(), range.last()))
+            .collect();
+        runs.sort_unstable();
+        runs.dedup_by(|next, kept| {
+            let touches = next.0 <= kept.1.saturating_add(1);
+            if touches {
+                kept.1 = kept.1.max(next.1);
+            }
+            touches
+        });
+        let sizes = runs.iter().map(|&(first, last)| run(first, last).size());
+        Self {
+            size: sizes.fold(0, u128::saturating_add),
+            runs: runs.into_iter().collect(),
+        }
     }
 }
 
@@ -155,6 +169,17 @@ mod tests {
     use super::*;
 
     proptest! {
+        #[test]
+        fn collecting_equals_inserting(
+            runs in prop::collection::vec((0u128..40, 0u128..12), 0..12),
+            base in prop::sample::select(&[0, u128::MAX - 50][..]),
+        ) {
+            let ranges = runs.iter().map(|(first, span)| run(base + first, base + first + span));
+            let mut inserted = RangeSet::new();
+            inserted.extend(ranges.clone());
+            prop_assert_eq!(RangeSet::from_iter(ranges), inserted);
+        }
+
         /// Compares with a `BTreeSet`, at the start and at the end of the address space.
         #[test]
         fn behaves_like_a_btree_set(
