@@ -324,9 +324,18 @@ impl Ring {
 
     /// All owners in a window, with the number of addresses that they own there.
     pub(crate) fn owners_within(&self, window: Range) -> BTreeMap<&PeerName, u128> {
+        self.sizes_within(window, |_| true)
+    }
+
+    /// Like [`Self::owners_within`], without node blocks.
+    pub(crate) fn pools_within(&self, window: Range) -> BTreeMap<&PeerName, u128> {
+        self.sizes_within(window, |claim| !claim.is_node_block())
+    }
+
+    fn sizes_within(&self, window: Range, counts: fn(&Claim) -> bool) -> BTreeMap<&PeerName, u128> {
         let mut owners = BTreeMap::new();
-        for (range, claim) in self.ranges() {
-            if let (Some(part), Some(claim)) = (range.overlap(&window), claim) {
+        for (part, claim) in self.ranges_within(window) {
+            if let Some(claim) = claim.filter(|claim| counts(claim)) {
                 *owners.entry(&claim.owner).or_insert(0) += part.size();
             }
         }

@@ -171,7 +171,7 @@ impl Agent {
     /// The reachable peer with the most free addresses, according to its last message.
     fn donor(&self, window: Range, now: Duration) -> Option<PeerName> {
         let mut best: Option<(u128, PeerName)> = None;
-        for (name, owned) in self.plan().owners_within(window) {
+        for (name, owned) in self.plan().pools_within(window) {
             let Some(peer) = self.peers.get(name) else {
                 continue;
             };

@@ -286,18 +286,19 @@ impl Agent {
     /// If no reachable node has free addresses, returns an error that names the nodes that keep
     /// some.
     fn held_by_others(&self, subnet: IpNet) -> Option<AllocateError> {
-        let owners = self.plan().owners_within(Range::of(subnet));
-        let roster = self.ring().roster();
-        let pool_of = |name: &PeerName| self.plan().pool_of(name).size_within(Range::of(subnet));
-        let others = || owners.keys().filter(|name| ***name != self.me);
+        let pools = self.plan().pools_within(Range::of(subnet));
         let has_free = |name: &PeerName| {
             let peer = self.peers.get(name).filter(|peer| peer.reachable);
-            peer.is_some_and(|peer| peer.free != Some(0)) && pool_of(name) > 0
+            *name != self.me && peer.is_some_and(|peer| peer.free != Some(0))
         };
         // Nodes report their free addresses in total, not by subnet.
-        if subnet.contains(&self.default_net()) && others().any(|name| has_free(name)) {
+        if subnet.contains(&self.default_net()) && pools.keys().any(|name| has_free(name)) {
             return None;
         }
+        let owners = self.plan().owners_within(Range::of(subnet));
+        let roster = self.ring().roster();
+        let pool_of = |name: &PeerName| pools.get(name).copied().unwrap_or(0);
+        let others = || owners.keys().filter(|name| ***name != self.me);
         let absent = others().filter(|name| roster.is_alive(name) && !self.is_reachable(name));
         if let Some(node) = absent.max_by_key(|name| pool_of(name))
             && pool_of(node) > 0

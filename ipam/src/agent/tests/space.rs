@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::world::World;
-use crate::AllocateError;
+use super::world::{World, key};
 use crate::agent::message::Message;
 use crate::range::Range;
 use crate::range_set::RangeSet;
 use crate::ring::tests::{name, universe};
 use crate::roster::Member;
+use crate::{Agent, AllocateError, Allocator, Input, RangeId, Ring, StandIns};
 
 const SOON: Duration = Duration::from_secs(2);
 
@@ -66,7 +66,7 @@ fn a_full_range_is_reported() {
     }
     // A released address can be used on any node.
     world.ask("a", |agent, now| {
-        agent.release(&super::world::key("pod0"), now);
+        agent.release(&key("pod0"), now);
     });
     world.pass(super::world::HOLD_DOWN + SOON);
     world.allocate("a", "tick").unwrap();
@@ -79,7 +79,7 @@ fn space_in_a_subnet_of_other_nodes_is_requested() {
     let mut got = None;
     for _ in 0..2 {
         world.ask("b", |agent, now| {
-            got = Some(agent.allocate(&super::world::key("pod"), Some(subnet), now));
+            got = Some(agent.allocate(&key("pod"), Some(subnet), now));
         });
         world.settle();
     }
@@ -117,7 +117,7 @@ fn claim(world: &mut World, node: &str, pod: &str, address: &str) -> Result<(), 
     for _ in 0..2 {
         world.ask(node, |agent, now| {
             let address = address.parse().unwrap();
-            got = Some(agent.claim(&super::world::key(pod), None, address, now));
+            got = Some(agent.claim(&key(pod), None, address, now));
         });
         world.settle();
     }
@@ -138,7 +138,7 @@ fn an_address_of_another_node_can_be_claimed() {
         "{error}"
     );
     world.ask("a", |agent, now| {
-        agent.release(&super::world::key("old"), now);
+        agent.release(&key("old"), now);
     });
     world.pass(SOON);
     claim(&mut world, "b", "other", "10.0.0.1").unwrap();
@@ -175,7 +175,7 @@ fn a_node_with_a_part_of_a_subnet_asks_for_other_addresses() {
     let subnet = "10.0.0.0/24".parse().unwrap();
     for _ in 0..2 {
         world.ask("b", |agent, now| {
-            drop(agent.allocate(&super::world::key("web"), Some(subnet), now))
+            drop(agent.allocate(&key("web"), Some(subnet), now))
         });
         world.settle();
     }
@@ -338,7 +338,7 @@ fn a_removal_sends_each_node_a_few_hundred_bytes() {
 fn i2_a_node_that_leaves_gives_its_space_away() {
     let mut world = World::of("10.32.0.0/12", &["a", "b", "c"], &["a", "b", "c"]);
     let pod = world.allocate("b", "pod").unwrap();
-    let gone = super::world::key("gone");
+    let gone = key("gone");
     world.allocate("b", "gone").unwrap();
     let mut handed = None;
     world.ask("b", |agent, now| {
@@ -353,7 +353,7 @@ fn i2_a_node_that_leaves_gives_its_space_away() {
     // It requests nothing while it is still connected.
     world.pass(30 * SOON);
     assert_eq!(world.agent("b").ring().owned_by(&name("b")).size(), 256);
-    let held = world.agent("b").lookup_in(&super::world::key("pod"), None);
+    let held = world.agent("b").lookup_in(&key("pod"), None);
     assert_eq!(held, Some(pod));
 
     for other in ["a", "c"] {
@@ -378,4 +378,41 @@ fn i2_a_leaving_node_without_peers_keeps_its_space() {
     assert_eq!((handed.given, handed.kept), (0, 128));
     world.heal("a", "b");
     world.assert_agreed();
+}
+
+/// Each refusal costs a round trip, and thousands of nodes may own only their blocks.
+#[test]
+fn node_without_a_block_asks_no_node_that_has_only_a_block() {
+    let range = universe("10.0.0.0/16");
+    let (first, now) = (range.range().first(), Duration::ZERO);
+    let part = |n: u128, size| Range::new(first + n * size, first + (n + 1) * size - 1).unwrap();
+    let shares = (0..64).map(|n| (part(n, 64), name(&format!("share{n}"))));
+    let blocks = (16..256).map(|n| (part(n, 256), name(&format!("block{n}"))));
+    let nodes = shares.chain(blocks).collect();
+    let mut others = StandIns::new(range, RangeId::new(1, 7), name("new"), &nodes).unwrap();
+    let allocator = Allocator::new(name("new"), Ring::undecided(range), now);
+    let mut agent = Agent::start(allocator, &[], Default::default(), now).unwrap();
+    for node in nodes.values() {
+        agent.handle(Input::Reachable(node.clone()), now);
+    }
+    let mut asked = Vec::new();
+    for now in (0..5).map(Duration::from_secs) {
+        agent.handle(Input::Timeout, now);
+        drop(agent.allocate(&key("pod"), None, now));
+        while let Some(message) = agent.poll_output() {
+            let from = message.to.unwrap_or_else(|| name("share0"));
+            if let Ok((_, Some(Message::Request(_)))) = Message::decode(&message.payload) {
+                asked.push(from.to_string());
+            }
+            for payload in others.receive(&from, &message.payload) {
+                let from = from.clone();
+                agent.handle(Input::Gossip { from, payload }, now);
+            }
+        }
+    }
+    assert!(!asked.is_empty());
+    assert!(
+        asked.iter().all(|node| node.starts_with("share")),
+        "{asked:?}"
+    );
 }
