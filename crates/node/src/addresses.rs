@@ -138,6 +138,8 @@ pub struct Addresses {
     owners_changed: bool,
     /// When to try again to serve waiting requests, or to start a range.
     retry_due: Duration,
+    /// When the last batch was handled.
+    processed: Duration,
     /// When the owners may be published again.
     owners_due: Duration,
     /// This node's blocks as last published.
@@ -180,6 +182,7 @@ impl Addresses {
             blocks_confirmed: false,
             owners_changed: true,
             retry_due: now,
+            processed: now,
             owners_due: now,
             blocks: None,
             counters: GossipCounters::default(),
@@ -266,7 +269,10 @@ impl Addresses {
             Disk::Idle if self.foreign_ended() => Some(Duration::ZERO),
             Disk::Idle => {
                 let retry = self.is_waiting().then_some(self.retry_due);
-                retry.into_iter().chain(self.agent_due()).min()
+                [retry, self.agent_due(), self.news_due()]
+                    .into_iter()
+                    .flatten()
+                    .min()
             }
         }
     }
@@ -276,6 +282,17 @@ impl Addresses {
     fn agent_due(&self) -> Option<Duration> {
         let due = self.agent.poll_timeout();
         self.foreign.is_none().then_some(due)
+    }
+
+    /// When to handle the inbox. A batch may cost a pass over the ring and a write of it. So what the
+    /// mesh says of peers waits for a message, a request, or the end of a pause.
+    fn news_due(&self) -> Option<Duration> {
+        match self.inbox.is_urgent() {
+            true => Some(Duration::ZERO),
+            false => {
+                (!self.inbox.is_empty()).then(|| self.processed + crate::pace(self.peers.len()))
+            }
+        }
     }
 
     /// Whether a request waits, or there is no range yet.
@@ -323,7 +340,8 @@ impl Addresses {
             Disk::Idle => {
                 let due = self.agent_due().is_some_and(|due| due <= now);
                 let retries = self.is_waiting() && self.retry_due <= now;
-                if due || retries || !self.inbox.is_empty() {
+                let has_news = self.news_due().is_some_and(|due| due <= now);
+                if due || retries || has_news {
                     self.process(now);
                 }
             }
@@ -332,7 +350,7 @@ impl Addresses {
 
     /// Handles a batch of inputs, and writes what has changed.
     fn process(&mut self, now: Duration) {
-        self.retry_due = now + RETRY_INTERVAL;
+        (self.processed, self.retry_due) = (now, now + RETRY_INTERVAL);
         self.agent.set_clock(self.clock.unix_ms(now));
         let inbox = self.inbox.take();
         let peers = inbox.peers.into_iter();

@@ -67,11 +67,12 @@ impl Inbox {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.peers.is_empty()
-            && self.neighbours.is_empty()
-            && self.blocks.is_empty()
-            && self.gossip.is_empty()
-            && self.requests.is_empty()
+        self.peers.is_empty() && self.blocks.is_empty() && !self.is_urgent()
+    }
+
+    /// Whether a caller or another node may be waiting.
+    pub(super) fn is_urgent(&self) -> bool {
+        !(self.neighbours.is_empty() && self.gossip.is_empty() && self.requests.is_empty())
     }
 
     /// Whether a request waits that changes something.
