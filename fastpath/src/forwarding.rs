@@ -74,7 +74,8 @@ pub struct Forwarding {
     me: PeerId,
     sealed: bool,
     own: Option<OwnAddress>,
-    links: Vec<Option<LinkEntry>>,
+    /// Successive snapshots share the links that stay.
+    links: Vec<Option<Arc<LinkEntry>>>,
     flood: Vec<Slot>,
     /// Links by the addresses from which VXLAN is accepted.
     by_source: HashMap<IpAddr, Slot, FixedState>,
@@ -98,7 +99,7 @@ impl Forwarding {
         sealed: bool,
         links: impl IntoIterator<Item = (Slot, impl Into<LinkEntry>)>,
     ) -> Self {
-        let mut snapshot = Self {
+        let snapshot = Self {
             vni,
             me,
             sealed,
@@ -111,61 +112,94 @@ impl Forwarding {
             resolver: Resolver::default(),
             groups: Arc::default(),
         };
-        for (slot, entry) in links {
-            let mut entry = entry.into();
-            let link = &mut entry.link;
-            if link.encapsulation == Encapsulation::Sleeve && link.peer.is_none() {
-                continue;
-            }
-            if sealed && link.protection == Protection::Clear {
-                link.protection = Protection::Sealed;
-            }
-            entry.vxlan = vxlan::header(vni);
-            entry.sleeve = sleeve::Header::plain(me, link.peer.unwrap_or(me)).bytes();
+        snapshot.with_links(
+            links
+                .into_iter()
+                .map(|(slot, entry)| (slot, Some(entry.into()))),
+        )
+    }
+
+    /// Sets or removes the links of these slots.
+    #[must_use]
+    pub fn with_links(
+        mut self,
+        changes: impl IntoIterator<Item = (Slot, Option<LinkEntry>)>,
+    ) -> Self {
+        for (slot, entry) in changes {
             let index = usize::from(slot);
-            if snapshot.links.len() <= index {
-                snapshot.links.resize(index + 1, None);
+            if self.links.len() <= index {
+                self.links.resize(index + 1, None);
             }
-            snapshot.links[index] = Some(entry);
+            self.links[index] = entry.and_then(|entry| self.prepared(entry)).map(Arc::new);
         }
+        self.index_links();
+        self
+    }
+
+    fn prepared(&self, mut entry: LinkEntry) -> Option<LinkEntry> {
+        let link = &mut entry.link;
+        if link.encapsulation == Encapsulation::Sleeve && link.peer.is_none() {
+            return None;
+        }
+        if self.sealed && link.protection == Protection::Clear {
+            link.protection = Protection::Sealed;
+        }
+        entry.vxlan = vxlan::header(self.vni);
+        entry.sleeve = sleeve::Header::plain(self.me, link.peer.unwrap_or(self.me)).bytes();
+        Some(entry)
+    }
+
+    fn index_links(&mut self) {
+        self.flood.clear();
+        self.by_source.clear();
+        self.by_peer.clear();
+        self.neighbours.clear();
         // Current endpoints take precedence over additional source addresses.
-        for (slot, entry) in (0..).zip(&snapshot.links) {
+        for (slot, entry) in (0..).zip(&self.links) {
             // The endpoint of a sleeve link may be a relay.
-            if let Some(LinkEntry { link, .. }) = entry
+            if let Some(LinkEntry { link, .. }) = entry.as_deref()
                 && link.encapsulation == Encapsulation::Vxlan
             {
                 let ip = link.endpoint.ip().to_canonical();
                 if link.protection.allows_clear(ip) {
-                    snapshot.by_source.entry(ip).or_insert(slot);
+                    self.by_source.entry(ip).or_insert(slot);
                 }
-                snapshot.neighbours.insert(ip);
+                self.neighbours.insert(ip);
             }
         }
-        for (slot, entry) in (0..).zip(&snapshot.links) {
-            let Some(LinkEntry { link, .. }) = entry else {
+        for (slot, entry) in (0..).zip(&self.links) {
+            let Some(LinkEntry { link, .. }) = entry.as_deref() else {
                 continue;
             };
-            snapshot.flood.push(slot);
+            self.flood.push(slot);
             let ip = link.endpoint.ip().to_canonical();
             for source in &link.sources {
                 let source = source.to_canonical();
                 if link.protection.allows_clear(source) {
-                    snapshot.by_source.entry(source).or_insert(slot);
+                    self.by_source.entry(source).or_insert(slot);
                 }
-                snapshot.neighbours.insert(source);
+                self.neighbours.insert(source);
             }
             if let Protection::Trusted(address) = link.protection {
                 let address = address.to_canonical();
-                snapshot.by_source.entry(address).or_insert(slot);
+                self.by_source.entry(address).or_insert(slot);
             }
             if let Some(peer) = link.peer {
-                snapshot.by_peer.entry(peer).or_insert(slot);
-                snapshot.neighbours.insert(ip);
+                self.by_peer.entry(peer).or_insert(slot);
+                self.neighbours.insert(ip);
                 let sleeve = link.sleeve.map(|sleeve| sleeve.ip().to_canonical());
-                snapshot.neighbours.extend(sleeve);
+                self.neighbours.extend(sleeve);
             }
         }
-        snapshot
+    }
+
+    /// Sets the bridge's addresses.
+    #[must_use]
+    pub fn with_own(self, own: OwnAddress) -> Self {
+        Self {
+            own: Some(own),
+            ..self
+        }
     }
 
     /// Whether encryption is required, except where a link trusts the peer's address.
@@ -212,7 +246,7 @@ impl Forwarding {
 
     /// The link at a slot, if it exists.
     pub fn link(&self, slot: Slot) -> Option<&LinkEntry> {
-        self.links.get(usize::from(slot))?.as_ref()
+        self.links.get(usize::from(slot))?.as_deref()
     }
 
     /// All links, for broadcasts.

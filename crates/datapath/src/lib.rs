@@ -385,7 +385,7 @@ impl Datapath {
 
     /// Replaces the links to peers' VXLAN devices. Frames for such a peer take this link, also
     /// while the peer has no other one.
-    pub fn set_kernel_links(&self, links: Vec<Link>) {
+    pub fn set_kernel_links(&self, links: &[Link]) {
         let macs = &self.shared.macs;
         self.links
             .replace_kernel(links, macs, |new| self.publish_links(new));

@@ -29,7 +29,8 @@ pub(super) struct Links {
 
 #[derive(Debug, Default)]
 struct State {
-    own: Option<OwnAddress>,
+    /// The last snapshot.
+    published: Option<Forwarding>,
     owners: Arc<OwnerMap>,
     /// Pending address queries. They are kept when the owners change.
     pending: Arc<PendingQueries>,
@@ -38,13 +39,14 @@ struct State {
     /// The groups of other nodes. Nodes without an entry receive all groups.
     groups: BTreeMap<PeerId, Vec<Mac>>,
     /// The links that the mesh has chosen, and those to peers' VXLAN devices.
-    chosen: Vec<Link>,
+    chosen: BTreeMap<LinkKey, Link>,
     kernel: BTreeMap<LinkKey, Link>,
     /// The links of the last router. One stands in until the mesh has chosen another, and ends with
     /// that.
     inherited: BTreeMap<LinkKey, Link>,
     /// All together. A peer that has several has the first of mesh's, inherited and kernel's here.
     links: BTreeMap<LinkKey, Known>,
+    keys: BTreeMap<Slot, LinkKey>,
     /// The counters of links that are gone. They count on if the link returns.
     gone: BTreeMap<LinkKey, Arc<LinkCounters>>,
     /// Start of the search for a free slot, after the last one assigned. This delays the reuse of a
@@ -70,6 +72,44 @@ impl State {
             link.sources.dedup();
         }
         link
+    }
+
+    /// Adds or changes a link. Returns `None` if no slot is free.
+    fn insert(&mut self, link: Link, macs: &MacTable) -> Option<&Known> {
+        let key = link.key();
+        let known = match self.links.remove(&key) {
+            Some(known) => Known { link, ..known },
+            None => {
+                let mut slots = (self.next..=MAX_SLOT).chain(0..self.next);
+                let slot = slots.find(|slot| !self.keys.contains_key(slot))?;
+                self.next = if slot == MAX_SLOT { 0 } else { slot + 1 };
+                self.keys.insert(slot, key);
+                // A worker with an old snapshot may have learned MACs for the slot's previous link.
+                macs.forget_link(slot);
+                let counters = self.gone.remove(&key).unwrap_or_default();
+                Known {
+                    slot,
+                    link,
+                    counters,
+                }
+            }
+        };
+        Some(self.links.entry(key).or_insert(known))
+    }
+
+    fn remove(&mut self, key: LinkKey) -> Option<Slot> {
+        let known = self.links.remove(&key)?;
+        self.keys.remove(&known.slot);
+        if self.gone.len() > usize::from(MAX_SLOT) {
+            self.gone.clear();
+        }
+        self.gone.insert(key, known.counters);
+        Some(known.slot)
+    }
+
+    fn resolver(&self) -> Resolver {
+        let resolver = Resolver::new(Arc::clone(&self.owners), Arc::clone(&self.pending));
+        resolver.with_failed(self.gone.keys().copied().collect())
     }
 
     fn group_table(&self) -> GroupTable {
@@ -111,16 +151,13 @@ impl Links {
         publish: impl FnOnce(Forwarding),
     ) {
         let mut state = self.lock();
-        let before = std::mem::replace(&mut state.chosen, links.to_vec());
-        if !state.inherited.is_empty() {
-            let chosen: BTreeSet<_> = links.iter().map(Link::key).collect();
-            for key in before.iter().map(Link::key) {
-                if !chosen.contains(&key) {
-                    state.inherited.remove(&key);
-                }
+        let changed = replace_links(&mut state.chosen, links);
+        for key in &changed {
+            if !state.chosen.contains_key(key) {
+                state.inherited.remove(key);
             }
         }
-        self.assign_slots(&mut state, macs, publish);
+        self.assign_slots(&mut state, changed, macs, publish);
     }
 
     /// The links of the last router.
@@ -136,66 +173,65 @@ impl Links {
         publish: impl FnOnce(Forwarding),
     ) {
         let mut state = self.lock();
+        let mut changed: BTreeSet<_> = state.inherited.keys().copied().collect();
         change(&mut state.inherited);
-        self.assign_slots(&mut state, macs, publish);
+        changed.extend(state.inherited.keys());
+        self.assign_slots(&mut state, changed, macs, publish);
     }
 
     /// Replaces the links to peers' VXLAN devices.
     pub(super) fn replace_kernel(
         &self,
-        links: Vec<Link>,
+        links: &[Link],
         macs: &MacTable,
         publish: impl FnOnce(Forwarding),
     ) {
         let mut state = self.lock();
-        state.kernel = links.into_iter().map(|link| (link.key(), link)).collect();
-        self.assign_slots(&mut state, macs, publish);
+        let changed = replace_links(&mut state.kernel, links);
+        self.assign_slots(&mut state, changed, macs, publish);
     }
 
-    fn assign_slots(&self, state: &mut State, macs: &MacTable, publish: impl FnOnce(Forwarding)) {
-        let known = &mut state.links;
-        let mut gone = Vec::new();
-        let mut keys = BTreeSet::new();
-        let others = state.inherited.values().chain(state.kernel.values());
-        let links = state.chosen.iter().chain(others);
-        let links: Vec<_> = links.filter(|link| keys.insert(link.key())).collect();
-        known.retain(|key, known| {
-            let stays = keys.contains(key);
-            if !stays {
-                gone.push((*key, known.slot));
-                if state.gone.len() > usize::from(MAX_SLOT) {
-                    state.gone.clear();
+    /// Publishes the links of these keys again.
+    fn assign_slots(
+        &self,
+        state: &mut State,
+        changed: BTreeSet<LinkKey>,
+        macs: &MacTable,
+        publish: impl FnOnce(Forwarding),
+    ) {
+        let (mut entries, mut gone) = (Vec::new(), Vec::new());
+        for key in changed {
+            let sources = [&state.chosen, &state.inherited, &state.kernel];
+            let link = sources.iter().find_map(|links| links.get(&key)).cloned();
+            match link {
+                Some(link) => {
+                    let in_use = state.in_use(&link);
+                    let Some(known) = state.insert(link, macs) else {
+                        tracing::warn!(endpoint = %in_use.endpoint, "link ignored: no free slot");
+                        continue;
+                    };
+                    let sealer = self
+                        .sealers
+                        .as_ref()
+                        .zip(in_use.peer)
+                        .map(|(all, peer)| all.get(peer));
+                    let entry = LinkEntry::new(in_use, sealer, Arc::clone(&known.counters));
+                    entries.push((known.slot, Some(entry)));
                 }
-                state.gone.insert(*key, Arc::clone(&known.counters));
+                None => {
+                    if let Some(slot) = state.remove(key) {
+                        entries.push((slot, None));
+                        gone.push((key, slot));
+                    }
+                }
             }
-            stays
-        });
-        let mut taken: BTreeSet<_> = known.values().map(|known| known.slot).collect();
-        for link in links {
-            if let Some(known) = known.get_mut(&link.key()) {
-                known.link = link.clone();
-                continue;
-            }
-            let free = |slot: &Slot| !taken.contains(slot);
-            let Some(slot) = (state.next..=MAX_SLOT).chain(0..state.next).find(free) else {
-                tracing::warn!(endpoint = %link.endpoint, "link ignored: no free slot");
-                continue;
-            };
-            state.next = if slot == MAX_SLOT { 0 } else { slot + 1 };
-            taken.insert(slot);
-            // A worker with an old snapshot may have learned MACs for the slot's previous link.
-            macs.forget_link(slot);
-            let counters = state.gone.remove(&link.key()).unwrap_or_default();
-            known.insert(
-                link.key(),
-                Known {
-                    slot,
-                    link: link.clone(),
-                    counters,
-                },
-            );
         }
-        publish(self.snapshot(state));
+        let (resolver, groups) = (state.resolver(), state.group_table().into());
+        publish(self.next(state, |last| {
+            last.with_links(entries)
+                .with_resolver(resolver)
+                .with_groups(groups)
+        }));
         for (key, slot) in gone {
             macs.forget_link(slot);
             if let (Some(sealers), LinkKey::Peer(peer)) = (&self.sealers, key) {
@@ -207,20 +243,21 @@ impl Links {
     /// Sets the bridge's addresses.
     pub(super) fn set_own(&self, own: OwnAddress, publish: impl FnOnce(Forwarding)) {
         let mut state = self.lock();
-        state.own = Some(own);
-        publish(self.snapshot(&state));
+        publish(self.next(&mut state, |last| last.with_own(own)));
     }
 
     /// The snapshot without links.
     pub(super) fn initial(&self) -> Forwarding {
-        self.snapshot(&State::default())
+        let none: [(Slot, Link); 0] = [];
+        Forwarding::new(self.vni, self.me, None, self.sealed, none)
     }
 
     /// Sets the owners of addresses.
     pub(super) fn set_owners(&self, owners: Arc<OwnerMap>, publish: impl FnOnce(Forwarding)) {
         let mut state = self.lock();
         state.owners = owners;
-        publish(self.snapshot(&state));
+        let resolver = state.resolver();
+        publish(self.next(&mut state, |last| last.with_resolver(resolver)));
     }
 
     /// Sets the multicast groups of peers, and publishes them together. `None` stands for this
@@ -242,21 +279,14 @@ impl Links {
                 }
             }
         }
-        publish(self.snapshot(&state));
+        let groups = state.group_table().into();
+        publish(self.next(&mut state, |last| last.with_groups(groups)));
     }
 
-    fn snapshot(&self, state: &State) -> Forwarding {
-        let links = state.links.values().map(|known| {
-            let sealers = self.sealers.as_ref();
-            let sealer = sealers.and_then(|sealers| Some(sealers.get(known.link.peer?)));
-            let counters = Arc::clone(&known.counters);
-            let entry = LinkEntry::new(state.in_use(&known.link), sealer, counters);
-            (known.slot, entry)
-        });
-        let resolver = Resolver::new(Arc::clone(&state.owners), Arc::clone(&state.pending));
-        Forwarding::new(self.vni, self.me, state.own, self.sealed, links)
-            .with_resolver(resolver.with_failed(state.gone.keys().copied().collect()))
-            .with_groups(Arc::new(state.group_table()))
+    /// Makes the next snapshot from the last one.
+    fn next(&self, state: &mut State, change: impl FnOnce(Forwarding) -> Forwarding) -> Forwarding {
+        let last = state.published.take().unwrap_or_else(|| self.initial());
+        state.published.insert(change(last)).clone()
     }
 
     pub(super) fn in_use(&self) -> Vec<Link> {
@@ -266,9 +296,7 @@ impl Links {
     }
 
     pub(super) fn keys(&self) -> BTreeMap<Slot, LinkKey> {
-        let state = self.lock();
-        let links = state.links.iter();
-        links.map(|(key, known)| (known.slot, *key)).collect()
+        self.lock().keys.clone()
     }
 
     pub(super) fn totals(&self) -> Vec<(Link, LinkTotals)> {
@@ -290,6 +318,25 @@ impl Links {
         // Every change leaves the state consistent, even if a thread panicked.
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Replaces links, and returns the keys of those that differ.
+fn replace_links(all: &mut BTreeMap<LinkKey, Link>, links: &[Link]) -> BTreeSet<LinkKey> {
+    let mut new: Vec<_> = links.iter().collect();
+    new.sort_by_key(|link| link.key());
+    let (mut new, mut added, mut changed) =
+        (new.into_iter().peekable(), Vec::new(), BTreeSet::new());
+    all.retain(|key, old| {
+        added.extend(std::iter::from_fn(|| new.next_if(|link| link.key() < *key)));
+        let stays = new.next_if(|link| *link == old).is_some();
+        changed.extend((!stays).then_some(*key));
+        stays
+    });
+    for link in added.into_iter().chain(new) {
+        changed.insert(link.key());
+        all.entry(link.key()).or_insert_with(|| link.clone());
+    }
+    changed
 }
 
 /// A peer's link whose frames go to its VXLAN device. It receives and relays as before.
@@ -319,6 +366,32 @@ mod tests {
     fn link(n: u8) -> Link {
         let endpoint = SocketAddr::from(([192, 0, 2, n], 6784));
         Link::vxlan(Some(PeerId([n; 8])), endpoint, 1450)
+    }
+
+    proptest::proptest! {
+        /// The mesh's and the kernel's links to four peers are absent, or have one of two MTUs.
+        #[test]
+        fn changed_snapshot_equals_a_new_one(steps: Vec<[[Option<bool>; 4]; 2]>) {
+            let new = || Links::new(Vni::DEFAULT, PeerId([0xee; 8]), None, false);
+            let (lasting, macs) = (new(), MacTable::new(16));
+            for step in steps {
+                let [chosen, kernel] = step.map(|peers| {
+                    let sized = |(n, is_wide): (_, Option<bool>)| {
+                        Some(Link { mtu: 1400 + u16::from(is_wide?), ..link(n) })
+                    };
+                    Vec::from_iter([3, 1, 4, 2].into_iter().zip(peers).filter_map(sized))
+                });
+                let [changed, whole] = [&lasting, &new()].map(|links| {
+                    let mut last = links.initial();
+                    links.replace(&chosen, &macs, |_| ());
+                    links.replace_kernel(&kernel, &macs, |next| last = next);
+                    let slots = |n| [last.peer(PeerId([n; 8])), last.source(link(n).endpoint.ip())];
+                    let found = (1..=4).flat_map(slots).map(|at| Some(last.link(at?)?.link.clone()));
+                    (Vec::from_iter(found), last.flood().len(), links.keys().len())
+                });
+                assert_eq!(changed, whole);
+            }
+        }
     }
 
     #[test]
@@ -490,14 +563,14 @@ mod tests {
                 );
             }
         };
-        links.replace_kernel(vec![kernel], &macs, published(Some(at(6786)), None));
+        links.replace_kernel(&[kernel], &macs, published(Some(at(6786)), None));
         let mac = Mac([2, 0, 0, 0, 0, 1]);
         macs.learn(mac, Port::Link(0), 0);
         let mesh = [sealed];
         links.replace(&mesh, &macs, published(Some(at(6786)), Some(at(6783))));
         links.replace(&[], &macs, published(Some(at(6786)), None));
         links.replace(&mesh, &macs, drop);
-        links.replace_kernel(Vec::new(), &macs, published(Some(at(6783)), Some(at(6783))));
+        links.replace_kernel(&[], &macs, published(Some(at(6783)), Some(at(6783))));
         assert_eq!(macs.lookup(mac), Some(Port::Link(0)));
         links.replace(&[], &macs, published(None, None));
     }
