@@ -86,6 +86,8 @@ pub struct SealKey {
     lanes: bool,
     /// The next counter of each lane.
     state: KeyState,
+    /// Whether a counter may have grown since [`Self::sealed_if_changed`].
+    changed: AtomicBool,
 }
 
 /// Reserved counters, each to be used for one datagram.
@@ -118,6 +120,7 @@ impl SealKey {
             aggregates: false,
             lanes: false,
             state,
+            changed: AtomicBool::new(true),
         }
     }
 
@@ -152,6 +155,11 @@ impl SealKey {
         counters.map(|counter| counter.load(Relaxed)).sum()
     }
 
+    /// The same, unless none was sealed since the last call. An idle key costs one read then.
+    pub fn sealed_if_changed(&self) -> Option<u64> {
+        self.changed.swap(false, Relaxed).then(|| self.sealed())
+    }
+
     /// Number of datagrams that can still be sealed in a lane.
     pub(crate) fn left(&self, lane: Lane) -> u64 {
         MAX_COUNTER.saturating_sub(self.counter(lane).1.load(Relaxed))
@@ -181,6 +189,9 @@ impl SealKey {
     pub fn claim(&self, lane: Lane, count: u32) -> Option<Claim> {
         let ((lane, counter), count) = (self.counter(lane), u64::from(count));
         let next = counter.fetch_add(count, Relaxed);
+        if !self.changed.load(Relaxed) {
+            self.changed.store(true, Relaxed);
+        }
         let end = next.saturating_add(count);
         let first = u64::from(lane.0) << LANE_SHIFT;
         (end <= MAX_COUNTER).then(|| Claim {

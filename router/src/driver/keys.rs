@@ -210,7 +210,9 @@ impl Keys {
         }
         let mut active = Vec::new();
         for (id, keys) in &mut self.peers {
-            let sealed = keys.sealing.as_ref().map_or(0, |held| held.key.sealed());
+            let sealed = keys.sealing.as_ref().map_or(0, |held| {
+                held.key.sealed_if_changed().unwrap_or(keys.sealed)
+            });
             let used = keys.opening.iter().filter(|held| held.key.take_used());
             let opened = used.count() > 0;
             if std::mem::replace(&mut keys.sealed, sealed) != sealed || opened {
