@@ -360,9 +360,10 @@ impl Wiring<'_> {
             .link_by_index(pair.peer)
             .map_err(in_pod("read"))?
             .ok_or_else(|| missing(ifname))?;
+        let has_ipv6 = self.interface_config.has_ipv6();
         match self.config.no_address {
             true => pod_settings::silence(self.ns, ifname),
-            false => pod_settings::prepare(self.ns, ifname, self.interface_config.has_ipv6())?,
+            false => pod_settings::prepare(self.ns, ifname, has_ipv6)?,
         }
         for &address in &self.interface_config.addresses {
             pod.add_address(link.index, address)
@@ -380,7 +381,7 @@ impl Wiring<'_> {
             }
         }
         let host_link = wait_for_carrier(host, pair.host)?.ok_or_else(|| missing(&host_name))?;
-        let remark = match pod_settings::announce(self.ns, pod, &link) {
+        let remark = match pod_settings::announce(self.ns, pod, &link, has_ipv6) {
             Ok(()) => String::new(),
             // Other nodes also learn the pod's location from its first frame.
             Err(error) => format!(" (not announced: {error})"),

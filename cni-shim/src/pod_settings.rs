@@ -50,11 +50,19 @@ pub(crate) fn silence(ns: &NetNs, ifname: &str) {
 /// written, even with the same value. A raw socket would also work, but closing it waits for an RCU
 /// grace period, which would double the time of an `ADD`. The settings stay, so the kernel also
 /// announces a MAC address that a chained plugin changes.
-pub(crate) fn announce(ns: &NetNs, pod: &mut Netlink, link: &Link) -> Result<(), String> {
+pub(crate) fn announce(
+    ns: &NetNs,
+    pod: &mut Netlink,
+    link: &Link,
+    has_ipv6: bool,
+) -> Result<(), String> {
     let enable = |family, name| sysctl::write(&sysctl::interface(family, &link.name, name), "1");
     let allow = || {
-        // An interface with an MTU below 1280 has no IPv6.
-        let _ = enable(Family::V6, "ndisc_notify");
+        // Each announcement goes to all nodes. A link-local address needs none, because it follows
+        // from the MAC address.
+        if has_ipv6 {
+            let _ = enable(Family::V6, "ndisc_notify");
+        }
         enable(Family::V4, "arp_notify")
     };
     ns.run(allow)
