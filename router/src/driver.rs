@@ -62,6 +62,7 @@ pub use listener::listen;
 pub use outlets::Outlets;
 use outlets::{Unpublished, log_link};
 pub(crate) use peer_changes::PeerChanges;
+pub use peer_changes::Scope;
 use probes::Probes;
 use requests::Callers;
 pub use secure::ControlKeys;

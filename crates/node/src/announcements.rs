@@ -9,6 +9,8 @@
 //! network or is removed. A router is silent until it knows its records, and the caller gets only
 //! complete sets.
 
+mod packed;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +19,14 @@ use mesh::{MAX_GOSSIP, SplitMix64, Timers};
 use prost::Message as _;
 use wire::{PeerId, PeerName};
 
+use packed::Packed;
+
 /// Interval at which a node repeats its last number, plus [`SHARE`] for each peer.
 const REPEAT: Duration = Duration::from_secs(30);
 const SHARE: Duration = Duration::from_millis(50);
+
+/// Most of these intervals between two repetitions.
+const QUIET: u32 = 8;
 /// Longest time from meeting a peer until it is asked, plus a part of [`SHARE`] for each peer.
 /// Usually it announces its records first.
 const FIRST: Duration = Duration::from_millis(500);
@@ -57,6 +64,13 @@ pub fn left_out(records: &BTreeSet<Vec<u8>>) -> usize {
     records.len() - known.count()
 }
 
+/// Whether a node repeats its last number after this many intervals without a change. Every node
+/// verifies and forwards each repetition, so they become rarer in a large cluster.
+pub fn repeats_announcement(intervals: u32, peers: usize) -> bool {
+    let is_due = intervals.is_power_of_two() || intervals.is_multiple_of(QUIET);
+    peers > 0 && (is_due || crate::pace(peers).is_zero())
+}
+
 /// An action for the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Output {
@@ -87,6 +101,8 @@ pub(crate) struct Announcements {
     last: u64,
     /// The number before that change.
     previous: u64,
+    /// The intervals of [`REPEAT`] since that change.
+    quiet: u32,
     /// The changes after this number go out again on the next connection.
     resend: Option<u64>,
     peers: BTreeMap<PeerId, Peer>,
@@ -122,7 +138,7 @@ struct Peer {
     run: u64,
     /// The last change that this node knows.
     last: u64,
-    records: BTreeMap<u64, Record>,
+    records: Packed,
     /// Whether these are all records.
     is_complete: bool,
     /// Whether the caller has records of the peer, perhaps older ones.
@@ -177,6 +193,7 @@ impl Announcements {
             own: BTreeMap::new(),
             last: 0,
             previous: 0,
+            quiet: 0,
             resend: None,
             peers: BTreeMap::new(),
             evicted: 0,
@@ -202,7 +219,7 @@ impl Announcements {
             self.own.insert(self.last, record.into());
         }
         if self.last > before {
-            self.previous = before;
+            (self.previous, self.quiet) = (before, 0);
             self.send(None, before);
         }
     }
@@ -357,7 +374,7 @@ impl Announcements {
             let announced = Output::Announced {
                 id: from,
                 name: name.clone(),
-                records: peer.records.values().cloned().collect(),
+                records: peer.records.unpack().into_values().collect(),
             };
             self.outputs.push_back(announced);
             // A message may arrive before its sender counts as reachable.
@@ -408,7 +425,8 @@ impl Announcements {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
                 Timer::Repeat => {
-                    if !self.peers.is_empty() && self.last > 0 {
+                    self.quiet = self.quiet.wrapping_add(1);
+                    if self.last > 0 && repeats_announcement(self.quiet, self.peers.len()) {
                         self.send(None, self.last);
                     }
                     self.inquire();
@@ -509,13 +527,13 @@ enum Update {
 }
 
 impl Peer {
-    const fn new(name: PeerName) -> Self {
+    fn new(name: PeerName) -> Self {
         Self {
             name,
             presence: Presence::Stopped,
             run: 0,
             last: 0,
-            records: BTreeMap::new(),
+            records: Packed::default(),
             is_complete: false,
             is_held: false,
             is_current: false,
@@ -535,22 +553,23 @@ impl Peer {
         // This node may know changes after `since` already, and their records may have ended.
         let new = message.new.iter().map(|new| new.number);
         let kept: BTreeSet<u64> = message.kept.into_iter().chain(new).collect();
-        let had = self.records.len();
-        if restarted {
-            self.records.clear();
-        }
-        self.records.retain(|number, _| kept.contains(number));
-        let mut changed = self.records.len() < had;
-        let mut bytes: usize = self.records.values().map(|record| record.len()).sum();
+        let mut records = self.records.unpack();
+        let had = records.len();
+        records.retain(|number, _| !restarted && kept.contains(number));
+        let mut changed = records.len() < had;
+        let mut bytes: usize = records.values().map(|record| record.len()).sum();
         for Numbered { number, record } in message.new {
-            if self.records.contains_key(&number) {
+            if records.contains_key(&number) {
                 continue;
             }
             bytes += record.len();
-            if bytes > MAX_BYTES || self.records.len() >= MAX_RECORDS {
+            if bytes > MAX_BYTES || records.len() >= MAX_RECORDS {
                 break;
             }
-            changed |= self.records.insert(number, record.into()).is_none();
+            changed |= records.insert(number, record.into()).is_none();
+        }
+        if changed {
+            self.records = Packed::new(&records);
         }
         (self.run, self.last) = (message.run, message.upto);
         self.is_complete = message.upto >= message.last;

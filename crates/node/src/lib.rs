@@ -17,14 +17,16 @@ mod groups;
 mod joining;
 pub mod links;
 mod node;
+mod revisions;
 mod sessions;
 mod targets;
 
 pub use addresses::{AddressConfig, Addresses, Answer, RangeStart, Request, Ticket};
-pub use announcements::{Record, left_out};
+pub use announcements::{Record, left_out, repeats_announcement};
 pub use error::RequestError;
 pub use joining::JoinRequest;
 pub use node::{ADDRESS_CHANNEL, ANNOUNCEMENT_CHANNEL, Config, Input, Node, Output};
+pub use revisions::Revisions;
 pub use sessions::{ActiveSession, PeerSessions, SessionEvent};
 pub use targets::{TargetChanges, Targets};
 

@@ -4,7 +4,7 @@
 //! would arrive twice or circulate (I3). Several sleeve links may lead to the same relay, because
 //! sleeve has a destination field.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -136,6 +136,9 @@ impl LinkTable {
 
     /// The VTEPs and whether each has a link.
     pub fn vteps(&self) -> Vec<(&Vtep, VtepUse)> {
+        if self.vteps.is_empty() {
+            return Vec::new();
+        }
         let mut taken = BTreeMap::new();
         for (name, link) in self.peers.values().rev() {
             // A peer also receives VXLAN if its link uses sleeve. As a VTEP, it would get flooded
@@ -168,7 +171,7 @@ impl LinkTable {
     /// If two peers have the same endpoint, only one gets a link. This happens when a node returns
     /// with a new identity, until the mesh removes the old one.
     fn peer_links(&self) -> impl Iterator<Item = Link> {
-        let mut taken = BTreeSet::new();
+        let mut taken = HashSet::with_capacity(self.peers.len());
         self.peers.values().filter_map(move |(_, link)| {
             let free = vxlan_endpoint(link).is_none_or(|endpoint| taken.insert(endpoint));
             (free && !self.is_own(link.endpoint)).then(|| link.clone())

@@ -20,6 +20,7 @@ use crate::error::RequestError;
 use crate::groups::PodGroups;
 use crate::joining::{self, JoinRequest, Joining};
 use crate::links::LinkTable;
+use crate::revisions::Revisions;
 use crate::sessions::{PeerSessions, SessionEvent};
 use crate::targets::{TargetChanges, Targets};
 
@@ -205,8 +206,7 @@ pub struct Node {
     groups: Option<PodGroups>,
     announcements: Option<Announcements>,
     removals_checked: Duration,
-    /// See [`Node::revision`].
-    revision: u64,
+    revisions: Revisions,
     outputs: VecDeque<Output>,
 }
 
@@ -240,7 +240,7 @@ impl Node {
             groups: config.bridge.map(|bridge| PodGroups::new(bridge, now)),
             announcements: config.announces.then(|| Announcements::new(seed, now)),
             removals_checked: now,
-            revision: 0,
+            revisions: Revisions::default(),
             outputs: VecDeque::new(),
         };
         node.exchange(now);
@@ -256,6 +256,7 @@ impl Node {
             Input::OwnAddresses(own) => {
                 self.with_announcements(Announcements::moved);
                 self.links.set_own(own);
+                self.revisions.note_all();
                 self.links_changed = true;
             }
             Input::Vtep { name, resolved } => {
@@ -345,6 +346,7 @@ impl Node {
     fn handle_link_input(&mut self, input: LinkInput, now: Duration) {
         if let LinkInput::UnderlayMtu(mtu) = &input {
             self.links.set_underlay_mtu(*mtu);
+            self.revisions.note_all();
             self.links_changed = true;
         }
         if let LinkInput::Addresses(own) = &input {
@@ -482,9 +484,9 @@ impl Node {
         self.peer_links.as_ref()
     }
 
-    /// Grows when a link changes, or what the mesh knows of a peer.
-    pub const fn revision(&self) -> u64 {
-        self.revision
+    /// Which peers have changed.
+    pub const fn revisions(&self) -> &Revisions {
+        &self.revisions
     }
 
     /// The mesh.
@@ -571,7 +573,6 @@ impl Node {
             }
         }
         if std::mem::take(&mut self.links_changed) {
-            self.revision += 1;
             self.outputs.push_back(Output::Links);
         }
     }
@@ -660,9 +661,11 @@ impl Node {
             LinkOutput::Link(change) => {
                 let is_visible = match &change {
                     LinkChange::Up { id, name, link, .. } => {
+                        self.revisions.note(*id);
                         self.links.peer_up(*id, name.clone(), link.clone())
                     }
                     LinkChange::Down { id, .. } | LinkChange::Left { id, .. } => {
+                        self.revisions.note(*id);
                         self.links.peer_gone(*id);
                         true
                     }
@@ -746,7 +749,9 @@ impl Node {
 
     /// Hands what the mesh knows of a peer to the parts that reach it.
     fn take_peer_update(&mut self, update: PeerUpdate, now: Duration) {
-        self.revision += 1;
+        let (PeerUpdate::Known { id, .. } | PeerUpdate::Gone { id, .. } | PeerUpdate::Doubted(id)) =
+            &update;
+        self.revisions.note(*id);
         if let PeerUpdate::Gone { id, why } = &update {
             self.with_announcements(|all| match why {
                 // If the node has left for good, `mesh::Output::Left` came before.

@@ -12,6 +12,7 @@ use wire::Link;
 use wire::kernel_probe::KernelProbe;
 
 use super::Keys;
+use super::peer_changes::PAUSES_FOR_RECORDS;
 use crate::handover::{Kit, MOST_QUEUES, NoteFile, Notes, Owner, Supervisor};
 use crate::host::preflight::listen_address;
 use crate::reconcile::{Findings, RARELY, Reconciler};
@@ -271,7 +272,7 @@ impl Reconciler for LinkNotes {
                     .forwarder
                     .with(Datapath::link_count)
                     .unwrap_or_default();
-                tokio::time::sleep(node::pace(links) * 4).await;
+                tokio::time::sleep(node::pace(links) * PAUSES_FOR_RECORDS).await;
             }
             None => std::future::pending().await,
         }

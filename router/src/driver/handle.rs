@@ -17,8 +17,9 @@ use node::links::LinkTable;
 use node::{JoinRequest, Node};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use wire::{Owner, PeerId, PeerName};
+use wire::{Link, Owner, PeerId, PeerName};
 
+use super::Scope;
 use super::connections::ConnectionCounters;
 use super::pool_status::{count, pool_status};
 use super::requests::{Content, Dialled, Reply, api_error};
@@ -97,10 +98,10 @@ pub(super) enum Request {
 /// The peers and their links, without the details of [`NodeView`].
 #[derive(Debug, Clone)]
 pub struct LinkedPeers {
-    /// All peers, ordered by ID.
+    /// The peers, ordered by ID.
     pub peers: Vec<PeerView>,
     /// The links that frames take.
-    pub link_table: LinkTable,
+    pub links: BTreeMap<PeerId, (PeerName, Link)>,
     /// Whether this node has left the network.
     pub left: bool,
 }
@@ -175,11 +176,20 @@ impl NodeHandle {
     }
 
     /// The peers and their links; `None` if the node has stopped.
-    pub async fn linked_peers(&self) -> Option<LinkedPeers> {
-        self.read(|node, now| LinkedPeers {
-            peers: node.mesh().peers(now),
-            link_table: node.links().clone(),
-            left: node.mesh().has_left(),
+    pub async fn linked_peers(&self, scope: Scope) -> Option<LinkedPeers> {
+        self.read(move |node, now| {
+            let (mesh, links) = (node.mesh(), node.links().peers());
+            let (peers, links) = match scope {
+                Scope::All => (mesh.peers(now), links.clone()),
+                Scope::Only(ids) => (
+                    ids.iter().filter_map(|id| mesh.peer(*id, now)).collect(),
+                    ids.iter()
+                        .filter_map(|id| Some((*id, links.get(id)?.clone())))
+                        .collect(),
+                ),
+            };
+            let left = mesh.has_left();
+            LinkedPeers { peers, links, left }
         })
         .await
     }

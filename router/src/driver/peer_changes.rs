@@ -1,40 +1,94 @@
-//! Tells a task when to read the state of all peers again.
+//! Tells a task when to read the state of peers again, and of which.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
+
+use wire::PeerId;
 
 use super::NodeHandle;
 
-/// Without a change, a task reads after this many [pauses](node::pace). That shows what has only
-/// aged, or changed outside the node.
-const PAUSES_AT_REST: u32 = 40;
+/// Without a change, a task reads all peers after this many [pauses](node::pace). That shows what
+/// has only aged, or changed outside the node.
+const PAUSES_AT_REST: u32 = 60;
+
+/// The pauses for which a task gathers changes before it stores all peers.
+pub(super) const PAUSES_FOR_RECORDS: u32 = 20;
+
+/// The peers to read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// All of them.
+    All,
+    /// Only these.
+    Only(BTreeSet<PeerId>),
+}
 
 /// What a task has seen of the peers.
 #[derive(Debug, Default)]
 pub(crate) struct PeerChanges {
-    /// The revision of the last reading, and its time.
-    last: Option<(u64, Instant)>,
+    revision: u64,
+    /// When it last read all.
+    read: Option<Instant>,
     /// The current [`node::pace`].
     pub(crate) pace: Duration,
 }
 
 impl PeerChanges {
-    /// Whether to read now. Always true in a small cluster. `has_news`: the task has its own reason.
-    pub(crate) async fn are_due(&mut self, node: &NodeHandle, has_news: bool) -> bool {
-        let read = node.read(|node, _| (node.revision(), node.mesh().size()));
-        let Some((revision, size)) = read.await else {
+    /// The peers to read now: always all in a small cluster. `has_news`: the task has its own reason
+    /// to read all.
+    pub(crate) async fn scope(&mut self, node: &NodeHandle, has_news: bool) -> Option<Scope> {
+        let (latest, changed) = self.ask(node).await?;
+        let pauses = if has_news || changed.is_none() {
+            1
+        } else {
+            PAUSES_AT_REST
+        };
+        let scope = match self.begin_reading(pauses) {
+            true => Scope::All,
+            false => Scope::Only(changed?),
+        };
+        self.revision = latest;
+        Some(scope)
+    }
+
+    /// Whether a task that stores all peers reads them now. Always true in a small cluster.
+    pub(crate) async fn are_due(&mut self, node: &NodeHandle) -> bool {
+        let Some((latest, _)) = self.ask(node).await else {
             return false;
         };
-        self.pace = node::pace(size);
-        let is_due = self.last.is_none_or(|(seen, at)| {
-            let pauses = if has_news || seen != revision {
-                1
-            } else {
-                PAUSES_AT_REST
-            };
-            at.elapsed() >= self.pace * pauses
-        });
+        let pauses = if latest == self.revision {
+            PAUSES_AT_REST
+        } else {
+            PAUSES_FOR_RECORDS
+        };
+        let is_due = self.begin_reading(pauses);
         if is_due {
-            self.last = Some((revision, Instant::now()));
+            self.revision = latest;
+        }
+        is_due
+    }
+
+    async fn ask(&mut self, node: &NodeHandle) -> Option<(u64, Option<BTreeSet<PeerId>>)> {
+        let seen = self.revision;
+        let read = node.read(move |node, _| {
+            let revisions = node.revisions();
+            (
+                node.mesh().size(),
+                revisions.latest(),
+                revisions.since(seen),
+            )
+        });
+        let (size, latest, changed) = read.await?;
+        self.pace = node::pace(size);
+        Some((latest, changed))
+    }
+
+    fn begin_reading(&mut self, pauses: u32) -> bool {
+        let is_due = self
+            .read
+            .is_none_or(|at| at.elapsed() >= self.pace * pauses);
+        if is_due {
+            self.read = Some(Instant::now());
         }
         is_due
     }

@@ -114,10 +114,8 @@ impl RouteCopies {
             self.next_comparison = Instant::now() + PACE * count;
         }
         let (mut result, mut mtus) = (Ok(()), pods::Mtus::default());
-        for peer in peers {
-            if self.origins.contains_key(peer) {
-                continue;
-            }
+        let known = self.origins.keys().copied().collect();
+        for peer in peers.difference(&known) {
             let copied = self.copy(netlink, &mut mtus, *peer, copies.get(peer));
             let origin = copied.unwrap_or_else(|error| {
                 result = Err(error);

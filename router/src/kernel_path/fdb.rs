@@ -187,13 +187,13 @@ impl Mirror {
         self.fixed.insert(entry);
     }
 
-    /// Whether a change may call for a [`plan`](Self::plan). `is_used` says which remotes are
-    /// those of peers in use.
-    pub fn needs_plan(&self, change: FdbChange, is_used: impl Fn(IpAddr) -> bool) -> bool {
+    /// Whether a change may call for a [`plan`](Self::plan). `is_used` says which MAC addresses
+    /// may be behind which remotes.
+    pub fn needs_plan(&self, change: FdbChange, is_used: impl Fn(Mac, IpAddr) -> bool) -> bool {
         let (FdbChange::Add(entry) | FdbChange::Delete(entry)) = change;
         let learned = self.learned.get(&(entry.index, entry.mac));
         let has_moved = learned.is_some_and(|learned| learned.has_moved);
-        let is_astray = |remote| entry.is_static || has_moved || !is_used(remote);
+        let is_astray = |remote| entry.is_static || has_moved || !is_used(entry.mac, remote);
         self.devices.contains(&Some(entry.index)) && entry.remote.is_some_and(is_astray)
     }
 
@@ -217,7 +217,7 @@ impl Mirror {
             let id = *recorded.get(&router.ip())?;
             let [answers, floods] = self.entries_of(id, router)?;
             let is_used = answers == *entry && self.fixed.contains(&floods);
-            let sources = sources.get(&id).filter(|_| is_used)?.clone();
+            let sources = sources.get(&id).filter(|_| is_used)?.clone().into();
             Some((id, Place { router, sources }))
         });
         places.collect()
@@ -235,14 +235,38 @@ impl Mirror {
         Some([answers, entry(Mac::ZERO, None)])
     }
 
+    /// Like [`plan`](Self::plan), if the members have only [grown](Members::growth) by these peers.
+    pub fn extend(&mut self, members: &Members, grown: &[PeerId]) -> Plan {
+        let mut plan = Plan::default();
+        for (id, place) in grown
+            .iter()
+            .filter_map(|id| members.admitted.get_key_value(id))
+        {
+            self.peers
+                .extend(place.sources.iter().map(|source| (*source, *id)));
+            let entries = self.entries_of(*id, place.router).into_iter().flatten();
+            let wanted = entries.take(1 + usize::from(members.used.contains(id)));
+            plan.changes.extend(
+                wanted
+                    .filter(|entry| self.fixed.insert(*entry))
+                    .map(FdbChange::Add),
+            );
+        }
+        plan
+    }
+
     /// The steps to the entries of these members. They count as done. `guests` may send, but
     /// get no entries.
     pub fn plan(&mut self, members: &Members, guests: &BTreeSet<IpAddr>) -> Plan {
-        let mut wanted = BTreeSet::new();
-        for (id, place) in &members.admitted {
-            let entries = self.entries_of(*id, place.router).into_iter().flatten();
-            wanted.extend(entries.take(1 + usize::from(members.used.contains(id))));
-        }
+        let entries = |id, place: &Place| self.entries_of(id, place.router);
+        let answers = members
+            .admitted
+            .iter()
+            .filter_map(|(id, place)| Some(entries(*id, place)?[0]));
+        let floods = members
+            .in_use()
+            .filter_map(|(id, place)| Some(entries(id, place)?[1]));
+        let wanted: BTreeSet<_> = floods.chain(answers).collect();
         let surplus = self.fixed.difference(&wanted).copied();
         let has_left = surplus.clone().any(|entry| entry.mac == Mac::ZERO);
         let mut changes: Vec<_> = surplus.map(FdbChange::Delete).collect();

@@ -25,6 +25,9 @@ const BUSY: Duration = Duration::from_secs(1);
 const BUSY_FOR: Duration = Duration::from_secs(3);
 /// Shortest interval of rounds without traffic.
 const IDLE: Duration = Duration::from_secs(10);
+
+/// Mean pause between two such rounds in a large cluster.
+const IDLE_PAUSE: Duration = Duration::from_millis(250);
 /// Peers that are handled at once, and the pause before the next ones.
 pub(super) const BATCH: usize = 100;
 const PAUSE: Duration = Duration::from_millis(50);
@@ -223,9 +226,9 @@ impl Schedule {
 }
 
 /// Interval of rounds without traffic, if there are this many paths. Together they send at most one
-/// round in each [`PAUSE`].
+/// round in each [`IDLE_PAUSE`].
 pub(super) fn idle_interval(paths: usize) -> Duration {
-    (PAUSE * u32::try_from(paths).unwrap_or(u32::MAX)).max(IDLE)
+    (IDLE_PAUSE * u32::try_from(paths).unwrap_or(u32::MAX)).max(IDLE)
 }
 
 /// Hands out few peers at once, so that thousands do not cause a burst.

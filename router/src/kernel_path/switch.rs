@@ -17,6 +17,7 @@ mod path;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh::Timers;
@@ -33,7 +34,7 @@ pub struct Place {
     /// The VXLAN socket of its router.
     pub router: SocketAddr,
     /// All addresses from which its frames are accepted.
-    pub sources: BTreeSet<IpAddr>,
+    pub sources: Arc<BTreeSet<IpAddr>>,
 }
 
 /// What this node knows of a peer's device without probes.
@@ -62,8 +63,33 @@ pub struct Members {
 impl Members {
     /// The places of the peers in use.
     pub fn in_use(&self) -> impl Iterator<Item = (PeerId, &Place)> {
+        let mut used = self.used.iter().peekable();
         let admitted = self.admitted.iter().map(|(id, place)| (*id, place));
-        admitted.filter(|(id, _)| self.used.contains(id))
+        admitted.filter(move |(id, _)| used.next_if(|next| *next == id).is_some())
+    }
+
+    /// The peers that have been admitted or come into use since `before`, and adds them to its
+    /// [`by_source`](Self::by_source). `None` after any other change, or if two peers have one address.
+    pub fn growth(
+        &self,
+        before: &Self,
+        by_source: &mut BTreeMap<IpAddr, PeerId>,
+    ) -> Option<Vec<PeerId>> {
+        let mut grown: Vec<_> = self.used.difference(&before.used).copied().collect();
+        let mut old = before.admitted.iter().peekable();
+        for (id, place) in &self.admitted {
+            if old.next_if_eq(&(id, place)).is_none() {
+                if place
+                    .sources
+                    .iter()
+                    .any(|at| by_source.insert(*at, *id).is_some())
+                {
+                    return None;
+                }
+                grown.push(*id);
+            }
+        }
+        (old.peek().is_none() && before.used.is_subset(&self.used)).then_some(grown)
     }
 
     /// The admitted peers by their addresses.
@@ -165,38 +191,63 @@ impl Switch {
         self.change.take()
     }
 
-    /// Whether a path is in use that its link does not confirm. Only [`update`](Self::update) ends it.
-    pub fn is_in_doubt(&self) -> bool {
-        self.peers.values().any(Path::is_in_doubt)
+    /// The paths in use that their links do not confirm. Only an [`update`](Self::update) ends them.
+    pub fn in_doubt(&self) -> impl Iterator<Item = PeerId> {
+        let peers = self.peers.iter().filter(|(_, peer)| peer.is_in_doubt());
+        peers.map(|(id, _)| *id)
     }
 
     /// Replaces what is known without probes. A missing peer counts as [`Access::Unknown`].
-    pub fn update(&mut self, mut known: BTreeMap<PeerId, (PeerName, Access)>, now: Duration) {
-        let open = known.values().filter_map(|(_, access)| match access {
-            Access::Open(place) => Some(place.router.ip()),
-            _ => None,
-        });
-        let taken: BTreeSet<_> = open.collect();
-        for id in known.keys() {
+    pub fn update(&mut self, known: BTreeMap<PeerId, (PeerName, Access)>, now: Duration) {
+        self.update_only(self.peers.keys().copied().collect(), known, now);
+    }
+
+    /// Like [`update`](Self::update), but of the missing peers only those in `ids` change.
+    pub fn update_only(
+        &mut self,
+        mut ids: BTreeSet<PeerId>,
+        known: BTreeMap<PeerId, (PeerName, Access)>,
+        now: Duration,
+    ) {
+        ids.retain(|id| !known.contains_key(id));
+        let mut unlinked = ids.clone();
+        for (id, (name, access)) in known {
             let new = || Path::new(self.suspended.is_some(), now);
-            self.peers.entry(*id).or_insert_with(new);
+            self.peers.entry(id).or_insert_with(new).name = Some(name);
+            match access {
+                Access::Unknown => _ = unlinked.insert(id),
+                access => _ = self.change_path(id, |peer| peer.update(access, now)),
+            }
         }
-        self.peers.retain(|id, peer| {
-            let (name, access) = known.remove(id).unzip();
-            let is_known = name.is_some();
-            peer.name = name.or(peer.name.take());
-            // A machine that was installed again has another identity.
-            let is_replaced = |place: &Place| taken.contains(&place.router.ip());
-            let is_over = peer.admitted().is_some_and(is_replaced)
-                || (peer.name.is_none() && now >= UNCLAIMED);
-            let access = match access.unwrap_or(Access::Unknown) {
-                Access::Unknown if is_over => Access::Closed(NO_LINK.to_owned()),
-                access => access,
-            };
-            peer.update(access, now);
-            is_known || peer.is_needed()
-        });
-        self.all_changed();
+        self.update_unlinked(&unlinked, now);
+        for id in ids {
+            if self.peers.get(&id).is_some_and(|peer| !peer.is_needed()) {
+                self.peers.remove(&id);
+            }
+        }
+        self.change = Some(Change::Urgent);
+    }
+
+    fn update_unlinked(&mut self, ids: &BTreeSet<PeerId>, now: Duration) {
+        let address = |id| Some(self.peers.get(id)?.admitted()?.router.ip());
+        let mut untaken: BTreeSet<_> = ids.iter().filter_map(address).collect();
+        if !untaken.is_empty() {
+            let others = self.peers.iter().filter(|(id, _)| !ids.contains(id));
+            for taken in others.filter_map(|(_, peer)| peer.linked_at()) {
+                untaken.remove(&taken);
+            }
+        }
+        // A machine that was installed again has another identity.
+        let is_replaced = |place: &Place| !untaken.contains(&place.router.ip());
+        for id in ids {
+            self.change_path(*id, |peer| {
+                let is_unclaimed = peer.name.is_none() && now >= UNCLAIMED;
+                match is_unclaimed || peer.admitted().is_some_and(is_replaced) {
+                    true => peer.update(Access::Closed(NO_LINK.to_owned()), now),
+                    false => peer.update(Access::Unknown, now),
+                }
+            });
+        }
     }
 
     /// Ends all paths until the next [`update`](Self::update).
@@ -290,13 +341,13 @@ impl Switch {
 
     /// The peers that the device should have.
     pub fn members(&self) -> Members {
-        let mut members = Members::default();
-        for (id, peer) in &self.peers {
-            let place = peer.admitted().cloned();
-            members.admitted.extend(place.map(|place| (*id, place)));
-            members.used.extend(peer.is_used().then_some(*id));
+        let peers = || self.peers.iter();
+        let admitted = peers().filter_map(|(id, peer)| Some((*id, peer.admitted()?.clone())));
+        let used = peers().filter(|(_, peer)| peer.is_used());
+        Members {
+            admitted: admitted.collect(),
+            used: used.map(|(id, _)| *id).collect(),
         }
-        members
     }
 
     /// Whether the device has these peers. Cheaper than [`members`](Self::members).

@@ -19,8 +19,8 @@ use wire::{Encapsulation, Link, LinkKey, Mac, NextHop, PeerId, Protection, Troub
 
 use super::Handles;
 use crate::connectivity::task::CutOff;
-use crate::driver::PeerChanges;
 use crate::driver::forwarder::Forwarder;
+use crate::driver::{PeerChanges, Scope};
 use crate::host::Host;
 use crate::host::devices;
 use crate::host::preflight::listen_address;
@@ -133,7 +133,7 @@ pub(crate) fn adopt(
         prober: datapath.prober(),
         started: Instant::now(),
     };
-    datapath.set_kernel_links(adopted.links());
+    datapath.set_kernel_links(&adopted.links());
     Ok(adopted)
 }
 
@@ -157,8 +157,10 @@ fn monitor(changes: mpsc::Sender<Option<Vec<FdbChange>>>) -> std::io::Result<()>
 impl KernelSwitch {
     /// What the packet rules have to know.
     pub(crate) fn for_rules(&self) -> SwitchedPeers {
+        let Members { admitted, used } = &self.members;
+        let unused = &admitted.keys().copied().collect::<BTreeSet<_>>() - used;
         let mut used = self.by_source.clone();
-        used.retain(|_, id| self.members.used.contains(id));
+        used.retain(|_, id| !unused.contains(id));
         let admitted = self.by_source.keys().chain(&self.routing);
         let admitted = admitted.copied().collect();
         SwitchedPeers { admitted, used }
@@ -348,9 +350,9 @@ impl Keeper {
             let found = kernel.mirror.follow(change);
             seen.extend(found.map(|(mac, remote)| kernel.locate(mac, remote)));
             self.is_dirty |= !is_planned
-                && kernel.mirror.needs_plan(change, |remote| {
+                && kernel.mirror.needs_plan(change, |mac, remote| {
                     let peer = kernel.by_source.get(&remote);
-                    peer.is_some_and(|id| kernel.members.used.contains(id))
+                    peer.is_some_and(|id| kernel.members.used.contains(id) || is_probing(*id, mac))
                 });
         }
         self.forwarder.with(|datapath| datapath.learn(seen));
@@ -367,10 +369,10 @@ impl Keeper {
         }
         let suspended = self.handles.conditions.message(Trouble::TunnelOffload);
         self.kernel.switch.suspend(suspended, self.kernel.now());
-        let has_news = self.has_news || self.kernel.switch.is_in_doubt();
-        let has_read = self.peers.are_due(&self.handles.node, has_news).await;
-        if has_read {
-            self.read_peers(is_refresh).await;
+        let scope = self.peers.scope(&self.handles.node, self.has_news).await;
+        let has_read = scope == Some(Scope::All);
+        if let Some(scope) = scope {
+            self.read_peers(scope, is_refresh).await;
         }
         let now = self.kernel.now();
         if now >= UPDATE && !self.kernel.routing.is_empty() {
@@ -401,11 +403,19 @@ impl Keeper {
     }
 
     /// Tells the paths what the mesh and the links know.
-    async fn read_peers(&mut self, is_refresh: bool) {
-        let Some(view) = self.handles.node.linked_peers().await else {
+    async fn read_peers(&mut self, mut scope: Scope, is_refresh: bool) {
+        match &mut scope {
+            Scope::All => self.has_news = false,
+            Scope::Only(ids) => {
+                ids.extend(self.kernel.switch.in_doubt());
+                if ids.is_empty() {
+                    return;
+                }
+            }
+        }
+        let Some(view) = self.handles.node.linked_peers(scope.clone()).await else {
             return;
         };
-        self.has_news = false;
         let kernel = &self.kernel;
         let faults = IpFamily::ALL.map(|underlay| {
             let blocked = self.blocked[underlay as usize].as_ref().map(|Blocked { by, command, .. }| {
@@ -420,7 +430,10 @@ impl Keeper {
             known.extend(access::of_unlinked(&self.handles, unlinked, &known).await);
         }
         let now = self.kernel.now();
-        self.kernel.switch.update(known, now);
+        match scope {
+            Scope::All => self.kernel.switch.update(known, now),
+            Scope::Only(ids) => self.kernel.switch.update_only(ids, known, now),
+        }
         if view.left {
             self.kernel.switch.close_all("this node has left", now);
         }
@@ -462,9 +475,13 @@ impl Keeper {
     async fn change_members(&mut self) {
         let kernel = &mut self.kernel;
         let before = std::mem::replace(&mut kernel.members, kernel.switch.members());
-        kernel.by_source = kernel.members.by_source();
+        let grown = kernel.members.growth(&before, &mut kernel.by_source);
+        if grown.is_none() {
+            kernel.by_source = kernel.members.by_source();
+        }
         if !self.handles.rules.set_switched(kernel.for_rules()).await {
             (kernel.members, kernel.by_source) = Default::default();
+            self.is_dirty = true;
             kernel.routing.clear();
             kernel.switch.close_all(NO_RULES, kernel.now());
         }
@@ -473,9 +490,15 @@ impl Keeper {
             let links = self.kernel.links();
             self.links_mtu = self.kernel.mtu;
             self.forwarder
-                .with(|datapath| datapath.set_kernel_links(links));
+                .with(|datapath| datapath.set_kernel_links(&links));
         }
-        self.change_entries().await;
+        match grown.filter(|_| !self.is_dirty) {
+            Some(grown) => {
+                let plan = self.kernel.mirror.extend(&self.kernel.members, &grown);
+                self.apply(plan).await;
+            }
+            None => self.change_entries().await,
+        }
         let joined = self.kernel.members.used.difference(&before.used);
         let joined: BTreeSet<_> = joined.copied().collect();
         self.hand_over(&joined).await;

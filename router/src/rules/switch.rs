@@ -66,10 +66,11 @@ impl SwitchedPeers {
 
     /// The peers that `other` lacks.
     pub(super) fn without(&self, other: &Self) -> Self {
-        let used = self
-            .used
-            .iter()
-            .filter(|(at, id)| other.used.get(at) != Some(id));
+        let mut theirs = other.used.iter().peekable();
+        let used = self.used.iter().filter(|mine| {
+            while theirs.next_if(|their| their < mine).is_some() {}
+            theirs.next_if_eq(mine).is_none()
+        });
         Self {
             admitted: &self.admitted - &other.admitted,
             used: used.map(|(at, id)| (*at, *id)).collect(),

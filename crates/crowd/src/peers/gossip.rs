@@ -51,12 +51,18 @@ impl Peers {
 
     pub(super) fn repeat_pods(&mut self, index: usize) {
         if self.all[index].is_up {
-            self.announce(index, 0);
+            self.all[index].quiet += 1;
+            if node::repeats_announcement(self.all[index].quiet, self.all.len()) {
+                self.announce(index, 0);
+            }
             self.after(self.scaled(REPEAT), Timer::RepeatPods(index));
         }
     }
 
     fn announce(&mut self, index: usize, changes: u64) {
+        if changes > 0 {
+            self.all[index].quiet = 0;
+        }
         self.broadcast(index, PODS, self.all[index].pods.announce(changes));
     }
 

@@ -255,3 +255,24 @@ fn i6_peers_that_are_away_are_limited_in_number_and_time() {
     node.timeout(FORGET + S(4));
     assert_eq!(ended(&mut node), [3, 4].map(numbered));
 }
+
+#[test]
+fn repetitions_become_rare_in_a_large_cluster_until_the_next_change() {
+    for (peers, expected) in [
+        (10, Vec::from_iter(1..=24)),
+        (200, vec![1, 2, 4, 8, 16, 24]),
+    ] {
+        let (mut node, mut now) = (Announcements::new(1, S(0)), S(0));
+        (0..peers).for_each(|peer| node.recall(id(peer), name(peer), now));
+        for text in ["a", "b"] {
+            node.set_own(records(&[text]));
+            let repeats = |_: &u32| {
+                node.outputs.clear();
+                now = node.poll_timeout().unwrap();
+                node.timeout(now);
+                matches!(node.poll_output(), Some(Output::Gossip { to: None, .. }))
+            };
+            assert_eq!(Vec::from_iter((1..=24).filter(repeats)), expected);
+        }
+    }
+}

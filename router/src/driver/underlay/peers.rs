@@ -10,7 +10,7 @@ use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 
 use super::automatic_mtu;
 use crate::conditions::Conditions;
-use crate::driver::{LinkedPeers, NodeHandle, PeerChanges};
+use crate::driver::{LinkedPeers, NodeHandle, PeerChanges, Scope};
 use crate::host::Host;
 use crate::reconcile::{Ended, Findings, Reconciler, found};
 use crate::settings::Settings;
@@ -54,10 +54,10 @@ impl Reconciler for PeerMonitor {
     }
 
     async fn run(&mut self) -> Findings {
-        if self.suspected.is_empty() && !self.changes.are_due(&self.node, false).await {
+        if self.suspected.is_empty() && !self.changes.are_due(&self.node).await {
             return Ok(Vec::new());
         }
-        let Some(view) = self.node.linked_peers().await else {
+        let Some(view) = self.node.linked_peers(Scope::All).await else {
             return Ok(Vec::new());
         };
         // The next router knows the peer, and a link that moves only raises the MTU. So a
@@ -90,7 +90,7 @@ impl PeerMonitor {
         let known: BTreeSet<_> = known.iter().map(|node| node.entry.id).collect();
         let mut linked = self.linked.clone();
         linked.retain(|id, _| known.contains(id));
-        for (id, (_, link)) in view.link_table.peers() {
+        for (id, (_, link)) in &view.links {
             // Such a link may have left its private network, which the next router must know.
             let is_outside = self.settings.encryption == Some(false)
                 && link.protection == Protection::Sealed
@@ -136,7 +136,7 @@ impl PeerMonitor {
         for peer in &view.peers {
             let has_devices = has_device && peer.kernel_port == settings.kernel_vxlan_port();
             let wanted = has_devices.then(|| settings.datapath.unwrap_or(NextHop::Vxlan));
-            if let Some((_, link)) = view.link_table.peers().get(&peer.id)
+            if let Some((_, link)) = view.links.get(&peer.id)
                 && let Some(other) = peer.mtu
                 && let Some(trouble) = judge(link, [own, other], least, wanted)
             {

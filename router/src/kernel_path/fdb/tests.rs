@@ -79,7 +79,7 @@ fn members(states: [u8; 3]) -> Members {
     let mut members = Members::default();
     for (n, state) in (0..).zip(states).filter(|(_, state)| *state > 0) {
         let (id, router) = (PeerId([n + 1; 8]), SocketAddr::new(address(n), 6784));
-        let sources = [address(n)].into();
+        let sources = BTreeSet::from([address(n)]).into();
         members.admitted.insert(id, Place { router, sources });
         members.used.extend((state == 2).then_some(id));
     }
@@ -119,7 +119,15 @@ proptest! {
                     let entry = kernel.entries.iter().nth(at % kernel.entries.len().max(1));
                     entry.copied().into_iter().for_each(|entry| kernel.change(FdbChange::Delete(entry)));
                 }
-                Event::Members(states) => (wanted, is_dirty) = (members(states), true),
+                Event::Members(states) => {
+                    wanted = members(states);
+                    let mut by_source = before.by_source();
+                    let grown = wanted.growth(&before, &mut by_source);
+                    is_dirty = grown.is_none();
+                    prop_assert!(is_dirty || by_source == wanted.by_source());
+                    let plan = mirror.extend(&wanted, &grown.unwrap_or_default());
+                    plan.changes.into_iter().for_each(|change| kernel.change(change));
+                }
                 Event::Restart => {
                     let entries = kernel.entries.iter().filter(|entry| entry.index == DEVICE);
                     mirror.load(DEVICES, entries.copied().collect());
@@ -131,7 +139,7 @@ proptest! {
             for _ in 0..2 {
                 for change in std::mem::take(&mut kernel.notifications) {
                     mirror.follow(change);
-                    is_dirty |= mirror.needs_plan(change, |remote| used.contains(&remote));
+                    is_dirty |= mirror.needs_plan(change, |_, remote| used.contains(&remote));
                 }
                 if std::mem::take(&mut is_dirty) {
                     let plan = mirror.plan(&wanted, &BTreeSet::new());

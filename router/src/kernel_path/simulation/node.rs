@@ -200,7 +200,7 @@ impl Node {
             Some(link) if (link.encapsulation, link.mtu) == (Encapsulation::Vxlan, MTU) => {
                 Access::Open(Place {
                     router: link.endpoint,
-                    sources: [underlay(peer)].into(),
+                    sources: std::sync::Arc::new([underlay(peer)].into()),
                 })
             }
             Some(link) => Access::Doubtful(format!("{:?}, MTU {}", link.encapsulation, link.mtu)),

@@ -1,6 +1,7 @@
 //! The path to one peer's VXLAN device.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use wire::kernel_probe::Offer;
@@ -91,6 +92,14 @@ impl Path {
         self.is_used() && (self.deadline.is_some() || !self.has_link())
     }
 
+    /// The address of its link, if that allows a path.
+    pub(super) const fn linked_at(&self) -> Option<IpAddr> {
+        match &self.access {
+            Access::Open(place) => Some(place.router.ip()),
+            _ => None,
+        }
+    }
+
     pub(super) fn has_link(&self) -> bool {
         self.access != Access::Unknown
     }
@@ -150,12 +159,16 @@ impl Path {
         }
         match &access {
             Access::Open(place) if self.router() == Some(place.router) => {
-                (self.place, self.deadline) = (Some(place.clone()), None);
+                self.deadline = None;
+                // Shared addresses are compared faster.
+                if self.place.as_ref() != Some(place) {
+                    self.place = Some(place.clone());
+                }
             }
             // The link tries the peer's other addresses while its router is silent.
             Access::Open(place) if !self.probes.is_overdue() && self.outlasts_doubt(now) => {
                 if let Some(old) = &mut self.place {
-                    old.sources.extend(&place.sources);
+                    Arc::make_mut(&mut old.sources).extend(place.sources.iter());
                 }
             }
             Access::Open(place) => {

@@ -59,7 +59,7 @@ fn address(n: usize) -> IpAddr {
 fn place(n: usize) -> Place {
     Place {
         router: SocketAddr::new(address(n), 6784),
-        sources: [address(n), address(n + 100)].into(),
+        sources: Arc::new([address(n), address(n + 100)].into()),
     }
 }
 
@@ -462,5 +462,35 @@ proptest! {
         let works = world.passes == [true; 2] && world.machines.iter().all(|one| !one.is_closed);
         prop_assert_eq!(world.used(), [works; 2]);
         prop_assert_eq!(world.lost, NOTHING);
+    }
+}
+
+proptest! {
+    /// Four peers with adopted paths come, go, and take each other's addresses.
+    #[test]
+    fn updating_changed_peers_equals_updating_all(
+        events in prop::collection::vec((0..4_usize, 0..8_usize, 0..20_u64), 1..40),
+    ) {
+        let adopted = || Switch::new(id(9), 6786, (0..4).map(|n| (id(n), place(n))).collect());
+        let (mut whole, mut partial) = (adopted(), adopted());
+        let (mut known, mut now) = (BTreeMap::new(), Duration::ZERO);
+        for (peer, event, seconds) in events {
+            now += S(seconds);
+            known.remove(&id(peer));
+            let access = match event {
+                0..4 => Some(Access::Open(place(event))),
+                4 => Some(Access::Unknown),
+                5 => Some(Access::Doubtful("encrypted".to_owned())),
+                6 => Some(Access::Closed("no".to_owned())),
+                _ => None,
+            };
+            known.extend(access.map(|access| (id(peer), (name(), access))));
+            whole.update(known.clone(), now);
+            let ids: BTreeSet<_> = partial.in_doubt().chain([id(peer)]).collect();
+            let mut changed = known.clone();
+            changed.retain(|id, _| ids.contains(id));
+            partial.update_only(ids, changed, now);
+            prop_assert_eq!(partial.members(), whole.members());
+        }
     }
 }

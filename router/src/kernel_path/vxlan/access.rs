@@ -1,6 +1,7 @@
 //! What the settings, the mesh and the links say about each peer's VXLAN device.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mesh::PeerView;
 use wire::{Encapsulation, Link, PeerId, PeerName, Trouble};
@@ -22,7 +23,7 @@ pub(super) fn of_peers(
     device: Option<Devices<'_>>,
 ) -> Known {
     let has_rules = handles.conditions.message(Trouble::PacketRules).is_none();
-    let links = view.link_table.peers();
+    let links = &view.links;
     let linked = links.iter().map(|(id, (name, _))| (*id, (name, None)));
     let mut peers: BTreeMap<_, _> = linked.collect();
     peers.extend(
@@ -88,7 +89,7 @@ fn of_peer(
             let sources = sources.filter(|source| link.protection.allows_clear(*source));
             return Access::Open(Place {
                 router: link.endpoint,
-                sources: sources.chain([address]).collect(),
+                sources: Arc::new(sources.chain([address]).collect()),
             });
         }
     })
