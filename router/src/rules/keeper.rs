@@ -4,7 +4,7 @@
 //! nftables transaction. It takes less than a millisecond, unless other programs change many rules
 //! at the same time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use control::AttachmentRef;
 use hostnet::netlink::Netlink;
@@ -17,7 +17,7 @@ use wire::NextHop;
 use super::capture::log;
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use super::installed_tables::{InstalledTables, replace_elements};
-use super::route_counters::{RouteCounters, Totals};
+use super::route_counters::{ByElement, RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, USED};
 use crate::rules::{
     ContainerRules, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces, PeerRoutes,
@@ -89,20 +89,6 @@ pub fn left(bridge: &str) -> Result<PeerRoutes, NftError> {
         switched: SwitchedPeers::read(&elements(&packets, ADMITTED), &elements(&packets, USED)),
         ..PeerRoutes::default()
     })
-}
-
-/// The elements of the sets that count a path's traffic.
-fn counted_networks(paths: &PeerRoutes, hop: NextHop) -> BTreeSet<IpNet> {
-    match hop {
-        NextHop::Direct => paths.networks.clone(),
-        NextHop::Vxlan => paths
-            .switched
-            .used
-            .keys()
-            .copied()
-            .map(IpNet::from)
-            .collect(),
-    }
 }
 
 impl RulesKeeper {
@@ -347,29 +333,42 @@ impl RulesKeeper {
     /// The kernel does not answer.
     pub fn carried(&mut self, hop: NextHop, bypassed: &Routed) -> Result<Totals, NftError> {
         self.read_counters(hop)?;
-        self.carried[hop as usize].add_bypassed(bypassed);
-        let totals = &mut self.carried[hop as usize].totals;
+        let counters = &mut self.carried[hop as usize];
         Ok(match hop {
-            NextHop::Direct => totals.clone(),
-            NextHop::Vxlan => std::mem::take(totals),
+            NextHop::Direct => {
+                counters.add_bypassed(&self.routes.networks, bypassed);
+                counters.totals.clone()
+            }
+            NextHop::Vxlan => std::mem::take(&mut counters.totals),
         })
     }
 
     fn read_counters(&mut self, hop: NextHop) -> Result<(), NftError> {
-        let (table, networks) = (self.settings.table(), counted_networks(&self.routes, hop));
-        let sets = match hop {
-            NextHop::Direct => ROUTED,
-            NextHop::Vxlan => SWITCHED,
+        let (
+            table,
+            PeerRoutes {
+                networks, switched, ..
+            },
+        ) = (self.settings.table(), &self.routes);
+        let (sets, firsts): (_, BTreeMap<_, _>) = match hop {
+            NextHop::Direct => (
+                ROUTED,
+                networks.iter().map(|net| (net.network(), *net)).collect(),
+            ),
+            NextHop::Vxlan => (
+                SWITCHED,
+                switched.used.keys().map(|at| (*at, (*at).into())).collect(),
+            ),
         };
-        let is_used = |family: &IpFamily| networks.iter().any(|net| family.has(net.addr()));
-        let mut now = [BTreeMap::new(), BTreeMap::new()];
+        let is_used = |family: &IpFamily| firsts.keys().any(|first| family.has(*first));
+        let mut now = <[ByElement; 2]>::default();
         for family in IpFamily::ALL.into_iter().filter(is_used) {
             for (counted, set) in now.iter_mut().zip(sets) {
                 let nft = &mut self.installed.nft;
-                counted.extend(nft.counted_by_element(Family::Inet, &table, &family.name(set))?);
+                counted.extend(nft.counted_by_address(Family::Inet, &table, &family.name(set))?);
             }
         }
-        self.carried[hop as usize].add(&networks, &now);
+        self.carried[hop as usize].add(|first| firsts.get(&first).copied(), now);
         Ok(())
     }
 

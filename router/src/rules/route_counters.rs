@@ -1,16 +1,19 @@
 //! Totals of what a kernel path has carried. The kernel's counters start again when a
 //! network leaves its set.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 
+use foldhash::fast::RandomState;
 use hostnet::nft::Counted;
 use ipnet::IpNet;
 use shortcut::Routed;
 
-use crate::rules::octets;
-
 /// What was sent to each network, and received from it.
 pub type Totals = BTreeMap<IpNet, [Counted; 2]>;
+
+/// The counters of a set, by the first address of each network.
+pub type ByElement = HashMap<IpAddr, Counted, RandomState>;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -18,34 +21,33 @@ pub struct RouteCounters {
     /// The sums of all changes.
     pub totals: Totals,
     /// The kernel's counters when they were last read.
-    last: Totals,
+    last: [ByElement; 2],
 }
 
 impl RouteCounters {
-    /// Adds the kernel's counters, by the first address of each network.
-    pub fn add(&mut self, networks: &BTreeSet<IpNet>, now: &[BTreeMap<Vec<u8>, Counted>; 2]) {
-        let before = std::mem::take(&mut self.last);
-        for network in networks {
-            let key = octets(network.network());
-            let now = now.each_ref().map(|counted| counted.get(&key).copied());
-            let now = now.map(Option::unwrap_or_default);
-            let before = before.get(network).copied().unwrap_or_default();
-            let totals = self.totals.entry(*network).or_default();
-            for (total, (now, before)) in totals.iter_mut().zip(now.into_iter().zip(before)) {
-                let before = match now.packets >= before.packets {
-                    true => before,
-                    false => Counted::default(),
-                };
-                total.packets += now.packets - before.packets;
-                total.bytes += now.bytes.saturating_sub(before.bytes);
+    /// Adds the kernel's counters. `network` finds a network by its first address.
+    pub fn add(&mut self, network: impl Fn(IpAddr) -> Option<IpNet>, now: [ByElement; 2]) {
+        for (way, (now, before)) in now.iter().zip(&self.last).enumerate() {
+            for (first, now) in now {
+                let before = before
+                    .get(first)
+                    .filter(|before| before.packets <= now.packets);
+                let before = before.copied().unwrap_or_default();
+                if *now != before
+                    && let Some(network) = network(*first)
+                {
+                    let total = &mut self.totals.entry(network).or_default()[way];
+                    total.packets += now.packets - before.packets;
+                    total.bytes += now.bytes.saturating_sub(before.bytes);
+                }
             }
-            self.last.insert(*network, now);
         }
+        self.last = now;
     }
 
-    /// Adds packets that have passed no rule to the networks of the last [`Self::add`].
-    pub fn add_bypassed(&mut self, bypassed: &Routed) {
-        for network in self.last.keys() {
+    /// Adds packets that have passed no rule to these networks.
+    pub fn add_bypassed(&mut self, networks: &BTreeSet<IpNet>, bypassed: &Routed) {
+        for network in networks {
             let totals = self.totals.entry(*network).or_default();
             for (_, counted) in bypassed.range(network.network()..=network.broadcast()) {
                 for (total, counted) in totals.iter_mut().zip(counted) {
@@ -76,9 +78,8 @@ mod tests {
             (false, 0, 9),
             (true, 1, 10),
         ] {
-            let networks = has.then_some(network).into_iter().collect();
-            let sent = [(vec![10, 40, 0, 0], counted(packets))].into();
-            counters.add(&networks, &[sent, BTreeMap::new()]);
+            let sent = ByElement::from_iter(has.then(|| (network.addr(), counted(packets))));
+            counters.add(|_| Some(network), [sent, ByElement::default()]);
             assert_eq!(counters.totals[&network], [counted(total), counted(0)]);
         }
     }

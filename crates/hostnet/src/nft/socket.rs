@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
@@ -352,57 +353,61 @@ impl Nft {
         Ok(elements)
     }
 
-    /// What the elements of a set have counted, by their (first) key. Empty if the set does not
+    /// What the elements of a set have counted, by their first address. Empty if the set does not
     /// exist or does not count.
     ///
     /// # Errors
     /// If the elements cannot be read.
-    pub fn counted_by_element(
+    pub fn counted_by_address(
         &mut self,
         family: Family,
         table: &str,
         set: &str,
-    ) -> Result<BTreeMap<Vec<u8>, Counted>, NftError> {
-        let edges = self.edges(family, table, set)?.into_iter();
-        let counted = edges.filter_map(|edge| Some((edge.element.key, edge.counted?)));
-        Ok(counted.collect())
+    ) -> Result<Vec<(IpAddr, Counted)>, NftError> {
+        self.read_elements(family, table, set, |element| {
+            let key = attribute(attribute(element, 1)?, DATA_VALUE)?;
+            let v4 = <[u8; 4]>::try_from(key).map(IpAddr::from);
+            let address = v4.or_else(|_| <[u8; 16]>::try_from(key).map(IpAddr::from));
+            Some((address.ok()?, counter(attribute(element, 7)?)?))
+        })
     }
 
     fn edges(&mut self, family: Family, table: &str, set: &str) -> Result<Vec<Edge>, NftError> {
+        self.read_elements(family, table, set, |element| {
+            let data = |kind| Some(attribute(attribute(element, kind)?, DATA_VALUE)?.to_vec());
+            let flags = attribute(element, 3)
+                .and_then(|flags| field(flags, 0))
+                .map_or(0, u32::from_be_bytes);
+            Some(Edge {
+                element: Element {
+                    key: data(1)?,
+                    end: None,
+                    value: data(2).unwrap_or_default(),
+                },
+                ends: flags & RANGE_END != 0,
+            })
+        })
+    }
+
+    /// `read` gets the attributes of each element.
+    fn read_elements<T>(
+        &mut self,
+        family: Family,
+        table: &str,
+        set: &str,
+        read: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<Vec<T>, NftError> {
         let of_set = |message: &mut Attributes<'_>| {
             message.text(1, table);
             message.text(2, set);
         };
-        let parts = self.dump(
-            "list elements",
-            Kind::GetSetElem,
-            family,
-            of_set,
-            |answer| {
-                let list = answer.attributes(NFGENMSG).find(|(kind, _)| *kind == 3)?.1;
-                let edges = attributes(list).filter_map(|(_, element)| {
-                    let element: BTreeMap<u16, &[u8]> = attributes(element).collect();
-                    let data = |kind| {
-                        let mut data = attributes(element.get(&kind)?);
-                        Some(data.find(|(kind, _)| *kind == DATA_VALUE)?.1.to_vec())
-                    };
-                    let flags = element
-                        .get(&3)
-                        .and_then(|flags| field(flags, 0))
-                        .map_or(0, u32::from_be_bytes);
-                    Some(Edge {
-                        element: Element {
-                            key: data(1)?,
-                            end: None,
-                            value: data(2).unwrap_or_default(),
-                        },
-                        ends: flags & RANGE_END != 0,
-                        counted: element.get(&7).and_then(|expr| counter(expr)),
-                    })
-                });
-                Some(edges.collect::<Vec<_>>())
-            },
-        )?;
+        let take = |answer: &Answer<'_>| {
+            let list = answer.attributes(NFGENMSG).find(|(kind, _)| *kind == 3)?.1;
+            Some(Vec::from_iter(
+                attributes(list).filter_map(|(_, element)| read(element)),
+            ))
+        };
+        let parts = self.dump("list elements", Kind::GetSetElem, family, of_set, take)?;
         Ok(parts.into_iter().flatten().collect())
     }
 
@@ -597,22 +602,21 @@ impl Answer<'_> {
 struct Edge {
     element: Element,
     ends: bool,
-    counted: Option<Counted>,
+}
+
+fn attribute(nested: &[u8], wanted: u16) -> Option<&[u8]> {
+    Some(attributes(nested).find(|(kind, _)| *kind == wanted)?.1)
 }
 
 /// Reads the counter that an element may have.
 fn counter(expr: &[u8]) -> Option<Counted> {
-    let expr: BTreeMap<u16, &[u8]> = attributes(expr).collect();
-    let is_counter = text(expr.get(&1)?) == "counter";
-    expr.get(&2)
-        .filter(|_| is_counter)
-        .map(|data| counted(data))
+    let is_counter = attribute(expr, 1)? == b"counter\0";
+    attribute(expr, 2).filter(|_| is_counter).map(counted)
 }
 
 /// `enum nft_counter_attributes`.
 fn counted(data: &[u8]) -> Counted {
-    let values: BTreeMap<u16, &[u8]> = attributes(data).collect();
-    let value = |kind| values.get(&kind).and_then(|value| field(value, 0));
+    let value = |kind| attribute(data, kind).and_then(|value| field(value, 0));
     Counted {
         bytes: value(1).map_or(0, u64::from_be_bytes),
         packets: value(2).map_or(0, u64::from_be_bytes),

@@ -127,9 +127,9 @@ fn rules_drop_and_count_packets() {
     };
     assert_eq!(counted["blocked"], once);
     let by_element = nft
-        .counted_by_element(Family::Inet, "block", "sources")
+        .counted_by_address(Family::Inet, "block", "sources")
         .unwrap();
-    assert_eq!(by_element[&vec![192, 0, 2, 3]], once);
+    assert!(by_element.contains(&([192, 0, 2, 3].into(), once)));
 }
 
 /// Counters are kept if only elements change.
