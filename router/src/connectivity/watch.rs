@@ -27,6 +27,10 @@ pub const TURN: Duration = Duration::from_secs(3);
 const LOSING: Duration = Duration::from_secs(1);
 /// Other nodes that are checked in a turn.
 const NODES: usize = 4;
+
+/// Working links that a turn reads. With this many, each check wakes an idle link, and costs a
+/// handshake. So a turn checks only one node while no packets are lost.
+pub const AHEAD: usize = 100;
 /// Turns in a row in which all packets were lost, until this is a fault.
 const LOST_TURNS: u32 = 2;
 /// The weight of a lost turn beyond this node. Where packets are also lost at random, it is 1.
@@ -499,7 +503,10 @@ impl Watch {
         // Others get their turn even if many are cut off.
         let mut chosen: Vec<_> = suspects.take(NODES / 2).collect();
         let others = self.after_last().filter(|id| !lossy(id) && asks(id));
-        let others: Vec<_> = others.take(NODES - chosen.len()).collect();
+        let is_calm = self.peers.len() >= AHEAD && self.position().1.is_empty();
+        let others: Vec<_> = others
+            .take(if is_calm { 1 } else { NODES - chosen.len() })
+            .collect();
         let last = others.last().or(chosen.last()).copied();
         let last_lossy = chosen.last().copied();
         chosen.extend(others);

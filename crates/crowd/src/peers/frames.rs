@@ -11,8 +11,8 @@ use super::gossip::HEALTH;
 use super::packet::{self, Flow, Received, mac};
 use super::{Peers, Timer};
 
-/// Each node checks four others in 3 s, so each is checked as often.
-const CHECK: Duration = Duration::from_millis(750);
+/// Each node checks four others in this time, or one of 100 and more. So each is checked as often.
+const TURN: Duration = Duration::from_secs(3);
 /// The length of a packet of ping(8).
 const SMALL: u16 = 84;
 
@@ -29,7 +29,11 @@ impl Peers {
     }
 
     pub(super) fn check_health(&mut self, index: usize) {
-        self.after(CHECK, Timer::HealthCheck((index + 1) % self.all.len()));
+        let checks = if self.all.len() < 100 { 4 } else { 1 };
+        self.after(
+            TURN / checks,
+            Timer::HealthCheck((index + 1) % self.all.len()),
+        );
         let peer = &self.all[index];
         match peer.router_endpoint {
             Some(to) => self.ping_from(index, peer.pods.endpoint(), to),

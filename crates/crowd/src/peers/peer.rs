@@ -38,6 +38,8 @@ pub(super) struct Peer {
     /// The sequence number of its last broadcast.
     pub(super) sequence: u64,
     pub(super) pods: Pods,
+    /// Intervals of announcements since its pods last changed.
+    pub(super) quiet: u32,
     /// The address that answers health checks on the router's node.
     pub(super) router_endpoint: Option<Ipv4Addr>,
     pub(super) link: Option<Link>,
@@ -74,6 +76,7 @@ impl Peer {
             entry: None,
             sequence: 0,
             pods,
+            quiet: random.u32(..64),
             router_endpoint: None,
             link: None,
             block: (range.size() == BLOCK).then_some(NodeBlock { range, number: 1 }),

@@ -22,7 +22,7 @@ use crate::connectivity::checks::{CLOSED_PORT, ECHO_PORT, Outcome};
 use crate::connectivity::message::{CHANNEL, Message};
 use crate::connectivity::packet::Station;
 use crate::connectivity::patience::{TRIES, mesh_delay, pause, strain};
-use crate::connectivity::watch::{Faults, Linked, Lost, Own, Seen, Turn, Watch};
+use crate::connectivity::watch::{AHEAD, Faults, Linked, Lost, Own, Seen, Turn, Watch};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, LOOPBACK_INDEX, probes};
 use crate::settings::Settings;
@@ -41,8 +41,6 @@ const CONDITIONS: [Trouble; 4] = [
     Trouble::NodeCutOff,
     Trouble::InputBlocked,
 ];
-/// Working links that a turn reads.
-const AHEAD: usize = 100;
 
 /// Most nodes that a condition names.
 const NAMED: usize = 3;

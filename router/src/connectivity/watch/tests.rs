@@ -226,6 +226,18 @@ fn traffic_is_bounded_and_all_nodes_get_their_turn() {
     }
 }
 
+#[test]
+fn large_cluster_checks_one_node_a_turn_until_packets_are_lost() {
+    let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+    let mut network = Network::of(200);
+    network.run(&mut watch, &mut now, 30);
+    assert_eq!(watch.chosen.len(), 1);
+    network.cut_off = (1..=200).collect();
+    network.run(&mut watch, &mut now, 10);
+    assert_eq!(watch.chosen.len(), NODES);
+    assert!(!watch.faults().nodes.is_empty());
+}
+
 /// Two nodes that stay cut off do not keep others from being checked again.
 #[test]
 fn nodes_that_recover_are_no_fault_beside_others_that_do_not() {
