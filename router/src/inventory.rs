@@ -63,6 +63,8 @@ pub struct Snapshot {
     peers: PeerMap,
     /// The peers by the subnets of their pods, and by their own addresses.
     places: Arc<BTreeSet<(IpAddr, PeerId)>>,
+    /// The peers by name.
+    named: Arc<BTreeSet<(PeerName, PeerId)>>,
     labels: LabelSets,
     /// The number of announcements so far.
     announced: u64,
@@ -110,6 +112,7 @@ impl Snapshot {
             is_listed: false,
             peers: PeerMap::default(),
             places: Arc::default(),
+            named: Arc::default(),
             labels: LabelSets::default(),
             announced: 0,
         }
@@ -286,7 +289,32 @@ impl Snapshot {
     pub fn local(&self) -> Cluster {
         Cluster {
             pods: self.local_pods().collect(),
-            nodes: self.nodes_named(|name| name == self.node.as_str()),
+            nodes: self.nodes_named([self.node.as_str()]),
+            ..Cluster::default()
+        }
+    }
+
+    /// The part of [`Self::cluster`] that decides about connections between these addresses.
+    pub fn around(&self, addresses: &BTreeSet<IpAddr>) -> Cluster {
+        let near = addresses
+            .iter()
+            .flat_map(|address| self.peers_near(*address));
+        let peers: BTreeMap<_, _> = near.map(|(_, peer)| (peer.number, peer)).collect();
+        let others = peers.values().rev().flat_map(|peer| &peer.pods);
+        let others = others.filter(|pod| self.is_credible(pod)).cloned();
+
+        let has_one = |node: &NodeFacts| {
+            node.addresses
+                .iter()
+                .any(|has| addresses.contains(&has.address))
+        };
+        let listed = self.nodes.iter().filter(|(_, node)| has_one(node));
+        let mut names = BTreeSet::from([self.node.as_str()]);
+        names.extend(listed.map(|(name, _)| name.as_str()));
+        names.extend(peers.values().map(|peer| peer.name.as_str()));
+        Cluster {
+            pods: self.local_pods().chain(others).collect(),
+            nodes: self.nodes_named(names),
             ..Cluster::default()
         }
     }

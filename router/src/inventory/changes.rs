@@ -131,12 +131,8 @@ impl Snapshot {
                 .iter()
                 .filter_map(|(_, both)| both[side])
                 .flat_map(|peer| snapshot.claims(peer));
-            let nodes =
-                (!names.is_empty()).then(|| snapshot.nodes_named(|name| names.contains(name)));
-            let nodes = nodes
-                .into_iter()
-                .flatten()
-                .map(|node| Claimant::Node(Arc::new(node)));
+            let nodes = snapshot.nodes_named(names.iter().copied()).into_iter();
+            let nodes = nodes.map(|node| Claimant::Node(Arc::new(node)));
             for claimant in own.chain(others).chain(nodes) {
                 change(compiler, &claimant);
             }

@@ -1,6 +1,6 @@
 //! The nodes, as the API server describes them and as they announce themselves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -40,39 +40,41 @@ pub type Nodes = BTreeMap<String, NodeFacts>;
 impl Snapshot {
     /// Nodes have labels in Kubernetes only. What they announce is known without it, too.
     pub fn nodes(&self) -> Vec<Node> {
-        self.nodes_named(|_| true)
+        let announced = self.named.iter().map(|(name, _)| name).chain([&self.node]);
+        let names = announced
+            .map(|name| name.as_str())
+            .chain(self.nodes.keys().map(String::as_str));
+        self.nodes_named(BTreeSet::from_iter(names))
     }
 
-    pub(super) fn nodes_named(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Node> {
-        let new = |name: &str, labels| Node {
+    pub(super) fn nodes_named<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Vec<Node> {
+        names
+            .into_iter()
+            .filter_map(|name| self.node_named(name))
+            .collect()
+    }
+
+    fn node_named(&self, name: &str) -> Option<Node> {
+        let new = |labels| Node {
             name: name.to_owned(),
             labels,
             addresses: Vec::new(),
             overlay_addresses: Vec::new(),
         };
-        let listed = self.nodes.iter().filter(|(name, _)| is_wanted(name));
-        let listed = listed.map(|(name, facts)| {
-            let addresses = facts.addresses.iter().map(|has| has.address).collect();
-            (
-                name.as_str(),
-                Node {
-                    addresses,
-                    ..new(name, Arc::clone(&facts.labels))
-                },
-            )
+        let mut node = self.nodes.get(name).map(|facts| Node {
+            addresses: facts.addresses.iter().map(|has| has.address).collect(),
+            ..new(Arc::clone(&facts.labels))
         });
-        let mut nodes: BTreeMap<_, _> = listed.collect();
-        let announced = self
-            .peers()
-            .map(|(_, peer)| (peer.name.as_str(), &peer.addresses));
-        let announced = announced.chain([(self.node.as_str(), &self.addresses)]);
-        for (name, [outside, overlay]) in announced.filter(|(name, _)| is_wanted(name)) {
-            let node = nodes
-                .entry(name)
-                .or_insert_with(|| new(name, Arc::default()));
+        let own = (name == self.node.as_str()).then_some(&self.addresses);
+        for [outside, overlay] in self
+            .peers_named(name)
+            .map(|peer| &peer.addresses)
+            .chain(own)
+        {
+            let node = node.get_or_insert_with(|| new(Arc::default()));
             node.addresses.extend(outside);
             node.overlay_addresses.extend(overlay);
         }
-        nodes.into_values().collect()
+        node
     }
 }

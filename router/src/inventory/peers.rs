@@ -84,6 +84,11 @@ fn subnet(address: IpAddr) -> IpAddr {
     }
 }
 
+fn ids_at<K: Ord + Clone>(index: &BTreeSet<(K, PeerId)>, key: K) -> impl Iterator<Item = PeerId> {
+    let all = (key.clone(), PeerId([0; 8]))..=(key, PeerId([u8::MAX; 8]));
+    index.range(all).map(|(_, id)| *id)
+}
+
 impl Snapshot {
     /// Applies events about other nodes, the oldest first.
     pub fn update_peers(&mut self, news: impl IntoIterator<Item = (PeerId, News)>) {
@@ -130,12 +135,17 @@ impl Snapshot {
 
     /// The peers that may have this address.
     pub(super) fn peers_near(&self, address: IpAddr) -> impl Iterator<Item = (PeerId, &Peer)> {
-        let at = |key| {
-            self.places
-                .range((key, PeerId([0; 8]))..=(key, PeerId([u8::MAX; 8])))
-        };
-        let found = at(address).chain(at(subnet(address)));
-        found.filter_map(|(_, id)| Some((*id, self.peer(*id)?)))
+        let found = ids_at(&self.places, address).chain(ids_at(&self.places, subnet(address)));
+        found.filter_map(|id| Some((id, self.peer(id)?)))
+    }
+
+    /// The peers with this name. A machine that has lost its key has two identities for a while.
+    pub(super) fn peers_named(&self, name: &str) -> impl Iterator<Item = &Peer> {
+        let found = name
+            .parse()
+            .into_iter()
+            .flat_map(|name| ids_at(&self.named, name));
+        found.filter_map(|id| self.peer(id))
     }
 
     /// Nodes that are away lose those of these addresses that this node or a later announcement has.
@@ -179,6 +189,14 @@ impl Snapshot {
         }
         for place in new.difference(&old) {
             Arc::make_mut(&mut self.places).insert((*place, id));
+        }
+        let [old, new] = [self.peer(id), peer.as_ref()].map(|peer| Some((peer?.name.clone(), id)));
+        if old != new {
+            let named = Arc::make_mut(&mut self.named);
+            if let Some(old) = old {
+                named.remove(&old);
+            }
+            named.extend(new);
         }
         match peer {
             Some(peer) => self.peers.part_mut(id).insert(id, Arc::new(peer)),
