@@ -21,6 +21,8 @@ pub(super) struct Names {
     /// This node.
     pub(super) here: Arc<str>,
     owners: HashMap<IpAddr, Owner>,
+    /// The names of nodes. They rarely change, so readings share them.
+    nodes: Arc<HashMap<IpAddr, Arc<str>>>,
     /// Has the pods of other nodes, which `owners` need not repeat.
     inventory: Option<Arc<Snapshot>>,
     /// When addresses were lately seen to pass from one pod to another.
@@ -43,11 +45,22 @@ pub(super) struct End {
     owner: Option<Owner>,
 }
 
+/// Of two nodes with an address, the first has it.
+fn by_address(nodes: &[policy::Node]) -> Arc<HashMap<IpAddr, Arc<str>>> {
+    let named = nodes.iter().rev().flat_map(|node| {
+        let name: Arc<str> = node.name.as_str().into();
+        let addresses = node.addresses.iter().chain(&node.overlay_addresses);
+        addresses.map(move |address| (*address, Arc::clone(&name)))
+    });
+    Arc::new(named.collect())
+}
+
 impl Names {
     pub(super) fn new(here: &str) -> Self {
         Self {
             here: here.into(),
             owners: HashMap::new(),
+            nodes: Arc::default(),
             inventory: None,
             reused: HashMap::new(),
         }
@@ -70,13 +83,11 @@ impl Names {
                 owners.entry(*address).or_insert_with(pod);
             }
         }
-        for node in &cluster.nodes {
-            let name: Arc<str> = node.name.as_str().into();
-            for address in node.addresses.iter().chain(&node.overlay_addresses) {
-                let node = || Owner::Node(Arc::clone(&name));
-                owners.entry(*address).or_insert_with(node);
-            }
-        }
+        let nodes = match (inventory, &self.inventory) {
+            (Some(new), Some(old)) if !new.has_other_nodes(old) => Arc::clone(&self.nodes),
+            (Some(new), _) => by_address(&new.nodes()),
+            (None, _) => by_address(&cluster.nodes),
+        };
         let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         owners.extend(loopback.map(|address| (address, Owner::Node(Arc::clone(&self.here)))));
         let mut reused = self.reused.clone();
@@ -85,6 +96,7 @@ impl Names {
         let mut next = Self {
             here,
             owners,
+            nodes,
             inventory: inventory.cloned(),
             reused,
         };
@@ -129,10 +141,15 @@ impl Names {
     }
 
     fn owner(&self, address: IpAddr) -> Option<Owner> {
-        self.owners.get(&address).cloned().or_else(|| {
-            let pod = Arc::clone(self.inventory.as_ref()?.holder(address)?);
-            Some(Owner::Pod { pod, ended: None })
-        })
+        let node = || self.nodes.get(&address).cloned().map(Owner::Node);
+        self.owners
+            .get(&address)
+            .cloned()
+            .or_else(node)
+            .or_else(|| {
+                let pod = Arc::clone(self.inventory.as_ref()?.holder(address)?);
+                Some(Owner::Pod { pod, ended: None })
+            })
     }
 
     pub(super) fn end(&self, address: IpAddr) -> End {

@@ -216,10 +216,7 @@ impl Reconciler for Readings {
                 .into_iter()
                 .filter_map(inspect)
                 .collect();
-            let cluster = policy::Cluster {
-                nodes: snapshot.nodes(),
-                ..snapshot.local()
-            };
+            let cluster = snapshot.local();
             let mut reading = table.read(&cluster, Some(&snapshot), queues, begun - started);
             let bypassed = shortcut.bypassed();
             let add = |one: &_| reading.add(&bypassed.complete(one));
