@@ -34,7 +34,7 @@ use crate::kubernetes::cluster::{GRACE, wrong_network};
 use crate::kubernetes::events::Events;
 use crate::policies::Policies;
 use crate::policies::enforcement::Enforcement;
-use crate::policies::watch::follow_policies;
+use crate::policies::watch::{NodeLabels, follow_policies};
 use crate::reconcile::{Ended, Tasks};
 use crate::settings::{self, NodeAddressChoice, Settings};
 use crate::shared::Shared;
@@ -102,6 +102,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
         handles: &handles,
         within: options.within,
         trouble: Shared::default(),
+        node_labels: NodeLabels::default(),
     };
     let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
     if settings.is_range_open && !fabric.confirm_range(&cluster).await {
@@ -117,6 +118,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
                 &handles.inventory,
                 conditions,
                 &hints,
+                &fabric.node_labels,
             );
             tokio::join!(watches, hints.publish(&cluster, node));
         }
@@ -250,6 +252,7 @@ fn network(choice: &NodeAddressChoice) -> Option<IpNet> {
 
 struct NodeActions<'a> {
     handles: &'a Handles,
+    node_labels: NodeLabels,
     /// The network in which nodes' addresses must lie.
     within: Option<IpNet>,
     /// Since when the API server is unavailable, and the reason once the condition is raised.
@@ -352,7 +355,8 @@ impl RouterActions for NodeActions<'_> {
     }
 
     fn selects_nodes(&self) -> bool {
-        self.handles.enforcement.read(Policies::selects_nodes)
+        let selects = |policies: &Policies| policies.manifests().selects_nodes();
+        self.node_labels.are_awaited() || self.handles.enforcement.read(selects)
     }
 
     async fn range(&self) -> RangeView {
@@ -384,10 +388,11 @@ impl RouterActions for NodeActions<'_> {
         refusal::by_password(&self.handles.conditions)
     }
 
-    fn nodes(&self, nodes: &Arc<Nodes>) {
+    fn nodes(&self, nodes: &Arc<Nodes>, is_complete: bool) {
         self.handles
             .inventory
             .update(|all| all.set_nodes(Arc::clone(nodes)));
+        self.node_labels.set_complete(is_complete);
         let handles = self.handles;
         let me = handles.settings.name.as_str();
         match self.within.and_then(|net| wrong_network(me, nodes, net)) {

@@ -116,13 +116,15 @@ impl Policies {
         self.cluster_of(&self.inventory.snapshot(), &self.manifests, true)
     }
 
-    /// Whether a policy selects nodes by their labels.
-    pub fn selects_nodes(&self) -> bool {
-        let policies = self.manifests.cluster_policies(true);
-        let rules = policies.flat_map(|policy| policy.ingress.iter().chain(&policy.egress));
-        rules
-            .flat_map(|rule| &rule.rule.peers)
-            .any(|peer| matches!(peer, RulePeer::Nodes(_)))
+    /// What the verdicts between these addresses depend on.
+    pub fn cluster_around(&self, addresses: &BTreeSet<IpAddr>, audited: bool) -> Cluster {
+        let inventory = self.inventory.snapshot();
+        self.complete(
+            inventory.around(addresses),
+            &inventory,
+            &self.manifests,
+            audited,
+        )
     }
 
     fn cluster_of(&self, inventory: &Snapshot, manifests: &Manifests, audited: bool) -> Cluster {

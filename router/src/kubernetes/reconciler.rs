@@ -88,8 +88,8 @@ pub trait RouterActions: Send + Sync {
     /// Why all other nodes refuse this one, if they do.
     fn refusal(&self) -> Option<String>;
 
-    /// Tells network policies which nodes there are.
-    fn nodes(&self, nodes: &Arc<Nodes>);
+    /// Tells network policies which nodes there are, and whether these are all.
+    fn nodes(&self, nodes: &Arc<Nodes>, is_complete: bool);
 
     /// Reports the state of the connection to the API server.
     fn report(&self, report: Report);
@@ -309,7 +309,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let mut trouble = self.failed.clone();
         if let Some(nodes) = self.list.nodes.clone() {
             if std::mem::take(&mut self.list.has_changed) {
-                self.actions.nodes(&nodes);
+                self.actions.nodes(&nodes, self.list.is_complete);
                 self.compared = None;
             }
             let compares = self.compares().await;

@@ -134,7 +134,7 @@ impl RouterActions for Arc<Recorder> {
         self.refusal.lock().unwrap().clone()
     }
 
-    fn nodes(&self, nodes: &Arc<crate::inventory::Nodes>) {
+    fn nodes(&self, nodes: &Arc<crate::inventory::Nodes>, _: bool) {
         self.nodes.store(nodes.len(), Relaxed);
     }
 

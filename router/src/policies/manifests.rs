@@ -157,6 +157,15 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
 }
 
 impl Manifests {
+    /// Whether a policy selects nodes by their labels.
+    pub fn selects_nodes(&self) -> bool {
+        let policies = self.cluster_policies(true);
+        let rules = policies.flat_map(|policy| policy.ingress.iter().chain(&policy.egress));
+        rules
+            .flat_map(|rule| &rule.rule.peers)
+            .any(|peer| matches!(peer, policy::Peer::Nodes(_)))
+    }
+
     /// Adds or replaces a manifest. Returns whether it is new.
     pub fn apply(&mut self, name: Name, value: Value) -> bool {
         let has = self.0.get(&name);

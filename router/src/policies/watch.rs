@@ -2,6 +2,7 @@
 //! node. No node watches all pods of the cluster.
 
 mod ignored;
+mod node_labels;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -26,6 +27,7 @@ use crate::inventory::{Inventory, PodDescription};
 use crate::kube::{ApiFailure, Cluster, Hints, Watched, watched};
 use crate::policies::enforcement::{Enforcement, Progress};
 use crate::policies::{Kind, Name};
+pub use node_labels::NodeLabels;
 
 /// Duration of a watch, in seconds. The server sends nothing while nothing changes.
 const WATCH_SECS: u32 = 240;
@@ -48,6 +50,7 @@ pub async fn follow_policies(
     inventory: &Inventory,
     conditions: &Conditions,
     hints: &Hints,
+    node_labels: &NodeLabels,
 ) {
     let follower = Follower {
         client: cluster.client(),
@@ -55,6 +58,7 @@ pub async fn follow_policies(
         inventory,
         conditions,
         hints,
+        node_labels,
         listed: AtomicUsize::new(0),
     };
     tokio::join!(
@@ -77,6 +81,7 @@ struct Follower<'a> {
     inventory: &'a Inventory,
     conditions: &'a Conditions,
     hints: &'a Hints,
+    node_labels: &'a NodeLabels,
     /// Watches that have listed their objects.
     listed: AtomicUsize,
 }
@@ -127,13 +132,13 @@ impl Follower<'_> {
         while let Some(event) = next(kind.as_str(), &mut stream, self.conditions).await {
             match event {
                 Ok(Event::Init) => names.clear(),
-                Ok(Event::InitApply(object)) => names.extend(self.apply(kind, &object)),
+                Ok(Event::InitApply(object)) => names.extend(self.apply(kind, &object).await),
                 Ok(Event::InitDone) => {
                     existed = true;
                     self.replace(kind, &names);
                     self.has_listed(is_listed);
                 }
-                Ok(Event::Apply(object)) => drop(self.apply(kind, &object)),
+                Ok(Event::Apply(object)) => drop(self.apply(kind, &object).await),
                 Ok(Event::Delete(object)) => {
                     if let Ok(name) = Name::of(&manifest(kind, &object)) {
                         self.enforcement
@@ -146,9 +151,10 @@ impl Follower<'_> {
         existed
     }
 
-    fn apply(&self, kind: Kind, object: &DynamicObject) -> Option<Name> {
+    async fn apply(&self, kind: Kind, object: &DynamicObject) -> Option<Name> {
         let manifest = manifest(kind, object);
         let name = Name::of(&manifest).ok()?;
+        self.node_labels.suffice_for(&name, &manifest).await;
         let applied = name.clone();
         self.enforcement
             .update(|policies| policies.manifests_mut().apply(applied, manifest));

@@ -123,7 +123,7 @@ impl Enforcement {
         }
         let own = self.clone();
         in_background(move || {
-            let cluster = own.judging(false);
+            let cluster = own.judging(Policies::cluster);
             flows.retain(|flow| {
                 let connection = Connection {
                     client: flow.from.address,
@@ -149,12 +149,14 @@ impl Enforcement {
     pub async fn denied(&self) -> Result<DeniedConnections, ApiError> {
         let own = self.clone();
         in_background(move || {
-            // The cluster takes time, and most nodes deny nothing.
-            if own.denied.lock().is_empty() {
+            // A copy, because more may be denied meanwhile.
+            let denied = own.denied.lock().clone();
+            let ends = denied.ends();
+            if ends.is_empty() {
                 return DeniedConnections::default();
             }
-            let clusters = [false, true].map(|audited| own.judging(audited));
-            own.denied.lock().list(&clusters)
+            let around = |audited| own.judging(|policies| policies.cluster_around(&ends, audited));
+            denied.list(&[false, true].map(around))
         })
         .await
     }
@@ -164,12 +166,9 @@ impl Enforcement {
         self.denied.lock().counts()
     }
 
-    /// The cluster as the kernel judges it, or with the audited policies.
-    pub(super) fn judging(&self, audited: bool) -> Cluster {
-        let mut cluster = self.read(match audited {
-            true => Policies::cluster_with_audited,
-            false => Policies::cluster,
-        });
+    /// A cluster as the kernel judges it: the policies that are too large are closed.
+    pub(super) fn judging(&self, read: impl FnOnce(&Policies) -> Cluster) -> Cluster {
+        let mut cluster = self.read(read);
         self.closed.lock().clone().apply(&mut cluster);
         cluster
     }

@@ -1,7 +1,8 @@
 //! The last connections that policies have denied, with the names and reasons of that time.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ const LOST: &str = "reset, because conntrack has lost the connection and this no
     of which end opened it. Policies allow only this direction";
 
 /// See the module.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct DeniedLog {
     /// By the connection, and whether only audited policies deny it.
     seen: BTreeMap<(JudgedConnection, bool), Seen>,
@@ -47,7 +48,7 @@ pub(super) struct DeniedLog {
     lines: (u64, u32),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Seen {
     connection: Connection,
     first: u64,
@@ -158,8 +159,12 @@ impl DeniedLog {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.seen.is_empty()
+    /// The addresses of all connections.
+    pub(super) fn ends(&self) -> BTreeSet<IpAddr> {
+        let connections = self.seen.values().map(|seen| seen.connection);
+        connections
+            .flat_map(|one| [one.client, one.server])
+            .collect()
     }
 
     /// The addresses of connections that were denied since then.
@@ -232,6 +237,8 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
         };
         let began = thread_time();
         packets.extend(log.waiting(4 * CAPACITY));
+        let logged = packets.iter().filter_map(|packet| ip_packet(&packet.bytes));
+        let ends = logged.flat_map(|(ends, ..)| ends).collect();
         let mut clusters = [None, None];
         for packet in packets {
             let Some([sent, answered]) = connections(&packet.bytes) else {
@@ -239,7 +246,9 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
             };
             let audited = packet.prefix == AUDITED;
             let cluster = &mut clusters[usize::from(audited)];
-            let cluster = cluster.get_or_insert_with(|| enforcement.judging(audited));
+            let cluster = cluster.get_or_insert_with(|| {
+                enforcement.judging(|policies| policies.cluster_around(&ends, audited))
+            });
             // Either end may get a reset. Prefer the roles that policies allow, then the lower port.
             let rank = |one: &Connection| (!cluster.judge(one).allowed(), one.port);
             let (connection, header) = match packet.prefix == RESET && rank(&answered) < rank(&sent)

@@ -123,6 +123,31 @@ fn updates_equal_a_full_compile_after_each_event() {
     }
 }
 
+#[test]
+fn cluster_around_two_addresses_judges_like_the_whole() {
+    for seed in 0..20 {
+        let (mut policies, mut others, mut random) =
+            (policies(), Others::default(), SplitMix64::new(seed));
+        apply(&mut policies, allowing("web", 0));
+        for step in 0..64 {
+            random_event(&mut policies, &mut others, &mut random);
+            let [client, server] = [step / 8, step % 8].map(address);
+            let connection = Connection {
+                client,
+                server,
+                protocol: policy::Protocol::Tcp,
+                port: 80,
+            };
+            let part = policies.cluster_around(&[client, server].into(), false);
+            let [part, whole] = [part, policies.cluster()].map(|cluster| {
+                let owners = [client, server].map(|end| cluster.owner(end));
+                format!("{owners:?} {:?}", cluster.judge(&connection))
+            });
+            assert_eq!(part, whole, "seed {seed}, step {step}");
+        }
+    }
+}
+
 /// All that a restarted router knows.
 fn restored(file: &[u8], journal: &[u8]) -> BTreeSet<String> {
     let mut policies = without_pods(true);
