@@ -89,6 +89,11 @@ impl Options {
         })
     }
 
+    /// Whether the nodes take about 90 % of the blocks, or more.
+    pub(crate) fn is_range_nearly_full(&self) -> bool {
+        self.nodes * 310 > 1 << (32 - self.range().prefix_len())
+    }
+
     /// The Nodes with the first names watch all others, and take over deleted ones.
     pub(crate) const fn router_name(&self) -> &'static str {
         if self.last { "worker-last" } else { "first" }

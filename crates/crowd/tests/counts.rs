@@ -1,7 +1,7 @@
 //! Checks that an event costs the same in small and large clusters. Compares counts, never times.
 //!
 //! Needs root, and the router in `WEFT_TEST_EXECUTABLE`. The parts `crowd` of `.ci/run` and
-//! `.ci/full` each run one test.
+//! `.ci/full` share the tests.
 
 use clap::Parser;
 use crowd::{Options, Outcome};
@@ -13,8 +13,10 @@ const PER_EVENT: [&str; 2] = ["churn: set elements per event", "churn: disk kB p
 fn limits(nodes: u16) -> [(&'static str, f64); 4] {
     // The first second is one burst, which a busy machine answers late and so has to repeat.
     let handshakes = 2.5 + 500.0 / f64::from(nodes);
+    // A router chooses its neighbours anew while it learns of more nodes.
+    let connections = if nodes > 1000 { 60.0 } else { 40.0 };
     [
-        ("start: connections", 40.0),
+        ("start: connections", connections),
         ("start: handshake messages from each peer", handshakes),
         ("start: handshake messages to each peer", handshakes),
         ("churn: disk kB per event", 30.0),
@@ -47,6 +49,15 @@ fn a_release_build_carries_5000_nodes() {
     ];
     check(&outcome, &[&limits(5000)[..], &more].concat());
     assert_eq!(outcome.late, None);
+}
+
+/// The router gets no block. The run fails unless its pods get addresses and reach others.
+#[test]
+fn default_range_carries_5000_nodes() {
+    check(
+        &measure("--nodes 5000 --range 10.32.0.0/12 --phases pod"),
+        &[("start: links lost", 0.0)],
+    );
 }
 
 fn measure(args: &str) -> Outcome {

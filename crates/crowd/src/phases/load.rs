@@ -19,6 +19,7 @@ pub(super) fn rest(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.sleep(5 * SECOND)?;
     bench.api.store().traffic.clear();
     let packets = bench.network.packets()?;
+    let handshakes = bench.counts()?.handshakes_received;
     let usage = bench.usage(|bench| bench.sleep(bench.options.seconds * SECOND))?;
     let packets = bench.network.packets()? - packets;
     let traffic = take(&mut bench.api.store().traffic);
@@ -27,6 +28,8 @@ pub(super) fn rest(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.note("CPU ms/s", bench.resting);
     bench.note("disk kB/s", usage.written_kb / usage.seconds);
     bench.note("packets sent/s", packets as f64 / usage.seconds);
+    let handshakes = bench.counts()?.handshakes_received - handshakes;
+    bench.note("handshakes/s", f64::from(handshakes) / usage.seconds);
     note_heap(bench)?;
     let rate = |count: usize| count as f64 / usage.seconds;
     bench.note(
@@ -73,12 +76,14 @@ pub(super) fn churn(bench: &mut Bench<'_>, per_second: u32) -> anyhow::Result<()
 }
 
 pub(super) fn own_pods(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    let mut times = Vec::new();
+    let (mut times, packets) = (Vec::new(), bench.network.packets()?);
     let usage = bench.repeat(OWN_PODS, SECOND / 4, |bench| {
         times.push(bench.add_pod()?.as_secs_f64() * 1e3);
         Ok(())
     })?;
     bench.note("CPU ms above rest", usage.extra_ms / f64::from(OWN_PODS));
+    let packets = bench.network.packets()? - packets;
+    bench.note("packets sent", packets as f64 / f64::from(OWN_PODS));
     bench.note("ADD, ms", median(times).unwrap_or_default());
     Ok(())
 }
