@@ -90,7 +90,7 @@ pub use wire::{Encapsulation, NextHop};
 pub const DEFAULT_SOCKET: &str = "/run/weft/weft.sock";
 
 /// Largest request or answer that either side accepts, in bytes. The status of a node with 1,000
-/// peers and 65,536 MAC addresses has about 8 MiB.
+/// peers and 65,536 MAC addresses has about 8 MiB. A survey has a report from each node.
 pub const MAX_BODY: usize = 128 << 20;
 
 /// The paths of the API. They include its version.

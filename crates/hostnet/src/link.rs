@@ -12,15 +12,15 @@ use wire::{Mac, Vni};
 use crate::netlink::{Answer, Netlink, NetlinkError, attributes, check_name, int, text};
 use crate::netns::NetNs;
 use crate::sockaddr::field;
-
-/// Most ports of a bridge: `BR_MAX_PORTS` without port 0 (net/bridge/br_private.h).
-pub const BRIDGE_PORTS: usize = 1023;
 use options::Info;
 
 mod change;
 mod options;
 
 pub use options::{LinkOption, PortFlag};
+
+/// Most ports of a bridge: `BR_MAX_PORTS` without port 0 (net/bridge/br_private.h).
+pub const BRIDGE_PORTS: usize = 1023;
 
 /// The state of a network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
