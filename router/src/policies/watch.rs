@@ -132,13 +132,18 @@ impl Follower<'_> {
         while let Some(event) = next(kind.as_str(), &mut stream, self.conditions).await {
             match event {
                 Ok(Event::Init) => names.clear(),
-                Ok(Event::InitApply(object)) => names.extend(self.apply(kind, &object).await),
+                Ok(Event::InitApply(object)) => names.extend(self.apply(kind, &object)),
                 Ok(Event::InitDone) => {
                     existed = true;
                     self.replace(kind, &names);
                     self.has_listed(is_listed);
                 }
-                Ok(Event::Apply(object)) => drop(self.apply(kind, &object).await),
+                Ok(Event::Apply(object)) => {
+                    if kind == Kind::ClusterNetworkPolicy {
+                        self.await_node_labels(&manifest(kind, &object)).await;
+                    }
+                    self.apply(kind, &object);
+                }
                 Ok(Event::Delete(object)) => {
                     if let Ok(name) = Name::of(&manifest(kind, &object)) {
                         self.enforcement
@@ -151,10 +156,21 @@ impl Follower<'_> {
         existed
     }
 
-    async fn apply(&self, kind: Kind, object: &DynamicObject) -> Option<Name> {
+    /// Only the first policy that selects nodes waits. Later changes keep their order, because they
+    /// may rely on it. A list never waits, because all enforcement would wait for it.
+    async fn await_node_labels(&self, manifest: &Value) {
+        let is_first = !self
+            .enforcement
+            .read(|policies| policies.manifests().selects_nodes());
+        if is_first && let Ok(name) = Name::of(manifest) {
+            self.node_labels.suffice_for(&name, manifest).await;
+        }
+    }
+
+    fn apply(&self, kind: Kind, object: &DynamicObject) -> Option<Name> {
         let manifest = manifest(kind, object);
         let name = Name::of(&manifest).ok()?;
-        self.node_labels.suffice_for(&name, &manifest).await;
+
         let applied = name.clone();
         self.enforcement
             .update(|policies| policies.manifests_mut().apply(applied, manifest));
