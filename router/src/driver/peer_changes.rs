@@ -29,6 +29,8 @@ pub(crate) struct PeerChanges {
     revision: u64,
     /// When it last read all.
     read: Option<Instant>,
+    /// When it last read changes. Applying them may take a pass over all.
+    changed: Option<Instant>,
     /// The current [`node::pace`].
     pub(crate) pace: Duration,
 }
@@ -45,19 +47,26 @@ impl PeerChanges {
         };
         let scope = match self.begin_reading(pauses) {
             true => Scope::All,
+            false if self.changed.is_some_and(|at| at.elapsed() < self.pace) => return None,
             false => Scope::Only(changed?),
         };
+        if latest != self.revision {
+            self.changed = Some(Instant::now());
+        }
         self.revision = latest;
         Some(scope)
     }
 
     /// Whether a task that stores all peers reads them now. Always true in a small cluster.
-    pub(crate) async fn are_due(&mut self, node: &NodeHandle) -> bool {
+    /// `is_urgent`: changes are not gathered.
+    pub(crate) async fn are_due(&mut self, node: &NodeHandle, is_urgent: bool) -> bool {
         let Some((latest, _)) = self.ask(node).await else {
             return false;
         };
         let pauses = if latest == self.revision {
             PAUSES_AT_REST
+        } else if is_urgent {
+            1
         } else {
             PAUSES_FOR_RECORDS
         };

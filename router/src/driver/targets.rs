@@ -36,7 +36,7 @@ impl Reconciler for PeerRecord {
 
     async fn run(&mut self) -> Findings {
         let Self(targets, changes) = self;
-        if changes.are_due(&targets.node).await {
+        if changes.are_due(&targets.node, false).await {
             targets.remember_peers().await;
         }
         Ok(Vec::new())

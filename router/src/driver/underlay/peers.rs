@@ -54,7 +54,8 @@ impl Reconciler for PeerMonitor {
     }
 
     async fn run(&mut self) -> Findings {
-        if self.suspected.is_empty() && !self.changes.are_due(&self.node).await {
+        let is_urgent = !self.changes.pace.is_zero() && self.can_change_mtu().await?;
+        if self.suspected.is_empty() && !self.changes.are_due(&self.node, is_urgent).await {
             return Ok(Vec::new());
         }
         let Some(view) = self.node.linked_peers(Scope::All).await else {
@@ -111,10 +112,15 @@ impl PeerMonitor {
         Ok(Some(std::mem::replace(&mut self.linked, linked)))
     }
 
+    /// The first pod fixes the MTU.
+    async fn can_change_mtu(&self) -> anyhow::Result<bool> {
+        let is_free = self.can_hand_over && self.settings.mtu.is_none();
+        Ok(is_free && self.host.blocking(Host::mtu_in_use).await??.is_none())
+    }
+
     /// The MTU that the next router would choose, if it differs.
     async fn better_mtu(&self) -> anyhow::Result<Option<u16>> {
-        let is_free = self.can_hand_over && self.settings.mtu.is_none();
-        if !is_free || self.host.blocking(Host::mtu_in_use).await??.is_some() {
+        if !self.can_change_mtu().await? {
             return Ok(None);
         }
         let peers = self.peers.clone();
