@@ -79,7 +79,8 @@ impl Schedule {
         let waited = self.waited();
         let waiting = match waited < WAITING_FOR {
             true => (waited / 2).clamp(WAITING.0, WAITING.1),
-            false => idle,
+            // Its traffic takes the router, so the path may be needed.
+            false => idle.min(IDLE.max(idle / 5)),
         };
         // An ARP reply names no request. So a round waits until the last one's replies are in.
         let drained = (self.took * 3 / 2).min(PATIENCE.1);

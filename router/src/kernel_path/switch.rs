@@ -70,6 +70,7 @@ impl Members {
 
     /// The peers that have been admitted or come into use since `before`, and adds them to its
     /// [`by_source`](Self::by_source). `None` after any other change, or if two peers have one address.
+    /// Then that map has to be built anew.
     pub fn growth(
         &self,
         before: &Self,
