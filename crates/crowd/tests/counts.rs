@@ -13,10 +13,8 @@ const PER_EVENT: [&str; 2] = ["churn: set elements per event", "churn: disk kB p
 fn limits(nodes: u16) -> [(&'static str, f64); 4] {
     // The first second is one burst, which a busy machine answers late and so has to repeat.
     let handshakes = 2.5 + 500.0 / f64::from(nodes);
-    // A router chooses its neighbours anew while it learns of more nodes.
-    let connections = if nodes > 1000 { 60.0 } else { 40.0 };
     [
-        ("start: connections", connections),
+        ("start: connections", 40.0),
         ("start: handshake messages from each peer", handshakes),
         ("start: handshake messages to each peer", handshakes),
         ("churn: disk kB per event", 30.0),
