@@ -91,6 +91,7 @@ impl Options {
 
     /// Whether the nodes take about 90 % of the blocks, or more.
     pub(crate) fn is_range_nearly_full(&self) -> bool {
+        // A block has 256 addresses, and blocks cover 15/16 of the range: 256 × 16/15 ÷ 0.88 = 310.
         self.nodes * 310 > 1 << (32 - self.range().prefix_len())
     }
 

@@ -28,9 +28,9 @@ pub enum Scope {
 pub(crate) struct PeerChanges {
     revision: u64,
     /// When it last read all.
-    read: Option<Instant>,
+    read_all_at: Option<Instant>,
     /// When it last read changes. Applying them may take a pass over all.
-    changed: Option<Instant>,
+    read_changes_at: Option<Instant>,
     /// The current [`node::pace`].
     pub(crate) pace: Duration,
 }
@@ -47,11 +47,17 @@ impl PeerChanges {
         };
         let scope = match self.begin_reading(pauses) {
             true => Scope::All,
-            false if self.changed.is_some_and(|at| at.elapsed() < self.pace) => return None,
+            false
+                if self
+                    .read_changes_at
+                    .is_some_and(|at| at.elapsed() < self.pace) =>
+            {
+                return None;
+            }
             false => Scope::Only(changed?),
         };
         if latest != self.revision {
-            self.changed = Some(Instant::now());
+            self.read_changes_at = Some(Instant::now());
         }
         self.revision = latest;
         Some(scope)
@@ -94,10 +100,10 @@ impl PeerChanges {
 
     fn begin_reading(&mut self, pauses: u32) -> bool {
         let is_due = self
-            .read
+            .read_all_at
             .is_none_or(|at| at.elapsed() >= self.pace * pauses);
         if is_due {
-            self.read = Some(Instant::now());
+            self.read_all_at = Some(Instant::now());
         }
         is_due
     }

@@ -158,6 +158,7 @@ impl KernelSwitch {
     /// What the packet rules have to know.
     pub(crate) fn for_rules(&self) -> SwitchedPeers {
         let Members { admitted, used } = &self.members;
+        // Few peers are unused, so lookups in this set are cheaper than in `used`.
         let unused = &admitted.keys().copied().collect::<BTreeSet<_>>() - used;
         let mut used = self.by_source.clone();
         used.retain(|_, id| !unused.contains(id));

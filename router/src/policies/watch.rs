@@ -163,7 +163,7 @@ impl Follower<'_> {
             .enforcement
             .read(|policies| policies.manifests().selects_nodes());
         if is_first && let Ok(name) = Name::of(manifest) {
-            self.node_labels.suffice_for(&name, manifest).await;
+            self.node_labels.wait_if_needed(&name, manifest).await;
         }
     }
 

@@ -344,12 +344,8 @@ impl RulesKeeper {
     }
 
     fn read_counters(&mut self, hop: NextHop) -> Result<(), NftError> {
-        let (
-            table,
-            PeerRoutes {
-                networks, switched, ..
-            },
-        ) = (self.settings.table(), &self.routes);
+        let table = self.settings.table();
+        let (networks, switched) = (&self.routes.networks, &self.routes.switched);
         let (sets, firsts): (_, BTreeMap<_, _>) = match hop {
             NextHop::Direct => (
                 ROUTED,

@@ -66,6 +66,7 @@ impl SwitchedPeers {
 
     /// The peers that `other` lacks.
     pub(super) fn without(&self, other: &Self) -> Self {
+        // Both maps are sorted, so one pass replaces a lookup for each peer.
         let mut theirs = other.used.iter().peekable();
         let used = self.used.iter().filter(|mine| {
             while theirs.next_if(|their| their < mine).is_some() {}

@@ -62,7 +62,7 @@ pub(super) fn health(bench: &mut Bench<'_>) -> anyhow::Result<()> {
             .router
             .status()?
             .faults(UNIX_EPOCH.elapsed()?.as_secs());
-        // The router is right to say so.
+        // This condition is correct for a range that was chosen too small.
         if bench.options.is_range_nearly_full() {
             let blocks = wire::Trouble::IpamBlocks.name();
             faults.retain(|fault| fault.subject.as_deref() != Some(blocks));

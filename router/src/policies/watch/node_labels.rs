@@ -30,7 +30,7 @@ impl NodeLabels {
     }
 
     /// Returns when this manifest can be enforced.
-    pub(super) async fn suffice_for(&self, name: &Name, manifest: &Value) {
+    pub(super) async fn wait_if_needed(&self, name: &Name, manifest: &Value) {
         if !*self.are_partial.borrow() {
             return;
         }
@@ -40,7 +40,11 @@ impl NodeLabels {
             let mut are_partial = self.are_partial.subscribe();
             let listed = are_partial.wait_for(|are_partial| !are_partial);
             if timeout(PATIENCE, listed).await.is_err() {
-                tracing::warn!(policy = %name, "enforcing a policy without the labels of all Nodes");
+                tracing::warn!(
+                    policy = %name,
+                    waited = ?PATIENCE,
+                    "enforcing a policy before all Nodes are listed: check the API server"
+                );
             }
         }
     }
@@ -73,7 +77,7 @@ mod tests {
             labels.set_complete(false);
             let policies = async {
                 labels
-                    .suffice_for(&Name::of(&manifest).unwrap(), &manifest)
+                    .wait_if_needed(&Name::of(&manifest).unwrap(), &manifest)
                     .await;
                 assert_eq!(began.elapsed(), wait, "{peer}");
             };
