@@ -127,6 +127,8 @@ pub struct Agent {
     settings: AgentSettings,
     /// The ring as it is gossiped. The allocator's ring also has the named blocks.
     ring: Ring,
+    /// The addresses of the default subnet that the plan has in blocks.
+    in_blocks: u128,
     allocator: Allocator,
     admission: Admission,
     /// Identity of the range that the ring divides.
@@ -205,6 +207,7 @@ impl Agent {
             awaits_record: settings.awaits_record,
             settings,
             ring: allocator.ring().clone(),
+            in_blocks: 0,
             allocator,
             admission: Admission::Listening,
             range: RangeId::NONE,

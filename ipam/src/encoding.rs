@@ -1,8 +1,7 @@
 //! Encodes rings for gossip and for the disk with Protocol Buffers. Releases can add fields, so
 //! different versions work together during an upgrade.
 
-use std::collections::BTreeSet;
-
+use foldhash::{HashMap, HashMapExt};
 use ipnet::IpNet;
 use prost::Message;
 use wire::PeerName;
@@ -85,7 +84,7 @@ struct DigestMessage {
 
 /// The blocks of one node, as in its mesh entry.
 #[derive(Clone, PartialEq, Message)]
-struct BlocksMessage {
+pub(crate) struct BlocksMessage {
     #[prost(message, repeated, tag = "1")]
     blocks: Vec<BlockMessage>,
 }
@@ -101,16 +100,24 @@ struct BlockMessage {
     number: u32,
 }
 
+impl BlocksMessage {
+    /// Replaces the blocks, and reuses their memory.
+    pub(crate) fn set(&mut self, blocks: &[NodeBlock]) {
+        self.blocks.resize_with(blocks.len(), BlockMessage::default);
+        for (message, block) in self.blocks.iter_mut().zip(blocks) {
+            set_short(&mut message.first, block.range.first());
+            set_short(&mut message.more, block.range.last() - block.range.first());
+            message.number = block.number;
+        }
+    }
+}
+
 impl NodeBlock {
     /// Encodes the blocks of one node for its mesh entry.
     pub fn encode_all(blocks: &[Self]) -> Vec<u8> {
-        let blocks = blocks.iter().map(|block| BlockMessage {
-            first: short(block.range.first()),
-            more: short(block.range.last() - block.range.first()),
-            number: block.number,
-        });
-        let blocks = blocks.collect();
-        BlocksMessage { blocks }.encode_to_vec()
+        let mut message = BlocksMessage::default();
+        message.set(blocks);
+        message.encode_to_vec()
     }
 
     /// Decodes the output of [`NodeBlock::encode_all`].
@@ -135,48 +142,11 @@ impl NodeBlock {
 impl Delta {
     /// Encodes the delta.
     pub fn encode(&self) -> Vec<u8> {
-        let owners: BTreeSet<&str> = self
+        let segments = self
             .segments
             .iter()
-            .map(|s| s.claim.owner.as_str())
-            .collect();
-        let owners: Vec<&str> = owners.into_iter().collect();
-        let mut next = self.universe.range().first();
-        let mut segments = Vec::with_capacity(self.segments.len());
-        for Segment { range, claim } in &self.segments {
-            let place = owners
-                .binary_search(&claim.owner.as_str())
-                .expect("all owners are listed");
-            segments.push(SegmentMessage {
-                gap: short(range.first() - next),
-                more: short(range.last() - range.first()),
-                owner: u32::try_from(place).expect("fewer owners than tokens"),
-                epoch: claim.epoch,
-                version: claim.version,
-                block: claim.block,
-            });
-            // The last segment may end at the highest possible address. Then no segment follows.
-            next = range.last().saturating_add(1);
-        }
-        let members = self
-            .roster
-            .dated()
-            .map(|(name, member, day)| MemberMessage {
-                name: name.as_str().to_owned(),
-                incarnation: member.incarnation,
-                gone: member.gone,
-                day,
-            });
-        let members = members.collect();
-        let universe = self.universe.to_string();
-        let owners = owners.into_iter().map(str::to_owned).collect();
-        DeltaMessage {
-            universe,
-            owners,
-            segments,
-            members,
-        }
-        .encode_to_vec()
+            .map(|segment| (segment.range, &segment.claim));
+        encode_delta(self.universe, segments, &self.roster)
     }
 
     /// Decodes the output of [`Delta::encode`], also of other releases.
@@ -261,7 +231,10 @@ impl Digest {
 impl Ring {
     /// Encodes the whole ring for the disk.
     pub fn encode(&self) -> Vec<u8> {
-        self.delta().encode()
+        let segments = self
+            .ranges()
+            .filter_map(|(range, claim)| Some((range, claim?)));
+        encode_delta(self.universe(), segments, self.roster())
     }
 
     /// Decodes the output of [`Ring::encode`].
@@ -274,10 +247,70 @@ impl Ring {
     }
 }
 
-/// The big-endian bytes of a number without leading zeros.
-fn short(number: u128) -> Vec<u8> {
+/// Encodes a [`DeltaMessage`] item by item, with one reused message for each list.
+fn encode_delta<'a>(
+    universe: Universe,
+    segments: impl Iterator<Item = (Range, &'a Claim)>,
+    roster: &Roster,
+) -> Vec<u8> {
+    let mut bytes = DeltaMessage {
+        universe: universe.to_string(),
+        ..DeltaMessage::default()
+    }
+    .encode_to_vec();
+    let mut one = DeltaMessage {
+        owners: vec![String::new()],
+        ..DeltaMessage::default()
+    };
+    let mut owners = HashMap::with_capacity(roster.len());
+    let segments = Vec::from_iter(segments.map(|(range, claim)| {
+        let next = u32::try_from(owners.len()).expect("fewer owners than tokens");
+        let owner = *owners.entry(&claim.owner).or_insert_with(|| {
+            claim.owner.as_str().clone_into(&mut one.owners[0]);
+            append(&one, &mut bytes);
+            next
+        });
+        (range, claim, owner)
+    }));
+
+    let mut one = DeltaMessage {
+        segments: vec![SegmentMessage::default()],
+        ..DeltaMessage::default()
+    };
+    let mut next = universe.range().first();
+    for (range, claim, owner) in segments {
+        let message = &mut one.segments[0];
+        set_short(&mut message.gap, range.first() - next);
+        set_short(&mut message.more, range.last() - range.first());
+        (message.owner, message.epoch) = (owner, claim.epoch);
+        (message.version, message.block) = (claim.version, claim.block);
+        append(&one, &mut bytes);
+        // The last segment may end at the highest possible address. Then no segment follows.
+        next = range.last().saturating_add(1);
+    }
+
+    let mut one = DeltaMessage {
+        members: vec![MemberMessage::default()],
+        ..DeltaMessage::default()
+    };
+    for (name, member, day) in roster.dated() {
+        let message = &mut one.members[0];
+        name.as_str().clone_into(&mut message.name);
+        (message.incarnation, message.gone, message.day) = (member.incarnation, member.gone, day);
+        append(&one, &mut bytes);
+    }
+    bytes
+}
+
+/// Concatenated messages decode as one, with the items of all their lists.
+pub(crate) fn append(message: &impl Message, bytes: &mut Vec<u8>) {
+    message.encode(bytes).expect("a vector grows");
+}
+
+/// Sets the big-endian bytes of a number without leading zeros.
+fn set_short(bytes: &mut Vec<u8>, number: u128) {
     let zeros = number.leading_zeros() / 8;
-    number.to_be_bytes()[zeros as usize..].to_vec()
+    number.to_be_bytes()[zeros as usize..].clone_into(bytes);
 }
 
 fn read_short(field: &'static str, bytes: &[u8]) -> Result<u128, DecodeError> {

@@ -27,6 +27,7 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use wire::PeerName;
 
@@ -165,7 +166,8 @@ pub enum MergeError {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Ring {
     universe: Universe,
-    tokens: Vec<Token>,
+    /// Clones share them.
+    tokens: Arc<Vec<Token>>,
     roster: Roster,
 }
 
@@ -175,7 +177,7 @@ impl Ring {
         let start = universe.range().first();
         Self {
             universe,
-            tokens: vec![Token { start, claim: None }],
+            tokens: vec![Token { start, claim: None }].into(),
             roster: Roster::new(),
         }
     }
@@ -183,7 +185,7 @@ impl Ring {
     /// A ring that one node owns entirely. Every range starts this way.
     pub fn owned(universe: Universe, owner: PeerName) -> Self {
         let mut ring = Self::undecided(universe);
-        ring.tokens[0].claim = Some(Claim {
+        Arc::make_mut(&mut ring.tokens)[0].claim = Some(Claim {
             epoch: 0,
             version: 1,
             block: 0,
@@ -389,7 +391,7 @@ impl Ring {
         if members > MAX_MEMBERS && members > self.roster.len() {
             return Err(MergeError::TooManyMembers { members });
         }
-        self.tokens = tokens;
+        self.tokens = tokens.into();
         self.roster.merge(&delta.roster);
         Ok(reassigned)
     }
@@ -417,7 +419,7 @@ impl Ring {
         }
         Self {
             universe: self.universe,
-            tokens: tokens.0,
+            tokens: tokens.0.into(),
             roster: self.roster.clone(),
         }
     }
@@ -425,7 +427,7 @@ impl Ring {
     /// The tokens of this ring merged with `segments`, which must be sorted, disjoint and inside
     /// the universe.
     fn overlaid(&self, segments: &[Segment]) -> (Vec<Token>, Vec<Reassigned>) {
-        let mut tokens = Tokens(Vec::with_capacity(self.tokens.len()));
+        let mut tokens = Tokens(Vec::with_capacity(self.tokens.len() + 2));
         let mut reassigned = Vec::new();
         let mut theirs = segments.iter().peekable();
         for (range, mine) in self.ranges() {

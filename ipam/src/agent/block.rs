@@ -256,14 +256,7 @@ impl Agent {
     /// So half of the range stays with the pool, which moves to the nodes that need it.
     fn may_take_block(&self) -> bool {
         let half = Range::of(self.default_net()).size() / 2;
-        self.needs_block() && (self.blocks.is_empty() || self.in_blocks() < half)
-    }
-
-    /// Number of addresses in the blocks of all nodes.
-    pub(super) fn in_blocks(&self) -> u128 {
-        let ranges = self.plan().ranges_within(Range::of(self.default_net()));
-        let blocks = ranges.filter(|(_, claim)| claim.is_some_and(Claim::is_node_block));
-        blocks.map(|(range, _)| range.size()).sum()
+        self.needs_block() && (self.blocks.is_empty() || self.in_blocks < half)
     }
 
     /// Whether a request for this place is settled: the place is a block of this node that the ring

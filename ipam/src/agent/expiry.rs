@@ -8,9 +8,9 @@
 //! Clocks may differ, and weft 0.2 drops no name. So the messages of a take-over are merged whole,
 //! which makes two rosters equal.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use foldhash::HashSet;
 use wire::PeerName;
 
 use super::Agent;
@@ -32,7 +32,7 @@ impl Agent {
     }
 
     /// This node, those that it reaches, and those that own or use addresses.
-    fn names_in_use(&self) -> BTreeSet<&PeerName> {
+    fn names_in_use(&self) -> HashSet<&PeerName> {
         let owners = self
             .ring
             .ranges()

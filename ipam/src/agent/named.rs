@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use foldhash::{HashMap, HashMapExt};
 use wire::PeerName;
 
 use super::Agent;
@@ -76,14 +77,14 @@ impl Agent {
     }
 
     /// The number of each node's latest block in the ring or in a mesh entry.
-    pub fn block_numbers(&self) -> BTreeMap<PeerName, u32> {
+    pub fn block_numbers(&self) -> HashMap<PeerName, u32> {
         let claims = self.ring.ranges().filter_map(|(_, claim)| claim);
         let recorded = claims.filter(|claim| claim.is_node_block());
         let recorded = recorded.map(|claim| (&claim.owner, claim.block));
         let named = self
             .named_blocks()
             .map(|(name, block)| (name, block.number));
-        let mut numbers = BTreeMap::new();
+        let mut numbers = HashMap::with_capacity(self.named.len());
         for (name, number) in recorded.chain(named) {
             let latest = numbers.entry(name.clone()).or_insert(number);
             *latest = number.max(*latest);
@@ -111,8 +112,15 @@ impl Agent {
 
     /// Recomputes the plan after a change of the ring or of a block.
     pub(super) fn update_plan(&mut self) {
+        self.allocator.set_ring(self.with_named_blocks());
+        let ranges = self.plan().ranges_within(Range::of(self.default_net()));
+        let blocks = ranges.filter(|(_, claim)| claim.is_some_and(Claim::is_node_block));
+        self.in_blocks = blocks.map(|(range, _)| range.size()).sum();
+    }
+
+    fn with_named_blocks(&self) -> Ring {
         if self.ring.is_undecided() {
-            return self.allocator.set_ring(self.ring.clone());
+            return self.ring.clone();
         }
         let mut named: Vec<_> = self.named_blocks().collect();
         named.sort_unstable_by_key(|(_, block)| block.range);
@@ -150,7 +158,7 @@ impl Agent {
         }
         parts.extend(disputed.iter().map(|part| (part, None)));
         parts.sort_by_key(|(part, _)| *part);
-        self.allocator.set_ring(self.ring.replaced(&parts));
+        self.ring.replaced(&parts)
     }
 
     /// Whether the ring has a greater number at a node's block: in the pool, or already in the block
@@ -168,13 +176,19 @@ impl Agent {
     /// Forgets blocks of unreachable nodes that were freed. Any member can write that, so it does not
     /// count while a node restarts.
     pub(super) fn forget_freed(&mut self) {
-        let is_away = |name| {
-            let lost = self.peers.get(name).and_then(|peer| peer.lost_at);
-            lost.is_some_and(|lost| lost + AWAY <= self.now) || self.forgetting.contains(name)
-        };
-        let freed = self
-            .named_blocks()
-            .filter(|(name, block)| self.is_freed(name, *block) && is_away(*name));
+        let lost = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.lost_at.is_some_and(|lost| lost + AWAY <= self.now));
+        let away = lost.map(|(name, _)| name).chain(&self.forgetting);
+        let blocks = away.flat_map(|name| {
+            self.named
+                .get(name)
+                .into_iter()
+                .flatten()
+                .map(move |block| (name, *block))
+        });
+        let freed = blocks.filter(|(name, block)| self.is_freed(name, *block));
         let freed: Vec<_> = freed.map(|(name, block)| (name.clone(), block)).collect();
         for (name, block) in &freed {
             self.named

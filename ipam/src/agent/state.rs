@@ -7,7 +7,7 @@ use super::Agent;
 use super::message::{
     Run, read_name, read_range_id, read_run, read_runs, write_range_id, write_run, write_runs,
 };
-use crate::encoding::DecodeError;
+use crate::encoding::{BlocksMessage, DecodeError, append};
 use crate::node_block::NodeBlock;
 use crate::range_id::RangeId;
 
@@ -63,13 +63,9 @@ impl Agent {
             holder: holder.as_str().to_owned(),
             held: write_runs(held),
         });
-        let named = self.named.iter().map(|(node, blocks)| NamedMessage {
-            node: node.as_str().to_owned(),
-            blocks: NodeBlock::encode_all(blocks),
-        });
         let first = self.blocks.first();
-        StateMessage {
-            named: named.collect(),
+        let mut bytes = StateMessage {
+            named: Vec::new(),
             blocked: blocked.collect(),
             answered_gone: self.answered_gone,
             block: first.map(|block| write_run(block.range)),
@@ -80,7 +76,22 @@ impl Agent {
             contested: self.contested || self.has_lost_state(),
             block_from_other_range: self.block_from_other_range,
         }
-        .encode_to_vec()
+        .encode_to_vec();
+        // One reused message spares four allocations for each node.
+        let mut one = StateMessage {
+            named: vec![NamedMessage::default()],
+            ..StateMessage::default()
+        };
+        let mut of_node = BlocksMessage::default();
+        for (node, blocks) in &self.named {
+            let message = &mut one.named[0];
+            node.as_str().clone_into(&mut message.node);
+            of_node.set(blocks);
+            message.blocks.clear();
+            append(&of_node, &mut message.blocks);
+            append(&one, &mut bytes);
+        }
+        bytes
     }
 
     pub(super) fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {

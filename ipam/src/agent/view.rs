@@ -1,7 +1,6 @@
 //! The agent's state as shown to operators.
 
-use std::collections::BTreeMap;
-
+use foldhash::HashMap;
 use ipnet::IpNet;
 use wire::{PeerName, Trouble};
 
@@ -64,37 +63,44 @@ pub struct AgentView {
 impl Agent {
     /// All known nodes, ordered by name.
     pub fn peer_spaces(&self) -> Vec<PeerSpace> {
-        let ring = self.plan();
-        let owners = ring.owners();
-        let mut blocks = BTreeMap::new();
-        for (range, claim) in ring.ranges() {
-            if let Some(claim) = claim.filter(|claim| claim.is_node_block()) {
-                *blocks.entry(&claim.owner).or_insert(0) += range.size();
+        let roster = self.plan().roster();
+        let new = |name: &PeerName, gone| PeerSpace {
+            name: name.clone(),
+            owned: 0,
+            reserved: 0,
+            free: None,
+            connected: false,
+            gone,
+        };
+        let mut spaces = Vec::from_iter(
+            roster
+                .iter()
+                .map(|(name, member)| new(name, member.gone > 0 && !member.is_alive())),
+        );
+        let mut places: HashMap<_, _> = roster.iter().map(|(name, _)| name).zip(0..).collect();
+        for (range, claim) in self.plan().ranges() {
+            let Some(claim) = claim else { continue };
+            let place = *places.entry(&claim.owner).or_insert_with(|| {
+                spaces.push(new(&claim.owner, false));
+                spaces.len() - 1
+            });
+            spaces[place].owned += range.size();
+            if claim.is_node_block() {
+                spaces[place].reserved += range.size();
             }
         }
-        let mut names: Vec<&PeerName> = ring.roster().iter().map(|(name, _)| name).collect();
-        names.extend(owners.keys());
-        names.sort();
-        names.dedup();
-        let peers = names.into_iter().map(|name| {
-            let (free, connected) = if *name == self.me {
-                (self.is_admitted().then(|| self.free()), true)
-            } else {
-                let peer = self.peers.get(name);
-                (peer.and_then(|peer| peer.free), self.is_reachable(name))
-            };
-            let member = ring.roster().get(name);
-            let gone = member.gone > 0 && !member.is_alive();
-            PeerSpace {
-                name: name.clone(),
-                owned: owners.get(name).copied().unwrap_or(0),
-                reserved: blocks.get(name).copied().unwrap_or(0),
-                free: free.filter(|_| !gone),
-                connected,
-                gone,
+        let others = self
+            .peers
+            .iter()
+            .map(|(name, peer)| (name, peer.free, peer.reachable));
+        let own = (&self.me, self.is_admitted().then(|| self.free()), true);
+        for (name, free, connected) in others.chain([own]) {
+            if let Some(space) = places.get(name).map(|place| &mut spaces[*place]) {
+                (space.free, space.connected) = (free.filter(|_| !space.gone), connected);
             }
-        });
-        peers.collect()
+        }
+        spaces.sort_by(|a, b| a.name.cmp(&b.name));
+        spaces
     }
 
     /// Returns a snapshot.
@@ -209,7 +215,7 @@ impl Agent {
     fn blocks_notice(&self) -> Option<Notice> {
         let (net, window) = (self.default_net(), Range::of(self.default_net()));
         let all = node_block::count(window);
-        (self.in_blocks() * 10 > all * node_block::size(window) * 9).then(|| Notice {
+        (self.in_blocks * 10 > all * node_block::size(window) * 9).then(|| Notice {
             kind: Trouble::IpamBlocks,
             message: format!(
                 "nodes have more than 90 % of the {all} blocks of {net}. Nodes without a block \
@@ -222,6 +228,7 @@ impl Agent {
     /// Reports nodes with different `--range` settings. Those in the lesser range have to change
     /// it.
     fn range_notice(&self) -> Option<Notice> {
+        self.peers_in_other_ranges().next()?;
         let range = self.allocator.universe();
         let message = match self.other_range() {
             Some((node, theirs)) => {
@@ -238,9 +245,6 @@ impl Agent {
                 let others: Vec<_> = others
                     .map(|(name, of, _)| format!("{name} ({of})"))
                     .collect();
-                if others.is_empty() {
-                    return None;
-                }
                 let others = first_few(&others);
                 format!(
                     "nodes with a different --range: {others}. Restart them with --range {range}"

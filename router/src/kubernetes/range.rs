@@ -40,7 +40,7 @@ impl From<AddressView> for RangeView {
         Self {
             range: view.range,
             without: view.without_range,
-            blocks: view.block_numbers,
+            blocks: view.block_numbers.into_iter().collect(),
             awaits_record: view.awaits_record,
             is_foreign: view.refusal_notice == Some(Trouble::IpamForeign),
         }

@@ -20,12 +20,14 @@ impl Addresses {
 
 fn owners(ring: &Ring, me: &PeerName, peers: &BTreeMap<PeerName, PeerId>) -> Vec<OwnedRange> {
     let family = ring.universe().family();
+    // Hashing all names is cheaper than searching the tree for each range.
+    let peers = foldhash::HashMap::from_iter(peers);
     let ranges = ring.ranges().filter_map(|(range, claim)| {
         let claim = claim?;
         let name = &claim.owner;
         let owner = match name == me {
             true => Owner::Me,
-            false => Owner::Peer(*peers.get(name)?),
+            false => Owner::Peer(**peers.get(name)?),
         };
         Some(OwnedRange {
             first: family.address(range.first()),

@@ -1,7 +1,8 @@
 //! The address pool as others see it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use foldhash::HashMap;
 use ipam::{
     AgentView, AllocateError, Allocation, NodeBlock, Notice, Range, RangeId, Universe, Usage,
 };
@@ -35,7 +36,7 @@ pub struct AddressView {
     /// Reachable nodes without a range.
     pub without_range: BTreeSet<PeerName>,
     /// The number of each node's latest block.
-    pub block_numbers: BTreeMap<PeerName, u32>,
+    pub block_numbers: HashMap<PeerName, u32>,
     /// Whether this node may not use its blocks before
     /// [`Request::FreedUpTo`](super::Request::FreedUpTo).
     pub awaits_record: bool,
@@ -119,7 +120,7 @@ impl Addresses {
             waiting: self.waiting.len(),
             range: agent.range(),
             without_range: agent.without_range().cloned().collect(),
-            block_numbers: BTreeMap::new(),
+            block_numbers: HashMap::default(),
             awaits_record: self.config.awaits_record,
             counters: self.counters(),
         }

@@ -175,10 +175,7 @@ fn replace_nodes(days: u32, waves: u32) {
             "wave {wave}: {sizes:?}"
         );
         assert!(agent.ring().tokens() <= 4096, "wave {wave}");
-        assert!(
-            agent.in_blocks() <= (daily as u128 + 1) * 256,
-            "wave {wave}"
-        );
+        assert!(agent.in_blocks <= (daily as u128 + 1) * 256, "wave {wave}");
     }
 }
 
