@@ -1,17 +1,18 @@
 //! The forwarding state: an immutable snapshot that the control plane publishes and all workers
 //! read without a lock.
 
-use std::collections::{HashMap, HashSet};
+mod index;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use foldhash::fast::FixedState;
 use wire::{Encapsulation, Link, PeerId, Protection, Vni, sleeve, vxlan};
 
 use crate::counters::LinkCounters;
 use crate::groups::GroupTable;
 use crate::resolver::Resolver;
 use crate::seal::Sealer;
+use index::Index;
 
 /// The bridge's addresses in the overlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,12 +77,7 @@ pub struct Forwarding {
     own: Option<OwnAddress>,
     /// Successive snapshots share the links that stay.
     links: Vec<Option<Arc<LinkEntry>>>,
-    flood: Vec<Slot>,
-    /// Links by the addresses from which VXLAN is accepted.
-    by_source: HashMap<IpAddr, Slot, FixedState>,
-    by_peer: HashMap<PeerId, Slot, FixedState>,
-    /// Addresses of peers and relays, from which sleeve datagrams are accepted.
-    neighbours: HashSet<IpAddr, FixedState>,
+    index: Index,
     resolver: Resolver,
     groups: Arc<GroupTable>,
 }
@@ -105,10 +101,7 @@ impl Forwarding {
             sealed,
             own,
             links: Vec::new(),
-            flood: Vec::new(),
-            by_source: HashMap::default(),
-            by_peer: HashMap::default(),
-            neighbours: HashSet::default(),
+            index: Index::default(),
             resolver: Resolver::default(),
             groups: Arc::default(),
         };
@@ -125,14 +118,25 @@ impl Forwarding {
         mut self,
         changes: impl IntoIterator<Item = (Slot, Option<LinkEntry>)>,
     ) -> Self {
+        let mut is_indexed = true;
         for (slot, entry) in changes {
             let index = usize::from(slot);
             if self.links.len() <= index {
                 self.links.resize(index + 1, None);
             }
-            self.links[index] = entry.and_then(|entry| self.prepared(entry)).map(Arc::new);
+            let entry = entry.and_then(|entry| self.prepared(entry)).map(Arc::new);
+            let old = std::mem::replace(&mut self.links[index], entry.clone());
+            is_indexed = is_indexed
+                && entry.is_some_and(|new| {
+                    self.index
+                        .extend(slot, old.as_ref().map(|old| &old.link), &new.link)
+                });
         }
-        self.index_links();
+        if !is_indexed {
+            let links = (0..).zip(&self.links);
+            self.index =
+                Index::new(links.filter_map(|(slot, entry)| Some((slot, &entry.as_ref()?.link))));
+        }
         self
     }
 
@@ -147,50 +151,6 @@ impl Forwarding {
         entry.vxlan = vxlan::header(self.vni);
         entry.sleeve = sleeve::Header::plain(self.me, link.peer.unwrap_or(self.me)).bytes();
         Some(entry)
-    }
-
-    fn index_links(&mut self) {
-        self.flood.clear();
-        self.by_source.clear();
-        self.by_peer.clear();
-        self.neighbours.clear();
-        // Current endpoints take precedence over additional source addresses.
-        for (slot, entry) in (0..).zip(&self.links) {
-            // The endpoint of a sleeve link may be a relay.
-            if let Some(LinkEntry { link, .. }) = entry.as_deref()
-                && link.encapsulation == Encapsulation::Vxlan
-            {
-                let ip = link.endpoint.ip().to_canonical();
-                if link.protection.allows_clear(ip) {
-                    self.by_source.entry(ip).or_insert(slot);
-                }
-                self.neighbours.insert(ip);
-            }
-        }
-        for (slot, entry) in (0..).zip(&self.links) {
-            let Some(LinkEntry { link, .. }) = entry.as_deref() else {
-                continue;
-            };
-            self.flood.push(slot);
-            let ip = link.endpoint.ip().to_canonical();
-            for source in &link.sources {
-                let source = source.to_canonical();
-                if link.protection.allows_clear(source) {
-                    self.by_source.entry(source).or_insert(slot);
-                }
-                self.neighbours.insert(source);
-            }
-            if let Protection::Trusted(address) = link.protection {
-                let address = address.to_canonical();
-                self.by_source.entry(address).or_insert(slot);
-            }
-            if let Some(peer) = link.peer {
-                self.by_peer.entry(peer).or_insert(slot);
-                self.neighbours.insert(ip);
-                let sleeve = link.sleeve.map(|sleeve| sleeve.ip().to_canonical());
-                self.neighbours.extend(sleeve);
-            }
-        }
     }
 
     /// Sets the bridge's addresses.
@@ -251,12 +211,12 @@ impl Forwarding {
 
     /// All links, for broadcasts.
     pub fn flood(&self) -> &[Slot] {
-        &self.flood
+        &self.index.flood
     }
 
     /// The link for VXLAN datagrams from this address, if they are allowed.
     pub fn source(&self, address: IpAddr) -> Option<Slot> {
-        self.by_source.get(&address.to_canonical()).copied()
+        self.index.by_source.get(&address.to_canonical()).copied()
     }
 
     /// Whether VXLAN may be sent to this address of a peer.
@@ -269,7 +229,7 @@ impl Forwarding {
 
     /// The link to a peer.
     pub fn peer(&self, peer: PeerId) -> Option<Slot> {
-        self.by_peer.get(&peer).copied()
+        self.index.by_peer.get(&peer).copied()
     }
 
     /// The link and address for relaying a sleeve datagram to a peer.
@@ -282,6 +242,6 @@ impl Forwarding {
 
     /// Whether this address belongs to a peer or a relay.
     pub fn is_neighbour(&self, address: IpAddr) -> bool {
-        self.neighbours.contains(&address.to_canonical())
+        self.index.neighbours.contains(&address.to_canonical())
     }
 }
