@@ -367,7 +367,7 @@ impl Datapath {
     }
 
     /// Replaces the links. MACs behind removed links are forgotten.
-    pub fn set_links(&self, links: &[Link]) {
+    pub fn set_links<'a>(&self, links: impl IntoIterator<Item = &'a Link>) {
         let macs = &self.shared.macs;
         self.links
             .replace(links, macs, |new| self.publish_links(new));
@@ -428,7 +428,14 @@ impl Datapath {
 
     /// The traffic of each link.
     pub fn links(&self) -> Vec<(Link, LinkTotals)> {
-        self.links.totals()
+        let mut all = Vec::with_capacity(self.link_count());
+        self.visit_links(|link, totals| all.push((link.clone(), totals)));
+        all
+    }
+
+    /// Like [`Self::links`], without copies. Links cannot change meanwhile.
+    pub fn visit_links(&self, visit: impl FnMut(&Link, LinkTotals)) {
+        self.links.visit(visit);
     }
 
     /// The traffic of links that are gone.

@@ -144,9 +144,9 @@ impl Links {
     }
 
     /// Replaces the links. Links that stay keep their slot and counters.
-    pub(super) fn replace(
+    pub(super) fn replace<'a>(
         &self,
-        links: &[Link],
+        links: impl IntoIterator<Item = &'a Link>,
         macs: &MacTable,
         publish: impl FnOnce(Forwarding),
     ) {
@@ -200,6 +200,7 @@ impl Links {
         publish: impl FnOnce(Forwarding),
     ) {
         let (mut entries, mut gone) = (Vec::new(), Vec::new());
+        let count = state.links.len();
         for key in changed {
             let sources = [&state.chosen, &state.inherited, &state.kernel];
             let link = sources.iter().find_map(|links| links.get(&key)).cloned();
@@ -226,11 +227,16 @@ impl Links {
                 }
             }
         }
-        let (resolver, groups) = (state.resolver(), state.group_table().into());
+        let has_other_slots = state.links.len() != count || !gone.is_empty();
+        let tables = has_other_slots.then(|| (state.resolver(), state.group_table().into()));
         publish(self.next(state, |last| {
-            last.with_links(entries)
-                .with_resolver(resolver)
-                .with_groups(groups)
+            match tables {
+                Some((resolver, groups)) => last
+                    .with_links(entries)
+                    .with_resolver(resolver)
+                    .with_groups(groups),
+                None => last.with_links(entries),
+            }
         }));
         for (key, slot) in gone {
             macs.forget_link(slot);
@@ -299,12 +305,10 @@ impl Links {
         self.lock().keys.clone()
     }
 
-    pub(super) fn totals(&self) -> Vec<(Link, LinkTotals)> {
-        self.lock()
-            .links
-            .values()
-            .map(|known| (known.link.clone(), known.counters.totals()))
-            .collect()
+    pub(super) fn visit(&self, mut visit: impl FnMut(&Link, LinkTotals)) {
+        for known in self.lock().links.values() {
+            visit(&known.link, known.counters.totals());
+        }
     }
 
     pub(super) fn gone(&self) -> BTreeMap<LinkKey, LinkTotals> {
@@ -321,8 +325,11 @@ impl Links {
 }
 
 /// Replaces links, and returns the keys of those that differ.
-fn replace_links(all: &mut BTreeMap<LinkKey, Link>, links: &[Link]) -> BTreeSet<LinkKey> {
-    let mut new: Vec<_> = links.iter().collect();
+fn replace_links<'a>(
+    all: &mut BTreeMap<LinkKey, Link>,
+    links: impl IntoIterator<Item = &'a Link>,
+) -> BTreeSet<LinkKey> {
+    let mut new = Vec::from_iter(links);
     new.sort_by_key(|link| link.key());
     let (mut new, mut added, mut changed) =
         (new.into_iter().peekable(), Vec::new(), BTreeSet::new());
@@ -461,9 +468,9 @@ mod tests {
         links.replace(&[], &macs, |_| ());
         assert_eq!(links.gone()[&key].too_big, 3);
         links.replace(&[link(1), link(2)], &macs, |_| ());
-        let totals = links.totals();
-        let totals = totals.iter().map(|(_, totals)| totals.too_big);
-        assert_eq!(totals.collect::<Vec<_>>(), [3, 0]);
+        let mut too_big = Vec::new();
+        links.visit(|_, totals| too_big.push(totals.too_big));
+        assert_eq!(too_big, [3, 0]);
         assert!(links.gone().is_empty());
     }
 

@@ -4,10 +4,11 @@
 //! would arrive twice or circulate (I3). Several sleeve links may lead to the same relay, because
 //! sleeve has a destination field.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use foldhash::{HashSet, HashSetExt};
 use wire::link::canonical;
 use wire::{Encapsulation, Link, PeerId, PeerName};
 
@@ -125,13 +126,21 @@ impl LinkTable {
 
     /// The links, ordered by key.
     pub fn links(&self) -> Vec<Link> {
-        let mut links: Vec<_> = self.peer_links().collect();
-        links.extend(self.vteps().into_iter().filter_map(|(_, used)| match used {
-            VtepUse::Link(link) => Some(link),
-            VtepUse::LeftOut(_) => None,
-        }));
+        let mut links: Vec<_> = self
+            .peer_links()
+            .cloned()
+            .chain(self.vtep_links())
+            .collect();
         links.sort_by_key(Link::key);
         links
+    }
+
+    /// The links to VTEPs.
+    pub fn vtep_links(&self) -> Vec<Link> {
+        Vec::from_iter(self.vteps().into_iter().filter_map(|(_, used)| match used {
+            VtepUse::Link(link) => Some(link),
+            VtepUse::LeftOut(_) => None,
+        }))
     }
 
     /// The VTEPs and whether each has a link.
@@ -168,13 +177,15 @@ impl LinkTable {
         self.peers.get(&id).map(|(name, _)| name)
     }
 
+    /// The links to peers.
+    ///
     /// If two peers have the same endpoint, only one gets a link. This happens when a node returns
     /// with a new identity, until the mesh removes the old one.
-    fn peer_links(&self) -> impl Iterator<Item = Link> {
+    pub fn peer_links(&self) -> impl Iterator<Item = &Link> {
         let mut taken = HashSet::with_capacity(self.peers.len());
         self.peers.values().filter_map(move |(_, link)| {
             let free = vxlan_endpoint(link).is_none_or(|endpoint| taken.insert(endpoint));
-            (free && !self.is_own(link.endpoint)).then(|| link.clone())
+            (free && !self.is_own(link.endpoint)).then_some(link)
         })
     }
 

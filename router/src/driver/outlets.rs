@@ -130,7 +130,8 @@ impl Unpublished {
             },
         );
         if links {
-            forwarder.with(|datapath| datapath.set_links(&node.links().links()));
+            let vteps = node.links().vtep_links();
+            forwarder.with(|datapath| datapath.set_links(node.links().peer_links().chain(&vteps)));
         }
         if !groups.is_empty() {
             forwarder.with(|datapath| datapath.set_groups(groups));

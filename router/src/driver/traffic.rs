@@ -1,11 +1,12 @@
 //! Traffic on each link since the last call. The mesh sends more probes on links that carry
 //! traffic.
 
-use std::collections::BTreeMap;
+use std::mem::take;
 use std::time::Duration;
 
 use datapath::Datapath;
 use fastpath::LinkTotals;
+use foldhash::HashMap;
 use hostnet::nft::Counted;
 use mesh::links::{Activity, LinkInput};
 use wire::{Link, PeerId};
@@ -34,10 +35,11 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
         if self.forwarder.with(Datapath::stalled_for) == Some(Duration::MAX) {
             return Err(Ended::DataPath.into());
         }
-        if let Some(totals) = self.forwarder.with(Datapath::links) {
-            for input in self.traffic.since(totals, &self.by_kernel) {
-                self.node.tell_links(input).await;
-            }
+        self.forwarder.with(|datapath| {
+            datapath.visit_links(|link, totals| self.traffic.note(link, totals, &self.by_kernel))
+        });
+        for input in self.traffic.finish() {
+            self.node.tell_links(input).await;
         }
         Ok(Vec::new())
     }
@@ -46,43 +48,59 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
 /// Previous totals of each link.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    seen: BTreeMap<PeerId, (LinkTotals, [u64; 2])>,
+    seen: HashMap<PeerId, Seen>,
+    activity: Vec<Activity>,
+    heard: Vec<PeerId>,
+    too_big: Vec<LinkInput>,
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    /// Frames sent and received, also by the kernel.
+    all: [u64; 2],
+    rx_frames: u64,
+    too_big: u64,
+    /// Whether the link was noted in this pass.
+    is_noted: bool,
 }
 
 impl Traffic {
-    /// What has happened since the previous totals, with what the kernel has forwarded itself.
-    pub(crate) fn since(
-        &mut self,
-        totals: Vec<(Link, LinkTotals)>,
-        by_kernel: impl Fn(PeerId) -> [Counted; 2],
-    ) -> Vec<LinkInput> {
-        let mut seen = Vec::with_capacity(totals.len());
-        let (mut activity, mut heard, mut inputs) = (Vec::new(), Vec::new(), Vec::new());
-        for (link, now) in totals {
-            let Some(id) = link.peer else {
-                continue;
-            };
-            let [sent, received] = by_kernel(id);
-            let all = [
-                now.addressed() + sent.packets,
-                now.rx_frames + received.packets,
-            ];
-            seen.push((id, (now, all)));
-            // A new link counts from zero.
-            let (then, all_then) = self.seen.get(&id).copied().unwrap_or_default();
-            let [sent, received] = [0, 1].map(|way| all[way].saturating_sub(all_then[way]));
-            if sent > 0 || received > 0 {
-                activity.push(Activity { id, sent, received });
-            }
-            if now.rx_frames > then.rx_frames {
-                heard.push(id);
-            }
-            if now.too_big > then.too_big {
-                let encapsulation = link.encapsulation;
-                inputs.push(LinkInput::TooBig { id, encapsulation });
-            }
+    /// Compares a link's totals with the previous ones, with what the kernel has forwarded itself.
+    fn note(&mut self, link: &Link, now: LinkTotals, by_kernel: impl Fn(PeerId) -> [Counted; 2]) {
+        let Some(id) = link.peer else {
+            return;
+        };
+        let [sent, received] = by_kernel(id);
+        let all = [
+            now.addressed() + sent.packets,
+            now.rx_frames + received.packets,
+        ];
+        let seen = Seen {
+            all,
+            rx_frames: now.rx_frames,
+            too_big: now.too_big,
+            is_noted: true,
+        };
+        // A new link counts from zero.
+        let then = self.seen.insert(id, seen).unwrap_or_default();
+        let [sent, received] = [0, 1].map(|way| all[way].saturating_sub(then.all[way]));
+        if sent > 0 || received > 0 {
+            self.activity.push(Activity { id, sent, received });
         }
-        self.seen = seen.into_iter().collect();
+        if now.rx_frames > then.rx_frames {
+            self.heard.push(id);
+        }
+        if now.too_big > then.too_big {
+            let encapsulation = link.encapsulation;
+            self.too_big.push(LinkInput::TooBig { id, encapsulation });
+        }
+    }
+
+    /// Ends a pass over all links, and returns what has happened since the last one.
+    fn finish(&mut self) -> Vec<LinkInput> {
+        self.seen.retain(|_, seen| take(&mut seen.is_noted));
+        let (activity, heard) = (take(&mut self.activity), take(&mut self.heard));
+        let mut inputs = take(&mut self.too_big);
         inputs.extend((!activity.is_empty()).then_some(LinkInput::Activity(activity)));
         inputs.extend((!heard.is_empty()).then_some(LinkInput::Heard(heard)));
         inputs
@@ -101,7 +119,8 @@ mod tests {
         let (mut traffic, mut totals) = (Traffic::default(), LinkTotals::default());
         let mut since = |totals, by_kernel: [u64; 2]| {
             let counted = by_kernel.map(|packets| Counted { packets, bytes: 0 });
-            traffic.since(vec![(link.clone(), totals)], |_| counted)
+            traffic.note(&link, totals, |_| counted);
+            traffic.finish()
         };
         totals.tx_frames = 5;
         assert_eq!(since(totals, [0, 0]), [activity(5, 0)]);
