@@ -77,6 +77,8 @@ pub struct Keys {
     vault: Option<Vault>,
     /// Since when some keys are inherited.
     inherited: Option<Instant>,
+    /// When the use of all keys was last read.
+    read: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -148,8 +150,13 @@ impl PeerKeys {
         let mut opening = self.opening.iter().map(|held| Arc::clone(&held.key));
         let sealing = self.sealing.as_ref().map(|held| Arc::clone(&held.key));
         let slots = std::array::from_fn(|_| opening.next());
-        handle.sealer(id).set(sealing, slots);
-        if self.sealing.is_some() {
+        let sealer = handle.sealer(id);
+        let last = sealer.sealing();
+        let is_new = sealing
+            .as_ref()
+            .is_some_and(|key| last.is_none_or(|last| !Arc::ptr_eq(key, &last)));
+        sealer.set(sealing, slots);
+        if is_new {
             handle.resume(id);
         }
         self.sealing.is_some() || !self.opening.is_empty()
@@ -167,6 +174,7 @@ impl Keys {
         peers.retain(|id, keys| keys.publish(*id, &handle));
         Self {
             inherited: (!peers.is_empty()).then(Instant::now),
+            read: Instant::now(),
             handle,
             peers,
             vault,
@@ -199,9 +207,8 @@ impl Keys {
         self.peers.keys().copied()
     }
 
-    /// The sessions that were used since the last call.
+    /// The sessions that were used since the last reading. With many peers, not every call reads.
     pub(super) fn active(&mut self) -> Vec<ActiveSession> {
-        self.handle.tidy();
         if self
             .inherited
             .is_some_and(|since| since.elapsed() >= INHERITED)
@@ -209,6 +216,11 @@ impl Keys {
             self.end_inherited();
         }
         let mut active = Vec::new();
+        if self.read.elapsed() < node::pace(self.peers.len()) * 2 {
+            return active;
+        }
+        self.read = Instant::now();
+        self.handle.tidy();
         for (id, keys) in &mut self.peers {
             let sealed = keys.sealing.as_ref().map_or(0, |held| {
                 held.key.sealed_if_changed().unwrap_or(keys.sealed)
