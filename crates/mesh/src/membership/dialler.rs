@@ -26,17 +26,22 @@ use table::DialTable;
 
 /// Unreachable peers to dial at once, at most.
 const TURN: usize = 8;
+/// More new peers than this between two choices of neighbours suggest that further ones follow.
+const ARRIVING: usize = 64;
 
 /// Decides what to dial, and when.
 #[derive(Debug)]
 pub(crate) struct Dialler {
     table: DialTable,
+    /// The size of the mesh at the last attempt to choose neighbours.
+    last_size: usize,
 }
 
 impl Dialler {
     pub(crate) fn new(me: PeerId) -> Self {
         Self {
             table: DialTable::new(me),
+            last_size: 0,
         }
     }
 
@@ -522,6 +527,12 @@ impl Dialler {
     pub(crate) fn choose(&mut self, core: &mut Core, now: Duration) {
         if core.has_left() {
             return;
+        }
+        // While a large roster arrives, each choice would replace the last one.
+        let (size, before) = (core.roster.size(), self.last_size);
+        self.last_size = size;
+        if size > before + (before / 16).max(ARRIVING) {
+            return core.schedule_choice(now);
         }
         let table = &self.table;
         let failed = |id: PeerId| {
