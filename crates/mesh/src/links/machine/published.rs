@@ -29,26 +29,26 @@ impl Links {
     }
 
     pub(super) fn publish_reach(&mut self, now: Duration) {
-        let (mut reached, mut missed) = (BTreeSet::new(), BTreeSet::<PeerId>::new());
+        let (mut reached, mut missed) = (Vec::new(), BTreeSet::<PeerId>::new());
         let mut later = None;
         for (id, peer) in &self.peers {
             match misses(peer, now) {
                 Some(from) if from > now => {
-                    reached.insert(*id);
+                    reached.push(*id);
                     later = Some(later.map_or(from, |later: Duration| later.min(from)));
                 }
                 Some(_) => {
                     missed.insert(*id);
                 }
                 None => {
-                    reached.insert(*id);
+                    reached.push(*id);
                 }
             }
         }
         if let Some(later) = later {
             self.timers.bring_forward(Timer::Reach, later);
         }
-        let reach = Reach::new(&reached, &missed);
+        let reach = Reach::new(&BTreeSet::from_iter(reached), &missed);
         if reach != self.reach {
             self.reach = reach.clone();
             self.reach_published = Some(now);
