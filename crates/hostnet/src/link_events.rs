@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
 
+use crate::Netlink;
 use crate::netlink::socket::Socket;
 
 /// Most notifications that are read at once. The others stay queued.
@@ -38,7 +39,8 @@ impl LinkEvents {
         Self(Socket::open(NETLINK_ROUTE, 0)?).with_routes()
     }
 
-    fn with_routes(self) -> io::Result<Self> {
+    /// Adds routes and routing rules.
+    pub fn with_routes(self) -> io::Result<Self> {
         for group in [
             libc::RTNLGRP_IPV4_ROUTE,
             libc::RTNLGRP_IPV6_ROUTE,
@@ -53,7 +55,17 @@ impl LinkEvents {
     /// Discards the queued notifications. Returns whether there were any, or may have been: the
     /// kernel drops them if the queue is full.
     pub fn take(&self) -> bool {
-        (0..BATCH).take_while(|_| self.0.discard()).count() > 0
+        self.take_except(None)
+    }
+
+    /// Like [`Self::take`], but the routes and rules that this socket has changed do not count.
+    pub fn take_of_others(&self, own: &Netlink) -> bool {
+        self.take_except(own.socket.port())
+    }
+
+    fn take_except(&self, port: Option<u32>) -> bool {
+        let causes = (0..BATCH).map_while(|_| self.0.discard());
+        causes.filter(|cause| Some(*cause) != port).count() > 0
     }
 }
 

@@ -26,7 +26,7 @@ use crate::sockaddr::field;
 /// A netlink route socket in the namespace of the thread that opened it.
 #[derive(Debug)]
 pub struct Netlink {
-    socket: Socket,
+    pub(crate) socket: Socket,
     /// Sequence number of the last request, which is repeated in its replies.
     sequence: u32,
     request: Vec<u8>,

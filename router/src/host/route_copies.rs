@@ -9,13 +9,15 @@ use std::time::{Duration, Instant};
 
 use hostnet::route::NextHops;
 use hostnet::rule::AnyRule;
-use hostnet::{Netlink, NetlinkError};
+use hostnet::{LinkEvents, Netlink, NetlinkError};
 
 use crate::host::PROTOCOL;
 use crate::rules::IpFamily;
 
 /// Shortest time between two comparisons of all routes, for each peer.
 const PACE: Duration = Duration::from_millis(5);
+/// The longest one. The kernel does not report every change, such as that of a next-hop object.
+const RESYNC: Duration = Duration::from_millis(60);
 
 /// The packets that take the copies.
 #[derive(Debug, Clone, Copy)]
@@ -69,7 +71,12 @@ pub struct RouteCopies {
     table: u32,
     /// For each peer, the table from which its route is copied.
     origins: BTreeMap<IpAddr, Option<u32>>,
-    next_comparison: Instant,
+    /// When all routes were last compared, and how many.
+    compared: (Instant, u32),
+    /// Without this socket, the routes may always have changed.
+    events: Option<LinkEvents>,
+    /// Whether an interface, address, route or rule may have changed since that comparison.
+    is_stale: bool,
     has_warned: bool,
 }
 
@@ -84,20 +91,32 @@ impl RouteCopies {
                 Traffic::Pods => pod_table(bridge),
             },
             origins: BTreeMap::new(),
-            next_comparison: Instant::now(),
+            compared: (Instant::now(), 0),
+            events: LinkEvents::open().and_then(LinkEvents::with_routes).ok(),
+            is_stale: true,
             has_warned: false,
         }
     }
 
     /// Follows the host's routes to these peers. Without a copy, packets take the original.
     pub fn keep(&mut self, netlink: &mut Netlink, peers: &BTreeSet<IpAddr>) {
-        let compares_all = Instant::now() >= self.next_comparison;
+        self.is_stale |= self
+            .events
+            .as_ref()
+            .is_none_or(|events| events.take_of_others(netlink));
+        let (at, count) = self.compared;
+        let compares_all = at.elapsed() >= if self.is_stale { PACE } else { RESYNC } * count;
+        if !compares_all && !self.is_stale && self.origins.keys().eq(peers) {
+            return;
+        }
         let copied = self.keep_routes(netlink, peers, compares_all);
         let result = copied.and(self.keep_rules(netlink));
         if let (Err(error), false) = (&result, self.has_warned) {
             tracing::warn!(%error, table = self.table, "cannot copy the routes to other nodes");
         }
         self.has_warned = result.is_err() || self.has_warned && !compares_all;
+        let has_surplus = self.origins.len() > peers.len();
+        self.is_stale = result.is_err() || has_surplus || self.is_stale && !compares_all;
     }
 
     fn keep_routes(
@@ -111,7 +130,7 @@ impl RouteCopies {
             copies = netlink.host_routes(self.table)?;
             self.origins.clear();
             let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
-            self.next_comparison = Instant::now() + PACE * count;
+            self.compared = (Instant::now(), count);
         }
         let (mut result, mut mtus) = (Ok(()), pods::Mtus::default());
         let known = self.origins.keys().copied().collect();
@@ -219,6 +238,11 @@ mod tests {
     use super::*;
     use crate::host::tests::{in_namespace, shell};
 
+    /// A comparison is allowed, but none is due by itself.
+    fn only_on_events() -> (Instant, u32) {
+        (Instant::now() - PACE * 200, 200)
+    }
+
     #[test]
     #[ignore = "needs namespaces: .ci/test"]
     fn copies_follow_every_kind_of_route_and_leave_nothing() {
@@ -257,7 +281,7 @@ mod tests {
                 ] {
                     let fill = |text: &str| text.replace("PEER", peer).replace("NET", net);
                     shell(&format!("{ip} {}", fill(change)));
-                    routes.next_comparison = Instant::now();
+                    routes.compared = only_on_events();
                     routes.keep(&mut netlink, &peers);
                     let get = format!("{ip} route get fibmatch {peer} ipproto udp dport 6786 || :");
                     let taken = shell(&get);
@@ -274,6 +298,27 @@ mod tests {
                 delete(&mut netlink, table).unwrap();
                 let left = shell(&format!("{ip} rule; {ip} route show table all"));
                 assert!(!left.contains(&table.to_string()), "{left}");
+            }
+        });
+    }
+
+    #[test]
+    #[ignore = "needs namespaces: .ci/test"]
+    fn new_peer_needs_no_comparison_of_the_others() {
+        in_namespace("new-copies", || {
+            shell("ip link set lo up && ip route add 198.18.0.0/24 dev lo");
+            let mut netlink = Netlink::open().unwrap();
+            let (port, listen) = (6786, [0; 16].into());
+            let mut routes = RouteCopies::new("br", Traffic::Vxlan { port, listen });
+            let mut peers = BTreeSet::new();
+            routes.keep(&mut netlink, &peers);
+            for last in 1..5 {
+                let compared = only_on_events();
+                routes.compared = compared;
+                peers.insert([198, 18, 0, last].into());
+                routes.keep(&mut netlink, &peers);
+                assert_eq!(routes.compared, compared);
+                assert!(netlink.host_routes(routes.table).unwrap().keys().eq(&peers));
             }
         });
     }
@@ -318,12 +363,12 @@ mod tests {
                 ),
             ] {
                 shell(&format!("ip {change}"));
-                routes.next_comparison = Instant::now();
+                routes.compared = only_on_events();
                 routes.keep(&mut netlink, &nodes.into());
                 assert_eq!(["iif br", ""].map(mtu), expected, "{change}");
             }
             shell("echo 1300 > /proc/sys/net/ipv6/conf/eth0/mtu");
-            routes.next_comparison = Instant::now();
+            routes.compared = only_on_events();
             routes.keep(&mut netlink, &nodes.into());
             let left = shell("ip -6 rule; ip -6 route show table all");
             assert!(!left.contains(&routes.table.to_string()), "{left}");

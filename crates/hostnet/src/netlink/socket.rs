@@ -109,10 +109,24 @@ impl Socket {
         }))
     }
 
-    /// Discards the next datagram, or the report of an overflow. Returns whether there was one.
-    pub(crate) fn discard(&self) -> bool {
-        let read = retry(|| self.inner.recv(&mut &mut [0][..], libc::MSG_DONTWAIT));
-        read.as_ref().err().is_none_or(is_overflow)
+    /// Discards the next datagram, or the report of an overflow. Returns the port of the socket whose
+    /// request has caused it, or 0.
+    pub(crate) fn discard(&self) -> Option<u32> {
+        // The port ends the header (netlink(7)).
+        let mut header = [0; 16];
+        let read = retry(|| self.inner.recv(&mut &mut header[..], libc::MSG_DONTWAIT));
+        let [.., a, b, c, d] = header;
+        read.as_ref()
+            .err()
+            .is_none_or(is_overflow)
+            .then_some(u32::from_ne_bytes([a, b, c, d]))
+    }
+
+    /// The port, once the socket has one.
+    pub(crate) fn port(&self) -> Option<u32> {
+        let mut address = SocketAddr::new(0, 0);
+        self.inner.get_address(&mut address).ok()?;
+        Some(address.port_number()).filter(|port| *port != 0)
     }
 }
 

@@ -575,7 +575,7 @@ impl Nft {
             Err(NftError::of(operation, fault))
         });
         // Each message that fails has a reply. These would leave no room for the next request's.
-        while outcome.is_err() && self.socket.discard() {}
+        while outcome.is_err() && self.socket.discard().is_some() {}
         outcome
     }
 }
