@@ -184,14 +184,35 @@ pub fn add_frames(totals: &mut [Counted; 2], counted: &[Counted; 2], extra: i64)
     }
 }
 
-/// Logs the paths whose next hop has changed.
-pub fn log_changes(hop: NextHop, before: &BTreeMap<PeerId, View>, now: &BTreeMap<PeerId, View>) {
-    for (id, now) in now {
+/// Replaces the views in place, and logs the paths whose next hop has changed. `new` is ordered by
+/// identity.
+pub fn replace_views(
+    hop: NextHop,
+    all: &mut BTreeMap<PeerId, View>,
+    new: impl IntoIterator<Item = (PeerId, View)>,
+) {
+    let log = |before: Option<NextHop>, now: &View| {
         let (peer, path) = (&now.name, hop.as_str());
-        match (before.get(id).and_then(|old| old.hop), now.hop) {
+        match (before, now.hop) {
             (None, Some(_)) => tracing::info!(%peer, path, "kernel path up"),
             (Some(_), None) => tracing::info!(%peer, path, reason = now.reason, "kernel path down"),
             (None, None) | (Some(_), Some(_)) => {}
         }
-    }
+    };
+    let (mut new, mut added) = (new.into_iter().peekable(), Vec::new());
+    all.retain(|id, old| {
+        added.extend(std::iter::from_fn(|| new.next_if(|(next, _)| next < id)));
+        let Some((_, view)) = new.next_if(|(next, _)| next == id) else {
+            return false;
+        };
+        log(old.hop, &view);
+        *old = view;
+        true
+    });
+    all.extend(
+        added
+            .into_iter()
+            .chain(new)
+            .inspect(|(_, view)| log(None, view)),
+    );
 }

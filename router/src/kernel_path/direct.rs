@@ -22,7 +22,7 @@ use crate::connectivity::watch::Own;
 use crate::driver::NodeView;
 use crate::kernel_path::paths::{Facts, HopState, Output};
 use crate::kernel_path::routes::KernelRoutes;
-use crate::kernel_path::{Carried, Paths, Report, Table, add_frames, log_changes};
+use crate::kernel_path::{Carried, Paths, Report, Table, add_frames, replace_views};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::route_counters::Totals;
 use crate::rules::{IpFamily, PeerRoutes, peer_routes};
@@ -344,8 +344,7 @@ impl Keeper<'_> {
                 let mut views = paths.views(now);
                 views.retain(|_, view| is_wanted || view.hop.is_some());
                 let before = &mut report.routed[IpFamily::from(*range) as usize];
-                log_changes(NextHop::Direct, before, &views);
-                *before = views;
+                replace_views(NextHop::Direct, before, views);
             }
         });
         if is_check {

@@ -360,10 +360,11 @@ impl Switch {
     }
 
     /// The path to each peer.
-    pub fn views(&self, now: Duration) -> BTreeMap<PeerId, View> {
+    pub fn views(&self, now: Duration) -> impl Iterator<Item = (PeerId, View)> {
         let (port, suspended) = (self.port, self.suspended.as_deref());
-        let view = |(id, peer): (&PeerId, &Path)| Some((*id, peer.view(port, suspended, now)?));
-        self.peers.iter().filter_map(view).collect()
+        let view =
+            move |(id, peer): (&PeerId, &Path)| Some((*id, peer.view(port, suspended, now)?));
+        self.peers.iter().filter_map(view)
     }
 }
 

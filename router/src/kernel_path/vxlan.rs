@@ -27,7 +27,7 @@ use crate::host::preflight::listen_address;
 use crate::kernel_path::device::{Devices, Kept};
 use crate::kernel_path::fdb::{Mirror, Plan, is_probing};
 use crate::kernel_path::switch::{Change, Members};
-use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, log_changes};
+use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, replace_views};
 use crate::rules::firewall::Blocked;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, SwitchedPeers};
@@ -212,9 +212,11 @@ pub(crate) async fn keep(
         forwarder,
         host,
     } = channels;
-    let mut routes = match LinkEvents::of_routes().and_then(Readable::new) {
-        Ok(routes) => routes,
-        Err(error) => {
+    let routes = LinkEvents::of_routes().and_then(Readable::new);
+    let interfaces = LinkEvents::open().and_then(LinkEvents::with_routes);
+    let (mut routes, interfaces) = match (routes, interfaces) {
+        (Ok(routes), Ok(interfaces)) => (routes, interfaces),
+        (Err(error), _) | (_, Err(error)) => {
             tracing::error!(%error, "cannot follow the host's routes");
             return "the kernel path";
         }
@@ -228,8 +230,9 @@ pub(crate) async fn keep(
         host,
         kernel,
         report,
+        interfaces,
         blocked: [None, None],
-        owners: BTreeMap::new(),
+        former: BTreeMap::new(),
         carried: Carried::new(),
         joined: BTreeSet::new(),
         is_dirty: true,
@@ -301,10 +304,12 @@ struct Keeper {
     host: Shared<Host>,
     kernel: KernelSwitch,
     report: watch::Sender<Arc<Report>>,
+    /// Shows whether a device may need a repair.
+    interfaces: LinkEvents,
     /// The firewall that drops the frames of each device.
     blocked: [Option<Blocked>; 2],
-    /// The peer of each address at the last turn.
-    owners: BTreeMap<IpAddr, PeerId>,
+    /// The peers that addresses have had since the counters were last read.
+    former: BTreeMap<IpAddr, PeerId>,
     carried: Carried,
     /// The peers that have come into use since the last turn.
     joined: BTreeSet<PeerId>,
@@ -383,7 +388,10 @@ impl Keeper {
                 .set_switched(self.kernel.for_rules())
                 .await;
         }
-        if is_refresh || !self.kernel.members.admitted.is_empty() {
+        let may_differ = self.interfaces.take()
+            || has_read
+            || self.handles.conditions.has(Trouble::PacketRules, "");
+        if is_refresh || may_differ && !self.kernel.members.admitted.is_empty() {
             self.keep_devices(is_refresh || has_read).await;
         }
         if is_refresh {
@@ -478,6 +486,7 @@ impl Keeper {
         let before = std::mem::replace(&mut kernel.members, kernel.switch.members());
         let grown = kernel.members.growth(&before, &mut kernel.by_source);
         if grown.is_none() {
+            self.former.append(&mut kernel.by_source);
             kernel.by_source = kernel.members.by_source();
         }
         if !self.handles.rules.set_switched(kernel.for_rules()).await {
@@ -517,7 +526,17 @@ impl Keeper {
         let admitted = || kernel.by_source.keys().chain(&kernel.routing);
         // A fault admits nobody, and only another attempt shows that it is over.
         let has_fault = |underlay| kernel.kept.faults[underlay as usize].is_some();
-        let is_needed = |underlay: IpFamily| admitted().any(|at| underlay.has(*at));
+        // IPv4 comes first, so the two ends show both families.
+        let ends = [
+            kernel.by_source.keys().next(),
+            kernel.by_source.keys().next_back(),
+        ];
+        let is_needed = |underlay: IpFamily| {
+            ends.into_iter()
+                .flatten()
+                .chain(&kernel.routing)
+                .any(|at| underlay.has(*at))
+        };
         let up = IpFamily::ALL.map(|family| has_rules && (is_needed(family) || has_fault(family)));
         // It falls when the last pod with a former MTU ends.
         let mtu = self.host.blocking(|host| host.port_mtu()).await;
@@ -608,13 +627,13 @@ impl Keeper {
     async fn count(&mut self, next: Duration) {
         let kernel = &mut self.kernel;
         self.carried.retain(|id, _| kernel.switch.knows(*id));
-        let last_owners = std::mem::replace(&mut self.owners, kernel.by_source.clone());
+        let former = std::mem::take(&mut self.former);
         if kernel.members.used.is_empty() {
             return;
         }
         for (network, counted) in self.handles.rules.carried(NextHop::Vxlan).await {
             let address = network.addr();
-            let owner = self.owners.get(&address).or(last_owners.get(&address));
+            let owner = kernel.by_source.get(&address).or(former.get(&address));
             if let Some(id) = owner.filter(|_| counted != <[Counted; 2]>::default()) {
                 let outer = Encapsulation::Vxlan.overhead(address, false);
                 let extra = i64::from(outer) - wire::ethernet::HEADER_LEN as i64;
@@ -632,8 +651,7 @@ impl Keeper {
         let views = self.kernel.switch.views(self.kernel.now());
         self.report.send_modify(|report| {
             let report = Arc::make_mut(report);
-            log_changes(NextHop::Vxlan, &report.switched, &views);
-            report.switched = views;
+            replace_views(NextHop::Vxlan, &mut report.switched, views);
             report.carried[NextHop::Vxlan as usize].clone_from(&self.carried);
             report.counters = self.kernel.mirror.counters;
         });

@@ -5,6 +5,7 @@
 //! at the same time.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use control::AttachmentRef;
 use hostnet::netlink::Netlink;
@@ -353,8 +354,17 @@ impl RulesKeeper {
             ),
             NextHop::Vxlan => (
                 SWITCHED,
-                switched.used.keys().map(|at| (*at, (*at).into())).collect(),
+                switched
+                    .sample()
+                    .used
+                    .keys()
+                    .map(|at| (*at, (*at).into()))
+                    .collect(),
             ),
+        };
+        let network = |first: IpAddr| match hop {
+            NextHop::Direct => firsts.get(&first).copied(),
+            NextHop::Vxlan => switched.used.contains_key(&first).then(|| first.into()),
         };
         let is_used = |family: &IpFamily| firsts.keys().any(|first| family.has(*first));
         let mut now = <[ByElement; 2]>::default();
@@ -364,7 +374,7 @@ impl RulesKeeper {
                 counted.extend(nft.counted_by_address(Family::Inet, &table, &family.name(set))?);
             }
         }
-        self.carried[hop as usize].add(|first| firsts.get(&first).copied(), now);
+        self.carried[hop as usize].add(network, now);
         Ok(())
     }
 

@@ -155,7 +155,7 @@ impl Node {
 
     /// The paths by the device, and the direct routes.
     pub(super) fn views(&self, now: Duration) -> [BTreeMap<PeerId, View>; 2] {
-        [self.switch.views(now), self.paths.views(now)]
+        [self.switch.views(now).collect(), self.paths.views(now)]
     }
 
     pub(super) fn tick(&mut self, is_busy: impl Fn(usize) -> bool, now: Duration) {

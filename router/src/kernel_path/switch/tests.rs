@@ -168,7 +168,9 @@ impl World {
     }
 
     fn reason(&mut self, n: usize) -> String {
-        let view = self.call(n, |switch, now| switch.views(now).remove(&id(1 - n)));
+        let view = self.call(n, |switch, now| {
+            BTreeMap::from_iter(switch.views(now)).remove(&id(1 - n))
+        });
         view.flatten().unwrap().reason.unwrap_or_default()
     }
 }
