@@ -157,12 +157,14 @@ impl InstalledTables {
     /// # Errors
     /// The kernel refuses. [`restore`](Self::restore) may then succeed.
     pub fn try_change(&mut self, tables: &[Table], of_large: Vec<Step>) -> Result<(), NftError> {
-        let steps = tables
-            .iter()
-            .flat_map(|table| plan(self.last_seen.get(&table.reference()), table));
-        let steps: Vec<_> = of_large.into_iter().chain(steps).collect();
+        let (mut steps, mut changed) = (of_large, Vec::new());
+        for table in tables {
+            let of_table = plan(self.last_seen.get(&table.reference()), table);
+            changed.extend((!of_table.is_empty()).then_some(table));
+            steps.extend(of_table);
+        }
         self.nft.apply(&steps)?;
-        self.remember(tables);
+        self.remember(changed);
         Ok(())
     }
 
@@ -183,7 +185,7 @@ impl InstalledTables {
         Ok(!steps.is_empty())
     }
 
-    fn remember(&mut self, tables: &[Table]) {
+    fn remember<'a>(&mut self, tables: impl IntoIterator<Item = &'a Table>) {
         for table in tables {
             let mut seen = table.as_observed();
             for (_, set) in seen

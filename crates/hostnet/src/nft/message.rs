@@ -181,7 +181,8 @@ impl Attributes<'_> {
 
 /// Builds attributes without a message.
 pub(super) fn attributes(build: impl FnOnce(&mut Attributes<'_>)) -> Vec<u8> {
-    let mut bytes = Vec::new();
+    // Most rules fit.
+    let mut bytes = Vec::with_capacity(1000);
     build(&mut Attributes(&mut bytes));
     bytes
 }
