@@ -63,7 +63,7 @@ fn cluster() -> Cluster {
             Arc::new(Pod {
                 namespace: (index % NAMESPACES).to_string(),
                 name: index.to_string(),
-                node: (index / (PODS / NODES)).to_string(),
+                node: (index / (PODS / NODES)).to_string().into(),
                 addresses: vec![IpAddr::V4((0x0a20_0000 + index).into())],
                 labels: Arc::new(labels(&[("app", index / NAMESPACES % 4), ("pod", index)])),
                 ports: Vec::new(),

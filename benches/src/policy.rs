@@ -241,7 +241,7 @@ fn cluster(count: u32) -> Cluster {
     let pod = |number: u32| Pod {
         namespace: (number % namespaces).to_string(),
         name: number.to_string(),
-        node: (number / (LOCAL + 1)).to_string(),
+        node: (number / (LOCAL + 1)).to_string().into(),
         addresses: vec![address(number).into()],
         labels: Arc::new(Labels::from([("pod".to_owned(), number.to_string())])),
         ports: Vec::new(),

@@ -303,7 +303,7 @@ impl Snapshot {
         let others = peers.values().rev().flat_map(|peer| &peer.pods);
         let others = others.filter(|pod| self.is_credible(pod)).cloned();
 
-        let has_one = |node: &NodeFacts| {
+        let has_one = |node: &Arc<NodeFacts>| {
             node.addresses
                 .iter()
                 .any(|has| addresses.contains(&has.address))
@@ -346,7 +346,7 @@ impl Snapshot {
         Pod {
             namespace: pod.pod.namespace.clone(),
             name: pod.pod.name.clone(),
-            node: self.node.to_string(),
+            node: self.node.as_str().into(),
             addresses: pod.interface.addresses.clone(),
             labels: Arc::new(labels),
             ports,

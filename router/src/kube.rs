@@ -28,6 +28,7 @@ mod own_pods;
 pub(crate) mod proxy;
 mod secret;
 mod services;
+pub(crate) mod slim_node;
 mod watch;
 
 use std::time::Duration;

@@ -111,11 +111,6 @@ impl Policies {
         self.cluster_of(&self.inventory.snapshot(), &self.manifests, false)
     }
 
-    /// The same, with the policies that are only audited.
-    pub fn cluster_with_audited(&self) -> Cluster {
-        self.cluster_of(&self.inventory.snapshot(), &self.manifests, true)
-    }
-
     /// What the verdicts between these addresses depend on.
     pub fn cluster_around(&self, addresses: &BTreeSet<IpAddr>, audited: bool) -> Cluster {
         let inventory = self.inventory.snapshot();

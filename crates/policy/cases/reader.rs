@@ -171,7 +171,7 @@ impl Template {
             cluster.pods.push(Arc::new(Pod {
                 namespace: namespace.to_owned(),
                 name: pod.to_owned(),
-                node: format!("node{}", index % 2),
+                node: format!("node{}", index % 2).into(),
                 addresses: vec![format!("10.32.0.{}", 10 + index).parse().unwrap()],
                 labels: Arc::new(self.pods.get(name).unwrap_or(labels).clone()),
                 ports: ports.clone(),

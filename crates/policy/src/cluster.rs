@@ -40,7 +40,7 @@ pub struct Pod {
     /// The name, unique in the namespace.
     pub name: String,
     /// The name of the node that runs it.
-    pub node: String,
+    pub node: Arc<str>,
     /// One address of each family.
     pub addresses: Vec<IpAddr>,
     /// The pod's own labels, without those of its namespace.

@@ -63,7 +63,7 @@ impl Cluster {
         let local: Vec<_> = owners
             .iter()
             .filter_map(|(address, owner)| match owner {
-                Owner::Pod(pod) if pod.node == node => Some((*address, *pod)),
+                Owner::Pod(pod) if *pod.node == *node => Some((*address, *pod)),
                 _ => None,
             })
             .collect();

@@ -40,7 +40,7 @@ fn cluster() -> Cluster {
         cluster.pods.push(Arc::new(Pod {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            node: format!("node{}", index % 2),
+            node: format!("node{}", index % 2).into(),
             addresses: vec![address(name)],
             labels: Arc::new(match name {
                 "dns" => labels(&[("app", name), ("k8s-app", "kube-dns")]),

@@ -72,7 +72,7 @@ fn twice(names: &Directory) -> impl Iterator<Item = Finding> {
         let mut others = names.others.iter().flat_map(|node| node.find(name));
         let other = others.find(|other| {
             (&other.name, project(other)) == (&own.name, project(own))
-                && !names.away.contains(&other.node)
+                && !names.away.contains(&*other.node)
         })?;
         Some(Finding {
             kind: Trouble::ContainerTwice,

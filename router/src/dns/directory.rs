@@ -123,7 +123,7 @@ impl Directory {
                 name: name.to_owned(),
                 address: *address,
                 pod: pod.to_string(),
-                node: pod.node.clone(),
+                node: pod.node.to_string(),
             })
         });
         let mut all: Vec<_> = all.collect();
@@ -195,7 +195,7 @@ impl Directory {
             ));
         }
         // The kernel still reaches the containers of a node whose router restarts.
-        prefer(&mut pods, |pod| !self.away.contains(&pod.node));
+        prefer(&mut pods, |pod| !self.away.contains(&*pod.node));
         let addresses = pods.iter().flat_map(|pod| pod.addresses.iter().copied());
         let reached = addresses.filter(|address| view.families[usize::from(address.is_ipv6())]);
         let mut reached: Vec<_> = reached.collect();

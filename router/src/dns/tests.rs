@@ -37,7 +37,7 @@ fn container(project: Option<&str>, service: &str, node: &str, last: u8) -> Cont
     let pod = Pod {
         namespace: project.unwrap_or("default").to_owned(),
         name: name.clone(),
-        node: node.to_owned(),
+        node: node.into(),
         addresses: vec![IpAddr::from([10, 32, 0, last])],
         labels: Arc::new(
             labels

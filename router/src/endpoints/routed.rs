@@ -120,7 +120,7 @@ impl Reconciler for RoutedNodes {
     async fn run(&mut self) -> Findings {
         let inventory = self.inventory.snapshot();
         let last = self.applied.replace(Arc::clone(&inventory));
-        if last.is_some_and(|last| !inventory.has_other_nodes(&last)) {
+        if last.is_some_and(|last| inventory.node_changes(&last).iter().all(Vec::is_empty)) {
             return Ok(Vec::new());
         }
         let nodes = inventory.nodes().into_iter();

@@ -84,8 +84,10 @@ impl Names {
             }
         }
         let nodes = match (inventory, &self.inventory) {
-            (Some(new), Some(old)) if !new.has_other_nodes(old) => Arc::clone(&self.nodes),
-            (Some(new), _) => by_address(&new.nodes()),
+            (Some(new), Some(old)) => self
+                .with_new_nodes(&new.node_changes(old))
+                .unwrap_or_else(|| by_address(&new.nodes())),
+            (Some(new), None) => by_address(&new.nodes()),
             (None, _) => by_address(&cluster.nodes),
         };
         let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -140,6 +142,28 @@ impl Names {
         next
     }
 
+    /// The names of nodes after a change. `None` if a node has lost an address, which another may have
+    /// too.
+    fn with_new_nodes(
+        &self,
+        [old, new]: &[Vec<policy::Node>; 2],
+    ) -> Option<Arc<HashMap<IpAddr, Arc<str>>>> {
+        let (old, new) = (by_address(old), by_address(new));
+        if old
+            .iter()
+            .any(|(address, name)| new.get(address) != Some(name))
+        {
+            return None;
+        }
+        let mut all = Arc::clone(&self.nodes);
+        for (address, name) in &*new {
+            if all.get(address).is_none_or(|first| name < first) {
+                Arc::make_mut(&mut all).insert(*address, Arc::clone(name));
+            }
+        }
+        Some(all)
+    }
+
     fn owner(&self, address: IpAddr) -> Option<Owner> {
         let node = || self.nodes.get(&address).cloned().map(Owner::Node);
         self.owners
@@ -165,7 +189,7 @@ impl Names {
             let pod = Arc::new(Pod {
                 namespace: namespace.to_owned(),
                 name: name.to_owned(),
-                node: String::new(),
+                node: Arc::default(),
                 addresses: Vec::new(),
                 labels: Arc::default(),
                 ports: Vec::new(),

@@ -29,7 +29,7 @@ fn pod(name: &str, node: &str, address: &str) -> Arc<Pod> {
     Arc::new(Pod {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
-        node: node.to_owned(),
+        node: node.into(),
         addresses: vec![ip(address)],
         labels: Arc::new(label.into_iter().collect()),
         ports: Vec::new(),

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use policy::{Labels, NamedPort, Pod, Protocol};
 use serde::{Deserialize, Serialize};
-use wire::PeerName;
 
 /// A record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -78,7 +77,7 @@ impl Announcement {
 
 impl AnnouncedPod {
     /// The pod on the node that has announced it.
-    pub(super) fn on(self, node: &PeerName) -> Pod {
+    pub(super) fn on(self, node: Arc<str>) -> Pod {
         let ports = self.ports.into_iter().filter_map(|(name, protocol, port)| {
             Some(NamedPort {
                 name,
@@ -93,7 +92,7 @@ impl AnnouncedPod {
             ports,
             namespace: self.namespace,
             name: self.name,
-            node: node.to_string(),
+            node,
             addresses,
             labels: self.labels,
         }

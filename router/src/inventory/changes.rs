@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use policy::{Claimant, Compiler};
+use policy::{Claimant, Compiler, Node};
 use wire::PeerId;
 
 use super::{NodeFacts, Peer, Snapshot};
@@ -50,7 +50,7 @@ impl Snapshot {
     pub(super) fn changed_nodes<'a>(
         &'a self,
         earlier: &'a Self,
-    ) -> impl Iterator<Item = (&'a String, Option<&'a NodeFacts>)> {
+    ) -> impl Iterator<Item = (&'a String, Option<&'a Arc<NodeFacts>>)> {
         let both =
             (!Arc::ptr_eq(&earlier.nodes, &self.nodes)).then_some([&*earlier.nodes, &*self.nodes]);
         let changed = both
@@ -80,11 +80,10 @@ impl Snapshot {
         self.has_other_pods(earlier) || peers.any(|peer| !peer.names.is_empty())
     }
 
-    /// Whether [`Self::nodes`] may have changed.
-    pub fn has_other_nodes(&self, earlier: &Self) -> bool {
-        !self
-            .changed_names(earlier, &Vec::from_iter(self.changed_peers(earlier)))
-            .is_empty()
+    /// The [nodes](Self::nodes) that may have changed, as they were and as they are.
+    pub fn node_changes(&self, earlier: &Self) -> [Vec<Node>; 2] {
+        let names = self.changed_names(earlier, &Vec::from_iter(self.changed_peers(earlier)));
+        [earlier, self].map(|snapshot| snapshot.nodes_named(names.iter().copied()))
     }
 
     fn changed_names<'a>(

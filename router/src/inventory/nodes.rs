@@ -35,7 +35,7 @@ pub struct NodeAddress {
 }
 
 /// The nodes of the cluster by name.
-pub type Nodes = BTreeMap<String, NodeFacts>;
+pub type Nodes = BTreeMap<String, Arc<NodeFacts>>;
 
 impl Snapshot {
     /// Nodes have labels in Kubernetes only. What they announce is known without it, too.

@@ -4,15 +4,20 @@
 //! it loses each address that has got a newer owner.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use foldhash::HashMap;
 use node::Record;
 use policy::Pod;
 use wire::{PeerId, PeerName};
 
 use super::announcement::Announcement;
 use super::{NodeNames, Snapshot};
+
+/// Hashes records. The key is random, because users choose the labels.
+static RECORDS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// An event about another node.
 #[derive(Debug)]
@@ -36,6 +41,9 @@ pub struct Peer {
     pub addresses: [BTreeSet<IpAddr>; 2],
     /// Its pods.
     pub pods: Vec<Arc<Pod>>,
+    /// A hash of each pod's record, so that an unchanged one is not parsed or stored again. Empty if
+    /// the pods have names, or no longer match the records.
+    pub(super) hashes: Vec<u64>,
     /// The names of its containers.
     pub names: NodeNames,
 }
@@ -72,6 +80,7 @@ impl Peer {
         self.pods.retain(|pod| is_valid(pod));
         if self.pods.len() < before {
             self.names = self.names.only(is_valid);
+            self.hashes.clear();
         }
     }
 }
@@ -96,8 +105,7 @@ impl Snapshot {
             match news {
                 News::Announced(_, records) if records.is_empty() => self.set_peer(id, None),
                 News::Announced(name, records) => {
-                    let records = records.iter();
-                    let records = records.filter_map(|record| Announcement::decode(record));
+                    let records = records.iter().map(|record| &record[..]);
                     self.set_announced(id, name, records, false);
                 }
                 News::Away => {
@@ -204,11 +212,11 @@ impl Snapshot {
         };
     }
 
-    pub(super) fn set_announced(
+    pub(super) fn set_announced<'a>(
         &mut self,
         id: PeerId,
         name: PeerName,
-        records: impl IntoIterator<Item = Announcement>,
+        records: impl IntoIterator<Item = &'a [u8]>,
         is_away: bool,
     ) {
         self.announced += 1;
@@ -217,25 +225,46 @@ impl Snapshot {
             is_away,
             addresses: <[_; 2]>::default(),
             pods: Vec::new(),
+            hashes: Vec::new(),
             names: NodeNames::default(),
             name,
         };
         let mut names = Vec::new();
+        let old = self.peer(id).filter(|old| old.name == peer.name);
+        let known: HashMap<_, _> = old
+            .iter()
+            .flat_map(|old| old.hashes.iter().zip(&old.pods))
+            .collect();
+        let node = old
+            .and_then(|old| old.pods.first())
+            .map_or_else(|| peer.name.as_str().into(), |pod| Arc::clone(&pod.node));
         for record in records {
-            match record {
-                Announcement::Node(node) => {
-                    peer.addresses = [node.addresses, node.overlay_addresses]
-                }
-                Announcement::Pod(mut pod) => {
-                    names.push(std::mem::take(&mut pod.names));
-                    self.labels.share(&mut pod.labels);
-                    peer.pods.push(Arc::new(pod.on(&peer.name)));
-                }
-            }
+            let hash = RECORDS.hash_one(record);
+            let (pod, of_pod) = match known.get(&hash) {
+                Some(pod) => (Arc::clone(pod), Vec::new()),
+                None => match Announcement::decode(record) {
+                    Some(Announcement::Pod(mut pod)) => {
+                        let names = std::mem::take(&mut pod.names);
+                        self.labels.share(&mut pod.labels);
+                        (Arc::new(pod.on(Arc::clone(&node))), names)
+                    }
+                    Some(Announcement::Node(node)) => {
+                        peer.addresses = [node.addresses, node.overlay_addresses];
+                        continue;
+                    }
+                    None => continue,
+                },
+            };
+            peer.pods.push(pod);
+            peer.hashes.push(hash);
+            names.push(of_pod);
         }
         let inside: Vec<_> = peer.pods.iter().map(|pod| self.inside(pod)).collect();
         let named = inside.iter().zip(names.iter().map(Vec::as_slice));
         peer.names = NodeNames::new(named.filter(|(pod, _)| !pod.addresses.is_empty()));
+        if !peer.names.is_empty() {
+            peer.hashes.clear();
+        }
         let addresses = peer.all_addresses().copied().collect();
         self.set_peer(id, Some(peer));
         self.drop_stale(addresses);

@@ -36,7 +36,7 @@ struct Line {
     /// That of the file.
     id: u32,
     manifests: Option<Vec<Value>>,
-    nodes: BTreeMap<String, Option<NodeFacts>>,
+    nodes: BTreeMap<String, Option<Arc<NodeFacts>>>,
     own: Option<Own>,
     /// The latest announcement last.
     peers: Vec<PeerChange>,
@@ -63,7 +63,8 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for Streamed<I> {
 }
 
 impl Peer {
-    fn records(&self) -> Vec<Announcement> {
+    /// Without the pods whose records have these hashes.
+    fn records(&self, except: &BTreeSet<u64>) -> Vec<Announcement> {
         let [addresses, overlay_addresses] = self.addresses.clone();
         let node = Announcement::node(addresses, overlay_addresses);
         let mut names: HashMap<_, Vec<_>> = HashMap::new();
@@ -71,7 +72,12 @@ impl Peer {
             let key = (&pod.namespace, &pod.name);
             names.entry(key).or_default().push(name.to_owned());
         }
-        let pods = self.pods.iter().map(|pod| {
+        let pods = self.pods.iter().enumerate().filter(|(at, _)| {
+            self.hashes
+                .get(*at)
+                .is_none_or(|hash| !except.contains(hash))
+        });
+        let pods = pods.map(|(_, pod)| {
             let names = names.get(&(&pod.namespace, &pod.name));
             Announcement::pod(pod, names.cloned().unwrap_or_default())
         });
@@ -81,8 +87,11 @@ impl Peer {
 
 impl PeerChange {
     fn new(id: PeerId, [old, new]: [Option<&Peer>; 2]) -> Self {
+        let hashes = [old, new]
+            .map(|peer| BTreeSet::from_iter(peer.iter().flat_map(|peer| &peer.hashes).copied()));
+        let unchanged = &hashes[0] & &hashes[1];
         let [before, after] = [old.filter(|_| new.is_some()), new].map(|peer| {
-            let records = peer.into_iter().flat_map(Peer::records);
+            let records = peer.into_iter().flat_map(|peer| peer.records(&unchanged));
             Vec::from_iter(records.filter_map(|record| to_raw_value(&record).ok()))
         });
         let without = |all: &[Box<RawValue>], others: &[Box<RawValue>]| {
@@ -108,7 +117,7 @@ impl Snapshot {
         let peers = self
             .peers_by_age()
             .into_iter()
-            .map(|(id, peer)| (id, peer.name.clone(), peer.records()));
+            .map(|(id, peer)| (id, peer.name.clone(), peer.records(&BTreeSet::new())));
         let state = State {
             id: Some(id),
             manifests,
@@ -180,7 +189,7 @@ impl Snapshot {
         self.nodes = state.nodes;
         for (uid, record) in state.own {
             if let Announcement::Pod(pod) = record {
-                let pod = pod.on(&self.node);
+                let pod = pod.on(self.node.as_str().into());
                 let description = PodDescription {
                     uid,
                     labels: Arc::unwrap_or_clone(pod.labels),
@@ -191,9 +200,7 @@ impl Snapshot {
             }
         }
         for (id, name, records) in replay(state.peers, &changes) {
-            let records = records
-                .iter()
-                .filter_map(|record| Announcement::decode(record.get().as_bytes()));
+            let records = records.iter().map(|record| record.get().as_bytes());
             self.set_announced(id, name, records, true);
         }
         Some(state.manifests)

@@ -58,7 +58,7 @@ mod tests {
             let pod = Pod {
                 namespace: "shop".to_owned(),
                 name: name.to_owned(),
-                node: "node-1".to_owned(),
+                node: "node-1".into(),
                 addresses: Vec::new(),
                 labels: std::sync::Arc::new(labels.into_iter().collect()),
                 ports: Vec::new(),

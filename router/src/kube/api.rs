@@ -15,6 +15,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use super::slim_node::SlimNode;
 use super::{REQUEST, connection, record_of};
 use crate::inventory::{NodeAddress, NodeFacts, Nodes};
 
@@ -123,7 +124,11 @@ impl Cluster {
     }
 
     /// All nodes, for a watch.
-    pub(crate) fn nodes(&self) -> Api<Node> {
+    pub(crate) fn slim_nodes(&self) -> Api<SlimNode> {
+        Api::all(self.client.clone())
+    }
+
+    fn nodes(&self) -> Api<Node> {
         Api::all(self.client.clone())
     }
 
@@ -134,7 +139,7 @@ impl Cluster {
     pub async fn node_addresses(&self) -> Result<Vec<IpAddr>, ApiFailure> {
         let nodes = self.first_nodes().await?.into_values();
         Ok(nodes
-            .flat_map(|node| node.addresses)
+            .flat_map(|node| node.addresses.clone())
             .filter(|has| has.internal)
             .map(|has| has.address)
             .collect())
@@ -315,7 +320,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 }
 
 /// The relevant facts about a node. `None` if weft does not run there, as on Windows.
-pub(crate) fn facts(node: &Node) -> Option<(String, NodeFacts)> {
+pub(crate) fn facts(node: &Node) -> Option<(String, Arc<NodeFacts>)> {
     let labels = node.metadata.labels.as_ref();
     let os = labels.and_then(|labels| labels.get("kubernetes.io/os"));
     if os.is_some_and(|os| os != "linux") {
@@ -347,7 +352,7 @@ pub(crate) fn facts(node: &Node) -> Option<(String, NodeFacts)> {
         is_out_of_service: is_tainted && !is_ready(node),
         labels: Arc::new(labels.cloned().unwrap_or_default()),
     };
-    Some((name, facts))
+    Some((name, facts.into()))
 }
 
 /// Whether kubelet runs, and has a pod network.

@@ -328,11 +328,13 @@ pub fn taken_over(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::inventory::NodeAddress;
 
-    fn node(uid: &str, addresses: &[(bool, &str)]) -> NodeFacts {
-        NodeFacts {
+    fn node(uid: &str, addresses: &[(bool, &str)]) -> Arc<NodeFacts> {
+        Arc::new(NodeFacts {
             uid: uid.into(),
             addresses: addresses
                 .iter()
@@ -344,7 +346,7 @@ mod tests {
             network_unavailable: None,
             is_out_of_service: false,
             labels: std::sync::Arc::new(policy::Labels::new()),
-        }
+        })
     }
 
     fn ip(text: &str) -> IpAddr {

@@ -11,6 +11,7 @@ use kube::runtime::watcher::Event;
 
 use crate::inventory::{NodeFacts, Nodes};
 use crate::kube::api::{FIRST_NODES, facts};
+use crate::kube::slim_node::SlimNode;
 
 /// The result of the watch.
 #[derive(Debug, Default)]
@@ -21,6 +22,9 @@ pub(super) struct NodeList {
     pub(super) is_complete: bool,
     /// Set by each change.
     pub(super) has_changed: bool,
+    /// Set by a new list, a Node that is gone, and a change of the own Node. Other changes can wait,
+    /// because a new or moved router dials by itself.
+    pub(super) is_urgent: bool,
     /// The first page, while only the own Node is watched.
     pub(super) first: Option<Nodes>,
     /// A list that is arriving.
@@ -29,10 +33,10 @@ pub(super) struct NodeList {
 
 impl NodeList {
     /// Follows an event. Returns true if a watch of the own Node is enough from here on.
-    pub(super) fn take(&mut self, event: Event<Node>, me: &str, needs_all: bool) -> bool {
+    pub(super) fn take(&mut self, event: Event<SlimNode>, me: &str, needs_all: bool) -> bool {
         match event {
             Event::Init => self.listing = self.first.clone().unwrap_or_default(),
-            Event::InitApply(node) => {
+            Event::InitApply(SlimNode(node)) => {
                 self.listing.extend(facts(&node));
                 if self.first.is_none()
                     && !needs_all
@@ -46,21 +50,24 @@ impl NodeList {
             Event::InitDone => {
                 self.nodes = Some(Arc::new(std::mem::take(&mut self.listing)));
                 (self.is_complete, self.has_changed) = (self.first.is_none(), true);
+                self.is_urgent = true;
             }
-            Event::Apply(node) => {
+            Event::Apply(SlimNode(node)) => {
                 let facts = facts(&node).map(|(_, facts)| facts);
-                self.set(node, facts);
+                self.set(node, facts, me);
             }
-            Event::Delete(node) => self.set(node, None),
+            Event::Delete(SlimNode(node)) => self.set(node, None, me),
         }
         false
     }
 
-    fn set(&mut self, node: Node, facts: Option<NodeFacts>) {
+    fn set(&mut self, node: Node, facts: Option<Arc<NodeFacts>>, me: &str) {
         if let (Some(nodes), Some(name)) = (&mut self.nodes, node.metadata.name)
             && nodes.get(&name) != facts.as_ref()
         {
             self.has_changed = true;
+            self.is_urgent |=
+                name == me || facts.as_ref().is_none_or(|facts| facts.is_out_of_service);
             match facts {
                 Some(facts) => Arc::make_mut(nodes).insert(name, facts),
                 None => Arc::make_mut(nodes).remove(&name),

@@ -10,7 +10,6 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use ipam::RangeId;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
 use kube::runtime::watcher;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use wire::PeerName;
@@ -22,6 +21,7 @@ use super::range::RangeState;
 use super::range::RangeView;
 use crate::inventory::Nodes;
 use crate::kube::api::{ApiFailure, Cluster, FIRST_NODES};
+use crate::kube::slim_node::SlimNode;
 use crate::kube::{Watched, watched};
 use crate::shared::random;
 
@@ -195,7 +195,7 @@ pub(crate) struct Reconciler<'a, F> {
     pub(crate) started: Instant,
     /// When the watch began.
     listed: Instant,
-    /// When the Nodes were last compared with the mesh and the members, unless they have changed.
+    /// When the Nodes were last compared with the mesh and the members. `None` if that is urgent.
     pub(super) compared: Option<Instant>,
     /// The other Nodes that the mesh did not reach then.
     pub(super) unreached: BTreeSet<String>,
@@ -222,7 +222,7 @@ pub(crate) struct Reconciler<'a, F> {
 }
 
 impl<F: RouterActions> Reconciler<'_, F> {
-    fn watch(&mut self) -> BoxStream<'static, Watched<Node>> {
+    fn watch(&mut self) -> BoxStream<'static, Watched<SlimNode>> {
         let mut config = watcher::Config::default()
             .timeout(self.options.watch_secs)
             .page_size(FIRST_NODES.into());
@@ -230,15 +230,17 @@ impl<F: RouterActions> Reconciler<'_, F> {
             config = config.fields(&format!("metadata.name={}", self.options.me));
         }
         self.listed = Instant::now();
-        let events = watcher(self.cluster.nodes(), config);
+        let events = watcher(self.cluster.slim_nodes(), config);
         watched("nodes".to_owned(), events, self.options.pauses).boxed()
     }
 
     /// Returns true if another watch is needed.
-    fn take(&mut self, event: Watched<Node>) -> bool {
+    fn take(&mut self, event: Watched<SlimNode>) -> bool {
         match event {
             Watched::Event(event) => {
-                let (was_complete, needs_all) = (self.list.is_complete, self.needs_all_nodes());
+                let was_complete = self.list.is_complete;
+                let needs_all =
+                    matches!(event, watcher::Event::InitApply(_)) && self.needs_all_nodes();
                 let is_enough = self.list.take(event, self.options.me.as_str(), needs_all);
                 if self.list.is_complete && !was_complete {
                     self.range.settled = None;
@@ -310,6 +312,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if let Some(nodes) = self.list.nodes.clone() {
             if std::mem::take(&mut self.list.has_changed) {
                 self.actions.nodes(&nodes, self.list.is_complete);
+            }
+            if std::mem::take(&mut self.list.is_urgent) {
                 self.compared = None;
             }
             let compares = self.compares().await;

@@ -301,7 +301,7 @@ fn audited_policies_deny_nothing() {
         after.network_policies.is_empty(),
         "a trial enforces other policies"
     );
-    let audited = policies.cluster_with_audited();
+    let audited = policies.cluster_around(&Default::default(), true);
     assert!(!audited.network_policies.is_empty() && policies.cluster().network_policies.is_empty());
 }
 

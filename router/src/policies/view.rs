@@ -49,7 +49,7 @@ pub fn pod_view(pod: &policy::Pod) -> PodView {
     PodView {
         name: pod.to_string(),
         workload: workload(pod).map(|name| pod.qualified(name)),
-        node: pod.node.clone(),
+        node: pod.node.to_string(),
         addresses: pod.addresses.clone(),
     }
 }

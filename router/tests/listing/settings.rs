@@ -197,7 +197,7 @@ impl Sample {
         let mut cluster: Cluster = cases[self.below(cases.len())].cluster.clone();
         for (pod, own) in cluster.pods.iter_mut().zip(&pods) {
             let pod = Arc::make_mut(pod);
-            (pod.node, pod.addresses) = ("here".to_owned(), own.addresses.clone());
+            (pod.node, pod.addresses) = ("here".into(), own.addresses.clone());
         }
         let namespace = cluster.pods[0].namespace.clone();
         let specs: Vec<_> = self.some(POLICIES.into_iter().enumerate());

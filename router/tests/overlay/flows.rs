@@ -40,7 +40,7 @@ fn known(world: &World) -> Cluster {
     let pods = pods.map(|(pod, node)| Pod {
         namespace: String::new(),
         name: pod.layout.name.clone(),
-        node: node.layout.name.clone(),
+        node: node.layout.name.clone().into(),
         addresses: vec![pod.address.addr()],
         labels: Arc::new(Labels::new()),
         ports: Vec::new(),

@@ -26,7 +26,7 @@ pub(crate) fn cluster() -> Cluster {
         cluster.pods.push(Arc::new(Pod {
             namespace: namespace.to_owned(),
             name: pod.to_owned(),
-            node: "node0".to_owned(),
+            node: "node0".into(),
             addresses: vec![IpAddr::from([10, 32, 0, number])],
             labels: Arc::new([("pod".to_owned(), pod.to_owned())].into()),
             ports: vec![NamedPort {
@@ -119,7 +119,7 @@ fn public_cases_hold_for_packets() {
     let mut node: Option<(Vec<IpAddr>, Node)> = None;
     for mut case in cases::cases() {
         for pod in &mut case.cluster.pods {
-            Arc::make_mut(pod).node = "node0".to_owned();
+            Arc::make_mut(pod).node = "node0".into();
         }
         let pods = case.cluster.pods.iter();
         let addresses: Vec<_> = pods.map(|pod| pod.addresses[0]).collect();

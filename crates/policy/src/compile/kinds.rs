@@ -107,7 +107,7 @@ impl Criteria {
     pub(super) fn kind(&self, address: IpAddr, owner: Owner<'_>) -> Kind {
         let area = self.area(address);
         match owner {
-            Owner::Pod(pod) if pod.node == self.node => Kind::Local(
+            Owner::Pod(pod) if *pod.node == self.node => Kind::Local(
                 address,
                 pod.namespace.clone(),
                 Labels::clone(&pod.labels),

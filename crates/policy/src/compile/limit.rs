@@ -163,7 +163,7 @@ impl Cluster {
 
     /// The policies with rules that apply to pods of the node, the largest first.
     fn by_size(&self, node: &str) -> Vec<(usize, Policy)> {
-        let own: Vec<_> = self.pods.iter().filter(|pod| pod.node == node).collect();
+        let own: Vec<_> = self.pods.iter().filter(|pod| *pod.node == *node).collect();
         let selects = |policy, pod: &Pod| match policy {
             Policy::Network(index) => {
                 let policy = &self.network_policies[index];

@@ -137,7 +137,7 @@ fn cluster() -> impl Strategy<Value = Cluster> {
             .map(|(index, (namespace, node, labels, ports))| Pod {
                 namespace: namespace.to_owned(),
                 name: index.to_string(),
-                node: node.to_owned(),
+                node: node.into(),
                 addresses: vec![
                     IpAddr::from([10, 32, 0, index]),
                     IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, index.into()]),

@@ -307,7 +307,7 @@ mod tests {
             Arc::new(Pod {
                 namespace: namespace.to_owned(),
                 name: (*name).to_owned(),
-                node: "node-1".to_owned(),
+                node: "node-1".into(),
                 addresses: vec![[10, 32, 0, number].into()],
                 labels: Arc::new(policy::Labels::new()),
                 ports: Vec::new(),

@@ -70,7 +70,7 @@ fn random_event(policies: &mut Policies, others: &mut Others, random: &mut Split
             };
             let name = format!("n{}", node - 1);
             if others.nodes.remove(&name).is_none() {
-                others.nodes.insert(name, facts);
+                others.nodes.insert(name, facts.into());
             }
             change(policies, |all| {
                 all.set_nodes(Arc::new(others.nodes.clone()))

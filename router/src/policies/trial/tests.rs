@@ -121,7 +121,7 @@ fn pods() -> impl Strategy<Value = Vec<Arc<Pod>>> {
             Arc::new(Pod {
                 namespace: "a".to_owned(),
                 name: format!("p{index}"),
-                node: format!("n{node}"),
+                node: format!("n{node}").into(),
                 addresses: vec![IpAddr::from([10, 32, 0, index])],
                 labels: Arc::new(
                     labels
@@ -180,7 +180,7 @@ fn means(cluster: &Cluster, text: &str, address: IpAddr, other: IpAddr) -> bool 
         return first.is_some_and(|first| kind(first) == kind(pod));
     }
     if let Some(node) = node(address) {
-        let is_own = pod(other).is_some_and(|pod| pod.node == node.name);
+        let is_own = pod(other).is_some_and(|pod| *pod.node == node.name);
         if text == "its own node" {
             return is_own;
         }
@@ -269,7 +269,7 @@ fn replicas_are_one_line() {
         Arc::new(Pod {
             namespace: "a".to_owned(),
             name: format!("web-{index}"),
-            node: "n0".to_owned(),
+            node: "n0".into(),
             addresses: vec![IpAddr::from([10, 32, 0, index])],
             labels: Arc::new(Labels::from(labels)),
             ports: Vec::new(),
