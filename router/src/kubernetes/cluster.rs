@@ -345,7 +345,7 @@ mod tests {
                 .collect(),
             network_unavailable: None,
             is_out_of_service: false,
-            labels: std::sync::Arc::new(policy::Labels::new()),
+            labels: Arc::new(policy::Labels::new()),
         })
     }
 

@@ -163,7 +163,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         }
         self.resume_takeovers(nodes, &record).await?;
         // A router that is starting or cut off may not know all blocks.
-        let is_current = self.admission.is_decided && self.unreached.len() + 1 < nodes.len();
+        let is_current = self.admission.is_decided && self.reaches_any;
         let is_lowest = nodes
             .keys()
             .next()

@@ -157,6 +157,7 @@ pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions
         listed: Instant::now(),
         compared: None,
         unreached: BTreeSet::new(),
+        reaches_any: false,
         reached_first: Instant::now(),
         first_round: random::bytes().map_or(0, u8::from_ne_bytes).into(),
         is_successor: false,
@@ -199,6 +200,8 @@ pub(crate) struct Reconciler<'a, F> {
     pub(super) compared: Option<Instant>,
     /// The other Nodes that the mesh did not reach then.
     pub(super) unreached: BTreeSet<String>,
+    /// Whether it reached any.
+    pub(super) reaches_any: bool,
     /// When it last reached one on the first page.
     reached_first: Instant,
     /// Random, so that routers dial different Nodes.
@@ -352,6 +355,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let me = self.options.me.as_str();
         let others = nodes.keys().filter(|name| *name != me).cloned().collect();
         let before = std::mem::replace(&mut self.unreached, self.actions.unreached(others).await);
+        self.reaches_any = self.unreached.len() + 1 < nodes.len();
         let reaches_first = nodes
             .keys()
             .take(FIRST_NODES.into())
@@ -374,8 +378,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
             let rounds =
                 self.started.elapsed().as_millis() / (self.options.turn * ROUND).as_millis();
             // Most Nodes may have no router. But those that have registered may be down.
-            let is_alone = self.unreached.len() + 1 == nodes.len();
-            if is_alone
+            if !self.reaches_any
                 && wanted.len() > MOST_TARGETS
                 && !self.range.routers.is_empty()
                 && rounds.is_multiple_of(2)
