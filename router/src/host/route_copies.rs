@@ -16,7 +16,7 @@ use crate::rules::IpFamily;
 
 /// Shortest time between two comparisons of all routes, for each peer.
 const PACE: Duration = Duration::from_millis(5);
-/// The longest one. The kernel does not report every change, such as that of a next-hop object.
+/// Longest such time, for each peer. The kernel may not report the change of a next-hop object.
 const RESYNC: Duration = Duration::from_millis(60);
 
 /// The packets that take the copies.
@@ -92,7 +92,11 @@ impl RouteCopies {
             },
             origins: BTreeMap::new(),
             compared: (Instant::now(), 0),
-            events: LinkEvents::open().and_then(LinkEvents::with_routes).ok(),
+            events: match traffic {
+                Traffic::Vxlan { .. } => LinkEvents::open().and_then(LinkEvents::with_routes).ok(),
+                // A router advertisement changes a card's IPv6 MTU without a notification.
+                Traffic::Pods => None,
+            },
             is_stale: true,
             has_warned: false,
         }

@@ -359,7 +359,7 @@ impl Switch {
         admitted.eq(&members.admitted) && used.map(|(id, _)| id).eq(&members.used)
     }
 
-    /// The path to each peer.
+    /// The path to each peer, ordered by identity.
     pub fn views(&self, now: Duration) -> impl Iterator<Item = (PeerId, View)> {
         let (port, suspended) = (self.port, self.suspended.as_deref());
         let view =

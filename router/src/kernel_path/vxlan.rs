@@ -212,11 +212,9 @@ pub(crate) async fn keep(
         forwarder,
         host,
     } = channels;
-    let routes = LinkEvents::of_routes().and_then(Readable::new);
-    let interfaces = LinkEvents::open().and_then(LinkEvents::with_routes);
-    let (mut routes, interfaces) = match (routes, interfaces) {
-        (Ok(routes), Ok(interfaces)) => (routes, interfaces),
-        (Err(error), _) | (_, Err(error)) => {
+    let mut routes = match LinkEvents::of_routes().and_then(Readable::new) {
+        Ok(routes) => routes,
+        Err(error) => {
             tracing::error!(%error, "cannot follow the host's routes");
             return "the kernel path";
         }
@@ -230,7 +228,6 @@ pub(crate) async fn keep(
         host,
         kernel,
         report,
-        interfaces,
         blocked: [None, None],
         former: BTreeMap::new(),
         carried: Carried::new(),
@@ -304,8 +301,6 @@ struct Keeper {
     host: Shared<Host>,
     kernel: KernelSwitch,
     report: watch::Sender<Arc<Report>>,
-    /// Shows whether a device may need a repair.
-    interfaces: LinkEvents,
     /// The firewall that drops the frames of each device.
     blocked: [Option<Blocked>; 2],
     /// The peers that addresses have had since the counters were last read.
@@ -388,10 +383,7 @@ impl Keeper {
                 .set_switched(self.kernel.for_rules())
                 .await;
         }
-        let may_differ = self.interfaces.take()
-            || has_read
-            || self.handles.conditions.has(Trouble::PacketRules, "");
-        if is_refresh || may_differ && !self.kernel.members.admitted.is_empty() {
+        if is_refresh || !self.kernel.members.admitted.is_empty() {
             self.keep_devices(is_refresh || has_read).await;
         }
         if is_refresh {
@@ -490,7 +482,8 @@ impl Keeper {
             kernel.by_source = kernel.members.by_source();
         }
         if !self.handles.rules.set_switched(kernel.for_rules()).await {
-            (kernel.members, kernel.by_source) = Default::default();
+            kernel.members = Members::default();
+            self.former.append(&mut kernel.by_source);
             self.is_dirty = true;
             kernel.routing.clear();
             kernel.switch.close_all(NO_RULES, kernel.now());
