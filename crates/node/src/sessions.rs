@@ -26,7 +26,7 @@ pub enum SessionEvent {
         /// The epoch of the key.
         epoch: u16,
     },
-    /// Sessions that carried datagrams in the last second.
+    /// Sessions that carried datagrams since the last report.
     Active(Vec<ActiveSession>),
     /// A handshake message was received.
     Handshake {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fastpath::{Cipher, KeyEvent, OPEN_KEYS, OpenKey, SealKey};
 use mesh::noise::{CipherChoice, DirectionKey, SessionKeys};
@@ -13,6 +13,9 @@ use super::forwarder::INHERITED;
 use crate::handover::vault::{Record, Use};
 use crate::handover::{Signs, Vault};
 use datapath::{SealEvent, SealHandle};
+
+/// Between two readings of all keys. A session counts its peer as unheard after 5 s.
+const LONGEST_PAUSE: Duration = Duration::from_millis(2500);
 
 /// A key as the workers have it. Its counter or replay window lasts as long as the key.
 #[derive(Debug)]
@@ -216,7 +219,7 @@ impl Keys {
             self.end_inherited();
         }
         let mut active = Vec::new();
-        if self.read.elapsed() < node::pace(self.peers.len()) * 2 {
+        if self.read.elapsed() < LONGEST_PAUSE.min(node::pace(self.peers.len()) * 2) {
             return active;
         }
         self.read = Instant::now();

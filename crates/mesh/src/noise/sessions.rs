@@ -79,7 +79,7 @@ struct Pending {
     until: Duration,
 }
 
-/// A peer counts as heard for this long after a report. Reports come once a second.
+/// A peer counts as heard for this long after a report. Reports come every 1 to 3 s.
 const HEARD: Duration = Duration::from_secs(5);
 
 /// Repeated initiations per second that lead to no session.
