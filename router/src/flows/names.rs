@@ -319,3 +319,28 @@ impl End {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesh::SplitMix64;
+    use serde_json::json;
+
+    use super::*;
+    use crate::inventory::tests::{announced, two_nodes};
+
+    #[test]
+    fn names_of_nodes_equal_a_rebuild_after_each_change() {
+        let (mut random, mut inventory, mut names) =
+            (SplitMix64::new(1), Arc::new(two_nodes()), Names::new("n1"));
+        for step in 0..500 {
+            let mut below = |bound| u8::try_from(random.below(bound)).unwrap();
+            let addresses =
+                Vec::from_iter((0..below(3)).map(|_| IpAddr::from([192, 0, 2, below(4)])));
+            let record = json!({"node": {"addresses": addresses}}).to_string();
+            Arc::make_mut(&mut inventory)
+                .update_peers([announced(2 + below(4), [record.into_bytes()].into())]);
+            names = names.next(&inventory.local(), Some(&inventory), Duration::ZERO);
+            assert_eq!(names.nodes, by_address(&inventory.nodes()), "step {step}");
+        }
+    }
+}

@@ -241,3 +241,39 @@ fn pod_elsewhere_changes_one_element_and_writes_one_record() {
         assert!(inventory.snapshot().save_changes(1, &earlier, None).len() < 300);
     }
 }
+
+#[test]
+fn unchanged_pods_are_reused_and_equal_newly_parsed_ones() {
+    let (mut random, mut records) = (SplitMix64::new(1), BTreeMap::new());
+    let announce = |policies: &Policies, records: &BTreeMap<u8, Vec<u8>>| {
+        change(policies, |all| {
+            all.update_peers([announced(3, records.values().cloned().collect())])
+        });
+        policies
+            .inventory
+            .snapshot()
+            .peer(PeerId([3; 8]))
+            .unwrap()
+            .pods
+            .clone()
+    };
+    let (running, mut before) = (policies(), Vec::new());
+    for _ in 0..100 {
+        let [number, app] = [8, 3].map(|bound| u8::try_from(random.below(bound)).unwrap());
+        records.insert(
+            number,
+            record(
+                &format!("p{number}"),
+                address(number),
+                APPS[usize::from(app)],
+            ),
+        );
+        let pods = announce(&running, &records);
+        assert_eq!(pods, announce(&policies(), &records));
+        let parsed = pods
+            .iter()
+            .filter(|pod| !before.iter().any(|old| Arc::ptr_eq(old, pod)));
+        assert!(parsed.count() <= 1);
+        before = pods;
+    }
+}
