@@ -129,7 +129,7 @@ impl Forwarding {
             is_indexed = is_indexed
                 && entry.is_some_and(|new| {
                     self.index
-                        .extend(slot, old.as_ref().map(|old| &old.link), &new.link)
+                        .try_extend(slot, old.as_ref().map(|old| &old.link), &new.link)
                 });
         }
         if !is_indexed {

@@ -433,7 +433,7 @@ impl Datapath {
         all
     }
 
-    /// Like [`Self::links`], without copies. Links cannot change meanwhile.
+    /// Like [`Self::links`], without copies. `visit` runs under a lock, and must not call `self`.
     pub fn visit_links(&self, visit: impl FnMut(&Link, LinkTotals)) {
         self.links.visit(visit);
     }

@@ -58,7 +58,7 @@ impl LinkEvents {
         self.take_except(None)
     }
 
-    /// Like [`Self::take`], but the routes and rules that this socket has changed do not count.
+    /// Like [`Self::take`], but the routes and rules that `own` has changed do not count.
     pub fn take_of_others(&self, own: &Netlink) -> bool {
         self.take_except(own.socket.port())
     }

@@ -8,7 +8,7 @@ use wire::{Encapsulation, Link, PeerId, Protection};
 
 use super::Slot;
 
-/// Of two links with the same key, the lower slot has it.
+/// Of two links with the same key, the lower slot has it. But an endpoint comes before a source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Index {
     /// All slots in use, in order.
@@ -47,7 +47,7 @@ impl Index {
 
     /// Adds or changes a link. Returns false if it loses a key or shares one with another link. Then
     /// the index has to be built anew.
-    pub(super) fn extend(&mut self, slot: Slot, old: Option<&Link>, new: &Link) -> bool {
+    pub(super) fn try_extend(&mut self, slot: Slot, old: Option<&Link>, new: &Link) -> bool {
         if let Err(place) = self.flood.binary_search(&slot) {
             self.flood.insert(place, slot);
         }

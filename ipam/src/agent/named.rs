@@ -8,10 +8,10 @@
 //! of a block is away.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use foldhash::{HashMap, HashMapExt};
+use foldhash::fast::FixedState;
 use wire::PeerName;
 
 use super::Agent;
@@ -77,14 +77,15 @@ impl Agent {
     }
 
     /// The number of each node's latest block in the ring or in a mesh entry.
-    pub fn block_numbers(&self) -> HashMap<PeerName, u32> {
+    pub fn block_numbers(&self) -> HashMap<PeerName, u32, FixedState> {
         let claims = self.ring.ranges().filter_map(|(_, claim)| claim);
         let recorded = claims.filter(|claim| claim.is_node_block());
         let recorded = recorded.map(|claim| (&claim.owner, claim.block));
         let named = self
             .named_blocks()
             .map(|(name, block)| (name, block.number));
-        let mut numbers = HashMap::with_capacity(self.named.len());
+        let mut numbers =
+            HashMap::with_capacity_and_hasher(self.named.len(), FixedState::default());
         for (name, number) in recorded.chain(named) {
             let latest = numbers.entry(name.clone()).or_insert(number);
             *latest = number.max(*latest);

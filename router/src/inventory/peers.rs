@@ -16,8 +16,8 @@ use wire::{PeerId, PeerName};
 use super::announcement::Announcement;
 use super::{NodeNames, Snapshot};
 
-/// Hashes records. The key is random, because users choose the labels.
-static RECORDS: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+/// The key is random, because users choose the labels.
+static RECORD_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// An event about another node.
 #[derive(Debug)]
@@ -239,7 +239,7 @@ impl Snapshot {
             .and_then(|old| old.pods.first())
             .map_or_else(|| peer.name.as_str().into(), |pod| Arc::clone(&pod.node));
         for record in records {
-            let hash = RECORDS.hash_one(record);
+            let hash = RECORD_HASHER.hash_one(record);
             let (pod, of_pod) = match known.get(&hash) {
                 Some(pod) => (Arc::clone(pod), Vec::new()),
                 None => match Announcement::decode(record) {

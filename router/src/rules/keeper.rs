@@ -352,6 +352,7 @@ impl RulesKeeper {
                 ROUTED,
                 networks.iter().map(|net| (net.network(), *net)).collect(),
             ),
+            // A sample shows the families.
             NextHop::Vxlan => (
                 SWITCHED,
                 switched

@@ -110,7 +110,7 @@ impl Socket {
     }
 
     /// Discards the next datagram, or the report of an overflow. Returns the port of the socket whose
-    /// request has caused it, or 0.
+    /// request has caused it, or 0. `None` if nothing is queued.
     pub(crate) fn discard(&self) -> Option<u32> {
         // The port ends the header (netlink(7)).
         let mut header = [0; 16];

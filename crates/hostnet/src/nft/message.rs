@@ -181,8 +181,7 @@ impl Attributes<'_> {
 
 /// Builds attributes without a message.
 pub(super) fn attributes(build: impl FnOnce(&mut Attributes<'_>)) -> Vec<u8> {
-    // Most rules fit.
-    let mut bytes = Vec::with_capacity(1000);
+    let mut bytes = Vec::with_capacity(256);
     build(&mut Attributes(&mut bytes));
     bytes
 }

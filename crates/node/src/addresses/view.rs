@@ -1,8 +1,8 @@
 //! The address pool as others see it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
-use foldhash::HashMap;
+use foldhash::fast::FixedState;
 use ipam::{
     AgentView, AllocateError, Allocation, NodeBlock, Notice, Range, RangeId, Universe, Usage,
 };
@@ -36,7 +36,7 @@ pub struct AddressView {
     /// Reachable nodes without a range.
     pub without_range: BTreeSet<PeerName>,
     /// The number of each node's latest block.
-    pub block_numbers: HashMap<PeerName, u32>,
+    pub block_numbers: HashMap<PeerName, u32, FixedState>,
     /// Whether this node may not use its blocks before
     /// [`Request::FreedUpTo`](super::Request::FreedUpTo).
     pub awaits_record: bool,
