@@ -15,7 +15,9 @@ pub(super) enum Urgency {
     Idle,
     /// Links with traffic that work.
     Busy,
-    /// New links, and failing ones with traffic.
+    /// The first probe of an idle link. After a start, all peers wait for it.
+    New,
+    /// New and failing paths that traffic or the peer waits for.
     Urgent,
     /// Other paths that fail, are down or recover.
     Repair,
@@ -36,18 +38,20 @@ struct Class {
 /// The rate limits of all classes. Probes are charged when they leave, so the debt is never more
 /// than one peer's turn.
 #[derive(Debug)]
-pub(super) struct Budget([Class; 5]);
+pub(super) struct Budget([Class; 6]);
 
 impl Budget {
     pub(super) fn new(timing: &LinkTiming) -> Self {
         let (idle, busy, urgent) = (timing.idle_rate, timing.busy_rate, timing.urgent_rate);
         // In the order of `Urgency`.
-        Self([idle, busy, urgent, urgent, idle].map(|rate| Class {
-            bucket: Bucket::new(rate, rate),
-            queue: VecDeque::new(),
-            queued: BTreeSet::new(),
-            turn: None,
-        }))
+        Self(
+            [idle, busy, urgent, urgent, urgent, idle].map(|rate| Class {
+                bucket: Bucket::new(rate, rate),
+                queue: VecDeque::new(),
+                queued: BTreeSet::new(),
+                turn: None,
+            }),
+        )
     }
 
     /// Whether `count` probes may leave now. If not, the peer waits for [`Self::next_turn`].

@@ -34,9 +34,13 @@ impl Links {
         let timing = &self.config.timing;
         let trouble = self.urgency_of_trouble(peer, now);
         let Some(last) = path.last_sent() else {
+            let first = match path.is_hurried() || peer.traffic(now) != Traffic::None {
+                true => Urgency::Urgent,
+                false => Urgency::New,
+            };
             let urgency = match kind {
-                PathKind::Vxlan => Urgency::Urgent,
-                PathKind::Sleeve if self.have_keys() => Urgency::Urgent,
+                PathKind::Vxlan => first,
+                PathKind::Sleeve if self.have_keys() => first,
                 PathKind::Sleeve | PathKind::Relay | PathKind::Trial => trouble,
             };
             return (now, urgency);
