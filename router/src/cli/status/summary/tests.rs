@@ -79,6 +79,21 @@ fn peers_are_not_unreachable_right_after_start() {
 }
 
 #[test]
+fn a_start_may_take_longer_with_more_peers() {
+    let mut status = crate::status::sample::status();
+    status.conditions.clear();
+    let peers = status.peers.clone();
+    for (count, seconds) in [(3, 15), (1000, 20), (5000, 40)] {
+        status.peers = peers.iter().cycle().take(count).cloned().collect();
+        let after = |uptime| status.faults(status.node.started_unix + uptime)[0].health;
+        assert_eq!(
+            [seconds - 1, seconds].map(after),
+            [Health::Starting, Health::Bad]
+        );
+    }
+}
+
+#[test]
 fn one_peer_down() {
     let mut status = crate::status::sample::status();
     status.conditions.clear();
