@@ -1,6 +1,6 @@
 //! Decides whether a new router gives its node all that the replaced one did.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use control::{PeerStatus, Status};
@@ -87,17 +87,20 @@ impl Baseline {
             .unready()
             .map(|(_, why)| Loss::new("it is not ready", why));
         let now = Self::of(status);
+        let reasons: BTreeMap<_, _> = status
+            .peers
+            .iter()
+            .filter_map(|peer| Some((&peer.name, peer.reason.as_deref()?)))
+            .collect();
         let links = self.linked.iter().filter_map(|name| {
             let state = match now.linked.contains(name) {
                 false => "down",
                 true if self.direct.contains(name) && !now.direct.contains(name) => "relayed",
                 true => return None,
             };
-            let peer = status.peers.iter().find(|peer| peer.name == *name);
-            let reason = peer.and_then(|peer| peer.reason.as_deref());
             Some(Loss::new(
                 format!("the link to {name} is {state}"),
-                reason.unwrap_or_default(),
+                reasons.get(name).copied().unwrap_or_default(),
             ))
         });
         harms.chain(unready).chain(links).collect()
