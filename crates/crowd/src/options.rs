@@ -75,6 +75,8 @@ pub(crate) enum Phase {
     Status,
     /// The main views of weft ui
     Page,
+    /// The router hands over to a new one, while a pod pings another node
+    Reload,
     /// UDP has 30 % loss, then fails, then is repaired
     Loss,
     /// Five nodes lose power, and their Nodes are deleted

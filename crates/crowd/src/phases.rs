@@ -3,6 +3,7 @@
 mod controls;
 mod load;
 mod outages;
+mod reload;
 mod start;
 mod views;
 
@@ -45,7 +46,7 @@ fn run_all(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.until(10 * SECOND, SECOND / 50, || {
         Ok(bench.router.pid().is_some())
     })?;
-    let pid = bench.router.pid().context("the router does not start")?;
+    let mut pid = bench.router.pid().context("the router does not start")?;
     let options = bench.options;
     for &phase in Phase::value_variants()
         .iter()
@@ -62,6 +63,9 @@ fn run_all(bench: &mut Bench<'_>) -> anyhow::Result<()> {
             after.late - before.late,
             after.handled - before.handled,
         );
+        if phase == Phase::Reload {
+            pid = bench.router.pid().unwrap_or(pid);
+        }
         ensure!(bench.router.pid() == Some(pid), "the router has ended");
         result?;
     }
@@ -86,6 +90,7 @@ fn run(bench: &mut Bench<'_>, phase: Phase) -> anyhow::Result<()> {
         Phase::Scrape => views::scrape(bench),
         Phase::Status => views::status(bench),
         Phase::Page => views::page(bench),
+        Phase::Reload => reload::reload(bench),
         Phase::Loss => outages::loss(bench),
         Phase::Delete => outages::delete(bench),
     }

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::Context;
 use hostnet::NetNs;
 use lab::router::{Launch, SOCKET};
+use nix::sys::signal::{Signal, kill};
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -57,6 +58,11 @@ impl Router {
             let children = fs::read_to_string(thread.path().join("children")).ok()?;
             children.split_whitespace().next()?.parse().ok()
         })
+    }
+
+    pub(crate) fn reload(&self) -> anyhow::Result<()> {
+        let pid = Pid::from_raw(self.supervisor.child.id().try_into()?);
+        Ok(kill(pid, Signal::SIGUSR2)?)
     }
 
     pub(crate) fn socket(&self) -> PathBuf {

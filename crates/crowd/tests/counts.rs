@@ -43,6 +43,9 @@ fn a_release_build_carries_5000_nodes() {
         // A survey has a time limit, so only a release build counts.
         ("status: healthy, missing nodes", 0.0),
         ("status: many faults, missing nodes", 0.0),
+        ("reload: links lost", 0.0),
+        ("reload: kernel paths lost", 0.0),
+        ("reload: conditions raised", 0.0),
         ("delete: afterwards, packets to them", 0.0),
     ];
     check(&outcome, &[&limits(5000)[..], &more].concat());
