@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh::Timers;
+use mesh::links::LinkTiming;
 use wire::kernel_probe::{KernelProbe, Offer, device_mac};
 use wire::{PeerId, PeerName};
 
@@ -214,7 +215,9 @@ impl Switch {
         let mut unlinked = ids.clone();
         for (id, (name, access)) in known {
             let new = || Path::new(self.suspended.is_some(), now);
-            self.peers.entry(id).or_insert_with(new).name = Some(name);
+            let spread = LinkTiming::greeting_spread(self.peers.len());
+            let path = self.peers.entry(id).or_insert_with(new);
+            (path.name, path.greeting_spread) = (Some(name), spread);
             match access {
                 Access::Unknown => _ = unlinked.insert(id),
                 access => _ = self.change_path(id, |peer| peer.update(access, now)),

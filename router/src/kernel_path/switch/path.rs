@@ -41,6 +41,9 @@ pub(super) struct Path {
     /// `None` for a path of the last run, until the mesh knows the peer.
     pub(super) name: Option<PeerName>,
     pub(super) probes: Schedule,
+    /// How long an idle link may wait for its first probe after the peer's restart. It is encrypted
+    /// until then.
+    pub(super) greeting_spread: Duration,
     state: State,
     /// When frames began or ceased to take the path.
     since: Duration,
@@ -180,7 +183,7 @@ impl Path {
                 self.probes.restart(now);
             }
             Access::Unknown if self.is_used() => self.probes.busy(now),
-            Access::Doubtful(_) if self.outlasts_doubt(now) => {}
+            Access::Doubtful(_) if self.awaits_first_probe(now) || self.outlasts_doubt(now) => {}
             _ => self.enter(State::Closed, now),
         }
         self.access = access;
@@ -190,6 +193,13 @@ impl Path {
     fn outlasts_doubt(&mut self, now: Duration) -> bool {
         self.probes.busy(now);
         self.is_used() && now < *self.deadline.get_or_insert(now + DOUBT)
+    }
+
+    /// Whether the path stays although the doubt is over. It gets no further probes for that,
+    /// because the whole cluster would send them to one starting router.
+    fn awaits_first_probe(&self, now: Duration) -> bool {
+        let is_waiting = |end| (end..end + self.greeting_spread).contains(&now);
+        self.is_used() && self.deadline.is_some_and(is_waiting)
     }
 
     pub(super) fn answered(&mut self, source: IpAddr, now: Duration) {

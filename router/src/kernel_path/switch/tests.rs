@@ -305,6 +305,22 @@ fn i4_a_path_ends_if_a_running_router_has_no_clear_link() {
 }
 
 #[test]
+fn a_path_stays_until_a_large_cluster_has_greeted_the_peer() {
+    for count in [1, 100, 1000, 5000] {
+        let peer = |n: usize| PeerId((n as u64).to_be_bytes());
+        let left = (0..count).map(|n| (peer(n), place(1))).collect();
+        let mut switch = Switch::new(id(0), 6786, left);
+        let end = DOUBT + LinkTiming::greeting_spread(count);
+        let is_used = [S(0), end - STEP, end].map(|now| {
+            let known = [(peer(0), (name(), Access::Doubtful(String::new())))];
+            switch.update_only(BTreeSet::new(), known.into(), now);
+            switch.members().in_use().any(|(id, _)| id == peer(0))
+        });
+        assert_eq!(is_used, [true, true, false], "{count} peers");
+    }
+}
+
+#[test]
 fn the_address_from_which_a_peer_sends_is_tested() {
     for is_open in [false, true] {
         let mut world = World::new();
