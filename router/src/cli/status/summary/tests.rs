@@ -94,6 +94,29 @@ fn a_start_may_take_longer_with_more_peers() {
 }
 
 #[test]
+fn a_peer_on_the_kernel_path_is_blamed_only_after_it_was_asked() {
+    let mut status = crate::status::sample::status();
+    status.conditions.clear();
+    status.peers.retain(|peer| peer.name == "node-3");
+    status.peers[0].kernel = Some(control::KernelPathStatus {
+        next_hop: Some(wire::NextHop::Vxlan),
+        reason: None,
+        cause: None,
+        since_secs: 0,
+        rtt_us: None,
+    });
+    for (state, uptime, health) in [
+        (PeerState::Connecting, 12, Health::Starting),
+        (PeerState::Connecting, 20, Health::Attention),
+        (PeerState::Down, 12, Health::Attention),
+    ] {
+        status.peers[0].state = state;
+        let faults = status.faults(status.node.started_unix + uptime);
+        assert_eq!(faults[0].health, health, "{state:?} after {uptime} s");
+    }
+}
+
+#[test]
 fn one_peer_down() {
     let mut status = crate::status::sample::status();
     status.conditions.clear();
