@@ -102,6 +102,7 @@ pub struct LinkTiming {
     /// Probes per second on all links with traffic together.
     pub busy_rate: u32,
     /// Probes per second on new and failing paths, and unanswered ones on paths under repair.
+    /// Each of the three has this rate.
     pub urgent_rate: u32,
 }
 

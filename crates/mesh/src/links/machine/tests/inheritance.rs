@@ -47,7 +47,10 @@ fn traffic_and_agreements_do_not_wait_for_first_contacts() {
         net.run(S(5));
         net.hand_over(0);
         let took = net.until(S(30), |net| net.path(0, busy) == before[busy]);
-        assert!(took.unwrap() < S(3), "seed {seed}: {took:?}");
+        assert!(
+            took.is_some_and(|took| took < S(3)),
+            "seed {seed}: {took:?}"
+        );
         for _ in 0..7 {
             let is_up = |peer: &usize| net.nodes[0].table.contains_key(&net.nodes[*peer].id);
             let up = Vec::from_iter((1..NODES).filter(is_up));
