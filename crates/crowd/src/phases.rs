@@ -47,7 +47,7 @@ fn run_all(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         Ok(bench.router.pid().is_some())
     })?;
     let mut pid = bench.router.pid().context("the router does not start")?;
-    let options = bench.options;
+    let (options, mut peak_kb) = (bench.options, 0.0);
     for &phase in Phase::value_variants()
         .iter()
         .filter(|it| options.runs(**it))
@@ -68,13 +68,11 @@ fn run_all(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         }
         ensure!(bench.router.pid() == Some(pid), "the router has ended");
         result?;
+        peak_kb = bench.router.field("status", "VmHWM:")?.max(peak_kb);
     }
     bench.phase = "end".to_owned();
     note_heap(bench)?;
-    bench.note(
-        "peak memory, MB",
-        bench.router.field("status", "VmHWM:")? / 1024.0,
-    );
+    bench.note("peak memory, MB", peak_kb / 1024.0);
     bench.note("late answers of peers", bench.counts()?.late);
     Ok(())
 }

@@ -52,6 +52,18 @@ fn a_release_build_carries_5000_nodes() {
     assert_eq!(outcome.late, None);
 }
 
+/// Unlike the kernel path, encrypted traffic depends on the handover.
+#[test]
+fn encrypted_traffic_outlasts_a_reload_among_5000_nodes() {
+    check(
+        &measure("--nodes 5000 --encryption --phases reload"),
+        &[
+            ("reload: links lost", 0.0),
+            ("reload: conditions raised", 0.0),
+        ],
+    );
+}
+
 /// The router gets no block. The run fails unless its pods get addresses and reach others.
 #[test]
 fn default_range_carries_5000_nodes() {

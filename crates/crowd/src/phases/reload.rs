@@ -1,4 +1,5 @@
-//! The router hands over to the next one, as in an update.
+//! The router hands over to the next one, as in an update. The peers do not notice its new run, so
+//! they keep their agreements and do not greet it again.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,8 @@ use crate::bench::{Bench, SECOND};
 
 /// Longer than the links and keys of the last router stand in.
 const WATCHED: Duration = Duration::from_secs(40);
+/// A pause of this length is no scheduling delay.
+const OUTAGE: Duration = Duration::from_secs(5);
 
 pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let last = bench.options.nodes - 1;
@@ -18,7 +21,7 @@ pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let reaches = bench.until(WATCHED, Duration::ZERO, &mut ping)?;
     bench.require(reaches, "a pod does not reach a remote pod");
 
-    let (pid, logged) = (bench.router.pid(), bench.router.log().len());
+    let logged = bench.router.log().len();
     bench.router.reload()?;
     let began = Instant::now();
     let (mut answered, mut pause) = (began, Duration::ZERO);
@@ -30,11 +33,13 @@ pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         }
         bench.sleep(SECOND / 50)?;
     }
-    bench.require(bench.router.pid() != pid, "the router is not replaced");
+    bench.require(pause < OUTAGE, "pings go unanswered");
     controls::check(bench)?;
 
     bench.note("longest pause of pings, ms", pause.as_secs_f64() * 1e3);
     let log = bench.router.log().split_off(logged);
+    let handovers = log.matches("forwarding with the links of the last router");
+    bench.require(handovers.count() == 1, "not exactly one handover");
     for (row, event) in [
         ("links lost", "link down"),
         ("kernel paths lost", "kernel path down"),
