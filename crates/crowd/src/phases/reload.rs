@@ -8,9 +8,9 @@ use lab::probe::ping::Pinger;
 use super::controls;
 use crate::bench::{Bench, SECOND};
 
-/// Longer than the links and keys of the last router stand in.
+/// Exceeds the 30 s for which inherited links and keys stay valid.
 const WATCHED: Duration = Duration::from_secs(40);
-/// A pause of this length is no scheduling delay.
+/// A pause this long fails the run. Scheduling delays are far shorter.
 const OUTAGE: Duration = Duration::from_secs(5);
 
 pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
@@ -33,13 +33,17 @@ pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         }
         bench.sleep(SECOND / 50)?;
     }
-    bench.require(pause < OUTAGE, "pings go unanswered");
+    let failure = format!("{remote} was silent for {pause:.1?}, and the limit is {OUTAGE:?}");
+    bench.require(pause < OUTAGE, &failure);
     controls::check(bench)?;
 
     bench.note("longest pause of pings, ms", pause.as_secs_f64() * 1e3);
     let log = bench.router.log().split_off(logged);
-    let handovers = log.matches("forwarding with the links of the last router");
-    bench.require(handovers.count() == 1, "not exactly one handover");
+    let handovers = log
+        .matches("forwarding with the links of the last router")
+        .count();
+    let failure = format!("{handovers} handovers instead of one: use --keep, and read router.log");
+    bench.require(handovers == 1, &failure);
     for (row, event) in [
         ("links lost", "link down"),
         ("kernel paths lost", "kernel path down"),

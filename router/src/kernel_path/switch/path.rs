@@ -195,8 +195,8 @@ impl Path {
         self.is_used() && now < *self.deadline.get_or_insert(now + DOUBT)
     }
 
-    /// Whether the path stays although the doubt is over. It gets no further probes for that,
-    /// because the whole cluster would send them to one starting router.
+    /// Whether [`DOUBT`] has passed, but `greeting_spread` has not. The path is not marked busy
+    /// meanwhile, because the whole cluster would probe one starting router.
     fn awaits_first_probe(&self, now: Duration) -> bool {
         let is_waiting = |end| (end..end + self.greeting_spread).contains(&now);
         self.is_used() && self.deadline.is_some_and(is_waiting)
