@@ -41,6 +41,8 @@ pub(super) struct Link {
     address: Ipv4Addr,
     sessions: Sessions,
     sealer: Sealer,
+    /// The key that `sealer` seals with.
+    sealing: Option<Arc<DirectionKey>>,
     opening: Vec<OpenKey>,
     /// Frames to encrypt, with their deadline and endpoint.
     waiting: Vec<(Duration, SocketAddr, Vec<u8>)>,
@@ -88,6 +90,7 @@ impl Link {
             address: peer.address,
             sessions,
             sealer: Sealer::new(),
+            sealing: None,
             opening: Vec::new(),
             waiting: Vec::new(),
         }
@@ -206,12 +209,14 @@ impl Link {
     }
 
     fn install(&mut self, keys: &SessionKeys) {
-        let sealing = keys.sealing.as_ref().map(|key| {
-            // A key that stays has to keep its counter.
-            let same = self.sealer.sealing().filter(|old| old.epoch() == key.epoch);
-            same.unwrap_or_else(|| Arc::new(SealKey::new(cipher(key), &key.key, key.epoch)))
-        });
-        self.sealer.set(sealing, Default::default());
+        // A key that stays keeps its counter. A restarted router may give its epoch to another key.
+        if self.sealing != keys.sealing {
+            self.sealing.clone_from(&keys.sealing);
+            let seal =
+                |key: &DirectionKey| Arc::new(SealKey::new(cipher(key), &key.key, key.epoch));
+            self.sealer
+                .set(keys.sealing.as_deref().map(seal), Default::default());
+        }
         let open = |key: &Arc<DirectionKey>| OpenKey::new(cipher(key), &key.key, key.epoch);
         self.opening = keys.opening.iter().map(open).collect();
     }
