@@ -26,21 +26,30 @@ impl Peers {
         }
     }
 
-    /// Starts a peer's link to the router.
+    /// Lets a peer learn of the router's current run.
     pub(super) fn meet(&mut self, index: usize) {
         let (nodes, now) = (self.options.nodes, self.now());
         let peer = &mut self.all[index];
-        if let (Some(router), None, true) = (&self.router, &peer.link, peer.is_up) {
-            let mut link = Link::new(peer, router, &self.options, &mut self.random, now);
-            // A peer that joins later has no links yet, so it does not wait.
-            if index < nodes && !self.options.storm {
-                let spread = mesh::links::LinkTiming::greeting_spread(nodes);
-                link.greets_at += spread.mul_f64(self.random.f64());
-            }
-            peer.link = Some(link);
-            self.flush(index);
-            self.schedule_announcements(index);
-        }
+        let run = peer.link.as_ref().and_then(|link| link.run);
+        let Some(router) = self
+            .router
+            .as_ref()
+            .filter(|it| peer.is_up && run != Some(it.run))
+        else {
+            return;
+        };
+        let known = peer.link.take();
+        let mut link =
+            known.unwrap_or_else(|| Link::new(peer, router, &self.options, &mut self.random, now));
+        // A peer that joins later has no links yet, so it does not wait.
+        let spread = match index < nodes && !self.options.storm {
+            true => mesh::links::LinkTiming::greeting_spread(nodes),
+            false => Duration::ZERO,
+        };
+        link.plan_greeting(router, now + spread.mul_f64(self.random.f64()));
+        peer.link = Some(link);
+        self.flush(index);
+        self.schedule_announcements(index);
     }
 
     pub(super) fn link_timeout(&mut self, index: usize) {

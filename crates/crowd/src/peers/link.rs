@@ -31,11 +31,13 @@ const HOLD: Duration = Duration::from_secs(1);
 pub(super) struct Link {
     pub(super) links: Links,
     pub(super) router: PeerId,
+    /// The latest run of the router that the peer has heard of.
+    pub(super) run: Option<u64>,
     /// When the peer last probed the kernel path.
     pub(super) offered: Duration,
     pub(super) uses_kernel: bool,
     /// When `links` learns of the router. With only one peer, it would not delay its first probe.
-    pub(super) greets_at: Duration,
+    greets_at: Duration,
     greeting: Option<PeerUpdate>,
     id: PeerId,
     address: Ipv4Addr,
@@ -77,7 +79,7 @@ impl Link {
             peers: options.nodes,
         };
         let mut sessions = Sessions::new(config, now);
-        let (id, public, facts) = (router.id, router.public_key, facts(router).into());
+        let (id, public) = (router.id, router.public_key);
         sessions.handle(SessionInput::Peer { id, public }, now);
         Self {
             links,
@@ -85,7 +87,8 @@ impl Link {
             offered: Duration::ZERO,
             uses_kernel: false,
             greets_at: now,
-            greeting: Some(PeerUpdate::Known { id, facts }),
+            greeting: None,
+            run: None,
             id: peer.id,
             address: peer.address,
             sessions,
@@ -100,6 +103,13 @@ impl Link {
         let both = [self.links.poll_timeout(), self.sessions.poll_timeout()];
         let greeting = self.greeting.as_ref().map(|_| self.greets_at);
         both.into_iter().flatten().chain(greeting).min()
+    }
+
+    /// Notes a new run of the router. The peer probes it at this time, or when it is probed itself.
+    pub(super) fn plan_greeting(&mut self, router: &Hello, at: Duration) {
+        let (id, facts) = (router.id, facts(router).into());
+        self.greeting = Some(PeerUpdate::Known { id, facts });
+        (self.run, self.greets_at) = (Some(router.run), at);
     }
 
     pub(super) fn greet(&mut self, now: Duration) {

@@ -169,8 +169,11 @@ impl Peers {
         if peer.is_some_and(|peer| peer.id > router) {
             self.send(id, Message::Ready);
         }
-        if self.router.replace(hello).is_none() {
-            self.discover(router);
+        let run = hello.run;
+        match self.router.replace(hello) {
+            None => self.discover(router),
+            Some(last) if last.run != run => (0..self.all.len()).for_each(|it| self.introduce(it)),
+            Some(_) => {}
         }
     }
 

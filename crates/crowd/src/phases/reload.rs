@@ -1,5 +1,4 @@
-//! The router hands over to the next one, as in an update. The peers do not notice its new run, so
-//! they keep their agreements and do not greet it again.
+//! The router hands over to the next one, as in an update.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +21,7 @@ pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     bench.require(reaches, "a pod does not reach a remote pod");
 
     let logged = bench.router.log().len();
+    let lost = bench.peers.call(|peers| peers.counts.links_lost)?;
     bench.router.reload()?;
     let began = Instant::now();
     let (mut answered, mut pause) = (began, Duration::ZERO);
@@ -51,5 +51,7 @@ pub(super) fn reload(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     ] {
         bench.note(row, log.matches(event).count() as f64);
     }
+    let lost = bench.peers.call(|peers| peers.counts.links_lost)? - lost;
+    bench.note("links lost by peers", lost);
     Ok(())
 }
