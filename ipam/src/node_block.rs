@@ -53,6 +53,15 @@ pub(crate) fn places(name: &PeerName, network: Range) -> impl Iterator<Item = Ra
     })
 }
 
+/// The places that begin in a part of a network, highest first. Pods get the lowest addresses.
+pub(crate) fn places_from(part: Range, network: Range) -> impl Iterator<Item = Range> {
+    let below = move |place: &Range| {
+        (place.first() > part.first()).then(|| around(place.first() - 1, network))
+    };
+    let all = std::iter::successors(Some(around(part.last(), network)), below);
+    all.filter(move |place| part.contains(place.first()))
+}
+
 /// Number of places for blocks in a network.
 pub(crate) fn count(network: Range) -> u128 {
     let all = network.size() / size(network);

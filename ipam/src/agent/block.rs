@@ -15,12 +15,12 @@ use wire::PeerName;
 use super::Agent;
 use super::donation::LOW_WATER;
 use super::message::Request;
-use crate::node_block::{NodeBlock, around, limit, places, size};
+use crate::node_block::{NodeBlock, around, limit, places, places_from, size};
 use crate::range::Range;
 use crate::range_set::RangeSet;
 use crate::ring::{Claim, Ring};
 
-/// Number of candidate places per attempt. If this node can get blocks in a sixteenth of the range,
+/// Number of hashed places per attempt. If this node can get blocks in a sixteenth of the range,
 /// 64 candidates fail once in 60 times.
 const TRIES: usize = 64;
 /// After this many refusals the search pauses, because the range is almost full.
@@ -36,6 +36,14 @@ pub(super) struct Search {
     /// Number of places that were refused or whose owner did not answer.
     refused: u32,
     paused_until: Option<Duration>,
+}
+
+impl Search {
+    /// The next round asks the same owners again, because a message may have been lost.
+    fn pause(&mut self, now: Duration) {
+        self.refused = self.refused.next_multiple_of(REFUSALS) % MOST_REFUSALS;
+        self.paused_until = Some(now + PAUSE);
+    }
 }
 
 impl Agent {
@@ -305,7 +313,7 @@ impl Agent {
         let Some((place, owner)) = self.place_of_others() else {
             match self.place_in_own_pool() {
                 Some(place) => self.reserve_block(place, now),
-                None => self.search.paused_until = Some(now + PAUSE),
+                None => self.search.pause(now),
             }
             return false;
         };
@@ -360,7 +368,28 @@ impl Agent {
         let mut places = places(&self.me, Range::of(self.default_net()))
             .skip(refused)
             .take(TRIES);
-        places.find_map(|place| with_owner(self.plan(), place))
+        let offered = |place| with_owner(self.plan(), place);
+        places.find_map(offered).or_else(|| {
+            // Few places are free, or this node reaches few owners yet.
+            let mut all = self.pool_places().filter_map(offered);
+            all.nth(refused % REFUSALS as usize)
+        })
+    }
+
+    /// The places that begin in the pool of a node that can be asked.
+    fn pool_places(&self) -> impl Iterator<Item = Range> {
+        let default_net = Range::of(self.default_net());
+        let is_pool = |claim: &Claim| !claim.is_node_block() && self.can_be_asked(&claim.owner);
+        let ranges = self.plan().ranges_within(self.reserve_window());
+        let pools = ranges.filter(move |(_, claim)| claim.is_some_and(is_pool));
+        pools.flat_map(move |(pool, _)| places_from(pool, default_net).take(TRIES))
+    }
+
+    /// Ends the pause of a node that would take pool space before it has a block.
+    pub(super) fn resume_search(&mut self) {
+        if self.blocks.is_empty() && !self.wants.is_empty() {
+            self.search.paused_until = None;
+        }
     }
 
     /// A candidate place in this node's own part of the pool. All other nodes have to confirm it,

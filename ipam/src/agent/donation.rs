@@ -99,7 +99,7 @@ impl Agent {
     }
 
     /// The default subnet without the fixed addresses.
-    fn reserve_window(&self) -> Range {
+    pub(super) fn reserve_window(&self) -> Range {
         let all = Range::of(self.default_net());
         let fixed = fixed_subnet(self.default_net()).map(Range::of);
         let above = fixed.and_then(|fixed| Range::new(fixed.last() + 1, all.last()));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Without;
 use super::world::{World, key};
 use crate::node_block::places;
 use crate::ring::tests::{name, universe};
@@ -452,4 +453,31 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
         "10.0.0.0/26 is full. 2 removed nodes keep 16 addresses; \
          if their machines are wiped: weft rmpeer --forget a c"
     );
+}
+
+/// In a large cluster, the ring arrives before most mesh entries. A node that began with pool space
+/// would need every other node to confirm its block.
+#[test]
+fn a_new_node_gets_a_block_from_the_only_owner_that_it_reaches() {
+    let owners: Vec<_> = (0..500).map(|number| format!("n{number:03}")).collect();
+    let owners: Vec<_> = owners.iter().map(String::as_str).collect();
+    for case in 0..8 {
+        // The first owner has only fixed addresses.
+        let (first, donor, new) = (owners[0], owners[100 + 50 * case], format!("new{case}"));
+        let mut world = World::new("10.32.0.0/12");
+        world.without(Some(Without::Admission));
+        world.start_divided(&[first, donor], &owners);
+        world.without(None);
+        let is_late = case % 2 == 1;
+        if is_late {
+            world.cut(&new, donor);
+        }
+        world.start(&new);
+        if is_late {
+            world.pass(SOON);
+            world.reach_again(&new, donor);
+        }
+        world.pass(SOON);
+        assert!(world.agent(&new).block().is_some(), "case {case}");
+    }
 }
