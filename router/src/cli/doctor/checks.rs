@@ -2,7 +2,7 @@
 //!
 //! Pure: observations are the input, findings the output. `cli::doctor` does the I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cni_shim::{CONFLIST, LOOPBACK};
@@ -445,6 +445,8 @@ fn router(status: &Status, network: &Network, now: u64) -> Vec<Finding> {
         ));
     }
     found.extend(slow_links(status));
+    let unlinked = status.peers.iter().filter(|peer| !peer.state.is_open());
+    let unlinked: BTreeMap<_, _> = unlinked.map(|peer| (&peer.name, peer)).collect();
     for fault in status.faults(now) {
         // A fault without a subject follows from findings listed above.
         let Some(subject) = fault.subject else {
@@ -457,9 +459,9 @@ fn router(status: &Status, network: &Network, now: u64) -> Vec<Finding> {
             Health::Bad => Level::Bad,
             _ => Level::Remark,
         };
-        let mut peers = status.peers.iter();
-        let peer = peers.find(|peer| peer.name == subject && !peer.state.is_open());
-        let remedy = peer.and_then(|peer| closed_ports(status, peer));
+        let remedy = unlinked
+            .get(&subject)
+            .and_then(|peer| closed_ports(status, peer));
         let what = format!("{subject}: {}", fault.detail);
         found.push(finding(level, what, &remedy.unwrap_or_default()));
     }
