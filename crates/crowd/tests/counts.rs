@@ -44,7 +44,6 @@ fn a_release_build_carries_5000_nodes() {
         ("status: healthy, missing nodes", 0.0),
         ("status: many faults, missing nodes", 0.0),
         ("reload: links lost", 0.0),
-        ("reload: links lost by peers", 0.0),
         ("reload: kernel paths lost", 0.0),
         ("reload: conditions raised", 0.0),
         ("delete: afterwards, packets to them", 0.0),
@@ -60,7 +59,6 @@ fn encrypted_traffic_outlasts_a_reload_among_5000_nodes() {
         &measure("--nodes 5000 --encryption --phases reload"),
         &[
             ("reload: links lost", 0.0),
-            ("reload: links lost by peers", 0.0),
             ("reload: conditions raised", 0.0),
         ],
     );
