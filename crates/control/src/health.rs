@@ -7,8 +7,6 @@ use crate::{Condition, NotReady, PeerState, PeerStatus, Status, TargetSource, fi
 
 /// A router that started less than this many seconds ago may still be connecting to its peers.
 const STARTING: u64 = 15;
-/// The rate of first probes, `LinkTiming::urgent_rate` in `mesh`. Their time adds to [`STARTING`].
-const PEERS_PER_SECOND: u64 = 200;
 /// A peer is unreachable after this many seconds without an answer.
 pub(crate) const CONNECTING: u64 = 10;
 /// Most nodes that a text names.
@@ -63,16 +61,10 @@ impl Condition {
 }
 
 impl Status {
-    /// Whether the router may not have contacted all peers yet.
-    pub fn is_starting(&self, now: u64) -> bool {
-        let uptime = now.saturating_sub(self.node.started_unix);
-        uptime < STARTING + self.peers.len() as u64 / PEERS_PER_SECOND
-    }
-
     /// The node's faults, worst first; empty if it is healthy. `now` is in seconds since 1970-01-01
     /// UTC.
     pub fn faults(&self, now: u64) -> Vec<Fault> {
-        let starting = self.is_starting(now);
+        let starting = now.saturating_sub(self.node.started_unix) < STARTING;
         let conditions = self.causes().into_iter().map(|one| {
             let mut fault = condition(&one, now);
             // The reason says more than the condition: what the node cannot do because of it.
@@ -218,10 +210,7 @@ fn unreachable(peer: &PeerStatus, starting: bool, unanswered: bool) -> Option<Fa
     let (health, what) = match (peer.state, tried) {
         (PeerState::Up, _) => return None,
         (PeerState::Degraded, _) => (Health::Attention, "the link to {} is degraded"),
-        // A starting router may not have asked yet.
-        (state, _) if by_kernel && (state == PeerState::Down || !starting) => {
-            (Health::Attention, "the router of {} does not answer")
-        }
+        (_, true) if by_kernel => (Health::Attention, "the router of {} does not answer"),
         _ if starting => (Health::Starting, "connecting to {}"),
         (_, true) if unanswered => (Health::Attention, "no node answers at {}"),
         (_, true) => (Health::Bad, "{} is unreachable"),

@@ -238,8 +238,7 @@ pub struct LinkReport {
     /// Why it is not up, or does not use the best path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Whether one of the node's faults already says why there is no link, or the kernel carries
-    /// the traffic of a starting router.
+    /// Whether one of the node's faults already says why there is no link.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_explained: bool,
     /// Seconds in this state.

@@ -117,7 +117,7 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
         (MOST_FAULTS_OF_ALL / (1 + peers(status).count())).clamp(FEWEST_FAULTS, MOST_FAULTS),
     );
     let mut links: Vec<_> = peers(status)
-        .map(|peer| link(peer, request, status, meter, now))
+        .map(|peer| link(peer, request, status, meter))
         .collect();
     let most = MOST_LINKS.min(MOST_LINKS_OF_ALL / links.len().max(1));
     if links.len() > most {
@@ -189,25 +189,17 @@ fn round_trip(peer: &PeerStatus) -> Option<u64> {
     kernel.and_then(|kernel| kernel.rtt_us).or(peer.rtt_us)
 }
 
-fn link(
-    peer: &PeerStatus,
-    request: &SurveyRequest,
-    status: &Status,
-    meter: &Meter,
-    now: u64,
-) -> LinkReport {
-    let next_hop = peer.kernel.as_ref().and_then(|kernel| kernel.next_hop);
-    let is_unasked = peer.state == PeerState::Connecting && status.is_starting(now);
+fn link(peer: &PeerStatus, request: &SurveyRequest, status: &Status, meter: &Meter) -> LinkReport {
     let asked = |name: &str| request.paths_between.iter().any(|one| one.as_str() == name);
     let rate = |counter: Counter| whole(meter.rate(&counter));
     LinkReport {
         peer: peer.name.clone(),
         state: peer.state,
         reason: peer.reason.clone(),
-        is_explained: status.is_refused(peer) || (is_unasked && next_hop.is_some()),
+        is_explained: status.is_refused(peer),
         since_secs: peer.since_secs,
         via: peer.via.clone(),
-        next_hop,
+        next_hop: peer.kernel.as_ref().and_then(|kernel| kernel.next_hop),
         encapsulation: peer.encapsulation,
         rtt_us: round_trip(peer),
         loss_percent: peer.loss_percent,

@@ -245,7 +245,10 @@ impl Links {
             hops,
             state: peer.state,
             reason,
-            since: now.saturating_sub(peer.since),
+            since: match peer.is_unprobed() {
+                true => Duration::ZERO,
+                false => now.saturating_sub(peer.since),
+            },
             quality: chosen.map_or_else(Quality::default, ProbedPath::quality),
             paths: PathKind::ALL.into_iter().filter_map(path_view).collect(),
         })

@@ -203,6 +203,12 @@ impl Peer {
         (self.conflict.is_none() && well(&self.vxlan)) || well(&self.sleeve)
     }
 
+    /// Whether the link still waits for its first probe, as many do in a large cluster.
+    pub(super) fn is_unprobed(&self) -> bool {
+        let last_sent = self.vxlan.last_sent().or(self.sleeve.last_sent());
+        self.state == LinkState::Connecting && last_sent.is_none()
+    }
+
     /// Whether neither probes nor the mesh reach the peer. It is off, or beyond an outage.
     pub(super) fn is_absent(&self) -> bool {
         self.doubted && self.state == LinkState::Down

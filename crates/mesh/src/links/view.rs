@@ -46,7 +46,7 @@ pub struct LinkView {
     pub state: LinkState,
     /// Why the state is not `Up`, or else why no better path is used.
     pub reason: Option<String>,
-    /// Time since the last change of the state.
+    /// Time since the last change of the state. For a new link, it starts with the first probe.
     pub since: Duration,
     /// Measurements of that path.
     pub quality: Quality,

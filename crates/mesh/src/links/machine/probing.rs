@@ -221,6 +221,9 @@ impl Links {
         purpose: Purpose,
         now: Duration,
     ) {
+        if peer.is_unprobed() {
+            peer.since = now;
+        }
         let nonce = self.rng.next_u64();
         let Some(path) = peer.path_mut(kind) else {
             return;

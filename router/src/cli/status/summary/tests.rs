@@ -79,40 +79,28 @@ fn peers_are_not_unreachable_right_after_start() {
 }
 
 #[test]
-fn a_start_may_take_longer_with_more_peers() {
-    let mut status = crate::status::sample::status();
-    status.conditions.clear();
-    let peers = status.peers.clone();
-    for (count, seconds) in [(3, 15), (1000, 20), (5000, 40)] {
-        status.peers = peers.iter().cycle().take(count).cloned().collect();
-        let after = |uptime| status.faults(status.node.started_unix + uptime)[0].health;
-        assert_eq!(
-            [seconds - 1, seconds].map(after),
-            [Health::Starting, Health::Bad]
-        );
-    }
-}
-
-#[test]
-fn a_peer_on_the_kernel_path_is_blamed_only_after_it_was_asked() {
+fn a_peer_is_blamed_only_after_it_was_probed() {
     let mut status = crate::status::sample::status();
     status.conditions.clear();
     status.peers.retain(|peer| peer.name == "node-3");
-    status.peers[0].kernel = Some(control::KernelPathStatus {
-        next_hop: Some(wire::NextHop::Vxlan),
-        reason: None,
-        cause: None,
-        since_secs: 0,
-        rtt_us: None,
-    });
-    for (state, uptime, health) in [
-        (PeerState::Connecting, 12, Health::Starting),
-        (PeerState::Connecting, 20, Health::Attention),
-        (PeerState::Down, 12, Health::Attention),
+    let vxlan = Some(wire::NextHop::Vxlan);
+    for (next_hop, probed_for, summary) in [
+        (None, 0, "connecting to node-3"),
+        (vxlan, 0, "connecting to node-3"),
+        (None, 10, "node-3 is unreachable"),
+        (vxlan, 10, "the router of node-3 does not answer"),
     ] {
-        status.peers[0].state = state;
-        let faults = status.faults(status.node.started_unix + uptime);
-        assert_eq!(faults[0].health, health, "{state:?} after {uptime} s");
+        let peer = &mut status.peers[0];
+        (peer.state, peer.reason, peer.since_secs) = (PeerState::Connecting, None, probed_for);
+        peer.kernel = Some(control::KernelPathStatus {
+            next_hop,
+            reason: None,
+            cause: None,
+            since_secs: 0,
+            rtt_us: None,
+        });
+        let faults = status.faults(status.node.started_unix + 60);
+        assert_eq!(faults[0].summary, summary);
     }
 }
 

@@ -1,10 +1,12 @@
 //! The rate of probes.
 
+use std::collections::BTreeMap;
+
 use wire::PeerId;
 
 use super::*;
-use crate::links::LinkInput;
 use crate::links::facts::PeerUpdate;
+use crate::links::{LinkInput, LinkOutput, LinkState};
 
 /// Probes and answers per second of the busiest node, averaged over the last `seconds`.
 fn rate(net: &Net, seconds: u64) -> u64 {
@@ -128,9 +130,8 @@ fn a_large_cluster_does_not_greet_a_new_router_at_once() {
         (0..=5).find(|tenth| {
             node.links
                 .handle(LinkInput::Timeout, now + S(1) * *tenth / 10);
-            std::iter::from_fn(|| node.links.poll_output()).any(
-                |output| matches!(output, crate::links::LinkOutput::Probe(probe) if probe.to == id),
-            )
+            std::iter::from_fn(|| node.links.poll_output())
+                .any(|output| matches!(output, LinkOutput::Probe(probe) if probe.to == id))
         })
     });
     let greeted: Vec<_> = greeted.collect();
@@ -139,4 +140,36 @@ fn a_large_cluster_does_not_greet_a_new_router_at_once() {
         !greeted.contains(&None) && (0..=5).all(|tenth| within(tenth) < 30),
         "{greeted:?}"
     );
+}
+
+/// Status blames a peer by this time.
+#[test]
+fn the_time_of_a_new_link_starts_with_its_first_probe() {
+    for seed in seeds(3) {
+        let mut net = Net::new(1, seed);
+        let node = &mut net.nodes[0];
+        for number in 1..500 {
+            let id = PeerId((u64::MAX - number).to_be_bytes());
+            let facts = node.facts.clone().into();
+            node.links
+                .update_peer(PeerUpdate::Known { id, facts }, net.now);
+        }
+        let mut probed = BTreeMap::new();
+        for now in (0..40).map(|step| net.now + MS(100) * step) {
+            node.links.handle(LinkInput::Timeout, now);
+            while let Some(output) = node.links.poll_output() {
+                if let LinkOutput::Probe(probe) = output {
+                    probed.entry(probe.to).or_insert(now);
+                }
+            }
+            let views = node.links.views(now);
+            for link in views.iter().filter(|it| it.state == LinkState::Connecting) {
+                assert_eq!(link.since, now - *probed.get(&link.id).unwrap_or(&now));
+            }
+        }
+        assert!(
+            probed.values().any(|at| *at > net.now + S(1)),
+            "no link has waited"
+        );
+    }
 }
