@@ -20,9 +20,11 @@ use crate::range::Range;
 use crate::range_set::RangeSet;
 use crate::ring::{Claim, Ring};
 
-/// Number of hashed places per attempt. If this node can get blocks in a sixteenth of the range,
+/// Number of candidate places per attempt. If this node can get blocks in a sixteenth of the range,
 /// 64 candidates fail once in 60 times.
 const TRIES: usize = 64;
+/// Requests for other places in one round. Few, because requests for pool space wait behind them.
+const UNHASHED: u32 = 3;
 /// After this many refusals the search pauses, because the range is almost full.
 const REFUSALS: u32 = 16;
 /// After this many refusals the search starts over.
@@ -39,7 +41,7 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// The next round asks the same owners again, because a message may have been lost.
+    /// Pauses the search. The next round gets all of its attempts.
     fn pause(&mut self, now: Duration) {
         self.refused = self.refused.next_multiple_of(REFUSALS) % MOST_REFUSALS;
         self.paused_until = Some(now + PAUSE);
@@ -346,7 +348,7 @@ impl Agent {
         let is_own = self.own_ranges().any(|own| own.covers(&place));
         self.search.refused = (self.search.refused + 1) % MOST_REFUSALS;
         if is_own || self.search.refused.is_multiple_of(REFUSALS) {
-            self.search.paused_until = Some(now + PAUSE);
+            self.search.pause(now);
         }
     }
 
@@ -367,16 +369,22 @@ impl Agent {
         let refused = usize::try_from(self.search.refused).unwrap_or(usize::MAX);
         let mut places = places(&self.me, Range::of(self.default_net()))
             .skip(refused)
-            .take(TRIES);
+            .take(TRIES)
+            .peekable();
         let offered = |place| with_owner(self.plan(), place);
-        places.find_map(offered).or_else(|| {
-            // Few places are free, or this node reaches few owners yet.
-            let mut all = self.pool_places().filter_map(offered);
-            all.nth(refused % REFUSALS as usize)
-        })
+        let first = *places.peek()?;
+        let found = places.find_map(offered);
+        if found.is_some() || self.search.refused % REFUSALS >= UNHASHED {
+            return found;
+        }
+        // Few places are free, or this node reaches few owners yet. The hash still spreads nodes
+        // and attempts over them.
+        let all: Vec<_> = self.pool_places().filter_map(offered).collect();
+        let chosen = (first.first() / first.size()).checked_rem(all.len() as u128)?;
+        all.into_iter().nth(chosen.try_into().ok()?)
     }
 
-    /// The places that begin in the pool of a node that can be asked.
+    /// Up to [`TRIES`] places from each pool range whose owner can be asked.
     fn pool_places(&self) -> impl Iterator<Item = Range> {
         let default_net = Range::of(self.default_net());
         let is_pool = |claim: &Claim| !claim.is_node_block() && self.can_be_asked(&claim.owner);
@@ -385,9 +393,10 @@ impl Agent {
         pools.flat_map(move |(pool, _)| places_from(pool, default_net).take(TRIES))
     }
 
-    /// Ends the pause of a node that would take pool space before it has a block.
-    pub(super) fn resume_search(&mut self) {
-        if self.blocks.is_empty() && !self.wants.is_empty() {
+    /// Resumes the search if this node has no block, and would ask this peer for pool space.
+    pub(super) fn resume_search(&mut self, peer: &PeerName) {
+        let has_pool = || self.plan().pool_of(peer).size_within(self.reserve_window()) > 0;
+        if self.blocks.is_empty() && !self.wants.is_empty() && has_pool() {
             self.search.paused_until = None;
         }
     }
@@ -429,7 +438,7 @@ impl Agent {
         let mut ring = self.ring().clone();
         match ring.reserve_block(place, &self.me, self.latest_number()) {
             Ok(_) => self.set_ring(ring, now),
-            Err(_) => self.search.paused_until = Some(now + PAUSE),
+            Err(_) => self.search.pause(now),
         }
     }
 }

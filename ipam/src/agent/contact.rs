@@ -102,7 +102,7 @@ impl Agent {
         self.peers.entry(peer.clone()).or_default().reachable = true;
         self.ask_to_confirm(peer);
         self.compare_held(peer);
-        self.resume_search();
+        self.resume_search(peer);
         self.seek_admission(now);
         self.ask(now);
         self.schedule(now);

@@ -481,3 +481,20 @@ fn a_new_node_gets_a_block_from_the_only_owner_that_it_reaches() {
         assert!(world.agent(&new).block().is_some(), "case {case}");
     }
 }
+
+#[test]
+fn silent_owners_do_not_hide_a_free_block() {
+    let owners: Vec<_> = (0..500).map(|number| format!("n{number:03}")).collect();
+    let owners: Vec<_> = owners.iter().map(String::as_str).collect();
+    for case in 0..4 {
+        let mut world = World::new("10.32.0.0/12");
+        world.without(Some(Without::Admission));
+        world.start_divided(&[owners[0], owners[400]], &owners);
+        world.without(None);
+        world.phantoms = owners[100..103].iter().map(|owner| name(owner)).collect();
+        let new = format!("new{case}");
+        world.start(&new);
+        world.pass(Duration::from_secs(600));
+        assert!(world.agent(&new).block().is_some(), "case {case}");
+    }
+}
