@@ -123,7 +123,11 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
     if links.len() > most {
         links.sort_by_key(|link| {
             let is_well = link.state == PeerState::Up && link.via.is_none();
-            (is_well, std::cmp::Reverse(link.sent + link.received))
+            (
+                !link.is_down(),
+                is_well,
+                std::cmp::Reverse(link.sent + link.received),
+            )
         });
         links.truncate(most);
     }
