@@ -26,7 +26,7 @@ impl Peers {
         }
     }
 
-    /// Lets a peer learn of the router's current run.
+    /// Lets a peer learn of the router's current incarnation.
     pub(super) fn meet(&mut self, index: usize) {
         let (nodes, now) = (self.options.nodes, self.now());
         let peer = &mut self.all[index];

@@ -31,7 +31,7 @@ const HOLD: Duration = Duration::from_secs(1);
 pub(super) struct Link {
     pub(super) links: Links,
     pub(super) router: PeerId,
-    /// The latest run of the router that the peer has heard of.
+    /// The latest incarnation of the router that the peer has heard of.
     pub(super) run: Option<u64>,
     /// When the peer last probed the kernel path.
     pub(super) offered: Duration,
@@ -105,7 +105,7 @@ impl Link {
         both.into_iter().flatten().chain(greeting).min()
     }
 
-    /// Notes a new run of the router. The peer probes it at this time, or when it is probed itself.
+    /// Notes a new incarnation. The peer probes it at this time, or when it is probed itself.
     pub(super) fn plan_greeting(&mut self, router: &Hello, at: Duration) {
         let (id, facts) = (router.id, facts(router).into());
         self.greeting = Some(PeerUpdate::Known { id, facts });
