@@ -7,6 +7,8 @@ use crate::{Condition, NotReady, PeerState, PeerStatus, Status, TargetSource, fi
 
 /// A router that started less than this many seconds ago may still be connecting to its peers.
 const STARTING: u64 = 15;
+/// The rate of first probes, `LinkTiming::urgent_rate` in `mesh`. Their time adds to [`STARTING`].
+const PEERS_PER_SECOND: u64 = 200;
 /// A peer is unreachable after this many seconds without an answer.
 pub(crate) const CONNECTING: u64 = 10;
 /// Most nodes that a text names.
@@ -64,7 +66,8 @@ impl Status {
     /// The node's faults, worst first; empty if it is healthy. `now` is in seconds since 1970-01-01
     /// UTC.
     pub fn faults(&self, now: u64) -> Vec<Fault> {
-        let starting = now.saturating_sub(self.node.started_unix) < STARTING;
+        let uptime = now.saturating_sub(self.node.started_unix);
+        let starting = uptime < STARTING + self.peers.len() as u64 / PEERS_PER_SECOND;
         let conditions = self.causes().into_iter().map(|one| {
             let mut fault = condition(&one, now);
             // The reason says more than the condition: what the node cannot do because of it.

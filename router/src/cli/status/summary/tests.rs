@@ -79,6 +79,21 @@ fn peers_are_not_unreachable_right_after_start() {
 }
 
 #[test]
+fn a_start_may_take_longer_with_more_peers() {
+    let mut status = crate::status::sample::status();
+    status.conditions.clear();
+    let peers = status.peers.clone();
+    for (count, seconds) in [(3, 15), (1000, 20), (5000, 40)] {
+        status.peers = peers.iter().cycle().take(count).cloned().collect();
+        let after = |uptime| status.faults(status.node.started_unix + uptime)[0].health;
+        assert_eq!(
+            [seconds - 1, seconds].map(after),
+            [Health::Starting, Health::Bad]
+        );
+    }
+}
+
+#[test]
 fn a_peer_is_blamed_only_after_it_was_probed() {
     let mut status = crate::status::sample::status();
     status.conditions.clear();
@@ -101,6 +116,10 @@ fn a_peer_is_blamed_only_after_it_was_probed() {
         });
         let faults = status.faults(status.node.started_unix + 60);
         assert_eq!(faults[0].summary, summary);
+        assert_eq!(
+            faults[0].health == Health::Bad,
+            summary.ends_with("unreachable")
+        );
     }
 }
 

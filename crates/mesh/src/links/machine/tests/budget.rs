@@ -142,7 +142,7 @@ fn a_large_cluster_does_not_greet_a_new_router_at_once() {
     );
 }
 
-/// Status blames a peer by this time.
+/// Status uses this duration to report a peer as unreachable.
 #[test]
 fn the_time_of_a_new_link_starts_with_its_first_probe() {
     for seed in seeds(3) {
@@ -154,7 +154,7 @@ fn the_time_of_a_new_link_starts_with_its_first_probe() {
             node.links
                 .update_peer(PeerUpdate::Known { id, facts }, net.now);
         }
-        let mut probed = BTreeMap::new();
+        let (mut probed, mut longest) = (BTreeMap::new(), Duration::ZERO);
         for now in (0..40).map(|step| net.now + MS(100) * step) {
             node.links.handle(LinkInput::Timeout, now);
             while let Some(output) = node.links.poll_output() {
@@ -165,8 +165,10 @@ fn the_time_of_a_new_link_starts_with_its_first_probe() {
             let views = node.links.views(now);
             for link in views.iter().filter(|it| it.state == LinkState::Connecting) {
                 assert_eq!(link.since, now - *probed.get(&link.id).unwrap_or(&now));
+                longest = longest.max(link.since);
             }
         }
+        assert!(!longest.is_zero());
         assert!(
             probed.values().any(|at| *at > net.now + S(1)),
             "no link has waited"
