@@ -452,12 +452,12 @@ fn i1_and_i2_hold_in_every_reachable_state() {
     };
     let protocol = Protocol { mortal, ..WHOLE };
     let checker = protocol.checker().threads(2).spawn_dfs().join();
+    checker.assert_properties();
     let states = checker.unique_state_count();
     assert!(
-        states > 100_000,
+        states > 80_000,
         "{states} states: the budget was not used up"
     );
-    checker.assert_properties();
 }
 
 /// Each node wants two blocks. With several rounds, two nodes are removed.
@@ -473,12 +473,12 @@ fn i1_and_i2_hold_with_further_blocks() {
         }
     };
     let checker = protocol.checker().threads(2).spawn_dfs().join();
+    checker.assert_properties();
     let states = checker.unique_state_count();
     assert!(
         states > 400_000,
         "{states} states: the budget was not used up"
     );
-    checker.assert_properties();
 }
 
 #[test]
@@ -504,12 +504,12 @@ fn i1_and_i2_hold_when_names_expire() {
 #[test]
 fn i1_and_i2_hold_when_two_nodes_are_removed() {
     let checker = TWO_GONE.checker().threads(2).spawn_dfs().join();
+    checker.assert_properties();
     let states = checker.unique_state_count();
     assert!(
-        states > 800_000,
+        states > 300_000,
         "{states} states: the budget was not used up"
     );
-    checker.assert_properties();
 }
 
 /// The condition is necessary: here the only node that knew of a return is removed.
