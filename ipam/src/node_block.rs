@@ -54,7 +54,7 @@ pub(crate) fn places(name: &PeerName, network: Range) -> impl Iterator<Item = Ra
 }
 
 /// The places that begin in a part of a network, highest first. Pods get the lowest addresses.
-pub(crate) fn places_from(part: Range, network: Range) -> impl Iterator<Item = Range> {
+pub(crate) fn places_starting_in(part: Range, network: Range) -> impl Iterator<Item = Range> {
     let below = move |place: &Range| {
         (place.first() > part.first()).then(|| around(place.first() - 1, network))
     };

@@ -15,7 +15,7 @@ use wire::PeerName;
 use super::Agent;
 use super::donation::LOW_WATER;
 use super::message::Request;
-use crate::node_block::{NodeBlock, around, limit, places, places_from, size};
+use crate::node_block::{NodeBlock, around, limit, places, places_starting_in, size};
 use crate::range::Range;
 use crate::range_set::RangeSet;
 use crate::ring::{Claim, Ring};
@@ -23,8 +23,9 @@ use crate::ring::{Claim, Ring};
 /// Number of candidate places per attempt. If this node can get blocks in a sixteenth of the range,
 /// 64 candidates fail once in 60 times.
 const TRIES: usize = 64;
-/// Requests for other places in one round. Few, because requests for pool space wait behind them.
-const UNHASHED: u32 = 3;
+/// Requests per round after all hashed places were unavailable. Requests for pool space wait
+/// behind them.
+const FALLBACK_REQUESTS: u32 = 3;
 /// After this many refusals the search pauses, because the range is almost full.
 const REFUSALS: u32 = 16;
 /// After this many refusals the search starts over.
@@ -372,15 +373,15 @@ impl Agent {
             .take(TRIES)
             .peekable();
         let offered = |place| with_owner(self.plan(), place);
-        let first = *places.peek()?;
+        let preferred = *places.peek()?;
         let found = places.find_map(offered);
-        if found.is_some() || self.search.refused % REFUSALS >= UNHASHED {
+        if found.is_some() || self.search.refused % REFUSALS >= FALLBACK_REQUESTS {
             return found;
         }
         // Few places are free, or this node reaches few owners yet. The hash still spreads nodes
         // and attempts over them.
         let all: Vec<_> = self.pool_places().filter_map(offered).collect();
-        let chosen = (first.first() / first.size()).checked_rem(all.len() as u128)?;
+        let chosen = (preferred.first() / preferred.size()).checked_rem(all.len() as u128)?;
         all.into_iter().nth(chosen.try_into().ok()?)
     }
 
@@ -390,7 +391,7 @@ impl Agent {
         let is_pool = |claim: &Claim| !claim.is_node_block() && self.can_be_asked(&claim.owner);
         let ranges = self.plan().ranges_within(self.reserve_window());
         let pools = ranges.filter(move |(_, claim)| claim.is_some_and(is_pool));
-        pools.flat_map(move |(pool, _)| places_from(pool, default_net).take(TRIES))
+        pools.flat_map(move |(pool, _)| places_starting_in(pool, default_net).take(TRIES))
     }
 
     /// Resumes the search if this node has no block, and would ask this peer for pool space.
