@@ -5,6 +5,7 @@
 //! the links, and the data path's TAP queues and sockets. [`Message`]s pass it between processes.
 
 mod message;
+pub mod namespaces;
 mod notes;
 mod signs;
 pub(crate) mod vault;

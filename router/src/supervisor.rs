@@ -29,7 +29,7 @@ use nix::unistd::{Pid, geteuid};
 use zeroize::Zeroizing;
 
 use crate::conditions::unix_now;
-use crate::handover::{self, Kit, Message, Supervisor};
+use crate::handover::{self, Kit, Message, Supervisor, namespaces};
 use crate::settings::Settings;
 use attempts::Attempts;
 pub use ending::{CRASHED, LastError, RESTARTS};
@@ -122,6 +122,8 @@ impl Held {
             Some(Message::Fallback) => self.fallback = descriptors,
             Some(Message::Failed) => self.has_failed = true,
             Some(Message::Alive) => self.alive = Some(Instant::now()),
+            // The router reports a failure.
+            Some(Message::Open) => drop(namespaces::answer(descriptors)),
             Some(Message::Passed) => self.has_passed = true,
             Some(Message::Replace | Message::Router | Message::Return) | None => {}
         }
@@ -262,6 +264,10 @@ pub fn supervise(
         let child = match fork().context("start the router's process")? {
             Side::Child => {
                 of_router.thread_unblock().context("unblock signals")?;
+                // A pod may have it in place of `CAP_BPF`, which older runtimes do not know.
+                if !settings.kubernetes {
+                    namespaces::drop_capability().context("drop CAP_SYS_ADMIN")?;
+                }
                 let (supervisor, kit) = (Supervisor::new(to_parent), parent.held.kit);
                 let predecessor = parent.predecessor.filter(|_| !parent.held.has_passed);
                 return Ok(Role::Router(

@@ -15,11 +15,11 @@ use netlink_packet_core::{
     NLMSG_ALIGNTO, NetlinkHeader, NetlinkMessage, NetlinkPayload, NlasIterator,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
 use nix::libc;
 
 use self::socket::{Fault, Socket};
+use crate::Resource;
 use crate::netns::{NetNs, NetNsError};
 use crate::sockaddr::field;
 
@@ -110,8 +110,14 @@ impl NetlinkError {
 impl Netlink {
     /// Opens a socket in the calling thread's namespace.
     pub fn open() -> Result<Self, NetlinkError> {
+        let opened = Resource::Netlink.open();
+        Self::from_socket(opened.map_err(|source| NetlinkError::Open { source })?)
+    }
+
+    /// Uses a new [`Resource::Netlink`].
+    pub fn from_socket(new: std::os::fd::OwnedFd) -> Result<Self, NetlinkError> {
         let open = || {
-            let socket = Socket::for_requests(NETLINK_ROUTE)?;
+            let socket = Socket::for_requests(new)?;
             socket.set_strict()?;
             Ok(socket)
         };

@@ -1,8 +1,11 @@
 //! What waits for the programs of a network namespace, in their TCP sockets (proc_net(5)).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
+use std::os::fd::OwnedFd;
+
+use crate::Resource;
 
 /// Sockets that are read of each family. The kernel lists the listening ones first.
 const MOST: usize = 2000;
@@ -20,21 +23,20 @@ pub struct TcpQueues {
 }
 
 impl TcpQueues {
-    /// Reads those of the calling thread's namespace.
+    /// The files that [`Self::read`] needs.
+    pub const FILES: [Resource; 3] = [Resource::TcpTable, Resource::Tcp6Table, Resource::Netstat];
+
+    /// Reads those of the namespace in which the files were opened.
     ///
     /// # Errors
     /// `/proc` does not show them.
-    pub fn read() -> std::io::Result<Self> {
-        let path = |name| format!("/proc/thread-self/net/{name}");
-        let files = [
-            Some(File::open(path("tcp"))?),
-            File::open(path("tcp6")).ok(),
-        ];
-        let lines = files.into_iter().flatten().flat_map(|file| {
+    pub fn read(files: [OwnedFd; 3]) -> io::Result<Self> {
+        let [four, six, netstat] = files.map(File::from);
+        let lines = [four, six].into_iter().flat_map(|file| {
             let lines = BufReader::new(file).lines();
             lines.map_while(Result::ok).take(MOST)
         });
-        Ok(Self::parse(lines, &fs::read_to_string(path("netstat"))?))
+        Ok(Self::parse(lines, &io::read_to_string(netstat)?))
     }
 
     fn parse(sockets: impl Iterator<Item = String>, netstat: &str) -> Self {

@@ -4,6 +4,8 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hostnet::NetNs;
+use hostnet::tcp_queues::TcpQueues;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep;
 use wire::Trouble;
@@ -17,6 +19,7 @@ use crate::driver::Opening;
 use crate::driver::questions::{SurveyEvent, TestEvent};
 use crate::driver::underlay::peers::PeerMonitor;
 use crate::flows::reader::FlowReader;
+use crate::handover::namespaces;
 use crate::host::Underlay;
 use crate::install::keep::{Plugin, PodmanNetwork};
 use crate::kernel_path::direct::{self, DirectRoutes};
@@ -294,7 +297,12 @@ fn keep_surveys(
     let pods = Arc::clone(&router.endpoints);
     let tables = (&base.settings.bridge[..], base.tables.lost.subscribe());
     let sources = (base.inventory.clone(), base.shortcut.clone());
-    flows.read(tasks, tables, sources, move |address| pods.netns(address));
+    let supervisor = router.supervisor.clone();
+    flows.read(tasks, tables, sources, move |address| {
+        let netns = NetNs::open(pods.netns(address)?.as_ref()).ok()?;
+        let files = namespaces::open(supervisor.as_ref(), &netns, TcpQueues::FILES);
+        files.and_then(TcpQueues::read).ok()
+    });
     let handles = survey::task::Handles {
         id: router.facts.id,
         name: base.settings.name.clone(),

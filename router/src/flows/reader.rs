@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{DeniedConnection, FailedFlow, FlowQuery, Flows};
-use hostnet::NetNs;
 use hostnet::nft::{self, Nft, NftError, PacketLog};
 use hostnet::tcp_queues::TcpQueues;
 use tokio::sync::watch;
@@ -96,13 +94,13 @@ impl FlowReader {
         }
     }
 
-    /// Starts the tasks. `netns` gives the path of the namespace of the pod with an address.
+    /// Starts the tasks. `queues` reads the TCP sockets of the pod with an address.
     pub fn read(
         &self,
         tasks: &mut Tasks,
         (bridge, lost_tables): (&str, watch::Receiver<()>),
         (inventory, shortcut): (Inventory, Shortcut),
-        netns: impl Fn(IpAddr) -> Option<String> + Send + Sync + 'static,
+        queues: impl Fn(IpAddr) -> Option<TcpQueues> + Send + Sync + 'static,
     ) {
         let table = Shared::new(Table::new(inventory.snapshot().node().as_str()));
         match RefusalLog::open(bridge, lost_tables, table.clone(), self.started) {
@@ -118,7 +116,7 @@ impl FlowReader {
             table,
             inventory,
             shortcut,
-            netns: Arc::new(netns),
+            queues: Arc::new(queues),
         });
     }
 
@@ -172,7 +170,7 @@ struct Readings {
     table: Shared<Table>,
     inventory: Inventory,
     shortcut: Shortcut,
-    netns: Arc<dyn Fn(IpAddr) -> Option<String> + Send + Sync>,
+    queues: Arc<dyn Fn(IpAddr) -> Option<TcpQueues> + Send + Sync>,
 }
 
 impl Reconciler for Readings {
@@ -199,18 +197,12 @@ impl Reconciler for Readings {
         if !is_wanted && !is_due && counts == last.counts {
             return Ok(Vec::new());
         }
-        let (netns, started) = (Arc::clone(&self.netns), self.reader.started);
+        let (queues, started) = (Arc::clone(&self.queues), self.reader.started);
         let shortcut = self.shortcut.clone();
         let latest = self.table.blocking(move |table| {
             let (begun, used) = (Instant::now(), thread_time());
             table.count(counts);
-            let mut cost = Duration::ZERO;
-            let inspect = |pod| {
-                let netns = NetNs::open(Path::new(&netns(pod)?)).ok()?;
-                let (queues, time) = netns.run(|| (TcpQueues::read(), thread_time())).ok()?;
-                cost += time;
-                Some((pod, queues.ok()?))
-            };
+            let inspect = |pod| Some((pod, queues(pod)?));
             let queues: BTreeMap<_, _> = table
                 .suspects(is_asked)
                 .into_iter()
@@ -228,7 +220,7 @@ impl Reconciler for Readings {
                 format!("{}: {:#}", snapshot.node(), anyhow::Error::from(error))
             });
             let (sums, ended) = (table.sums.clone(), Instant::now());
-            cost += thread_time().saturating_sub(used);
+            let cost = thread_time().saturating_sub(used);
             let after =
                 |(pause, factor): (Duration, u32)| (begun + pause).max(ended + cost * factor);
             Latest {

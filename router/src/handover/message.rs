@@ -38,10 +38,12 @@ pub enum Message {
     Fallback = b'b',
     /// Back to the old executable: the new router's last error, and the fallback.
     Return = b'n',
+    /// Open sockets or files in [a network namespace](super::namespaces).
+    Open = b'o',
 }
 
 impl Message {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Kit,
         Self::Listener,
         Self::Failed,
@@ -51,6 +53,7 @@ impl Message {
         Self::Router,
         Self::Fallback,
         Self::Return,
+        Self::Open,
     ];
 
     /// Sends the message.
@@ -77,7 +80,7 @@ impl Message {
 
 /// A router's connection to its supervisor. It stays open until the process has ended.
 #[derive(Debug, Clone)]
-pub struct Supervisor(&'static UnixStream);
+pub struct Supervisor(pub(super) &'static UnixStream);
 
 impl Supervisor {
     /// Uses this socket.

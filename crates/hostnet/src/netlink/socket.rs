@@ -1,7 +1,7 @@
 //! The socket of all netlink protocols (netlink(7)). It splits datagrams into messages.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_sys::SocketAddr;
 use nix::libc;
@@ -40,7 +40,10 @@ pub(crate) enum Fault {
 impl Socket {
     /// Opens a socket that receives datagrams of up to `len` bytes, and has no timeout.
     pub(crate) fn open(protocol: isize, len: usize) -> io::Result<Self> {
-        let mut inner = netlink_sys::Socket::new(protocol)?;
+        Self::connect(netlink_sys::Socket::new(protocol)?, len)
+    }
+
+    fn connect(mut inner: netlink_sys::Socket, len: usize) -> io::Result<Self> {
         inner.bind_auto()?;
         // Port 0 is the kernel.
         inner.connect(&SocketAddr::new(0, 0))?;
@@ -48,9 +51,9 @@ impl Socket {
         Ok(Self { inner, datagram })
     }
 
-    /// Opens a socket that waits at most [`TIMEOUT`] for a reply.
-    pub(crate) fn for_requests(protocol: isize) -> io::Result<Self> {
-        let socket = Self::open(protocol, DATAGRAM_LEN)?;
+    /// Prepares a new socket to wait at most [`TIMEOUT`] for a reply.
+    pub(crate) fn for_requests(new: OwnedFd) -> io::Result<Self> {
+        let socket = Self::connect(crate::sys::socket::netlink(new), DATAGRAM_LEN)?;
         // Optional: errors without a copy of the request.
         let _ = socket.inner.set_cap_ack(true);
         let timeout = TimeVal::seconds(TIMEOUT.as_secs().cast_signed());

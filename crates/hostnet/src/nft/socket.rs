@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{getsockopt, sockopt};
@@ -16,11 +15,11 @@ use super::change::{DYNAMIC, MAP, RANGE_END, RANGES, encode, number};
 use super::message::{Attributes, HEADERS, Kind, Messages};
 use super::rule::{COUNTER, DATA_VALUE};
 use super::{Element, Family, HookPoint, Missing, Observed, ObservedSet, Step};
-use crate::buffers;
 use crate::netlink::socket::{Fault, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, text};
 use crate::netns::{NetNs, NetNsError};
 use crate::sockaddr::field;
+use crate::{Resource, buffers};
 
 /// An nftables socket in the namespace of the thread that opened it.
 #[derive(Debug)]
@@ -131,15 +130,21 @@ impl Nft {
     /// # Errors
     /// If the socket cannot be opened.
     pub fn open() -> Result<Self, NftError> {
-        let open = || {
-            let socket = Socket::for_requests(NETLINK_NETFILTER)?;
-            buffers::set_send(&socket, SEND_BUFFER)?;
-            Ok(socket)
-        };
-        let socket = open().map_err(|source: io::Error| match source.raw_os_error() {
+        let opened = Resource::Nft.open();
+        Self::from_socket(opened.map_err(|source| match source.raw_os_error() {
             Some(libc::EPROTONOSUPPORT) => NftError::Missing(Missing::nftables()),
             _ => NftError::Open { source },
-        })?;
+        })?)
+    }
+
+    /// Uses a new [`Resource::Nft`].
+    ///
+    /// # Errors
+    /// If the socket cannot be connected.
+    pub fn from_socket(new: OwnedFd) -> Result<Self, NftError> {
+        let failed = |source| NftError::Open { source };
+        let socket = Socket::for_requests(new).map_err(failed)?;
+        buffers::set_send(&socket, SEND_BUFFER).map_err(failed)?;
         Ok(Self {
             socket,
             sequence: 1,
