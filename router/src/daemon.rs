@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 use crate::driver::forwarder::{Forwarder, INHERITED};
 use crate::endpoints::ipv6::fit_ranges;
-use crate::handover::{self, Kit, Supervisor};
+use crate::handover::{self, HeldSockets, Kit, Supervisor};
 use crate::host::Host;
 use crate::host::preflight;
 use crate::kubernetes::range_choice;
@@ -37,7 +37,7 @@ use crate::shared::Shared;
 use crate::state::lock::{Lock, LockError};
 use crate::state::{self, StateDir, durable};
 use crate::supervisor::{Predecessor, RESTARTS, Supervised};
-use resources::{Listeners, Resources, api_socket, remove_socket};
+use resources::{Listeners, Resources, api_socket, blocks_listener, remove_socket};
 use shutdown::{hand_over, shut_down, stop_at_last, wind_down};
 pub use signals::Stop;
 use signals::{Signalled, Signals};
@@ -81,12 +81,17 @@ pub fn run(
     hostnet::memory::keep_heaps_small();
     hostnet::sysctl::stay_in_namespace();
     let predecessor = supervised.as_mut().and_then(|of| of.predecessor.take());
+    let sockets = supervised.as_mut().map(|of| {
+        let is_wanted = |socket: &_| !blocks_listener(&settings, socket);
+        HeldSockets::resume(of.supervisor.clone(), of.sockets.take(), is_wanted)
+    });
     let (supervisor, kit) = supervised.map(|of| (of.supervisor, of.kit)).unzip();
     let mut succession = Succession {
         terms: handover::terms(&settings, password.as_deref().map(String::as_str)),
         forwarder: Forwarder::default(),
         supervisor: supervisor.clone(),
         predecessor,
+        sockets: sockets.unwrap_or_default(),
         resumed: None,
     };
     let (forwarder, mut patience) = (succession.forwarder.clone(), LAST_GONE);
@@ -287,6 +292,7 @@ async fn run_tasks(
         let (reporter, state) = (Arc::clone(&api.reporter), router.base.state.clone());
         tasks.spawn(trial::watch(predecessor, supervisor, reporter, state));
     }
+    let names = api.names.clone();
     let (closing, closed) = watch::channel(false);
     let socket = api_socket(settings.socket.clone(), listeners.api);
     servers.spawn(async move { servers::serve_api(Arc::new(api), socket.await, closed).await });
@@ -317,8 +323,12 @@ async fn run_tasks(
             unexpected(ended, &settings.tap)
         }
     };
+    if hands_over {
+        names.hand_over();
+    }
     let _ = closing.send(true);
     wind_down(router, servers, tasks).await;
+    names.finish().await;
     match router.notes.as_ref().filter(|_| hands_over) {
         Some(notes) => hand_over(router, notes).await,
         None => shut_down(router).await,

@@ -1,20 +1,28 @@
 //! The DNS server for containers (docs/internals/dns.md).
 //!
 //! [`rules`] redirect only queries for weft's names, so other lookups do not depend on the router.
-//! [`resolver`] finds out who asks, and [`Directory`] says what the name means to that client.
+//! The server listens on the host and inside each of Docker's [`sandboxes`], so the socket or the
+//! source address tells who asks. [`Directory`] says what the name means to that client.
 
-mod activity;
-pub mod askers;
 mod conflicts;
 mod directory;
 mod firewall;
 pub(crate) mod follow;
-pub mod keeper;
+mod keeper;
+pub mod local;
 mod message;
+mod redirected;
 pub mod resolver;
 pub mod rules;
+mod sandbox;
+pub mod sandboxes;
+mod search;
 mod server;
+mod service;
+mod services;
 #[cfg(test)]
 mod tests;
+mod transport;
 
 pub use directory::{Directory, View};
+pub use services::KnownServices;

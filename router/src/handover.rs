@@ -8,6 +8,7 @@ mod message;
 pub mod namespaces;
 mod notes;
 mod signs;
+mod sockets;
 pub(crate) mod vault;
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -22,6 +23,7 @@ use crate::state::identity::hex;
 pub use message::{Message, Supervisor, socket_path};
 pub use notes::{NoteFile, Notes, Owner};
 pub(crate) use signs::{Signs, VMCLOCK_INTERVAL, vmclock};
+pub use sockets::{HeldSockets, Labelled};
 pub use vault::Vault;
 
 /// The layout of kit, notes and vault. Routers of different formats start cold.

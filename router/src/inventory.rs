@@ -31,7 +31,7 @@ use announcement::Announcement;
 pub use handle::Inventory;
 use labels::LabelSets;
 pub use lookup::{Service, is_named, may_be_service, pods_named};
-pub use names::{LONGEST_NAME, NodeNames, valid_names};
+pub use names::{ComposeService, LONGEST_NAME, NodeNames, valid_names};
 pub use nodes::{NodeAddress, NodeFacts, Nodes};
 use peer_map::PeerMap;
 pub use peers::{News, Peer};
@@ -41,6 +41,8 @@ pub use workload::workload;
 /// The label of a pod whose labels are not known. If its namespace is not known either, that is
 /// empty.
 pub const UNKNOWN: &str = "weft/unknown";
+/// Most Compose services that a node announces, so that its pods have room.
+const MOST_SERVICES: usize = 1024;
 
 /// The pods and nodes at one moment. A clone shares all of them with its original.
 #[derive(Debug, Clone)]
@@ -56,6 +58,8 @@ pub struct Snapshot {
     addresses: [BTreeSet<IpAddr>; 2],
     /// The pods on this node.
     pods: BTreeMap<AttachmentRef, Arc<OwnPod>>,
+    /// The Compose services on this node.
+    services: Arc<BTreeSet<ComposeService>>,
     /// What the API server says of them, by namespace and name.
     descriptions: BTreeMap<(String, String), Arc<PodDescription>>,
     /// Whether the API server has listed them since the start.
@@ -108,6 +112,7 @@ impl Snapshot {
             nodes: Arc::default(),
             addresses: <[_; 2]>::default(),
             pods: BTreeMap::new(),
+            services: Arc::default(),
             descriptions: BTreeMap::new(),
             is_listed: false,
             peers: PeerMap::default(),
@@ -241,7 +246,22 @@ impl Snapshot {
         let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
         let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
         let pods = pods.map(|(pod, names)| Announcement::pod(&pod, names.clone()));
-        pods.chain([node]).map(|record| record.encode()).collect()
+        let services = self.services.iter().take(MOST_SERVICES);
+        let all = pods
+            .chain([node])
+            .chain(services.cloned().map(Announcement::Service));
+        all.map(|record| record.encode()).collect()
+    }
+
+    /// Replaces the Compose services on this node. Returns whether they have changed.
+    pub fn set_services(&mut self, services: BTreeSet<ComposeService>) -> bool {
+        std::mem::replace(&mut self.services, Arc::new(services)) != self.services
+    }
+
+    /// The Compose services on all nodes.
+    pub fn services(&self) -> impl Iterator<Item = &ComposeService> {
+        let of_peers = self.peers().flat_map(|(_, peer)| &peer.services);
+        self.services.iter().chain(of_peers)
     }
 
     /// The names of the containers on this node.

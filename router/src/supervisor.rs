@@ -75,6 +75,8 @@ pub struct Supervised {
     pub(crate) supervisor: Supervisor,
     /// The last router's kit; empty if there is none.
     pub(crate) kit: Vec<OwnedFd>,
+    /// The queue of its DNS sockets.
+    pub(crate) sockets: Option<OwnedFd>,
     /// Set if the router is on trial.
     pub(crate) predecessor: Option<Predecessor>,
 }
@@ -102,6 +104,8 @@ impl Predecessor {
 #[derive(Debug, Default)]
 struct Held {
     kit: Vec<OwnedFd>,
+    /// The queue of the DNS sockets.
+    sockets: Option<OwnedFd>,
     listener: Option<UnixListener>,
     /// The executable before a reload, until a router of this one has run for [`TRIAL`].
     fallback: Vec<OwnedFd>,
@@ -119,6 +123,7 @@ impl Held {
             Some(Message::Listener) => {
                 (self.listener, self.has_started) = (descriptors.pop().map(Into::into), true);
             }
+            Some(Message::Sockets) => self.sockets = descriptors.pop(),
             Some(Message::Fallback) => self.fallback = descriptors,
             Some(Message::Failed) => self.has_failed = true,
             Some(Message::Alive) => self.alive = Some(Instant::now()),
@@ -204,8 +209,8 @@ struct Parent {
     predecessor: Option<Predecessor>,
     /// Set in a Kubernetes pod.
     attempts: Option<Attempts>,
-    /// The supervisor that replaces this one.
-    successor: Option<UnixStream>,
+    /// The supervisor that replaces this one, and where it wants the DNS sockets.
+    successor: Option<(UnixStream, Option<UnixStream>)>,
     is_stopped: bool,
     crashes: u32,
     short_lives: u32,
@@ -275,6 +280,7 @@ pub fn supervise(
                     Supervised {
                         supervisor,
                         kit,
+                        sockets: parent.held.sockets,
                         predecessor,
                     },
                 ));
@@ -308,7 +314,7 @@ impl Parent {
     fn begin(&mut self, before: Before, terms: &[String]) -> anyhow::Result<Next> {
         match before {
             Before::Nothing => {}
-            Before::Failed(_, kit) => self.held.kit = kit,
+            Before::Failed(_, held) => self.held = held,
             Before::Reloaded(mut child, mut held) => {
                 let fallback = std::mem::take(&mut held.fallback);
                 self.held = held;
@@ -330,11 +336,17 @@ impl Parent {
                     attempts.check(unix_now())?;
                 }
                 tracing::info!("replacing the running router");
-                let asked = Message::Replace.send(&socket, &self.held.kit);
+                let (for_sockets, far) = UnixStream::pair()?;
+                let asked = Message::Replace.send(&socket, &[far]);
                 socket.set_read_timeout(Some(4 * HANDOVER))?;
                 let answer = asked.and_then(|()| Message::receive(&socket));
                 let (message, kit) = answer.context("the running router does not hand over")?;
                 self.held.take(message, kit);
+                // They come before the kit, or not at all from an earlier release.
+                for_sockets.set_nonblocking(true)?;
+                if let Ok((message, queue)) = Message::receive(&for_sockets) {
+                    self.held.take(message, queue);
+                }
                 let replaced = Instant::now();
                 self.predecessor = Some(Predecessor {
                     socket,
@@ -352,7 +364,11 @@ impl Parent {
         let has_failed = std::mem::take(&mut self.held.has_failed);
         let has_started = std::mem::take(&mut self.held.has_started);
         self.held.listener = None;
-        if let Some(successor) = self.successor.take() {
+        if let Some((successor, for_sockets)) = self.successor.take() {
+            if let Some((queue, to)) = self.held.sockets.take().zip(for_sockets) {
+                // Otherwise the successor opens new ones.
+                let _ = Message::Sockets.send(&to, &[queue]);
+            }
             return self.give_way(&successor, child);
         }
         let is_planned = child.asked.is_some();
@@ -574,12 +590,13 @@ impl Parent {
 }
 
 /// The next connection, if it is of a successor.
-fn accept(listener: &UnixListener) -> Option<UnixStream> {
+fn accept(listener: &UnixListener) -> Option<(UnixStream, Option<UnixStream>)> {
     let (socket, _) = listener.accept().ok()?;
     let user = getsockopt(&socket, sockopt::PeerCredentials).ok()?.uid();
     socket.set_read_timeout(Some(GREETING)).ok()?;
     let is_own = [0, geteuid().as_raw()].contains(&user);
-    (is_own && Message::receive(&socket).ok()?.0 == Some(Message::Replace)).then_some(socket)
+    let (message, mut descriptors) = is_own.then(|| Message::receive(&socket))?.ok()?;
+    (message == Some(Message::Replace)).then(|| (socket, descriptors.pop().map(Into::into)))
 }
 
 /// The index of the first descriptor that can be read, unless `limit` passes.

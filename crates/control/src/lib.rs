@@ -58,7 +58,7 @@ pub use error::{ApiError, ErrorCode};
 pub use failures::{FailedEnd, FailedFlow, Failure, Span, share_fairly};
 pub use health::{Fault, Health};
 pub use http::percent_encoded;
-pub use lookup::{Asker, COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, LookupRequest};
+pub use lookup::{Asker, COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, LookupRequest, PODMAN_DOMAIN};
 pub use network::{Network, ParseNetworkError};
 pub use policy::{
     AllowingRule, DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL,

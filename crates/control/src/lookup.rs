@@ -10,6 +10,9 @@ pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// The label with a container's Compose service.
 pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 
+/// The first search domain of Podman's containers, as in Podman's own networks.
+pub const PODMAN_DOMAIN: &str = "dns.podman";
+
 /// Asks what a name means to one client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupRequest {
@@ -17,7 +20,7 @@ pub struct LookupRequest {
     pub name: String,
     /// Who asks.
     pub asker: Asker,
-    /// How long ago the query has arrived.
+    /// Ignored. Earlier releases read the age of the query here.
     #[serde(default)]
     pub age_ms: u16,
 }
@@ -30,9 +33,9 @@ pub enum Asker {
     Host,
     /// The container that has this address in any of its networks.
     Container(IpAddr),
-    /// Docker, for a container that waits for its embedded DNS server.
+    /// Docker, for an unknown container or for itself.
     Docker {
-        /// Whether the container waits on a TCP connection.
+        /// Whether the query has come over TCP.
         tcp: bool,
     },
 }

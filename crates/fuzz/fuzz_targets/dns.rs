@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use message::{LONGEST, Query, Reply};
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    drop((message::addresses(bytes), message::is_error(bytes)));
+    drop(message::addresses(bytes));
     let Some(query) = Query::parse(bytes) else {
         return;
     };
@@ -21,7 +21,6 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         Reply::Addresses(&addresses),
         Reply::Name(&query.name),
         Reply::Missing,
-        Reply::UseTcp,
         Reply::Failed,
     ] {
         let [datagram, streamed] = [false, true].map(|is_tcp| {

@@ -140,7 +140,9 @@ troubles! {
     Names, "names", "containers do not find each other by name",
         "the router cannot answer DNS queries: its port is taken, or the kernel refuses the rules. The text says which";
     NameAmbiguous, "name_ambiguous", "",
-        "a DNS name stands for containers of two Compose projects. A lookup has failed in the last two minutes, or Docker itself gives the other project's container. The text has both, and the remedy ([docker.md](docker.md#several-projects))";
+        "a DNS name stands for containers of two Compose projects. A lookup of it has failed in the last two minutes. The text has the remedy ([docker.md](docker.md#several-projects))";
+    NamesInexact, "names_inexact", "",
+        "the router cannot serve DNS inside Docker's containers, usually because it was started by an older systemd unit. Unique names work. A name that several projects have fails, or gives the wrong container. The text has the remedy";
     ContainerTwice, "container_twice", "",
         "a Compose container runs on two hosts, often because of `depends_on`. Each host uses its own ([docker.md](docker.md#compose))";
     MtuTooLarge, "mtu_too_large", "",

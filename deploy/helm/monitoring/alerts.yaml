@@ -482,7 +482,15 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: name ambiguous'
-            description: 'a DNS name stands for containers of two Compose projects. A lookup has failed in the last two minutes, or Docker itself gives the other project''s container. The text has both, and the remedy (docs/docker.md#several-projects). `weft status` on the node shows the text.'
+            description: 'a DNS name stands for containers of two Compose projects. A lookup of it has failed in the last two minutes. The text has the remedy (docs/docker.md#several-projects). `weft status` on the node shows the text.'
+        - alert: WeftNamesInexact
+          expr: weft_conditions{condition="names_inexact"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: names inexact'
+            description: 'the router cannot serve DNS inside Docker''s containers, usually because it was started by an older systemd unit. Unique names work. A name that several projects have fails, or gives the wrong container. The text has the remedy. `weft status` on the node shows the text.'
         - alert: WeftContainerTwice
           expr: weft_conditions{condition="container_twice"} > 0
           for: 5m

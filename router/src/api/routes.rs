@@ -1,7 +1,7 @@
 //! The routes of the API: each asks the part of the router that the request is about.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{DefaultBodyLimit, Query, State};
@@ -158,9 +158,7 @@ async fn pods(
 
 async fn look_up(State(api): State<Arc<Api>>, Body(request): Body<LookupRequest>) -> Json<Lookup> {
     let name = request.name.trim_end_matches('.').to_ascii_lowercase();
-    let (now, age) = (Instant::now(), Duration::from_millis(request.age_ms.into()));
-    let asked = now.checked_sub(age).unwrap_or(now);
-    let look_up = move || api.names.look_up(&name, request.asker, asked);
+    let look_up = move || api.names.look_up(&name, request.asker.into());
     let lookup = tokio::task::spawn_blocking(look_up).await;
     Json(lookup.unwrap_or(Lookup::Unknown))
 }

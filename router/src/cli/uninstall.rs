@@ -165,6 +165,7 @@ fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Result<bool> 
         }
         docker.remove(&network.id).await?;
         docker.remove_stand_ins(name, &[]).await?;
+        crate::dns::sandboxes::withdraw(&settings.bridge)?;
         Ok(true)
     })
 }

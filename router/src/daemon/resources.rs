@@ -113,3 +113,13 @@ pub(super) fn remove_socket(path: &Path) {
         tracing::warn!(path = %path.display(), %error, "cannot remove the API socket");
     }
 }
+
+/// Whether a DNS socket has the TCP port that a new `--health-address` wants on all addresses.
+pub(super) fn blocks_listener(settings: &Settings, socket: &socket2::Socket) -> bool {
+    let port = || Some(socket.local_addr().ok()?.as_socket()?.port());
+    let wanted = settings
+        .health_address
+        .filter(|one| one.ip().is_unspecified());
+    wanted.is_some_and(|wanted| port() == Some(wanted.port()))
+        && socket.is_listener().unwrap_or(false)
+}

@@ -16,6 +16,7 @@ use wire::kernel_probe::KernelProbe;
 use wire::{PeerId, Trouble};
 
 use crate::conditions::{Conditions, unix_now};
+use crate::dns::KnownServices;
 use crate::docker::state::DockerState;
 use crate::driver::forwarder::{Forwarder, LinkNotes, Running};
 use crate::driver::ipam_store;
@@ -27,7 +28,7 @@ use crate::driver::{names, underlay};
 use crate::endpoints::addresses;
 use crate::endpoints::range;
 use crate::endpoints::{self, Attachments, Endpoints, Gateway, find_pods};
-use crate::handover::{Owner, Supervisor, Vault};
+use crate::handover::{HeldSockets, Owner, Supervisor, Vault};
 use crate::host::preflight::listen_address;
 use crate::host::{Host, Underlay};
 use crate::inventory::Inventory;
@@ -82,6 +83,7 @@ pub(super) struct Router {
     pub(super) notes: Option<LinkNotes>,
     pub(super) vault: Option<Vault>,
     pub(super) supervisor: Option<Supervisor>,
+    pub(super) sockets: HeldSockets,
 }
 
 /// What a router has from the last one, and needs for the next.
@@ -89,6 +91,7 @@ pub(super) struct Succession {
     pub(super) terms: Vec<String>,
     pub(super) forwarder: Forwarder,
     pub(super) supervisor: Option<Supervisor>,
+    pub(super) sockets: HeldSockets,
     /// Set if this router is on trial.
     pub(super) predecessor: Option<Predecessor>,
     /// The last router's data path, which runs in `forwarder`.
@@ -126,6 +129,7 @@ pub(super) struct Started {
     pub(super) keys: Vec<Psk>,
     pub(super) cluster: Option<Cluster>,
     pub(super) docker: DockerState,
+    pub(super) services: KnownServices,
     pub(super) questions: Questions,
     pub(super) paths: Paths,
 }
@@ -172,6 +176,7 @@ pub(super) async fn start(
     // Also with `--docker off`: the network stays in Docker until somebody removes it.
     let docker: DockerState = StateFile::Docker.load(state.path());
     host.lock().share_bridge(docker.addresses.is_some());
+    let services = StateFile::Services.load(state.path());
     let mut attachments = Attachments::load(state);
     attachments.complete(find_pods(&settings.bridge)?);
     Enforcement::resume(settings, attachments.pods()).await;
@@ -231,6 +236,7 @@ pub(super) async fn start(
         notes,
         vault: running.kit.map(|kit| kit.vault),
         supervisor,
+        sockets: succession.sockets,
     };
     let started = Started {
         is_new: machine.is_new,
@@ -239,6 +245,7 @@ pub(super) async fn start(
         keys,
         cluster,
         docker,
+        services,
         questions,
         paths: Paths {
             underlay: machine.underlay,

@@ -98,7 +98,13 @@ pub(super) async fn start(
         };
         kubernetes::follow(tasks, handles, cluster);
     } else {
-        keep_containers(tasks, router, &reporter, started.docker, started.is_new);
+        keep_containers(
+            tasks,
+            router,
+            &reporter,
+            (started.docker, started.services),
+            started.is_new,
+        );
     }
     Ok(Api {
         settings: Arc::clone(settings),
@@ -322,7 +328,7 @@ fn keep_containers(
     tasks: &mut Tasks,
     router: &Router,
     reporter: &Reporter,
-    state: DockerState,
+    (state, services): (DockerState, dns::KnownServices),
     is_new: bool,
 ) {
     let settings = &router.base.settings;
@@ -336,7 +342,7 @@ fn keep_containers(
         endpoints: Arc::clone(&router.endpoints),
         loops: router.base.loops.clone(),
         awaits_docker: Arc::clone(&reporter.awaits_docker),
-        askers: reporter.names.docker.clone(),
+        dns: reporter.names.docker.clone(),
         mtu: router.facts.mtu,
         is_new,
     };
@@ -350,8 +356,11 @@ fn keep_containers(
         host: router.base.host.clone(),
         enforcement: router.enforcement.clone(),
         lost_tables: router.base.tables.lost.subscribe(),
+        state: router.base.state.clone(),
+        supervisor: router.supervisor.clone(),
+        sockets: router.sockets.clone(),
     };
-    dns::follow::follow(tasks, handles);
+    dns::follow::follow(tasks, handles, services);
     // The plugin finds the router by the network's name, so it serves no router with another
     // socket, such as those of the lab.
     if settings.socket == settings.network.socket() {

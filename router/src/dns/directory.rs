@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use control::{COMPOSE_PROJECT, Lookup, NameStatus, Network, Ranges};
 use policy::{Labels, Pod};
 
+use super::KnownServices;
+use super::local::{LocalContainer, LocalDocker};
+use super::search::Search;
 use crate::inventory::{NodeNames, Snapshot};
 
 /// The label between a project and the domain. Without it, the project would read as a network.
 const SERVICES: &str = "svc";
-/// Number of hexadecimal digits in the short ID of a container, which is one of its names.
-const SHORT_ID: usize = 12;
 
 /// The names of all containers.
 #[derive(Debug, Clone, Default)]
@@ -21,7 +23,7 @@ pub struct Directory {
     /// The network's DNS domain.
     pub(super) domain: String,
     /// `None` until there are names.
-    ranges: Option<Ranges>,
+    pub(super) ranges: Option<Ranges>,
     /// The names on this node.
     pub(super) own: NodeNames,
     /// The names on each other node.
@@ -30,6 +32,9 @@ pub struct Directory {
     pub(super) away: BTreeSet<String>,
     /// The pods of this node, by address.
     pub(super) views: BTreeMap<IpAddr, View>,
+    pub(super) services: Arc<KnownServices>,
+    pub(super) docker: Arc<LocalDocker>,
+    pub(super) search: Search,
 }
 
 /// What an answer depends on, besides the name.
@@ -88,6 +93,7 @@ impl Directory {
             others: peers().map(|peer| peer.names.clone()).collect(),
             away: away.map(|peer| peer.name.to_string()).collect(),
             views,
+            ..Self::default()
         }
     }
 
@@ -102,23 +108,17 @@ impl Directory {
 
     /// Whether no container has a name.
     pub(super) fn is_empty(&self) -> bool {
-        self.nodes().all(|node| node.iter().next().is_none())
+        self.all().next().is_none()
     }
 
-    /// All that can be looked up outside the domain, some of it several times.
-    pub(super) fn spellings(&self) -> impl Iterator<Item = String> {
-        let all = self.nodes().flat_map(NodeNames::iter);
-        all.flat_map(|(name, pod)| {
-            let reverse = pod.addresses.iter().copied().map(reverse_name);
-            let names = [name.to_owned(), format!("{name}.{}", self.network)];
-            names.into_iter().chain(reverse)
-        })
+    /// Each name with its container.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&str, &Arc<Pod>)> {
+        self.nodes().flat_map(NodeNames::iter)
     }
 
     /// All names with their addresses, sorted.
     pub fn list(&self) -> Vec<NameStatus> {
-        let all = self.nodes().flat_map(NodeNames::iter);
-        let all = all.flat_map(|(name, pod)| {
+        let all = self.all().flat_map(|(name, pod)| {
             pod.addresses.iter().map(move |address| NameStatus {
                 name: name.to_owned(),
                 address: *address,
@@ -133,7 +133,9 @@ impl Directory {
 
     /// Whether only weft can know this name.
     pub(super) fn is_in_domain(&self, name: &str) -> bool {
-        is_within(name, &self.domain)
+        self.search
+            .meant(name)
+            .any(|name| is_within(name, &self.domain))
     }
 
     /// Whether an address is in the network.
@@ -143,45 +145,112 @@ impl Directory {
 
     /// The name of a service that is the same for all clients.
     pub(super) fn full_name(&self, name: &str, project: &str) -> String {
-        format!("{name}.{project}.{SERVICES}.{}", self.domain)
+        full_name(name, project, &self.domain)
     }
 
-    /// What a name means to a client. If it is unknown to [`View::HOST`], it is unknown to all.
+    /// The container names that a query may be for. Docker tries the whole name first, too.
+    pub(super) fn stems<'a>(&'a self, asked: &'a str) -> impl Iterator<Item = &'a str> {
+        self.search.meant(asked).flat_map(|name| {
+            let shorter = [self.network.as_str(), &self.domain].map(|end| without(name, end));
+            [name].into_iter().chain(shorter.into_iter().flatten())
+        })
+    }
+
+    /// What a name means to a client.
     pub(super) fn look_up(&self, name: &str, view: &View) -> Lookup {
         if let Some(address) = reverse_address(name) {
             return self
                 .reverse(address, view)
                 .map_or(Lookup::Unknown, Lookup::Name);
         }
-        let in_domain = without(name, &self.domain);
-        // Docker tries the whole name first, too.
-        let stems = [Some(name), without(name, self.network.as_str()), in_domain];
-        let mut found = stems.into_iter().flatten().map(|stem| {
-            let pods = visible(self.find(stem).collect(), stem, view);
-            (stem, pods)
-        });
-        let of_project = || {
-            let (service, wanted) = without(in_domain?, SERVICES)?.rsplit_once('.')?;
-            let pods = self
-                .find(service)
-                .filter(|pod| project(pod) == Some(wanted));
-            Some((service, pods.collect()))
-        };
+        let mut found = self
+            .stems(name)
+            .map(|stem| (stem, self.visible(stem, view)));
         let found = found.find(|(_, pods)| !pods.is_empty());
-        match found.or_else(of_project) {
-            Some((stem, pods)) if !pods.is_empty() => self.addresses(stem, pods, view),
-            _ if name == self.domain => Lookup::Addresses(Vec::new()),
-            _ => Lookup::Unknown,
+        match found.or_else(|| self.search.meant(name).find_map(|name| self.service(name))) {
+            Some((stem, pods)) => self.addresses(stem, pods, view),
+            None if name == self.domain => Lookup::Addresses(Vec::new()),
+            None => Lookup::Unknown,
         }
     }
 
-    /// Whether a client's project decides what it gets for this name.
-    pub(super) fn depends_on_project(&self, name: &str) -> bool {
-        let other_project = View {
-            project: Some(String::new()),
-            ..View::HOST
-        };
-        self.look_up(name, &other_project) != self.look_up(name, &View::HOST)
+    /// What a name means to the container of Docker with this address, if Docker has listed it. As
+    /// in Docker, links and private networks come first.
+    pub(super) fn look_up_inside(&self, name: &str, address: IpAddr) -> Option<Lookup> {
+        let client = self.listed(address)?;
+        let linked = self
+            .search
+            .meant(name)
+            .find_map(|name| client.links.get(name));
+        let name = linked.map_or(name, String::as_str);
+        let private = self
+            .search
+            .meant(name)
+            .find_map(|name| self.docker.private(client, name));
+        Some(match private {
+            Some(addresses) => Lookup::Addresses(addresses),
+            None => self.nearest(name, self.look_up(name, self.views.get(&address)?)),
+        })
+    }
+
+    /// As in Docker, a short name gives only this host's containers if there are any.
+    pub(super) fn nearest(&self, name: &str, mut lookup: Lookup) -> Lookup {
+        if let (Lookup::Addresses(all), false) = (&mut lookup, self.is_in_domain(name)) {
+            prefer(all, |address| self.views.contains_key(address));
+        }
+        lookup
+    }
+
+    /// The container of Docker with this address, once the inventory has it too. Docker gives the
+    /// address of one container to the next.
+    pub(super) fn listed(&self, address: IpAddr) -> Option<&LocalContainer> {
+        let (client, view) = (self.docker.member(address)?, self.views.get(&address)?);
+        (client.project == view.project).then_some(client)
+    }
+
+    /// Whether several projects have or have had this name. `docker run` counts as one.
+    pub(super) fn is_contested(&self, name: &str) -> bool {
+        self.stems(name).any(|stem| {
+            let running = self.find(stem).map(project);
+            let local = self.docker.named(stem).map(|one| one.project.as_deref());
+            let mut all = self
+                .services
+                .projects(stem)
+                .map(Some)
+                .chain(running)
+                .chain(local);
+            all.next()
+                .is_some_and(|first| all.any(|other| other != first))
+        })
+    }
+
+    /// Whether a project has or has had this name.
+    pub(super) fn belongs_to(&self, name: &str, project: &str) -> bool {
+        self.services.projects(name).any(|one| one == project)
+    }
+
+    /// The service of a [full name](Self::full_name), and its containers: none while it is stopped.
+    fn service<'a>(&'a self, name: &'a str) -> Option<(&'a str, Vec<&'a Pod>)> {
+        let (service, wanted) =
+            without(without(name, &self.domain)?, SERVICES)?.rsplit_once('.')?;
+        let pods: Vec<_> = self
+            .find(service)
+            .filter(|pod| project(pod) == Some(wanted))
+            .collect();
+        (!pods.is_empty() || self.belongs_to(service, wanted)).then_some((service, pods))
+    }
+
+    /// Selects the containers that a name means to a client, from all that have it.
+    fn visible<'a>(&'a self, name: &'a str, view: &View) -> Vec<&'a Pod> {
+        let (mut pods, own): (Vec<_>, _) = (self.find(name).collect(), view.project.as_deref());
+        let is_own = |pod: &&Pod| project(pod) == own;
+        if own.is_some_and(|own| self.belongs_to(name, own) || pods.iter().any(is_own)) {
+            pods.retain(is_own);
+        } else {
+            prefer(&mut pods, |pod| project(pod).is_none());
+            prefer(&mut pods, |pod| pod.namespace == view.namespace);
+        }
+        pods
     }
 
     fn addresses(&self, name: &str, mut pods: Vec<&Pod>, view: &View) -> Lookup {
@@ -204,9 +273,10 @@ impl Directory {
     }
 
     /// The container with this address, and its name.
-    pub(super) fn owner(&self, address: IpAddr) -> Option<(&str, &Pod)> {
-        let all = self.nodes().flat_map(NodeNames::iter);
-        let names = all.filter(|(_, pod)| pod.addresses.contains(&address));
+    fn owner(&self, address: IpAddr) -> Option<(&str, &Pod)> {
+        let names = self
+            .all()
+            .filter(|(_, pod)| pod.addresses.contains(&address));
         let own = names.min_by_key(|(name, pod)| !pod.name.eq_ignore_ascii_case(name));
         own.map(|(name, pod)| (name, &**pod))
     }
@@ -214,7 +284,8 @@ impl Directory {
     /// The name that Docker gives to an address, unless that leads the client elsewhere.
     fn reverse(&self, address: IpAddr, view: &View) -> Option<String> {
         let (name, pod) = self.owner(address)?;
-        let hidden = project(pod).filter(|_| visible(vec![pod], name, view).is_empty());
+        let hidden = project(pod)
+            .filter(|_| self.is_contested(name) && view.project.as_deref() != project(pod));
         Some(match hidden {
             Some(project) => self.full_name(name, project),
             None => format!("{name}.{}", self.network),
@@ -222,29 +293,15 @@ impl Directory {
     }
 }
 
-/// Selects the containers that a name means to a client, from all that have it.
-fn visible<'a>(mut pods: Vec<&'a Pod>, name: &str, view: &View) -> Vec<&'a Pod> {
-    let own = view.project.as_deref();
-    // Many projects have a `db`. Only IDs and names that begin with the project are unique.
-    let is_unique = |pod: &Pod| {
-        let is_id = name.len() == SHORT_ID && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let rest = project(pod).and_then(|project| name.strip_prefix(project));
-        let has_project = rest.is_some_and(|rest| rest.starts_with(['-', '_']));
-        is_id || has_project && pod.name.eq_ignore_ascii_case(name)
-    };
-    pods.retain(|pod| own.is_none() || [None, own].contains(&project(pod)) || is_unique(pod));
-    prefer(&mut pods, |pod| project(pod) == own);
-    prefer(&mut pods, |pod| project(pod).is_none());
-    if own.is_none() || pods.iter().all(|pod| project(pod) != own) {
-        prefer(&mut pods, |pod| pod.namespace == view.namespace);
-    }
-    pods
+/// The name of a service in the network with this domain.
+pub(super) fn full_name(name: &str, project: &str, domain: &str) -> String {
+    format!("{name}.{project}.{SERVICES}.{domain}")
 }
 
 /// Keeps the better ones, if there are any.
-fn prefer(pods: &mut Vec<&Pod>, is_better: impl Fn(&Pod) -> bool) {
-    if pods.iter().any(|pod| is_better(pod)) {
-        pods.retain(|pod| is_better(pod));
+fn prefer<T>(all: &mut Vec<T>, is_better: impl Fn(&T) -> bool) {
+    if all.iter().any(&is_better) {
+        all.retain(is_better);
     }
 }
 

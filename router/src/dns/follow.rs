@@ -2,13 +2,14 @@
 //! send it the queries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use control::Network;
 use hostnet::nft::Nft;
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -16,15 +17,20 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use wire::Trouble;
 
-use super::Directory;
-use super::activity::Sampler;
-use super::askers::DockerAskers;
-use super::conflicts::Conflicts;
+use super::conflicts::{SHOWN, twice};
+use super::directory::project;
 use super::firewall::{Losses, Queries};
 use super::keeper::NamesKeeper;
-use super::resolver::{Names, OtherAddresses};
+use super::local::LocalDocker;
+use super::resolver::{Counted, Names, OtherAddresses};
 use super::rules::{HOST_TCP, HostAskers, NameRules};
-use super::server::{Server, Service};
+use super::sandboxes::{self, Sandboxes};
+use super::search::Search;
+use super::server::{Server, bind};
+use super::service::Service;
+use super::transport::{Leases, open};
+use super::{Directory, KnownServices};
+use crate::handover::{HeldSockets, Supervisor};
 use crate::host::Host;
 use crate::inventory::{Inventory, Snapshot};
 use crate::policies::enforcement::Enforcement;
@@ -32,11 +38,14 @@ use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
 use crate::rules::firewall::Effect;
 use crate::rules::keeper::firewalls;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
-use crate::settings::{DockerChoice, Settings};
+use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::state::{StateDir, StateFile};
 
 /// A new container may get further networks during this time.
 const STARTING: Duration = Duration::from_secs(2);
+/// The labels of the sockets begin with this.
+const LABEL: &str = "host";
 
 /// What the service needs.
 #[derive(Debug)]
@@ -49,14 +58,42 @@ pub(crate) struct Handles {
     pub(crate) enforcement: Enforcement,
     pub(crate) gateways: watch::Receiver<Vec<IpNet>>,
     pub(crate) lost_tables: watch::Receiver<()>,
+    pub(crate) state: StateDir,
+    pub(crate) supervisor: Option<Supervisor>,
+    pub(crate) sockets: HeldSockets,
 }
 
 /// Starts the tasks.
-pub(crate) fn follow(tasks: &mut Tasks, handles: Handles) {
-    if handles.settings.docker != DockerChoice::Off {
-        tasks.keep(Sampler::new(handles.names.clone()));
+pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, services: KnownServices) {
+    let mut names = NameService::new(handles, services);
+    // Queries of the last router's clients are waiting.
+    names.publish(Surroundings::read(&names.handles.settings));
+    tasks.keep(Sandboxes::new(sandboxes::Handles {
+        settings: Arc::clone(&names.handles.settings),
+        service: Arc::clone(&names.service),
+        supervisor: names.handles.supervisor.clone(),
+        sockets: names.handles.sockets.clone(),
+    }));
+    tasks.keep(names);
+}
+
+/// What the host's files say.
+struct Surroundings {
+    search: Search,
+    siblings: Vec<Network>,
+}
+
+impl Surroundings {
+    fn read(settings: &Settings) -> Self {
+        let text = std::fs::read("/etc/resolv.conf").unwrap_or_default();
+        // Routers find each other by their networks' names.
+        let is_found = settings.socket == settings.network.socket();
+        let siblings = Network::on_this_host().filter(|one| is_found && *one != settings.network);
+        Self {
+            search: Search::parse(&String::from_utf8_lossy(&text)),
+            siblings: siblings.collect(),
+        }
     }
-    tasks.keep(NameService::new(handles));
 }
 
 /// Serves names once any container has one, or this node's Docker has the network.
@@ -64,7 +101,8 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles) {
 struct NameService {
     handles: Handles,
     changes: watch::Receiver<u64>,
-    docker: watch::Receiver<Arc<DockerAskers>>,
+    docker: watch::Receiver<Arc<LocalDocker>>,
+    services: Arc<KnownServices>,
     /// The latest inventory that has the names of the directory.
     seen: Option<Arc<Snapshot>>,
     /// The host's end of each named container's interface, with the container's addresses.
@@ -75,7 +113,6 @@ struct NameService {
     service: Arc<Service>,
     /// By address, and whether they are for TCP.
     servers: BTreeMap<(IpAddr, bool), Server>,
-    conflicts: Conflicts,
     /// Those of UDP and TCP.
     losses: [Losses; 2],
     /// Whether a server or the rules are missing.
@@ -103,13 +140,15 @@ impl Reconciler for NameService {
     }
 
     async fn run(&mut self) -> Findings {
-        let has_changed = self.read_inventory();
+        let settings = Arc::clone(&self.handles.settings);
+        let has_changed =
+            self.publish(spawn_blocking(move || Surroundings::read(&settings)).await?);
         let directory = self.handles.names.directory();
         let is_used = !directory.is_empty();
         self.handles.rules.set_containers_used(is_used).await;
-        let docker = Arc::clone(&self.docker.borrow_and_update());
+        let docker = &directory.docker;
         let is_served = is_used || docker.host != HostAskers::Nobody;
-        let members = self.read_members(&docker).await?;
+        let members = self.read_members().await?;
         let listening = self.listen(is_served);
         let rules = (is_served && listening.is_ok()).then(|| self.rules(docker.host, members));
         let names = Arc::clone(&directory);
@@ -130,9 +169,7 @@ impl Reconciler for NameService {
             let settings = Arc::clone(&self.handles.settings);
             findings.push(spawn_blocking(move || blocked(&settings)).await?);
         }
-        let clients = docker.containers.iter().flatten();
-        let of_docker = clients.filter_map(|one| Some(one.member.as_ref()?.0));
-        findings.extend(self.conflicts.find(&directory, &of_docker.collect()));
+        findings.extend(twice(&directory).take(SHOWN));
         findings.extend(self.handles.names.failures());
         Ok(findings)
     }
@@ -159,13 +196,12 @@ async fn names_changed(
 }
 
 impl NameService {
-    fn new(handles: Handles) -> Self {
+    fn new(handles: Handles, services: KnownServices) -> Self {
         let settings = &handles.settings;
         let service = Service {
             names: handles.names.clone(),
             enforcement: handles.enforcement.clone(),
-            port: settings.names_port(),
-            has_siblings: settings.socket == settings.network.socket(),
+            siblings: Shared::default(),
             silent: Shared::default(),
             wants_tcp: false.into(),
         };
@@ -178,23 +214,44 @@ impl NameService {
             keeper: Shared::new(NamesKeeper::new(&settings.bridge)),
             service: Arc::new(service),
             servers: BTreeMap::new(),
-            conflicts: Conflicts::default(),
+            services: Arc::new(services),
             losses: <_>::default(),
             is_incomplete: false,
             handles,
         }
     }
 
-    /// Returns whether the names may have changed.
-    fn read_inventory(&mut self) -> bool {
+    /// Updates the directory. Returns whether the names may have changed.
+    fn publish(&mut self, Surroundings { search, siblings }: Surroundings) -> bool {
+        *self.service.siblings.lock() = siblings;
+        let last = self.handles.names.directory();
+        let docker = Arc::clone(&self.docker.borrow_and_update());
+        let is_same_docker = Arc::ptr_eq(&docker, &last.docker);
+        if !is_same_docker {
+            self.handles
+                .inventory
+                .update(|all| all.set_services(docker.services()));
+        }
         self.changes.mark_unchanged();
-        let (handles, inventory) = (&self.handles, self.handles.inventory.snapshot());
+        let inventory = self.handles.inventory.snapshot();
         let seen = self.seen.replace(Arc::clone(&inventory));
-        if seen.is_some_and(|seen| !inventory.has_other_names(&seen)) {
+        let has_same_names = seen.is_some_and(|seen| !inventory.has_other_names(&seen));
+        if has_same_names && is_same_docker && search == last.search {
             return false;
         }
-        let network = handles.settings.network.clone();
-        handles.names.set(Directory::new(network, &inventory));
+        let directory = Directory::new(self.handles.settings.network.clone(), &inventory);
+        self.remember(&directory, &inventory);
+        let services = Arc::clone(&self.services);
+        let directory = Directory {
+            services,
+            docker,
+            search,
+            ..directory
+        };
+        self.handles
+            .names
+            .directory
+            .send_replace(Arc::new(directory));
         let ports = inventory.named_interfaces();
         let ports = ports.map(|port| (port.veth.clone(), port.addresses.clone()));
         let before = std::mem::replace(&mut self.ports, ports.collect());
@@ -202,6 +259,21 @@ impl NameService {
             self.settled = Instant::now() + STARTING;
         }
         true
+    }
+
+    /// Stores the names that projects have now.
+    fn remember(&mut self, names: &Directory, inventory: &Snapshot) {
+        let running = names
+            .all()
+            .filter_map(|(name, pod)| Some((name, project(pod)?)));
+        let declared = inventory.services().map(|one| (&*one.name, &*one.project));
+        if let Some((services, forgotten)) = self.services.with(running.chain(declared)) {
+            (0..forgotten).for_each(|_| self.handles.names.count(Counted::Forgotten));
+            // Strings can always be written as JSON.
+            let content = serde_json::to_vec(&services).unwrap_or_default();
+            self.handles.state.store(StateFile::Services, content);
+            self.services = Arc::new(services);
+        }
     }
 
     /// Whether a firewall drops queries.
@@ -222,13 +294,8 @@ impl NameService {
 
     /// All addresses of this host's containers. Their queries leave by the default route, which
     /// another network may have.
-    async fn read_members(&self, docker: &DockerAskers) -> anyhow::Result<BTreeSet<IpAddr>> {
+    async fn read_members(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
         let mut others = OtherAddresses::new();
-        for client in docker.containers.iter().flatten() {
-            for (subnet, (own, _)) in client.further.iter().zip(client.member.iter().cycle()) {
-                others.insert(subnet.addr(), (*subnet, *own));
-            }
-        }
         if !self.ports.is_empty() {
             let ports = self.ports.keys().cloned().collect();
             let read = move |host: &mut Host| host.addresses_behind(&ports);
@@ -270,18 +337,19 @@ impl NameService {
         ];
         let wanted = gateways.flat_map(|one| [(one, false), (one, true)]);
         let wanted: Vec<_> = wanted.chain(loopback).filter(|_| is_served).collect();
-        let (servers, mut has_all) = (&mut self.servers, true);
-        servers.retain(|place, server| wanted.contains(place) && !server.has_ended());
+        let mut has_all = true;
+        self.servers
+            .retain(|place, server| wanted.contains(place) && !server.has_ended());
         for &(address, is_tcp) in &wanted {
-            if servers.contains_key(&(address, is_tcp)) {
+            if self.servers.contains_key(&(address, is_tcp)) {
                 continue;
             }
-            match Server::start(&self.service, address, is_tcp) {
-                Ok(server) => drop(servers.insert((address, is_tcp), server)),
+            match self.start(address, is_tcp) {
+                Ok(server) => drop(self.servers.insert((address, is_tcp), server)),
                 Err(error) if error.kind() == ErrorKind::AddrInUse && !is_tcp => anyhow::bail!(
                     "UDP port {} of {address}, that of the DNS server, is in use: stop the program \
                     that has it (`ss -lunp`)",
-                    self.service.port
+                    self.handles.settings.names_port()
                 ),
                 // `--health-address` may have the TCP port on all addresses.
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
@@ -289,7 +357,31 @@ impl NameService {
                 Err(_) => has_all = false,
             }
         }
+        let sockets = self.servers.iter();
+        let sockets =
+            sockets.map(|(&(address, is_tcp), one)| (self.label(address, is_tcp), one.socket()));
+        self.handles.sockets.replace(LABEL, sockets.collect());
         Ok(has_all)
+    }
+
+    /// Serves the last router's socket, or a new one.
+    fn start(&self, address: IpAddr, is_tcp: bool) -> io::Result<Server> {
+        let held = self.handles.sockets.get(&self.label(address, is_tcp));
+        let address = SocketAddr::new(address, self.handles.settings.names_port());
+        let socket = held.map_or_else(|| bind(open(address, is_tcp)?, address, is_tcp), Ok)?;
+        let leases = Leases::new(
+            open((Ipv4Addr::LOCALHOST, 0).into(), false)?,
+            address.port(),
+        )?;
+        Server::start(&self.service, socket, &Arc::new(leases), None)
+    }
+
+    fn label(&self, address: IpAddr, is_tcp: bool) -> String {
+        let protocol = if is_tcp { "tcp" } else { "udp" };
+        format!(
+            "{LABEL} {address} {} {protocol}",
+            self.handles.settings.names_port()
+        )
     }
 }
 
@@ -328,27 +420,33 @@ mod tests {
             let settings = machine.settings;
             let names = Names::default();
             let ask = |host| {
-                let containers = None;
-                names
-                    .docker
-                    .send_replace(Arc::new(DockerAskers { host, containers }));
+                names.docker.send_replace(Arc::new(LocalDocker {
+                    host,
+                    ..LocalDocker::default()
+                }));
             };
             let inventory = Inventory::new(&settings, std::iter::empty());
-            machine.bench.tasks.keep(NameService::new(Handles {
-                enforcement: Enforcement::new(
-                    &settings,
-                    inventory.clone(),
-                    <_>::default(),
-                    <_>::default(),
-                ),
-                inventory,
-                host: machine.host,
-                settings: Arc::clone(&settings),
-                names: names.clone(),
-                rules: machine.rules,
-                gateways: watch::channel(Vec::new()).1,
-                lost_tables: machine.lost_tables,
-            }));
+            machine.bench.tasks.keep(NameService::new(
+                Handles {
+                    enforcement: Enforcement::new(
+                        &settings,
+                        inventory.clone(),
+                        <_>::default(),
+                        <_>::default(),
+                    ),
+                    inventory,
+                    host: machine.host,
+                    settings: Arc::clone(&settings),
+                    names: names.clone(),
+                    rules: machine.rules,
+                    gateways: watch::channel(Vec::new()).1,
+                    lost_tables: machine.lost_tables,
+                    state: StateDir::new(&settings.state_dir),
+                    supervisor: None,
+                    sockets: HeldSockets::default(),
+                },
+                KnownServices::default(),
+            ));
             let after = async |milliseconds| {
                 pass(milliseconds).await;
                 let has_table = shell("nft list tables").contains("names");

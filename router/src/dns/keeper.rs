@@ -5,42 +5,48 @@
 
 use std::collections::BTreeSet;
 
-use hostnet::nft::{Elements, Family, Nft, NftError, Step, plan};
+use hostnet::nft::{Elements, Family, Nft, NftError, Step, Table, TableRef, plan};
 
-use super::Directory;
 use super::firewall::Queries;
-use super::rules::{AROUND_FIREWALL, HostAskers, NameRules, counter, name_hashes};
+use super::rules::{AROUND_FIREWALL, HostAskers, NAMES, NameRules, counter, elements};
+use super::{Directory, redirected};
 use crate::rules::{TCP, TableKind, UDP};
 
 /// A change also fails if another program deletes the table at that moment.
 const ATTEMPTS: u32 = 3;
 
-/// The table.
+/// A table with these rules, in the namespace of a socket.
 #[derive(Debug)]
-pub struct NamesKeeper {
-    table: String,
-    nft: Option<Nft>,
+pub(super) struct NamesTable<R> {
+    name: String,
+    nft: Nft,
     /// What the kernel had after the last change.
-    installed: Option<Installed>,
-    /// Whether the kernel has refused rules for control groups.
-    lacks_groups: bool,
+    installed: Option<Installed<R>>,
 }
 
 #[derive(Debug)]
-struct Installed {
-    rules: Option<NameRules>,
+struct Installed<R> {
+    rules: Option<R>,
     hashes: BTreeSet<u32>,
     /// The kernel's number of its last transaction.
     generation: u32,
 }
 
+/// The host's table.
+#[derive(Debug)]
+pub(super) struct NamesKeeper {
+    bridge: String,
+    table: Option<NamesTable<NameRules>>,
+    /// Whether the kernel has refused rules for control groups.
+    lacks_groups: bool,
+}
+
 impl NamesKeeper {
     /// For the router with this bridge. Changes nothing yet.
-    pub fn new(bridge: &str) -> Self {
+    pub(super) fn new(bridge: &str) -> Self {
         Self {
-            table: TableKind::Names.name(bridge),
-            nft: None,
-            installed: None,
+            bridge: bridge.to_owned(),
+            table: None,
             lacks_groups: false,
         }
     }
@@ -50,7 +56,7 @@ impl NamesKeeper {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub fn keep(
+    pub(super) fn keep(
         &mut self,
         mut rules: Option<NameRules>,
         names: &Directory,
@@ -72,7 +78,7 @@ impl NamesKeeper {
         self.install(rules, names, has_changed)?;
         if !std::mem::replace(&mut self.lacks_groups, true) {
             tracing::warn!(
-                "the kernel cannot tell Docker's DNS queries from others: this host may resolve the short names of containers, too"
+                "the kernel cannot tell Docker's DNS queries from others: the router relays the host's queries for the names of containers"
             );
         }
         Ok(())
@@ -80,9 +86,9 @@ impl NamesKeeper {
 
     /// Reads the counters of UDP and TCP; `None` without the table.
     pub(super) fn queries(&mut self) -> Option<[Queries; 2]> {
-        self.installed.as_ref()?.rules.as_ref()?;
-        let counters = self.nft.as_mut()?.counters(Family::Inet, &self.table);
-        let counters = counters.ok()?;
+        let table = self.table.as_mut()?;
+        table.installed.as_ref()?.rules.as_ref()?;
+        let counters = table.nft.counters(Family::Inet, &table.name).ok()?;
         Some([UDP, TCP].map(|protocol| {
             let [arrived, admitted] = AROUND_FIREWALL.map(|(place, _)| {
                 let counted = counters.get(&counter(place, protocol));
@@ -98,42 +104,68 @@ impl NamesKeeper {
         names: &Directory,
         has_changed: bool,
     ) -> Result<(), NftError> {
-        let nft = match &mut self.nft {
-            Some(nft) => nft,
-            none => none.insert(Nft::open()?),
+        let table = match &mut self.table {
+            Some(table) => table,
+            none => none.insert(NamesTable::new(&self.bridge, Nft::open()?)),
         };
-        let generation = nft.generation()?;
+        let whole = |rules: &NameRules, hashes: &BTreeSet<_>| rules.table(hashes.iter().copied());
+        table.keep(rules, has_changed, || redirected::on_host(names), whole)
+    }
+}
+
+impl<R: PartialEq> NamesTable<R> {
+    /// For the router with this bridge. Changes nothing yet.
+    pub(super) fn new(bridge: &str, nft: Nft) -> Self {
+        Self {
+            name: TableKind::Names.name(bridge),
+            nft,
+            installed: None,
+        }
+    }
+
+    pub(super) fn exists(&mut self) -> Result<bool, NftError> {
+        Ok(self.nft.tables(Family::Inet)?.contains_key(&self.name))
+    }
+
+    /// Installs the table, or removes it if there are no `rules`. `has_changed`: the hashes may differ
+    /// from those of the last call.
+    pub(super) fn keep(
+        &mut self,
+        rules: Option<R>,
+        has_changed: bool,
+        hashes: impl FnOnce() -> BTreeSet<u32>,
+        whole: impl FnOnce(&R, &BTreeSet<u32>) -> Table,
+    ) -> Result<(), NftError> {
+        let generation = self.nft.generation()?;
         let last = self.installed.take().filter(|last| last.rules == rules);
         let last = last.filter(|last| last.generation == generation);
         if last.is_some() && !has_changed {
             self.installed = last;
             return Ok(());
         }
-        let hashes = names.spellings().flat_map(|name| name_hashes(&name));
-        let hashes: BTreeSet<_> = hashes.collect();
+        let hashes = rules.is_some().then(hashes).unwrap_or_default();
+        let (family, name) = (Family::Inet, self.name.clone());
         let steps = match (&rules, last) {
             (None, Some(_)) => Vec::new(),
-            (None, None) => {
-                let exists = nft.tables(Family::Inet)?.contains_key(&self.table);
-                Vec::from_iter(exists.then(|| Step::Delete(Family::Inet, self.table.clone())))
-            }
-            (Some(rules), Some(last)) => {
-                let [gone, new] = [
-                    last.hashes.difference(&hashes),
-                    hashes.difference(&last.hashes),
-                ];
-                let elements =
-                    |elements: Elements| (!elements.elements.is_empty()).then_some(elements);
-                let gone = elements(rules.elements(gone.copied())).map(Step::DelElements);
-                let new = elements(rules.elements(new.copied())).map(Step::AddElements);
-                gone.into_iter().chain(new).collect()
+            (None, None) => Vec::from_iter(self.exists()?.then_some(Step::Delete(family, name))),
+            (Some(_), Some(last)) => {
+                let table = TableRef { family, name };
+                let [gone, new] = [&last.hashes - &hashes, &hashes - &last.hashes].map(|hashes| {
+                    (!hashes.is_empty()).then(|| Elements {
+                        table: table.clone(),
+                        set: NAMES.to_owned(),
+                        elements: elements(hashes.into_iter()),
+                    })
+                });
+                let steps = [gone.map(Step::DelElements), new.map(Step::AddElements)];
+                steps.into_iter().flatten().collect()
             }
             (Some(rules), None) => {
-                let observed = nft.observe(Family::Inet, &self.table)?;
-                plan(observed.as_ref(), &rules.table(hashes.iter().copied()))
+                let observed = self.nft.observe(family, &name)?;
+                plan(observed.as_ref(), &whole(rules, &hashes))
             }
         };
-        nft.apply(&steps)?;
+        self.nft.apply(&steps)?;
         self.installed = Some(Installed {
             rules,
             hashes,

@@ -38,8 +38,6 @@ pub(crate) enum Reply<'a> {
     Name(&'a str),
     /// The name does not exist.
     Missing,
-    /// The client has to ask again over TCP.
-    UseTcp,
     /// A temporary failure.
     Failed,
 }
@@ -125,7 +123,6 @@ impl<'a> Query<'a> {
                 Ok(found) if is_asked(Rtype::PTR) => answer.push((name, TTL, Ptr::new(found))),
                 _ => Ok(()),
             },
-            Reply::UseTcp => Err(PushError::LimitExceeded),
             Reply::Missing | Reply::Failed => Ok(()),
         }
     }
@@ -148,11 +145,6 @@ type Text = Name<Vec<u8>>;
 /// Whether a reply is truncated.
 pub(crate) fn is_truncated(reply: &[u8]) -> bool {
     Message::from_slice(reply).is_ok_and(|reply| reply.header().tc())
-}
-
-/// Whether a reply says that the name does not exist, or that the server has failed.
-pub(crate) fn is_error(reply: &[u8]) -> bool {
-    Message::from_slice(reply).is_ok_and(Message::is_error)
 }
 
 /// The addresses in another server's reply.

@@ -9,6 +9,8 @@
 //!
 //! The first packet of a TCP connection has no name. Those are redirected only during a `Lease`.
 
+mod sandbox;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
@@ -16,8 +18,8 @@ use std::time::Duration;
 
 use control::Ranges;
 use hostnet::nft::{
-    Base, Chain, ChainKind, Elements, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule,
-    Set, Table, TableRef, Tracked, Verdict, hash, padded,
+    Base, Chain, ChainKind, Element, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule,
+    Set, Table, Tracked, Verdict, hash, padded,
 };
 
 use crate::inventory::LONGEST_NAME;
@@ -26,13 +28,16 @@ use crate::rules::{
     constant, drop_as, flags, is, is_not, jump, load, lookup, octets, rule, set,
 };
 
+pub use sandbox::SandboxRules;
+pub(super) use sandbox::{EMBEDDED, INSIDE};
+
 /// The mark of the router's own packets. Kubernetes, Calico, Cilium and Tailscale use other bits.
 pub(super) const OWN_MARK: u32 = 0x60;
 /// Where the host's TCP connections go. The health port has the same number on 127.0.0.1.
 pub(super) const HOST_TCP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The sets of names, and of all addresses of this host's containers.
-const NAMES: &str = "names";
+pub(super) const NAMES: &str = "names";
 const MEMBERS: &str = "members";
 /// The chains that look at the name of a query.
 const KNOWN: &str = "known";
@@ -66,16 +71,27 @@ pub(super) enum Lease {
     Containers = 1,
     /// Those of other pods and the host's programs, after a truncated reply.
     Truncated = 2,
+    /// Those of containers and Docker, until the next router has started.
+    Handover = 3,
 }
 
 impl Lease {
     pub(super) const RENEWAL: Duration = Duration::from_millis(500);
-    const DURATION: Duration = Duration::from_millis(1500);
+    const ALL: [Self; 3] = [Self::Containers, Self::Truncated, Self::Handover];
+    const OF_CONTAINERS: [Self; 2] = [Self::Containers, Self::Handover];
+
+    const fn duration(self) -> Duration {
+        match self {
+            Self::Containers | Self::Truncated => Duration::from_millis(1500),
+            Self::Handover => Duration::from_secs(10),
+        }
+    }
 
     fn name(self) -> String {
         match self {
             Self::Containers => "serving",
             Self::Truncated => "truncated",
+            Self::Handover => "handover",
         }
         .to_owned()
     }
@@ -83,7 +99,7 @@ impl Lease {
     /// The key is the same for all unicast packets.
     fn set(self) -> Set {
         Set {
-            timeout: Some(Self::DURATION),
+            timeout: Some(self.duration()),
             ..set(&self.name(), &[Field::PacketType], BTreeSet::new())
         }
     }
@@ -139,34 +155,15 @@ pub struct NameRules {
 }
 
 impl NameRules {
-    /// The elements of the set for these values of [`name_hashes`].
-    pub fn elements(&self, hashes: impl Iterator<Item = u32>) -> Elements {
-        let name = TableKind::Names.name(&self.bridge);
-        let family = Family::Inet;
-        Elements {
-            table: TableRef { family, name },
-            set: NAMES.to_owned(),
-            elements: hashes
-                .map(|hash| hash.to_ne_bytes().to_vec().into())
-                .collect(),
-        }
-    }
-
     /// The table for these values of [`name_hashes`].
     pub fn table(&self, hashes: impl Iterator<Item = u32>) -> Table {
-        let hooked =
-            |name, kind, at, priority, rules| chain(name, Some(Hook { kind, at, priority }), rules);
-        // The domain of an additional network is below that of the default one, so it comes first.
-        let priority = RAW + i32::from(self.bridge == "weft");
-        let raw = |name, at, rules| hooked(name, ChainKind::Filter, at, priority, rules);
+        let raw = |name, at, rules| before_conntrack(&self.bridge, name, at, rules);
         let nat = |name, at, rules| hooked(name, ChainKind::Nat, at, DSTNAT, rules);
-        let known = (3..=LONGEST_KNOWN).map(|len| self.known(len));
-        let domain = encoded(&self.domain);
-        let in_domain = (0..=LONGEST_READ - domain.len()).map(|at| self.in_domain(at, &domain));
+        let [known, in_domain] = name_chains(&self.domain, self.port);
         let asked = [KNOWN, IN_DOMAIN].map(|chain| rule([jump(chain)]));
         let mut chains = vec![
-            chain(KNOWN, None, known.collect()),
-            chain(IN_DOMAIN, None, in_domain.collect()),
+            known,
+            in_domain,
             chain(ASKED, None, asked.into()),
             chain(TO_BRIDGE, None, self.to_bridge()),
             raw("of_pods", HookPoint::PreRouting, self.of_pods()),
@@ -187,9 +184,9 @@ impl NameRules {
             let members = members.map(|one| octets(*one).into()).collect();
             set(&family.name(MEMBERS), &[family.field()], members)
         });
-        let mut sets = vec![set(NAMES, &[Field::Hash], self.elements(hashes).elements)];
+        let mut sets = vec![set(NAMES, &[Field::Hash], elements(hashes))];
         sets.extend(members);
-        sets.extend([Lease::Containers, Lease::Truncated].map(Lease::set));
+        sets.extend(Lease::ALL.map(Lease::set));
         let counters = AROUND_FIREWALL.into_iter();
         let counters = counters.flat_map(|(place, _)| [UDP, TCP].map(|one| counter(place, one)));
         Table {
@@ -231,8 +228,7 @@ impl NameRules {
     }
 
     fn of_host(&self) -> Vec<Rule> {
-        let leases = [Lease::Containers, Lease::Truncated];
-        let mut rules = Vec::from(leases.map(|lease| lease.renewed(self.port)));
+        let mut rules = Vec::from(Lease::ALL.map(|lease| lease.renewed(self.port)));
         rules.push(rule([is_own(), vec![accept()]].concat()));
         let all = (self.askers == HostAskers::All).then(Vec::new);
         rules.extend(self.of_docker().chain(all).map(|asker| asks(&asker, KNOWN)));
@@ -240,52 +236,19 @@ impl NameRules {
         rules
     }
 
-    /// For an encoded name of this length.
-    fn known(&self, len: usize) -> Rule {
-        let mut name = vec![load(Base::Transport, length(NAME + len - 1), 1), is(&[0])];
-        for part in parts(len) {
-            name.extend(any_case(part.clone()));
-            name.extend([Expr::Hash(length(part.len())), lookup(NAMES, false)]);
-        }
-        rule([name, self.take()].concat())
-    }
-
-    /// For a name whose domain begins at this offset.
-    fn in_domain(&self, at: usize, domain: &[u8]) -> Rule {
-        let mut exprs = Vec::new();
-        for (start, part) in (at..).step_by(REGISTER).zip(domain.chunks(REGISTER)) {
-            exprs.extend(any_case(start..start + part.len()));
-            exprs.push(is(part));
-        }
-        rule([exprs, self.take()].concat())
-    }
-
-    fn take(&self) -> Vec<Expr> {
-        vec![constant(&self.port.to_ne_bytes()), Expr::SetZone, accept()]
-    }
-
-    fn is_taken(&self) -> Vec<Expr> {
-        let protocol = [Expr::Meta(Meta::L4Proto), is(&[UDP])];
-        [
-            protocol,
-            [tracked(Tracked::Zone), is(&self.port.to_ne_bytes())],
-        ]
-        .concat()
-    }
-
     fn prerouting(&self) -> Vec<Rule> {
         // The router of another network takes the connections on its bridge, and has its policies.
         let by_others = vec![Expr::Meta(Meta::InName), is_not(b"weft")];
         let connections = self.leaving().flat_map(|(family, leaving)| {
             let member_by = |bridge| [bridge, is_member(family)].concat();
-            let from = [
-                (member_by(self.by_bridge()), Lease::Containers),
-                (member_by(by_others.clone()), Lease::Containers),
-                (self.by_bridge(), Lease::Truncated),
-            ];
-            from.map(|(from, lease)| [leaving.clone(), from, lease.connections()].concat())
+            let members = [self.by_bridge(), by_others.clone()].map(member_by);
+            let from = members
+                .into_iter()
+                .flat_map(|from| Lease::OF_CONTAINERS.map(|lease| (from.clone(), lease)));
+            let from = from.chain([(self.by_bridge(), Lease::Truncated)]);
+            from.map(move |(from, lease)| [leaving.clone(), from, lease.connections()].concat())
         });
-        let rules = [self.is_taken()].into_iter().chain(connections);
+        let rules = [is_taken(self.port)].into_iter().chain(connections);
         rules.map(to_bridge).collect()
     }
 
@@ -293,15 +256,15 @@ impl NameRules {
     fn output(&self) -> Vec<Rule> {
         let mut rules = vec![rule([is_own(), vec![accept()]].concat())];
         for asker in self.of_docker() {
-            let [serving, truncated] =
-                [Lease::Containers, Lease::Truncated].map(Lease::connections);
-            let queries = [self.is_taken(), serving, truncated];
+            let queries = [is_taken(self.port)]
+                .into_iter()
+                .chain(Lease::ALL.map(Lease::connections));
             rules.extend(queries.map(|query| to_bridge([query, asker.clone()].concat())));
         }
         let redirect = vec![constant(&self.port.to_be_bytes()), Expr::Redirect];
-        rules.push(rule([self.is_taken(), redirect].concat()));
+        rules.push(rule([is_taken(self.port), redirect].concat()));
         if self.servers.contains(&(HOST_TCP.into(), true)) {
-            let to_host = self.translate(HOST_TCP.into());
+            let to_host = translate(HOST_TCP.into(), self.port);
             rules.push(rule([Lease::Truncated.connections(), to_host].concat()));
         }
         rules
@@ -316,25 +279,9 @@ impl NameRules {
     fn to_bridge(&self) -> Vec<Rule> {
         let rules = self.on_bridge().map(|(address, protocol)| {
             let protocol = vec![Expr::Meta(Meta::L4Proto), is(&[protocol])];
-            rule([protocol, self.translate(address)].concat())
+            rule([protocol, translate(address, self.port)].concat())
         });
         rules.collect()
-    }
-
-    fn translate(&self, to: IpAddr) -> Vec<Expr> {
-        let family = IpFamily::of(to);
-        let translate = vec![
-            constant(&octets(to)),
-            Expr::Constant {
-                value: self.port.to_be_bytes().to_vec(),
-                to: SECOND,
-            },
-            Expr::Translate {
-                family: family.field(),
-                port: Some(SECOND),
-            },
-        ];
-        [family.packets(), translate].concat()
     }
 
     /// Matches what others send to the router's port, with or without translation.
@@ -372,6 +319,86 @@ impl NameRules {
             chain(place, Some(Hook { kind, at, priority }), rules.into())
         })
     }
+}
+
+fn translate(to: IpAddr, port: u16) -> Vec<Expr> {
+    let family = IpFamily::of(to);
+    let translate = vec![
+        constant(&octets(to)),
+        Expr::Constant {
+            value: port.to_be_bytes().to_vec(),
+            to: SECOND,
+        },
+        Expr::Translate {
+            family: family.field(),
+            port: Some(SECOND),
+        },
+    ];
+    [family.packets(), translate].concat()
+}
+
+fn hooked(name: &str, kind: ChainKind, at: HookPoint, priority: i32, rules: Vec<Rule>) -> Chain {
+    chain(name, Some(Hook { kind, at, priority }), rules)
+}
+
+/// The domain of an additional network is below that of the default one, so its chain comes first.
+fn before_conntrack(bridge: &str, name: &str, at: HookPoint, rules: Vec<Rule>) -> Chain {
+    hooked(
+        name,
+        ChainKind::Filter,
+        at,
+        RAW + i32::from(bridge == "weft"),
+        rules,
+    )
+}
+
+/// The chains [`KNOWN`] and [`IN_DOMAIN`]. They put a datagram that matches into this zone.
+fn name_chains(domain: &str, zone: u16) -> [Chain; 2] {
+    let taken = [constant(&zone.to_ne_bytes()), Expr::SetZone, accept()];
+    let take = |name: Vec<Expr>| rule([&name[..], &taken].concat());
+    let known = (3..=LONGEST_KNOWN).map(|len| is_known(NAME, len));
+    let domain = encoded(domain);
+    let in_domain = (0..=LONGEST_READ - domain.len()).map(|at| has_domain(NAME + at, &domain));
+    [
+        chain(KNOWN, None, known.map(take).collect()),
+        chain(IN_DOMAIN, None, in_domain.map(take).collect()),
+    ]
+}
+
+/// Matches an encoded name of this length at this offset, if it is in the set.
+fn is_known(at: usize, len: usize) -> Vec<Expr> {
+    let mut name = vec![load(Base::Transport, length(at + len - 1), 1), is(&[0])];
+    for part in parts(len) {
+        name.extend(any_case(at + part.start, part.len()));
+        name.extend([Expr::Hash(length(part.len())), lookup(NAMES, false)]);
+    }
+    name
+}
+
+/// Matches an encoded domain at this offset.
+fn has_domain(at: usize, domain: &[u8]) -> Vec<Expr> {
+    let mut exprs = Vec::new();
+    for (start, part) in (at..).step_by(REGISTER).zip(domain.chunks(REGISTER)) {
+        exprs.extend(any_case(start, part.len()));
+        exprs.push(is(part));
+    }
+    exprs
+}
+
+fn is_taken(zone: u16) -> Vec<Expr> {
+    vec![
+        Expr::Meta(Meta::L4Proto),
+        is(&[UDP]),
+        tracked(Tracked::Zone),
+        is(&zone.to_ne_bytes()),
+    ]
+}
+
+/// The elements of the set [`NAMES`] for these values of [`name_hashes`].
+pub(super) fn elements(hashes: impl Iterator<Item = u32>) -> BTreeSet<Element> {
+    hashes
+        .map(|hash| hash.to_ne_bytes().to_vec().into())
+        .collect()
 }
 
 /// The name of the counter at a place of [`AROUND_FIREWALL`].
@@ -420,13 +447,11 @@ fn asks(condition: &[Expr], chain: &str) -> Rule {
 }
 
 /// Loads a part of the name, without its case.
-fn any_case(part: Range<usize>) -> [Expr; 2] {
-    let loaded = load(
-        Base::Transport,
-        length(NAME + part.start),
-        length(part.len()),
-    );
-    [loaded, Expr::Mask(vec![ANY_CASE; part.len()])]
+fn any_case(at: usize, len: usize) -> [Expr; 2] {
+    [
+        load(Base::Transport, length(at), length(len)),
+        Expr::Mask(vec![ANY_CASE; len]),
+    ]
 }
 
 /// A name as rules see it.

@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use control::{COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup};
+use control::{Asker, COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup};
 use policy::Pod;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -12,13 +12,16 @@ use simple_dns::rdata::{OPT, OPTCode, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use wire::Trouble;
 
-use super::askers::{Client, Process, Waits, sockets};
-use super::conflicts::Conflicts;
+use super::conflicts::twice;
 use super::directory::{project, reverse_name};
+use super::local::{LocalContainer, LocalDocker, LocalEndpoint, Scope};
 use super::message::{Query, Reply};
-use super::resolver::for_docker;
+use super::redirected::{InContainers, on_host};
+use super::resolver::{Client, Coverage, Names, Pending};
 use super::rules::name_hashes;
-use super::{Directory, View};
+use super::search::Search;
+use super::services::MOST;
+use super::{Directory, KnownServices, View};
 use crate::inventory::NodeNames;
 
 const DOMAIN: &str = "weft.internal";
@@ -57,29 +60,67 @@ impl Container {
         View::new(&self.pod.namespace, &self.pod.labels, &self.pod.addresses)
     }
 
-    fn client(&self) -> Client {
-        Client {
-            id: String::new(),
-            name: self.pod.name.clone(),
-            member: Some((self.pod.addresses[0], self.view())),
-            further: Vec::new(),
-            process: Process::Starting,
-            endpoints: Vec::new(),
+    fn address(&self) -> IpAddr {
+        self.pod.addresses[0]
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.names.iter().any(|own| own == name)
+    }
+
+    fn in_docker(&self) -> LocalContainer {
+        LocalContainer {
+            project: project(&self.pod).map(str::to_owned),
+            endpoints: vec![LocalEndpoint {
+                network: Scope::Own,
+                addresses: self.pod.addresses.clone(),
+                names: self.names.clone(),
+            }],
+            ..LocalContainer::default()
         }
     }
 }
 
 /// As the router of `node` has it.
 fn directory(node: &str, containers: &[Container]) -> Directory {
+    after_stops(node, containers, containers.len())
+}
+
+/// The same when only the first containers are left.
+fn after_stops(node: &str, all: &[Container], running: usize) -> Directory {
     let mut nodes = BTreeMap::<_, Vec<_>>::new();
-    for Container { pod, names } in containers {
+    for Container { pod, names } in &all[..running] {
         nodes.entry(&*pod.node).or_default().push((pod, &names[..]));
     }
-    let mut directory = Directory::default();
-    directory.domain = DOMAIN.to_owned();
-    directory.own = NodeNames::new(nodes.remove(node).unwrap_or_default());
-    directory.others = nodes.into_values().map(NodeNames::new).collect();
-    directory
+    let local = || all[..running].iter().filter(|one| &*one.pod.node == node);
+    let services = all.iter().flat_map(|one| {
+        one.names
+            .iter()
+            .filter_map(|name| Some((&**name, project(&one.pod)?)))
+    });
+    Directory {
+        domain: DOMAIN.to_owned(),
+        ranges: Some("10.32.0.0/12".parse().unwrap()),
+        own: NodeNames::new(nodes.remove(node).unwrap_or_default()),
+        others: nodes.into_values().map(NodeNames::new).collect(),
+        views: local().map(|one| (one.address(), one.view())).collect(),
+        services: Arc::new(
+            KnownServices::default()
+                .with(services)
+                .unwrap_or_default()
+                .0,
+        ),
+        docker: Arc::new(LocalDocker {
+            has_network: true,
+            containers: local().map(Container::in_docker).collect(),
+            ..LocalDocker::default()
+        }),
+        ..Directory::default()
+    }
+}
+
+fn is_redirected(hashes: &BTreeSet<u32>, name: &str) -> bool {
+    name.ends_with(DOMAIN) || name_hashes(name).all(|hash| hashes.contains(&hash))
 }
 
 fn addresses<'a>(containers: impl IntoIterator<Item = &'a Container>) -> Lookup {
@@ -119,7 +160,7 @@ fn reply(query: &[u8], reply: Reply<'_>, is_tcp: bool) -> Vec<u8> {
 }
 
 #[test]
-fn a_project_never_gets_the_service_of_another() {
+fn a_stopped_service_is_not_replaced_by_a_stranger() {
     let all = [
         container(Some("shop"), "web", "a", 1),
         container(Some("blog"), "db", "b", 2),
@@ -133,8 +174,11 @@ fn a_project_never_gets_the_service_of_another() {
         "db.shop.svc.weft.internal",
     ] {
         assert_eq!(names.look_up(name, &shop), addresses([&all[2]]), "{name}");
-        let stopped = directory("a", &all[..2]).look_up(name, &shop);
-        assert_eq!(stopped, Lookup::Unknown, "{name}");
+        let stopped = after_stops("a", &all, 2).look_up(name, &shop);
+        assert!(
+            [Lookup::Unknown, Lookup::Addresses(Vec::new())].contains(&stopped),
+            "{name}"
+        );
     }
     for name in ["blog-db-2", "db.blog.svc.weft.internal"] {
         assert_eq!(names.look_up(name, &shop), addresses([&all[1]]), "{name}");
@@ -143,7 +187,7 @@ fn a_project_never_gets_the_service_of_another() {
     let mut named = container(Some("blog"), "sql", "b", 4);
     (Arc::make_mut(&mut named.pod).name, named.names[0]) = ("db".to_owned(), "db".to_owned());
     let reverse = reverse_name(named.pod.addresses[0]);
-    let other = directory("a", &[named]);
+    let other = after_stops("a", &[named, all[2].clone()], 1);
     assert_eq!(other.look_up("db", &shop), Lookup::Unknown);
     let full_name = Lookup::Name("db.blog.svc.weft.internal".to_owned());
     assert_eq!(other.look_up(&reverse, &shop), full_name);
@@ -171,59 +215,58 @@ fn an_answer_has_the_addresses_that_the_client_reaches() {
 }
 
 #[test]
-fn what_docker_answers_wrongly_is_reported() {
-    let mut all = vec![
-        container(Some("shop"), "web", "a", 1),
-        container(Some("blog"), "db", "a", 2),
-        container(Some("shop"), "db", "b", 3),
-    ];
-    let mut conflicts = Conflicts::default();
-    let mut find = |node, all: &[Container]| {
-        let of_docker = all.iter().map(|one| one.pod.addresses[0]).collect();
-        let found = conflicts
-            .find(&directory(node, all), &of_docker)
-            .into_iter();
-        found.map(|one| (one.kind, one.subject)).collect::<Vec<_>>()
+fn a_container_on_two_hosts_is_reported() {
+    let mut all = ["b", "c"].map(|node| container(Some("shop"), "db", node, 3));
+    let find = |all: &[Container]| {
+        Vec::from_iter(twice(&directory("c", all)).map(|one| (one.kind, one.subject)))
     };
-    let conflict = [(Trouble::NameAmbiguous, "shop/db".to_owned())];
-    assert_eq!(find("a", &all[..2]), []);
-    assert_eq!(find("a", &all), conflict);
-    assert_eq!(find("a", &all[..2]), conflict, "while its own has stopped");
-    assert_eq!(find("a", &all[1..]), []);
-    all.push(container(Some("shop"), "db", "c", 3));
-    let twice = [(Trouble::ContainerTwice, "shop/shop-db-3".to_owned())];
-    assert_eq!(find("c", &all), twice);
-    let labels = &mut Arc::make_mut(&mut all[3].pod).labels;
+    assert_eq!(
+        find(&all),
+        [(Trouble::ContainerTwice, "shop/shop-db-3".to_owned())]
+    );
+    let labels = &mut Arc::make_mut(&mut all[1].pod).labels;
     Arc::make_mut(labels).insert("weft/replicated".to_owned(), String::new());
-    assert_eq!(find("c", &all), []);
+    assert_eq!(find(&all), []);
 }
 
 #[test]
-fn a_waiting_container_is_known_by_its_sockets() {
-    let embedded = format!("{:08X}", u32::from_ne_bytes([127, 0, 0, 11]));
-    let server = format!("1: {embedded}:A001 00000000:0000 07 0\n");
-    let connected = format!("2: 0100007F:B002 {embedded}:0035 01 0\n");
-    let mapped = format!(
-        "2: {0}0100007F:B002 {0}{embedded}:0035 01 0\n",
-        "0".repeat(24)
+fn services_of_ended_projects_are_forgotten_first() {
+    let projects: Vec<_> = (0..MOST).map(|number| format!("job{number}")).collect();
+    let jobs = projects.iter().map(|project| ("db", project.as_str()));
+    let (full, _) = KnownServices::default()
+        .with(jobs.chain([("db", "shop")]))
+        .unwrap();
+    let passing = ["db", "0123456789ab", "shop-db-run-0123456789ab"];
+    assert_eq!(
+        full.with(passing.into_iter().map(|name| (name, "shop"))),
+        None
     );
-    let closed = format!("2: 0100007F:B002 {embedded}:0035 06 0\n");
-    let [unconnected, service] =
-        ["B002", "007B"].map(|port| format!("3: 00000000:{port} 00000000:0000 07 0\n"));
-    for (rows, is_tcp, expected) in [
-        (&[&server, &connected][..], false, Waits::Yes),
-        (&[&server, &mapped], true, Waits::Yes),
-        (&[&server, &unconnected], false, Waits::Maybe),
-        (&[&server, &unconnected, &closed], true, Waits::No),
-        (&[&server, &service], false, Waits::No),
-        (&[&unconnected], false, Waits::No),
+    let (next, forgotten) = full.with([("web", "shop")].into_iter()).unwrap();
+    assert_eq!((forgotten, next.projects("db").count()), (1, MOST));
+    assert!(next.projects("db").any(|project| project == "shop"));
+}
+
+#[test]
+fn search_domains_count_only_where_clients_try_them_first() {
+    for (text, expected) in [
+        ("search home.test", &[][..]),
+        (
+            "search old\r\nsearch\tHome.Test. . lan # old\r\noptions edns0 ndots:1\r\n",
+            &["home.test", "lan"],
+        ),
+        ("options ndots:2\ndomain lan\n;search old", &["lan"]),
+        ("search lan\noptions ndots:2\noptions ndots:0 ndots:x", &[]),
     ] {
-        let table: String = rows
-            .iter()
-            .map(|row| row.replace("\n", " 0 0 0 0 77\n"))
-            .collect();
-        let table = format!("sl local_address rem_address st\n{table}");
-        assert_eq!(sockets(&table, is_tcp).waits, expected, "{table}");
+        let search = Search::parse(text);
+        assert_eq!(
+            Vec::from_iter(search.before("db").skip(1)),
+            expected,
+            "{text}"
+        );
+        assert_eq!(
+            search.meant("db.lan").count(),
+            1 + usize::from(!expected.is_empty())
+        );
     }
 }
 
@@ -262,7 +305,7 @@ fn edns_is_answered_as_the_resolver_would() {
     }
 }
 
-/// Containers on three nodes. A name of `docker run` is no service's, as on one host.
+/// Containers on three nodes.
 fn containers() -> impl Strategy<Value = Vec<Container>> {
     let one = (
         select(&[Some("shop"), Some("blog"), Some("shop-db"), None][..]),
@@ -274,31 +317,33 @@ fn containers() -> impl Strategy<Value = Vec<Container>> {
         let all = (1..)
             .zip(all)
             .map(|(last, (project, service, node, aliases))| {
-                let (own, alias) = (format!("box{last}"), |name| format!("shared-{name}"));
+                let own = format!("box{last}");
                 let mut one = container(project, project.map_or(&*own, |_| service), node, last);
-                let aliases = aliases.into_iter();
-                one.names
-                    .extend(aliases.map(|name| project.map_or(alias(name), |_| name.to_owned())));
+                one.names.extend(aliases.into_iter().map(str::to_owned));
                 one
             });
         all.collect()
     })
 }
 
-/// What one Docker host answers, where each project has its own network and shares one with the
-/// containers of `docker run`. Only a container's own name crosses projects.
-fn on_one_host(all: &[Container], asker: &Container, name: &str) -> Option<Lookup> {
-    let named = || {
-        all.iter()
-            .filter(|one| one.names.iter().any(|own| own == name))
-    };
+/// What docs/docker.md promises while the first containers run. `None`: the lookup fails.
+fn promised(all: &[Container], running: usize, asker: &Container, name: &str) -> Option<Lookup> {
+    let named = || all[..running].iter().filter(|one| one.has(name));
+    let of = |wanted| addresses(named().filter(|one| project(&one.pod) == wanted));
     let own = project(&asker.pod);
+    if own.is_some()
+        && all
+            .iter()
+            .any(|one| one.has(name) && project(&one.pod) == own)
+    {
+        return Some(of(own));
+    }
     let projects: BTreeSet<_> = named().map(|one| project(&one.pod)).collect();
-    let is_seen = |one: &&Container| {
-        own.is_none() || [None, own].contains(&project(&one.pod)) || one.pod.name == name
-    };
-    // Docker would mix the projects for such a client.
-    (own.is_some() || projects.len() < 2).then(|| addresses(named().filter(is_seen)))
+    match Vec::from_iter(projects)[..] {
+        [] | [None, ..] => Some(of(None)),
+        [only] => Some(of(only)),
+        _ => None,
+    }
 }
 
 proptest! {
@@ -308,56 +353,76 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
+    /// The first query of a client has its first search domain, unless the name has enough dots.
     #[test]
-    #[ignore = "slow: .ci/run"]
-    fn lookups_equal_those_of_one_host(all in containers()) {
-        for asker in &all {
-            let names = directory(&asker.pod.node, &all);
-            let hashes: BTreeSet<_> = names.spellings().flat_map(|one| name_hashes(&one)).collect();
-            let is_redirected = |name: &str| name_hashes(name).all(|hash| hashes.contains(&hash));
-            for name in all.iter().flat_map(|one| &one.names) {
-                for asked in [name.clone(), format!("{name}.weft"), format!("{name}.{DOMAIN}")] {
-                    prop_assert!(names.is_in_domain(&asked) || is_redirected(&asked));
+    fn lookups_are_as_promised_with_any_search_list(
+        all in containers(),
+        stopped in 0..4_usize,
+        ndots in 0..7_usize,
+    ) {
+        let (asker, running) = (&all[0], all.len().saturating_sub(stopped).max(1));
+        let mut names = after_stops(&asker.pod.node, &all, running);
+        names.search = Search::parse(&format!("search home.test lan\noptions ndots:{ndots}"));
+        let hashes = on_host(&names);
+        for name in all.iter().flat_map(|one| &one.names) {
+            let expected = promised(&all, running, asker, name);
+            for typed in [name.clone(), format!("{name}.weft"), format!("{name}.{DOMAIN}")] {
+                for (domain, ndots) in [("home.test", ndots), ("dns.podman", ndots.max(1))] {
+                    let is_searched = typed.matches('.').count() < ndots;
+                    let asked = if is_searched { format!("{typed}.{domain}") } else { typed.clone() };
                     let found = names.look_up(&asked, &asker.view());
-                    match on_one_host(&all, asker, name) {
-                        Some(expected) => prop_assert_eq!(found, expected, "{}", asked),
-                        None => prop_assert!(matches!(found, Lookup::Ambiguous(_)), "{}", asked),
-                    }
-                }
-                for end in 1..name.len() {
-                    let part = &name[..end];
-                    prop_assert!(!is_redirected(part) || names.spellings().any(|one| one == part));
+                    prop_assert!(found == Lookup::Unknown || is_redirected(&hashes, &asked));
+                    let found = Some(found).filter(|found| !matches!(found, Lookup::Ambiguous(_)));
+                    prop_assert_eq!(&found, &expected, "{}", asked);
                 }
             }
-            for other in &all {
-                let reverse = reverse_name(other.pod.addresses[0]);
-                let name = format!("{}.weft", other.pod.name);
-                prop_assert!(is_redirected(&reverse));
-                prop_assert_eq!(names.look_up(&name, &asker.view()), addresses([other]));
-                prop_assert_eq!(names.look_up(&reverse, &asker.view()), Lookup::Name(name));
+            let outside = format!("{name}.example.org");
+            prop_assert!(!is_redirected(&hashes, &outside));
+        }
+        for other in &all[..running] {
+            let reverse = reverse_name(other.address());
+            let name = format!("{}.weft", other.pod.name);
+            prop_assert!(is_redirected(&hashes, &reverse));
+            prop_assert_eq!(names.look_up(&reverse, &asker.view()), Lookup::Name(name));
+        }
+    }
+
+    /// Docker gives all containers of its host that have a name, and forwards other queries.
+    #[test]
+    fn docker_keeps_exactly_the_names_that_it_answers_rightly(
+        all in containers(),
+        stopped in 0..4_usize,
+    ) {
+        let (asker, running) = (&all[0], all.len().saturating_sub(stopped).max(1));
+        let names = after_stops(&asker.pod.node, &all, running);
+        let hashes = InContainers::new(&names).hashes(Some(asker.address()));
+        let local = || all[..running].iter().filter(|one| one.pod.node == asker.pod.node);
+        for name in all[..running].iter().flat_map(|one| &one.names) {
+            let of_docker = addresses(local().filter(|one| one.has(name)));
+            let is_right = of_docker != Lookup::Unknown
+                && names.look_up_inside(name, asker.address()) == Some(of_docker);
+            // A longer name has two hashes, which other names may have too.
+            if !is_right || name.len() < 15 {
+                prop_assert_eq!(is_redirected(&hashes, name), !is_right, "{}", name);
             }
         }
     }
 
-    /// Whoever else seems to wait, a client gets its own answer or a failure.
     #[test]
-    fn docker_gets_no_answer_that_is_another_clients(all in containers(), others in any::<u16>()) {
-        let names = directory("a", &all);
-        let mut clients: Vec<_> = all.iter().map(Container::client).collect();
-        clients.push(Client { name: "outsider".to_owned(), member: None, ..clients[0].clone() });
-        for (asker, name) in clients.iter().flat_map(|one| ["db", "web", "box1"].map(|name| (one, name))) {
-            let view = asker.member.as_ref().map(|(_, view)| view);
-            let own = view.map_or(Lookup::Unknown, |view| names.look_up(name, view));
-            let ask = |others: u16| for_docker(&names, name, &clients, |one| {
-                let place = clients.iter().position(|other| other == one).unwrap();
-                if one == asker || others >> place & 1 == 1 { Waits::Maybe } else { Waits::No }
-            });
-            prop_assert_eq!(ask(0), Ok(own.clone()));
-            match ask(others) {
-                Ok(found) => prop_assert_eq!(found, own),
-                Err(last) => {
-                    prop_assert!(matches!(last.lookup, Lookup::Ambiguous(_)));
-                    prop_assert!(view.is_none() || last.of_members.is_none_or(|found| found == own));
+    fn an_unknown_client_gets_only_what_all_would_get(all in containers(), stopped in 0..4_usize) {
+        let (names, running) = (Names::default(), all.len().saturating_sub(stopped).max(1));
+        names.directory.send_replace(Arc::new(after_stops("a", &all, running)));
+        *names.coverage.lock() = Coverage::Partial;
+        let new = IpAddr::from([10, 32, 0, 200]);
+        for client in [Asker::Docker { tcp: false }, Asker::Container(new)].map(Client::from) {
+            for name in all.iter().flat_map(|one| &one.names) {
+                let (Ok(found) | Err(Pending(found))) = names.attempt(name, client);
+                if matches!(found, Lookup::Ambiguous(_)) {
+                    prop_assert!(all.iter().filter(|one| one.has(name)).count() > 1);
+                    continue;
+                }
+                for asker in &all {
+                    prop_assert_eq!(Some(found.clone()), promised(&all, running, asker, name));
                 }
             }
         }

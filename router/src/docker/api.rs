@@ -173,12 +173,15 @@ impl Docker {
         Ok(listed)
     }
 
-    /// The running containers in all networks.
+    /// All containers, running or not.
     ///
     /// # Errors
     /// Docker refuses, or does not answer.
-    pub async fn running(&mut self) -> Result<Vec<Listed>, DockerError> {
-        Ok(self.get("/containers/json").await?.unwrap_or_default())
+    pub async fn containers(&mut self) -> Result<Vec<Listed>, DockerError> {
+        Ok(self
+            .get("/containers/json?all=1")
+            .await?
+            .unwrap_or_default())
     }
 
     /// The details of a container, if it still exists.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use control::{COMPOSE_PROJECT, PodRef};
+use control::{COMPOSE_PROJECT, COMPOSE_SERVICE, PodRef};
 use ipnet::IpNet;
 use policy::Labels;
 use serde::Deserialize;
@@ -15,6 +15,9 @@ use crate::inventory::valid_names;
 
 /// The label that names the namespace of a container without a Compose project.
 const NAMESPACE: &str = "weft/namespace";
+/// Compose's labels for `depends_on`, and for a container of `compose run`.
+const DEPENDS_ON: &str = "com.docker.compose.depends_on";
+const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The settings of an endpoint that users choose, besides its address.
 const CHOSEN: [&str; 4] = ["Aliases", "Links", "DriverOpts", "GwPriority"];
 
@@ -116,18 +119,55 @@ impl Listed {
         Some(endpoint["NetworkID"].as_str().unwrap_or_default())
     }
 
-    /// The names of its networks.
+    /// The names of its networks that have Docker's DNS server.
     pub fn networks(&self) -> impl Iterator<Item = &str> {
-        self.network_settings.networks.keys().map(String::as_str)
+        let all = self.network_settings.networks.keys().map(String::as_str);
+        all.filter(|name| !["bridge", "host", "none"].contains(name))
     }
 
-    /// The IDs of its endpoints in the networks that have Docker's embedded DNS server. A container
-    /// that shares another's namespace has none, and counts as that one.
+    /// The IDs of its endpoints, which change with its networks and with each start.
     pub fn endpoints(&self) -> Vec<String> {
-        let all = self.network_settings.networks.iter();
-        let served = all.filter(|(name, _)| !["bridge", "host", "none"].contains(&name.as_str()));
-        let ids = served.filter_map(|(_, endpoint)| endpoint["EndpointID"].as_str());
+        let all = self.network_settings.networks.values();
+        let ids = all.filter_map(|endpoint| endpoint["EndpointID"].as_str());
         ids.map(str::to_owned).collect()
+    }
+
+    /// Its addresses in a network.
+    pub fn addresses(&self, network: &str) -> Vec<IpAddr> {
+        let endpoint = self.network_settings.networks.get(network);
+        let address = |key| endpoint?[key].as_str()?.parse().ok();
+        ["IPAddress", "GlobalIPv6Address"]
+            .into_iter()
+            .filter_map(address)
+            .collect()
+    }
+
+    /// Its Compose project, as a valid value of a label.
+    pub fn project(&self) -> Option<String> {
+        let project = self.labels.get(COMPOSE_PROJECT)?;
+        Some(match policy::is_label(COMPOSE_PROJECT, project) {
+            true => project.clone(),
+            false => policy::nearest_namespace(project),
+        })
+    }
+
+    /// The Compose service that is one of its names.
+    pub fn service(&self) -> Option<&str> {
+        let is_one_off = self.labels.get(ONE_OFF).is_some_and(|is| is == "True");
+        self.labels
+            .get(COMPOSE_SERVICE)
+            .filter(|_| !is_one_off)
+            .map(String::as_str)
+    }
+
+    /// The Compose services that it depends on. The label lists `SERVICE:CONDITION:RESTART`.
+    pub fn dependencies(&self) -> impl Iterator<Item = &str> {
+        let all = self
+            .labels
+            .get(DEPENDS_ON)
+            .into_iter()
+            .flat_map(|all| all.split(','));
+        all.filter_map(|one| one.split(':').next())
     }
 
     /// The container with this endpoint and these further names.
@@ -141,13 +181,10 @@ impl Listed {
             true => value.len() <= "sctp/65535".len(),
             false => policy::is_label(name, value),
         });
-        // Names stay within a project, also if its name is no valid value of a label.
-        if let Some(project) = self.labels.get(COMPOSE_PROJECT) {
-            let valid = || policy::nearest_namespace(project);
-            labels
-                .entry(COMPOSE_PROJECT.to_owned())
-                .or_insert_with(valid);
-        }
+        labels.extend(
+            self.project()
+                .map(|project| (COMPOSE_PROJECT.to_owned(), project)),
+        );
         Some(Container {
             id: self.id.clone(),
             pod: PodRef {
@@ -181,6 +218,20 @@ impl Details {
             .flatten()
             .filter_map(Value::as_str);
         valid_names(names.chain([&*self.config.hostname]))
+    }
+
+    /// The aliases of `--link`, each with the name of its container.
+    pub fn links(&self) -> BTreeMap<String, String> {
+        let endpoints = self.network_settings.networks.values();
+        let links = endpoints
+            .filter_map(|one| one["Links"].as_array())
+            .flatten();
+        let links = links.filter_map(|link| link.as_str()?.split_once(':'));
+        // Docker may write `/db:/web/alias`.
+        let last = |path: &str| path.rsplit('/').next().unwrap_or(path).to_ascii_lowercase();
+        links
+            .map(|(name, alias)| (last(alias), last(name)))
+            .collect()
     }
 
     /// What the user has chosen for the container in this network, to connect it again. A fixed

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod members;
+mod names;
 mod network;
 mod watchdog;
 
@@ -20,7 +21,7 @@ use wire::Trouble;
 use super::api::{Docker, DockerError, Dockerd, SOCKET};
 use super::state::DockerState;
 use crate::conditions::Conditions;
-use crate::dns::askers::{Client, DockerAskers};
+use crate::dns::local::{LocalContainer, LocalDocker};
 use crate::dns::rules::HostAskers;
 use crate::driver::NodeHandle;
 use crate::endpoints::Endpoints;
@@ -57,7 +58,7 @@ pub(crate) struct Handles {
     /// Whether Docker runs and has yet to get its first network from this router.
     pub(crate) awaits_docker: Arc<AtomicBool>,
     /// For the DNS server.
-    pub(crate) askers: watch::Sender<Arc<DockerAskers>>,
+    pub(crate) dns: watch::Sender<Arc<LocalDocker>>,
     /// The pods' MTU.
     pub(crate) mtu: u16,
     /// Whether the machine was no node before this start.
@@ -69,13 +70,13 @@ struct Follower {
     handles: Handles,
     ticker: Ticker,
     state: DockerState,
-    /// The running containers in all networks; `None` until Docker has listed them.
-    clients: Option<Vec<Client>>,
+    /// All containers; empty until Docker has listed them.
+    containers: Vec<LocalContainer>,
     dockerd: Option<Dockerd>,
     presence: addresses::Presence,
     /// Whether Docker has refused to create the network at the last attempt.
     is_refused: bool,
-    aliases: members::Aliases,
+    inspected: names::Inspected,
     /// A running container without a port, and since when.
     portless: Option<(String, Instant)>,
     /// The containers whose address from `--ip` this node does not have, and since when.
@@ -94,15 +95,15 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, state: DockerState) {
         handles,
         ticker: watchdog::start(tasks),
         state,
-        clients: None,
+        containers: Vec::new(),
         is_refused: false,
         portless: None,
         unclaimed: BTreeMap::new(),
         announced: BTreeSet::new(),
-        aliases: members::Aliases::default(),
+        inspected: names::Inspected::default(),
     };
+    follower.tell_dns();
     if follower.dockerd.is_some() {
-        follower.tell_askers();
         let awaits = follower.state.addresses.is_none();
         follower.handles.awaits_docker.store(awaits, Relaxed);
     }
@@ -141,14 +142,14 @@ async fn run(mut follower: Follower) -> &'static str {
         });
         if found.is_some() && (follower.dockerd.is_some() || !needs_process) && !is_stopping {
             // Docker starts containers before it answers.
-            follower.tell_askers();
+            follower.tell_dns();
             let Err((error, has_answered)) = follower.session(&socket).await;
             has_containers = true;
-            follower
-                .clients
-                .take_if(|_| matches!(error, DockerError::Closed(_)));
-            follower.tell_askers();
             let is_closed = matches!(error, DockerError::Closed(_));
+            if is_closed {
+                follower.containers.clear();
+            }
+            follower.tell_dns();
             stopping = follower
                 .dockerd
                 .filter(|_| is_closed && has_answered)
@@ -216,11 +217,13 @@ impl Follower {
         let name = self.handles.settings.network.to_string();
         let result = async {
             let found = docker.network(&name).await?;
-            let listed = docker.members(&name).await?;
+            let all = docker.containers().await?;
+            let listed = all.iter().filter(|one| one.network_id(&name).is_some());
+            let listed: Vec<_> = listed.cloned().collect();
             let own = found
                 .as_ref()
                 .filter(|found| found.is_of(&self.handles.settings.bridge));
-            let has_all = self.follow_members(docker, own, &listed).await?;
+            let has_all = self.follow_members(docker, own, [&listed, &all]).await?;
             anyhow::Ok(self.keep_network(docker, found.as_ref(), &listed).await? && has_all)
         };
         let error = match result.await {
@@ -286,14 +289,21 @@ impl Follower {
         }
     }
 
-    fn tell_askers(&self) {
-        let host = self.dockerd.map_or(HostAskers::All, Dockerd::askers);
-        let askers = Arc::new(DockerAskers {
-            host: self.state.addresses.map_or(HostAskers::Nobody, |_| host),
-            containers: self.clients.clone(),
-        });
-        let replace = |last: &mut Arc<_>| std::mem::replace(last, askers) != *last;
-        self.handles.askers.send_if_modified(replace);
+    fn tell_dns(&self) {
+        let has_network = self.state.addresses.is_some();
+        let host = match (self.dockerd, &self.handles.settings.docker) {
+            (Some(dockerd), _) if has_network => dockerd.askers(),
+            (None, DockerChoice::Socket(_)) if has_network => HostAskers::All,
+            _ => HostAskers::Nobody,
+        };
+        let docker = LocalDocker {
+            has_network,
+            host,
+            containers: self.containers.clone(),
+        };
+        if **self.handles.dns.borrow() != docker {
+            self.handles.dns.send_replace(Arc::new(docker));
+        }
     }
 
     /// Stores the state if it differs from this.

@@ -30,7 +30,7 @@ pub enum Message {
     Alive = b'a',
     /// The router's trial is over.
     Passed = b'y',
-    /// From a successor: stop your router, and send its kit.
+    /// From a successor: stop your router, and send its kit. Send [`Self::Sockets`] to this socket.
     Replace = b'r',
     /// From a supervisor to its new executable: the running router's socket and last error.
     Router = b'c',
@@ -40,10 +40,12 @@ pub enum Message {
     Return = b'n',
     /// Open sockets or files in [a network namespace](super::namespaces).
     Open = b'o',
+    /// Hold this queue of [DNS sockets](super::HeldSockets) instead of the last one.
+    Sockets = b's',
 }
 
 impl Message {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Kit,
         Self::Listener,
         Self::Failed,
@@ -54,6 +56,7 @@ impl Message {
         Self::Fallback,
         Self::Return,
         Self::Open,
+        Self::Sockets,
     ];
 
     /// Sends the message.

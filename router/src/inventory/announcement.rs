@@ -16,6 +16,8 @@ pub(super) enum Announcement {
     Node(AnnouncedNode),
     /// A pod that it runs.
     Pod(AnnouncedPod),
+    /// A Compose service that has a container on it, which need not run.
+    Service(super::ComposeService),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -67,6 +67,7 @@ impl Snapshot {
     /// Whether [`Self::announcements`] may have changed.
     pub fn has_other_announcements(&self, earlier: &Self) -> bool {
         self.has_other_pods(earlier)
+            || self.services != earlier.services
             || self.addresses != earlier.addresses
             || !Arc::ptr_eq(&self.nodes, &earlier.nodes)
     }
@@ -77,7 +78,8 @@ impl Snapshot {
             .changed_peers(earlier)
             .flat_map(|(_, both)| both)
             .flatten();
-        self.has_other_pods(earlier) || peers.any(|peer| !peer.names.is_empty())
+        self.has_other_pods(earlier)
+            || peers.any(|peer| !peer.names.is_empty() || !peer.services.is_empty())
     }
 
     /// The [nodes](Self::nodes) that may have changed, as they were and as they are.

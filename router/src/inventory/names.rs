@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use policy::Pod;
+use serde::{Deserialize, Serialize};
 
 /// Longest name in bytes. The nftables rules have to read it with its domain.
 pub const LONGEST_NAME: usize = 128;
@@ -12,6 +13,15 @@ const LONGEST_LABEL: usize = 63;
 const MOST_NAMES: usize = 16;
 /// Clients trust whoever has these names, also in a search domain.
 const RESERVED: [&str; 3] = ["localhost", "wpad", "isatap"];
+
+/// A name that belongs to a Compose project.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ComposeService {
+    /// The name.
+    pub name: String,
+    /// The project.
+    pub project: String,
+}
 
 /// The first names that are valid, each once, in lower case.
 pub fn valid_names(names: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {

@@ -46,6 +46,8 @@ pub struct Peer {
     pub(super) hashes: Vec<u64>,
     /// The names of its containers.
     pub names: NodeNames,
+    /// Its Compose services. They are not saved.
+    pub services: Vec<super::ComposeService>,
 }
 
 impl Peer {
@@ -227,6 +229,7 @@ impl Snapshot {
             pods: Vec::new(),
             hashes: Vec::new(),
             names: NodeNames::default(),
+            services: Vec::new(),
             name,
         };
         let mut names = Vec::new();
@@ -250,6 +253,10 @@ impl Snapshot {
                     }
                     Some(Announcement::Node(node)) => {
                         peer.addresses = [node.addresses, node.overlay_addresses];
+                        continue;
+                    }
+                    Some(Announcement::Service(service)) => {
+                        peer.services.push(service);
                         continue;
                     }
                     None => continue,

@@ -40,13 +40,15 @@ pub enum StateFile {
     Links,
     /// The router's changes in Docker.
     Docker,
+    /// The services that Compose projects have had.
+    Services,
     /// The failed trial of the network card's tunnel offload.
     Offload,
 }
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -63,6 +65,7 @@ impl StateFile {
         Self::Nodes,
         Self::Links,
         Self::Docker,
+        Self::Services,
         Self::Offload,
     ];
 
@@ -85,6 +88,7 @@ impl StateFile {
             Self::Nodes => "nodes",
             Self::Links => "links.json",
             Self::Docker => "docker.json",
+            Self::Services => "services.json",
             Self::Offload => "offload.json",
         }
     }

@@ -43,7 +43,7 @@ pub(super) enum Before {
     /// Another supervisor, whose router still runs.
     Replaced(UnixStream, Baseline),
     /// A new executable whose router did not start, with its kit.
-    Failed(Failed, Vec<OwnedFd>),
+    Failed(Failed, Held),
 }
 
 /// What this executable had before a reload that failed.
@@ -83,7 +83,7 @@ impl Origin {
                 path: OsString::from_vec(fs::read(path_of(&path))?).into(),
                 settings,
             };
-            return Ok(Self(Before::Failed(failed, held.kit)));
+            return Ok(Self(Before::Failed(failed, held)));
         }
         let found = pid.zip(router);
         let (pid, [socket, last]) =
@@ -181,6 +181,7 @@ impl Reload {
         let (near, far) = UnixStream::pair()?;
         Message::Router.send(&near, &[child.socket.as_fd(), child.last.0.as_fd()])?;
         Message::Kit.send(&near, &held.kit)?;
+        Message::Sockets.send(&near, held.sockets.as_slice())?;
         Message::Listener.send(&near, held.listener.as_slice())?;
         match held.fallback.as_slice() {
             [] => Message::Fallback.send(&near, &self.fallback()?)?,
@@ -198,6 +199,7 @@ impl Reload {
         descriptors.extend(held.fallback.iter().map(AsFd::as_fd));
         Message::Return.send(&near, &descriptors)?;
         Message::Kit.send(&near, &held.kit)?;
+        Message::Sockets.send(&near, held.sockets.as_slice())?;
         drop(near);
         let executable = held.fallback.first().ok_or(io::ErrorKind::NotFound)?;
         self.exec(&path_of(executable), 0, far)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use hostnet::netns::NetNs;
@@ -12,11 +12,11 @@ use crate::dns::look_up;
 use crate::hosts::{Host, Lan, PATIENCE};
 use crate::pair;
 
-const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-const NAS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99));
+pub(crate) const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+pub(crate) const NAS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 99));
 
 /// The flags that Compose gives to a container.
-fn service(project: &str, name: &str) -> String {
+pub(crate) fn service(project: &str, name: &str) -> String {
     format!(
         "--name {project}-{name}-1 -l com.docker.compose.project={project} -l com.docker.compose.service={name}"
     )
@@ -24,7 +24,7 @@ fn service(project: &str, name: &str) -> String {
 
 /// Waits until a name has these addresses.
 #[track_caller]
-fn finds(from: &NetNs, server: IpAddr, name: &str, tcp: bool, expected: &[IpAddr]) {
+pub(crate) fn finds(from: &NetNs, server: IpAddr, name: &str, tcp: bool, expected: &[IpAddr]) {
     let end = Instant::now() + PATIENCE;
     loop {
         let found = look_up(from, server, name, tcp);
@@ -69,10 +69,6 @@ fn projects_and_outsiders_get_their_own_answers() {
         let [shop, blog, outsider] =
             ["shop-web-1", "blog-web-1", "outsider"].map(|name| here.netns(name));
         let [shop_db, blog_db, nas] = ["shop-db-1", "blog-db-1", "nas"].map(address);
-        // As a client of statsd has, and nginx.
-        let [_unconnected, connected] = [&blog, &outsider]
-            .map(|netns| netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap());
-        connected.connect((EMBEDDED, 53)).unwrap();
         for tcp in [false, true] {
             for (from, name, address) in [
                 (&shop, "nas", nas),
@@ -84,13 +80,7 @@ fn projects_and_outsiders_get_their_own_answers() {
             ] {
                 finds(from, EMBEDDED, name, tcp, &[address]);
             }
-            finds(&outsider, EMBEDDED, "nas.weft.internal", tcp, &[]);
         }
-        // This client does not use TCP.
-        here.until(&format!(
-            "docker exec shop-web-1 nslookup -type=a db | grep -w {shop_db}"
-        ));
-        // All at once. A lookup may fail then, but not lead elsewhere.
         std::thread::scope(|scope| {
             let askers = [
                 (&shop, "db", shop_db),
@@ -100,8 +90,8 @@ fn projects_and_outsiders_get_their_own_answers() {
             ];
             for (from, name, address) in askers {
                 scope.spawn(move || {
-                    for found in (0..10).filter_map(|_| look_up(from, EMBEDDED, name, false).ok()) {
-                        assert!(found.iter().all(|one| *one == address), "{name}: {found:?}");
+                    for _ in 0..50 {
+                        assert_eq!(look_up(from, EMBEDDED, name, false).unwrap(), [address]);
                     }
                 });
             }
@@ -119,7 +109,7 @@ fn projects_and_outsiders_get_their_own_answers() {
         here.run(&run("blog", "db"));
         here.until("weft status | grep 'container_twice.*blog-db-1 runs on host. and on host.'");
         there.run("docker start shop-db-1");
-        here.until("weft status | grep 'if shop-web-1 looks up db, it may get blog-db-1'");
+        finds(&shop, EMBEDDED, "db", false, &[address("shop-db-1")]);
 
         here.run("systemctl kill -s STOP weft");
         finds(&shop, EMBEDDED, "example.test", true, &[NAS]);
@@ -151,9 +141,9 @@ fn names_are_found_through_other_networks_and_firewalls() {
         "docker exec cache nslookup -type=a db | grep -w {db}; podman exec app nslookup -type=a db. | grep -w {db}"
     );
     two.until(&asks);
-    two.run("podman exec app nslookup -type=a twin. | grep 'Address: 172.30.0.2$'");
+    two.run("podman exec app nslookup -type=a twin. | grep 'Address: 172.30.0.2$'; podman exec app ping -c 1 twin | grep -F 172.30.0.2");
     two.run("iptables -A INPUT -p udp --dport 6785 ! -i lo -j DROP");
-    two.until("docker exec cache timeout 1 nslookup db || :; weft status | grep 'input_blocked.*DNS queries'");
+    two.until("podman exec app timeout 1 nslookup db. || :; weft status | grep 'input_blocked.*DNS queries'");
     two.run("iptables -D INPUT -p udp --dport 6785 ! -i lo -j DROP");
     two.until(&format!("{asks}; weft status | grep 'health *good'"));
 }
@@ -333,13 +323,15 @@ fn lookups_equal_those_of_one_docker_host() {
                 .chain(&qualified)
                 .chain([&target.name()])
             {
-                // Docker answers for the containers of its host, of any project.
-                let is_local = |one: &Container| {
-                    one.host == asker.host
-                        && one.project != asker.project
+                // weft also gives a stranger's alias, unless the project has it in a common network.
+                let is_own = |one: &Container| {
+                    let is_common =
+                        |name: &&str| *name != "a-private" && asker.networks.contains(name);
+                    one.project == asker.project
                         && one.aliases.contains(name)
+                        && one.networks.iter().any(is_common)
                 };
-                if all.iter().any(is_local) {
+                if target.aliases.contains(name) && !all.iter().any(is_own) {
                     continue;
                 }
                 let ask = |from, owners: &BTreeMap<IpAddr, String>| {

@@ -10,7 +10,7 @@ use hostnet::nft::Table;
 use ipnet::IpNet;
 use mesh::SplitMix64;
 use policy::Cluster;
-use router::dns::rules::{HostAskers, NameRules, name_hashes};
+use router::dns::rules::{HostAskers, NameRules, SandboxRules, name_hashes};
 use router::policies::rules::{Enforced, Generation, PolicyRules};
 use router::rules::capture::CapturedPackets;
 use router::rules::{
@@ -189,7 +189,18 @@ impl Sample {
             members: self.some(["172.17.0.2", "fd00:17::2"].map(|one| one.parse().unwrap())),
         };
         let names: Vec<_> = self.some(["db", "shop-api-1", "a-name-of-more-than-sixteen-letters"]);
-        rules.table(names.into_iter().flat_map(name_hashes))
+        let hashes = names.into_iter().flat_map(name_hashes);
+        if self.below(4) > 0 {
+            return rules.table(hashes);
+        }
+        let NameRules { bridge, domain, .. } = rules;
+        SandboxRules {
+            bridge,
+            domain,
+            udp: port,
+            tcp: port + 1,
+        }
+        .table(hashes)
     }
 
     /// The policies of a public case and some more, for these pods and those of the case.

@@ -41,7 +41,7 @@ pub(crate) fn succeed<T>(world: &World, node: usize, start: impl FnOnce() -> T) 
     result
 }
 
-fn reload(world: &World, node: usize) {
+pub(crate) fn reload(world: &World, node: usize) {
     let supervisor = world.nodes[node].router_pid();
     succeed(world, node, || signal(supervisor, Signal::SIGUSR2));
 }

@@ -1,14 +1,18 @@
 //! The packet rules send the router the questions for containers' names, and no others.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 
 use control::{AttachRequest, AttachmentRef, Client};
 use hostnet::netns::NetNs;
 use mesh::SplitMix64;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 
-use crate::cluster::{PATIENCE, Stranger, cluster, eventually, udp};
+use crate::cluster::{PATIENCE, Stranger, cluster, eventually, supervised, udp};
 use crate::dns::look_up;
+use crate::handover::{reload, succeed};
+use crate::successor::Successor;
 
 /// Who has answered.
 #[derive(Debug, PartialEq, Eq)]
@@ -140,4 +144,28 @@ fn many_addresses_come_over_tcp() {
             found.is_ok_and(|found| found == all)
         });
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn no_lookup_fails_while_routers_are_reloaded_or_replaced() {
+    let world = supervised(2, &[]);
+    let resolver = Stranger::join(&world, 53);
+    let router = Client::new(&world.nodes[1].layout.socket, PATIENCE);
+    let db = attach(&router, 0, vec!["db".to_owned()]);
+    let ask = || look_up(&world.pods[0].netns, resolver.address.into(), "db", false);
+    eventually("the name is known", || {
+        ask().is_ok_and(|found| found == [db])
+    });
+    let (running, ended) = std::sync::mpsc::channel::<()>();
+    let _successor = std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(Duration::from_millis(2)) == Err(RecvTimeoutError::Timeout) {
+                assert_eq!(ask().unwrap(), [db]);
+            }
+        });
+        let _running = running;
+        reload(&world, 0);
+        succeed(&world, 0, || Successor::start(&world, 0, &[]))
+    });
 }

@@ -1,16 +1,12 @@
 //! Makes the containers in Docker's network pods of this node.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use super::Follower;
-use crate::dns::View;
-use crate::dns::askers::{Client, Process, first_processes};
 use crate::docker::api::Docker;
-use crate::docker::{Endpoint, Listed, Network};
+use crate::docker::{Listed, Network};
 use crate::endpoints::Container;
 use crate::host::Host;
 
@@ -19,35 +15,25 @@ const PORTLESS: Duration = Duration::from_secs(8);
 /// A fixed address may need this long to come from another host.
 const MOVING: Duration = Duration::from_secs(2);
 
-/// The further names of running containers, by endpoint and name.
-pub(super) type Aliases = BTreeMap<(String, String), Vec<String>>;
-
 impl Follower {
-    /// Takes over the running containers. Returns false if one of them is still starting.
+    /// Takes over the running containers, from the lists of the network and of all. Returns false
+    /// if one of them is still starting.
     pub(super) async fn follow_members(
         &mut self,
         docker: &mut Docker,
         network: Option<&Network>,
-        listed: &[Listed],
+        [listed, all]: [&[Listed]; 2],
     ) -> anyhow::Result<bool> {
         let none = Network::default();
         let network = network.unwrap_or(&none);
-        let running = listed.iter().filter_map(|one| {
-            let endpoint = network.containers.get(&one.id)?;
-            Some((one, endpoint, (endpoint.id.clone(), one.name().to_owned())))
-        });
-        let running: Vec<_> = running.collect();
-        self.aliases
-            .retain(|known, _| running.iter().any(|(.., key)| key == known));
-        for (one, _, key) in &running {
-            if one.has_started() && !self.aliases.contains_key(key) {
-                let details = docker.inspect(&one.id).await?.unwrap_or_default();
-                self.aliases
-                    .insert(key.clone(), details.aliases(&network.name));
-            }
-        }
-        let containers = running.iter().filter_map(|(one, endpoint, key)| {
-            one.container(endpoint, self.aliases.get(key).map_or(&[], Vec::as_slice))
+        self.follow_names(docker, network, all).await?;
+        let running = || {
+            listed
+                .iter()
+                .filter_map(|one| Some((one, network.containers.get(&one.id)?)))
+        };
+        let containers = running().filter_map(|(one, endpoint)| {
+            one.container(endpoint, &self.inspected.names(one, &network.name))
         });
         let is_allowed = |one: &Container| {
             network
@@ -58,8 +44,8 @@ impl Follower {
         let (fixed, stray, is_waiting) = self.claim(fixed).await;
         containers.extend(fixed.iter().cloned());
         let ports = self.handles.host.blocking(Host::docker_ports).await??;
-        let is_complete = self.aliases.len() == network.containers.len();
-        self.follow_clients(docker, &containers, listed).await?;
+        let is_complete =
+            running().filter(|(one, _)| one.has_started()).count() == network.containers.len();
         self.handles.endpoints.set_docker(containers, ports).await;
         self.announce(&fixed, listed).await;
         let added = self.added_address(network).await?;
@@ -140,65 +126,6 @@ impl Follower {
                 remedy?
             ))
         }))
-    }
-
-    /// Tells the DNS server for whom Docker may ask.
-    async fn follow_clients(
-        &mut self,
-        docker: &mut Docker,
-        members: &[Container],
-        listed: &[Listed],
-    ) -> anyhow::Result<()> {
-        let member = |one: &Container| {
-            let address = one.address.addr();
-            (
-                address,
-                View::new(&one.pod.namespace, &one.labels, &[address]),
-            )
-        };
-        let mut running = docker.running().await?;
-        running.retain(|one| one.has_started() && !one.endpoints().is_empty());
-        let known = |one: &Listed| {
-            let mut known = self.clients.iter().flatten();
-            let known = known.find(|known| known.endpoints == one.endpoints());
-            known.map(|known| known.process)
-        };
-        let processes = match running.iter().all(|one| known(one).is_some()) {
-            true => BTreeMap::new(),
-            false => spawn_blocking(first_processes).await?,
-        };
-        let found = |one: &Listed| processes.get(&one.id).copied().map(Process::Known);
-        let clients = running.iter().map(|one| Client {
-            id: one.id.clone(),
-            name: one.name().to_owned(),
-            member: members.iter().find(|own| own.id == one.id).map(member),
-            further: Vec::new(),
-            process: known(one).or_else(|| found(one)).unwrap_or(Process::Hidden),
-            endpoints: one.endpoints(),
-        });
-        let mut clients: Vec<_> = clients.collect();
-        let is_starting = |own: &&Container| running.iter().all(|one| one.id != own.id);
-        for one in members.iter().filter(is_starting) {
-            let mut further = Vec::new();
-            let own = listed.iter().filter(|own| own.id == one.id);
-            for name in own.flat_map(Listed::networks) {
-                if name != self.handles.settings.network.as_str() {
-                    let network = docker.network(name).await?.unwrap_or_default();
-                    further.extend(network.containers.get(&one.id).and_then(Endpoint::address));
-                }
-            }
-            clients.push(Client {
-                id: one.id.clone(),
-                name: one.pod.name.clone(),
-                member: Some(member(one)),
-                further,
-                process: self.dockerd.map_or(Process::Hidden, |_| Process::Starting),
-                endpoints: Vec::new(),
-            });
-        }
-        self.clients = Some(clients);
-        self.tell_askers();
-        Ok(())
     }
 
     /// While Docker does not answer, a container has ended if its port is gone. Returns whether there

@@ -114,7 +114,7 @@ impl Follower {
             ..self.state.clone()
         };
         self.save(state);
-        self.tell_askers();
+        self.tell_dns();
         Ok(())
     }
 

@@ -1,0 +1,94 @@
+//! The table inside a container of Docker. It takes queries before Docker's resolver gets them.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use hostnet::nft::{ChainKind, Expr, Family, Field, HookPoint, Meta, Rule, Table, Verdict};
+
+use super::{
+    DSTNAT, IN_DOMAIN, KNOWN, LONGEST_KNOWN, Lease, NAMES, asks, before_conntrack, elements,
+    hooked, is_known, is_own, is_taken, name_chains, translate,
+};
+use crate::rules::{Side, TCP, TableKind, accept, chain, is, jump, rule, set};
+
+/// The address of Docker's resolver in each container, and that of weft's server.
+pub(in crate::dns) const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+pub(in crate::dns) const INSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 12));
+
+/// The chain for TCP segments that go to Docker's resolver, because no lease lasts.
+const UNSERVED: &str = "unserved";
+/// Where their name is: after a TCP header with timestamps, the length, and the header of DNS.
+const TCP_NAME: usize = 32 + 2 + 12;
+
+/// What the table depends on, besides the names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SandboxRules {
+    /// The router's bridge.
+    pub bridge: String,
+    /// What may follow a name.
+    pub domain: String,
+    /// The server's UDP port. It is also the number of the zone, so that conntrack entries for an
+    /// earlier port do not apply.
+    pub udp: u16,
+    /// The server's TCP port.
+    pub tcp: u16,
+}
+
+impl SandboxRules {
+    /// The table for these values of [`name_hashes`](super::name_hashes).
+    pub fn table(&self, hashes: impl Iterator<Item = u32>) -> Table {
+        let [known, in_domain] = name_chains(&self.domain, self.udp);
+        // Docker would answer these with the wrong container.
+        let dropped = |len| [is_known(TCP_NAME, len), vec![Expr::Verdict(Verdict::Drop)]].concat();
+        let unserved = (3..=LONGEST_KNOWN).map(dropped).map(rule);
+        let over_tcp = vec![Expr::Meta(Meta::L4Proto), is(&[TCP]), jump(UNSERVED)];
+        let translated = vec![pass_own(), rule([to_docker(), over_tcp].concat())];
+        let at = HookPoint::Output;
+        let mut sets = vec![set(NAMES, &[Field::Hash], elements(hashes))];
+        sets.extend(Lease::OF_CONTAINERS.map(Lease::set));
+        Table {
+            family: Family::Inet,
+            name: TableKind::Names.name(&self.bridge),
+            counters: Vec::new(),
+            sets,
+            chains: vec![
+                known,
+                in_domain,
+                chain(UNSERVED, None, unserved.collect()),
+                before_conntrack(&self.bridge, "asked", at, self.asked()),
+                hooked("output", ChainKind::Nat, at, DSTNAT, self.output()),
+                hooked("translated", ChainKind::Filter, at, 0, translated),
+            ],
+        }
+    }
+
+    fn asked(&self) -> Vec<Rule> {
+        let mut rules = Vec::from(Lease::OF_CONTAINERS.map(|lease| lease.renewed(self.udp)));
+        rules.push(pass_own());
+        rules.extend([KNOWN, IN_DOMAIN].map(|chain| asks(&to_docker(), chain)));
+        rules
+    }
+
+    fn output(&self) -> Vec<Rule> {
+        let datagrams = [is_taken(self.udp), translate(INSIDE, self.udp)];
+        let mut rules = vec![pass_own(), rule(datagrams.concat())];
+        rules.extend(Lease::OF_CONTAINERS.map(|lease| {
+            rule(
+                [
+                    to_docker(),
+                    lease.connections(),
+                    translate(INSIDE, self.tcp),
+                ]
+                .concat(),
+            )
+        }));
+        rules
+    }
+}
+
+fn to_docker() -> Vec<Expr> {
+    Side::Destination.within(EMBEDDED.into(), is)
+}
+
+fn pass_own() -> Rule {
+    rule([is_own(), vec![accept()]].concat())
+}

@@ -1,0 +1,118 @@
+//! The network namespace of one of Docker's containers, which Docker calls a sandbox.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use control::Ranges;
+use hostnet::nft::Nft;
+use hostnet::{NetNs, Netlink, NetlinkError, Resource};
+use ipnet::IpNet;
+use socket2::Socket;
+
+use super::resolver::Client;
+use super::services::is_short_id;
+use crate::handover::{Supervisor, namespaces};
+use crate::shared::Shared;
+
+/// The table of mounts. Each change wakes those who poll it (proc_pid_mounts(5)).
+pub(super) const MOUNTS: &str = "/proc/self/mountinfo";
+
+/// The paths of all sandboxes, by the kernel's name of the namespace. Docker mounts each on
+/// `netns/ID` in its runtime directory, before the container's program starts.
+pub(super) fn list() -> io::Result<BTreeMap<String, PathBuf>> {
+    let sandbox = |line: &str| {
+        let mut fields = line.split(' ').skip(3);
+        let (name, path) = (fields.next()?, fields.next()?);
+        let (_, id) = path.rsplit_once("/netns/")?;
+        let is_sandbox = name.starts_with("net:") && is_short_id(id);
+        (is_sandbox && !path.starts_with(hostnet::netns::DIR)).then(|| (name.into(), path.into()))
+    };
+    let mounts = std::fs::read(MOUNTS)?;
+    Ok(String::from_utf8_lossy(&mounts)
+        .lines()
+        .filter_map(sandbox)
+        .collect())
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Sandbox {
+    netns: NetNs,
+    supervisor: Option<Supervisor>,
+    ranges: Ranges,
+    netlink: Shared<Netlink>,
+    /// The container's addresses at the last reading.
+    addresses: Shared<Vec<IpNet>>,
+}
+
+impl Sandbox {
+    /// Opens a sandbox and its nftables.
+    pub(super) fn open(
+        path: &Path,
+        supervisor: Option<Supervisor>,
+        ranges: Ranges,
+    ) -> anyhow::Result<(Self, Nft)> {
+        let netns = NetNs::open(path)?;
+        let wanted = [Resource::Netlink, Resource::Nft];
+        let [netlink, nft] = namespaces::open(supervisor.as_ref(), &netns, wanted)?;
+        let sandbox = Self {
+            netns,
+            supervisor,
+            ranges,
+            netlink: Shared::new(Netlink::from_socket(netlink)?),
+            addresses: Shared::default(),
+        };
+        Ok((sandbox, Nft::from_socket(nft)?))
+    }
+
+    /// Opens sockets inside.
+    pub(super) fn sockets<const N: usize>(&self, wanted: [Resource; N]) -> io::Result<[Socket; N]> {
+        let opened = namespaces::open(self.supervisor.as_ref(), &self.netns, wanted)?;
+        Ok(opened.map(OwnedFd::into))
+    }
+
+    pub(super) fn socket(&self, is_tcp: bool) -> io::Result<Socket> {
+        let [socket] = self.sockets([if is_tcp { Resource::Tcp } else { Resource::Udp }])?;
+        Ok(socket)
+    }
+
+    pub(super) fn read_addresses(&self) -> Result<(), NetlinkError> {
+        let mut netlink = self.netlink.lock();
+        let addresses = netlink.global_addresses(None)?;
+        *self.addresses.lock() = addresses;
+        Ok(())
+    }
+
+    /// The prefix length tells the network from a VPN or a nested cluster that overlaps it.
+    fn is_in_network(&self, address: &IpNet) -> bool {
+        self.ranges.networks().any(|range| range == address.trunc())
+    }
+
+    /// The container's address in the network. The kernel lists added addresses after it.
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        self.addresses
+            .lock()
+            .iter()
+            .find(|one| self.is_in_network(one))
+            .map(IpNet::addr)
+    }
+
+    /// Its addresses in other networks.
+    pub(super) fn other_addresses(&self) -> Vec<IpAddr> {
+        let all = self.addresses.lock();
+        all.iter()
+            .filter(|one| !self.is_in_network(one))
+            .map(IpNet::addr)
+            .collect()
+    }
+
+    pub(super) fn client(&self) -> Client {
+        Client::Inside {
+            address: self.address(),
+            has_others: !self.other_addresses().is_empty(),
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The router as a client of other DNS servers, and DNS over TCP.
+
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+
+use super::rules::{Lease, OWN_MARK};
+
+/// Time limit for another server or router.
+pub(super) const DEADLINE: Duration = Duration::from_secs(2);
+
+/// A socket on the host, for the family of this address.
+pub(super) fn open(address: SocketAddr, is_tcp: bool) -> io::Result<Socket> {
+    let kind = if is_tcp { Type::STREAM } else { Type::DGRAM };
+    Socket::new(Domain::for_address(address), kind, None)
+}
+
+/// Connects a new socket. The rules leave its packets alone.
+pub(super) fn connect(socket: Socket, to: SocketAddr) -> io::Result<Socket> {
+    socket.set_mark(OWN_MARK)?;
+    socket.set_write_timeout(Some(DEADLINE))?;
+    socket.connect(&to.into())?;
+    Ok(socket)
+}
+
+/// Sends a query on a connected UDP socket, and returns the reply.
+pub(super) fn exchange(socket: Socket, query: &[u8], limit: Duration) -> io::Result<Vec<u8>> {
+    let socket = UdpSocket::from(socket);
+    socket.set_read_timeout(Some(limit))?;
+    socket.send(query)?;
+    let mut reply = vec![0; u16::MAX.into()];
+    let len = socket.recv(&mut reply)?;
+    reply.truncate(len);
+    Ok(reply)
+}
+
+/// Renews the leases of one table.
+#[derive(Debug)]
+pub(super) struct Leases {
+    socket: UdpSocket,
+    port: u16,
+}
+
+impl Leases {
+    /// Takes a new UDP socket in the table's namespace, and the port of its rules.
+    pub(super) fn new(socket: Socket, port: u16) -> io::Result<Self> {
+        socket.set_mark(OWN_MARK)?;
+        // A container's loopback interface may still be down.
+        socket.set_freebind_v4(true)?;
+        socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+        socket.set_nonblocking(true)?;
+        let socket = socket.into();
+        Ok(Self { socket, port })
+    }
+
+    pub(super) fn renew(&self, lease: Lease) {
+        // The rule drops the datagram, which is an error for the sender.
+        let _ = self
+            .socket
+            .send_to(&[lease as u8], (Ipv4Addr::LOCALHOST, self.port));
+    }
+}
+
+/// Over TCP, each message follows its length (RFC 1035 §4.2.2).
+pub(super) fn read_framed(mut stream: &TcpStream) -> Option<Vec<u8>> {
+    let mut len = [0; 2];
+    stream.read_exact(&mut len).ok()?;
+    let mut message = vec![0; u16::from_be_bytes(len).into()];
+    stream.read_exact(&mut message).ok()?;
+    Some(message)
+}
+
+pub(super) fn write_framed(mut stream: &TcpStream, message: &[u8]) -> Option<()> {
+    let len = u16::try_from(message.len()).ok()?.to_be_bytes();
+    stream.write_all(&[&len, message].concat()).ok()
+}
