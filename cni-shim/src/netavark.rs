@@ -147,7 +147,8 @@ fn setup(container: &Container, netns: PathBuf) -> Result<Value, String> {
         "subnets": subnets.collect::<Vec<_>>(),
     });
     Ok(json!({
-        "dns_search_domains": [],
+        // It comes before the host's search domains, which may have the names of containers too.
+        "dns_search_domains": [control::PODMAN_DOMAIN],
         "dns_server_ips": [],
         "interfaces": { &parameters.attachment.ifname: interface },
     }))
