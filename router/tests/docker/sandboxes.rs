@@ -1,0 +1,198 @@
+//! The DNS server inside Docker's containers.
+
+use std::net::IpAddr;
+
+use crate::dns::look_up;
+use crate::hosts::{Host, Lan};
+use crate::names::{EMBEDDED, NAS, finds, service};
+use crate::pair;
+
+/// Starts a service in the network, and returns its address.
+fn start(host: &Host<'_>, project: &str, name: &str) -> IpAddr {
+    let flags = service(project, name);
+    host.run(&format!(
+        "docker run -d --network weft --network-alias {name} {flags} alpine"
+    ));
+    host.address(&format!("{project}-{name}-1"))
+        .parse()
+        .unwrap()
+}
+
+#[test]
+#[ignore = "needs a Docker host: .ci/run"]
+fn neighbours_database_is_never_given() {
+    let lan = Lan::new();
+    let hosts = pair(&lan, "");
+    let [here, there] = &hosts;
+    let (shop_db, blog_db) = (start(there, "shop", "db"), start(here, "blog", "db"));
+    let web = start(here, "shop", "web");
+    let [shop, blog] = ["shop-web-1", "blog-db-1"].map(|name| here.netns(name));
+    for tcp in [false, true] {
+        finds(&shop, EMBEDDED, "db", tcp, &[shop_db]);
+    }
+    std::thread::scope(|scope| {
+        let reloads = scope.spawn(|| {
+            for host in &hosts {
+                host.run("systemctl reload weft");
+                host.until("[ $(journalctl -u weft | grep -c 'router started') = 2 ]");
+            }
+        });
+        let reloads = std::sync::Arc::new(reloads);
+        for tcp in [false, true] {
+            let (reloads, shop) = (std::sync::Arc::clone(&reloads), &shop);
+            scope.spawn(move || {
+                while !reloads.is_finished() {
+                    assert_eq!(look_up(shop, EMBEDDED, "db", tcp).unwrap(), [shop_db]);
+                    std::thread::sleep(std::time::Duration::from_millis(5));
+                }
+            });
+        }
+    });
+    here.run(
+        "has() { (( 0x$(grep CapPrm /proc/$1/status | cut -f 2) >> 21 & 1 )); }
+        main=$(systemctl show -P MainPID weft); router=$(pgrep -P $main); has $main; not has $router",
+    );
+
+    here.run("systemctl stop weft");
+    for tcp in [false, true] {
+        finds(&shop, EMBEDDED, "example.test", tcp, &[NAS]);
+        finds(&blog, EMBEDDED, "db", tcp, &[blog_db]);
+        finds(&blog, EMBEDDED, "web", tcp, &[web]);
+        look_up(&shop, EMBEDDED, "db", tcp).unwrap_err();
+    }
+    there.run("docker rm -f shop-db-1");
+    here.run("systemctl start weft");
+    for tcp in [false, true] {
+        finds(&shop, EMBEDDED, "db", tcp, &[]);
+    }
+}
+
+/// The database has stopped before this host has joined, or has not been created yet.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn services_count_before_they_run() {
+    let lan = Lan::new();
+    let [there, here] = lan.hosts("docker");
+    there.start_weft("");
+    start(&there, "shop", "db");
+    there.run("docker stop shop-db-1");
+    let blog_db = start(&there, "blog", "db");
+    here.start_weft("");
+    start(&here, "shop", "web");
+    start(&here, "edge", "proxy");
+    here.run(&format!(
+        "docker run -d --network weft {} -l com.docker.compose.depends_on=db:service_started:false alpine",
+        service("wiki", "web")
+    ));
+    finds(
+        &here.netns("edge-proxy-1"),
+        EMBEDDED,
+        "db",
+        false,
+        &[blog_db],
+    );
+    for name in ["shop-web-1", "wiki-web-1"] {
+        assert!(
+            look_up(&here.netns(name), EMBEDDED, "db", false)
+                .unwrap()
+                .is_empty()
+        );
+    }
+}
+
+/// Docker tries a container's networks in the order of their names.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn private_networks_and_links_come_first() {
+    let lan = Lan::new();
+    let [here, there] = pair(&lan, "");
+    start(&here, "blog", "db");
+    let cache = start(&there, "blog", "cache");
+    here.run(&format!(
+        "timeout 60 sh -c 'until weft status names | grep -wq {cache}; do sleep 0.1; done'"
+    ));
+    for project in ["app", "zoo"] {
+        here.run(&format!(
+            "echo '{{name: {project}, services: {{web: {{image: nginx, networks: [default, weft], links: [\"db:cache\"]}},
+              db: {{image: postgres}}}}, networks: {{weft: {{external: true}}}}}}' >compose.yaml; docker compose up -d"
+        ));
+        let db = here.run(&format!("docker exec {project}-db-1 hostname -i"));
+        let web = here.netns(&format!("{project}-web-1"));
+        for (name, tcp) in [
+            ("db", false),
+            ("db", true),
+            ("cache", false),
+            ("cache", true),
+        ] {
+            finds(&web, EMBEDDED, name, tcp, &[db.parse().unwrap()]);
+        }
+        here.run(&format!("docker stop {project}-db-1"));
+        finds(&web, EMBEDDED, "db", false, &[]);
+    }
+    let tables =
+        "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' $name) nft list tables >tables";
+    here.run(&format!(
+        "name=app-web-1; {tables}; grep weft tables; docker network disconnect weft $name"
+    ));
+    here.until(&format!("name=app-web-1; {tables}; not grep weft tables"));
+    here.run(&format!(
+        "weft uninstall --force; name=zoo-web-1; {tables}; not grep weft tables"
+    ));
+}
+
+/// The LAN has `example.test`, and a container is called `example`.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn resolv_conf_does_not_change_the_container() {
+    let lan = Lan::new();
+    let hosts: [Host<'_>; 2] = lan.hosts("docker podman");
+    hosts.iter().for_each(|host| host.start_weft(""));
+    let [here, there] = &hosts;
+    let address = start(there, "shop", "example");
+    here.until("weft status names | grep example");
+    for text in [
+        "nameserver 192.0.2.254\nsearch test",
+        "nameserver 192.0.2.254\ndomain test\noptions ndots:1",
+        "nameserver 127.0.0.53\nsearch lan test\noptions ndots:5 rotate",
+        "nameserver 192.0.2.254\nsearch test\noptions use-vc",
+        "nameserver 2001:db8::53",
+    ] {
+        here.run(&format!(
+            "rm /etc/resolv.conf; echo '{text}' >/etc/resolv.conf"
+        ));
+        for runtime in ["docker", "podman"] {
+            here.run(&format!(
+                "{runtime} run -d --network weft --name client alpine
+                for name in example{{,.weft,.weft.internal,.shop.svc.weft.internal}}; do
+                  {runtime} exec client ping -c 1 $name | grep -F '({address})' || {{ cat /etc/resolv.conf; exit 1; }}
+                done; {runtime} rm -f client"
+            ));
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn older_unit_gives_unique_names_and_a_condition() {
+    let lan = Lan::new();
+    let [there, here] = lan.hosts("docker");
+    here.run(
+        "cd /etc/systemd/system; cp weft.service ~/new
+        sed -i 's/ CAP_SYS_ADMIN$//; s/Namespaces=net/Namespaces=yes/' weft.service; systemctl daemon-reload",
+    );
+    there.start_weft("");
+    here.start_weft("");
+    let shop_db = start(&there, "shop", "db");
+    start(&here, "shop", "web");
+    let shop = here.netns("shop-web-1");
+    finds(&shop, EMBEDDED, "db", false, &[shop_db]);
+    let blog_db = start(&there, "blog", "db");
+    finds(&shop, EMBEDDED, "blog-db-1", false, &[blog_db]);
+    look_up(&shop, EMBEDDED, "db", false).unwrap_err();
+    here.until("weft status | grep 'names_inexact.*CAP_SYS_ADMIN.*systemctl restart weft'");
+    here.run(
+        "cp new /etc/systemd/system/weft.service; systemctl daemon-reload; systemctl restart weft",
+    );
+    finds(&shop, EMBEDDED, "db", false, &[shop_db]);
+    here.until("weft status >status; not grep names_inexact status");
+}
