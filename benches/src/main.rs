@@ -9,6 +9,7 @@ mod compare;
 mod cost;
 mod cpu;
 mod crowd;
+mod docker_names;
 mod events;
 mod flows;
 mod ipam;
@@ -42,7 +43,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use lab::interrupt::{Interrupt, Interrupted};
 
-/// Measure weft and its alternatives. Everything runs in temporary network namespaces. Measurements
+/// Measure weft and its alternatives. All but docker-names run in temporary network namespaces. Measurements
 /// other than cost need root
 #[derive(Debug, Parser)]
 #[command(name = "weft-bench", version, max_term_width = 100)]
@@ -85,6 +86,8 @@ enum Verb {
     Flows(flows::Args),
     /// Measure DNS for containers: memory, propagation time and query latency
     Names(names::Args),
+    /// Compare lookups with Docker's own. Starts containers in this host's Docker and network weft
+    DockerNames(docker_names::Args),
     /// Measure reads and writes of a TAP: single frames (tun-tap) and weft's GSO frames
     Tap(tap::Args),
 }
@@ -134,6 +137,7 @@ fn main() -> ExitCode {
             Verb::Torture(args) => torture::run(&args, &interrupt),
             Verb::Policy(args) => policy::run(&args, &interrupt),
             Verb::Flows(args) => flows::run(&args, &interrupt),
+            Verb::DockerNames(args) => docker_names::run(&args, &interrupt),
             Verb::Names(args) => names::run(&args, &interrupt),
             Verb::Tap(args) => tap::run(&args, &interrupt),
         });

@@ -21,7 +21,7 @@ const NAMES: u32 = 4;
 /// Interval between queries.
 const PAUSE: Duration = Duration::from_millis(1);
 /// Queries of each kind in a round.
-const QUERIES: usize = 1000;
+pub(crate) const QUERIES: usize = 1000;
 /// A router has saved what it knows after this time.
 const SETTLED: Duration = Duration::from_secs(12);
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -163,14 +163,14 @@ fn attach(node: &Node, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bind(netns: &NetNs, address: SocketAddr) -> anyhow::Result<UdpSocket> {
+pub(crate) fn bind(netns: &NetNs, address: SocketAddr) -> anyhow::Result<UdpSocket> {
     let socket = netns.run(|| UdpSocket::bind(address))??;
     socket.set_read_timeout(Some(DEADLINE))?;
     Ok(socket)
 }
 
 /// Asks for the IPv4 address of a name with one label (RFC 1035 §4.1). Returns whether there is one.
-fn ask(socket: &UdpSocket, resolver: SocketAddr, name: &str) -> anyhow::Result<bool> {
+pub(crate) fn ask(socket: &UdpSocket, resolver: SocketAddr, name: &str) -> anyhow::Result<bool> {
     const HEADER: [u8; 12] = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     let len = [u8::try_from(name.len())?];
     socket.send_to(
