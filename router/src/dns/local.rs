@@ -77,6 +77,15 @@ impl LocalDocker {
         all.flat_map(|one| one.endpoints.iter().map(move |endpoint| (one, endpoint)))
     }
 
+    /// The names of all containers and links, some of them several times.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        let links = self.containers.iter().flat_map(|one| one.links.keys());
+        self.endpoints()
+            .flat_map(|(_, one)| &one.names)
+            .chain(links)
+            .map(String::as_str)
+    }
+
     /// The container with this address in any network of weft.
     pub(super) fn member(&self, address: IpAddr) -> Option<&LocalContainer> {
         let mut all = self.endpoints();

@@ -25,10 +25,11 @@ pub(super) fn on_host(names: &Directory) -> BTreeSet<u32> {
 fn spell(names: &Directory, mut each: impl FnMut(Option<&str>, &str)) {
     let running = names.all().map(|(name, pod)| (name, project(pod)));
     // Docker knows a stranger's container before the router does.
-    let contested = names
-        .services
-        .names()
-        .filter(|name| names.is_contested(name));
+    let local: BTreeSet<_> = names.docker.names().collect();
+    let contested = names.services.names().filter(|name| {
+        names.services.projects(name).nth(1).is_some()
+            || local.contains(name) && names.is_contested(name)
+    });
     let all: BTreeSet<_> = running.chain(contested.map(|name| (name, None))).collect();
     for (name, project) in all {
         let short = [name.to_owned(), format!("{name}.{}", names.network)];
@@ -64,7 +65,7 @@ pub(super) struct InContainers<'a> {
 
 impl<'a> InContainers<'a> {
     pub(super) fn new(names: &'a Directory) -> Self {
-        let (mut of_docker, mut known) = (BTreeSet::new(), BTreeSet::new());
+        let (mut of_docker, known) = (BTreeSet::new(), BTreeSet::from_iter(names.docker.names()));
         for one in &names.docker.containers {
             if let Some(own) = one.own().filter(|own| !own.addresses.is_empty()) {
                 of_docker.extend(
@@ -75,8 +76,6 @@ impl<'a> InContainers<'a> {
                 );
                 of_docker.extend(own.addresses.iter().copied().map(reverse_name));
             }
-            let all = one.endpoints.iter().flat_map(|endpoint| &endpoint.names);
-            known.extend(all.chain(one.links.keys()).map(String::as_str));
         }
         let (mut common, mut local) = (BTreeSet::new(), BTreeSet::new());
         spell(names, |name, spelling| match name {

@@ -115,10 +115,14 @@ impl Lease {
         rule([is_own(), to_port(UDP, port), renew].concat())
     }
 
+    /// Matches all packets while it lasts.
+    fn lasts(self) -> Vec<Expr> {
+        vec![Expr::Meta(Meta::PacketType), lookup(&self.name(), false)]
+    }
+
     /// Matches new DNS connections while it lasts.
     fn connections(self) -> Vec<Expr> {
-        let lasts = vec![Expr::Meta(Meta::PacketType), lookup(&self.name(), false)];
-        [to_port(TCP, 53), lasts].concat()
+        [to_port(TCP, 53), self.lasts()].concat()
     }
 }
 
@@ -352,10 +356,9 @@ fn before_conntrack(bridge: &str, name: &str, at: HookPoint, rules: Vec<Rule>) -
     )
 }
 
-/// The chains [`KNOWN`] and [`IN_DOMAIN`]. They put a datagram that matches into this zone.
+/// The chains [`KNOWN`] and [`IN_DOMAIN`]. They [`take`] the queries that match.
 fn name_chains(domain: &str, zone: u16) -> [Chain; 2] {
-    let taken = [constant(&zone.to_ne_bytes()), Expr::SetZone, accept()];
-    let take = |name: Vec<Expr>| rule([&name[..], &taken].concat());
+    let take = |name| take(name, zone);
     let known = (3..=LONGEST_KNOWN).map(|len| is_known(NAME, len));
     let domain = encoded(domain);
     let in_domain = (0..=LONGEST_READ - domain.len()).map(|at| has_domain(NAME + at, &domain));
@@ -383,6 +386,17 @@ fn has_domain(at: usize, domain: &[u8]) -> Vec<Expr> {
         exprs.push(is(part));
     }
     exprs
+}
+
+/// Puts a datagram that matches into this zone.
+fn take(condition: Vec<Expr>, zone: u16) -> Rule {
+    rule(
+        [
+            condition,
+            vec![constant(&zone.to_ne_bytes()), Expr::SetZone, accept()],
+        ]
+        .concat(),
+    )
 }
 
 fn is_taken(zone: u16) -> Vec<Expr> {

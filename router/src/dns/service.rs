@@ -24,6 +24,8 @@ use crate::shared::{Shared, random};
 
 /// A router that has not answered is left out for this time.
 const SILENT: Duration = Duration::from_secs(10);
+/// Time limit for Docker's resolver, which asks its second server after 4 s.
+const DOCKER_DEADLINE: Duration = Duration::from_secs(8);
 
 /// What the servers share.
 #[derive(Debug)]
@@ -246,7 +248,8 @@ impl Service {
     ) -> Option<Vec<u8>> {
         self.names.count(Counted::PassedOn);
         let resolver = self.connect_resolver(flow, false);
-        let reply = resolver.and_then(|resolver| exchange(resolver, datagram, DEADLINE).ok());
+        let limit = flow.sandbox.as_ref().map_or(DEADLINE, |_| DOCKER_DEADLINE);
+        let reply = resolver.and_then(|resolver| exchange(resolver, datagram, limit).ok());
         // The client goes on to its next resolver.
         reply.or_else(|| self.failure(query, flow))
     }

@@ -199,6 +199,7 @@ impl Sample {
             domain,
             udp: port,
             tcp: port + 1,
+            takes_all: false,
         }
         .table(hashes)
     }

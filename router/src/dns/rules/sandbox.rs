@@ -6,7 +6,7 @@ use hostnet::nft::{ChainKind, Expr, Family, Field, HookPoint, Meta, Rule, Table,
 
 use super::{
     DSTNAT, IN_DOMAIN, KNOWN, LONGEST_KNOWN, Lease, NAMES, asks, before_conntrack, elements,
-    hooked, is_known, is_own, is_taken, name_chains, translate,
+    hooked, is_known, is_own, is_taken, name_chains, take, translate,
 };
 use crate::rules::{Side, TCP, TableKind, accept, chain, is, jump, rule, set};
 
@@ -31,15 +31,26 @@ pub struct SandboxRules {
     pub udp: u16,
     /// The server's TCP port.
     pub tcp: u16,
+    /// Whether the server gets all queries while its lease lasts. Such a table is quick to install.
+    pub takes_all: bool,
 }
 
 impl SandboxRules {
     /// The table for these values of [`name_hashes`](super::name_hashes).
     pub fn table(&self, hashes: impl Iterator<Item = u32>) -> Table {
-        let [known, in_domain] = name_chains(&self.domain, self.udp);
+        let [known, in_domain] = match self.takes_all {
+            true => [
+                chain(KNOWN, None, vec![take(Lease::Containers.lasts(), self.udp)]),
+                chain(IN_DOMAIN, None, Vec::new()),
+            ],
+            false => name_chains(&self.domain, self.udp),
+        };
         // Docker would answer these with the wrong container.
         let dropped = |len| [is_known(TCP_NAME, len), vec![Expr::Verdict(Verdict::Drop)]].concat();
-        let unserved = (3..=LONGEST_KNOWN).map(dropped).map(rule);
+        let unserved = (3..=LONGEST_KNOWN)
+            .filter(|_| !self.takes_all)
+            .map(dropped)
+            .map(rule);
         let over_tcp = vec![Expr::Meta(Meta::L4Proto), is(&[TCP]), jump(UNSERVED)];
         let translated = vec![pass_own(), rule([to_docker(), over_tcp].concat())];
         let at = HookPoint::Output;
