@@ -101,7 +101,12 @@ pub fn assemble(reports: Reports<'_>) -> Status {
         })
         .filter(|peer| !is_removed(peer, &reports.ipam.peers))
         .collect();
-    peers.extend(reports.targets.iter().filter_map(unknown_target));
+    let targets = reports.targets.iter().filter(|view| {
+        source(&view.target, reports.named) == TargetSource::Cluster
+            || !is_of_absent_peer(&view.target, &peers)
+    });
+    let targets: Vec<_> = targets.filter_map(unknown_target).collect();
+    peers.extend(targets);
     let vteps = reports.link_table.vteps();
     peers.extend(
         vteps
@@ -158,6 +163,13 @@ fn is_removed(peer: &PeerStatus, plan: &[IpamPeer]) -> bool {
     away && plan
         .iter()
         .any(|node| node.gone && node.name.as_str() == peer.name)
+}
+
+/// Whether the target is the name or address of a peer that is already listed as unreachable.
+fn is_of_absent_peer(target: &Target, peers: &[PeerStatus]) -> bool {
+    let literal = target.literal();
+    let mut absent = peers.iter().filter(|peer| peer.control_hops.is_none());
+    absent.any(|peer| peer.name == target.host() || literal.is_some() && peer.control == literal)
 }
 
 type LinkMap<'a> = HashMap<LinkKey, (&'a Link, LinkTotals)>;

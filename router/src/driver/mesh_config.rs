@@ -36,6 +36,8 @@ pub(crate) fn mesh_config(
     // If the clock is wrong, other nodes correct the incarnation.
     config.first_version = unix_ms();
     config.discovery = settings.discovery;
+    // In Kubernetes, the Nodes are the members.
+    config.stays_member = !settings.kubernetes;
     config.limits.connections = settings.conn_limit;
     Ok(config)
 }

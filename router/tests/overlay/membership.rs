@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
 use crate::relay::{DIRECT, peer, way};
+use crate::verbs::try_weft;
 
 /// Whether the first two nodes have a link with a third of this name, and no other third.
 fn all_see(world: &World, name: &str) -> bool {
@@ -48,6 +49,30 @@ fn crashed_node_is_down_until_it_returns() {
     eventually("it is back", || all_see(&world, "node3"));
     assert_eq!(peer(&world.nodes[0], "node3").unwrap().id, Some(id));
     assert_all_reach(&world);
+}
+
+/// Also after a restart of the router that misses it.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn stopped_node_is_a_member_until_it_is_removed() {
+    let mut world = cluster(2, 0, &[]);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    let assert_missed = |world: &World| {
+        eventually("the node is missed, once and by name", || {
+            let peers = world.nodes[1].status().map(|status| status.peers);
+            matches!(peers.as_deref(), Ok([one]) if one.name == "node1" && !one.state.is_open())
+        });
+        assert!(!try_weft(&world.nodes[1], &["test"]).status.success());
+    };
+    assert_missed(&world);
+    world.end_router(1, Signal::SIGTERM).unwrap();
+    world.start_router_again(1, &[]).unwrap();
+    assert_missed(&world);
+    for command in [&["status", "--wait"][..], &["rmpeer", "node1"], &["test"]] {
+        let output = try_weft(&world.nodes[1], command);
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_eq!(peer(&world.nodes[1], "node1"), None);
 }
 
 /// A node with a new disk has a new identity under its old name. The others accept it at once and

@@ -7,16 +7,16 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, sh, v4};
 
-/// A stopping router notifies its peers, which remove it at once. It removes its interfaces, but
-/// the bridge stays while it has pods.
+/// A stopping router notifies its peers, which end its links at once. It removes its interfaces,
+/// but the bridge stays while it has pods.
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
-fn stopped_router_is_removed_by_its_peers() {
+fn stopped_router_loses_its_links() {
     let mut world = cluster(3, 1, &[]);
     assert_all_reach(&world);
     world.end_router(2, Signal::SIGTERM).unwrap();
     let left = &world.nodes[2];
-    eventually("the others forget it", || {
+    eventually("the others list it without a link", || {
         world.nodes[..2].iter().all(|node| {
             let status = node.status().unwrap();
             let up = status
@@ -24,11 +24,8 @@ fn stopped_router_is_removed_by_its_peers() {
                 .iter()
                 .filter(|peer| peer.state == PeerState::Up)
                 .count();
-            up == 1
-                && status
-                    .macs
-                    .iter()
-                    .all(|entry| entry.port != left.layout.name)
+            let mut closed = status.peers.iter().filter(|peer| !peer.state.is_open());
+            up == 1 && closed.any(|peer| peer.name == left.layout.name && peer.ways.is_empty())
         })
     });
     let mut netlink = Netlink::open_in(&left.netns).unwrap();

@@ -44,6 +44,9 @@ pub struct Config {
     pub discovery: bool,
     /// Whether to start outside the network, as after [`Input::Leave`](crate::Input::Leave).
     pub away: bool,
+    /// Whether peers list this node as unreachable after [`Input::Stop`](crate::Input::Stop).
+    /// Otherwise they drop it until it returns.
+    pub stays_member: bool,
     /// UDP port of the VXLAN device on this node's bridge; 0 for none.
     pub kernel_port: u16,
     /// Seed for jitter.
@@ -68,6 +71,7 @@ impl Config {
             known: Vec::new(),
             discovery: true,
             away: false,
+            stays_member: false,
             kernel_port: 0,
             seed,
             entry_cache: None,

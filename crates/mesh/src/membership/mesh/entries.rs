@@ -133,6 +133,10 @@ impl Mesh {
             }
         }
         self.core.counters.entries_taken += 1;
+        // The connection is about to close, so a later entry must not make the node reachable.
+        if entry.left && self.core.neighbours.of(id) == Some(conn) {
+            self.core.roster.disconnect(id, now);
+        }
         self.core.roster.apply(entry, idle, now);
         self.exchange.announce(&mut self.core, id, Some(conn), now);
         self.own.publish_sole_link(&mut self.core, id, now);

@@ -322,8 +322,15 @@ impl Mesh {
     }
 
     fn peer_leaving(&mut self, conn: ConnId, now: Duration) {
+        let connection = self.core.neighbours.get(conn);
+        let connection = connection.filter(|connection| connection.phase == Phase::Established);
+        let entry = connection.and_then(|one| self.core.roster.entry(one.hello.as_ref()?.id));
+        let reason = match entry.is_some_and(|entry| !entry.left) {
+            true => "its router was stopped, or its host shut down",
+            false => "peer left the network",
+        };
         self.core.close(conn, "peer is leaving");
-        self.connection_closed(conn, "peer left the network", false, now);
+        self.connection_closed(conn, reason, false, now);
     }
 
     /// Checks a Hello for conflicts with this node's settings and the known peers.

@@ -25,11 +25,22 @@ impl Mesh {
         (entry.left, entry.permanent) = (true, permanent);
         let entry = EncodedEntry::sign(entry, self.core.config.signer.as_mut());
         let bytes = entry.bytes().to_vec();
-        let last_entry = Message::Entries(vec![EntryUpdate { idle: 0, bytes }]);
+        let mut updates = vec![EntryUpdate { idle: 0, bytes }];
+        // The first entry ends the links at once. Peers of any release store and gossip the second
+        // like that of a node without power.
+        if !permanent && self.core.config.stays_member {
+            let mut member = Entry::clone(&entry);
+            (member.version, member.left) = (entry.version.saturating_add(1), false);
+            member.neighbours.clear();
+            let member = EncodedEntry::sign(member, self.core.config.signer.as_mut());
+            let bytes = member.bytes().to_vec();
+            updates.push(EntryUpdate { idle: 0, bytes });
+        }
+        let last_entries = Message::Entries(updates);
         let refusal = Refusal::new(RefusalCode::Leaving, "this node is leaving");
         for (conn, connection) in self.core.neighbours.clear() {
             if connection.phase == Phase::Established {
-                self.core.send(conn, &last_entry);
+                self.core.send(conn, &last_entries);
             }
             if connection.phase != Phase::Dialling {
                 self.core.send(conn, &Message::Refuse(refusal.clone()));

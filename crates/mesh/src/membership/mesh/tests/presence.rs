@@ -121,6 +121,42 @@ fn a_leaving_node_is_removed_at_once_and_announced() {
 }
 
 #[test]
+fn a_stopped_member_loses_its_link_at_once_and_stays_listed() {
+    let mut bench = Bench::new(&[]);
+    let conn = bench.peer(&node(9, 1));
+    bench.link_up(9);
+    bench.reachability();
+    let (mut stopped, mut member) = (entry(9, 1, &[5]), entry(9, 1, &[]));
+    (stopped.left, stopped.version, member.version) = (true, 101, 102);
+    bench.tell(conn, [stopped, member]);
+    let leaving = Refusal::new(RefusalCode::Leaving, "this node is leaving");
+    bench.say(conn, &Message::Refuse(leaving));
+    assert_eq!(bench.reachability(), ["n9 unreachable"]);
+    assert_ne!(bench.view(9).unwrap().state, PeerState::Up);
+    bench.wait(S(2 * 3600));
+    assert_eq!(bench.view(9).unwrap().hops, None);
+    assert_eq!(bench.mesh.known(bench.now).len(), 1);
+}
+
+#[test]
+fn only_a_member_that_stops_publishes_that_it_stays() {
+    for (stays_member, input, expected) in [
+        (true, Input::Stop, &[true, false][..]),
+        (true, Input::Leave, &[true]),
+        (false, Input::Stop, &[true]),
+    ] {
+        let mut bench = Bench::new(&[]);
+        bench.mesh.core.config.stays_member = stays_member;
+        let peer = bench.peer(&node(9, 1));
+        bench.messages(peer);
+        bench.input(input);
+        let entries = bench.entries(peer, S(1));
+        let left: Vec<_> = entries.iter().map(|entry| entry.left).collect();
+        assert_eq!(left, expected);
+    }
+}
+
+#[test]
 fn a_leaving_node_is_removed_even_if_only_others_heard_it() {
     let mut bench = Bench::new(&[]);
     let witness = bench.peer(&node(7, 1));
