@@ -50,7 +50,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "TIME", requires = "all", value_parser = history)]
     since: Option<u64>,
 
-    /// Wait until the node is ready, but at most this long (60s without a value)
+    /// Wait until the node is ready and has joined its network, but at most this long
+    /// (60s without a value)
     #[arg(
         long,
         value_name = "TIME",
@@ -90,7 +91,7 @@ pub(super) enum Format {
     Json,
 }
 
-fn time(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
     humantime::parse_duration(text).map_err(|_| "write a time such as 60s")
 }
 
