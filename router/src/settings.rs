@@ -4,6 +4,7 @@
 //! precedence over environment variables, then come the file and the defaults. Validation turns
 //! options into [`Settings`] and reports all errors at once.
 
+mod draft;
 mod endpoint;
 mod given;
 mod options;
@@ -15,11 +16,13 @@ mod values;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use control::{Network, Ranges, shortened};
+pub use draft::Draft;
 pub use endpoint::{Endpoint, ParseEndpointError};
 pub use given::{Given, Source};
 pub use options::Options;
@@ -232,6 +235,23 @@ pub fn keep(settings: &Settings, state: &StateDir) {
     if settings.kubernetes && settings.refused.is_none() {
         state.store(StateFile::Settings, settings.to_toml().into());
     }
+}
+
+/// The file with the variables of a network's systemd unit.
+pub fn environment_file(network: &Network) -> PathBuf {
+    match network.is_default() {
+        true => network.file().with_file_name("environment"),
+        false => network.file().with_extension("environment"),
+    }
+}
+
+/// The `WEFT_` variables that this file sets. A missing file has none.
+pub fn unit_variables(network: &Network) -> BTreeMap<String, String> {
+    let text = std::fs::read_to_string(environment_file(network)).unwrap_or_default();
+    let all = text.lines().filter_map(|line| line.split_once('='));
+    all.map(|(name, value)| (name.trim().to_owned(), validate::plain(value).to_owned()))
+        .filter(|(name, value)| name.starts_with("WEFT_") && !value.is_empty())
+        .collect()
 }
 
 /// Parses the file into options and a list of unknown keys.

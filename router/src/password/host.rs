@@ -10,9 +10,6 @@ use crate::reconcile::{Findings, Reconciler, found};
 use crate::settings::{self, Options, Settings};
 use crate::state::{StateDir, StateFile};
 
-/// The variables of the default network's unit.
-const ENVIRONMENT: &str = "/etc/weft/environment";
-
 /// The password of the default network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HostPassword {
@@ -26,12 +23,9 @@ pub(crate) enum HostPassword {
 impl HostPassword {
     pub(crate) fn read() -> Self {
         let host = settings::load(Options::default(), None, "host");
-        let has_variable = std::fs::read_to_string(ENVIRONMENT).is_ok_and(|text| {
-            let mut variables = text.lines().filter_map(|line| line.trim().split_once('='));
-            variables.any(|(name, value)| {
-                ["WEFT_PASSWORD", "WEFT_PASSWORD_FILE"].contains(&name.trim()) && !value.is_empty()
-            })
-        });
+        let variables = settings::unit_variables(&control::Network::default());
+        let names = [super::VARIABLE, "WEFT_PASSWORD_FILE"];
+        let has_variable = names.iter().any(|name| variables.contains_key(*name));
         // A file with an error may have a password.
         let state_dir = Path::new("/var/lib/weft");
         let state_dir = host.as_ref().map_or(state_dir, |host| &host.state_dir);

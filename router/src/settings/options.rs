@@ -35,6 +35,19 @@ impl Options {
         Self([("network", vec![Given::by_flag(network.as_str())])].into())
     }
 
+    /// The settings among these environment variables.
+    pub fn of_variables(variables: &BTreeMap<String, String>) -> Self {
+        let mut options = Self::default();
+        for setting in settings() {
+            let text = variables
+                .get(&setting.variable())
+                .map_or("", String::as_str);
+            let values = text.split(|char| char == ',' && setting.form == Form::List);
+            options.set(setting.key, values.map(Given::by_flag).collect());
+        }
+        options
+    }
+
     /// This setting alone.
     pub(super) fn only(&self, key: &'static str) -> Self {
         let values = self.0.get_key_value(key);
