@@ -219,6 +219,11 @@ impl Passwords {
         Ok(Self(passwords))
     }
 
+    /// The password that this node uses.
+    pub fn current(&self) -> &str {
+        self.0.first().map_or("", |password| password)
+    }
+
     /// The passwords, one per line.
     pub fn text(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::new());

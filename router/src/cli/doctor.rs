@@ -193,7 +193,11 @@ fn neighbours(range: IpNet) -> Option<NeighbourTable> {
     Some(NeighbourTable { ipv6, limit })
 }
 
-fn firewalls(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Vec<Blocked>, NftError> {
+pub(super) fn firewalls(
+    bridge: &str,
+    tap: &str,
+    networks: &[IpNet],
+) -> Result<Vec<Blocked>, NftError> {
     let mut nft = Nft::open()?;
     nft.observe(Family::Bridge, "weft")?;
     Ok(keeper::firewalls(&mut nft, bridge, tap, networks.iter().copied())?.1)

@@ -17,6 +17,8 @@ mod connect;
 mod doctor;
 mod flows;
 mod forget;
+mod init;
+mod join;
 mod leave;
 mod manual;
 mod pods;
@@ -25,9 +27,11 @@ mod ps;
 mod rmpeer;
 mod router;
 mod run;
+mod setup;
 mod status;
 mod terminal;
 mod test;
+mod token;
 mod ui;
 mod uninstall;
 
@@ -53,6 +57,12 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
+    /// Start an encrypted network on this host, and print the command that adds other hosts
+    Init(init::Args),
+    /// Add this host to a network that weft init has started
+    Join(join::Args),
+    /// Print the secret token that weft join needs
+    Token(token::Args),
     /// Run the router of this node
     Run(Box<run::Args>),
     /// Show the health of this node, its peers and its addresses; with --all, the problems of all nodes
@@ -102,9 +112,9 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
                     error.print()
                 }
-                _ => match error.to_string() {
-                    text if shortened(text.clone()) == text => error.print(),
-                    text => write!(io::stderr(), "{}", shortened(text)),
+                _ => match shortened(setup::token::hidden(&error.to_string())) {
+                    text if text == error.to_string() => error.print(),
+                    text => write!(io::stderr(), "{text}"),
                 },
             };
             if error.kind() == ErrorKind::InvalidUtf8 {
@@ -118,9 +128,11 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     // With the default action, `weft status | head` ends like `ls | head`. The router must outlive
-    // its reader, and the lab and captures have something to remove.
-    if !matches!(cli.verb, Verb::Run(_) | Verb::Lab(_) | Verb::Capture(_))
-        && let Err(error) = hostnet::signal::end_on_broken_pipe()
+    // its reader, and the others have something to remove.
+    if !matches!(
+        cli.verb,
+        Verb::Run(_) | Verb::Lab(_) | Verb::Capture(_) | Verb::Init(_) | Verb::Join(_)
+    ) && let Err(error) = hostnet::signal::end_on_broken_pipe()
     {
         print_error(format_args!("cannot restore SIGPIPE: {error}"));
     }
@@ -146,6 +158,9 @@ fn is_beside_lab() -> bool {
 
 fn run(verb: Verb) -> ExitCode {
     match verb {
+        Verb::Init(args) => exit_status(init::run(&args)),
+        Verb::Join(args) => exit_status(join::run(&args)),
+        Verb::Token(args) => exit_status(token::run(&args)),
         Verb::Run(args) => run::run(*args),
         Verb::Status(args) => status::run(&args),
         Verb::Connect(args) => connect::run(&args),
@@ -161,13 +176,21 @@ fn run(verb: Verb) -> ExitCode {
         Verb::Doctor(args) => doctor::run(&args),
         Verb::InstallCni(args) => cni::install(&args),
         Verb::UninstallCni(args) => cni::uninstall(&args),
-        Verb::Uninstall(args) => uninstall::run(&args),
+        Verb::Uninstall(args) => exit_status(uninstall::run(&args)),
         Verb::InstallManual(args) => manual::run(&args, Cli::command()),
         Verb::Lab(args) => lab::run(&args).unwrap_or_else(|error| {
             print_error(format_args!("{error:#}"));
             ExitCode::FAILURE
         }),
     }
+}
+
+fn exit_status(result: anyhow::Result<()>) -> ExitCode {
+    let Err(error) = result else {
+        return ExitCode::SUCCESS;
+    };
+    print_error(setup::token::hidden(&format!("{error:#}")));
+    ExitCode::FAILURE
 }
 
 /// Reports `WEFT_` variables that are not UTF-8, which clap ignores. Their values may be secret.

@@ -192,7 +192,7 @@ fn cell(results: &[&TestResult]) -> String {
     word.to_owned()
 }
 
-fn millis(micros: u64) -> String {
+pub(super) fn millis(micros: u64) -> String {
     match micros {
         0..10_000 => format!("{}.{:02}", micros / 1000, micros % 1000 / 10),
         10_000..100_000 => format!("{}.{}", micros / 1000, micros % 1000 / 100),
@@ -201,7 +201,7 @@ fn millis(micros: u64) -> String {
 }
 
 /// Failures grouped by cause: nodes that took no part, isolated nodes, then directions.
-fn failures(report: &TestReport) -> Vec<String> {
+pub(super) fn failures(report: &TestReport) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &report.nodes {
         if let Some(problem) = &node.problem {

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::Command;
 
 use anyhow::{Context as _, bail};
 use control::{Client, ClientError, IpamPeer, Network, Status};
@@ -40,17 +40,7 @@ pub(super) struct Args {
     network: Option<Network>,
 }
 
-pub(super) fn run(args: &Args) -> ExitCode {
-    match uninstall(args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            print_error(format_args!("{error:#}"));
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn uninstall(args: &Args) -> anyhow::Result<()> {
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("only root can remove weft from a host: try sudo");
     }
@@ -136,7 +126,7 @@ fn uninstall(args: &Args) -> anyhow::Result<()> {
 }
 
 /// Returns whether Docker had the network. It needs to run.
-fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Result<bool> {
+pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Result<bool> {
     let name = settings.network.as_str();
     let socket = match &settings.docker {
         DockerChoice::Socket(socket) => socket,
@@ -237,7 +227,7 @@ fn last_step(name: &str, network: &Network) -> String {
 }
 
 /// Whether systemd starts the router with the host.
-fn is_enabled(unit: &str) -> bool {
+pub(super) fn is_enabled(unit: &str) -> bool {
     let mut systemctl = Command::new("systemctl");
     let status = systemctl.args(["is-enabled", "--quiet", unit]).status();
     status.is_ok_and(|status| status.success())
@@ -255,7 +245,7 @@ fn disable(unit: &str) -> anyhow::Result<()> {
 }
 
 /// systemd names a service's control group after its unit.
-fn is_run_by_systemd(client: &Client, unit: &str) -> anyhow::Result<bool> {
+pub(super) fn is_run_by_systemd(client: &Client, unit: &str) -> anyhow::Result<bool> {
     let groups = || {
         let router = getsockopt(&client.connection()?, sockopt::PeerCredentials)?;
         let path = format!("/proc/{}/cgroup", router.pid());

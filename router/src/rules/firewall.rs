@@ -181,6 +181,17 @@ fn firewalld(bridge: &str) -> String {
     )
 }
 
+/// The commands that open a router's ports, one line for each firewall.
+pub fn opening_ports(tcp: u16, udp: &[u16]) -> String {
+    let udp: Vec<_> = udp.iter().map(u16::to_string).collect();
+    format!(
+        "  ufw allow {tcp}/tcp && ufw allow {}/udp\n  firewall-cmd --permanent \
+        --add-port={tcp}/tcp --add-port={}/udp && firewall-cmd --reload",
+        udp.join(","),
+        udp.join("/udp --add-port=")
+    )
+}
+
 /// Before the operator's rules, which may deny the packets.
 fn ufw_input(bridge: &str) -> String {
     format!("ufw prepend allow in on {bridge}")

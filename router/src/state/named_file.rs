@@ -62,7 +62,10 @@ fn read_within(path: &Path, most: usize, timeout: Duration) -> io::Result<Zeroiz
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, as Windows saves it.
-fn decode(bytes: &[u8]) -> io::Result<Zeroizing<String>> {
+///
+/// # Errors
+/// The bytes are neither.
+pub fn decode(bytes: &[u8]) -> io::Result<Zeroizing<String>> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
     let unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,

@@ -41,6 +41,7 @@ mod hostile;
 mod impostor;
 mod in_cluster;
 mod ipam;
+mod join;
 mod kernel_path;
 mod lanes;
 mod loss;

@@ -1,0 +1,115 @@
+//! `weft init`: starts an encrypted network on this host.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use control::{Network, Ranges, Status, first_few};
+use wire::PeerName;
+
+use super::setup::{Setup, change, token};
+use crate::settings::{Draft, Options, Settings};
+
+/// Time limit for the router to become ready.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Flags of `weft init`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// The containers' addresses, which no host may use otherwise; dual adds IPv6
+    /// [default: 10.32.0.0/12, or the network's setting]
+    #[arg(long, value_name = "CIDR")]
+    range: Option<String>,
+
+    /// This host's name in the network [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<PeerName>,
+
+    /// The network's name, for an additional one
+    #[arg(long, env = "WEFT_NETWORK", value_name = "NAME", default_value_t)]
+    network: Network,
+
+    /// Do not print the token, for example because the output is logged; weft token prints it
+    #[arg(long)]
+    hide_token: bool,
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    let mut setup = Setup::read(&args.network, args.name.as_ref())?;
+    if let Some(range) = &args.range {
+        let mut wanted = Draft::empty(Options::of_network(&args.network)).settings("host")?;
+        wanted.ranges = Ranges::parse(range, &wanted.ranges.to_string())
+            .map_err(|error| anyhow!("invalid --range {range:?}: {error}"))?;
+        setup.adopt(&token::RANGE, &wanted, "--range")?;
+    }
+    if setup.passwords.is_none() {
+        setup.use_password(&token::new_password()?)?;
+    }
+    setup.validate()?;
+    let (settings, is_member) = (&setup.settings, setup.is_member());
+    let may_start = is_member || settings.seeds.contains(&settings.name);
+    if let Some(peer) = settings.peers.first().filter(|_| !may_start) {
+        bail!(
+            "this host has the peer {peer} of another network: run weft join {peer} TOKEN, or \
+             remove peer from {}",
+            args.network.file().display()
+        );
+    }
+    let token = match args.hide_token {
+        true => "TOKEN".to_owned(),
+        false => setup.token()?,
+    };
+    change::apply(&setup, |change| {
+        // The token is needed most while other hosts are missing.
+        let status = change.wait(TIMEOUT, |status| {
+            if status.node.left {
+                bail!(
+                    "this host has left its network: return with weft join, or run weft \
+                     uninstall{} first",
+                    args.network.flag()
+                );
+            }
+            Ok(
+                match status.not_ready.is_empty() || is_member && !status.peers.is_empty() {
+                    true => Ok(status.clone()),
+                    false => Err(format!(
+                        "the router is not ready: {}",
+                        status.not_ready.join("; ")
+                    )),
+                },
+            )
+        })?;
+        let addresses = addresses(settings, &status);
+        let first = addresses
+            .first()
+            .map_or_else(|| "ADDRESS".to_owned(), IpAddr::to_string);
+        let verb = if is_member {
+            "This host is already in"
+        } else {
+            "Created"
+        };
+        let mut text = format!(
+            "{verb} the network {}, {}.\nOn each other host, run:  weft join {first} {token}",
+            args.network, settings.ranges
+        );
+        if let [_, others @ ..] = &addresses[..]
+            && !others.is_empty()
+        {
+            text += &format!("\nOther addresses of this host: {}", first_few(others, 8));
+        }
+        Ok(text)
+    })
+}
+
+/// The addresses at which other hosts may reach this one, the likeliest first.
+fn addresses(settings: &Settings, status: &Status) -> Vec<IpAddr> {
+    match settings.listen.filter(|address| !address.is_unspecified()) {
+        Some(address) => vec![address],
+        None => status
+            .node
+            .underlay
+            .iter()
+            .map(|address| address.ip())
+            .collect(),
+    }
+}

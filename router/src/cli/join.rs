@@ -1,0 +1,332 @@
+//! `weft join`: adds this host to a network, and checks that packets pass.
+
+use std::io::{self, IsTerminal as _, Read as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use control::{
+    Client, ConnectRequest, ForgetRequest, Network, PeerStatus, Status, TargetState, TargetStatus,
+    TestCheck, TestRequest,
+};
+use wire::{PeerName, Trouble};
+use zeroize::Zeroizing;
+
+use super::print_error;
+use super::router::DEADLINE;
+use super::setup::change::{self, Change, Progress};
+use super::setup::token::{self, Token};
+use super::setup::{Setup, firewall_commands};
+use super::test::{failures, millis};
+use crate::settings::{Endpoint, Settings};
+use crate::shared::random;
+use crate::state::named_file;
+
+/// Largest token file in bytes.
+const MAX_FILE: usize = 16 << 10;
+/// Time limit for one attempt to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for the router's first answer.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Flags of `weft join`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// Any host of the network
+    #[arg(value_name = "HOST[:PORT]")]
+    address: String,
+
+    /// The token from weft init or weft token; - reads it from standard input
+    #[arg(required_unless_present = "token_file")]
+    token: Option<String>,
+
+    /// Read the token from this file, which keeps it out of the process list and shell history
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+
+    /// This host's name in the network [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<PeerName>,
+
+    /// Fail unless the token is for this network
+    #[arg(long, value_name = "NAME")]
+    network: Option<Network>,
+
+    /// How long to wait for the other host, and then for packets to pass
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = super::status::time)]
+    timeout: Duration,
+}
+
+impl Args {
+    fn token(&self) -> anyhow::Result<Token> {
+        let file = self
+            .token_file
+            .as_deref()
+            .filter(|file| file.as_os_str() != "-");
+        let text = match (self.token.as_deref(), file) {
+            (_, Some(file)) => named_file::read(file, MAX_FILE)
+                .with_context(|| format!("cannot read --token-file {}", file.display()))?,
+            (Some("-") | None, None) => standard_input().context("cannot read the token")?,
+            (Some(text), None) => text.to_owned().into(),
+        };
+        Token::parse(&text)
+    }
+}
+
+fn standard_input() -> io::Result<Zeroizing<String>> {
+    if io::stdin().is_terminal() {
+        print_error("paste the token, and press Enter");
+        let mut line = Zeroizing::default();
+        return io::stdin().read_line(&mut line).map(|_| line);
+    }
+    let mut bytes = Zeroizing::default();
+    io::stdin().take(MAX_FILE as u64).read_to_end(&mut bytes)?;
+    named_file::decode(&bytes)
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    // A resolver must not get the token as a host name.
+    ensure!(
+        token::hidden(&args.address) == args.address,
+        "the address comes before the token: weft join HOST TOKEN"
+    );
+    let token = args.token()?;
+    let network = &token.settings.network;
+    if let Some(named) = args.network.as_ref().filter(|named| *named != network) {
+        bail!("invalid --network {named}: the token is for the network {network}: omit --network");
+    }
+    let target = Endpoint::parse(&args.address, token.settings.control_port)
+        .with_context(|| format!("invalid address {:?}", args.address))?;
+
+    let mut setup = Setup::read(network, args.name.as_ref())?;
+    setup.use_password(&token.password)?;
+    for shared in &token::SHARED {
+        setup.adopt(shared, &token.settings, "the token")?;
+    }
+    let is_member = setup.is_member();
+    // Without a peer at its first start, the router would start its own range.
+    if !is_member && !setup.settings.peers.contains(&target) {
+        let peers = setup.settings.peers.iter().chain([&target]);
+        setup
+            .draft
+            .set("peer", peers.map(Endpoint::to_string).collect::<Vec<_>>());
+    }
+    setup.validate()?;
+    if !is_member {
+        await_port(&target, &token.settings, args.timeout)?;
+    }
+    let join = Join {
+        setup: &setup,
+        target,
+    };
+    change::apply(&setup, |change| {
+        let link = join.connect(change, args.timeout)?;
+        let is_unchanged = is_member && setup.running.as_ref().is_some_and(has_peer);
+        Ok(format!(
+            "{}. {link}",
+            if is_unchanged {
+                "Already joined"
+            } else {
+                "Joined"
+            }
+        ))
+    })
+}
+
+/// Waits for the other host's mesh port, before anything changes here.
+fn await_port(target: &Endpoint, settings: &Settings, timeout: Duration) -> anyhow::Result<()> {
+    let (started, mut has_told) = (Instant::now(), false);
+    let Endpoint { host, port } = target;
+    loop {
+        let error = match (host.as_str(), *port).to_socket_addrs() {
+            Err(error) => anyhow!("cannot resolve {host}: {error}: use the host's IP address"),
+            Ok(addresses) => {
+                let mut why = String::new();
+                for address in addresses {
+                    match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+                        Ok(_) => return Ok(()),
+                        Err(error) => why = error.kind().to_string(),
+                    }
+                }
+                anyhow!(closed_port(target, settings, &why))
+            }
+        };
+        if started.elapsed() >= timeout {
+            bail!("{error}\nThis host is as it was.");
+        }
+        if !std::mem::replace(&mut has_told, true) {
+            let timeout = humantime::format_duration(timeout);
+            print_error(format_args!(
+                "waiting up to {timeout} for TCP {port} on {host}"
+            ));
+        }
+        sleep(Duration::from_millis(500));
+    }
+}
+
+fn closed_port(Endpoint { host, port }: &Endpoint, settings: &Settings, why: &str) -> String {
+    format!(
+        "cannot connect to TCP {port} on {host}: {why}. Check that weft runs there, and that no \
+         firewall on the way blocks the port. To open it on {host}, run one of:\n{}",
+        firewall_commands(settings, *port)
+    )
+}
+
+fn has_peer(status: &Status) -> bool {
+    status.peers.iter().any(|peer| peer.control_hops.is_some())
+}
+
+struct Join<'a> {
+    setup: &'a Setup,
+    target: Endpoint,
+}
+
+impl Join<'_> {
+    /// Describes the link once packets pass. A new target stays only if a peer is found there.
+    fn connect(&self, change: &mut Change<'_>, timeout: Duration) -> anyhow::Result<String> {
+        let (client, targets) = (self.setup.client().patient(), vec![self.target.to_string()]);
+        let before = change.wait(START_TIMEOUT, |status| Ok(Ok(status.clone())))?;
+        let is_new = self.target(&before).is_none();
+        if is_new {
+            let (targets, replace) = (targets.clone(), false);
+            client.connect_peers(&ConnectRequest { targets, replace })?;
+        }
+        let link = change.wait(timeout, |status| self.progress(status));
+        let is_found = |status| {
+            self.target(&status)
+                .is_some_and(|target| target.id.is_some())
+        };
+        let undone = if link.is_err() && before.node.left {
+            client.leave().map(drop)
+        } else if is_new && !(link.is_ok() && client.status().is_ok_and(is_found)) {
+            client.forget_peers(&ForgetRequest { targets }).map(drop)
+        } else {
+            Ok(())
+        };
+        link.and_then(|link| Ok(undone.map(|()| link)?))
+    }
+
+    fn target<'a>(&self, status: &'a Status) -> Option<&'a TargetStatus> {
+        let text = self
+            .target
+            .to_string()
+            .parse::<mesh::Target>()
+            .ok()?
+            .to_string();
+        status.targets.iter().find(|target| target.target == text)
+    }
+
+    /// Fails if waiting cannot help.
+    fn progress(&self, status: &Status) -> anyhow::Result<Progress<String>> {
+        let (host, settings) = (&self.target.host, &self.setup.settings);
+        let condition = |kind: Trouble| {
+            let mut conditions = status.conditions.iter();
+            conditions
+                .find(|one| one.name == kind.name())
+                .map(|one| &one.message)
+        };
+        if let Some(message) = condition(Trouble::NameInUse) {
+            bail!("{message}");
+        }
+        let target = self.target(status);
+        // Any member will do if the target is down. Otherwise the target is preferred.
+        let peers = status
+            .peers
+            .iter()
+            .filter(|peer| peer.control_hops.is_some());
+        let id = target.and_then(|target| target.id);
+        let Some(peer) = peers.max_by_key(|peer| (peer.id == id, peer.state.is_open())) else {
+            let why = target
+                .and_then(|target| target.reason.as_deref())
+                .unwrap_or("no answer");
+            let why = why.trim_start_matches(&format!("{}: ", self.target));
+            ensure!(
+                target.is_none_or(|target| target.state != TargetState::Myself),
+                "{host} is this host: run weft join on the other hosts"
+            );
+            let flag = settings.network.flag();
+            let wrong = format!("wrong token for {host}: run weft token{flag} there ({why})");
+            ensure!(condition(Trouble::PasswordRefused).is_none(), wrong);
+            let refusals = [
+                Trouble::NotAllowed,
+                Trouble::OtherNetwork,
+                Trouble::OtherVersion,
+            ];
+            return Ok(Err(match refusals.into_iter().find_map(condition) {
+                Some(message) => message.clone(),
+                None if condition(Trouble::OtherPassword).is_some() => wrong,
+                None => closed_port(&self.target, settings, why),
+            }));
+        };
+        if !peer.state.is_open() {
+            return Ok(Err(format!(
+                "{} answers on TCP, but not on UDP {}. Open the port in any firewall on the way. \
+                 On both hosts, run one of:\n{}",
+                peer.name,
+                settings.sleeve_port,
+                firewall_commands(settings, self.target.port)
+            )));
+        }
+        if !status.not_ready.is_empty() {
+            return Ok(Err(status.not_ready.join("; ")));
+        }
+        self.test(status, peer)
+    }
+
+    /// Sends containers' packets in both directions, as `weft test` does.
+    fn test(&self, status: &Status, peer: &PeerStatus) -> anyhow::Result<Progress<String>> {
+        let client = Client::new(
+            &self.setup.settings.socket,
+            TestRequest::TIME_LIMIT + DEADLINE,
+        );
+        let nodes = vec![status.node.name.clone(), peer.name.parse()?];
+        let mut report = match client.test(&TestRequest { nodes }) {
+            Ok(report) => report,
+            Err(error) => return Ok(Err(error.to_string())),
+        };
+        // A host's firewall may keep containers from the host itself.
+        report
+            .results
+            .retain(|result| result.check != TestCheck::Host);
+        let mut failures = failures(&report);
+        if failures.is_empty() {
+            return Ok(Ok(describe(status, peer)));
+        }
+        // A node takes part in one test at a time, and several hosts may be joining.
+        sleep(Duration::from_millis(random::number()? % 500));
+        for firewall in self.setup.firewalls() {
+            failures.push(format!(
+                "for the firewall {}, run: {}",
+                firewall.by, firewall.command
+            ));
+        }
+        Ok(Err(format!(
+            "containers' packets do not pass. weft doctor on {} checks its firewall.\n  {}",
+            peer.name,
+            failures.join("\n  ")
+        )))
+    }
+}
+
+fn describe(status: &Status, peer: &PeerStatus) -> String {
+    let is_encrypted = status.overlay.encrypted && peer.plain.is_none();
+    let protection = if is_encrypted {
+        "encrypted"
+    } else {
+        "not encrypted"
+    };
+    let path = peer
+        .via
+        .as_ref()
+        .map_or_else(|| "direct".to_owned(), |via| format!("via {via}"));
+    let rtt = peer
+        .rtt_us
+        .map(|rtt| format!(", {} ms", millis(rtt)))
+        .unwrap_or_default();
+    format!(
+        "{}: {protection}, {path}{rtt}, MTU {}",
+        peer.name, status.overlay.mtu
+    )
+}

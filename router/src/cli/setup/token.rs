@@ -1,0 +1,203 @@
+//! The token of `weft join`: the password, and the shared settings that are not at their defaults.
+//!
+//! After [`PREFIX`] comes base64url (RFC 4648 §5) of a checksum and lines: the password, then
+//! `key=value`.
+
+use anyhow::{Context as _, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use control::Network;
+use ring::digest::{SHA256, digest};
+use zeroize::Zeroizing;
+
+use crate::password::Passwords;
+use crate::settings::{Draft, Options, Settings};
+
+const PREFIX: &str = "weft1_";
+/// Bytes of SHA-256 that tell a damaged token from a wrong password.
+const CHECKSUM: usize = 4;
+const REMEDY: &str = "run weft token on a host of the network, and copy all of its output";
+
+/// A setting that a token carries.
+pub(in crate::cli) struct Shared {
+    pub key: &'static str,
+    /// Whether all hosts need the same value. Otherwise a host's own value stays.
+    pub must_match: bool,
+    /// Empty for an automatic value.
+    pub value: fn(&Settings) -> String,
+}
+
+const fn shared(key: &'static str, must_match: bool, value: fn(&Settings) -> String) -> Shared {
+    Shared {
+        key,
+        must_match,
+        value,
+    }
+}
+
+fn optional(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+pub(in crate::cli) const RANGE: Shared = shared("range", true, |all| all.ranges.to_string());
+pub(in crate::cli) const SHARED: [Shared; 8] = [
+    RANGE,
+    shared("vni", true, |all| all.vni.get().to_string()),
+    shared("vxlan_port", true, |all| all.vxlan_port.to_string()),
+    shared("control_port", false, |all| all.control_port.to_string()),
+    shared("sleeve_port", false, |all| {
+        optional((all.sleeve_port != all.control_port).then_some(all.sleeve_port))
+    }),
+    shared("ipam_default_subnet", false, |all| {
+        optional(all.default_subnet)
+    }),
+    shared("encryption", false, |all| optional(all.encryption)),
+    shared("mtu", false, |all| optional(all.mtu)),
+];
+
+/// What a host needs to join a network.
+pub(in crate::cli) struct Token {
+    pub password: Zeroizing<String>,
+    /// Only the network's name and [`SHARED`] count.
+    pub settings: Settings,
+}
+
+impl Token {
+    pub(in crate::cli) fn encode(&self) -> anyhow::Result<String> {
+        let network: &Network = &self.settings.network;
+        let defaults = Draft::empty(Options::of_network(network)).settings("host")?;
+        let mut lines = self.password.clone();
+        if !network.is_default() {
+            *lines += &format!("\nnetwork={network}");
+        }
+        for Shared { key, value, .. } in SHARED {
+            if value(&self.settings) != value(&defaults) {
+                *lines += &format!("\n{key}={}", value(&self.settings));
+            }
+        }
+        Ok(wrap(&lines))
+    }
+
+    /// Ignores what copying adds: whitespace, quotes and a byte order mark. No error has the text.
+    pub(in crate::cli) fn parse(text: &str) -> anyhow::Result<Self> {
+        let is_added = |char: char| char.is_whitespace() || "\u{feff}\"'".contains(char);
+        let text = Zeroizing::new(text.replace(is_added, ""));
+        ensure!(!text.is_empty(), "the token is empty: {REMEDY}");
+        let Some(encoded) = text.strip_prefix(PREFIX) else {
+            bail!("invalid token: it does not begin with {PREFIX}: {REMEDY}");
+        };
+        let bytes = Zeroizing::new(URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default());
+        let lines = bytes
+            .get(CHECKSUM..)
+            .and_then(|rest| str::from_utf8(rest).ok());
+        let Some(lines) = lines.filter(|lines| wrap(lines) == *text) else {
+            let length = text.chars().count();
+            bail!("invalid token of {length} characters: it is truncated or mistyped: {REMEDY}");
+        };
+        let mut lines = lines.split('\n');
+        let passwords = Passwords::parse(lines.next().unwrap_or_default(), "the token")?;
+        let mut draft = Draft::empty(Options::default());
+        for line in lines {
+            let (key, value) = line.split_once('=').unwrap_or((line, ""));
+            ensure!(
+                key == "network" || SHARED.iter().any(|shared| shared.key == key),
+                "the token has the setting {key:?} of a later release: update weft on this host"
+            );
+            draft.set(key, value);
+        }
+        Ok(Self {
+            password: passwords.current().to_owned().into(),
+            settings: draft.settings("host").context("invalid token")?,
+        })
+    }
+}
+
+fn wrap(lines: &str) -> String {
+    let sum = digest(&SHA256, lines.as_bytes());
+    let bytes = Zeroizing::new([&sum.as_ref()[..CHECKSUM], lines.as_bytes()].concat());
+    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(&*bytes))
+}
+
+/// A password of 192 random bits.
+pub(in crate::cli) fn new_password() -> std::io::Result<Zeroizing<String>> {
+    Ok(URL_SAFE_NO_PAD
+        .encode(crate::shared::random::bytes::<24>()?)
+        .into())
+}
+
+/// Removes tokens from an error that quotes a misplaced argument.
+pub(in crate::cli) fn hidden(text: &str) -> String {
+    let is_encoded = |char: char| char.is_ascii_alphanumeric() || "-_".contains(char);
+    let mut parts = text.split(PREFIX);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| {
+        text + PREFIX + "…" + part.trim_start_matches(is_encoded)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    const LINES: [&str; 9] = [
+        "network=shop",
+        "range=10.32.0.0/11,fd32::/48",
+        "vni=7",
+        "vxlan_port=8472",
+        "control_port=7000",
+        "sleeve_port=7001",
+        "ipam_default_subnet=10.33.0.0/16",
+        "encryption=false",
+        "mtu=1300",
+    ];
+
+    fn error(text: &str) -> String {
+        format!("{:#}", Token::parse(text).err().unwrap())
+    }
+
+    #[test]
+    fn every_shared_setting_is_carried() {
+        for count in 0..=LINES.len() {
+            let text = wrap(&[&["secret"], &LINES[..count]].concat().join("\n"));
+            assert_eq!(Token::parse(&text).unwrap().encode().unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn other_settings_and_invalid_values_are_refused() {
+        assert!(error(&wrap("secret\nstate_dir=/etc")).contains("\"state_dir\""));
+        assert!(error(&wrap("secret\nvni=1\" # ")).contains("vni"));
+        assert!(error(&wrap("\nvni=2")).contains("no password"));
+    }
+
+    #[test]
+    fn errors_hide_tokens() {
+        let text = format!("unexpected '{0}' and {0}", wrap("secret"));
+        assert_eq!(hidden(&text), "unexpected 'weft1_…' and weft1_…");
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(56),
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn copying_is_harmless_and_damage_is_found(
+            password in "[!-~é]{1,60}",
+            at: prop::sample::Index,
+        ) {
+            let text = wrap(&password);
+            let (start, end) = text.split_at(at.index(text.len()));
+            let pasted = format!("\u{feff} \"{start}\r\n  {end}\"\r\n");
+            prop_assert_eq!(&*Token::parse(&pasted).unwrap().password, &password);
+            let other = if end.starts_with('A') { 'B' } else { 'A' };
+            for damaged in [start, &format!("{start}{other}{}", &end[1..])] {
+                prop_assert!(error(damaged).ends_with(REMEDY));
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! `weft init` and `weft join` without systemd. `tests/docker/quick_start.rs` has hosts with it.
+
+use std::process::Command;
+
+/// Two hosts, each with its own `/etc`, `/run` and `/var/lib`. `fails TEXT COMMAND..` expects an
+/// error with that text, and without the token.
+const HOSTS: &str = r#"
+    mount -t tmpfs run /run; cd /run; touch weft; mount --bind "$WEFT" weft
+    for n in 1 2; do ip netns add $n; mkdir -p $n/{etc/weft,run,lib}; touch $n/run/program; done
+    ip -n 1 link add eth0 type veth peer name eth0 netns 2
+    for n in 1 2; do
+      ip -n $n address add 192.0.2.$n/24 dev eth0
+      ip -n $n link set eth0 up; ip -n $n link set lo up
+    done
+    weft() {
+      nsenter --net=netns/$1 unshare --mount --uts sh -ec 'echo host$0 >/proc/sys/kernel/hostname
+        mount --bind weft $0/run/program; mount --bind $0/lib /var/lib; mount --bind $0/etc /etc
+        mount --rbind $0/run /run; exec /run/program "$@"' "$@"
+    }
+    fails() { if "${@:2}" 2>error; then false; fi
+      cat error; grep -q -e "$1" error; ! grep 'weft1_\w' error; }
+"#;
+
+fn run(script: &str) {
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--net", "--pid", "--kill-child", "--mount-proc"]);
+    command.args([
+        "bash",
+        "-ec",
+        &format!("{HOSTS}trap 'echo failed: $BASH_COMMAND' EXIT\n{script}"),
+    ]);
+    let output = command
+        .env("WEFT", env!("CARGO_BIN_EXE_weft"))
+        .output()
+        .unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&text)
+    );
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn hosts_without_systemd_join_a_named_network() {
+    run(r#"
+        echo WEFT_VNI=77 >1/etc/weft/shop.environment
+        echo 'ipam_init = "seed=host1"' >1/etc/weft/shop.toml
+        weft 1 init --network shop --range 10.200.0.0/16 >said
+        token=$(weft 1 token --network shop)
+        grep "weft join 192.0.2.1 $token$" said
+        grep 'weft run --network shop$' said
+        [ $(stat -c %a 1/etc/weft/shop.password) = 600 ]
+
+        (until grep -qs waiting error; do sleep 0.05; done
+          weft 1 run --network shop --vni 77 2>log) &
+        printf '\xef\xbb\xbf%s\r\n' $token | weft 2 join 192.0.2.1 - >said 2>error || cat error
+        grep '^Joined. host1: encrypted, direct, .* ms, MTU 1414$' said
+        [ $(weft 2 token --network shop) = $token ]
+        weft 1 init --network shop | grep -e $token
+        fails 'has range 10.200.0.0/16' weft 1 init --network shop --range 10.201.0.0/16
+        fails 'is this host' weft 1 join 192.0.2.1 $token
+    "#);
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn refusals_name_their_cause_and_change_nothing() {
+    run(r#"
+        fails 'run weft init' weft 1 token
+        echo the-password-of-host1 >1/etc/weft/password; token=$(weft 1 token)
+        join="weft 2 join --timeout 0s 192.0.2.1"
+        fails truncated $join ${token%???}
+        fails 'address comes before' weft 2 join $token 192.0.2.1
+        fails 'unexpected argument' $join 6783 $token
+        fails 'cannot read --token-file' $join --token-file $token
+        fails 'ufw allow 6783/tcp' $join $token
+        fails 'try sudo' unshare --user ./weft join 192.0.2.1 $token
+        ip -n 2 route add 10.40.0.0/16 dev eth0
+        fails 'overlaps the route to 10.40.0.0/16' $join $token
+        fails 'weft init --range 10.48.0.0/12' weft 2 init
+        ip -n 2 route delete 10.40.0.0/16
+
+        with() { echo "$2" >2/etc/weft/$1; fails "${@:3}"
+          [ "$(cat 2/etc/weft/*)" = "$2" ]; rm 2/etc/weft/$1; }
+        with password another "another network's password" $join $token
+        with environment WEFT_PASSWORD=another "another network's password" $join $token
+        with weft.toml 'vni = 9' 'has vni 9, but the token has 1' $join $token
+        with weft.toml 'peer = "192.0.2.9"' 'peer 192.0.2.9' weft 2 init
+        with weft.toml 'kubernetes = true' Kubernetes weft 2 init
+        with weft.toml 'listen = "192.0.2.9"' 'does not start: .*192.0.2.9' weft 2 init
+        [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
+    "#);
+}
