@@ -9,6 +9,7 @@ mod dns;
 mod firewalls;
 mod hosts;
 mod names;
+mod quick_start;
 mod sandboxes;
 
 use hosts::{Host, Lan};
