@@ -297,6 +297,20 @@ impl<'a> Host<'a> {
         ));
     }
 
+    /// Installs this package in place of the executable and the units that the host has come with.
+    pub(crate) fn install_package(&self, package: &Path) {
+        fs::copy(package, format!("/proc/{}/root/root/weft.deb", self.pid())).unwrap();
+        self.run("umount /usr/local/bin/weft; rm /usr/local/bin/weft /etc/systemd/system/weft*; dpkg -i weft.deb");
+    }
+
+    /// Runs a script that replaces the router, and waits for the next one.
+    pub(crate) fn hand_over(&self, script: &str) {
+        let starts = "journalctl -b -u weft | grep -c 'router started'";
+        let before = self.until(starts);
+        self.run(script);
+        self.until(&format!("[ $({starts}) -gt {before} ]"));
+    }
+
     /// Makes Docker ask the LAN's resolver from its containers.
     pub(crate) fn use_resolver_of_lan(&self) {
         self.run("rm /etc/resolv.conf; echo nameserver 192.0.2.254 >/etc/resolv.conf");

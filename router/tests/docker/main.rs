@@ -9,8 +9,12 @@ mod dns;
 mod firewalls;
 mod hosts;
 mod names;
+mod proxies;
 mod quick_start;
 mod sandboxes;
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use hosts::{Host, Lan};
 
@@ -21,12 +25,34 @@ fn pair<'a>(lan: &'a Lan, settings: &str) -> [Host<'a>; 2] {
     hosts
 }
 
+/// Repeats a check until an event is over, in one thread for each case.
+fn check_during<T: Copy + Send>(
+    event: impl FnOnce(),
+    cases: impl IntoIterator<Item = T>,
+    check: impl Fn(T) + Sync,
+) {
+    std::thread::scope(|scope| {
+        let running = Arc::new(());
+        for case in cases {
+            let (running, check) = (Arc::downgrade(&running), &check);
+            scope.spawn(move || {
+                while running.strong_count() > 0 {
+                    check(case);
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+            });
+        }
+        event();
+    });
+}
+
 /// Types the commands of docs/docker.md, and writes the files whose first line says where.
 #[test]
 #[ignore = "needs a Docker host: .ci/run"]
 fn documentation_is_followed() {
     let lan = Lan::new();
     let hosts: [Host<'_>; 2] = lan.hosts("docker podman");
+    hosts.iter().for_each(quick_start::install);
     let page = include_str!("../../../docs/docker.md");
     let mut commands = 0;
     for block in page.split("```").skip(1).step_by(2) {
@@ -45,12 +71,11 @@ fn documentation_is_followed() {
             let host = &hosts[usize::from(prompt.starts_with("host2"))];
             commands += 1;
             if command.starts_with("weft run") {
-                let network = if command.contains("shop") {
-                    "shop"
-                } else {
-                    "weft"
-                };
-                host.run(&format!("systemd-run --unit weft-{commands} {command}; weft status --wait --network {network}"));
+                host.run(&format!(
+                    "systemd-run {command}; weft status --wait --network shop"
+                ));
+            } else if command.ends_with("TOKEN") {
+                host.run(&command.replace("TOKEN", &hosts[0].run("weft token")));
             } else if command.ends_with("ping db") {
                 host.until(&format!("grep -m 1 'bytes from' <({command})"));
             } else if command.contains("ping") || command.contains("wget") {

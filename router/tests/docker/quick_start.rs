@@ -37,16 +37,19 @@ const SNAPSHOT: &str = "set +e; exec 2>&1
     }
     docker network ls --format '{{.Name}}'";
 
+/// Adds the package's other files.
+pub(crate) fn install(host: &Host<'_>) {
+    host.run(&format!(
+        "mkdir -p /etc/weft /opt/cni/bin /etc/cni/net.d /usr/lib/netavark
+            ln -s /usr/local/bin/weft /usr/lib/netavark/weft-netavark
+            cat >/etc/weft/weft.toml <<'END'\n{SETTINGS}END"
+    ));
+}
+
 /// Hosts on which the package was just installed.
 fn installed<const N: usize>(lan: &Lan) -> [Host<'_>; N] {
     let hosts = lan.hosts("docker");
-    for host in &hosts {
-        host.run(&format!(
-            "mkdir -p /etc/weft /opt/cni/bin /etc/cni/net.d /usr/lib/netavark
-            ln -s /usr/local/bin/weft /usr/lib/netavark/weft-netavark
-            cat >/etc/weft/weft.toml <<'END'\n{SETTINGS}END"
-        ));
-    }
+    hosts.iter().for_each(install);
     hosts
 }
 
@@ -67,11 +70,9 @@ fn follow_advice(host: &Host<'_>, output: &str) {
     host.run(&commands.join("\n"));
 }
 
-/// Three hosts that have joined as the manual says, without containers. host2 is behind ufw, and
-/// host3 behind a VPN.
-pub(crate) fn joined(lan: &Lan) -> [Host<'_>; 3] {
-    let hosts = installed(lan);
-    let [first, walled, remote] = &hosts;
+/// Joins three hosts as the manual says. host2 is behind ufw, and host3 behind a VPN.
+pub(crate) fn join(lan: &Lan, hosts: &[Host<'_>; 3]) {
+    let [first, walled, remote] = hosts;
     walled.run("systemctl enable ufw; ufw --force enable");
     assert!(lan.can(VPN_GATEWAY));
     remote.run(VPN_CLIENT);
@@ -88,10 +89,9 @@ pub(crate) fn joined(lan: &Lan) -> [Host<'_>; 3] {
         assert!(said.contains(&format!("MTU {mtu}")), "{said}");
     }
     follow_advice(walled, &said[0]);
-    for host in &hosts {
+    for host in hosts {
         host.until("weft status | grep '2 of 2 up'");
     }
-    hosts
 }
 
 /// Runs a command that has to fail with this cause, and leave the host as it was.
@@ -111,7 +111,8 @@ fn assert_undone(host: &Host<'_>, command: &str, cause: &str) -> String {
 #[ignore = "needs a Docker host: .ci/full"]
 fn quick_start_is_followed_and_repeated() {
     let lan = Lan::new();
-    let mut hosts = joined(&lan);
+    let mut hosts = installed(&lan);
+    join(&lan, &hosts);
     hosts[0].run(typed("host1$ "));
     for host in &hosts[1..] {
         // Nobody types as fast as this test.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::dns::look_up;
 use crate::hosts::{Host, Lan};
 use crate::names::{EMBEDDED, NAS, finds, service};
-use crate::pair;
+use crate::{check_during, pair};
 
 /// Starts a service in the network, and returns its address.
 fn start(host: &Host<'_>, project: &str, name: &str) -> IpAddr {
@@ -30,23 +30,13 @@ fn neighbours_database_is_never_given() {
     for tcp in [false, true] {
         finds(&shop, EMBEDDED, "db", tcp, &[shop_db]);
     }
-    std::thread::scope(|scope| {
-        let reloads = scope.spawn(|| {
-            for host in &hosts {
-                host.run("systemctl reload weft");
-                host.until("[ $(journalctl -u weft | grep -c 'router started') = 2 ]");
-            }
-        });
-        let reloads = std::sync::Arc::new(reloads);
-        for tcp in [false, true] {
-            let (reloads, shop) = (std::sync::Arc::clone(&reloads), &shop);
-            scope.spawn(move || {
-                while !reloads.is_finished() {
-                    assert_eq!(look_up(shop, EMBEDDED, "db", tcp).unwrap(), [shop_db]);
-                    std::thread::sleep(std::time::Duration::from_millis(5));
-                }
-            });
-        }
+    let reload = || {
+        hosts
+            .iter()
+            .for_each(|host| host.hand_over("systemctl reload weft"))
+    };
+    check_during(reload, [false, true], |tcp| {
+        assert_eq!(look_up(&shop, EMBEDDED, "db", tcp).unwrap(), [shop_db]);
     });
     here.run(
         "has() { (( 0x$(grep CapPrm /proc/$1/status | cut -f 2) >> 21 & 1 )); }

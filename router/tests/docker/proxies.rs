@@ -1,0 +1,97 @@
+//! The real nginx and HAProxy, as docs/reverse-proxies.md sets them up.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::hosts::{Host, Lan};
+use crate::{check_during, quick_start};
+
+/// Makes images of the host's programs, with the paths of the official images.
+const IMAGES: &str = r#"
+    mkdir -p image/{etc,run,var/{lib,log}/nginx}; cp /etc/{passwd,group} image/etc
+    cp -L --parents /usr/sbin/{nginx,haproxy} $(ldd /usr/sbin/{nginx,haproxy} | grep -o '/lib[^ ]*' | sort -u) image
+    cp -L --parents /lib/*/libgcc_s.so.1 image
+    tar -cC image . | docker import -c 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' - nginx
+    tar -cC image . | docker import -c 'CMD ["/usr/sbin/haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]' - haproxy"#;
+
+/// For each request, `web` looks up its `db`, which answers with its project. `web` notes that.
+const PROJECT: &str = r#"
+    mkdir -p $project/{web/cgi-bin,db}; cd $project; echo $project >db/index.html
+    printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\n"; wget -T 20 -qO- db | tee -a /www/seen\n' >web/cgi-bin/index.cgi
+    chmod +x web/cgi-bin/index.cgi
+    echo '{services: {
+        web: {image: alpine, restart: always, volumes: ["./web:/www"], stop_signal: SIGKILL,
+          command: [sh, -c, "/www/cgi-bin/index.cgi & exec httpd -f -h /www"]},
+        db: {image: postgres, restart: always, volumes: ["./db:/www"]}},
+      networks: {default: {name: weft, external: true}}}' >compose.yaml
+    docker compose up -d --no-deps $service"#;
+
+/// The ports of nginx and HAProxy, with each project.
+const SITES: [(u16, &str); 4] = [(80, "shop"), (80, "blog"), (8080, "shop"), (8080, "blog")];
+
+fn build_package(dir: &Path) -> PathBuf {
+    for name in ["weft", "weft-cni"] {
+        symlink(env!("CARGO_BIN_EXE_weft"), dir.join(name)).unwrap();
+    }
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/package"));
+    command.arg("-b").arg(dir).arg("-o").arg(dir).arg("deb");
+    let output = command
+        .env("DPKG_DEB_COMPRESSOR_TYPE", "none")
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let files = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    files
+        .into_iter()
+        .find(|path| path.extension().is_some_and(|end| end == "deb"))
+        .unwrap()
+}
+
+fn request((port, project): (u16, &str)) -> String {
+    format!(
+        "busybox wget -T 30 -qO- --header 'Host: {project}.example.com' 192.0.2.1:{port} | grep -x {project}"
+    )
+}
+
+/// Each `web` runs beside the `db` of the other project.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn two_projects_are_served_through_a_reload_an_update_and_a_reboot() {
+    let (lan, dir) = (Lan::new(), tempfile::tempdir().unwrap());
+    let (mut hosts, package) = (lan.hosts("docker"), build_package(dir.path()));
+    for host in &hosts {
+        host.install_package(&package);
+    }
+    quick_start::join(&lan, &hosts);
+    let page = include_str!("../../../docs/reverse-proxies.md");
+    for block in page.split("```").skip(1).step_by(2) {
+        let (_, text) = block.split_once("\n# ").unwrap();
+        let (file, text) = text.split_once('\n').unwrap();
+        hosts[0].run(&format!("cat >{file} <<'END'\n{text}END"));
+    }
+    hosts[0].run(&format!("{IMAGES}; docker compose up -d"));
+    for (host, project, service) in [
+        (1, "shop", "db"),
+        (2, "blog", "db"),
+        (1, "blog", "web"),
+        (2, "shop", "web"),
+    ] {
+        hosts[host].run(&format!("project={project} service={service}{PROJECT}"));
+    }
+    let await_sites = |edge: &Host<'_>| edge.until(&SITES.map(request).join("\n"));
+    await_sites(&hosts[0]);
+
+    for script in ["systemctl reload weft", "dpkg -i weft.deb"] {
+        let event = || hosts.iter().for_each(|host| host.hand_over(script));
+        check_during(event, SITES, |site| drop(hosts[0].run(&request(site))));
+    }
+    for number in 0..hosts.len() {
+        hosts[number].boot();
+        await_sites(&hosts[0]);
+    }
+    for (host, project) in hosts[1..].iter().zip(["blog", "shop"]) {
+        assert_eq!(host.run(&format!("sort -u {project}/web/seen")), project);
+        host.until("weft status | grep 'health *good'");
+    }
+}
