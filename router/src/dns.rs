@@ -9,6 +9,7 @@ mod directory;
 mod firewall;
 pub(crate) mod follow;
 mod keeper;
+mod known_services;
 pub mod local;
 mod message;
 mod redirected;
@@ -19,10 +20,9 @@ pub mod sandboxes;
 mod search;
 mod server;
 mod service;
-mod services;
 #[cfg(test)]
 mod tests;
 mod transport;
 
 pub use directory::{Directory, View};
-pub use services::KnownServices;
+pub use known_services::KnownServices;

@@ -12,8 +12,8 @@ use hostnet::{NetNs, Netlink, NetlinkError, Resource};
 use ipnet::IpNet;
 use socket2::Socket;
 
+use super::known_services::is_short_id;
 use super::resolver::Client;
-use super::services::is_short_id;
 use crate::handover::{Supervisor, namespaces};
 use crate::shared::Shared;
 

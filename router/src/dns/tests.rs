@@ -14,13 +14,13 @@ use wire::Trouble;
 
 use super::conflicts::twice;
 use super::directory::{project, reverse_name};
+use super::known_services::MOST;
 use super::local::{LocalContainer, LocalDocker, LocalEndpoint, Scope};
 use super::message::{Query, Reply};
 use super::redirected::{InContainers, on_host};
 use super::resolver::{Client, Coverage, Names, Pending};
 use super::rules::name_hashes;
 use super::search::Search;
-use super::services::MOST;
 use super::{Directory, KnownServices, View};
 use crate::inventory::NodeNames;
 
