@@ -1,7 +1,7 @@
 //! Selects the names whose queries the rules send to the router.
 //!
 //! Docker's resolver keeps each name for which it has the right answer. So the containers of one
-//! host find each other while the router is stopped, and all other names fail then.
+//! host find each other while the router is stopped, and lookups of weft's other names fail.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -124,8 +124,19 @@ impl<'a> InContainers<'a> {
             .iter()
             .find(is_right)
             .is_some_and(|right| {
-                let mut named = self.names.stems(name).flat_map(|stem| docker.named(stem));
-                named.all(|one| one.project == right.project)
+                let others = docker
+                    .containers
+                    .iter()
+                    .filter(|one| one.own().is_some() && !one.has_started);
+                // Docker tells a container's aliases only after its start.
+                let others = others.filter_map(|one| one.project.as_deref());
+                let others = others.filter(|other| Some(*other) != right.project.as_deref());
+                self.names.stems(name).all(|stem| {
+                    docker.named(stem).all(|one| one.project == right.project)
+                        && !others
+                            .clone()
+                            .any(|other| self.names.belongs_to(stem, other))
+                })
             })
     }
 }

@@ -71,6 +71,7 @@ impl Container {
     fn in_docker(&self) -> LocalContainer {
         LocalContainer {
             project: project(&self.pod).map(str::to_owned),
+            has_started: true,
             endpoints: vec![LocalEndpoint {
                 network: Scope::Own,
                 addresses: self.pod.addresses.clone(),
@@ -212,6 +213,26 @@ fn an_answer_has_the_addresses_that_the_client_reaches() {
     assert_eq!(names.look_up("db", &View::HOST), addresses(&all[1..]));
     let reverse = names.look_up(&reverse_name(six), &View::HOST);
     assert_eq!(reverse, Lookup::Name("db.weft".to_owned()));
+}
+
+#[test]
+fn docker_loses_a_name_before_a_neighbour_with_that_alias_starts() {
+    let all = [
+        container(Some("shop"), "db", "a", 1),
+        container(Some("blog"), "db", "a", 2),
+    ];
+    let mut names = after_stops("a", &all, 1);
+    let is_taken = |names: &_| {
+        is_redirected(
+            &InContainers::new(names).hashes(Some(all[0].address())),
+            "db",
+        )
+    };
+    assert!(!is_taken(&names));
+    let mut created = container(Some("blog"), "postgres", "a", 2).in_docker();
+    created.has_started = false;
+    Arc::make_mut(&mut names.docker).containers.push(created);
+    assert!(is_taken(&names));
 }
 
 #[test]
