@@ -15,6 +15,8 @@ use crate::inventory::{NodeNames, Snapshot};
 
 /// The label between a project and the domain. Without it, the project would read as a network.
 const SERVICES: &str = "svc";
+/// Stands for `docker run` among the projects of a name.
+const NO_PROJECT: &str = "";
 
 /// The names of all containers.
 #[derive(Debug, Clone, Default)]
@@ -114,6 +116,19 @@ impl Directory {
     /// Each name with its container.
     pub(super) fn all(&self) -> impl Iterator<Item = (&str, &Arc<Pod>)> {
         self.nodes().flat_map(NodeNames::iter)
+    }
+
+    /// Each name with its project, for [`KnownServices`]. Names of `docker run` are often random, so
+    /// they count only beside a project's container with that name.
+    pub(super) fn owners(&self) -> Vec<(&str, &str)> {
+        let mut all: Vec<_> = self
+            .all()
+            .map(|(name, pod)| (name, project(pod).unwrap_or(NO_PROJECT)))
+            .collect();
+        let of_projects = all.iter().filter(|(_, owner)| *owner != NO_PROJECT);
+        let of_projects: BTreeSet<_> = of_projects.map(|(name, _)| *name).collect();
+        all.retain(|(name, _)| of_projects.contains(name));
+        all
     }
 
     /// All names with their addresses, sorted.
@@ -247,6 +262,8 @@ impl Directory {
         if own.is_some_and(|own| self.belongs_to(name, own) || pods.iter().any(is_own)) {
             pods.retain(is_own);
         } else {
+            let is_reserved = self.belongs_to(name, NO_PROJECT);
+            pods.retain(|pod| !is_reserved || project(pod).is_none());
             prefer(&mut pods, |pod| project(pod).is_none());
             prefer(&mut pods, |pod| pod.namespace == view.namespace);
         }

@@ -18,7 +18,6 @@ use tokio::time::Instant;
 use wire::Trouble;
 
 use super::conflicts::{SHOWN, twice};
-use super::directory::project;
 use super::firewall::{Losses, Queries};
 use super::keeper::NamesKeeper;
 use super::local::LocalDocker;
@@ -263,9 +262,7 @@ impl NameService {
 
     /// Stores the names that projects have now.
     fn remember(&mut self, names: &Directory, inventory: &Snapshot) {
-        let running = names
-            .all()
-            .filter_map(|(name, pod)| Some((name, project(pod)?)));
+        let running = names.owners().into_iter();
         let declared = inventory.services().map(|one| (&*one.name, &*one.project));
         if let Some((services, forgotten)) = self.services.with(running.chain(declared)) {
             (0..forgotten).for_each(|_| self.handles.names.count(Counted::Forgotten));

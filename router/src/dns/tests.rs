@@ -94,11 +94,11 @@ fn after_stops(node: &str, all: &[Container], running: usize) -> Directory {
         nodes.entry(&*pod.node).or_default().push((pod, &names[..]));
     }
     let local = || all[..running].iter().filter(|one| &*one.pod.node == node);
-    let services = all.iter().flat_map(|one| {
-        one.names
-            .iter()
-            .filter_map(|name| Some((&**name, project(&one.pod)?)))
-    });
+    let before = Directory {
+        own: NodeNames::new(all.iter().map(|one| (&one.pod, &one.names[..]))),
+        ..Directory::default()
+    };
+    let services = before.owners().into_iter();
     Directory {
         domain: DOMAIN.to_owned(),
         ranges: Some("10.32.0.0/12".parse().unwrap()),
@@ -352,16 +352,16 @@ fn promised(all: &[Container], running: usize, asker: &Container, name: &str) ->
     let named = || all[..running].iter().filter(|one| one.has(name));
     let of = |wanted| addresses(named().filter(|one| project(&one.pod) == wanted));
     let own = project(&asker.pod);
-    if own.is_some()
-        && all
-            .iter()
-            .any(|one| one.has(name) && project(&one.pod) == own)
-    {
-        return Some(of(own));
+    let has_had = |owner: &_| {
+        all.iter()
+            .any(|one| one.has(name) && project(&one.pod) == *owner)
+    };
+    if let Some(owner) = [own, None].into_iter().find(has_had) {
+        return Some(of(owner));
     }
     let projects: BTreeSet<_> = named().map(|one| project(&one.pod)).collect();
     match Vec::from_iter(projects)[..] {
-        [] | [None, ..] => Some(of(None)),
+        [] => Some(Lookup::Unknown),
         [only] => Some(of(only)),
         _ => None,
     }
