@@ -106,6 +106,8 @@ struct NameService {
     seen: Option<Arc<Snapshot>>,
     /// The host's end of each named container's interface, with the container's addresses.
     ports: BTreeMap<String, Vec<IpAddr>>,
+    /// The host's search list when each of them was new.
+    searches: BTreeMap<String, Search>,
     /// Until when one of them is new.
     settled: Instant,
     keeper: Shared<NamesKeeper>,
@@ -209,6 +211,7 @@ impl NameService {
             docker: handles.names.docker.subscribe(),
             seen: None,
             ports: BTreeMap::new(),
+            searches: BTreeMap::new(),
             settled: Instant::now(),
             keeper: Shared::new(NamesKeeper::new(&settings.bridge)),
             service: Arc::new(service),
@@ -235,6 +238,14 @@ impl NameService {
         let inventory = self.handles.inventory.snapshot();
         let seen = self.seen.replace(Arc::clone(&inventory));
         let has_same_names = seen.is_some_and(|seen| !inventory.has_other_names(&seen));
+        let searches = inventory.named_interfaces().map(|port| {
+            (
+                port.veth.clone(),
+                self.searches.get(&port.veth).unwrap_or(&search).clone(),
+            )
+        });
+        self.searches = searches.collect();
+        let search = self.searches.values().fold(search, Search::and);
         if has_same_names && is_same_docker && search == last.search {
             return false;
         }

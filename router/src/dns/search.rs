@@ -39,6 +39,17 @@ impl Search {
         search
     }
 
+    /// Adds an earlier list, which a container still has.
+    pub(super) fn and(mut self, earlier: &Self) -> Self {
+        self.ndots = self.ndots.max(earlier.ndots);
+        for domain in &earlier.domains {
+            if !self.domains.contains(domain) && self.domains.len() < 2 * MOST {
+                self.domains.push(domain.clone());
+            }
+        }
+        self
+    }
+
     /// The domains that a client may append to this name before it tries the name itself.
     pub(super) fn before(&self, name: &str) -> impl Iterator<Item = &str> + use<'_> {
         let dots = name.matches('.').count();

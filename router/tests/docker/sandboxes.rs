@@ -159,6 +159,25 @@ fn resolv_conf_does_not_change_the_container() {
             ));
         }
     }
+    here.run("printf 'search test\noptions ndots:1\n' >>/etc/resolv.conf");
+    start(here, "shop", "early");
+    here.until("weft status names | grep early");
+    here.use_resolver_of_lan();
+    start(here, "shop", "late");
+    here.until("weft status names | grep late");
+    let early = here.netns("shop-early-1");
+    assert_eq!(
+        look_up(&early, EMBEDDED, "example.test", false).unwrap(),
+        [address]
+    );
+    here.run("docker rm -f shop-early-1");
+    finds(
+        &here.netns("shop-late-1"),
+        EMBEDDED,
+        "example.test",
+        false,
+        &[NAS],
+    );
 }
 
 #[test]
