@@ -42,7 +42,7 @@ pub use workload::workload;
 /// empty.
 pub const UNKNOWN: &str = "weft/unknown";
 /// Most Compose services that a node announces, so that its pods have room.
-const MOST_SERVICES: usize = 1024;
+pub const MOST_SERVICES: usize = 1024;
 
 /// The pods and nodes at one moment. A clone shares all of them with its original.
 #[derive(Debug, Clone)]

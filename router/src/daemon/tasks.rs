@@ -102,7 +102,8 @@ pub(super) async fn start(
             tasks,
             router,
             &reporter,
-            (started.docker, started.services),
+            started.docker,
+            started.services,
             started.is_new,
         );
     }
@@ -328,7 +329,8 @@ fn keep_containers(
     tasks: &mut Tasks,
     router: &Router,
     reporter: &Reporter,
-    (state, services): (DockerState, dns::KnownServices),
+    state: DockerState,
+    services: dns::KnownServices,
     is_new: bool,
 ) {
     let settings = &router.base.settings;

@@ -31,7 +31,7 @@ use super::transport::{Leases, open};
 use super::{Directory, KnownServices};
 use crate::handover::{HeldSockets, Supervisor};
 use crate::host::Host;
-use crate::inventory::{Inventory, Snapshot};
+use crate::inventory::{Inventory, MOST_SERVICES, Snapshot};
 use crate::policies::enforcement::Enforcement;
 use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
 use crate::rules::firewall::Effect;
@@ -230,9 +230,15 @@ impl NameService {
         let docker = Arc::clone(&self.docker.borrow_and_update());
         let is_same_docker = Arc::ptr_eq(&docker, &last.docker);
         if !is_same_docker {
-            self.handles
+            let services = docker.services();
+            let unannounced = services.len().saturating_sub(MOST_SERVICES);
+            if self
+                .handles
                 .inventory
-                .update(|all| all.set_services(docker.services()));
+                .update(|all| all.set_services(services))
+            {
+                (0..unannounced).for_each(|_| self.handles.names.count(Counted::Forgotten));
+            }
         }
         self.changes.mark_unchanged();
         let inventory = self.handles.inventory.snapshot();

@@ -93,6 +93,14 @@ impl LocalDocker {
         found.map(|(container, _)| container)
     }
 
+    /// Whether a container with one of these addresses has started outside this router's network.
+    pub(super) fn has_started_outside(&self, addresses: &[IpAddr]) -> bool {
+        let mut outside = self
+            .endpoints()
+            .filter(|(one, _)| one.has_started && one.own().is_none());
+        outside.any(|(_, one)| one.addresses.iter().any(|own| addresses.contains(own)))
+    }
+
     /// The containers that have this name in any network of weft, or will have it once they start.
     pub(super) fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a LocalContainer> {
         let found = self

@@ -93,13 +93,12 @@ impl<'a> InContainers<'a> {
         }
     }
 
-    /// Those of the container with this address; `None` while it has none.
-    pub(super) fn hashes(&self, address: Option<IpAddr>) -> BTreeSet<u32> {
-        let client = address.and_then(|address| Some((address, self.names.listed(address)?)));
+    /// Those of the container with this address.
+    pub(super) fn hashes(&self, address: IpAddr) -> BTreeSet<u32> {
+        let client = self.names.listed(address);
         let mut hashes = self.common.clone();
         for name in &self.local {
-            if !client.is_some_and(|(address, client)| self.is_docker_right(name, address, client))
-            {
+            if !client.is_some_and(|client| self.is_docker_right(name, address, client)) {
                 hashes.extend(name_hashes(name));
             }
         }

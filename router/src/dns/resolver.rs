@@ -40,7 +40,7 @@ pub(super) enum Counted {
     Ambiguous,
     /// Too many others were waiting.
     Overflow,
-    /// A former service has made room for others.
+    /// A service has found no room in the file or in the announcement.
     Forgotten,
 }
 
@@ -180,7 +180,9 @@ impl Names {
             (Client::OnHost(Asker::Host), _) => return Ok(names.look_up(name, &View::HOST)),
             (Client::OnHost(Asker::Docker { .. }), _) => return self.forwarded(&names, name),
             (_, None) => return Ok(Lookup::Unknown),
-            (Client::OnHost(_), Some(_)) => view.map(|view| names.look_up(name, view)),
+            (Client::OnHost(_), Some(address)) => names
+                .look_up_inside(name, address)
+                .or_else(|| Some(names.look_up(name, view?))),
             (Client::Inside { .. }, Some(address)) => names.look_up_inside(name, address),
         };
         if let Some(lookup) = known {
@@ -198,7 +200,12 @@ impl Names {
                 Client::Inside {
                     has_others: true, ..
                 },
-            ) => Err(Pending(lookup)),
+            ) => {
+                // If Docker is slow after a restart of the router, the stored project counts.
+                let stored = view.filter(|_| names.docker.containers.is_empty());
+                let stored = stored.map(|view| names.nearest(name, names.look_up(name, view)));
+                Err(Pending(stored.unwrap_or(lookup)))
+            }
             (lookup, Client::Inside { .. }) => Ok(names.nearest(name, lookup)),
             (lookup, Client::OnHost(_)) => Ok(lookup),
         }

@@ -82,7 +82,7 @@ pub(super) struct Sandboxes {
 #[derive(Debug)]
 struct State {
     handles: Arc<Handles>,
-    /// Those of the last run. So this task closes them, which waits for the kernel.
+    /// The sandboxes of the last run. Closing one is slow, so this task keeps the last reference.
     entered: Entered,
     names: Arc<Directory>,
     has_seen_any: bool,
@@ -99,6 +99,15 @@ impl Sandboxes {
                 names: Arc::default(),
                 has_seen_any: false,
             }),
+        }
+    }
+}
+
+impl Drop for Sandboxes {
+    /// Leaves all further queries to the next router.
+    fn drop(&mut self) {
+        for entry in self.state.lock().entered.entries.values() {
+            entry.lock().stop();
         }
     }
 }

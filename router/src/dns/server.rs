@@ -175,7 +175,8 @@ impl Listener {
         let renew = |lease| {
             let is_wanted = self.sandbox.is_some() || self.service.wants_tcp.load(Relaxed);
             // While all threads are busy, connections go to the resolver.
-            if is_for_containers && is_wanted && self.permits.available_permits() > 0 {
+            let has_room = self.permits().iter().all(|all| all.available_permits() > 0);
+            if is_for_containers && is_wanted && has_room {
                 self.leases.renew(lease);
             }
         };
@@ -240,11 +241,18 @@ impl Listener {
         })
     }
 
+    /// A thread needs a permit of its socket, and one of the router.
+    fn permits(&self) -> [&Arc<Semaphore>; 2] {
+        [&self.permits, &self.service.names.threads.0]
+    }
+
     /// Runs a job that waits in a thread, unless too many wait already.
     fn spawn_bounded(self: &Arc<Self>, job: impl FnOnce(&Self) + Send + 'static) {
         let own = Arc::clone(self);
-        let permits = [&self.permits, &self.service.names.threads.0];
-        let started = match permits.map(|all| Arc::clone(all).try_acquire_owned()) {
+        let started = match self
+            .permits()
+            .map(|all| Arc::clone(all).try_acquire_owned())
+        {
             permits @ [Ok(_), Ok(_)] => {
                 let job = move || {
                     job(&own);

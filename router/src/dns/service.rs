@@ -191,7 +191,7 @@ impl Service {
     }
 
     /// Docker's reply for a name that several projects have, unless it is a container in a network
-    /// of weft. The routers have not given that one to the client.
+    /// of weft. Such a container is a stranger's, or a router would have answered.
     fn without_strangers(&self, query: &Query<'_>, message: &[u8], flow: &Flow) -> Option<Vec<u8>> {
         let names = self.names.directory();
         if flow.sandbox.is_none() || !names.is_contested(&query.name) {

@@ -222,12 +222,8 @@ fn docker_loses_a_name_before_a_neighbour_with_that_alias_starts() {
         container(Some("blog"), "db", "a", 2),
     ];
     let mut names = after_stops("a", &all, 1);
-    let is_taken = |names: &_| {
-        is_redirected(
-            &InContainers::new(names).hashes(Some(all[0].address())),
-            "db",
-        )
-    };
+    let is_taken =
+        |names: &_| is_redirected(&InContainers::new(names).hashes(all[0].address()), "db");
     assert!(!is_taken(&names));
     let mut created = container(Some("blog"), "postgres", "a", 2).in_docker();
     created.has_started = false;
@@ -416,7 +412,7 @@ proptest! {
     ) {
         let (asker, running) = (&all[0], all.len().saturating_sub(stopped).max(1));
         let names = after_stops(&asker.pod.node, &all, running);
-        let hashes = InContainers::new(&names).hashes(Some(asker.address()));
+        let hashes = InContainers::new(&names).hashes(asker.address());
         let local = || all[..running].iter().filter(|one| one.pod.node == asker.pod.node);
         for name in all[..running].iter().flat_map(|one| &one.names) {
             let of_docker = addresses(local().filter(|one| one.has(name)));

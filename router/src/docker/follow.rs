@@ -141,7 +141,8 @@ async fn run(mut follower: Follower) -> &'static str {
             follower.dockerd == Some(last) && since.elapsed() < STOPPING
         });
         if found.is_some() && (follower.dockerd.is_some() || !needs_process) && !is_stopping {
-            // Docker starts containers before it answers.
+            // Docker starts containers before it answers, and gives them the addresses of ended ones.
+            follower.forget_ended().await;
             follower.tell_dns();
             let Err((error, has_answered)) = follower.session(&socket).await;
             has_containers = true;
@@ -223,7 +224,7 @@ impl Follower {
             let own = found
                 .as_ref()
                 .filter(|found| found.is_of(&self.handles.settings.bridge));
-            let has_all = self.follow_members(docker, own, [&listed, &all]).await?;
+            let has_all = self.follow_members(docker, own, &listed, &all).await?;
             anyhow::Ok(self.keep_network(docker, found.as_ref(), &listed).await? && has_all)
         };
         let error = match result.await {

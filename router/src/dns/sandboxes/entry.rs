@@ -23,6 +23,8 @@ use crate::handover::Labelled;
 
 /// A new sandbox may get its address during this time.
 const STARTING: Duration = Duration::from_secs(5);
+/// The last router's table stays for at most this time, until Docker has listed its containers.
+const LISTING: Duration = Duration::from_secs(10);
 /// The labels of the sockets begin with this.
 pub(super) const LABEL: &str = "sandbox";
 
@@ -36,6 +38,8 @@ pub(super) struct Entry {
     served: Option<Served>,
     /// Until when it is served without an address in the network.
     starting: Instant,
+    /// Until when the last router's table may stay.
+    inherited: Option<Instant>,
     /// The address for which the table is up to date.
     address: Option<IpAddr>,
     /// Whether an earlier router has left a table.
@@ -69,6 +73,10 @@ impl Entry {
             table,
             served: None,
             starting: Instant::now() + if is_older { Duration::ZERO } else { STARTING },
+            inherited: handles
+                .sockets
+                .get(&labels(name)[0])
+                .map(|_| Instant::now() + LISTING),
             address: None,
         };
         if let Some(rules) = entry.serve(handles)?
@@ -92,17 +100,33 @@ impl Entry {
         &mut self,
         handles: &Handles,
         has_changed: bool,
-        hashes: impl FnOnce(Option<IpAddr>) -> BTreeSet<u32>,
+        hashes: impl FnOnce(IpAddr) -> BTreeSet<u32>,
     ) -> anyhow::Result<()> {
+        let docker = &handles.service.names.directory().docker;
         let (rules, address) = (self.serve(handles)?, self.sandbox.address());
+        if docker.containers.is_empty() && self.inherited.is_some_and(|end| Instant::now() < end) {
+            return Ok(());
+        }
+        // The full table has no lease, so it must not stay in a container of another network.
+        let rules = rules.map(|rules| SandboxRules {
+            takes_all: address.is_none(),
+            ..rules
+        });
         let has_changed = std::mem::replace(&mut self.address, address) != address || has_changed;
-        self.install(rules, has_changed, || hashes(address))
+        self.install(rules, has_changed, || {
+            address.map(hashes).unwrap_or_default()
+        })
     }
 
     /// Starts the servers if they are wanted, and then returns their rules.
     fn serve(&mut self, handles: &Handles) -> anyhow::Result<Option<SandboxRules>> {
         self.sandbox.read_addresses()?;
-        if !handles.is_on() || self.sandbox.address().is_none() && Instant::now() >= self.starting {
+        let docker = &handles.service.names.directory().docker;
+        let is_starting = || {
+            Instant::now() < self.starting
+                && !docker.has_started_outside(&self.sandbox.other_addresses())
+        };
+        if !handles.is_on() || self.sandbox.address().is_none() && !is_starting() {
             return Ok(None);
         }
         let served = match &mut self.served {
@@ -127,6 +151,11 @@ impl Entry {
             _ => self.served = None,
         }
         Ok(())
+    }
+
+    /// Stops the servers, and leaves the table.
+    pub(super) fn stop(&mut self) {
+        self.served = None;
     }
 
     /// Whether it has been in the network without a table.

@@ -22,7 +22,8 @@ impl Follower {
         &mut self,
         docker: &mut Docker,
         network: Option<&Network>,
-        [listed, all]: [&[Listed]; 2],
+        listed: &[Listed],
+        all: &[Listed],
     ) -> anyhow::Result<bool> {
         let none = Network::default();
         let network = network.unwrap_or(&none);
