@@ -305,7 +305,7 @@ impl Setup {
         found
     }
 
-    /// Prints what the operator has yet to do about these.
+    /// Prints the commands that open the host's firewalls.
     pub(super) fn print_firewalls(&self) {
         let firewalls = self.firewalls();
         for Blocked { by, command, .. } in &firewalls {

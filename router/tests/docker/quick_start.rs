@@ -151,6 +151,9 @@ fn quick_start_is_followed_and_repeated() {
         &format!("{join} --timeout 1s"),
         "keeps its settings",
     );
+    hosts[1].run(&format!(
+        "systemctl stop weft; not {join} --timeout 1s; systemctl is-active weft"
+    ));
     hosts[0].boot();
     hosts[2].run(&join);
     hosts[1].until("weft test");

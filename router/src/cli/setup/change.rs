@@ -149,7 +149,8 @@ impl Change<'_> {
     fn undo(&mut self) -> anyhow::Result<String> {
         let (setup, client) = (self.setup, self.setup.client());
         if self.was_member {
-            if setup.running.is_none() {
+            // A member's service goes on, because the other hosts may still be booting.
+            if matches!(self.service, Service::Trial(..)) {
                 self.service.stop()?;
             }
             self.backup.restore()?;
@@ -171,11 +172,11 @@ impl Change<'_> {
                 );
             }
         }
-        self.service.stop()?;
-        let removed = match self.has_started && !self.had_state {
+        let is_first = self.has_started && !self.had_state;
+        let removed = self.service.stop().and_then(|()| match is_first {
             true => self.remove_network(),
             false => Ok(()),
-        };
+        });
         self.backup.restore()?;
         if setup.running.is_some() {
             self.service.start()?;
