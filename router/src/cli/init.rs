@@ -42,7 +42,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             .map_err(|error| anyhow!("invalid --range {range:?}: {error}"))?;
         setup.adopt(&token::RANGE, &wanted, "--range")?;
     }
-    if setup.passwords.is_none() {
+    let had_password = setup.passwords.is_some();
+    if !had_password {
         setup.use_password(&token::new_password()?)?;
     }
     setup.validate()?;
@@ -96,6 +97,16 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             && !others.is_empty()
         {
             text += &format!("\nOther addresses of this host: {}", first_few(others, 8));
+        }
+        if let Some(file) = settings
+            .password_file
+            .as_ref()
+            .filter(|_| had_password && !is_member)
+        {
+            text += &format!(
+                "\nUsed the existing password in {}, so earlier tokens stay valid.",
+                file.display()
+            );
         }
         Ok(text)
     })

@@ -261,7 +261,9 @@ fn advice_after_an_overlap_and_a_second_init_works_with_firewalld() {
     let init = "weft init --range 10.48.0.0/12";
     assert_undone(second, &join(), init);
     assert_undone(first, init, "first run weft uninstall");
-    first.run(&format!("weft uninstall; {init}"));
+    first.run(&format!(
+        "weft uninstall; {init} | grep 'existing password'"
+    ));
     let said = second.run(init);
     assert!(said.contains("--add-port=6783/tcp"), "{said}");
     assert_undone(
