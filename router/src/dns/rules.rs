@@ -28,8 +28,8 @@ use crate::rules::{
     constant, drop_as, flags, is, is_not, jump, load, lookup, octets, rule, set,
 };
 
+pub(super) use sandbox::EMBEDDED;
 pub use sandbox::SandboxRules;
-pub(super) use sandbox::{EMBEDDED, INSIDE};
 
 /// The mark of the router's own packets. Kubernetes, Calico, Cilium and Tailscale use other bits.
 pub(super) const OWN_MARK: u32 = 0x60;

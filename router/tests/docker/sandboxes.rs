@@ -26,6 +26,11 @@ fn neighbours_database_is_never_given() {
     let [here, there] = &hosts;
     let (shop_db, blog_db) = (start(there, "shop", "db"), start(here, "blog", "db"));
     let web = start(here, "shop", "web");
+    // The firewall of a VPN client.
+    here.run(
+        "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' shop-web-1) \
+        iptables -A OUTPUT ! -d 127.0.0.11 -m conntrack --ctstate NEW -j DROP",
+    );
     let [shop, blog] = ["shop-web-1", "blog-db-1"].map(|name| here.netns(name));
     for tcp in [false, true] {
         finds(&shop, EMBEDDED, "db", tcp, &[shop_db]);

@@ -2,19 +2,22 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use hostnet::nft::{ChainKind, Expr, Family, Field, HookPoint, Meta, Rule, Table, Verdict};
+use hostnet::nft::{
+    ChainKind, Expr, Family, Field, HookPoint, Meta, Rule, Table, Tracked, Verdict,
+};
 
 use super::{
-    DSTNAT, IN_DOMAIN, KNOWN, LONGEST_KNOWN, Lease, NAMES, asks, before_conntrack, elements,
-    hooked, is_known, is_own, is_taken, name_chains, take, translate,
+    DSTNAT, IN_DOMAIN, KNOWN, LONGEST_KNOWN, Lease, NAMES, OWN_MARK, asks, before_conntrack,
+    elements, hooked, is_known, is_own, is_taken, name_chains, take, tracked, translate,
 };
-use crate::rules::{Side, TCP, TableKind, accept, chain, is, jump, rule, set};
+use crate::rules::{Side, TCP, TableKind, accept, chain, constant, is, is_not, jump, rule, set};
 
-/// The address of Docker's resolver in each container, and that of weft's server.
+/// The address of Docker's resolver in each container. weft's server has it too, because a firewall
+/// in the container may admit no other.
 pub(in crate::dns) const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-pub(in crate::dns) const INSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 12));
 
-/// The chain for TCP segments that go to Docker's resolver, because no lease lasts.
+/// The chain for TCP segments that go to Docker's resolver, because no lease lasts. The
+/// connections that a router takes have a conntrack mark.
 const UNSERVED: &str = "unserved";
 /// Where their name is: after a TCP header with timestamps, the length, and the header of DNS.
 const TCP_NAME: usize = 32 + 2 + 12;
@@ -51,7 +54,13 @@ impl SandboxRules {
             .filter(|_| !self.takes_all)
             .map(dropped)
             .map(rule);
-        let over_tcp = vec![Expr::Meta(Meta::L4Proto), is(&[TCP]), jump(UNSERVED)];
+        let over_tcp = vec![
+            Expr::Meta(Meta::L4Proto),
+            is(&[TCP]),
+            tracked(Tracked::Mark),
+            is_not(&OWN_MARK.to_ne_bytes()),
+            jump(UNSERVED),
+        ];
         let translated = vec![pass_own(), rule([to_docker(), over_tcp].concat())];
         let at = HookPoint::Output;
         let mut sets = vec![set(NAMES, &[Field::Hash], elements(hashes))];
@@ -80,14 +89,15 @@ impl SandboxRules {
     }
 
     fn output(&self) -> Vec<Rule> {
-        let datagrams = [is_taken(self.udp), translate(INSIDE, self.udp)];
+        let datagrams = [is_taken(self.udp), translate(EMBEDDED, self.udp)];
         let mut rules = vec![pass_own(), rule(datagrams.concat())];
         rules.extend(Lease::OF_CONTAINERS.map(|lease| {
             rule(
                 [
                     to_docker(),
                     lease.connections(),
-                    translate(INSIDE, self.tcp),
+                    vec![constant(&OWN_MARK.to_ne_bytes()), Expr::SetMark],
+                    translate(EMBEDDED, self.tcp),
                 ]
                 .concat(),
             )

@@ -15,7 +15,7 @@ use socket2::Socket;
 
 use super::Handles;
 use crate::dns::keeper::NamesTable;
-use crate::dns::rules::{INSIDE, Lease, SandboxRules};
+use crate::dns::rules::{EMBEDDED, Lease, SandboxRules};
 use crate::dns::sandbox::Sandbox;
 use crate::dns::server::{Server, address_of, bind};
 use crate::dns::transport::Leases;
@@ -180,7 +180,7 @@ impl Served {
             // The loopback interface may still be down.
             new.set_freebind_v4(true)?;
             let held = handles.sockets.get(&labels(name)[usize::from(is_tcp)]);
-            held.map_or_else(|| bind(new, SocketAddr::new(INSIDE, 0), is_tcp), Ok)
+            held.map_or_else(|| bind(new, SocketAddr::new(EMBEDDED, 0), is_tcp), Ok)
         };
         let (udp, tcp) = (bound(udp, false)?, bound(tcp, true)?);
         let rules = SandboxRules {
