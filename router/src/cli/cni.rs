@@ -214,6 +214,7 @@ pub(super) fn clean_up(
             Some("a router uses it: stop the router, and run this again")
         } else if !ports.is_empty() && !force {
             shortcut::remove(name, &addresses, true).context("remove the shortcut")?;
+            remove_dns_rules(name)?;
             Some("it has pods: delete them, or cut them off with --force")
         } else {
             None
@@ -265,9 +266,15 @@ fn delete(netlink: &mut Netlink, link: &Link) -> anyhow::Result<()> {
 /// Also disables the forwarding that needs them, and removes the shortcut.
 fn remove_rules(bridge: &str) -> anyhow::Result<()> {
     host::put_back();
+    remove_dns_rules(bridge)?;
     shortcut::remove(bridge, &[], true).context("remove the shortcut")?;
     let removed = Nft::open().and_then(|mut nft| keeper::withdraw(&mut nft, bridge));
     removed.with_context(|| format!("delete the nftables rules of the bridge {bridge}"))
+}
+
+/// Without a router, they would keep Docker from answering some names.
+fn remove_dns_rules(bridge: &str) -> anyhow::Result<()> {
+    crate::dns::sandboxes::withdraw(bridge).context("delete the DNS rules in Docker's containers")
 }
 
 fn failed(error: InstallError) -> ExitCode {

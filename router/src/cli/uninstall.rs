@@ -155,7 +155,6 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         }
         docker.remove(&network.id).await?;
         docker.remove_stand_ins(name, &[]).await?;
-        crate::dns::sandboxes::withdraw(&settings.bridge)?;
         Ok(true)
     })
 }

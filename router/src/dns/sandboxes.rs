@@ -33,9 +33,12 @@ const QUEUED: Duration = Duration::from_secs(1);
 /// # Errors
 /// The kernel refuses.
 pub fn withdraw(bridge: &str) -> anyhow::Result<()> {
-    // A container may end meanwhile.
-    for netns in sandbox::list()?.values().flat_map(|path| NetNs::open(path)) {
-        Nft::open_in(&netns)?.apply(&TableKind::Names.deletion(bridge))?;
+    // A container may end meanwhile. If this process may not enter it, neither has the router.
+    let all = sandbox::list()?
+        .into_values()
+        .flat_map(|path| NetNs::open(&path));
+    for mut nft in all.flat_map(|netns| Nft::open_in(&netns)) {
+        nft.apply(&TableKind::Names.deletion(bridge))?;
     }
     Ok(())
 }
