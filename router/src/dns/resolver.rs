@@ -240,7 +240,9 @@ impl Names {
     /// Records an ambiguous lookup.
     pub(super) fn fail(&self, name: &str, reason: &str) {
         let mut failed = self.failed.lock();
-        if failed.remove(name).is_some() || failed.len() < SHOWN {
+        // A client tries several spellings.
+        failed.retain(|known, (why, _)| known != name && why != reason);
+        if failed.len() < SHOWN {
             failed.insert(name.to_owned(), (reason.to_owned(), Instant::now()));
         }
     }
