@@ -454,10 +454,17 @@ impl Driver {
         let addresses = self.node.addresses();
         let view = |id| Some((id, sessions?.view(id, now)?));
         let peers = keys.into_iter().flat_map(Keys::peers);
+        let links = self.node.peer_links(now);
+        // An inherited link shows that its peer is not missing.
+        let up = links
+            .iter()
+            .filter(|link| link.state == mesh::links::LinkState::Up);
+        let up: std::collections::BTreeSet<_> = up.map(|link| &link.name).collect();
+        let awaited = mesh.awaited().filter(|peer| !up.contains(&peer.name));
         NodeView {
-            peers: mesh.peers(now),
+            peers: mesh.peers(now).into_iter().chain(awaited).collect(),
             targets: mesh.targets(now),
-            links: self.node.peer_links(now),
+            links,
             link_table: self.node.links().clone(),
             now,
             named: self.node.targets().clone(),

@@ -21,6 +21,7 @@ use crate::membership::peer::{Peer, Why};
 use crate::membership::roster::Applied;
 use crate::membership::{names, reports};
 use crate::noise::Fingerprint;
+use crate::{PeerState, PeerView};
 
 /// Unsigned entries with higher versions are forged. A node exceeds lower ones, and can do so
 /// again.
@@ -176,14 +177,8 @@ impl Mesh {
         for KnownNode { entry, idle } in std::mem::take(&mut self.core.config.known) {
             let id = entry.id;
             let idle = idle + self.core.config.timing.recall;
-            let is_missing = id != self.core.me() && self.core.roster.get(id).is_none();
-            let is_current = !entry.left && idle < self.core.config.timing.forget;
-            // A machine that lost its state has another identity and the same name.
-            let is_replaced = names::holder(&self.core, &entry.name, id).is_some();
             // The file may be damaged.
-            if is_missing
-                && is_current
-                && !is_replaced
+            if self.is_missing(&entry, idle)
                 && EncodedEntry::verify(entry.bytes()).is_ok()
                 && self.make_room(now)
             {
@@ -205,6 +200,39 @@ impl Mesh {
             };
             reports::update(&mut self.core, update);
         }
+    }
+
+    /// The members of before the restart that have neither appeared nor been recalled yet. In
+    /// Kubernetes, the targets stand for them.
+    pub fn awaited(&self) -> impl Iterator<Item = PeerView> {
+        let config = &self.core.config;
+        let known = config.known.iter().filter(|KnownNode { entry, idle }| {
+            config.stays_member && self.is_missing(entry, *idle)
+        });
+        known.map(|KnownNode { entry, idle }| PeerView {
+            name: entry.name.clone(),
+            id: entry.id,
+            endpoint: None,
+            control: entry.all_addresses().next(),
+            connected: false,
+            hops: None,
+            via: None,
+            state: PeerState::Connecting,
+            reason: None,
+            since: *idle,
+            mtu: Some(entry.mtu),
+            kernel_port: entry.kernel_port,
+            rtt: None,
+            version: Some(entry.software.clone()),
+        })
+    }
+
+    /// Whether a stored entry is of a member that the roster lacks.
+    fn is_missing(&self, entry: &Entry, idle: Duration) -> bool {
+        let is_known = entry.id == self.core.me() || self.core.roster.get(entry.id).is_some();
+        let is_current = !entry.left && idle < self.core.config.timing.forget;
+        // A machine that lost its state has another identity and the same name.
+        !is_known && is_current && names::holder(&self.core, &entry.name, entry.id).is_none()
     }
 
     /// The nodes of before the restart that have not been recalled yet.
