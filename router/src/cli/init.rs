@@ -74,7 +74,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                 match status.not_ready.is_empty() || is_member && !status.peers.is_empty() {
                     true => Ok(status.clone()),
                     false => Err(format!(
-                        "the router is not ready: {}",
+                        "the router is not ready: {}. If other hosts still run the network, use \
+                         weft join instead",
                         status.not_ready.join("; ")
                     )),
                 },

@@ -201,6 +201,12 @@ impl Join<'_> {
         let undone = if link.is_err() && before.node.left {
             client.leave().map(drop)
         } else if is_new && !(link.is_ok() && client.status().is_ok_and(is_found)) {
+            if link.is_ok() {
+                print_error(format_args!(
+                    "{} has not answered yet, and is not added as a target",
+                    self.target
+                ));
+            }
             client.forget_peers(&ForgetRequest { targets }).map(drop)
         } else {
             Ok(())
