@@ -67,6 +67,7 @@ fn stopped_node_is_a_member_until_it_is_removed() {
     assert_missed(&world);
     world.end_router(1, Signal::SIGTERM).unwrap();
     world.start_router_again(1, &[]).unwrap();
+    eventually("the router answers", || world.nodes[1].status().is_ok());
     assert!(peer(&world.nodes[1], "node1").is_some());
     assert_missed(&world);
     for command in [&["status", "--wait"][..], &["rmpeer", "node1"], &["test"]] {
