@@ -76,7 +76,7 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, services: KnownService
     tasks.keep(names);
 }
 
-/// What the host's files say.
+/// The host's search list and its other networks.
 struct Surroundings {
     search: Search,
     siblings: Vec<Network>,

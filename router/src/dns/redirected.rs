@@ -93,7 +93,7 @@ impl<'a> InContainers<'a> {
         }
     }
 
-    /// Those of the container with this address.
+    /// The hashes for the container with this address.
     pub(super) fn hashes(&self, address: IpAddr) -> BTreeSet<u32> {
         let client = self.names.listed(address);
         let mut hashes = self.common.clone();

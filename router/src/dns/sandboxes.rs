@@ -68,7 +68,9 @@ impl Handles {
                 systemctl restart {}",
                 self.settings.network.unit()
             ),
-            _ => format!("cannot serve DNS inside a container: {error:#}"),
+            _ => format!(
+                "cannot serve DNS in {name}: {error:#}. Restart its container (see lsns -t net)"
+            ),
         })
     }
 }

@@ -55,7 +55,8 @@ struct Served {
 }
 
 impl Entry {
-    /// Starts the servers. Until the first [`Self::keep`], a new table sends them all queries.
+    /// Starts the servers. A new table sends them all queries, until [`Self::keep`] finds an
+    /// address in the network.
     /// `is_older`: the sandbox was there before this router.
     pub(super) fn enter(
         handles: &Handles,
