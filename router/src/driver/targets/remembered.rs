@@ -11,7 +11,7 @@ use crate::shared::clock::since_1970;
 use crate::state::{StateDir, StateFile};
 
 /// What a node was at the last write. Only changes of this are written.
-type Summary = (PeerId, PeerName, Option<SocketAddr>, bool);
+type Summary = (PeerId, PeerName, [Option<SocketAddr>; 2], bool);
 
 /// The addresses and entries of other nodes, with their files.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ fn summary(nodes: &[KnownNode]) -> Vec<Summary> {
         (
             entry.id,
             entry.name.clone(),
-            entry.sleeve_seen,
+            [entry.all_addresses().next(), entry.sleeve_seen],
             *idle >= AWAY,
         )
     };
@@ -145,6 +145,23 @@ mod tests {
         config.signer = Some(signer);
         let mesh = Mesh::new(config, Duration::ZERO);
         Arc::clone(mesh.entries().next().unwrap())
+    }
+
+    /// The first entry of a node has no address yet.
+    #[test]
+    fn a_new_address_of_a_node_is_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateDir::new(dir.path());
+        let mut remembered = Remembered::load(&state);
+        for host in [None, Some(1), Some(2)] {
+            let mut changed = mesh::Entry::clone(&entry(1));
+            changed.addresses = Vec::from_iter(host.map(|host| ([10, 0, 0, host], 6783).into()));
+            let (entry, idle) = (EncodedEntry::new(changed), Duration::ZERO);
+            let nodes = [KnownNode { entry, idle }];
+            remembered.keep(Vec::new(), &nodes);
+            state.settle();
+            assert_eq!(Remembered::load(&state).nodes(), nodes);
+        }
     }
 
     #[test]
