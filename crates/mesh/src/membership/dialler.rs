@@ -457,10 +457,13 @@ impl Dialler {
         }
     }
 
-    /// A peer was removed: its targets are dialled by themselves again.
+    /// A peer was removed: its targets are dialled by themselves again. Those of a member that has
+    /// only stopped still stand for it.
     pub(crate) fn release_targets(&mut self, core: &mut Core, id: PeerId, now: Duration) {
+        let last = core.roster.entry(id).filter(|_| core.config.stays_member);
+        let has_stopped = last.is_some_and(|last| last.left && !last.permanent);
         for target in self.table.targets_of(id) {
-            if let Some(entry) = self.table.target_mut(&target) {
+            if let Some(entry) = self.table.target_mut(&target).filter(|_| !has_stopped) {
                 entry.peer = None;
             }
             let wait = core.rng.around(core.config.timing.retry);

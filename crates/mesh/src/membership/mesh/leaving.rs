@@ -20,6 +20,8 @@ impl Mesh {
         if self.core.has_left() {
             return;
         }
+        // Peers dial a stopped member at the addresses of its last entry.
+        let _ = self.own.publish(&mut self.core, now);
         let mut entry = Entry::clone(self.core.roster.own());
         entry.version = entry.version.saturating_add(1);
         (entry.left, entry.permanent) = (true, permanent);

@@ -139,6 +139,37 @@ fn a_stopped_member_loses_its_link_at_once_and_stays_listed() {
 }
 
 #[test]
+fn the_target_of_a_stopped_member_stands_for_it_and_is_dialled() {
+    let mut bench = Bench::new(&["seed.example"]);
+    bench.mesh.core.config.stays_member = true;
+    let (conn, target) = bench.next_dial(S(1)).unwrap();
+    let remote = address(9);
+    bench.input(Input::Dialled { conn, remote });
+    bench.join(conn, &node(9, 1));
+    let (mut stopped, mut member) = (entry(9, 1, &[5]), entry(9, 1, &[]));
+    (stopped.left, stopped.version, member.version) = (true, 101, 102);
+    bench.tell(conn, [stopped, member]);
+    let leaving = Refusal::new(RefusalCode::Leaving, "this node is leaving");
+    bench.say(conn, &Message::Refuse(leaving));
+    let state = bench.mesh.targets(bench.now)[0].state;
+    assert_eq!(state, TargetState::Peer(id(9)));
+    let mut dials = std::iter::from_fn(|| bench.next_dial(S(10))).take(3);
+    assert!(dials.any(|(_, dialled)| dialled == target));
+}
+
+#[test]
+fn the_last_entry_has_addresses_that_were_not_published_yet() {
+    let mut bench = Bench::new(&[]);
+    bench.mesh.core.config.stays_member = true;
+    let seen = Some(address(5));
+    let peer = bench.peer(&Hello { seen, ..node(9, 1) });
+    bench.messages(peer);
+    bench.input(Input::Stop);
+    let last = bench.entries(peer, S(1)).pop().unwrap();
+    assert_eq!(last.all_addresses().next(), seen);
+}
+
+#[test]
 fn only_a_member_that_stops_publishes_that_it_stays() {
     for (stays_member, input, expected) in [
         (true, Input::Stop, &[true, false][..]),
