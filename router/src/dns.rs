@@ -24,5 +24,6 @@ mod service;
 mod tests;
 mod transport;
 
-pub use directory::{Directory, View};
+pub use directory::Directory;
+use directory::View;
 pub use known_services::KnownServices;

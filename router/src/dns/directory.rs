@@ -41,7 +41,7 @@ pub struct Directory {
 
 /// What an answer depends on, besides the name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct View {
+pub(super) struct View {
     /// The client's Compose project.
     pub(super) project: Option<String>,
     namespace: String,
@@ -58,7 +58,7 @@ impl View {
     };
 
     /// The view of a container.
-    pub fn new(namespace: &str, labels: &Labels, addresses: &[IpAddr]) -> Self {
+    pub(super) fn new(namespace: &str, labels: &Labels, addresses: &[IpAddr]) -> Self {
         Self {
             project: labels.get(COMPOSE_PROJECT).cloned(),
             namespace: namespace.to_owned(),
