@@ -158,21 +158,6 @@ impl Docker {
         Ok(())
     }
 
-    /// The containers that are in a network with this name, or were when it was removed.
-    ///
-    /// # Errors
-    /// Docker refuses, or does not answer.
-    pub async fn members(&mut self, network: &str) -> Result<Vec<Listed>, DockerError> {
-        let filters = json!({ "network": [network] }).to_string();
-        let filters = percent_encoded(&filters);
-        let listed = self
-            .get(&format!("/containers/json?all=1&filters={filters}"))
-            .await?;
-        let mut listed: Vec<Listed> = listed.unwrap_or_default();
-        listed.retain(|container| container.network_id(network).is_some());
-        Ok(listed)
-    }
-
     /// All containers, running or not.
     ///
     /// # Errors

@@ -171,7 +171,8 @@ impl Follower {
             return Ok(true);
         }
         self.take_out(docker, stale, addresses).await?;
-        let members = docker.members(&network.name).await?;
+        let mut members = docker.containers().await?;
+        members.retain(|one| one.network_id(&network.name).is_some());
         let mut state = self.state.clone();
         let mut refused = None;
         for (id, chosen) in self.state.returning.clone() {
