@@ -14,6 +14,17 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The sorted IPv4 addresses of a name; none if it does not exist. Like a resolver, it asks again
 /// over TCP after a truncated reply.
 pub(crate) fn look_up(from: &NetNs, server: IpAddr, name: &str, tcp: bool) -> Result<Vec<IpAddr>> {
+    look_up_within(DEADLINE, from, server, name, tcp)
+}
+
+/// Like [`look_up`], for a query that may have to wait for the next router.
+pub(crate) fn look_up_within(
+    deadline: Duration,
+    from: &NetNs,
+    server: IpAddr,
+    name: &str,
+    tcp: bool,
+) -> Result<Vec<IpAddr>> {
     let mut query = Packet::new_query(7);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     let question = Question::new(Name::new(name)?, TYPE::A.into(), CLASS::IN.into(), false);
@@ -21,8 +32,8 @@ pub(crate) fn look_up(from: &NetNs, server: IpAddr, name: &str, tcp: bool) -> Re
     let (query, to) = (query.build_bytes_vec()?, SocketAddr::new(server, 53));
     let mut reply = vec![0; 512];
     if tcp {
-        let mut stream = from.run(|| TcpStream::connect_timeout(&to, DEADLINE))??;
-        stream.set_read_timeout(Some(DEADLINE))?;
+        let mut stream = from.run(|| TcpStream::connect_timeout(&to, deadline))??;
+        stream.set_read_timeout(Some(deadline))?;
         let mut len = u16::try_from(query.len())?.to_be_bytes();
         stream.write_all(&[&len, &query[..]].concat())?;
         stream.read_exact(&mut len)?;
@@ -34,7 +45,7 @@ pub(crate) fn look_up(from: &NetNs, server: IpAddr, name: &str, tcp: bool) -> Re
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let socket = from.run(|| UdpSocket::bind((any, 0)))??;
-        socket.set_read_timeout(Some(DEADLINE))?;
+        socket.set_read_timeout(Some(deadline))?;
         socket.connect(to)?;
         socket.send(&query)?;
         let len = socket.recv(&mut reply)?;
@@ -42,7 +53,7 @@ pub(crate) fn look_up(from: &NetNs, server: IpAddr, name: &str, tcp: bool) -> Re
     }
     let reply = Packet::parse(&reply)?;
     if reply.has_flags(PacketFlag::TRUNCATION) && !tcp {
-        return look_up(from, server, name, true);
+        return look_up_within(deadline, from, server, name, true);
     }
     let rcode = reply.rcode();
     let is_final = [RCODE::NoError, RCODE::NameError].contains(&rcode);

@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::dns::look_up;
+use lab::probe::PATIENCE;
+
+use crate::dns::{look_up, look_up_within};
 use crate::hosts::{Host, Lan};
 use crate::names::{EMBEDDED, NAS, finds, service};
 use crate::{check_during, pair};
@@ -41,7 +43,8 @@ fn neighbours_database_is_never_given() {
             .for_each(|host| host.hand_over("systemctl reload weft"))
     };
     check_during(reload, [false, true], |tcp| {
-        assert_eq!(look_up(&shop, EMBEDDED, "db", tcp).unwrap(), [shop_db]);
+        let found = look_up_within(PATIENCE, &shop, EMBEDDED, "db", tcp);
+        assert_eq!(found.unwrap(), [shop_db]);
     });
     here.run(
         "has() { (( 0x$(grep CapPrm /proc/$1/status | cut -f 2) >> 21 & 1 )); }

@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::iter::zip;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::OnceLock;
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -11,15 +12,17 @@ use control::{
     AttachRequest, AttachmentRef, Client, Failure, FlowQuery, FlowVerdict, Health, SurveyRequest,
 };
 use lab::inside::shell;
+use lab::world::Node;
+use nix::sys::signal::Signal;
 
 use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, wait};
-use crate::dns::look_up;
+use crate::dns::{look_up, look_up_within};
 use crate::probe::{Direction, Header, Probe, Seen, bridge_of};
 use crate::traffic::{TRAFFIC, Traffic, check_carrier};
 use crate::underlay::{Shape, UNDERLAYS, Underlay};
 use crate::values::{
-    Carrier, ENCRYPTION, EVENTS, Event, HOSTS, Host, PATHS, Path, SETTINGS, Settings, UPDATED,
-    all_events,
+    Carrier, ENCRYPTION, EVENTS, Event, HOSTS, Host, Keeps, PATHS, Path, SETTINGS, Settings,
+    UPDATED, all_events,
 };
 use crate::{flow, sizes};
 
@@ -103,6 +106,11 @@ impl Case {
 
     pub(crate) fn begins_encrypted(self) -> bool {
         self.path.carrier == Carrier::Encrypted && self.event.name != ENCRYPTION.name
+    }
+
+    /// Whether each router has a supervisor, and so can hand over.
+    pub(crate) const fn is_supervised(self) -> bool {
+        matches!(self.event.keeps, Keeps::Forwarded(_))
     }
 
     pub(crate) fn has_password(self) -> bool {
@@ -282,8 +290,8 @@ fn check_refusals(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// The client finds a container of the servers' node by name, over each family. This comes last,
-/// because named containers close the range to other machines.
+/// The client finds a container of the servers' node by name, over each family, also while its
+/// router is reloaded. This comes last, because named containers close the range to other machines.
 fn check_names(cluster: &Cluster) -> Result<()> {
     let router = Client::new(&cluster.world.nodes[SERVERS].layout.socket, PATIENCE);
     let attachment = AttachmentRef::new("named", "eth0");
@@ -296,12 +304,26 @@ fn check_names(cluster: &Cluster) -> Result<()> {
     };
     let expected = router.attach(&request)?.addresses[0].addr();
     let resolvers = ["198.51.100.53", "2001:db8:53::53"];
-    wait(|| {
+    let client = &cluster.client().netns;
+    let check = |ask: &dyn Fn(IpAddr) -> Result<Vec<IpAddr>>| {
         for resolver in cluster.families().map(|family| resolvers[family]) {
-            let found = look_up(&cluster.client().netns, resolver.parse()?, "db", false)?;
+            let found = ask(resolver.parse()?)?;
             ensure!(found == [expected], "{found:?} from {resolver}");
         }
         Ok(())
+    };
+    wait(|| check(&|resolver| look_up(client, resolver, "db", false)))?;
+    if !cluster.case.is_supervised() {
+        return Ok(());
+    }
+    thread::scope(|scope| {
+        let reload = scope.spawn(|| cluster.hand_over(CLIENTS, Node::router_pid, Signal::SIGUSR2));
+        while !reload.is_finished() {
+            check(&|resolver| look_up_within(PATIENCE, client, resolver, "db", false))
+                .context("during a reload")?;
+            thread::sleep(Duration::from_millis(10));
+        }
+        reload.join().expect("the reload does not panic")
     })
 }
 

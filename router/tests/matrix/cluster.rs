@@ -23,7 +23,7 @@ use nix::unistd::Pid;
 use crate::case::Case;
 use crate::line::Line;
 use crate::underlay::{Shape, switch};
-use crate::values::{Carrier, Keeps, OLD_PEER, UPDATE, old_executable};
+use crate::values::{Carrier, OLD_PEER, UPDATE, old_executable};
 
 /// The nodes, as indexes. The third one is also the relay.
 pub(crate) const THIRD: usize = 0;
@@ -85,7 +85,7 @@ impl Cluster {
             weft: weft.clone(),
             cni: None,
             detached: false,
-            supervised: matches!(case.event.keeps, Keeps::Forwarded(_)),
+            supervised: case.is_supervised(),
             policies: case.settings.guarded.then(policy).transpose()?,
             encrypted: case.has_password(),
             router_args: arguments(case, case.begins_encrypted()),
@@ -164,10 +164,33 @@ impl Cluster {
 
     /// Ends a router, starts it again after `away`, and waits for the path.
     pub(crate) fn restart(&mut self, node: usize, signal: Signal, away: Duration) -> Result<()> {
+        let is_current = status(&self.world.nodes[node])?.version == env!("CARGO_PKG_VERSION");
         self.world.end_router(node, signal)?;
+        if signal == Signal::SIGTERM && is_current {
+            wait(|| self.check_missed(node))?;
+        }
         thread::sleep(away);
         self.start(node)?;
         self.settle()
+    }
+
+    /// Checks that the others list a stopped node, and without a link.
+    fn check_missed(&self, node: usize) -> Result<()> {
+        let name = &self.world.nodes[node].layout.name;
+        let is_missed = |peer: &PeerStatus| peer.name == *name && !peer.state.is_open();
+        for other in self
+            .world
+            .nodes
+            .iter()
+            .filter(|one| one.layout.name != *name)
+        {
+            let peers = status(other)?.peers;
+            ensure!(
+                peers.iter().any(is_missed),
+                "{name} is not missed: {peers:?}"
+            );
+        }
+        Ok(())
     }
 
     /// Like [`Self::replace_router`], and waits for the path.

@@ -323,14 +323,15 @@ fn encryption(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The servers' node is rolled back to the last release, updated, and rolled back again.
+/// The servers' node is rolled back to the last release, updated, and rolled back again. Then the
+/// clients' router restarts beside it.
 fn last_release(cluster: &mut Cluster) -> Result<()> {
     let old = old_executable()?;
     for weft in [old.clone(), cluster.executables[SERVERS].clone(), old] {
         cluster.executables[SERVERS] = weft;
         cluster.restart(SERVERS, Signal::SIGTERM, Duration::ZERO)?;
     }
-    Ok(())
+    cluster.restart(CLIENTS, Signal::SIGTERM, Duration::ZERO)
 }
 
 fn update(cluster: &mut Cluster) -> Result<()> {

@@ -10,7 +10,7 @@ use mesh::SplitMix64;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 
 use crate::cluster::{PATIENCE, Stranger, cluster, eventually, supervised, udp};
-use crate::dns::look_up;
+use crate::dns::{look_up, look_up_within};
 use crate::handover::{reload, succeed};
 use crate::successor::Successor;
 
@@ -153,10 +153,11 @@ fn no_lookup_fails_while_routers_are_reloaded_or_replaced() {
     let resolver = Stranger::join(&world, 53);
     let router = Client::new(&world.nodes[1].layout.socket, PATIENCE);
     let db = attach(&router, 0, vec!["db".to_owned()]);
-    let ask = || look_up(&world.pods[0].netns, resolver.address.into(), "db", false);
+    let (client, resolver) = (&world.pods[0].netns, resolver.address.into());
     eventually("the name is known", || {
-        ask().is_ok_and(|found| found == [db])
+        look_up(client, resolver, "db", false).is_ok_and(|found| found == [db])
     });
+    let ask = || look_up_within(PATIENCE, client, resolver, "db", false);
     let (running, ended) = std::sync::mpsc::channel::<()>();
     let _successor = std::thread::scope(|scope| {
         scope.spawn(move || {
