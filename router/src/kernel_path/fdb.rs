@@ -2,7 +2,10 @@
 //!
 //! The kernel learns, moves and ages pods' addresses itself. The router adds two static entries for
 //! a peer: one leads answers to its router, and the all-zeros entry sends it the frames without an
-//! entry. It deletes learned entries that lead to no peer in use.
+//! entry. It deletes learned entries that lead to no admitted peer.
+//!
+//! A peer may use the path a moment before this node does. Then only the bridge's entries are
+//! deleted. The peer's next frame restores them, and the device drops frames for which it has none.
 //!
 //! It also deletes an entry whose remote has changed, because `vxlan_snoop` keeps the route that it
 //! has cached for the old remote. The router carries the frames until the device learns it again.
@@ -62,6 +65,8 @@ struct Learned {
     remote: IpAddr,
     /// Whether the bridge has the address on the device too. Otherwise it has moved or aged.
     is_current: bool,
+    /// Whether the bridge may have had the address first, while the device's table was full.
+    is_new: bool,
     /// Whether the entry has had another remote.
     has_moved: bool,
 }
@@ -140,6 +145,7 @@ impl Mirror {
                 let new = Learned {
                     remote,
                     is_current: false,
+                    is_new: true,
                     has_moved: false,
                 };
                 let learned = self.learned.entry(key).or_insert(new);
@@ -194,7 +200,9 @@ impl Mirror {
         let learned = self.learned.get(&(entry.index, entry.mac));
         let has_moved = learned.is_some_and(|learned| learned.has_moved);
         let is_astray = |remote| entry.is_static || has_moved || !is_used(entry.mac, remote);
-        self.devices.contains(&Some(entry.index)) && entry.remote.is_some_and(is_astray)
+        let current = learned.filter(|learned| learned.is_current);
+        let remote = entry.remote.or(current.map(|learned| learned.remote));
+        self.devices.contains(&Some(entry.index)) && remote.is_some_and(is_astray)
     }
 
     /// The MAC addresses that are behind a device, with their remotes.
@@ -278,18 +286,19 @@ impl Mirror {
             let peer = self.peers.get(&remote);
             // A virtual address may have moved to another peer.
             let same = peer.filter(|id| before.get(&remote).is_none_or(|old| old == *id));
-            let is_wanted =
-                same.is_some_and(|id| members.used.contains(id) || is_probing(*id, mac));
+            let is_used = same.is_some_and(|id| members.used.contains(id) || is_probing(*id, mac));
             let is_stranger = peer.is_none() && !guests.contains(&remote);
             self.counters.strangers += u64::from(is_stranger && !has_left);
-            if !is_wanted || learned.has_moved {
+            let delete = |at| FdbChange::Delete(FdbEntry::learned(index, mac, at));
+            let is_wrong = same.is_none() || learned.has_moved;
+            changes.extend(is_wrong.then(|| delete(Some(remote))));
+            if is_wrong || !is_used && (learned.is_current || learned.is_new) {
                 // The bridge floods further frames, and the router carries them.
-                let entries = [Some(remote), None].map(|at| FdbEntry::learned(index, mac, at));
-                changes.extend(entries.map(FdbChange::Delete));
-                learned.is_current = false;
+                changes.push(delete(None));
+                (learned.is_current, learned.is_new) = (false, false);
             }
             // A moved entry stays until the kernel confirms: deleting fails if it moves again.
-            is_wanted
+            same.is_some()
         });
         let mut flushed = Vec::new();
         if has_left && std::mem::take(&mut self.has_orphans) {

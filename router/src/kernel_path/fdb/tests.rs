@@ -107,7 +107,7 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn the_device_only_leads_to_peers_in_use(events in prop::collection::vec(event(), 0..60)) {
+    fn the_bridge_only_leads_to_peers_in_use(events in prop::collection::vec(event(), 0..60)) {
         let (mut kernel, mut mirror) = (Kernel::default(), Mirror::default());
         let mut wanted = Members::default();
         mirror.load(DEVICES, Vec::new());
@@ -136,6 +136,7 @@ proptest! {
                 }
             }
             let used: BTreeSet<_> = wanted.in_use().map(|(_, place)| place.router.ip()).collect();
+            let admitted = wanted.by_source();
             for _ in 0..2 {
                 for change in std::mem::take(&mut kernel.notifications) {
                     mirror.follow(change);
@@ -143,7 +144,14 @@ proptest! {
                 }
                 if std::mem::take(&mut is_dirty) {
                     let plan = mirror.plan(&wanted, &BTreeSet::new());
+                    let needed = kernel.learned().filter(|entry| {
+                        let remote = entry.remote.unwrap();
+                        admitted.contains_key(&remote) && kernel.cached[&entry.mac] == remote
+                    });
+                    let needed: Vec<_> = needed.copied().collect();
                     plan.changes.into_iter().for_each(|change| kernel.change(change));
+                    // The peer's frames may lead the bridge back to the device at any step.
+                    prop_assert!(needed.iter().all(|entry| kernel.entries.contains(entry)));
                     for mac in kernel.switched().into_keys().filter(|_| !plan.flushed.is_empty()) {
                         kernel.change(FdbChange::Delete(FdbEntry::learned(DEVICE, mac, None)));
                     }
@@ -153,9 +161,10 @@ proptest! {
             prop_assert_eq!(&floods.filter_map(|entry| entry.remote).collect::<BTreeSet<_>>(), &used);
             let answers = kernel.entries.iter().filter(|entry| entry.port.is_some());
             prop_assert_eq!(answers.count(), wanted.admitted.len());
-            prop_assert!(kernel.learned().all(|entry| used.contains(&entry.remote.unwrap())));
+            prop_assert!(kernel.learned().all(|entry| admitted.contains_key(&entry.remote.unwrap())));
             prop_assert!(kernel.learned().all(|entry| entry.remote == Some(kernel.cached[&entry.mac])));
             let switched = kernel.switched();
+            prop_assert!(switched.values().flatten().all(|remote| used.contains(remote)));
             prop_assert!(mirror.current().all(|(mac, remote)| switched[&mac] == Some(remote)));
             // Frames without an entry in the device would miss the peer that has left.
             if !before.used.is_subset(&wanted.used) {
