@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use control::Ranges;
 use hostnet::nft::Nft;
 use hostnet::{NetNs, Netlink, NetlinkError, Resource};
 use ipnet::IpNet;
@@ -15,6 +14,7 @@ use socket2::Socket;
 use super::known_services::is_short_id;
 use super::resolver::Client;
 use crate::handover::{Supervisor, namespaces};
+use crate::settings::Settings;
 use crate::shared::Shared;
 
 /// The table of mounts. Each change wakes those who poll it (proc_pid_mounts(5)).
@@ -42,7 +42,8 @@ pub(super) fn list() -> io::Result<BTreeMap<String, PathBuf>> {
 pub(super) struct Sandbox {
     netns: NetNs,
     supervisor: Option<Supervisor>,
-    ranges: Ranges,
+    /// The subnets in which containers of the network have their addresses.
+    subnets: Vec<IpNet>,
     netlink: Shared<Netlink>,
     /// The container's addresses at the last reading.
     addresses: Shared<Vec<IpNet>>,
@@ -53,7 +54,7 @@ impl Sandbox {
     pub(super) fn open(
         path: &Path,
         supervisor: Option<Supervisor>,
-        ranges: Ranges,
+        settings: &Settings,
     ) -> anyhow::Result<(Self, Nft)> {
         let netns = NetNs::open(path)?;
         let wanted = [Resource::Netlink, Resource::Nft];
@@ -61,7 +62,7 @@ impl Sandbox {
         let sandbox = Self {
             netns,
             supervisor,
-            ranges,
+            subnets: Vec::from_iter(settings.ranges.networks().chain(settings.default_subnet)),
             netlink: Shared::new(Netlink::from_socket(netlink)?),
             addresses: Shared::default(),
         };
@@ -88,7 +89,7 @@ impl Sandbox {
 
     /// The prefix length tells the network from a VPN or a nested cluster that overlaps it.
     fn is_in_network(&self, address: &IpNet) -> bool {
-        self.ranges.networks().any(|range| range == address.trunc())
+        self.subnets.contains(&address.trunc())
     }
 
     /// The container's address in the network. The kernel lists added addresses after it.

@@ -65,6 +65,18 @@ fn neighbours_database_is_never_given() {
     }
 }
 
+/// Containers then have a longer prefix than the range.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn containers_in_a_default_subnet_are_served() {
+    let lan = Lan::new();
+    let [here, there] = &pair(&lan, "ipam_default_subnet = \"10.33.0.0/16\"");
+    let shop_db = start(there, "shop", "db");
+    start(here, "blog", "db");
+    start(here, "shop", "web");
+    finds(&here.netns("shop-web-1"), EMBEDDED, "db", false, &[shop_db]);
+}
+
 /// The database has stopped before this host has joined, or has not been created yet.
 #[test]
 #[ignore = "needs a Docker host: .ci/full"]

@@ -64,8 +64,7 @@ impl Entry {
         path: &Path,
         is_older: bool,
     ) -> anyhow::Result<Self> {
-        let (sandbox, nft) =
-            Sandbox::open(path, handles.supervisor.clone(), handles.settings.ranges)?;
+        let (sandbox, nft) = Sandbox::open(path, handles.supervisor.clone(), &handles.settings)?;
         let mut table = NamesTable::new(&handles.settings.bridge, nft);
         let mut entry = Self {
             name: name.to_owned(),
