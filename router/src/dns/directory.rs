@@ -263,7 +263,8 @@ impl Directory {
             pods.retain(is_own);
         } else {
             let is_reserved = self.belongs_to(name, NO_PROJECT);
-            pods.retain(|pod| !is_reserved || project(pod).is_none());
+            let is_named = |pod: &Pod| pod.name.eq_ignore_ascii_case(name);
+            pods.retain(|pod| !is_reserved || project(pod).is_none() || is_named(pod));
             prefer(&mut pods, |pod| project(pod).is_none());
             prefer(&mut pods, |pod| pod.namespace == view.namespace);
         }

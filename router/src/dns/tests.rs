@@ -199,6 +199,20 @@ fn a_stopped_service_is_not_replaced_by_a_stranger() {
 }
 
 #[test]
+fn a_container_name_follows_its_move_from_docker_run_to_compose() {
+    let proxy = container(Some("edge"), "proxy", "a", 1);
+    let mut new = container(Some("charts"), "app", "b", 2);
+    (Arc::make_mut(&mut new.pod).name, new.names[0]) = ("wiki".to_owned(), "wiki".to_owned());
+    let all = [proxy, new, container(None, "wiki", "a", 3)];
+    for (running, expected) in [(3, &all[2]), (2, &all[1])] {
+        for view in [all[0].view(), View::HOST] {
+            let found = after_stops("a", &all, running).look_up("wiki.weft.internal", &view);
+            assert_eq!(found, addresses([expected]));
+        }
+    }
+}
+
+#[test]
 fn an_answer_has_the_addresses_that_the_client_reaches() {
     let mut all =
         [("a", 1), ("b", 2), ("c", 3)].map(|(node, last)| container(None, "db", node, last));
