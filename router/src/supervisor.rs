@@ -124,13 +124,14 @@ impl Held {
                 (self.listener, self.has_started) = (descriptors.pop().map(Into::into), true);
             }
             Some(Message::Sockets) => self.sockets = descriptors.pop(),
-            Some(Message::Fallback) => self.fallback = descriptors,
             Some(Message::Failed) => self.has_failed = true,
             Some(Message::Alive) => self.alive = Some(Instant::now()),
             // The router reports a failure.
             Some(Message::Open) => drop(namespaces::answer(descriptors)),
             Some(Message::Passed) => self.has_passed = true,
-            Some(Message::Replace | Message::Router | Message::Return) | None => {}
+            // A router must not choose what runs with this process's capabilities.
+            Some(Message::Fallback | Message::Replace | Message::Router | Message::Return)
+            | None => {}
         }
     }
 }

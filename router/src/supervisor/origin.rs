@@ -72,6 +72,7 @@ impl Origin {
             match message {
                 Some(Message::Router) => router = <[OwnedFd; 2]>::try_from(descriptors).ok(),
                 Some(Message::Return) => returned = <[OwnedFd; 4]>::try_from(descriptors).ok(),
+                Some(Message::Fallback) => held.fallback = descriptors,
                 message => held.take(message, descriptors),
             }
         }
