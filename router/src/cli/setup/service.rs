@@ -12,6 +12,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use super::Setup;
 use crate::cli::uninstall::{is_enabled, is_run_by_systemd};
+use crate::handover::namespaces;
 use crate::settings;
 
 /// What runs the router.
@@ -46,6 +47,8 @@ impl Service {
             Self::Unit(unit) => drop(systemctl(&["start", unit])?),
             Self::Foreign => {}
             Self::Trial(network, running) => {
+                // The router inherits this, because it has no supervisor.
+                namespaces::drop_capability().context("drop CAP_SYS_ADMIN")?;
                 let log = File::from(memfd_create("log", MFdFlags::MFD_CLOEXEC)?);
                 let child = Command::new(std::env::current_exe()?)
                     .args(["run", "--exit-with-stdin", "--network", network.as_str()])
