@@ -5,7 +5,8 @@
 //! entry. It deletes learned entries that lead to no admitted peer.
 //!
 //! A peer may use the path a moment before this node does. Then only the bridge's entries are
-//! deleted. The peer's next frame restores them, and the device drops frames for which it has none.
+//! deleted. The peer's next frame restores them, and without its own entry the device would send
+//! the replies only to the peers in use.
 //!
 //! It also deletes an entry whose remote has changed, because `vxlan_snoop` keeps the route that it
 //! has cached for the old remote. The router carries the frames until the device learns it again.

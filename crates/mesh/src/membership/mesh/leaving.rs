@@ -28,8 +28,8 @@ impl Mesh {
         let entry = EncodedEntry::sign(entry, self.core.config.signer.as_mut());
         let bytes = entry.bytes().to_vec();
         let mut updates = vec![EntryUpdate { idle: 0, bytes }];
-        // The first entry ends the links at once. Peers of any release store and gossip the second
-        // like that of a node without power.
+        // The first entry ends the neighbours' links at once. Peers of any release store and gossip
+        // the second like that of a node without power.
         if !permanent && self.core.config.stays_member {
             let mut member = Entry::clone(&entry);
             (member.version, member.left) = (entry.version.saturating_add(1), false);
