@@ -4,6 +4,7 @@
 //! all nodes form the roster. Control connections carry entries and gossip.
 
 mod backoff;
+mod census;
 mod choice;
 mod condition;
 mod config;
@@ -39,6 +40,7 @@ mod target;
 mod transport;
 
 pub use backoff::Backoff;
+pub use census::Census;
 pub use choice::FULL_MESH;
 pub use condition::Condition;
 pub use config::{Config, KnownNode, Limits, Timing};

@@ -1,5 +1,6 @@
 //! Tests of one mesh with scripted peers. The crate `sim` simulates whole clusters.
 
+mod census;
 mod dialling;
 mod entries;
 mod handshake;
