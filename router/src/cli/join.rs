@@ -1,5 +1,7 @@
 //! `weft join`: adds this host to a network, and checks that packets pass.
 
+mod members;
+
 use std::io::{self, IsTerminal as _, Read as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
@@ -115,7 +117,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     }
     setup.validate()?;
     if !is_member {
-        await_port(&target, &token.settings, args.timeout)?;
+        await_host(&target, &setup, args.timeout)
+            .map_err(|error| anyhow!("{error:#}\nThis host is as it was."))?;
     }
     let join = Join {
         setup: &setup,
@@ -135,35 +138,45 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     })
 }
 
-/// Waits for the other host's mesh port, before anything changes here.
-fn await_port(target: &Endpoint, settings: &Settings, timeout: Duration) -> anyhow::Result<()> {
+/// Waits until the other host would accept this one, before anything changes here.
+fn await_host(target: &Endpoint, setup: &Setup, timeout: Duration) -> anyhow::Result<()> {
     let (started, mut has_told) = (Instant::now(), false);
     let Endpoint { host, port } = target;
     loop {
-        let error = match (host.as_str(), *port).to_socket_addrs() {
-            Err(error) => anyhow!("cannot resolve {host}: {error}: use the host's IP address"),
-            Ok(addresses) => {
-                let mut why = String::new();
-                for address in addresses {
-                    match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-                        Ok(_) => return Ok(()),
-                        Err(error) => why = error.kind().to_string(),
-                    }
-                }
-                anyhow!(closed_port(target, settings, &why))
-            }
+        let (error, awaited) = match dial(target, &setup.settings) {
+            Ok(stream) => match members::check(&stream, host, setup)? {
+                Ok(()) => return Ok(()),
+                Err(why) => (why, format!("the removal of {}", setup.settings.name)),
+            },
+            Err(_) if nix::unistd::gethostname()?.eq_ignore_ascii_case(host) => bail!(
+                "{host} is this host's own name: use the other host's IP address, and --name if it \
+                 has the same name"
+            ),
+            Err(why) => (why, format!("TCP {port}")),
         };
-        if started.elapsed() >= timeout {
-            bail!("{error}\nThis host is as it was.");
-        }
+        ensure!(started.elapsed() < timeout, error);
         if !std::mem::replace(&mut has_told, true) {
             let timeout = humantime::format_duration(timeout);
             print_error(format_args!(
-                "waiting up to {timeout} for TCP {port} on {host}"
+                "waiting up to {timeout} for {awaited} on {host}"
             ));
         }
         sleep(Duration::from_millis(500));
     }
+}
+
+fn dial(target: &Endpoint, settings: &Settings) -> Progress<TcpStream> {
+    let (host, mut why) = (target.host.as_str(), String::new());
+    let addresses = (host, target.port)
+        .to_socket_addrs()
+        .map_err(|error| format!("cannot resolve {host}: {error}: use the host's IP address"))?;
+    for address in addresses {
+        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => why = error.kind().to_string(),
+        }
+    }
+    Err(closed_port(target, settings, &why))
 }
 
 fn closed_port(Endpoint { host, port }: &Endpoint, settings: &Settings, why: &str) -> String {
@@ -172,6 +185,11 @@ fn closed_port(Endpoint { host, port }: &Endpoint, settings: &Settings, why: &st
          firewall on the way blocks the port. To open it on {host}, run one of:\n{}",
         firewall_commands(settings, *port)
     )
+}
+
+fn wrong_token(host: &str, settings: &Settings) -> String {
+    let flag = settings.network.flag();
+    format!("wrong token for {host}: run weft token{flag} there")
 }
 
 fn has_peer(status: &Status) -> bool {
@@ -203,7 +221,7 @@ impl Join<'_> {
         } else if is_new && !(link.is_ok() && client.status().is_ok_and(is_found)) {
             if link.is_ok() {
                 print_error(format_args!(
-                    "{} has not answered yet, and is not added as a target",
+                    "{} is not added as a target, because no other member has answered there",
                     self.target
                 ));
             }
@@ -252,8 +270,7 @@ impl Join<'_> {
                 target.is_none_or(|target| target.state != TargetState::Myself),
                 "{host} is this host: run weft join on the other hosts"
             );
-            let flag = settings.network.flag();
-            let wrong = format!("wrong token for {host}: run weft token{flag} there ({why})");
+            let wrong = format!("{} ({why})", wrong_token(host, settings));
             ensure!(condition(Trouble::PasswordRefused).is_none(), wrong);
             let refusals = [
                 Trouble::NotAllowed,

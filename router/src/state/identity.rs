@@ -123,7 +123,7 @@ impl Identity {
         Ok(identity)
     }
 
-    fn generate() -> Result<Self, IdentityError> {
+    pub(crate) fn generate() -> Result<Self, IdentityError> {
         let params = NOISE
             .parse()
             .map_err(|_| IdentityError::Generate("the handshake is not supported"))?;

@@ -64,6 +64,30 @@ fn hosts_without_systemd_join_a_named_network() {
     "#);
 }
 
+/// The second machine loses its state twice. With another address, it could be a third one.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn name_of_a_stopped_member_is_only_given_to_its_reinstallation() {
+    run(r#"
+        weft 1 init >said; weft 1 run 2>log &
+        echo another-password >2/etc/weft/password; wrong=$(weft 2 token)
+        wipe() { rm -rf 2/etc/weft/* 2/lib/*; }
+        wipe; join="weft 2 join --timeout 60s 192.0.2.1"; token=$(weft 1 token)
+        fails 'wrong token' $join $wrong
+        fails 'name host1 is in use by \(192.0.2.1\|another host\)' $join $token --name host1
+        $join $token; wipe; $join $token; wipe
+
+        ip -n 2 address flush eth0; ip -n 2 address add 192.0.2.3/24 dev eth0
+        # The time is in whole seconds.
+        sleep 2
+        fails 'host2 is in use by 192.0.2.2.*weft rmpeer host2' ${join/60s/0s} $token
+        [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
+        weft 1 status peers >peers; grep host2 peers; if grep weft-join peers; then false; fi
+        weft 1 rmpeer host2
+        $join $token
+    "#);
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn refusals_name_their_cause_and_change_nothing() {
