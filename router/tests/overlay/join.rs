@@ -69,10 +69,10 @@ fn hosts_without_systemd_join_a_named_network() {
 #[ignore = "needs namespaces: .ci/run"]
 fn name_of_a_stopped_member_is_only_given_to_its_reinstallation() {
     run(r#"
-        weft 1 init >said; weft 1 run 2>log &
+        weft 1 init >said; token=$(weft 1 token); weft 1 run 2>log &
         echo another-password >2/etc/weft/password; wrong=$(weft 2 token)
         wipe() { rm -rf 2/etc/weft/* 2/lib/*; }
-        wipe; join="weft 2 join --timeout 60s 192.0.2.1"; token=$(weft 1 token)
+        wipe; join="weft 2 join --timeout 60s 192.0.2.1"
         fails 'wrong token' $join $wrong
         fails 'name host1 is in use by \(192.0.2.1\|another host\)' $join $token --name host1
         $join $token; wipe; $join $token; wipe
