@@ -146,7 +146,10 @@ fn await_host(target: &Endpoint, setup: &Setup, timeout: Duration) -> anyhow::Re
         let (error, awaited) = match dial(target, &setup.settings) {
             Ok(stream) => match members::check(&stream, host, setup)? {
                 Ok(()) => return Ok(()),
-                Err(why) => (why, format!("the removal of {}", setup.settings.name)),
+                Err(why) => (
+                    why,
+                    format!("the release of the name {}", setup.settings.name),
+                ),
             },
             Err(_) if nix::unistd::gethostname()?.eq_ignore_ascii_case(host) => bail!(
                 "{host} is this host's own name: use the other host's IP address, and --name if it \

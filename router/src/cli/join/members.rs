@@ -38,13 +38,21 @@ pub(super) fn check(stream: &TcpStream, host: &str, setup: &Setup) -> anyhow::Re
     });
     let end = Instant::now() + DEADLINE;
     let read = secure(stream, channel, end).and_then(|keys| ask(stream, keys, &mut census, end));
-    if let Some(error) = read
-        .err()
-        .and_then(|error| error.downcast::<ChannelError>().ok())
-    {
+    if let Err(error) = read {
         // A router without a password may be about to get one.
-        let is_wrong = error.is_other_password() && error != ChannelError::PeerIsPlain;
-        ensure!(!is_wrong, super::wrong_token(host, settings));
+        let is_wrong =
+            |error: &ChannelError| error.is_other_password() && *error != ChannelError::PeerIsPlain;
+        ensure!(
+            !error.downcast_ref().is_some_and(is_wrong),
+            super::wrong_token(host, settings)
+        );
+        // A refusal comes at once. Otherwise a namesake may be in the missing part of the list.
+        if Instant::now() >= end || census.members().next().is_some() {
+            return Ok(Err(format!(
+                "cannot read the network's members from {host}: {error:#}. Check weft status \
+                 there, or join through another member"
+            )));
+        }
     }
     let own = hostnet::Netlink::open()?.global_addresses(None)?;
     let is_elsewhere = |member: &&KnownNode| {
