@@ -174,6 +174,7 @@ pub fn start(
     let (opened, opening) = oneshot::channel();
     let (owned_blocks_sender, owned_blocks) = watch::channel(OwnedBlocks::new());
     let (block_sender, blocks) = watch::channel(Vec::new());
+    let (revision_sender, revision) = watch::channel(0);
     let mut node = Node::start(config, Duration::ZERO)?;
     if let Some(inventory) = &outlets.inventory {
         let saved = inventory.snapshot();
@@ -210,6 +211,7 @@ pub fn start(
         opened: Some(opened),
         owned_blocks: owned_blocks_sender,
         blocks: block_sender,
+        revision: revision_sender,
         outlets,
         gossip_dropped: 0,
         lateness: Lateness::default(),
@@ -231,6 +233,7 @@ pub fn start(
         started,
         owned_blocks,
         blocks,
+        revision,
         manual_removal: Default::default(),
     };
     Ok((handle, Opening(opening)))
@@ -270,6 +273,7 @@ struct Driver {
     opened: Option<oneshot::Sender<Result<(), RequestError>>>,
     owned_blocks: watch::Sender<OwnedBlocks>,
     blocks: watch::Sender<Vec<NodeBlock>>,
+    revision: watch::Sender<u64>,
     outlets: Outlets,
     gossip_dropped: u64,
     lateness: Lateness,
@@ -534,6 +538,9 @@ impl Driver {
         let now = self.now();
         self.unpublished
             .publish(&self.node, &self.outlets.forwarder, now);
+        let latest = self.node.revisions().latest();
+        self.revision
+            .send_if_modified(|known| std::mem::replace(known, latest) != latest);
         writers
     }
 

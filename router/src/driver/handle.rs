@@ -56,6 +56,8 @@ pub struct NodeHandle {
     pub(super) started: Instant,
     pub(super) owned_blocks: watch::Receiver<OwnedBlocks>,
     pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
+    /// The number of the last change of a peer.
+    pub(super) revision: watch::Receiver<u64>,
     /// `weft rmpeer` has run, and the cluster's record does not say so yet.
     pub(super) manual_removal: Arc<AtomicBool>,
 }

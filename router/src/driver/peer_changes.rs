@@ -83,6 +83,15 @@ impl PeerChanges {
         is_due
     }
 
+    /// Returns when a peer has changed, and a task that stores all peers has gathered the changes.
+    pub(crate) async fn gathered(&self, node: &NodeHandle) {
+        let mut latest = node.revision.clone();
+        if latest.wait_for(|at| *at > self.revision).await.is_err() {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(self.pace * PAUSES_FOR_RECORDS).await;
+    }
+
     async fn ask(&mut self, node: &NodeHandle) -> Option<(u64, Option<BTreeSet<PeerId>>)> {
         let seen = self.revision;
         let read = node.read(move |node, _| {

@@ -34,6 +34,12 @@ pub(super) struct PeerRecord(pub(super) Arc<Targets>, pub(super) PeerChanges);
 impl Reconciler for PeerRecord {
     const NAME: &str = "the record of peers";
 
+    /// After a crash, this node misses only the members that it has stored.
+    async fn woken(&mut self) {
+        let Self(targets, changes) = self;
+        changes.gathered(&targets.node).await;
+    }
+
     async fn run(&mut self) -> Findings {
         let Self(targets, changes) = self;
         if changes.are_due(&targets.node, false).await {

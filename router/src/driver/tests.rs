@@ -79,6 +79,7 @@ pub(crate) fn stuck_node() -> NodeHandle {
         started: std::time::Instant::now(),
         owned_blocks: watch::channel(Vec::new()).1,
         blocks: watch::channel(Vec::new()).1,
+        revision: watch::channel(0).1,
         manual_removal: Default::default(),
     }
 }

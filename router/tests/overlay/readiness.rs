@@ -71,8 +71,9 @@ fn node_without_links_is_not_ready_but_accepts_pods() {
     eventually("the plugin is installed", || {
         dir.path().join("10-weft.conflist").is_file()
     });
-    eventually("the node is not ready", || {
-        readyz(&world.nodes[0]).1.contains("no link to another")
+    eventually("the node knows its peer, and is not ready", || {
+        let node = &world.nodes[0];
+        readyz(node).1.contains("no link to another") && !node.status().unwrap().peers.is_empty()
     });
 
     // If the other node is down, this one is not at fault. It is ready, but not healthy.

@@ -13,8 +13,8 @@ use crate::driver::underlay::UnderlayMonitor;
 use crate::handover::{Kit, Owner};
 use crate::host::tests::machine::{Machine, on_machine, pass};
 use crate::host::tests::shell;
-use crate::reconcile::Ended;
 use crate::reconcile::tests::{Bench, held};
+use crate::reconcile::{Ended, Reconciler as _};
 use crate::settings::Endpoint;
 
 #[test]
@@ -178,6 +178,25 @@ async fn peers_are_saved_for_the_next_start() {
     assert!(saved.addresses().contains(&a.address()), "{saved:?}");
     let names = saved.nodes().into_iter().map(|node| node.entry.id);
     assert_eq!(names.collect::<Vec<_>>(), [id(1)]);
+}
+
+/// The record runs only when it is woken, never at its interval.
+#[tokio::test]
+async fn each_new_member_is_saved_without_delay() {
+    let (dir, first) = (tempfile::tempdir().unwrap(), Running::start(1, &[]));
+    let (state, address) = (StateDir::new(dir.path()), first.address());
+    let remembered = Remembered::load(&state);
+    let targets = Targets::new(remembered, 1, first.handle, first.conditions, false);
+    let mut record = targets::PeerRecord(Arc::new(targets), Default::default());
+    let mut members = Vec::new();
+    for number in 2..6 {
+        members.push(Running::start(number, &[address]));
+        while Remembered::load(&state).nodes().len() < members.len() {
+            timeout(lab::probe::PATIENCE, record.woken()).await.unwrap();
+            record.run().await.unwrap();
+            state.flush(lab::probe::PATIENCE).await.unwrap();
+        }
+    }
 }
 
 #[test]
