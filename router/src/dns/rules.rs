@@ -71,14 +71,15 @@ pub(super) enum Lease {
     Containers = 1,
     /// Those of other pods and the host's programs, after a truncated reply.
     Truncated = 2,
-    /// Those of containers and Docker, until the next router has started.
+    /// Prolongs that of containers. The next router's first renewal shortens it again.
     Handover = 3,
 }
 
 impl Lease {
     pub(super) const RENEWAL: Duration = Duration::from_millis(500);
     const ALL: [Self; 3] = [Self::Containers, Self::Truncated, Self::Handover];
-    const OF_CONTAINERS: [Self; 2] = [Self::Containers, Self::Handover];
+    /// Those with a set of their own.
+    const SETS: [Self; 2] = [Self::Containers, Self::Truncated];
 
     const fn duration(self) -> Duration {
         match self {
@@ -89,9 +90,8 @@ impl Lease {
 
     fn name(self) -> String {
         match self {
-            Self::Containers => "serving",
+            Self::Containers | Self::Handover => "serving",
             Self::Truncated => "truncated",
-            Self::Handover => "handover",
         }
         .to_owned()
     }
@@ -109,7 +109,7 @@ impl Lease {
             load(Base::Transport, 8, 1),
             is(&[self as u8]),
             Expr::Meta(Meta::PacketType),
-            Expr::Remember(self.name()),
+            Expr::Remember(self.name(), Some(self.duration())),
             Expr::Verdict(Verdict::Drop),
         ];
         rule([is_own(), to_port(UDP, port), renew].concat())
@@ -190,7 +190,7 @@ impl NameRules {
         });
         let mut sets = vec![set(NAMES, &[Field::Hash], elements(hashes))];
         sets.extend(members);
-        sets.extend(Lease::ALL.map(Lease::set));
+        sets.extend(Lease::SETS.map(Lease::set));
         let counters = AROUND_FIREWALL.into_iter();
         let counters = counters.flat_map(|(place, _)| [UDP, TCP].map(|one| counter(place, one)));
         Table {
@@ -246,9 +246,7 @@ impl NameRules {
         let connections = self.leaving().flat_map(|(family, leaving)| {
             let member_by = |bridge| [bridge, is_member(family)].concat();
             let members = [self.by_bridge(), by_others.clone()].map(member_by);
-            let from = members
-                .into_iter()
-                .flat_map(|from| Lease::OF_CONTAINERS.map(|lease| (from.clone(), lease)));
+            let from = members.into_iter().map(|from| (from, Lease::Containers));
             let from = from.chain([(self.by_bridge(), Lease::Truncated)]);
             from.map(move |(from, lease)| [leaving.clone(), from, lease.connections()].concat())
         });
@@ -262,7 +260,7 @@ impl NameRules {
         for asker in self.of_docker() {
             let queries = [is_taken(self.port)]
                 .into_iter()
-                .chain(Lease::ALL.map(Lease::connections));
+                .chain(Lease::SETS.map(Lease::connections));
             rules.extend(queries.map(|query| to_bridge([query, asker.clone()].concat())));
         }
         let redirect = vec![constant(&self.port.to_be_bytes()), Expr::Redirect];

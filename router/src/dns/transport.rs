@@ -76,3 +76,49 @@ pub(super) fn write_framed(mut stream: &TcpStream, message: &[u8]) -> Option<()>
     let len = u16::try_from(message.len()).ok()?.to_be_bytes();
     stream.write_all(&[&len, message].concat()).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use hostnet::nft::Nft;
+
+    use super::*;
+    use crate::dns::keeper::NamesTable;
+    use crate::dns::rules::SandboxRules;
+    use crate::host::tests::{in_namespace, shell};
+
+    /// Otherwise a stop soon after a reload leaves connections redirected to a closed port.
+    #[test]
+    #[ignore = "needs namespaces: .ci/test"]
+    fn the_last_renewal_decides_when_a_lease_ends() {
+        in_namespace("leases", || {
+            shell("ip link set lo up");
+            let rules = SandboxRules {
+                bridge: "weft".to_owned(),
+                domain: "weft.internal".to_owned(),
+                udp: 5353,
+                tcp: 5353,
+                takes_all: true,
+            };
+            let mut table = NamesTable::new("weft", Nft::open().unwrap());
+            let whole = |rules: &SandboxRules, _: &_| rules.table(std::iter::empty());
+            table
+                .keep(Some(rules), true, Default::default, whole)
+                .unwrap();
+            let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
+            let leases = Leases::new(socket, 5353).unwrap();
+            let is_long = || {
+                let listed = shell("nft --numeric-time list table inet weft_names");
+                let mut left = listed.split("expires ").skip(1);
+                left.any(|time| !time.starts_with("1s") && !time.starts_with("0s"))
+            };
+            for _ in 0..3 {
+                lab::probe::eventually("a handover prolongs it", || {
+                    leases.renew(Lease::Handover);
+                    is_long()
+                });
+                leases.renew(Lease::Containers);
+                assert!(!is_long());
+            }
+        });
+    }
+}

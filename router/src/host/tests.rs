@@ -24,7 +24,7 @@ pub(crate) fn settings(line: &[&str]) -> Settings {
 }
 
 /// Runs a test in a new network namespace and removes it afterwards.
-pub(super) fn in_namespace(name: &str, test: impl FnOnce() + Send) {
+pub(crate) fn in_namespace(name: &str, test: impl FnOnce() + Send) {
     struct Remove(String);
     impl Drop for Remove {
         fn drop(&mut self) {

@@ -235,7 +235,7 @@ impl RuleSettings {
     pub(super) fn floods(&self) -> (Set, [Chain; 2]) {
         let to = |port: &str| vec![Expr::Meta(Meta::OutName), is(&padded(port))];
         let key = || Expr::Meta(Meta::PacketType);
-        let remember = vec![key(), Expr::Remember(FLOODED.to_owned()), accept()];
+        let remember = vec![key(), Expr::Remember(FLOODED.to_owned(), None), accept()];
         let mut rules = vec![rule([to(&self.tap), remember].concat())];
         rules.extend(self.devices().map(|device| {
             let drop = Expr::Verdict(Verdict::Drop);

@@ -161,7 +161,7 @@ fn encode_set(table: &TableRef, set: &Set, messages: &mut Messages) {
             a.bytes(13, &shape.notes);
         }
         if let Some(timeout) = set.timeout {
-            a.be64(11, timeout.as_millis().try_into().unwrap_or(u64::MAX));
+            a.millis(11, timeout);
         }
         if set.counts {
             a.nest(17, |counter| {

@@ -160,6 +160,10 @@ impl Attributes<'_> {
         self.bytes(kind, &value.to_be_bytes());
     }
 
+    pub(super) fn millis(&mut self, kind: u16, time: std::time::Duration) {
+        self.be64(kind, time.as_millis().try_into().unwrap_or(u64::MAX));
+    }
+
     pub(super) fn be64(&mut self, kind: u16, value: u64) {
         self.bytes(kind, &value.to_be_bytes());
     }

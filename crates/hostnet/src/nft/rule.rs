@@ -3,6 +3,8 @@
 //! Expressions exchange values through registers. Fields in successive registers form the key of a
 //! set.
 
+use std::time::Duration;
+
 use nix::libc;
 
 use super::message::{Attributes, attributes};
@@ -88,8 +90,9 @@ pub enum Expr {
         /// Continue if the key is not in the set.
         absent: bool,
     },
-    /// Adds the key in the first register to a set with a timeout, or starts its time again.
-    Remember(String),
+    /// Adds the key in the first register to a set with a timeout, or starts its time again. That
+    /// time is the set's, unless the rule has its own.
+    Remember(String, Option<Duration>),
     /// Continues if the loaded key is in a map, and loads its value. `nft` has no syntax for that,
     /// and lists the rule without this condition. Only another `Find` may use the value.
     Find {
@@ -408,7 +411,7 @@ impl Expr {
             Self::Lookup { .. } | Self::Find { .. } => "lookup",
             Self::SourceType | Self::DestinationType | Self::SourceInterface => "fib",
             Self::NextHop(_) => "rt",
-            Self::Remember(_) => "dynset",
+            Self::Remember(..) => "dynset",
             Self::Count(_) => "objref",
             Self::CountHere => "counter",
             Self::Limit(_) => "limit",
@@ -517,11 +520,14 @@ impl Expr {
                 data.be32(2, key.number());
                 data.be32(5, u32::from(*absent));
             }
-            Self::Remember(set) => {
+            Self::Remember(set, timeout) => {
                 data.text(1, set);
                 // `NFT_DYNSET_OP_UPDATE`.
                 data.be32(3, 1);
                 data.be32(4, FIRST);
+                if let Some(timeout) = timeout {
+                    data.millis(6, *timeout);
+                }
             }
             Self::Find { map, key, to } => {
                 data.text(1, map);

@@ -63,13 +63,12 @@ impl SandboxRules {
         ];
         let translated = vec![pass_own(), rule([to_docker(), over_tcp].concat())];
         let at = HookPoint::Output;
-        let mut sets = vec![set(NAMES, &[Field::Hash], elements(hashes))];
-        sets.extend(Lease::OF_CONTAINERS.map(Lease::set));
+        let names = set(NAMES, &[Field::Hash], elements(hashes));
         Table {
             family: Family::Inet,
             name: TableKind::Names.name(&self.bridge),
             counters: Vec::new(),
-            sets,
+            sets: vec![names, Lease::Containers.set()],
             chains: vec![
                 known,
                 in_domain,
@@ -82,7 +81,8 @@ impl SandboxRules {
     }
 
     fn asked(&self) -> Vec<Rule> {
-        let mut rules = Vec::from(Lease::OF_CONTAINERS.map(|lease| lease.renewed(self.udp)));
+        let leases = [Lease::Containers, Lease::Handover];
+        let mut rules = Vec::from(leases.map(|lease| lease.renewed(self.udp)));
         rules.push(pass_own());
         rules.extend([KNOWN, IN_DOMAIN].map(|chain| asks(&to_docker(), chain)));
         rules
@@ -90,19 +90,17 @@ impl SandboxRules {
 
     fn output(&self) -> Vec<Rule> {
         let datagrams = [is_taken(self.udp), translate(EMBEDDED, self.udp)];
-        let mut rules = vec![pass_own(), rule(datagrams.concat())];
-        rules.extend(Lease::OF_CONTAINERS.map(|lease| {
-            rule(
-                [
-                    to_docker(),
-                    lease.connections(),
-                    vec![constant(&OWN_MARK.to_ne_bytes()), Expr::SetMark],
-                    translate(EMBEDDED, self.tcp),
-                ]
-                .concat(),
-            )
-        }));
-        rules
+        let connections = [
+            to_docker(),
+            Lease::Containers.connections(),
+            vec![constant(&OWN_MARK.to_ne_bytes()), Expr::SetMark],
+            translate(EMBEDDED, self.tcp),
+        ];
+        vec![
+            pass_own(),
+            rule(datagrams.concat()),
+            rule(connections.concat()),
+        ]
     }
 }
 

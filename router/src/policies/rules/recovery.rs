@@ -112,7 +112,7 @@ impl Records {
 
     /// Adds or renews a record. Does not match if the set is full.
     fn renew(&self, family: IpFamily, roles: Roles) -> Vec<Expr> {
-        self.with_key(family, roles, Expr::Remember(family.name(self.name)))
+        self.with_key(family, roles, Expr::Remember(family.name(self.name), None))
     }
 }
 
