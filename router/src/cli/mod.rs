@@ -128,10 +128,17 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     // With the default action, `weft status | head` ends like `ls | head`. The router must outlive
-    // its reader, and the others have something to remove.
+    // its reader, and the others must not stop halfway.
     if !matches!(
         cli.verb,
-        Verb::Run(_) | Verb::Lab(_) | Verb::Capture(_) | Verb::Init(_) | Verb::Join(_)
+        Verb::Run(_)
+            | Verb::Lab(_)
+            | Verb::Capture(_)
+            | Verb::Init(_)
+            | Verb::Join(_)
+            | Verb::InstallCni(_)
+            | Verb::UninstallCni(_)
+            | Verb::Uninstall(_)
     ) && let Err(error) = hostnet::signal::end_on_broken_pipe()
     {
         print_error(format_args!("cannot restore SIGPIPE: {error}"));

@@ -26,7 +26,7 @@ pub(super) const fn paint(health: Health) -> &'static str {
 }
 
 /// Writes to standard output. If that fails, for example on a full disk, reports it and ends the
-/// process.
+/// process. A command that ignores `SIGPIPE` goes on without a reader.
 pub(super) fn write_output(text: fmt::Arguments<'_>) {
     write_raw(&escaped(&text.to_string(), false));
 }
@@ -38,7 +38,9 @@ pub(super) fn write_page(page: &str) {
 
 fn write_raw(text: &str) {
     let mut out = io::stdout().lock();
-    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush())
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
         print_error(format_args!("cannot write the output: {error}"));
         std::process::exit(1);
     }

@@ -117,3 +117,30 @@ fn refusals_name_their_cause_and_change_nothing() {
         [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
     "#);
 }
+
+/// A namesake may be in the part of the list that never arrives.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn host_that_does_not_list_its_members_is_not_joined() {
+    run(r#"
+        weft 1 init >said; token=$(weft 1 token); weft 1 run 2>log &
+        until weft 1 status --wait; do sleep 0.05; done
+        nsenter --net=netns/1 nft 'table ip mute { chain it { type filter hook output priority 0
+          tcp sport 6783 tcp flags psh drop; }; }'
+        fails "cannot read the network's members" weft 2 join --timeout 0s 192.0.2.1 $token
+        [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
+    "#);
+}
+
+/// As after `| head -1`.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn commands_that_change_a_host_end_their_work_without_a_reader() {
+    run(r#"
+        mkfifo pipe; exec 3<>pipe 4>pipe 3<&-
+        weft 1 init --network shop --range 10.200.0.0/16 >&4
+        weft 1 run --network shop 2>log &
+        weft 2 join 192.0.2.1 $(weft 1 token --network shop) >&4; [ -d 2/lib/weft@shop ]
+        weft 2 uninstall --network shop >&4; [ ! -e 2/lib/weft@shop ]
+    "#);
+}
