@@ -83,7 +83,7 @@ impl PeerChanges {
         is_due
     }
 
-    /// Returns when a peer has changed, and a task that stores all peers has gathered the changes.
+    /// Waits for a change of a peer, then for [`PAUSES_FOR_RECORDS`].
     pub(crate) async fn gathered(&self, node: &NodeHandle) {
         let mut latest = node.revision.clone();
         if latest.wait_for(|at| *at > self.revision).await.is_err() {

@@ -34,7 +34,7 @@ pub(super) struct PeerRecord(pub(super) Arc<Targets>, pub(super) PeerChanges);
 impl Reconciler for PeerRecord {
     const NAME: &str = "the record of peers";
 
-    /// After a crash, this node misses only the members that it has stored.
+    /// A crash loses the members that are not stored yet.
     async fn woken(&mut self) {
         let Self(targets, changes) = self;
         changes.gathered(&targets.node).await;

@@ -180,7 +180,7 @@ async fn peers_are_saved_for_the_next_start() {
     assert_eq!(names.collect::<Vec<_>>(), [id(1)]);
 }
 
-/// The record runs only when it is woken, never at its interval.
+/// Without the runner, no interval can hide a missing wake-up.
 #[tokio::test]
 async fn each_new_member_is_saved_without_delay() {
     let (dir, first) = (tempfile::tempdir().unwrap(), Running::start(1, &[]));
