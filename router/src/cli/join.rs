@@ -148,7 +148,7 @@ fn await_host(target: &Endpoint, setup: &Setup, timeout: Duration) -> anyhow::Re
                 Ok(()) => return Ok(()),
                 Err(why) => (
                     why,
-                    format!("the release of the name {}", setup.settings.name),
+                    format!("a successful check of the name {}", setup.settings.name),
                 ),
             },
             Err(_) if nix::unistd::gethostname()?.eq_ignore_ascii_case(host) => bail!(

@@ -125,10 +125,13 @@ fn host_that_does_not_list_its_members_is_not_joined() {
     run(r#"
         weft 1 init >said; token=$(weft 1 token); weft 1 run 2>log &
         until weft 1 status --wait; do sleep 0.05; done
-        nsenter --net=netns/1 nft 'table ip mute { chain it { type filter hook output priority 0
-          tcp sport 6783 tcp flags psh drop; }; }'
-        fails "cannot read the network's members" weft 2 join --timeout 0s 192.0.2.1 $token
-        [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
+        for fault in drop 'reject with tcp reset'; do
+          nsenter --net=netns/1 nft "add table ip cut; flush table ip cut
+            add chain ip cut it { type filter hook input priority 0; }
+            add rule ip cut it tcp dport 6783 tcp flags psh $fault"
+          fails "cannot read the network's members" weft 2 join --timeout 0s 192.0.2.1 $token
+          [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
+        done
     "#);
 }
 

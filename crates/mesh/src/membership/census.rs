@@ -23,6 +23,7 @@ pub struct Census {
     outgoing: Vec<u8>,
     members: BTreeMap<PeerId, KnownNode>,
     is_complete: bool,
+    is_refused: bool,
 }
 
 impl Census {
@@ -37,6 +38,7 @@ impl Census {
             outgoing,
             members: BTreeMap::new(),
             is_complete: false,
+            is_refused: false,
         }
     }
 
@@ -62,6 +64,11 @@ impl Census {
         self.members.values()
     }
 
+    /// Whether the peer has refused the reader.
+    pub const fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
     fn handle(&mut self, message: Message) {
         match message {
             Message::Hello(other) if other.id < self.me => self.send(&Message::Ready),
@@ -81,6 +88,7 @@ impl Census {
             Message::Buckets(sums) => {
                 self.is_complete |= sums.into_iter().fold(0, u64::wrapping_add) == self.total();
             }
+            Message::Refuse(_) => self.is_refused = self.stage == Stage::Handshake,
             _ => {}
         }
     }

@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use mesh::noise::{Channel, ChannelError, Secured, Side};
 use mesh::{Census, Hello, KnownNode};
 
@@ -39,15 +39,15 @@ pub(super) fn check(stream: &TcpStream, host: &str, setup: &Setup) -> anyhow::Re
     let end = Instant::now() + DEADLINE;
     let read = secure(stream, channel, end).and_then(|keys| ask(stream, keys, &mut census, end));
     if let Err(error) = read {
-        // A router without a password may be about to get one.
-        let is_wrong =
-            |error: &ChannelError| error.is_other_password() && *error != ChannelError::PeerIsPlain;
-        ensure!(
-            !error.downcast_ref().is_some_and(is_wrong),
-            super::wrong_token(host, settings)
-        );
-        // A refusal comes at once. Otherwise a namesake may be in the missing part of the list.
-        if Instant::now() >= end || census.members().next().is_some() {
+        let is_refused = match error.downcast_ref() {
+            // A router without a password may be about to get one.
+            Some(ChannelError::PeerIsPlain) => true,
+            Some(error) if error.is_other_password() => bail!(super::wrong_token(host, settings)),
+            Some(ChannelError::Malformed) | None => census.is_refused(),
+            Some(_) => true,
+        };
+        // A namesake may be in the missing part of the list.
+        if !is_refused {
             return Ok(Err(format!(
                 "cannot read the network's members from {host}: {error:#}. Check weft status \
                  there, or join through another member"
