@@ -11,6 +11,7 @@ use std::{env, io, thread};
 use anyhow::{Context as _, bail};
 use control::{Client, Status};
 use hostnet::netns::NetNs;
+use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::interrupt::Interrupt;
@@ -76,6 +77,8 @@ impl Launch {
     /// Limits the capabilities to those of the systemd unit. Only a supervisor gets `CAP_SYS_ADMIN`.
     pub fn limit(&mut self, is_supervised: bool) {
         use CapabilitySet as Set;
+        // The unit also lifts this limit, which counts BPF maps on Linux 5.10. Only root may.
+        let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
         let mut given = Set::NET_ADMIN | Set::NET_BIND_SERVICE | Set::SYS_NICE | Set::BPF;
         given.set(Set::SYS_ADMIN, is_supervised);
         // The program may be in a user's home directory, or a script that drops more.
