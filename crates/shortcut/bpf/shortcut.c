@@ -22,7 +22,7 @@
 #define WORTH_PACKETS 32
 #define WORTH_SECONDS 10
 #define CANDIDATE_BITS 15
-#define BELLS (1 << 14)
+#define WAKEUP_SLOTS (1 << 14)
 #define SECOND_NS 1000000000
 // Conntrack misjudges a reset after 2^31 bytes, and a TCP window has at most 2^30.
 #define STALE_BYTES (1ULL << 30)
@@ -39,7 +39,7 @@
 enum { FIN = 1, SYN = 2, RST = 4, ACK = 16 };
 enum { SOURCE, DESTINATION };
 
-// src/layout.rs mirrors `tuple`, `station`, `request`, `control`, `bells` and the start of `flow`.
+// src/layout.rs mirrors `tuple`, `station`, `request`, `control`, `wakeups` and the start of `flow`.
 struct tuple {
     __u32 addresses[2][4];
     __u16 ports[2];
@@ -87,7 +87,7 @@ struct flow {
     __u64 acknowledged; // Bytes since the admission.
     __u64 last_seen; // In ns. Up to a second too early.
     __u32 end, ack; // The highest sequence numbers that were sent and acknowledged. 0: none.
-    __u16 bell;
+    __u16 slot;
     __u16 has_nat;
     __u16 asked; // The second of the last request.
     __u32 needs_twin; // Number of resets of which neither the original nor the twin has left.
@@ -140,9 +140,9 @@ struct candidate {
     __u32 hash, packets;
 };
 
-// A flow that sends after a pause increments its bell. So the router need not read idle flows.
-struct bells {
-    __u8 rings[BELLS];
+// A flow that sends after a pause increments its slot. So the router need not read idle flows.
+struct wakeups {
+    __u8 counts[WAKEUP_SLOTS];
 };
 
 #define MAP(name, kind, entries, flags, key_type, value_type) \
@@ -159,7 +159,7 @@ MAP(flows, HASH, 1, BPF_F_NO_PREALLOC, struct tuple, struct flow);
 MAP(stations, LRU_HASH, 8192, 0, struct station, __u32); // To the port of the bridge.
 MAP(control, ARRAY, 1, 0, __u32, struct control);
 
-MAP(bells, ARRAY, 1, 0, __u32, struct bells);
+MAP(wakeups, ARRAY, 1, 0, __u32, struct wakeups);
 MAP(candidates, ARRAY, 1 << CANDIDATE_BITS, 0, __u32, struct candidate);
 MAP(cpus, PERCPU_ARRAY, 1, 0, __u32, struct cpu);
 MAP(requests_lost, ARRAY, 1, 0, __u32, __u64);
@@ -341,11 +341,11 @@ static __always_inline void note_numbers(struct flow *flow, const struct packet 
 
 // Notes a packet that takes the kernel's path. SYN, FIN and RST leave the rest to conntrack.
 static __always_inline void note(struct flow *flow, const struct packet *p) {
-    struct bells *all = only_entry(&bells);
+    struct wakeups *all = only_entry(&wakeups);
     __u64 now = bpf_ktime_get_ns(), pause = now - flow->last_seen;
     flow->last_seen = now;
     if (all && pause > SECOND_NS)
-        all->rings[flow->bell % BELLS]++;
+        all->counts[flow->slot % WAKEUP_SLOTS]++;
     if (p->flags == ACK)
         return note_numbers(flow, p);
     struct flow *reverse = bpf_map_lookup_elem(&flows, &flow->reverse);

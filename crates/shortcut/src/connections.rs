@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use nix::time::{ClockId, clock_gettime};
 use wire::Mac;
 
-use crate::layout::{self, Bells, Flow, Station, Tuple};
+use crate::layout::{self, Flow, Station, Tuple, Wakeups};
 use crate::{Error, Opaque, map};
 
 /// Each takes 0.5 kB of the kernel's memory, and two system calls a second while it is busy.
@@ -28,8 +28,8 @@ const BATCH: usize = 4096;
 const CHECK: Duration = Duration::from_secs(5);
 /// The same for the others, unless the entry expires earlier.
 const CHECK_AT_REST: Duration = Duration::from_secs(600);
-/// After this time without a packet, the timeout of an entry matters, and the next packet rings the
-/// flow's bell.
+/// After this time without a packet, the timeout of an entry matters, and the next packet counts as
+/// a wakeup.
 const IDLE_SECS: u32 = 2;
 /// After this time without a packet, a connection gives up its place if half of all are taken.
 const EVICTED_SECS: u32 = 60;
@@ -48,10 +48,9 @@ pub struct Connections {
     flows: maps::HashMap<MapData, Tuple, [u8; size_of::<Flow>()]>,
     stations: maps::HashMap<MapData, Station, u32>,
     requests_lost: Opaque<Array<MapData, u64>>,
-    bells: Opaque<Array<MapData, Bells>>,
-    /// As last read.
-    rings: Opaque<Box<Bells>>,
-    last_bell: u16,
+    wakeups: Opaque<Array<MapData, Wakeups>>,
+    last_wakeups: Opaque<Box<Wakeups>>,
+    last_slot: u16,
     netlink: Netlink,
     conntrack: Nft,
     timeouts: Timeouts,
@@ -95,7 +94,7 @@ struct Admitted {
     flows: [Flow; 2],
     /// Whether the map has the flows. The counters are needed as long as conntrack has the entry.
     is_live: bool,
-    /// Whether it is idle and its entry is right, so that it is only read if its bell rings.
+    /// Whether it is idle and its entry is right, so that it is only read after a wakeup.
     is_resting: bool,
     /// When to compare it with that entry.
     due: Duration,
@@ -108,9 +107,9 @@ impl Connections {
             flows: map(bpf, "flows")?,
             stations: map(bpf, "stations")?,
             requests_lost: Opaque(map(bpf, "requests_lost")?),
-            bells: Opaque(map(bpf, "bells")?),
-            rings: Opaque(Box::new([0; _])),
-            last_bell: 0,
+            wakeups: Opaque(map(bpf, "wakeups")?),
+            last_wakeups: Opaque(Box::new([0; _])),
+            last_slot: 0,
             netlink: Netlink::open()?,
             conntrack: Nft::open()?,
             timeouts: Timeouts::read(),
@@ -141,8 +140,8 @@ impl Connections {
 
     fn admit_one(&mut self, entry: &ConnectionEntry) -> Result<(), Error> {
         let [there, back] = entry.directions;
-        self.last_bell = self.last_bell.wrapping_add(1);
-        let mut flows = [back, there].map(|reverse| Flow::new(&reverse, self.last_bell));
+        self.last_slot = self.last_slot.wrapping_add(1);
+        let mut flows = [back, there].map(|reverse| Flow::new(&reverse, self.last_slot));
         let change = WindowChange {
             // The flows of an earlier entry may have bypassed this one, which conntrack has picked up.
             forget_acks: entry.is_liberal,
@@ -202,18 +201,15 @@ impl Connections {
     /// Call it every second.
     pub fn sweep(&mut self) -> Result<Totals, Error> {
         let now = now();
-        let rings = self.bells.0.get(&0, 0)?;
+        let wakeups = self.wakeups.0.get(&0, 0)?;
         let is_crowded = self.is_crowded();
         let needs_check = |one: &Admitted| {
             let is_evicted = is_crowded && one.progress(now).0 >= EVICTED_SECS;
             now >= one.due || one.is_live && (one.has_ended() || is_evicted)
         };
-        let has_rung = |bell: usize| rings[bell] != self.rings.0[bell];
-        let is_busy =
-            |one: &Admitted| one.is_live && (!one.is_resting || has_rung(one.flows[0].bell()));
         let all = self.admitted.values();
         let due: Vec<_> = all
-            .filter(|one| is_busy(one) || needs_check(one))
+            .filter(|one| one.may_have_sent(&self.last_wakeups.0, &wakeups) || needs_check(one))
             .copied()
             .collect();
         if !due.is_empty() {
@@ -226,7 +222,7 @@ impl Connections {
                 self.check(one, now)?;
             }
         }
-        *self.rings.0 = rings;
+        *self.last_wakeups.0 = wakeups;
         let all = self.admitted.values();
         self.totals.connections = all.filter(|one| one.is_live && !one.has_ended()).count();
         let mut totals = self.totals;
@@ -335,6 +331,11 @@ impl Connections {
 impl Admitted {
     fn is_of(&self, entry: &ConnectionEntry) -> bool {
         self.id == entry.connection.id && self.directions == entry.directions
+    }
+
+    fn may_have_sent(&self, before: &Wakeups, now: &Wakeups) -> bool {
+        let slot = self.flows[0].slot();
+        self.is_live && (!self.is_resting || before[slot] != now[slot])
     }
 
     fn has_ended(&self) -> bool {
@@ -449,4 +450,36 @@ fn is_admissible(entry: &ConnectionEntry) -> bool {
 /// The program's clock.
 fn now() -> Duration {
     clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resting_connection_is_read_only_after_its_own_wakeup() {
+        let direction = Direction {
+            protocol: TCP,
+            source: ([10, 32, 0, 2], 40_000).into(),
+            destination: ([10, 32, 0, 3], 80).into(),
+        };
+        let before = [u8::MAX; _];
+        let mut now = before;
+        now[7] = 0;
+        let read = |is_live, is_resting| {
+            let connection = |slot| Admitted {
+                id: 1,
+                directions: [direction; 2],
+                flows: [Flow::new(&direction, slot); 2],
+                is_live,
+                is_resting,
+                due: Duration::MAX,
+            };
+            let is_read = |slot: &u16| connection(*slot).may_have_sent(&before, &now);
+            (0..20_000).filter(is_read).collect::<Vec<_>>()
+        };
+        assert_eq!(read(true, true), [7, 16_391]);
+        assert_eq!(read(true, false).len(), 20_000);
+        assert!(read(false, true).is_empty());
+    }
 }

@@ -10,9 +10,9 @@ use wire::Mac;
 pub(crate) type Tuple = [u8; 40];
 pub(crate) type Station = [u8; 8];
 pub(crate) type Control = [u8; 72];
-pub(crate) type Bells = [u8; 1 << 14];
+pub(crate) type Wakeups = [u8; 1 << 14];
 
-/// `struct flow`. The program alone uses the bytes after [`BELL`].
+/// `struct flow`. The program alone uses the bytes after [`SLOT`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Flow(pub(crate) [u8; 168]);
 
@@ -25,19 +25,19 @@ const BYTES: usize = 56;
 const LAST_SEEN: usize = 72;
 const END: usize = 80;
 const ACK: usize = 84;
-const BELL: usize = 88;
+const SLOT: usize = 88;
 
 impl Flow {
-    pub(crate) fn new(reverse: &Direction, bell: u16) -> Self {
+    pub(crate) fn new(reverse: &Direction, slot: u16) -> Self {
         let mut flow = Self([0; _]);
         put(&mut flow.0, REVERSE, &tuple(reverse));
-        put(&mut flow.0, BELL, &bell.to_ne_bytes());
+        put(&mut flow.0, SLOT, &slot.to_ne_bytes());
         flow
     }
 
-    /// Its index in [`Bells`], which it may share with others.
-    pub(crate) fn bell(&self) -> usize {
-        usize::from(u16::from_ne_bytes(get(&self.0, BELL))) % size_of::<Bells>()
+    /// Its index in [`Wakeups`], which it may share with others.
+    pub(crate) fn slot(&self) -> usize {
+        usize::from(u16::from_ne_bytes(get(&self.0, SLOT))) % size_of::<Wakeups>()
     }
 
     /// Whether the program has seen a SYN, FIN or reset in either direction.
