@@ -249,7 +249,8 @@ fn network_is_kept_right() {
     ));
 
     two.until("docker exec client ping -c 1 -W 1 api");
-    one.until("weft status | grep 'health *good'");
+    // The other host still has 1450.
+    one.until("weft status | grep -x 'health *attention: mtu mismatch'");
     one.run("docker compose down");
     one.until("[ -z \"$(docker network ls -qf label=weft.stands-in-for)\" ]");
 
