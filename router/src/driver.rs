@@ -39,6 +39,7 @@ use anyhow::Context as _;
 use ipam::{NodeBlock, Notice, Universe};
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use mesh::ConnId;
+use mesh::links::LinkInput;
 use node::{Node, Output, RequestError, SessionEvent, TargetChanges};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -249,6 +250,13 @@ struct Inboxes {
     seal_events: mpsc::Receiver<SealEvent>,
 }
 
+impl Inboxes {
+    /// Whether anything from peers waits.
+    fn has_backlog(&self) -> bool {
+        !(self.reports.is_empty() && self.probes.is_empty() && self.seal_events.is_empty())
+    }
+}
+
 /// The task's state.
 struct Driver {
     node: Node,
@@ -280,7 +288,7 @@ struct Driver {
     unpublished: Unpublished,
     /// Probes that could not be sent, for the next turn of the loop. Each input runs the timers, which
     /// may send further probes without end.
-    unsent: Vec<mesh::links::LinkInput>,
+    unsent: Vec<LinkInput>,
 }
 
 impl Driver {
@@ -288,9 +296,14 @@ impl Driver {
         let ticker = self.outlets.loops.register("the node");
         let mut turns = interval_at(self.outlets.loops.next(INTERVAL), INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut has_backlog = false;
         loop {
             ticker.tick();
             self.take_datagrams(&mut inboxes);
+            if has_backlog != inboxes.has_backlog() {
+                has_backlog = !has_backlog;
+                self.handle(node::Input::Link(LinkInput::Backlog(has_backlog)));
+            }
             // The writers of closed connections go on until their queues are empty.
             drop(self.carry_out());
             let due = [

@@ -35,6 +35,11 @@ impl Bucket {
         self.due.saturating_sub(self.burst)
     }
 
+    /// Keeps only the unused slots that became free after this time.
+    pub(crate) fn forfeit_before(&mut self, time: Duration) {
+        self.due = self.due.max(time + self.burst);
+    }
+
     /// Gives slots back.
     pub(crate) fn refund(&mut self, count: u32) {
         self.due = self.due.saturating_sub(self.interval * count);

@@ -8,6 +8,9 @@ use wire::PeerId;
 use super::config::LinkTiming;
 use crate::bucket::Bucket;
 
+/// How much of a pause is made up for. A larger burst would cause the next backlog.
+const CATCH_UP: Duration = Duration::from_millis(200);
+
 /// The class of a probe. Each has its own rate limit and queue, so none can delay another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
@@ -33,6 +36,17 @@ struct Class {
     queued: BTreeSet<PeerId>,
     /// The peer that has just left the queue, and when. It may probe all its paths then.
     turn: Option<(PeerId, Duration)>,
+    is_paused: bool,
+}
+
+impl Class {
+    fn free_at(&self) -> Option<Duration> {
+        (!self.is_paused).then(|| self.bucket.free_at())
+    }
+
+    fn is_free(&self, now: Duration) -> bool {
+        self.free_at().is_some_and(|at| at <= now)
+    }
 }
 
 /// The rate limits of all classes. Probes are charged when they leave, so the debt is never more
@@ -50,6 +64,7 @@ impl Budget {
                 queue: VecDeque::new(),
                 queued: BTreeSet::new(),
                 turn: None,
+                is_paused: false,
             }),
         )
     }
@@ -63,7 +78,7 @@ impl Budget {
         now: Duration,
     ) -> bool {
         let class = &mut self.0[urgency as usize];
-        let is_free = class.queue.is_empty() && class.bucket.free_at() <= now;
+        let is_free = class.queue.is_empty() && class.is_free(now);
         if is_free || class.turn == Some((id, now)) {
             class.bucket.charge(count, now);
             return true;
@@ -74,6 +89,16 @@ impl Budget {
         false
     }
 
+    /// Pauses or resumes [`Urgency::New`]. Each new link costs a handshake and signed messages, which
+    /// a node with a backlog would answer so late that working links and connections time out.
+    pub(super) fn set_backlog(&mut self, has_backlog: bool, now: Duration) {
+        let class = &mut self.0[Urgency::New as usize];
+        if class.is_paused && !class.queue.is_empty() {
+            class.bucket.forfeit_before(now.saturating_sub(CATCH_UP));
+        }
+        class.is_paused = has_backlog;
+    }
+
     /// Gives back the slots of probes that were answered.
     pub(super) fn refund(&mut self, urgency: Urgency, count: u32) {
         self.0[urgency as usize].bucket.refund(count);
@@ -82,8 +107,7 @@ impl Budget {
     /// A peer whose wait is over.
     pub(super) fn next_turn(&mut self, now: Duration) -> Option<PeerId> {
         self.0.iter_mut().find_map(|class| {
-            let is_free = class.bucket.free_at() <= now;
-            let id = is_free.then(|| class.queue.pop_front())??;
+            let id = class.is_free(now).then(|| class.queue.pop_front())??;
             class.queued.remove(&id);
             class.turn = Some((id, now));
             Some(id)
@@ -93,7 +117,7 @@ impl Budget {
     /// When the next wait is over.
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
         let waiting = self.0.iter().filter(|class| !class.queue.is_empty());
-        waiting.map(|class| class.bucket.free_at()).min()
+        waiting.filter_map(Class::free_at).min()
     }
 }
 
@@ -133,6 +157,30 @@ mod tests {
         assert_eq!(budget.next_turn(MS(0)), None);
         budget.refund(Urgency::Idle, 1);
         assert_eq!(std::iter::from_fn(|| budget.next_turn(MS(0))).count(), 5);
+    }
+
+    #[test]
+    fn a_backlog_delays_only_new_idle_links_and_ends_without_a_burst() {
+        use Urgency::{Absent, Busy, Idle, New, Repair, Urgent};
+        for (peers, pause) in [(1, 200), (41, 900), (42, 5_000), (5_000, 60_000)] {
+            let mut budget = Budget::new(&LinkTiming::default());
+            let ids: Vec<_> = (0..peers).map(u64::to_be_bytes).map(PeerId).collect();
+            budget.set_backlog(true, MS(0));
+            assert!(ids.iter().all(|id| !budget.admit(New, *id, 1, MS(0))));
+            for urgency in [Idle, Busy, Urgent, Repair, Absent] {
+                assert!(budget.admit(urgency, ids[0], 1, MS(0)));
+            }
+            assert_eq!(budget.poll_timeout(), None);
+            assert_eq!(budget.next_turn(MS(pause)), None);
+
+            budget.set_backlog(false, MS(pause));
+            for (place, id) in (0u64..).zip(ids) {
+                let now = budget.poll_timeout().unwrap().max(MS(pause));
+                assert_eq!(now, MS(pause + 5 * place.saturating_sub(40)));
+                assert_eq!(budget.next_turn(now), Some(id));
+                assert!(budget.admit(New, id, 1, now));
+            }
+        }
     }
 
     #[test]

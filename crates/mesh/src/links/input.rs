@@ -42,6 +42,8 @@ pub enum LinkInput {
     Tunnels(Vec<IpNet>),
     /// Somebody looks: measure the loss of links with traffic more closely for this time.
     Examine(Duration),
+    /// Whether this node has input that it has not read yet. Meanwhile, it begins no idle links.
+    Backlog(bool),
     /// The time of `poll_timeout` has come.
     Timeout,
 }

@@ -149,6 +149,7 @@ impl Links {
             LinkInput::UnderlayMtu(mtu) => self.underlay_mtu(mtu, now),
             LinkInput::Addresses(addresses) => self.addresses(addresses, now),
             LinkInput::Examine(span) => self.examined_until = now + span,
+            LinkInput::Backlog(has_backlog) => self.budget.set_backlog(has_backlog, now),
             LinkInput::Timeout => {}
         }
         self.run_timers(now);
