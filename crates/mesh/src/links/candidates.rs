@@ -80,7 +80,10 @@ impl Candidates {
             let known = self.list.iter().any(|new| new.address == candidate.address);
             let current = Some(candidate.address) == self.current;
             let withdrawn = candidate.reported || candidate.withdrawn;
-            let worth = current || !withdrawn;
+            // A peer behind a NAT withdraws its outer address when its neighbours outvote this node.
+            let is_on_trial =
+                self.current.is_none() && candidate.heard && candidate.answered.is_none();
+            let worth = current || !withdrawn || is_on_trial;
             if worth && !known && (current || self.list.len() < capacity) {
                 self.list.push(Candidate {
                     reported: false,
@@ -109,7 +112,10 @@ impl Candidates {
             };
             self.list.remove(worst);
         }
-        self.list.push(Candidate::new(address, false));
+        self.list.push(Candidate {
+            heard: true,
+            ..Candidate::new(address, false)
+        });
         (true, full)
     }
 
@@ -299,6 +305,21 @@ mod tests {
         assert_eq!(proven(&candidates), [address(2).ip()]);
         candidates.tell([address(2)], 8);
         assert_eq!(candidates.list.len(), 1);
+    }
+
+    #[test]
+    fn an_observed_address_is_tried_whenever_the_entry_has_listed_it() {
+        for heard_after in 0..3 {
+            let mut candidates = Candidates::default();
+            for (step, entry) in [1..=1, 1..=2, 1..=1, 1..=1].into_iter().enumerate() {
+                candidates.tell(entry.map(address), 8);
+                if step == heard_after {
+                    candidates.learn(address(2), 8);
+                }
+            }
+            assert_eq!(candidates.next(9), [address(1), address(2)]);
+            assert_eq!(candidates.proven().count(), 0);
+        }
     }
 
     #[test]
