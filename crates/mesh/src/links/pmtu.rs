@@ -127,6 +127,12 @@ impl Pmtu {
         self.proven
     }
 
+    /// Whether the first test is in progress, and no size has failed.
+    pub(super) fn is_untested(&self) -> bool {
+        let is_open = |test: &Test| test.stage == Stage::Verify;
+        self.proven.is_none() && self.test.as_ref().is_some_and(is_open)
+    }
+
     /// Whether full-size packets are lost and no smaller size is confirmed yet.
     pub(super) fn is_failing(&self) -> bool {
         let falls = |test: &Test| test.stage == Stage::Confirm && Some(test.high) < self.proven;

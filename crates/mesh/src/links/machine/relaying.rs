@@ -109,11 +109,11 @@ impl Links {
     }
 
     /// Searches again for peers without a direct path, because another node may now reach them.
+    /// Those that wait for their first probe are not woken, since they may be thousands.
     pub(super) fn search_again(&mut self, now: Duration) {
-        let wanting = self
-            .peers
-            .iter_mut()
-            .filter(|(_, peer)| peer.chosen.is_none() || peer.relay.is_some());
+        let wanting = self.peers.iter_mut().filter(|(_, peer)| {
+            (peer.chosen.is_none() && !peer.is_unprobed()) || peer.relay.is_some()
+        });
         for (id, peer) in wanting {
             // A relay that failed may have found a path meanwhile.
             if peer.chosen.is_none() {
@@ -124,10 +124,11 @@ impl Links {
         }
     }
 
-    /// Whether no direct path is known to work. A new one gets time to answer first.
+    /// Whether no direct path is known to work. A new one gets time to answer, also at full size.
     fn wants_relay(&self, peer: &Peer) -> bool {
         let untried = |path: &ProbedPath| {
-            path.state() == LinkState::Connecting
+            let awaits_mtu = path.is_alive() && path.pmtu.is_untested();
+            (path.state() == LinkState::Connecting || awaits_mtu)
                 && path.misses() == 0
                 && !path.candidates.is_empty()
         };

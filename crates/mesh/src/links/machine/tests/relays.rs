@@ -178,3 +178,28 @@ fn broadcasts_arrive_once_in_a_partially_connected_network() {
     assert_eq!(net.lost_since(start), 0);
     net.assert_i3();
 }
+
+#[test]
+fn a_start_in_a_whole_network_tries_no_relay() {
+    for seed in seeds(12) {
+        let mut net = Net::with(12, seed, |_, config| protect(config, seed));
+        net.all(|rule| (rule.delay, rule.jitter) = (MS(1 + 5 * (seed % 12)), MS(4 * (seed % 12))));
+        net.join();
+        let tries_relay = |net: &Net| net.nodes.iter().any(|node| !node.links.relayed.is_empty());
+        assert_eq!(net.until(S(10), tries_relay), None, "seed {seed}");
+        net.restart(0, |_| {});
+        assert_eq!(net.until(S(10), tries_relay), None, "seed {seed}");
+        assert!(net.is_whole());
+    }
+}
+
+#[test]
+fn a_relay_is_tried_soon_if_only_small_probes_pass() {
+    for seed in seeds(6) {
+        let mut net = Net::with(3, seed, |_, config| protect(config, seed));
+        net.rule(0, 2, |rule| rule.mtu = 300);
+        net.join();
+        let took = net.until(S(2), |net| !net.nodes[0].links.relayed.is_empty());
+        assert!(took.is_some(), "seed {seed}");
+    }
+}
