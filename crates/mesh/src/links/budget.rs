@@ -8,7 +8,9 @@ use wire::PeerId;
 use super::config::LinkTiming;
 use crate::bucket::Bucket;
 
-/// How much of a pause is made up for. A larger burst would cause the next backlog.
+/// Interval between new idle links during a backlog, so that a lasting one does not stop them.
+const SLOWED: Duration = Duration::from_millis(100);
+/// How much of a backlog is made up for. A larger burst would cause the next one.
 const CATCH_UP: Duration = Duration::from_millis(200);
 
 /// The class of a probe. Each has its own rate limit and queue, so none can delay another.
@@ -36,16 +38,17 @@ struct Class {
     queued: BTreeSet<PeerId>,
     /// The peer that has just left the queue, and when. It may probe all its paths then.
     turn: Option<(PeerId, Duration)>,
-    is_paused: bool,
+    /// When the last probe was admitted.
+    admitted: Duration,
+    is_slowed: bool,
 }
 
 impl Class {
-    fn free_at(&self) -> Option<Duration> {
-        (!self.is_paused).then(|| self.bucket.free_at())
-    }
-
-    fn is_free(&self, now: Duration) -> bool {
-        self.free_at().is_some_and(|at| at <= now)
+    fn free_at(&self) -> Duration {
+        match self.is_slowed {
+            true => self.bucket.free_at().max(self.admitted + SLOWED),
+            false => self.bucket.free_at(),
+        }
     }
 }
 
@@ -64,7 +67,8 @@ impl Budget {
                 queue: VecDeque::new(),
                 queued: BTreeSet::new(),
                 turn: None,
-                is_paused: false,
+                admitted: Duration::ZERO,
+                is_slowed: false,
             }),
         )
     }
@@ -78,9 +82,10 @@ impl Budget {
         now: Duration,
     ) -> bool {
         let class = &mut self.0[urgency as usize];
-        let is_free = class.queue.is_empty() && class.is_free(now);
+        let is_free = class.queue.is_empty() && class.free_at() <= now;
         if is_free || class.turn == Some((id, now)) {
             class.bucket.charge(count, now);
+            class.admitted = now;
             return true;
         }
         if class.queued.insert(id) {
@@ -89,14 +94,14 @@ impl Budget {
         false
     }
 
-    /// Pauses or resumes [`Urgency::New`]. Each new link costs a handshake and signed messages, which
+    /// Slows [`Urgency::New`] down. Each new link costs a handshake and signed messages, which
     /// a node with a backlog would answer so late that working links and connections time out.
     pub(super) fn set_backlog(&mut self, has_backlog: bool, now: Duration) {
         let class = &mut self.0[Urgency::New as usize];
-        if class.is_paused && !class.queue.is_empty() {
+        if class.is_slowed && !class.queue.is_empty() {
             class.bucket.forfeit_before(now.saturating_sub(CATCH_UP));
         }
-        class.is_paused = has_backlog;
+        class.is_slowed = has_backlog;
     }
 
     /// Gives back the slots of probes that were answered.
@@ -107,7 +112,8 @@ impl Budget {
     /// A peer whose wait is over.
     pub(super) fn next_turn(&mut self, now: Duration) -> Option<PeerId> {
         self.0.iter_mut().find_map(|class| {
-            let id = class.is_free(now).then(|| class.queue.pop_front())??;
+            let is_free = class.free_at() <= now;
+            let id = is_free.then(|| class.queue.pop_front())??;
             class.queued.remove(&id);
             class.turn = Some((id, now));
             Some(id)
@@ -117,7 +123,7 @@ impl Budget {
     /// When the next wait is over.
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
         let waiting = self.0.iter().filter(|class| !class.queue.is_empty());
-        waiting.filter_map(Class::free_at).min()
+        waiting.map(Class::free_at).min()
     }
 }
 
@@ -160,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backlog_delays_only_new_idle_links_and_ends_without_a_burst() {
+    fn a_backlog_delays_only_new_idle_links_and_ends_with_a_small_burst() {
         use Urgency::{Absent, Busy, Idle, New, Repair, Urgent};
         for (peers, pause) in [(1, 200), (41, 900), (42, 5_000), (5_000, 60_000)] {
             let mut budget = Budget::new(&LinkTiming::default());
@@ -170,8 +176,8 @@ mod tests {
             for urgency in [Idle, Busy, Urgent, Repair, Absent] {
                 assert!(budget.admit(urgency, ids[0], 1, MS(0)));
             }
-            assert_eq!(budget.poll_timeout(), None);
-            assert_eq!(budget.next_turn(MS(pause)), None);
+            assert_eq!(budget.poll_timeout(), Some(SLOWED));
+            assert_eq!(budget.next_turn(SLOWED - MS(1)), None);
 
             budget.set_backlog(false, MS(pause));
             for (place, id) in (0u64..).zip(ids) {

@@ -42,7 +42,7 @@ pub enum LinkInput {
     Tunnels(Vec<IpNet>),
     /// Somebody looks: measure the loss of links with traffic more closely for this time.
     Examine(Duration),
-    /// Whether this node has input that it has not read yet. Meanwhile, it begins no idle links.
+    /// Whether this node has input that it has not read yet. Meanwhile, it begins few handshakes.
     Backlog(bool),
     /// The time of `poll_timeout` has come.
     Timeout,

@@ -276,6 +276,18 @@ impl Links {
         self.peers.iter().map(|(id, peer)| (*id, peer.state))
     }
 
+    /// Whether the link to a peer still waits for the first probe of its best path.
+    pub fn is_unprobed(&self, id: PeerId) -> bool {
+        self.peers.get(&id).is_some_and(|peer| {
+            let best = if self.is_vxlan_disabled(peer) {
+                &peer.sleeve
+            } else {
+                &peer.vxlan
+            };
+            peer.state == LinkState::Connecting && best.last_sent().is_none()
+        })
+    }
+
     /// Counts since the start.
     pub const fn counters(&self) -> LinkCounters {
         self.counters

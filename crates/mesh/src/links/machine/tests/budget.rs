@@ -175,3 +175,25 @@ fn the_time_of_a_new_link_starts_with_its_first_probe() {
         );
     }
 }
+
+#[test]
+fn a_lasting_backlog_slows_new_links_and_does_not_stop_them() {
+    for (seed, peers) in seeds(6).zip([20, 40, 60, 80, 100, 120]) {
+        let mut net = Net::with(peers + 1, seed, |_, config| protect(config, seed));
+        net.input(0, LinkInput::Backlog(true));
+        // They do not know this node, so none of them begins a link.
+        for other in 1..=peers {
+            let (id, facts) = (net.nodes[other].id, net.nodes[other].facts.clone().into());
+            net.update_peer(0, PeerUpdate::Known { id, facts });
+        }
+        let has_probed_all = |net: &Net| {
+            let links = &net.nodes[0].links;
+            !net.nodes.iter().any(|peer| links.is_unprobed(peer.id))
+        };
+        let took = net.until(S(60), has_probed_all).unwrap();
+        assert!(
+            took.abs_diff(MS(100 * peers as u64)) <= MS(200),
+            "{peers}: {took:?}"
+        );
+    }
+}
