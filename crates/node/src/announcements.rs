@@ -106,6 +106,8 @@ pub(crate) struct Announcements {
     /// The changes after this number go out again on the next connection.
     resend: Option<u64>,
     peers: BTreeMap<PeerId, Peer>,
+    /// The same peers by name.
+    named: BTreeSet<(PeerName, PeerId)>,
     /// Peers that were dropped because of [`MAX_PEERS`].
     evicted: u64,
     timers: Timers<Timer>,
@@ -196,6 +198,7 @@ impl Announcements {
             quiet: 0,
             resend: None,
             peers: BTreeMap::new(),
+            named: BTreeSet::new(),
             evicted: 0,
             timers,
             random,
@@ -284,9 +287,11 @@ impl Announcements {
     pub(crate) fn end(&mut self, id: PeerId) {
         self.timers.cancel(&Timer::Ask(id));
         self.timers.cancel(&Timer::Forget(id));
-        if let Some(peer) = self.peers.remove(&id)
-            && peer.is_held
-        {
+        let Some(peer) = self.peers.remove(&id) else {
+            return;
+        };
+        self.named.remove(&(peer.name.clone(), id));
+        if peer.is_held {
             self.outputs.push_back(Output::Announced {
                 id,
                 name: peer.name,
@@ -307,7 +312,8 @@ impl Announcements {
 
     /// A machine that has lost its key returns with another identity and the same name.
     fn end_replaced(&mut self, name: &PeerName) {
-        let namesakes = self.select(|peer| peer.name == *name);
+        let all = (name.clone(), PeerId([0; 8]))..=(name.clone(), PeerId([u8::MAX; 8]));
+        let namesakes: Vec<_> = self.named.range(all).map(|(_, id)| *id).collect();
         if namesakes.len() > 1 && namesakes.iter().any(|id| self.peers[id].is_current) {
             self.end_if(|peer| peer.presence == Presence::Stopped && peer.name == *name);
         }
@@ -328,11 +334,16 @@ impl Announcements {
     fn peer(&mut self, id: PeerId, name: PeerName, now: Duration) -> &mut Peer {
         if !self.peers.contains_key(&id) {
             self.make_room();
+            self.named.insert((name.clone(), id));
             self.timers.set(Timer::Forget(id), now + FORGET);
         }
         let peer = self.peers.entry(id);
         let peer = peer.or_insert_with(|| Peer::new(name.clone()));
-        peer.name = name;
+        if peer.name != name {
+            self.named.insert((name.clone(), id));
+            self.named
+                .remove(&(std::mem::replace(&mut peer.name, name), id));
+        }
         peer
     }
 

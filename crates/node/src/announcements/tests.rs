@@ -276,3 +276,19 @@ fn repetitions_become_rare_in_a_large_cluster_until_the_next_change() {
         }
     }
 }
+
+#[test]
+fn the_index_of_names_follows_renamed_and_ended_peers() {
+    let (mut node, mut random) = (Announcements::new(1, S(0)), SplitMix64::new(1));
+    for _ in 0..500 {
+        let [step, peer, called, ..] = random.next_u64().to_le_bytes().map(|byte| byte % 4);
+        match step {
+            0 => node.recall(id(peer), name(called), S(0)),
+            1 => node.reachable(id(peer), name(called), S(0)),
+            2 => node.stopped(id(peer), S(0)),
+            _ => node.end(id(peer)),
+        }
+        let named = node.peers.iter().map(|(id, peer)| (peer.name.clone(), *id));
+        assert_eq!(node.named, named.collect());
+    }
+}
