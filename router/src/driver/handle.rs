@@ -104,6 +104,8 @@ pub struct LinkedPeers {
     pub peers: Vec<PeerView>,
     /// The links that frames take.
     pub links: BTreeMap<PeerId, (PeerName, Link)>,
+    /// The peers whose links wait for their first probe.
+    pub unprobed: BTreeSet<PeerId>,
     /// Whether this node has left the network.
     pub left: bool,
 }
@@ -190,8 +192,20 @@ impl NodeHandle {
                         .collect(),
                 ),
             };
+            let is_unprobed =
+                |id: &PeerId| node.probed_links().is_some_and(|all| all.is_unprobed(*id));
+            let unprobed = peers
+                .iter()
+                .map(|peer| peer.id)
+                .filter(is_unprobed)
+                .collect();
             let left = mesh.has_left();
-            LinkedPeers { peers, links, left }
+            LinkedPeers {
+                peers,
+                links,
+                unprobed,
+                left,
+            }
         })
         .await
     }

@@ -46,10 +46,18 @@ pub enum Access {
     /// There is no link, as while the peer's router is away.
     #[default]
     Unknown,
+    /// There is no link, because this router has not tried one yet.
+    Unprobed,
     /// The link allows no new path, for this reason.
     Doubtful(String),
     /// There must be no path, for this reason.
     Closed(String),
+}
+
+impl Access {
+    const fn has_link(&self) -> bool {
+        !matches!(self, Self::Unknown | Self::Unprobed)
+    }
 }
 
 /// The peers of the device.
@@ -212,18 +220,18 @@ impl Switch {
         now: Duration,
     ) {
         ids.retain(|id| !known.contains_key(id));
-        let mut unlinked = ids.clone();
+        let mut unlinked: BTreeMap<_, _> = ids.iter().map(|id| (*id, Access::Unknown)).collect();
         for (id, (name, access)) in known {
             let new = || Path::new(self.suspended.is_some(), now);
             let spread = LinkTiming::greeting_spread(self.peers.len());
             let path = self.peers.entry(id).or_insert_with(new);
             (path.name, path.greeting_spread) = (Some(name), spread);
             match access {
-                Access::Unknown => _ = unlinked.insert(id),
+                Access::Unknown | Access::Unprobed => _ = unlinked.insert(id, access),
                 access => _ = self.change_path(id, |peer| peer.update(access, now)),
             }
         }
-        self.update_unlinked(&unlinked, now);
+        self.update_unlinked(unlinked, now);
         for id in ids {
             if self.peers.get(&id).is_some_and(|peer| !peer.is_needed()) {
                 self.peers.remove(&id);
@@ -232,23 +240,26 @@ impl Switch {
         self.change = Some(Change::Urgent);
     }
 
-    fn update_unlinked(&mut self, ids: &BTreeSet<PeerId>, now: Duration) {
+    fn update_unlinked(&mut self, unlinked: BTreeMap<PeerId, Access>, now: Duration) {
         let address = |id| Some(self.peers.get(id)?.admitted()?.router.ip());
-        let mut untaken: BTreeSet<_> = ids.iter().filter_map(address).collect();
+        let mut untaken: BTreeSet<_> = unlinked.keys().filter_map(address).collect();
         if !untaken.is_empty() {
-            let others = self.peers.iter().filter(|(id, _)| !ids.contains(id));
+            let others = self
+                .peers
+                .iter()
+                .filter(|(id, _)| !unlinked.contains_key(id));
             for taken in others.filter_map(|(_, peer)| peer.linked_at()) {
                 untaken.remove(&taken);
             }
         }
         // A machine that was installed again has another identity.
         let is_replaced = |place: &Place| !untaken.contains(&place.router.ip());
-        for id in ids {
-            self.change_path(*id, |peer| {
+        for (id, access) in unlinked {
+            self.change_path(id, |peer| {
                 let is_unclaimed = peer.name.is_none() && now >= UNCLAIMED;
                 match is_unclaimed || peer.admitted().is_some_and(is_replaced) {
                     true => peer.update(Access::Closed(NO_LINK.to_owned()), now),
-                    false => peer.update(Access::Unknown, now),
+                    false => peer.update(access, now),
                 }
             });
         }

@@ -16,6 +16,7 @@ const GREETING: Duration = Duration::from_secs(3);
 /// How long a path without a link stays without an answer. Nothing else could carry its frames.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 /// How long a path stays whose router runs but gets no link. It may have lost its membership.
+/// Counts from the link's first probe, which waits up to 100 ms for each address of other peers.
 pub(super) const UNLINKED: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -103,8 +104,8 @@ impl Path {
         }
     }
 
-    pub(super) fn has_link(&self) -> bool {
-        self.access != Access::Unknown
+    pub(super) const fn has_link(&self) -> bool {
+        self.access.has_link()
     }
 
     /// Whether the peer is admitted, or has yet to learn that it is not.
@@ -157,7 +158,7 @@ impl Path {
 
     /// Follows the link.
     pub(super) fn update(&mut self, access: Access, now: Duration) {
-        if self.has_link() != (access != Access::Unknown) {
+        if self.has_link() != access.has_link() {
             self.deadline = None;
         }
         match &access {
@@ -182,6 +183,7 @@ impl Path {
                 }
                 self.probes.restart(now);
             }
+            Access::Unprobed if self.is_used() => self.deadline = None,
             Access::Unknown if self.is_used() => self.probes.busy(now),
             Access::Doubtful(_) if self.awaits_first_probe(now) || self.outlasts_doubt(now) => {}
             _ => self.enter(State::Closed, now),
@@ -216,7 +218,7 @@ impl Path {
     }
 
     pub(super) fn offered(&mut self, offer: Offer, now: Duration) {
-        if !self.has_link() && now >= *self.deadline.get_or_insert(now + UNLINKED) {
+        if self.access == Access::Unknown && now >= *self.deadline.get_or_insert(now + UNLINKED) {
             return self.enter(State::Closed, now);
         }
         let has_changed = std::mem::replace(&mut self.peer_passes, offer.passes) != offer.passes;
@@ -314,7 +316,7 @@ impl Path {
         let reason = match (self.state, &self.access) {
             (State::Used, _) => None,
             (_, Access::Closed(reason) | Access::Doubtful(reason)) => Some(reason.clone()),
-            (_, Access::Unknown) => Some(NO_LINK.to_owned()),
+            (_, Access::Unknown | Access::Unprobed) => Some(NO_LINK.to_owned()),
             _ if self.is_suspended => suspended.map(str::to_owned),
             (State::Held { .. }, _) => Some(CHECK_FAILED.to_owned()),
             (State::Testing, _) if self.probes.is_lost() => {

@@ -17,6 +17,7 @@ enum LinkIs {
     Clear,
     Encrypted,
     Down,
+    Unprobed,
 }
 
 /// A machine: its device stays when the router ends.
@@ -113,7 +114,7 @@ impl World {
 
     fn has_link(&self) -> bool {
         let is_up = |machine: &Machine| machine.switch.is_some() && self.now > machine.started;
-        self.link != LinkIs::Down && self.machines.iter().all(is_up)
+        !matches!(self.link, LinkIs::Down | LinkIs::Unprobed) && self.machines.iter().all(is_up)
     }
 
     fn reaches_device(&self, n: usize) -> bool {
@@ -122,6 +123,7 @@ impl World {
 
     fn step(&mut self, n: usize) {
         let access = match self.link {
+            LinkIs::Unprobed => Access::Unprobed,
             _ if !self.has_link() && !self.machines[n].is_closed => Access::Unknown,
             _ if self.machines.iter().any(|one| one.is_closed) => Access::Closed("no".to_owned()),
             LinkIs::Clear => Access::Open(place(1 - n)),
@@ -301,6 +303,28 @@ fn i4_a_path_ends_if_a_running_router_has_no_clear_link() {
                 .iter()
                 .all(|one| one.device == Members::default())
         );
+    }
+}
+
+#[test]
+fn a_path_is_not_judged_by_a_link_that_waits_for_its_first_probe() {
+    for wait in [1, 29, 45, 500] {
+        for (link, stays) in [(LinkIs::Clear, true), (LinkIs::Down, false)] {
+            let mut world = World::settled();
+            // The mesh does not know the peer at first.
+            world.link = LinkIs::Down;
+            world.start(0);
+            world.start(1);
+            world.run(S(5));
+            (world.link, world.rounds) = (LinkIs::Unprobed, 0);
+            world.run(S(wait));
+            assert!(world.rounds as u64 <= 10 + wait / 4, "{}", world.rounds);
+            world.link = link;
+            world.run(UNLINKED - S(1));
+            assert_eq!((world.used(), &world.lost[..]), ([true; 2], NOTHING));
+            world.run(S(3) + SILENCE);
+            assert_eq!(world.used(), [stays; 2], "after {wait} s");
+        }
     }
 }
 

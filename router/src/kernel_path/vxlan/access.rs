@@ -38,7 +38,10 @@ pub(super) fn of_peers(
             }
             (None, _) => Access::Closed(ENCRYPTED.to_owned()),
             _ if !has_rules => Access::Closed(NO_RULES.to_owned()),
-            (Some(device), link) => of_peer(handles, name, peer, link, device),
+            (Some(device), link) => match of_peer(handles, name, peer, link, device) {
+                Access::Unknown if view.unprobed.contains(&id) => Access::Unprobed,
+                access => access,
+            },
         };
         (id, (name.clone(), access))
     });
