@@ -77,12 +77,16 @@ impl Launch {
     /// Limits the capabilities to those of the systemd unit. Only a supervisor gets `CAP_SYS_ADMIN`.
     pub fn limit(&mut self, is_supervised: bool) {
         use CapabilitySet as Set;
-        // The unit also lifts this limit, which counts BPF maps on Linux 5.10. Only root may.
-        let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
         let mut given = Set::NET_ADMIN | Set::NET_BIND_SERVICE | Set::SYS_NICE | Set::BPF;
         given.set(Set::SYS_ADMIN, is_supervised);
         // The program may be in a user's home directory, or a script that drops more.
         self.withheld = Set::all() - given - Set::DAC_READ_SEARCH - Set::SETPCAP;
+    }
+
+    /// Lifts the limit for locked memory like the systemd unit, for this process and its routers.
+    /// Linux 5.10 counts BPF maps against it. Does nothing without root.
+    pub fn lift_memlock_limit() {
+        let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
     }
 
     /// Starts a router that the caller has to stop.

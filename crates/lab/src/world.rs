@@ -436,6 +436,7 @@ impl World {
         } else {
             Launch::new(&options.weft, &node.dir, &args)
         };
+        Launch::lift_memlock_limit();
         launch.limit(options.detached || options.supervised);
         let command = launch.command.args(["--name", &node.name]);
         if !options.router_args.iter().any(|arg| arg == "--ipam-init") {
