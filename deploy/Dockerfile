@@ -5,8 +5,9 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-# Static, so that the image needs no other files.
-RUN RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked \
+# Static, so that the image needs no other files. The flags are those of deploy/common.
+RUN [ $(uname -m) != aarch64 ] || arm64="-C relocation-model=static"; \
+    RUSTFLAGS="-C target-feature=+crt-static $arm64" cargo build --release --locked \
       --target $(uname -m)-unknown-linux-gnu -p weft -p cni-shim
 RUN install -D -m 644 LICENSE /out/doc/copyright && deploy/notices >/out/doc/third-party-notices
 WORKDIR /out
