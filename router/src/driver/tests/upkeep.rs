@@ -165,7 +165,13 @@ async fn name_of_a_vtep_is_looked_up_each_minute() {
 async fn peers_are_saved_for_the_next_start() {
     let (dir, a) = (tempfile::tempdir().unwrap(), Running::start(1, &[]));
     let b = Running::start(2, &[a.address()]);
-    b.until_connected(&["n1"]).await;
+    // The peer's first entry has no address: it learns that from the connection.
+    let knows_address = async {
+        while b.handle.peer_addresses().await.unwrap().is_empty() {
+            pass(10).await;
+        }
+    };
+    timeout(lab::probe::PATIENCE, knows_address).await.unwrap();
     tokio::time::pause();
     let (state, mut bench) = (StateDir::new(dir.path()), Bench::new());
     let targets = Targets::new(Remembered::load(&state), 1, b.handle, b.conditions, false);
