@@ -110,6 +110,7 @@ impl Peer {
     /// Takes over a route of the last run.
     pub(super) fn adopt(&mut self, selected: bool, now: Duration) {
         self.quick_retries = QUICK_IF_PROVEN;
+        self.probes.adopt();
         match selected {
             true => self.enter(State::Used(None), now),
             false => self.enter(State::Routed(None), now),

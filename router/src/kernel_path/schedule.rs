@@ -152,6 +152,11 @@ impl Schedule {
         self.took = took.min(PATIENCE.1).max(self.took / 2);
     }
 
+    /// Expects the longest delay until answers show a shorter one. The last run knew the real one.
+    pub(super) const fn adopt(&mut self) {
+        self.took = PATIENCE.1;
+    }
+
     /// Ends the round without an answer.
     pub(super) const fn cancel(&mut self) {
         self.round = Round::Over;
@@ -265,5 +270,30 @@ impl Batches {
     /// When the next batch is due.
     pub(super) fn next(&self, due: &[(Duration, PeerId)]) -> Option<Duration> {
         due.iter().min().map(|(at, _)| self.paused_until.max(*at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adopted_path_outlasts_any_queue_that_a_known_one_does() {
+        for delay in (0..=30).map(|step| PATIENCE.1 * step / 30) {
+            let mut probes = Schedule::default();
+            probes.adopt();
+            probes.restart(Duration::ZERO);
+            for _ in 0..10 {
+                let answer = probes.due(Pace::InUse, IDLE) + delay;
+                while let now = probes.due(Pace::InUse, IDLE)
+                    && now <= answer
+                {
+                    assert!(!probes.expire(now), "{delay:?}");
+                    probes.attempt(now);
+                }
+                probes.answered(answer);
+            }
+            assert!(probes.expected().abs_diff(delay) < REPEAT.0, "{delay:?}");
+        }
     }
 }

@@ -80,6 +80,7 @@ impl Path {
             peer_passes: true,
             ..Self::default()
         };
+        path.probes.adopt();
         path.probes.restart(Duration::ZERO);
         path
     }
