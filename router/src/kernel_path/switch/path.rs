@@ -16,7 +16,7 @@ const GREETING: Duration = Duration::from_secs(3);
 /// How long a path without a link stays without an answer. Nothing else could carry its frames.
 pub(super) const SILENCE: Duration = Duration::from_secs(10);
 /// How long a path stays whose router runs but gets no link. It may have lost its membership.
-/// Counts from the link's first probe, which waits up to 100 ms for each address of other peers.
+/// Counts from the link's first probe, which is late in a large cluster.
 pub(super) const UNLINKED: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -317,7 +317,8 @@ impl Path {
         let reason = match (self.state, &self.access) {
             (State::Used, _) => None,
             (_, Access::Closed(reason) | Access::Doubtful(reason)) => Some(reason.clone()),
-            (_, Access::Unknown | Access::Unprobed) => Some(NO_LINK.to_owned()),
+            (_, Access::Unknown) => Some(NO_LINK.to_owned()),
+            (_, Access::Unprobed) => Some(UNTESTED.to_owned()),
             _ if self.is_suspended => suspended.map(str::to_owned),
             (State::Held { .. }, _) => Some(CHECK_FAILED.to_owned()),
             (State::Testing, _) if self.probes.is_lost() => {
