@@ -192,8 +192,10 @@ impl NodeHandle {
                         .collect(),
                 ),
             };
-            let is_unprobed =
-                |id: &PeerId| node.probed_links().is_some_and(|all| all.is_unprobed(*id));
+            let is_unprobed = |id: &PeerId| {
+                node.probed_links()
+                    .is_some_and(|all| all.is_best_path_unprobed(*id))
+            };
             let unprobed = peers
                 .iter()
                 .map(|peer| peer.id)

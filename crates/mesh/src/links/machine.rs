@@ -277,7 +277,7 @@ impl Links {
     }
 
     /// Whether the link to a peer still waits for the first probe of its best path.
-    pub fn is_unprobed(&self, id: PeerId) -> bool {
+    pub fn is_best_path_unprobed(&self, id: PeerId) -> bool {
         self.peers.get(&id).is_some_and(|peer| {
             let best = if self.is_vxlan_disabled(peer) {
                 &peer.sleeve

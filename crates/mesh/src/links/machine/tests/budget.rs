@@ -188,7 +188,9 @@ fn a_lasting_backlog_slows_new_links_and_does_not_stop_them() {
         }
         let has_probed_all = |net: &Net| {
             let links = &net.nodes[0].links;
-            !net.nodes.iter().any(|peer| links.is_unprobed(peer.id))
+            !net.nodes
+                .iter()
+                .any(|peer| links.is_best_path_unprobed(peer.id))
         };
         let took = net.until(S(60), has_probed_all).unwrap();
         assert!(
