@@ -269,15 +269,16 @@ fn why_not(peer: &Peer, kind: PathKind) -> String {
     if let Some(address) = peer.refused_address.filter(|_| !path.is_alive()) {
         return why_confined(address);
     }
+    let name = match kind.encapsulation() {
+        Encapsulation::Vxlan => "VXLAN",
+        Encapsulation::Sleeve => "sleeve",
+    };
     match path.reason() {
-        Some(reason) if !path.is_alive() => reason.to_owned(),
-        _ if path.is_alive() => format!(
-            "{} recovered recently",
-            match kind.encapsulation() {
-                Encapsulation::Vxlan => "VXLAN",
-                Encapsulation::Sleeve => "sleeve",
-            }
-        ),
-        _ => lost(peer, kind),
+        _ if path.is_alive() => format!("{name} recovered recently"),
+        Some(reason) => reason.to_owned(),
+        None if path.state() == LinkState::Connecting && path.misses() == 0 => {
+            format!("{name} is not tested yet")
+        }
+        None => lost(peer, kind),
     }
 }

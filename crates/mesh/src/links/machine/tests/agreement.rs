@@ -173,6 +173,18 @@ fn i8_without_vxlan_the_link_is_encrypted_and_reports_the_reason() {
     assert_eq!(net.lost_since(S(0)), 0);
 }
 
+#[test]
+fn no_port_is_blamed_on_a_network_without_loss() {
+    for (seed, count) in seeds(6).zip(2..) {
+        let mut net = sealed(count, seed, &Vec::from_iter(0..count));
+        net.run(S(20));
+        assert_eq!(net.path(0, 1), TRUSTED);
+        for (_, change) in net.nodes.iter().flat_map(|node| &node.changes) {
+            assert!(!format!("{change:?}").contains("no reply"), "{change:?}");
+        }
+    }
+}
+
 /// Random trust, moves, losses and stops never expose a frame. In the end, exactly the pairs with
 /// mutual trust send unencrypted frames.
 fn trouble(seed: u64) {
