@@ -70,6 +70,8 @@ pub(super) struct Schedule {
     /// most, because a quick answer may be that of an earlier round.
     took: Duration,
     rtt: RoundTrips,
+    /// Rounds that begin before this time expect the longest delay.
+    unmeasured_until: Duration,
 }
 
 impl Schedule {
@@ -99,6 +101,9 @@ impl Schedule {
 
     /// How long an answer may take, by the recent ones.
     fn expected(&self) -> Duration {
+        if self.began < self.unmeasured_until {
+            return PATIENCE.1;
+        }
         let rtt = self.rtt.smoothed().unwrap_or_default();
         rtt.max(self.took).min(PATIENCE.1)
     }
@@ -141,6 +146,8 @@ impl Schedule {
 
     /// Ends the round with an answer.
     pub(super) fn answered(&mut self, now: Duration) {
+        // The first answers on an adopted path may be those to the last run's probes.
+        self.unmeasured_until = self.unmeasured_until.min(now + PATIENCE.1);
         let took = now.saturating_sub(self.began);
         match std::mem::take(&mut self.round) {
             // Only this round trip is certain (Karn's algorithm, RFC 6298 §3).
@@ -154,7 +161,7 @@ impl Schedule {
 
     /// Expects the longest delay until answers show a shorter one. The last run knew the real one.
     pub(super) const fn adopt(&mut self) {
-        self.took = PATIENCE.1;
+        self.unmeasured_until = Duration::MAX;
     }
 
     /// Ends the round without an answer.
@@ -294,6 +301,26 @@ mod tests {
                 probes.answered(answer);
             }
             assert!(probes.expected().abs_diff(delay) < REPEAT.0, "{delay:?}");
+        }
+    }
+
+    #[test]
+    fn an_idle_adopted_path_fails_as_fast_as_others_after_one_answer() {
+        for idle in [IDLE, IDLE * 25, IDLE * 125] {
+            let [mut adopted, known] = <[Schedule; 2]>::default();
+            adopted.adopt();
+            let [adopted, known] = [adopted, known].map(|mut probes| {
+                probes.attempt(Duration::ZERO);
+                probes.answered(Duration::from_millis(1));
+                loop {
+                    let now = probes.due(Pace::InUse, idle);
+                    if probes.expire(now) {
+                        break now;
+                    }
+                    probes.attempt(now);
+                }
+            });
+            assert_eq!(adopted, known);
         }
     }
 }
