@@ -285,6 +285,25 @@ fn loss_and_delay_end_no_path() {
 }
 
 #[test]
+fn a_restart_behind_a_queue_ends_no_path() {
+    for seed in 0..24 {
+        let (mut world, good) = (World::new(1, seed), Weather::default());
+        world.run(good, S(10));
+        for node in &mut world.nodes {
+            node.follows_links = false;
+        }
+        let queue = MS(seed / 4 * 500);
+        let (weather, time) = (Weather { queue, ..good }, S(10) + world.rng.up_to(S(5)));
+        world.run(weather, time);
+        world.nodes[usize::from(seed % 2 == 1)].restart(world.now);
+        for _ in 0..400 {
+            world.run(weather, TICK);
+            world.assert_paths(&format!("seed {seed}, {queue:?}"));
+        }
+    }
+}
+
+#[test]
 fn paths_come_up_on_a_bad_network() {
     for (seed, (loss, delay)) in (0..).zip([(10, 0), (0, 300), (10, 300), (0, 1000)]) {
         let (mut world, delay) = (World::new(4, seed), MS(delay));

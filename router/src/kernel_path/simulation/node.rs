@@ -153,6 +153,16 @@ impl Node {
         }
     }
 
+    /// Replaces the paths' state machines by new ones that know only the kernel's state.
+    pub(super) fn restart(&mut self, now: Duration) {
+        let used = self.members.in_use().map(|(id, place)| (id, place.clone()));
+        self.switch = Switch::new(id(self.n), 6786, used.collect());
+        let selected = self.table.selected.iter().map(|net| (*net, true));
+        self.paths = Paths::new(id(self.n), 1 << 24, selected.collect());
+        self.paths.set_mtu(MTU);
+        self.next_turn = now;
+    }
+
     /// The paths by the device, and the direct routes.
     pub(super) fn views(&self, now: Duration) -> [BTreeMap<PeerId, View>; 2] {
         [self.switch.views(now).collect(), self.paths.views(now)]

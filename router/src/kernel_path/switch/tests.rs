@@ -242,6 +242,17 @@ fn a_busy_path_that_fails_is_left_soon_and_tried_again() {
 }
 
 #[test]
+fn a_restarted_router_waits_for_late_answers_but_not_for_ever() {
+    let mut world = World::settled();
+    world.passes[0] = false;
+    world.start(0);
+    world.run(S(5));
+    assert_eq!(world.used(), [true; 2]);
+    world.run(S(3));
+    assert_eq!(world.used(), [false; 2]);
+}
+
+#[test]
 fn after_a_failed_check_the_pause_doubles() {
     let mut world = World::settled();
     for pause in [30, 60, 120] {
