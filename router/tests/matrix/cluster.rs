@@ -230,10 +230,20 @@ impl Cluster {
     /// Waits until [`Self::check_status`] passes, and the shortcut is ready.
     pub(crate) fn settle(&self) -> Result<()> {
         wait(|| self.check_status())?;
-        match self.case.path.shortcut {
-            true => self.world.start_shortcut(&Interrupt::default()),
-            false => Ok(()),
+        if !self.case.path.shortcut {
+            return Ok(());
         }
+        // A node's first direct route adds a qdisc to its NIC, which drops packets for a moment.
+        // With the servers behind a gateway, that is the clients' route to the third node.
+        if self.case.has_routes() && self.case.underlay.shape == Shape::Gateway && !self.encrypts {
+            wait(|| {
+                let peers = self.linked(CLIENTS)?.peers.into_iter();
+                let mut hops = peers.filter_map(|peer| peer.kernel?.next_hop);
+                ensure!(hops.any(|hop| hop == NextHop::Direct), "no direct route");
+                Ok(())
+            })?;
+        }
+        self.world.start_shortcut(&Interrupt::default())
     }
 
     /// No node may call a working network bad.
