@@ -141,7 +141,8 @@ impl Peer {
             _ => false,
         };
         self.doubted = is_doubted.then(|| self.doubted.unwrap_or(now));
-        if self.doubted.is_some_and(|since| now < since + DOUBT) {
+        let limit = DOUBT + self.probes.link_lag();
+        if self.doubted.is_some_and(|since| now < since + limit) {
             facts.hop = HopState::Unknown;
         } else if facts.hop == HopState::Doubtful {
             facts.hop = HopState::Sealed;

@@ -14,6 +14,8 @@ use wire::PeerId;
 const ATTEMPTS: u32 = 18;
 /// Attempts after which a round is overdue.
 const OVERDUE: u32 = 3;
+/// Round trips from a router's start to a link: for the mesh connection, the session and probes.
+const LINK_ROUND_TRIPS: u32 = 8;
 /// Limits of the wait after the first attempt, and after each further one.
 const PATIENCE: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(3));
 const REPEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(200));
@@ -70,7 +72,8 @@ pub(super) struct Schedule {
     /// most, because a quick answer may be that of an earlier round.
     took: Duration,
     rtt: RoundTrips,
-    /// Rounds that begin before this time expect the longest delay.
+    /// Until this time, an adopted path expects the longest delay, and collects the answers to its
+    /// first round.
     unmeasured_until: Duration,
 }
 
@@ -86,13 +89,15 @@ impl Schedule {
         };
         // An ARP reply names no request. So a round waits until the last one's replies are in.
         let drained = (self.took * 3 / 2).min(PATIENCE.1);
+        let unmeasured = self.unmeasured_until.saturating_sub(self.sent);
+        let busy = unmeasured.clamp(BUSY, PATIENCE.1 * 2);
         let pause = match (self.round, pace) {
             (Round::Open { attempts: 1 }, Pace::Once) => PATIENCE.0,
             (Round::Open { attempts: 1 }, _) => drained.max(rtt * 2).clamp(PATIENCE.0, PATIENCE.1),
             (Round::Open { .. }, _) => self.repeat(),
             (Round::Lost, _) => waiting,
             (Round::Over, Pace::Waiting) => waiting.max(drained),
-            (Round::Over, Pace::InUse) if self.sent < self.busy_until => BUSY.max(drained),
+            (Round::Over, Pace::InUse) if self.sent < self.busy_until => busy.max(drained),
             (Round::Over, Pace::InUse) => idle,
             (Round::Over, Pace::Once) => WAITING_FOR,
         };
@@ -104,8 +109,17 @@ impl Schedule {
         if self.began < self.unmeasured_until {
             return PATIENCE.1;
         }
+        self.measured()
+    }
+
+    fn measured(&self) -> Duration {
         let rtt = self.rtt.smoothed().unwrap_or_default();
         rtt.max(self.took).min(PATIENCE.1)
+    }
+
+    /// How much longer the peer's link needs to settle than on a network without delay.
+    pub(super) fn link_lag(&self) -> Duration {
+        self.measured() * LINK_ROUND_TRIPS
     }
 
     fn repeat(&self) -> Duration {

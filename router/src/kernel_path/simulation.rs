@@ -295,11 +295,21 @@ fn a_restart_behind_a_queue_ends_no_path() {
         let queue = MS(seed / 4 * 500);
         let (weather, time) = (Weather { queue, ..good }, S(10) + world.rng.up_to(S(5)));
         world.run(weather, time);
-        world.nodes[usize::from(seed % 2 == 1)].restart(world.now);
-        for _ in 0..400 {
-            world.run(weather, TICK);
-            world.assert_paths(&format!("seed {seed}, {queue:?}"));
+        let n = usize::from(seed % 2 == 1);
+        world.nodes[n].restart(world.now);
+        // With a password, a link takes several round trips to become unencrypted.
+        for (is_encrypted, time) in [(false, S(3)), (true, S(8) + queue * 4), (false, S(5))] {
+            world.nodes[n].is_encrypted = is_encrypted;
+            let end = world.now + time;
+            while world.now < end {
+                world.run(weather, TICK);
+                world.assert_paths(&format!("seed {seed}, {queue:?}"));
+            }
         }
+        world.nodes[n].is_encrypted = true;
+        world.run(weather, S(36));
+        let views = world.nodes[n].views(world.now);
+        assert!(views.iter().flatten().all(|(_, view)| view.hop.is_none()));
     }
 }
 

@@ -19,7 +19,7 @@ use crate::connectivity::Ready;
 use crate::connectivity::offer::{Offer, ProbeKind};
 use crate::kernel_path::paths::{Facts, Gateway, HopState, Output};
 use crate::kernel_path::switch::{Access, Members, Place};
-use crate::kernel_path::{Paths, Switch, Table, View};
+use crate::kernel_path::{ENCRYPTED, Paths, Switch, Table, View};
 
 const MTU: u16 = 1450;
 /// The longest frame that a narrow network passes.
@@ -102,6 +102,8 @@ pub(super) struct Node {
     pub(super) outbox: Vec<(usize, Message)>,
     /// Whether `linked` follows the changes of `links`.
     pub(super) follows_links: bool,
+    /// Whether all links count as encrypted.
+    pub(super) is_encrypted: bool,
     links: Links,
     linked: BTreeMap<PeerId, Link>,
     switch: Switch,
@@ -142,6 +144,7 @@ impl Node {
             peers,
             outbox: Vec::new(),
             follows_links: true,
+            is_encrypted: false,
             links,
             linked: BTreeMap::new(),
             switch: Switch::new(id(n), 6786, BTreeMap::new()),
@@ -207,6 +210,7 @@ impl Node {
 
     fn take_turn(&mut self, is_busy: impl Fn(usize) -> bool, now: Duration) {
         let access = |peer| match self.linked.get(&id(peer)) {
+            Some(_) if self.is_encrypted => Access::Doubtful(ENCRYPTED.to_owned()),
             Some(link) if (link.encapsulation, link.mtu) == (Encapsulation::Vxlan, MTU) => {
                 Access::Open(Place {
                     router: link.endpoint,
@@ -221,10 +225,13 @@ impl Node {
         let facts = |peer| Facts {
             name: name(peer),
             blocks: vec![block(peer)],
-            hop: HopState::Open(Gateway {
-                address: underlay(peer),
-                interface: 2,
-            }),
+            hop: match self.is_encrypted {
+                true => HopState::Doubtful,
+                false => HopState::Open(Gateway {
+                    address: underlay(peer),
+                    interface: 2,
+                }),
+            },
         };
         let known = self.linked.keys().map(|id| (*id, facts(index(*id))));
         self.paths.update(known.collect(), &[block(self.n)], now);

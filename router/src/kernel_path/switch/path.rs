@@ -195,7 +195,12 @@ impl Path {
     /// Whether the path stays in use for now, although the link would not start it.
     fn outlasts_doubt(&mut self, now: Duration) -> bool {
         self.probes.busy(now);
-        self.is_used() && now < *self.deadline.get_or_insert(now + DOUBT)
+        self.is_used() && self.awaits_link(DOUBT, now)
+    }
+
+    /// Whether the link still has time to settle. The first call starts `limit`.
+    fn awaits_link(&mut self, limit: Duration, now: Duration) -> bool {
+        now < *self.deadline.get_or_insert(now + limit) + self.probes.link_lag()
     }
 
     /// Whether [`DOUBT`] has passed, but `greeting_spread` has not. The path is not marked busy
@@ -219,7 +224,7 @@ impl Path {
     }
 
     pub(super) fn offered(&mut self, offer: Offer, now: Duration) {
-        if self.access == Access::Unknown && now >= *self.deadline.get_or_insert(now + UNLINKED) {
+        if self.access == Access::Unknown && !self.awaits_link(UNLINKED, now) {
             return self.enter(State::Closed, now);
         }
         let has_changed = std::mem::replace(&mut self.peer_passes, offer.passes) != offer.passes;
