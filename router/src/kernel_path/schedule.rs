@@ -73,7 +73,7 @@ pub(super) struct Schedule {
     took: Duration,
     rtt: RoundTrips,
     /// Until this time, an adopted path expects the longest delay, and collects the answers to its
-    /// first round.
+    /// first round. It is the maximum before the first answer.
     unmeasured_until: Duration,
 }
 
@@ -89,8 +89,10 @@ impl Schedule {
         };
         // An ARP reply names no request. So a round waits until the last one's replies are in.
         let drained = (self.took * 3 / 2).min(PATIENCE.1);
-        let unmeasured = self.unmeasured_until.saturating_sub(self.sent);
-        let busy = unmeasured.clamp(BUSY, PATIENCE.1 * 2);
+        let busy = match self.unmeasured_until {
+            Duration::MAX => BUSY,
+            until => BUSY.max(until.saturating_sub(self.sent)),
+        };
         let pause = match (self.round, pace) {
             (Round::Open { attempts: 1 }, Pace::Once) => PATIENCE.0,
             (Round::Open { attempts: 1 }, _) => drained.max(rtt * 2).clamp(PATIENCE.0, PATIENCE.1),
@@ -316,6 +318,17 @@ mod tests {
             }
             assert!(probes.expected().abs_diff(delay) < REPEAT.0, "{delay:?}");
         }
+    }
+
+    /// A direct route's rounds end like this while only the peer's kernel answers.
+    #[test]
+    fn a_cancelled_round_does_not_slow_an_adopted_path() {
+        let mut probes = Schedule::default();
+        probes.adopt();
+        probes.attempt(IDLE);
+        probes.cancel();
+        probes.busy(IDLE);
+        assert_eq!(probes.due(Pace::InUse, IDLE), IDLE + BUSY);
     }
 
     #[test]
