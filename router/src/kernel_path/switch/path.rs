@@ -49,7 +49,7 @@ pub(super) struct Path {
     /// When frames began or ceased to take the path.
     since: Duration,
     access: Access,
-    /// When a path in use ends, unless `access` confirms it.
+    /// When a path in use ends on a network without delay, unless `access` confirms it.
     deadline: Option<Duration>,
     /// Where the peer is admitted, or was last.
     place: Option<Place>,
@@ -206,7 +206,8 @@ impl Path {
     /// Whether [`DOUBT`] has passed, but `greeting_spread` has not. The path is not marked busy
     /// meanwhile, because the whole cluster would probe one starting router.
     fn awaits_first_probe(&self, now: Duration) -> bool {
-        let is_waiting = |end| (end..end + self.greeting_spread).contains(&now);
+        let wait = self.greeting_spread + self.probes.link_lag();
+        let is_waiting = |end| (end..end + wait).contains(&now);
         self.is_used() && self.deadline.is_some_and(is_waiting)
     }
 
