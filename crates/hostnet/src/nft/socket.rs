@@ -1,7 +1,8 @@
 //! The nftables socket: transactions and dumps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -398,6 +399,10 @@ impl Nft {
     }
 
     /// `read` gets the attributes of each element.
+    ///
+    /// The kernel continues a dump at a position, and does not report that it has resized the hash
+    /// table meanwhile (`nft_rhash_walk`, net/netfilter/nft_set_hash.c). Unless elements also expire
+    /// or are deleted, a dump that misses one has another one twice.
     fn read_elements<T>(
         &mut self,
         family: Family,
@@ -411,12 +416,22 @@ impl Nft {
         };
         let take = |answer: &Answer<'_>| {
             let list = answer.attributes(NFGENMSG).find(|(kind, _)| *kind == 3)?.1;
-            Some(Vec::from_iter(
-                attributes(list).filter_map(|(_, element)| read(element)),
-            ))
+            Some(Vec::from_iter(attributes(list).filter_map(
+                |(_, element)| Some((identity(element), read(element)?)),
+            )))
         };
-        let parts = self.dump("list elements", Kind::GetSetElem, family, of_set, take)?;
-        Ok(parts.into_iter().flatten().collect())
+        let mut found = Vec::new();
+        for _ in 0..DUMP_ATTEMPTS {
+            let parts = self.dump("list elements", Kind::GetSetElem, family, of_set, take)?;
+            found = parts.into_iter().flatten().collect();
+            let mut seen = HashSet::with_capacity(found.len());
+            let listed = found.len();
+            found.retain(|(identity, _)| seen.insert(*identity));
+            if found.len() == listed {
+                break;
+            }
+        }
+        Ok(found.into_iter().map(|(_, element)| element).collect())
     }
 
     /// The counters of a table by name. Empty if the table does not exist.
@@ -614,6 +629,22 @@ struct Edge {
 
 pub(super) fn attribute(nested: &[u8], wanted: u16) -> Option<&[u8]> {
     Some(attributes(nested).find(|(kind, _)| *kind == wanted)?.1)
+}
+
+/// A hash of what distinguishes the elements of a set.
+fn identity(element: &[u8]) -> u64 {
+    const NFTA_SET_ELEM_KEY: u16 = 1;
+    const NFTA_SET_ELEM_FLAGS: u16 = 3;
+    const NFTA_SET_ELEM_KEY_END: u16 = 10;
+    let mut hasher = DefaultHasher::new();
+    [
+        NFTA_SET_ELEM_KEY,
+        NFTA_SET_ELEM_FLAGS,
+        NFTA_SET_ELEM_KEY_END,
+    ]
+    .map(|kind| attribute(element, kind))
+    .hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Reads the counter that an element may have.

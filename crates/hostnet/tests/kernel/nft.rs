@@ -151,6 +151,27 @@ fn elements_are_changed_individually() {
     assert_eq!(planned(&mut nft, &block(&many[100..])), []);
 }
 
+/// The kernel resizes a set's hash table in the background, after the transaction.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn a_set_is_read_whole_just_after_it_has_grown_or_shrunk() {
+    let world = World::new();
+    let mut nft = nft(&world);
+    let of_size = |size| block(&Vec::from_iter((0..size).map(u32::to_be_bytes)));
+    // A table doubles when 75 % full, and shrinks below 30 % of the doubled size.
+    let limits = [1024, 2048, 4096].map(|slots| [slots * 3 / 4 + 1, slots * 6 / 10 - 1]);
+    for sizes in limits {
+        let tables = sizes.map(of_size);
+        let mut last = None;
+        for table in tables.iter().cycle().take(20) {
+            nft.apply(&plan(last.as_ref(), table)).unwrap();
+            let read = nft.contents(Family::Inet, "block", "sources", false);
+            assert_eq!(read.unwrap().len(), table.sets[0].elements.len());
+            last = Some(table.as_observed());
+        }
+    }
+}
+
 /// A transaction is atomic.
 #[test]
 #[ignore = "needs namespaces: .ci/test"]

@@ -16,7 +16,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::nft::{planned, shown};
-use crate::world::{World, wait_for};
+use crate::world::World;
 
 /// Room for 850 to 2,500 elements.
 const SMALL: usize = 20_000;
@@ -37,11 +37,8 @@ fn apply(nft: &mut Nft, steps: &[Step]) -> u32 {
     nft.generation().unwrap() - before
 }
 
-/// Waits, because a dump can miss elements while the kernel resizes a set.
 fn assert_installed(nft: &mut Nft, table: &Table) {
-    wait_for("the wanted table", || {
-        planned(nft, table).is_empty().then_some(())
-    });
+    assert_eq!(planned(nft, table), []);
 }
 
 fn change(nft: &mut Nft, old: Option<&Table>, new: &Table) -> u32 {

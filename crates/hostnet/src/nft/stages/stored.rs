@@ -197,8 +197,8 @@ fn encode_lookup(expr: &[u8], set: &str, to: &mut Attributes<'_>) {
     });
 }
 
-/// Reads until two results in a row have the same key. A dump can miss objects while other tables
-/// change, and while the kernel resizes a hash table, which it does not report.
+/// Reads until two results in a row have the same key. A dump returns its last attempt even if
+/// that may have missed objects, which a copy would then lack.
 fn settled<T, K: PartialEq>(
     mut read: impl FnMut() -> Result<T, NftError>,
     key: impl Fn(&T) -> K,
