@@ -86,7 +86,8 @@ pub enum FdbChange {
 
 impl Netlink {
     /// The entries of the bridge for this port, and those of the port itself if it is a VXLAN
-    /// device. This takes seconds for 100,000 entries.
+    /// device. This takes seconds for 100,000 entries. If the kernel deletes one meanwhile, the list
+    /// can lack another.
     pub fn fdb(&mut self, index: u32) -> Result<Vec<FdbEntry>, NetlinkError> {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Bridge;

@@ -22,6 +22,9 @@ use super::switch::{Members, Place};
 use crate::connectivity::twin_mac;
 use crate::rules::IpFamily;
 
+/// Further lists after which a path counts as gone. Each delays the start.
+const REREADS: usize = 2;
+
 /// The indices of the devices that exist, by the [`IpFamily`] of their underlay.
 pub type Indices = [Option<u32>; 2];
 
@@ -213,6 +216,30 @@ impl Mirror {
             .iter()
             .filter(|(_, learned)| learned.is_current);
         current.map(|((_, mac), learned)| (*mac, learned.remote))
+    }
+
+    /// Reads again while a recorded peer lacks its path. A list can miss entries if others age
+    /// meanwhile. Only routers change the static ones, so those of several lists add up.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn complete<E>(
+        &mut self,
+        recorded: &BTreeMap<IpAddr, PeerId>,
+        mut read: impl FnMut() -> Result<Vec<FdbEntry>, E>,
+    ) -> Result<(), E> {
+        let peers = BTreeSet::from_iter(recorded.values()).len();
+        for _ in 0..REREADS {
+            if self.left(recorded).len() == peers {
+                break;
+            }
+            for entry in read()? {
+                if entry.is_static && entry.remote.is_some() {
+                    self.fixed.insert(entry);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// The paths that the last run has left. `recorded` are their peers, by each of their addresses.

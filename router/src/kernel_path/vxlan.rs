@@ -105,6 +105,7 @@ pub(crate) fn adopt(
         }
         monitor(sender).context("follow the kernel's MAC addresses")?;
         mirror.load(kept.indices, devices.entries(kept.indices)?);
+        mirror.complete(&left.used, || devices.entries(kept.indices))?;
     } else {
         devices::delete(&mut Netlink::open()?, &settings.bridge)?;
     }

@@ -106,6 +106,30 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
+    /// Each of the six static entries is in only one list, or in none.
+    #[test]
+    fn paths_are_adopted_from_lists_with_gaps(listed in prop::array::uniform6(0..=REREADS + 1)) {
+        let (wanted, mut mirror) = (members([2; 3]), Mirror::default());
+        mirror.load(DEVICES, Vec::new());
+        let of_peers = wanted.in_use().map(|(id, place)| mirror.entries_of(id, place.router));
+        let entries: Vec<_> = of_peers.flatten().flatten().zip(listed).collect();
+        let mut reads = 0;
+        let mut read = || {
+            let list = entries.iter().filter(|(_, at)| *at == reads);
+            let list = list.map(|(entry, _)| *entry).collect();
+            reads += 1;
+            Ok::<_, ()>(list)
+        };
+        mirror.load(DEVICES, read().unwrap());
+        mirror.complete(&wanted.by_source(), read).unwrap();
+
+        let left = mirror.left(&wanted.by_source());
+        for (id, lists) in wanted.used.iter().zip(listed.chunks(2)) {
+            prop_assert_eq!(left.contains_key(id), lists.iter().all(|at| *at <= REREADS));
+        }
+        prop_assert_eq!(reads, 1 + listed.into_iter().max().unwrap().min(REREADS));
+    }
+
     #[test]
     fn the_bridge_only_leads_to_peers_in_use(events in prop::collection::vec(event(), 0..60)) {
         let (mut kernel, mut mirror) = (Kernel::default(), Mirror::default());
