@@ -203,6 +203,9 @@ pub struct Node {
     peer_links: Option<Links>,
     links: LinkTable,
     links_changed: bool,
+    /// Peers whose link was last passed on with a test pending. Its result is passed on too. Other
+    /// changes of a reason are not, because they never end on a lossy path.
+    untested: BTreeSet<PeerId>,
     groups: Option<PodGroups>,
     announcements: Option<Announcements>,
     removals_checked: Duration,
@@ -237,6 +240,7 @@ impl Node {
             links: config.links,
             // VTEPs have links from the start.
             links_changed: true,
+            untested: BTreeSet::new(),
             groups: config.bridge.map(|bridge| PodGroups::new(bridge, now)),
             announcements: config.announces.then(|| Announcements::new(seed, now)),
             removals_checked: now,
@@ -672,8 +676,12 @@ impl Node {
                 };
                 self.links_changed = true;
                 self.mesh.handle(mesh::Input::Link(change.clone()), now);
-                if !is_visible {
+                let has_result = !change.awaits_test() && self.untested.remove(&change.id());
+                if !is_visible && !has_result {
                     return;
+                }
+                if change.awaits_test() {
+                    self.untested.insert(change.id());
                 }
                 Output::Link(change)
             }

@@ -42,6 +42,26 @@ fn between(frames: &[Vec<u8>], a: Ipv4Addr, b: Ipv4Addr) -> Vec<Vec<u8>> {
     frames.iter().filter(of).cloned().collect()
 }
 
+/// The link comes up before VXLAN is probed. After that, only its reason changes.
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn log_names_a_blocked_vxlan_port() {
+    let password = Password::new(PASSWORD);
+    let mut world = cluster(2, 1, &password.args());
+    part(&world, 0, 1, "udp dport 6784");
+    let trusted = networks(&world, &[0, 1]);
+    for node in 0..2 {
+        start_again(&mut world, node, &trusted);
+    }
+    eventually("each log names the port", || {
+        world.nodes.iter().all(|node| {
+            let log = std::fs::read_to_string(node.layout.dir.join("router.log")).unwrap();
+            let last = log.lines().rfind(|line| line.contains("link up"));
+            last.is_some_and(|line| line.contains("no reply on UDP 6784"))
+        })
+    });
+}
+
 /// The first two nodes trust each other. Links with the third are encrypted.
 #[test]
 #[ignore = "needs namespaces: .ci/full"]

@@ -37,7 +37,15 @@ pub enum LinkChange {
     },
 }
 
+/// Ends the reason of a link whose better path has neither passed nor failed its probes.
+pub(super) const UNTESTED: &str = "is not tested yet";
+
 impl LinkChange {
+    /// Whether the link is up, and the test of a better path has no result yet.
+    pub fn awaits_test(&self) -> bool {
+        matches!(self, Self::Up { reason: Some(reason), .. } if reason.ends_with(UNTESTED))
+    }
+
     /// The peer's identity.
     pub const fn id(&self) -> PeerId {
         match self {

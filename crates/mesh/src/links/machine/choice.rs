@@ -9,7 +9,7 @@ use super::agreement::{UNTRUSTED, why_sealed};
 use super::confinement::why_confined;
 use super::waiting::lost;
 use super::{Agreement, Links, Timer};
-use crate::links::change::LinkChange;
+use crate::links::change::{LinkChange, UNTESTED};
 use crate::links::peer::{AddressConflict, PathKind, Peer, Reported};
 use crate::links::probed_path::ProbedPath;
 use crate::links::view::LinkState;
@@ -274,10 +274,11 @@ fn why_not(peer: &Peer, kind: PathKind) -> String {
         Encapsulation::Sleeve => "sleeve",
     };
     match path.reason() {
-        _ if path.is_alive() => format!("{name} recovered recently"),
+        _ if path.is_usable() => format!("{name} recovered recently"),
+        _ if path.is_alive() => format!("{name} {UNTESTED}"),
         Some(reason) => reason.to_owned(),
         None if path.state() == LinkState::Connecting && path.misses() == 0 => {
-            format!("{name} is not tested yet")
+            format!("{name} {UNTESTED}")
         }
         None => lost(peer, kind),
     }

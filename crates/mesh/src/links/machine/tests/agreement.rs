@@ -180,7 +180,11 @@ fn no_port_is_blamed_on_a_network_without_loss() {
         net.run(S(20));
         assert_eq!(net.path(0, 1), TRUSTED);
         for (_, change) in net.nodes.iter().flat_map(|node| &node.changes) {
-            assert!(!format!("{change:?}").contains("no reply"), "{change:?}");
+            let text = format!("{change:?}");
+            assert!(
+                !text.contains("no reply") && !text.contains("recovered"),
+                "{text}"
+            );
         }
     }
 }
