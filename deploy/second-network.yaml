@@ -140,7 +140,7 @@ spec:
           type: spc_t
       initContainers:
         - name: install-plugin
-          image: weft:0.3.0
+          image: weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
           securityContext:
@@ -153,7 +153,7 @@ spec:
               mountPath: /opt/cni/bin
       containers:
         - name: weft
-          image: weft:0.3.0
+          image: weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, run]
           env:

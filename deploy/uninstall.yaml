@@ -35,7 +35,7 @@ spec:
           type: spc_t
       containers:
         - name: uninstall
-          image: weft:0.3.0
+          image: weft:0.4.0
           imagePullPolicy: IfNotPresent
           command:
             [/usr/local/bin/weft, uninstall-cni, --force, --forget-password, /var/lib/weft, --wait]

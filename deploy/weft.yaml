@@ -184,7 +184,7 @@ spec:
       initContainers:
         # weft replaces no other file of the node.
         - name: install-plugin
-          image: weft:0.3.0
+          image: weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
           securityContext:
@@ -197,7 +197,7 @@ spec:
               mountPath: /opt/cni/bin
       containers:
         - name: weft
-          image: weft:0.3.0
+          image: weft:0.4.0
           imagePullPolicy: IfNotPresent
           command: [/usr/local/bin/weft, run]
           env:
