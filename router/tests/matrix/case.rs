@@ -250,8 +250,7 @@ fn judge(probe: Probe<'_>, oracle: &[Outcome]) -> Result<()> {
     Ok(())
 }
 
-/// `weft flows --failed` lists a refused connection of each family, with its share unless the
-/// router is of the last release.
+/// `weft flows --failed` lists a refused connection of each family, with its share.
 fn check_refusals(cluster: &Cluster) -> Result<()> {
     let router = Client::new(&cluster.world.nodes[CLIENTS].layout.socket, PATIENCE);
     let request = SurveyRequest {
@@ -265,7 +264,6 @@ fn check_refusals(cluster: &Cluster) -> Result<()> {
     let closed =
         zip(cluster.families(), 9..).map(|(family, port)| (address(cluster.open(), family), port));
     let closed: Vec<_> = closed.map(SocketAddr::from).collect();
-    let counts = !router.status()?.connections.outcomes.is_empty();
     wait(|| {
         for to in &closed {
             let connect = || TcpStream::connect_timeout(to, Duration::from_secs(1));
@@ -274,7 +272,7 @@ fn check_refusals(cluster: &Cluster) -> Result<()> {
         let rows = router.survey(&request)?.flows.rows;
         let is_listed = |to: &SocketAddr| {
             let rows = rows.iter().filter(|row| row.port == to.port());
-            let mut rows = rows.filter(|row| row.failed_percent == counts.then_some(100));
+            let mut rows = rows.filter(|row| row.failed_percent == Some(100));
             rows.any(|row| {
                 matches!(
                     row.verdict,

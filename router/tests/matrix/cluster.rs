@@ -150,11 +150,6 @@ impl Cluster {
         self.case.carrier(self.encrypts)
     }
 
-    /// Whether a node runs the last release beside the executable under test.
-    pub(crate) fn has_old_router(&self) -> bool {
-        self.executables.iter().any(|weft| *weft != self.tested)
-    }
-
     /// Starts a router that has ended.
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
         let arguments = arguments(self.case, self.encrypts);

@@ -58,8 +58,11 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     let most_lost = most_lost.saturating_add(cluster.line.as_ref().map_or(0, Line::repair));
     happened?;
     cluster.settle().context("after the event")?;
+    if let Some(public) = &mut public {
+        leaked += marked(public)?.len();
+    }
     ensure!(
-        leaked == 0 || cluster.has_old_router(),
+        leaked == 0,
         "{leaked} packets are readable on the public network"
     );
     for mut flow in flows {

@@ -63,7 +63,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut trials: Vec<_> = cases(&arguments)?.into_iter().map(trial).collect();
     trials.extend([
         Trial::test("sample_covers_every_pair", || {
-            sample::covers_every_pair(&Case::SIZES, can_pass);
+            sample::covers_every_pair(&Case::SIZES);
             Ok(())
         }),
         Trial::test("short_form_covers_every_value", || {
@@ -97,22 +97,11 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
         seed => {
             let invalid =
                 || format!("invalid WEFT_MATRIX_SEED {seed}: must be a number, short or all");
-            sample::pairwise(&Case::SIZES, seed.parse().with_context(invalid)?, can_pass)
+            sample::pairwise(&Case::SIZES, seed.parse().with_context(invalid)?)
         }
     };
-    let sample = rows
-        .iter()
-        .filter(|row| can_pass(row))
-        .map(|row| Case::of(row));
+    let sample = rows.iter().map(|row| Case::of(row));
     Ok(updates_and_handovers().chain(sample).collect())
-}
-
-/// The last release gives up its kernel paths when probes are late or lost.
-fn can_pass(row: &[usize]) -> bool {
-    let case = Case::of(row);
-    case.event.name != "last_release"
-        || case.underlay.line.is_none()
-        || !case.path.carrier.is_kernel()
 }
 
 fn short_form() -> Vec<Case> {

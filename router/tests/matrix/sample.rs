@@ -14,15 +14,10 @@ pub(crate) fn all(sizes: &[usize]) -> Vec<Vec<usize>> {
     })
 }
 
-/// For each missing pair, takes the allowed row with the most new pairs. The seed breaks ties.
-pub(crate) fn pairwise(
-    sizes: &[usize],
-    seed: u64,
-    allows: fn(&[usize]) -> bool,
-) -> Vec<Vec<usize>> {
+/// For each missing pair, takes the row with the most new pairs. The seed breaks ties.
+pub(crate) fn pairwise(sizes: &[usize], seed: u64) -> Vec<Vec<usize>> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut rows = all(sizes);
-    rows.retain(|row| allows(row));
     rows.sort_by_cached_key(|_| random.next_u64());
     let mut missing = BTreeSet::new();
     for [a, size_a, b, size_b] in pairs(sizes) {
@@ -58,9 +53,9 @@ fn pairs(row: &[usize]) -> impl Iterator<Item = [usize; 4]> {
 }
 
 /// The test of this module.
-pub(crate) fn covers_every_pair(sizes: &[usize], allows: fn(&[usize]) -> bool) {
+pub(crate) fn covers_every_pair(sizes: &[usize]) {
     for seed in 0..3 {
-        let sample = pairwise(sizes, seed, allows);
+        let sample = pairwise(sizes, seed);
         let mut fewest = 0;
         for (a, b) in (0..sizes.len()).flat_map(|b| (0..b).map(move |a| (a, b))) {
             let found: BTreeSet<_> = sample.iter().map(|row| (row[a], row[b])).collect();
@@ -70,6 +65,6 @@ pub(crate) fn covers_every_pair(sizes: &[usize], allows: fn(&[usize]) -> bool) {
         let len = sample.len();
         assert!(len <= fewest + fewest / 5, "seed {seed}: {len} cases");
     }
-    assert_eq!(pairwise(sizes, 1, allows), pairwise(sizes, 1, allows));
-    assert_ne!(pairwise(sizes, 1, allows), pairwise(sizes, 2, allows));
+    assert_eq!(pairwise(sizes, 1), pairwise(sizes, 1));
+    assert_ne!(pairwise(sizes, 1), pairwise(sizes, 2));
 }

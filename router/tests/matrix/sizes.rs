@@ -47,13 +47,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<()> {
         });
         ensure!(errors.is_empty(), "{}", errors.join("\n  "));
     }
-    // The last release answers with ICMP where a link is narrower than the pods.
-    for pod in cluster
-        .world
-        .pods
-        .iter()
-        .filter(|_| !cluster.has_old_router())
-    {
+    for pod in &cluster.world.pods {
         let learned = shell(&pod.netns, "ip -4 route show cache; ip -6 route show cache")?;
         let name = &pod.layout.name;
         ensure!(
@@ -81,11 +75,11 @@ pub(crate) fn check_mismatch(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Whether pods send to the cards of other nodes. That breaks the kernel path of the last release.
+/// Whether pods send to the cards of other nodes.
 fn sends_to_cards(cluster: &Cluster) -> bool {
     let case = cluster.case;
     let has_route = case.underlay.shape != Shape::Nat && case.path.carrier != Carrier::Relay;
-    case.host.open && has_route && !cluster.has_old_router()
+    case.host.open && has_route
 }
 
 fn with_nodes(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
