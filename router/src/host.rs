@@ -17,13 +17,13 @@ mod ports;
 pub mod preflight;
 pub mod route_copies;
 mod routes;
+mod tap_queue;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use control::{AttachmentRef, BRIDGE_HOLDER};
@@ -44,15 +44,6 @@ pub use ports::Ports;
 pub use routes::{PROTOCOL, forget_exceptions};
 pub use underlay::{Interface, Route, Underlay, find};
 
-/// Packets queued in the TAP for a worker, as in an ordinary network card. The kernel's default of
-/// 500 only holds the acknowledgements for two super-frames.
-const TAP_QUEUE: u32 = 1000;
-/// The same during a handover: 0.1 s of small packets from a few busy pods.
-const HANDOVER_QUEUE: u32 = 32_768;
-/// How long a handover counts the TAP's frames.
-const SAMPLE_TIME: Duration = Duration::from_millis(100);
-/// With this many frames in a sample, [`TAP_QUEUE`] lasts at most a second.
-const BUSY_FRAMES: u64 = TAP_QUEUE as u64 / 10;
 /// Addresses outside, for looking up the default route. They are reserved for documentation, so no
 /// machine has them (RFC 5737 §3, RFC 3849 §2).
 const OUTSIDE: [IpAddr; 2] = [
@@ -252,27 +243,11 @@ impl Host {
         self.spec.tap = Some(TapSpec {
             name: self.tap.clone(),
             mtu: self.port_mtu,
-            tx_queue_len: TAP_QUEUE,
+            tx_queue_len: tap_queue::TAP_QUEUE,
             // Frames of peers never go to other peers (I3).
             isolated: self.has_devices,
         });
         self.apply().map(drop)
-    }
-
-    /// Lets more frames wait in a busy TAP, until the next router has started. The kernel drops frames
-    /// during the change (`dev_qdisc_change_tx_queue_len`), so a quiet TAP stays as it is.
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub fn lengthen_queue(&mut self) -> anyhow::Result<()> {
-        let mut read = || self.netlink.link(&self.tap)?.context("the TAP is gone");
-        let before = read()?.stats.tx_packets;
-        std::thread::sleep(SAMPLE_TIME);
-        let tap = read()?;
-        if tap.stats.tx_packets >= before + BUSY_FRAMES {
-            self.netlink.set_txqlen(tap.index, HANDOVER_QUEUE)?;
-        }
-        Ok(())
     }
 
     /// Names of all veths on this machine. A pod's that was renamed also has its first name.

@@ -43,10 +43,17 @@ pub(super) async fn wind_down(router: &Router, mut servers: JoinSet<&'static str
 
 /// Leaves everything to the next router. Peers are not told, so they go on sending.
 pub(super) async fn hand_over(router: &Router, notes: &LinkNotes) {
-    let queue = router.base.host.blocking(Host::lengthen_queue);
-    let (noted, _) = tokio::join!(timeout(STEP, notes.write(true)), timeout(STEP, queue));
+    let queue = async { router.base.host.blocking(Host::lengthen_queue).await? };
+    let (noted, lengthened) = tokio::join!(timeout(STEP, notes.write(true)), timeout(STEP, queue));
     if let Err(error) = noted.unwrap_or_else(|late| Err(late.into())) {
         tracing::warn!(%error, "cannot leave the links to the next router");
+    }
+    if let Err(error) = lengthened.unwrap_or_else(|late| Err(late.into())) {
+        let error = format!("{error:#}");
+        tracing::warn!(
+            error,
+            "cannot lengthen the TAP's queue: the handover may lose frames"
+        );
     }
 }
 

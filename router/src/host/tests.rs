@@ -274,32 +274,60 @@ fn underlay_follows_the_routes_to_the_peers() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
-fn handover_lengthens_only_a_busy_queue_and_resizes_no_qdisc() {
-    in_namespace("queue", || {
-        let (mut host, queues) = (open(), tap().take_queues());
+fn handover_leaves_a_quiet_queue_alone_and_has_no_qdisc_to_resize() {
+    in_namespace("quiet", || {
+        let (mut host, _tap) = (open(), tap());
         host.raise_bridge(1450, Vec::new()).unwrap();
         host.join_tap().unwrap();
-        let mut lengthened = || {
-            host.lengthen_queue().unwrap();
-            shell("ip link show dev tap")
-        };
-        let quiet = lengthened();
-        assert!(
-            quiet.contains("qdisc noqueue") && quiet.contains("qlen 1000"),
-            "{quiet}"
-        );
-
-        shell("ip address add 192.0.2.1/24 dev br");
-        let socket = std::net::UdpSocket::bind("192.0.2.1:0").unwrap();
-        socket.set_broadcast(true).unwrap();
-        std::thread::scope(|scope| {
-            let busy = scope.spawn(move || (0..300).any(|_| lengthened().contains("qlen 32768")));
-            while !busy.is_finished() {
-                // Only frames that are read count, so errors show below.
-                let _ = socket.send_to(&[0], "192.0.2.255:9");
-                let _ = queues[0].read(&mut [0; 2000]);
-            }
-            assert!(busy.join().unwrap());
-        });
+        let before = queue_length(&mut host);
+        host.lengthen_queue().unwrap();
+        assert_eq!(queue_length(&mut host), before);
+        let shown = shell("ip link show dev tap");
+        assert!(shown.contains("qdisc noqueue"), "{shown}");
     });
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn frames_of_a_busy_tap_wait_for_the_next_router() {
+    const FRAMES: usize = 10_000;
+    in_namespace("busy", || {
+        let (mut host, queues) = (open(), tap().take_queues());
+        host.raise_bridge(1450, address()).unwrap();
+        host.join_tap().unwrap();
+        let socket = std::net::UdpSocket::bind("10.32.0.1:0").unwrap();
+        socket.set_broadcast(true).unwrap();
+        let send = |payload: &[u8]| socket.send_to(payload, "10.47.255.255:9").unwrap();
+        let drain = || {
+            let (mut frame, mut waiting) = ([0; 2000], 0);
+            while let Ok(len) = queues[0].read(&mut frame) {
+                waiting += usize::from(frame[..len].ends_with(b"waiting"));
+            }
+            waiting
+        };
+
+        std::thread::scope(|scope| {
+            let before = queue_length(&mut host);
+            // The TAP is quiet in a sample during which the sender gets no CPU.
+            let handover = scope.spawn(move || {
+                (0..300).any(|_| {
+                    host.lengthen_queue().unwrap();
+                    queue_length(&mut host) != before
+                })
+            });
+            while !handover.is_finished() {
+                send(b"forwarded");
+                drain();
+            }
+            assert!(handover.join().unwrap(), "the queue keeps its length");
+        });
+        for _ in 0..FRAMES {
+            send(b"waiting");
+        }
+        assert_eq!(drain(), FRAMES);
+    });
+}
+
+fn queue_length(host: &mut Host) -> u32 {
+    host.netlink.link("tap").unwrap().unwrap().tx_queue_len
 }
