@@ -128,6 +128,7 @@ impl Held {
             Some(Message::Alive) => self.alive = Some(Instant::now()),
             // The router reports a failure.
             Some(Message::Open) => drop(namespaces::answer(descriptors)),
+            Some(Message::OpenPath) => drop(namespaces::answer_path(descriptors)),
             Some(Message::Passed) => self.has_passed = true,
             // A router must not choose what runs with this process's capabilities.
             Some(Message::Fallback | Message::Replace | Message::Router | Message::Return)
@@ -270,9 +271,10 @@ pub fn supervise(
         let child = match fork().context("start the router's process")? {
             Side::Child => {
                 of_router.thread_unblock().context("unblock signals")?;
-                // A pod may have it in place of `CAP_BPF`, which older runtimes do not know.
+                // A pod may have `CAP_SYS_ADMIN` in place of `CAP_BPF`, which older runtimes do not know.
                 if !settings.kubernetes {
-                    namespaces::drop_capability().context("drop CAP_SYS_ADMIN")?;
+                    namespaces::drop_capabilities()
+                        .context("drop the supervisor's capabilities")?;
                 }
                 let (supervisor, kit) = (Supervisor::new(to_parent), parent.held.kit);
                 let predecessor = parent.predecessor.filter(|_| !parent.held.has_passed);

@@ -74,11 +74,11 @@ impl Launch {
         }
     }
 
-    /// Limits the capabilities to those of the systemd unit. Only a supervisor gets `CAP_SYS_ADMIN`.
+    /// Limits the capabilities to those of the systemd unit. Only a supervisor may enter namespaces.
     pub fn limit(&mut self, is_supervised: bool) {
         use CapabilitySet as Set;
         let mut given = Set::NET_ADMIN | Set::NET_BIND_SERVICE | Set::SYS_NICE | Set::BPF;
-        given.set(Set::SYS_ADMIN, is_supervised);
+        given.set(Set::SYS_ADMIN | Set::SYS_PTRACE, is_supervised);
         // The program may be in a user's home directory, or a script that drops more.
         self.withheld = Set::all() - given - Set::DAC_READ_SEARCH - Set::SETPCAP;
     }

@@ -40,12 +40,14 @@ pub enum Message {
     Return = b'n',
     /// Open sockets or files in [a network namespace](super::namespaces).
     Open = b'o',
+    /// Open the network namespace at a path.
+    OpenPath = b'p',
     /// Hold this queue of [DNS sockets](super::HeldSockets) instead of the last one.
     Sockets = b's',
 }
 
 impl Message {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Kit,
         Self::Listener,
         Self::Failed,
@@ -56,6 +58,7 @@ impl Message {
         Self::Fallback,
         Self::Return,
         Self::Open,
+        Self::OpenPath,
         Self::Sockets,
     ];
 

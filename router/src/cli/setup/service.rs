@@ -48,7 +48,7 @@ impl Service {
             Self::Foreign => {}
             Self::Trial(network, running) => {
                 // The router inherits this, because it has no supervisor.
-                namespaces::drop_capability().context("drop CAP_SYS_ADMIN")?;
+                namespaces::drop_capabilities().context("drop the supervisor's capabilities")?;
                 let log = File::from(memfd_create("log", MFdFlags::MFD_CLOEXEC)?);
                 let child = Command::new(std::env::current_exe()?)
                     .args(["run", "--exit-with-stdin", "--network", network.as_str()])
