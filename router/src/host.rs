@@ -6,6 +6,7 @@
 mod conntrack;
 pub mod devices;
 mod docker;
+mod dockerd;
 pub(crate) mod follow;
 mod forwarding;
 mod limits;
@@ -37,6 +38,7 @@ use wire::{Mac, PeerId};
 
 use crate::rules::LOOPBACK_INDEX;
 use crate::settings::Settings;
+pub use dockerd::Dockerd;
 pub use forwarding::{advertised_settings, dotted, forwarding_off, put_back};
 pub use mtu::MtuInUse;
 pub use network::network;

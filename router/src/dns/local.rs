@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::rules::HostAskers;
+use crate::host::Dockerd;
 use crate::inventory::ComposeService;
 
 /// What the DNS server knows of Docker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalDocker {
+    /// Its latest process, which may have ended. `None` if the router sees none.
+    pub daemon: Option<Dockerd>,
     /// Whether it has the network.
     pub has_network: bool,
     /// How rules recognise the queries that it forwards from the host.

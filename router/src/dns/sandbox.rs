@@ -1,41 +1,19 @@
 //! The network namespace of one of Docker's containers, which Docker calls a sandbox.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use hostnet::nft::Nft;
 use hostnet::{NetNs, Netlink, NetlinkError, Resource};
 use ipnet::IpNet;
 use socket2::Socket;
 
-use super::known_services::is_short_id;
 use super::resolver::Client;
 use crate::handover::{Supervisor, namespaces};
 use crate::settings::Settings;
 use crate::shared::Shared;
-
-/// The table of mounts. Each change wakes those who poll it (proc_pid_mounts(5)).
-pub(super) const MOUNTS: &str = "/proc/self/mountinfo";
-
-/// The paths of all sandboxes, by the kernel's name of the namespace. Docker mounts each on
-/// `netns/ID` in its runtime directory, before the container's program starts.
-pub(super) fn list() -> io::Result<BTreeMap<String, PathBuf>> {
-    let sandbox = |line: &str| {
-        let mut fields = line.split(' ').skip(3);
-        let (name, path) = (fields.next()?, fields.next()?);
-        let (_, id) = path.rsplit_once("/netns/")?;
-        let is_sandbox = name.starts_with("net:") && is_short_id(id);
-        (is_sandbox && !path.starts_with(hostnet::netns::DIR)).then(|| (name.into(), path.into()))
-    };
-    let mounts = std::fs::read(MOUNTS)?;
-    Ok(String::from_utf8_lossy(&mounts)
-        .lines()
-        .filter_map(sandbox)
-        .collect())
-}
 
 /// See the module.
 #[derive(Debug)]
@@ -56,7 +34,7 @@ impl Sandbox {
         supervisor: Option<Supervisor>,
         settings: &Settings,
     ) -> anyhow::Result<(Self, Nft)> {
-        let netns = NetNs::open(path)?;
+        let netns = namespaces::open_path(supervisor.as_ref(), path)?;
         let wanted = [Resource::Netlink, Resource::Nft];
         let [netlink, nft] = namespaces::open(supervisor.as_ref(), &netns, wanted)?;
         let sandbox = Self {

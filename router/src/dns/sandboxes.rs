@@ -2,28 +2,32 @@
 
 mod arrivals;
 mod entry;
+mod mounts;
 
 use std::cell::LazyCell;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use hostnet::NetNs;
 use hostnet::nft::Nft;
 use tokio::sync::watch;
 use wire::Trouble;
 
+use super::Directory;
 use super::redirected::InContainers;
 use super::resolver::Coverage;
 use super::service::Service;
-use super::{Directory, sandbox};
 use crate::handover::{HeldSockets, Supervisor};
+use crate::host::Dockerd;
 use crate::reconcile::{Findings, Reconciler, changed, found};
 use crate::rules::TableKind;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::{DockerChoice, Settings};
 use crate::shared::Shared;
 use arrivals::{Arrivals, Entered};
+use mounts::Mounts;
 
 /// Time for the queries that have waited for this router on the host.
 const QUEUED: Duration = Duration::from_secs(1);
@@ -34,7 +38,8 @@ const QUEUED: Duration = Duration::from_secs(1);
 /// The kernel refuses.
 pub fn withdraw(bridge: &str) -> anyhow::Result<()> {
     // A container may end meanwhile. If this process may not enter it, neither has the router.
-    let all = sandbox::list()?
+    let all = Mounts::open(Dockerd::find())?
+        .sandboxes()?
         .into_values()
         .flat_map(|path| NetNs::open(&path));
     for mut nft in all.flat_map(|netns| Nft::open_in(&netns)) {
@@ -58,14 +63,22 @@ impl Handles {
         has_network && self.settings.docker != DockerChoice::Off
     }
 
+    fn daemon(&self) -> Option<Dockerd> {
+        let latest = self.service.names.directory().docker.daemon;
+        latest.filter(Dockerd::is_running)
+    }
+
     /// The cause and the remedy; `None` if the container has ended.
     fn explain(&self, name: &str, error: &anyhow::Error) -> Option<String> {
-        sandbox::list().ok()?.get(name)?;
+        let mounted = Mounts::open(self.daemon()).and_then(|mut mounts| mounts.sandboxes());
+        if mounted.is_ok_and(|mounted| !mounted.contains_key(name)) {
+            return None;
+        }
         Some(match error.downcast_ref().map(io::Error::kind) {
             Some(io::ErrorKind::PermissionDenied) => format!(
                 "weft may not enter their network namespaces. Install this release's unit, which \
-                has CAP_SYS_ADMIN and RestrictNamespaces=net, and run: systemctl daemon-reload; \
-                systemctl restart {}",
+                has CAP_SYS_ADMIN, CAP_SYS_PTRACE and RestrictNamespaces=net, and run: \
+                systemctl daemon-reload; systemctl restart {}",
                 self.settings.network.unit()
             ),
             _ => format!(
@@ -143,6 +156,9 @@ impl Reconciler for Sandboxes {
                     .await??,
             ),
         };
+        arrivals
+            .follow_daemon()
+            .context("open Docker's mount table")?;
         let entered = arrivals.entered.borrow_and_update().clone();
         let problem = self
             .state
@@ -181,10 +197,14 @@ impl State {
 
         let mut containers = names.docker.containers.iter();
         if !self.has_seen_any && containers.any(|one| one.has_started && one.own().is_some()) {
+            let remedy = match names.docker.daemon {
+                Some(_) => "Docker's mount table lacks them too. Restart the containers",
+                None => {
+                    "If it runs in a container, mount /run/docker/netns there with the option rslave"
+                }
+            };
             problem.get_or_insert_with(|| {
-                "the router does not see their network namespaces. If it runs in a container, \
-                mount /run/docker/netns there with the option rslave"
-                    .to_owned()
+                format!("the router does not see their network namespaces. {remedy}")
             });
         }
         problem.filter(|_| handles.is_on())

@@ -1,7 +1,5 @@
 //! Docker's API, on its socket.
 
-mod process;
-
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,7 +16,6 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use crate::docker::{Details, Listed, Network, STAND_IN, stand_in};
-pub use process::Dockerd;
 
 /// Docker's socket, unless it is told otherwise.
 pub const SOCKET: &str = "/run/docker.sock";

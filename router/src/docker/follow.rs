@@ -18,14 +18,14 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 use wire::Trouble;
 
-use super::api::{Docker, DockerError, Dockerd, SOCKET};
+use super::api::{Docker, DockerError, SOCKET};
 use super::state::DockerState;
 use crate::conditions::Conditions;
 use crate::dns::local::{LocalContainer, LocalDocker};
 use crate::dns::rules::HostAskers;
 use crate::driver::NodeHandle;
 use crate::endpoints::Endpoints;
-use crate::host::Host;
+use crate::host::{Dockerd, Host};
 use crate::reconcile::Tasks;
 use crate::reconcile::liveness::{Loops, Ticker};
 use crate::rules::packet_rules::PacketRules;
@@ -293,11 +293,14 @@ impl Follower {
     fn tell_dns(&self) {
         let has_network = self.state.addresses.is_some();
         let host = match (self.dockerd, &self.handles.settings.docker) {
-            (Some(dockerd), _) if has_network => dockerd.askers(),
+            (Some(dockerd), _) if has_network => dockerd
+                .control_group()
+                .map_or(HostAskers::All, HostAskers::ControlGroup),
             (None, DockerChoice::Socket(_)) if has_network => HostAskers::All,
             _ => HostAskers::Nobody,
         };
         let docker = LocalDocker {
+            daemon: self.dockerd,
             has_network,
             host,
             containers: self.containers.clone(),

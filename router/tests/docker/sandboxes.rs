@@ -47,8 +47,9 @@ fn neighbours_database_is_never_given() {
         assert_eq!(found.unwrap(), [shop_db]);
     });
     here.run(
-        "has() { (( 0x$(grep CapPrm /proc/$1/status | cut -f 2) >> 21 & 1 )); }
-        main=$(systemctl show -P MainPID weft); router=$(pgrep -P $main); has $main; not has $router",
+        "has() { (( 0x$(grep CapPrm /proc/$1/status | cut -f 2) >> $2 & 1 )); }
+        main=$(systemctl show -P MainPID weft); router=$(pgrep -P $main)
+        for bit in 19 21; do has $main $bit; not has $router $bit; done",
     );
 
     here.run("systemctl stop weft");
@@ -224,4 +225,60 @@ fn older_unit_gives_unique_names_and_a_condition() {
     );
     finds(&shop, EMBEDDED, "db", false, &[shop_db]);
     here.until("weft status >status; not grep names_inexact status");
+}
+
+/// Restarts Docker with these lines in its unit. Like the snap, it starts its own containerd.
+fn confine_docker(host: &Host<'_>, unit: &str, flags: &str) {
+    host.run(&format!(
+        "systemctl stop docker containerd; cd /etc/systemd/system; mkdir -p {{docker,containerd}}.service.d
+        printf '%s\\n' [Service] Type=oneshot Restart=no RemainAfterExit=yes ExecStart= ExecStart=/bin/true \
+          >containerd.service.d/off.conf
+        printf '%s\\n' [Unit] StartLimitIntervalSec=0 [Service] {unit} ExecStart= \
+          'ExecStart=/usr/sbin/dockerd -H fd:// {flags}' >docker.service.d/confined.conf
+        systemctl daemon-reload; systemctl start docker"
+    ));
+}
+
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn docker_with_its_own_mount_namespace_is_served_through_restarts() {
+    let lan = Lan::new();
+    let [here, there] = &pair(&lan, "");
+    let shop_db = start(there, "shop", "db");
+    start(there, "blog", "db");
+    start(here, "shop", "web");
+    for (unit, flags) in [
+        ("PrivateMounts=yes", "--exec-root /run/snap.docker"),
+        ("MountFlags=slave", ""),
+        ("PrivateTmp=yes", "--exec-root /tmp/docker"),
+    ] {
+        confine_docker(here, unit, flags);
+        for event in [
+            "docker start shop-web-1",
+            "docker restart shop-web-1",
+            "systemctl restart docker; docker start shop-web-1",
+            "systemctl restart weft; weft status --wait",
+        ] {
+            println!("{unit}: {event}");
+            here.run(&format!("{event}; not grep docker/netns /proc/1/mountinfo"));
+            finds(&here.netns("shop-web-1"), EMBEDDED, "db", false, &[shop_db]);
+            here.until("weft status >status; not grep names_inexact status");
+        }
+    }
+    let shop = here.netns("shop-web-1");
+    let reload = || here.hand_over("systemctl reload weft");
+    check_during(reload, [false, true], |tcp| {
+        let found = look_up_within(PATIENCE, &shop, EMBEDDED, "db", tcp);
+        assert_eq!(found.unwrap(), [shop_db]);
+    });
+
+    here.run(
+        "sed -i 's/ CAP_SYS_PTRACE//' /etc/systemd/system/weft.service
+        systemctl daemon-reload; systemctl restart weft",
+    );
+    here.until("weft status | grep 'names_inexact.*CAP_SYS_PTRACE.*systemctl restart weft'");
+    here.run(
+        "tables() { nsenter -n -t $(docker inspect -f '{{.State.Pid}}' shop-web-1) nft list tables >tables; }
+        tables; grep weft tables; weft uninstall --force; tables; not grep weft tables",
+    );
 }

@@ -2,9 +2,9 @@
 //! of milliseconds later, so this has its own thread and does nothing that grows with the network.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -13,7 +13,8 @@ use tokio::sync::watch;
 
 use super::Handles;
 use super::entry::Entry;
-use crate::dns::sandbox::{self, MOUNTS};
+use super::mounts::Mounts;
+use crate::host::Dockerd;
 use crate::shared::Shared;
 
 /// Interval between attempts after a failure.
@@ -30,12 +31,12 @@ pub(super) struct Entered {
 
 impl Entered {
     /// `is_first`: the sandboxes were there before this router.
-    fn next(&self, handles: &Handles, is_first: bool) -> Self {
+    fn next(&self, handles: &Handles, mounts: &mut Mounts, is_first: bool) -> Self {
         let mut next = Self::default();
-        let mounted = match sandbox::list() {
+        let mounted = match mounts.sandboxes() {
             Ok(mounted) => mounted,
             Err(error) => {
-                let problem = Some(format!("cannot read {MOUNTS}: {error}"));
+                let problem = Some(format!("cannot read the mount tables: {error}"));
                 return Self {
                     problem,
                     ..self.clone()
@@ -59,41 +60,82 @@ impl Entered {
 #[derive(Debug)]
 pub(super) struct Arrivals {
     pub(super) entered: watch::Receiver<Entered>,
-    stopped: Arc<Waker>,
+    handles: Arc<Handles>,
+    /// The daemon whose mount table the thread has.
+    daemon: Option<Dockerd>,
+    orders: Arc<Orders>,
+}
+
+/// What the thread is told.
+#[derive(Debug)]
+struct Orders {
+    stop: AtomicBool,
+    /// The tables that replace the thread's.
+    mounts: Shared<Option<Mounts>>,
+    waker: Waker,
 }
 
 impl Arrivals {
     /// Enters the sandboxes that exist, and starts the thread.
     pub(super) fn start(handles: &Arc<Handles>) -> io::Result<Self> {
-        let (mounts, stopped) = (File::open(MOUNTS)?, Arc::new(Waker::new()?));
-        let (sender, entered) = watch::channel(Entered::default().next(handles, true));
-        let (handles, stop) = (Arc::clone(handles), Arc::clone(&stopped));
+        let daemon = handles.daemon();
+        let mut mounts = Mounts::open(daemon)?;
+        let (sender, entered) = watch::channel(Entered::default().next(handles, &mut mounts, true));
+        let arrivals = Self {
+            entered,
+            handles: Arc::clone(handles),
+            daemon,
+            orders: Arc::new(Orders {
+                stop: false.into(),
+                mounts: Shared::default(),
+                waker: Waker::new()?,
+            }),
+        };
+        let (handles, orders) = (Arc::clone(handles), Arc::clone(&arrivals.orders));
         let thread = thread::Builder::new().name("sandboxes".to_owned());
-        thread.spawn(move || follow(&handles, &mounts, &stop, &sender))?;
-        Ok(Self { entered, stopped })
+        thread.spawn(move || follow(&handles, mounts, &orders, &sender))?;
+        Ok(arrivals)
+    }
+
+    /// Gives the thread other tables if Docker has started or ended.
+    pub(super) fn follow_daemon(&mut self) -> io::Result<()> {
+        let daemon = self.handles.daemon();
+        if daemon != self.daemon {
+            *self.orders.mounts.lock() = Some(Mounts::open(daemon)?);
+            self.orders.waker.wake();
+            self.daemon = daemon;
+        }
+        Ok(())
     }
 }
 
 impl Drop for Arrivals {
     fn drop(&mut self) {
-        self.stopped.wake();
+        self.orders.stop.store(true, SeqCst);
+        self.orders.waker.wake();
     }
 }
 
-fn follow(handles: &Handles, mounts: &File, stopped: &Waker, entered: &watch::Sender<Entered>) {
+fn follow(
+    handles: &Handles,
+    mut mounts: Mounts,
+    orders: &Orders,
+    entered: &watch::Sender<Entered>,
+) {
     loop {
         let last = entered.borrow().clone();
-        let mut both = [
-            PollFd::new(mounts.as_fd(), PollFlags::POLLPRI),
-            PollFd::new(stopped.as_fd(), PollFlags::POLLIN),
-        ];
-        if poll(&mut both, last.problem.is_some().then_some(RETRY)).is_err() {
+        let woken = PollFd::new(orders.waker.as_fd(), PollFlags::POLLIN);
+        let mut all = Vec::from_iter(mounts.changes().chain([woken]));
+        if poll(&mut all, last.problem.is_some().then_some(RETRY)).is_err() {
             thread::sleep(RETRY);
         }
-        if stopped.reset() {
+        orders.waker.reset();
+        if orders.stop.load(SeqCst) {
             return;
         }
-        let next = last.next(handles, false);
+        let replacement = orders.mounts.lock().take();
+        mounts = replacement.unwrap_or(mounts);
+        let next = last.next(handles, &mut mounts, false);
         if next.problem != last.problem || next.entries.keys().ne(last.entries.keys()) {
             entered.send_replace(next);
         }
