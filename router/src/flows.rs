@@ -8,6 +8,7 @@ mod attempts;
 mod failures;
 mod names;
 pub mod reader;
+mod replies;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -466,6 +467,11 @@ impl Traffic {
             ..flow
         }
     }
+}
+
+/// The packets of the client and the server.
+fn packets(one: &TrackedConnection) -> [u64; 2] {
+    [one.sent, one.received].map(|counted| counted.map_or(0, |all| all.packets))
 }
 
 /// The name of a transport protocol.

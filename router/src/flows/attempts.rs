@@ -20,7 +20,7 @@ use policy::{Connection, Protocol};
 use super::failures::{Attempt, Failures};
 use super::names::Names;
 use super::window::{LASTING, PATIENCE, Secs, secs};
-use super::{Key, MOST_ENTRIES, SEARCH};
+use super::{Key, MOST_ENTRIES, SEARCH, packets};
 use crate::connectivity::DNS_PORT;
 use crate::rules::refusals::{Logged, Refusal};
 use crate::rules::{ICMP, ICMPV6, SCTP, TCP, UDP};
@@ -68,14 +68,25 @@ struct Waiting {
     has_stalled: bool,
 }
 
+/// What it means if an attempt gets no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Silence {
+    /// The protocol expects one.
+    Fails,
+    /// Earlier datagrams were answered, or a Service has chosen the pod.
+    FailsIfGone,
+    /// One-way traffic. If nobody has the address, the client's neighbour resolution fails.
+    Normal,
+}
+
 /// What a reading has found so far.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) now: Secs,
     counted: HashSet<u32>,
     waiting: HashMap<u32, Waiting>,
-    /// The number of attempts, with the asked address, the time, and whether silence is a failure.
-    unanswered: HashMap<(Key, IpAddr, Secs, bool), u32>,
+    /// The number of attempts, with the asked address, the time, and what their silence means.
+    unanswered: HashMap<(Key, IpAddr, Secs, Silence), u32>,
     /// The number of open connections with traffic, with the asked address.
     active: HashMap<(Key, IpAddr), u32>,
     /// Who only has the rest of a connection for which address.
@@ -191,7 +202,7 @@ impl Outcomes {
         let last = found.now.saturating_sub_unsigned(one.idle);
         let sent = packets(one)[0];
         // Datagrams keep their entry when the pod that has answered ends.
-        let is_lost = !is_tcp && names.ended(one.server).is_some_and(|end| secs(end) < last);
+        let is_lost = failures.has_fallen_silent(names, one, found.now) && !is_tcp;
         let is_answered = one.is_answered && !is_lost;
         // Each further datagram without an answer is an attempt.
         let round = (!is_answered).then_some(if is_tcp { 0 } else { sent });
@@ -234,10 +245,14 @@ impl Outcomes {
         } else if last >= 0 && self.rejected.remove(&(key, one.client_port)).is_none() {
             // Earlier attempts outlive the connections that have ended their failure.
             let at = if is_tcp { last - repeated } else { last };
-            let fails = expects_answer(key)
-                || one.asked_port == DNS_PORT
-                || names.ended(one.server).is_some();
-            let is_added = increment(&mut found.unanswered, (key, one.asked, at, fails));
+            let silence = if expects_answer(key) || one.asked_port == DNS_PORT {
+                Silence::Fails
+            } else if is_lost || one.asked != one.server {
+                Silence::FailsIfGone
+            } else {
+                Silence::Normal
+            };
+            let is_added = increment(&mut found.unanswered, (key, one.asked, at, silence));
             failures.omitted += u64::from(!is_added);
         }
     }
@@ -336,7 +351,12 @@ impl Outcomes {
         let silent = found.unanswered.keys().map(|(key, ..)| connection(key));
         let mut allowed = Vec::from_iter(std::collections::BTreeSet::from_iter(silent));
         keep_allowed(&mut allowed);
-        for ((key, asked, at, fails), count) in found.unanswered {
+        for ((key, asked, at, silence), count) in found.unanswered {
+            let fails = match silence {
+                Silence::Fails => true,
+                Silence::FailsIfGone => failures.is_gone(names, key.server),
+                Silence::Normal => false,
+            };
             let is_allowed = allowed.binary_search(&connection(&key)).is_ok();
             if is_allowed && fails {
                 let silent = attempt(key, asked, at, Some(Failure::Unanswered));
@@ -394,8 +414,4 @@ fn increment<K: Eq + std::hash::Hash>(counts: &mut HashMap<K, u32>, key: K) -> b
         *counts.entry(key).or_default() += 1;
     }
     has_room
-}
-
-fn packets(one: &TrackedConnection) -> [u64; 2] {
-    [one.sent, one.received].map(|counted| counted.map_or(0, |all| all.packets))
 }

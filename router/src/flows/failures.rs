@@ -12,8 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::{Attempts, EndKind, Failure, FlowsBy, Span, SurveyRequest, share_fairly};
+use hostnet::nft::TrackedConnection;
 
 use super::names::{End, Names};
+use super::replies::Replies;
 use super::window::{LASTING, SHARE, Secs, WINDOW, Window, secs};
 use super::{Key, SEARCH};
 
@@ -147,6 +149,7 @@ pub(super) struct Failures {
     with_signs: usize,
     /// The number of flows that fail, by the client's workload.
     failing: HashMap<String, usize>,
+    replies: Replies,
     present: Vec<Arc<Episode>>,
     /// The latest first.
     past: Vec<Arc<Episode>>,
@@ -163,6 +166,7 @@ impl Default for Failures {
             windows: 0,
             with_signs: 0,
             failing: HashMap::new(),
+            replies: Replies::default(),
             present: Vec::new(),
             past: Vec::new(),
             outcomes: OUTCOMES.map(|outcome| (outcome, 0)).into(),
@@ -176,14 +180,38 @@ impl Failures {
         *self.outcomes.entry(outcome).or_default() += u64::from(count);
     }
 
+    /// Notes a connection's replies. Returns whether they have stopped with the end of its pod.
+    pub(super) fn has_fallen_silent(
+        &mut self,
+        names: &Names,
+        one: &TrackedConnection,
+        now: Secs,
+    ) -> bool {
+        let Some(ended) = names.ended(one.server).filter(|_| one.is_answered) else {
+            return false;
+        };
+        let is_silent = self.replies.observe(one, secs(ended), now);
+        self.omitted += u64::from(is_silent.is_none());
+        is_silent.unwrap_or(false)
+    }
+
+    /// Whether the pod with this address has ended, and nothing replies in its place.
+    pub(super) fn is_gone(&self, names: &Names, address: IpAddr) -> bool {
+        names.ended(address).is_some() && !self.replies.has_replied(address)
+    }
+
     pub(super) fn count(&mut self, names: &Names, mut attempt: Attempt) {
         let Attempt { key, asked, at, .. } = attempt;
         let [client, server] = [key.client, key.server].map(|address| names.end(address));
         let mut flow = Flow::of(names, [&client, &server], &attempt);
         let known = self.flows.get(&flow).and_then(|all| all.get(&key.server));
         let is_new = known.is_none();
+        if attempt.failure.is_none() && server.node().is_none() && names.is_vacant(key.server) {
+            self.replies.note(key.server, at);
+        }
         attempt.failure = match attempt.failure {
             Some(Failure::Refused) => attempt.failure,
+            Some(_) if self.replies.has_replied(key.server) => attempt.failure,
             Some(_) if names.ended(key.server).is_some() => Some(Failure::Gone),
             Some(_) if !attempt.is_open && names.is_vacant(key.server) => Some(Failure::Gone),
             failure => failure,
@@ -310,6 +338,7 @@ impl Failures {
         self.present = present;
         self.past.splice(..0, ended);
         self.forget(now);
+        self.replies.expire(names, now);
     }
 
     /// The flows whose clients are refused over IPv6, and then use IPv4 (RFC 8305).

@@ -1,5 +1,6 @@
 //! From the packets that three nodes see to the problems of their cluster.
 
+mod ended;
 mod lab;
 
 use std::net::SocketAddr;

@@ -13,6 +13,11 @@ pub(super) enum Fate {
     Stays,
     /// It stays open, and the client repeats its data.
     Stalls,
+    /// It stays open. The client sends at this interval, and the server replies until this time.
+    Talks {
+        interval: u32,
+        until: u32,
+    },
 }
 
 pub(super) struct Lab {
@@ -119,7 +124,7 @@ impl Lab {
         if is_refusal && self.refused.is_multiple_of(self.sample) {
             self.tables[first].log(Logged::Refusal(refusal), self.sample, self.now * SECOND);
         }
-        let is_answered = matches!(fate, Fate::Works | Fate::Stays | Fate::Stalls);
+        let is_answered = !is_refusal && fate != Fate::TimesOut;
         let tracked = TrackedConnection {
             client,
             client_port,
@@ -147,7 +152,7 @@ impl Lab {
 
     fn read(&mut self) {
         let now = self.now;
-        let is_open = |fate| matches!(fate, Fate::Stays | Fate::Stalls);
+        let is_open = |fate| matches!(fate, Fate::Stays | Fate::Stalls | Fate::Talks { .. });
         self.connections
             .retain(|(at, fate, ..)| is_open(*fate) || now < at + 25);
         for (number, table) in self.tables.iter_mut().enumerate() {
@@ -162,8 +167,16 @@ impl Lab {
             inventory.set_nodes(Arc::new(nodes.collect()));
             let mut reading = table.read(&self.cluster, Some(&Arc::new(inventory)), now * SECOND);
             for &(at, fate, mut one, nodes) in &self.connections {
-                match is_open(fate) {
-                    true => {
+                match fate {
+                    Fate::Talks { interval, until } => {
+                        [one.sent, one.received] = [now, now.min(until)].map(|end| {
+                            let packets = u64::from((end - at) / interval) + 1;
+                            let bytes = packets * self.packet_bytes;
+                            Some(Counted { packets, bytes })
+                        });
+                        one.idle = (now - at) % interval;
+                    }
+                    Fate::Stays | Fate::Stalls => {
                         let packets = u64::from(now - at) + 1;
                         let sender = if one.unacknowledged[1] {
                             &mut one.received
@@ -175,7 +188,7 @@ impl Lab {
                             bytes: packets * self.packet_bytes,
                         });
                     }
-                    false => one.idle = now - at,
+                    _ => one.idle = now - at,
                 }
                 if nodes[0] == Some(number) {
                     reading.add(&one);
