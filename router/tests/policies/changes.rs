@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use wire::Trouble;
 
 use crate::frames;
-use crate::node::{BRIDGE, Node, PATIENCE, SOON, Way};
+use crate::node::{BRIDGE, Node, Way};
 use crate::verdicts::{cluster, policy};
 
 /// A connection from the first pod to the second.
@@ -37,6 +37,27 @@ fn flush(node: &Node) {
     let flush = || Command::new("nft").args(["flush", "ruleset"]).output();
     let output = node.netns.run(flush).unwrap().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+/// The test of [`Node::wrong`].
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn one_forbidden_packet_is_noticed() {
+    let cluster = cluster();
+    let mut node = Node::new(&cluster, "node0");
+    let leaky = "nft 'table bridge leaky { chain leak {
+        type filter hook forward priority 0; ip id != 1 udp dport 80 drop; }; }'";
+    lab::inside::shell(&node.netns, leaky).unwrap();
+    let leaked = connection(&cluster);
+    assert_eq!(node.wrong(&[(leaked, false)], Way::Pod), [leaked]);
+    assert_eq!(node.wrong(&[(leaked, false)], Way::Pod), []);
+
+    // The second packet arrives in a later batch.
+    flush(&node);
+    let [dst, src] = [leaked.server, leaked.client].map(|pod| node.mac(pod));
+    node.send_frame(leaked.client, &frames::opening(dst, src, &leaked, 2));
+    let allowed = Connection { port: 81, ..leaked };
+    assert_eq!(node.wrong(&[(allowed, true)], Way::Pod), [leaked]);
 }
 
 /// Every second half of 256 addresses is forbidden.
@@ -90,15 +111,13 @@ fn idle_connection_stays_forbidden_when_generations_repeat() {
     for rounds in [255, 254, 256] {
         cluster.network_policies = allow(80);
         node.enforce(&cluster);
-        node.send_frame(client, &frame);
-        assert!(node.receives(server, &frame, PATIENCE), "it is allowed");
+        assert!(node.passes(client, server, &frame), "it is allowed");
         for round in 0..rounds {
             cluster.network_policies = allow(81 + round);
             node.enforce(&cluster);
         }
-        node.send_frame(client, &frame);
         assert!(
-            !node.receives(server, &frame, SOON),
+            !node.passes(client, server, &frame),
             "after {rounds} changes"
         );
     }

@@ -14,7 +14,7 @@ use hostnet::netns::NetNs;
 use hostnet::packet::PacketSocket;
 use hostnet::{affinity, sysctl};
 use ipnet::IpNet;
-pub(crate) use lab::probe::PATIENCE;
+use lab::probe::PATIENCE;
 use policy::{Cluster, Connection};
 use router::policies::keeper::PolicyKeeper;
 use router::policies::rules::{Enforced, PolicyRules};
@@ -25,10 +25,6 @@ use crate::frames;
 
 /// Frames between two markers. More would overflow a socket's buffer.
 const BATCH: usize = 100;
-/// Wait for a frame that must not arrive.
-pub(crate) const SOON: Duration = Duration::from_millis(300);
-/// How often a missing frame is sent again. The kernel may drop one on a busy machine.
-const ATTEMPTS: usize = 3;
 pub(crate) const BRIDGE: &str = "weft";
 /// The outside, with the default route.
 const OUTSIDE: &str = "outside";
@@ -74,6 +70,8 @@ pub(crate) struct Node {
     /// The name of the node in the cluster.
     name: String,
     next: u16,
+    /// The forbidden packets that were sent, by ID.
+    forbidden: BTreeMap<u16, Connection>,
 }
 
 struct Pod {
@@ -213,6 +211,7 @@ impl Node {
             keeper,
             name: name.to_owned(),
             next: 0,
+            forbidden: BTreeMap::new(),
         };
         node.introduce();
         node
@@ -226,7 +225,7 @@ impl Node {
                 .send(&frames::marker(pod.port.mac, 0))
                 .unwrap();
         }
-        self.received(&mut BTreeSet::new());
+        self.received();
     }
 
     /// Enforces the policies of the cluster.
@@ -242,35 +241,30 @@ impl Node {
         self.keeper.enforce(enforced).unwrap();
     }
 
-    /// Tries connections. Returns those whose verdict is not the expected one.
+    /// Sends one packet for each connection. Returns the allowed ones that are lost and the
+    /// forbidden ones that arrive, including those of earlier calls.
     pub(crate) fn wrong(&mut self, verdicts: &[(Connection, bool)], way: Way) -> Vec<Connection> {
-        // A packet must reach the queue of a socket before the marker that follows it.
-        let cpus = affinity::allowed().unwrap();
-        affinity::pin(cpus[0]).unwrap();
-        let mut wrong: Vec<_> = verdicts.to_vec();
-        for _ in 0..ATTEMPTS {
-            let tried = std::mem::take(&mut wrong);
-            for batch in tried.chunks(BATCH) {
-                let sent: BTreeMap<u16, &(Connection, bool)> = batch
-                    .iter()
-                    .map(|verdict| (self.send(&verdict.0, way), verdict))
-                    .collect();
-                let mut arrived = BTreeSet::new();
-                self.received(&mut arrived);
-                let is_wrong = |(id, (_, expected)): &(u16, &(Connection, bool))| {
-                    arrived.contains(id) != *expected
+        stay_on_one_cpu();
+        let mut wrong = Vec::new();
+        for batch in verdicts.chunks(BATCH) {
+            let mut missing = BTreeMap::new();
+            for &(connection, is_allowed) in batch {
+                let id = self.send(&connection, way);
+                // IDs wrap around.
+                self.forbidden.remove(&id);
+                match is_allowed {
+                    true => missing.insert(id, connection),
+                    false => self.forbidden.insert(id, connection),
                 };
-                wrong.extend(
-                    sent.into_iter()
-                        .filter(is_wrong)
-                        .map(|(_, verdict)| *verdict),
-                );
             }
+            let received = self.received();
+            for id in received.iter().filter_map(|(_, frame)| frames::id(frame)) {
+                missing.remove(&id);
+                wrong.extend(self.forbidden.remove(&id));
+            }
+            wrong.extend(missing.into_values());
         }
         wrong
-            .into_iter()
-            .map(|(connection, _)| connection)
-            .collect()
     }
 
     /// The MAC address of a pod.
@@ -283,20 +277,18 @@ impl Node {
         self.pods[&pod].port.socket.send(frame).unwrap();
     }
 
-    /// Whether a pod receives this frame soon.
-    pub(crate) fn receives(&mut self, pod: IpAddr, frame: &[u8], patience: Duration) -> bool {
-        let socket = &mut self.pods.get_mut(&pod).unwrap().port.socket;
-        while let Some(packet) = socket.recv(patience).unwrap() {
-            if !packet.outgoing && packet.bytes.starts_with(frame) {
-                return true;
-            }
-        }
-        false
+    /// Sends a frame once. Returns whether it reaches the other pod.
+    pub(crate) fn passes(&mut self, from: IpAddr, to: IpAddr, frame: &[u8]) -> bool {
+        stay_on_one_cpu();
+        self.send_frame(from, frame);
+        let mut received = self.received().into_iter();
+        received.any(|(port, bytes)| port == self.mac(to) && bytes.starts_with(frame))
     }
 
     /// Opens a connection. Returns its ID.
     fn send(&mut self, connection: &Connection, way: Way) -> u16 {
-        self.next = self.next.wrapping_add(1) % 0x7000;
+        // The node's IGMP and MLD reports have ID 0.
+        self.next = self.next % 0x7000 + 1;
         let port = self
             .pods
             .get(&connection.client)
@@ -320,8 +312,9 @@ impl Node {
         self.next
     }
 
-    /// Collects the IDs of all packets that have arrived anywhere.
-    fn received(&mut self, ids: &mut BTreeSet<u16>) {
+    /// Returns all frames up to a new marker, each with the MAC address of its receiver.
+    fn received(&mut self) -> Vec<(Mac, Vec<u8>)> {
+        let mut received = Vec::new();
         let sender = self.pods.values().next().unwrap().port.mac;
         let last = frames::marker(sender, 1);
         let first = self.pods.values().next().unwrap();
@@ -342,18 +335,24 @@ impl Node {
                 if packet.bytes.starts_with(&last) {
                     break;
                 }
-                ids.extend(frames::id(packet.bytes));
+                received.push((pod.port.mac, packet.bytes.to_vec()));
             }
         }
         let first = &mut self.pods.values_mut().next().unwrap().port;
         for port in [first, &mut self.outside] {
             while let Some(packet) = port.socket.recv(Duration::ZERO).unwrap() {
                 if !packet.outgoing {
-                    ids.extend(frames::id(packet.bytes));
+                    received.push((port.mac, packet.bytes.to_vec()));
                 }
             }
         }
+        received
     }
+}
+
+/// A CPU delivers frames in order, so a marker cannot overtake a packet.
+fn stay_on_one_cpu() {
+    affinity::pin(affinity::allowed().unwrap()[0]).unwrap();
 }
 
 impl Drop for Node {

@@ -1,13 +1,12 @@
 //! Frames that belong to no connection. Pods that policies apply to neither get nor send them.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 use wire::Mac;
 use wire::ethernet::header;
 
 use crate::frames::{ipv4, ipv6, udp};
-use crate::node::{Node, PATIENCE};
+use crate::node::Node;
 use crate::verdicts::{cluster, cluster6, policy};
 
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 2);
@@ -167,13 +166,6 @@ fn frames6(dst: Mac, src: Mac) -> Vec<Case> {
     ]
 }
 
-const fn patience(passes: bool) -> Duration {
-    match passes {
-        true => PATIENCE,
-        false => Duration::from_millis(30),
-    }
-}
-
 /// After a forged RST, the kernel forgets a forbidden connection. The server's next packet must not
 /// open it in the other direction.
 #[test]
@@ -190,8 +182,7 @@ fn closed_server_cannot_revive_a_connection() {
         let rest = [0, 0, 0, 1, 0, 0, 0, 1, 0x50, flags, 1, 0, 0, 0, 0, 0];
         let packet = ipv4(SERVER, CLIENT, 6, 8, &[&ports[..], &rest].concat());
         let frame = [&header(dst, src, 0x0800)[..], &packet].concat();
-        node.send_frame(server, &frame);
-        let arrived = node.receives(client, &frame, patience(passes));
+        let arrived = node.passes(server, client, &frame);
         assert_eq!(arrived, passes, "flags {flags}");
     }
 }
@@ -229,8 +220,7 @@ fn recorded_roles_open_no_connection() {
     for (id, ([from, to], (protocol, payload), passes)) in (1..).zip(steps) {
         let header = header(node.mac(to.into()), node.mac(from.into()), 0x0800);
         let frame = [&header[..], &ipv4(from, to, protocol, id, &payload)].concat();
-        node.send_frame(from.into(), &frame);
-        let arrived = node.receives(to.into(), &frame, patience(passes));
+        let arrived = node.passes(from.into(), to.into(), &frame);
         assert_eq!(arrived, passes, "step {id}");
     }
 }
@@ -246,8 +236,7 @@ fn closed_pods_get_no_strays() {
         let check = |node: &mut Node, is_open: bool, what: &str| {
             let [src, dst] = ends.map(|address| node.mac(address));
             for (name, frame, passes_closed) in frames(dst, src) {
-                node.send_frame(ends[0], &frame);
-                let arrived = node.receives(ends[1], &frame, patience(is_open || passes_closed));
+                let arrived = node.passes(ends[0], ends[1], &frame);
                 assert_eq!(arrived, is_open || passes_closed, "{what}: {name}");
             }
         };
