@@ -19,6 +19,9 @@ use lab::probe::port;
 pub(crate) use lab::probe::{PATIENCE, eventually};
 use lab::progress::Progress;
 use lab::world::{Pod, World, WorldOptions};
+use nix::sys::socket::{setsockopt, sockopt};
+
+use crate::forbidden::Forbidden;
 
 /// The router under test, which also serves as the plugin.
 pub(crate) const WEFT: &str = env!("CARGO_BIN_EXE_weft");
@@ -179,6 +182,17 @@ pub(crate) fn pings_soon(from: &NetNs, to: impl Into<IpAddr>, payload: usize) ->
     })
 }
 
+/// Sends one echo request, and panics if it reaches the pod.
+#[track_caller]
+pub(crate) fn assert_blocked(from: &NetNs, to: &Pod) {
+    let requests = Forbidden::matching(&to.netns, ["icmp type echo-request"]);
+    let mut pinger = Pinger::open(from, 78).unwrap();
+    pinger
+        .ping(v4(to), PAYLOAD, Duration::from_millis(300))
+        .unwrap();
+    requests.assert_none();
+}
+
 /// Panics with the routers' logs unless every pod reaches every other.
 pub(crate) fn assert_all_reach(world: &World) {
     for a in &world.pods {
@@ -211,7 +225,13 @@ pub(crate) fn packets(netns: &NetNs, interface: &str) -> PacketSocket {
         .unwrap()
         .unwrap()
         .index;
-    netns.run(|| PacketSocket::bind(index)).unwrap().unwrap()
+    let socket = netns.run(|| PacketSocket::bind(index)).unwrap().unwrap();
+    // A full buffer would hide a forbidden frame. Only real root may exceed `rmem_max`.
+    let bytes = 16 << 20;
+    setsockopt(&socket, sockopt::RcvBufForce, &bytes)
+        .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &bytes))
+        .unwrap();
+    socket
 }
 
 /// Waits for a frame for which `wanted` is true; `None` if there is none in time.
@@ -223,12 +243,8 @@ pub(crate) fn receive(
     let end = Instant::now() + patience;
     loop {
         let left = end.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return None;
-        }
-        let Some(packet) = socket.recv(left).unwrap() else {
-            continue;
-        };
+        // Queued frames count even after the deadline.
+        let packet = socket.recv(left).unwrap()?;
         if wanted(packet.bytes) && !packet.outgoing {
             return Some(packet.bytes.to_vec());
         }

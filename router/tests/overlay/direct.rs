@@ -286,11 +286,14 @@ fn only_nodes_may_send_from_pods_addresses() {
         pings(&two.netns, v4(one), 56)
     });
     settle(&world, DIRECT);
-    eventually("the old card is a stranger", || {
+    assert!(listener.recv(&mut [0; 16]).is_err(), "a node forwarded it");
+    let is_dropped = || {
         let forged = datagram(old, underlay, v4(two), v4(one));
         outside.send(&forged).unwrap();
         listener.recv(&mut [0; 16]).is_err()
-    });
+    };
+    eventually("the old card is a stranger", is_dropped);
+    assert!(is_dropped(), "the old card is trusted again");
 }
 
 fn mac(world: &World, node: usize) -> Mac {

@@ -21,8 +21,9 @@ use crate::cluster::{
 };
 use crate::encrypted::Password;
 use crate::families::{machine, seen_as};
+use crate::forbidden::Forbidden;
 use crate::multicast::wait_for_groups;
-use crate::network_policy::{Policies, connect, echo};
+use crate::network_policy::{Policies, await_rules, connect, echo};
 use crate::runtime::{Call, PodNs};
 use crate::stream::{MB, assert_streams};
 use crate::weft_test;
@@ -367,7 +368,10 @@ fn a_running_cluster_becomes_dual_and_returns() {
     echo(&second.ns.netns);
     eventually("it is open", || connect(&first.ns.netns, six).is_some());
     policies.apply_in("default", "closed", "{podSelector: {}, ingress: []}");
-    eventually("it is closed", || connect(&first.ns.netns, six).is_none());
+    await_rules(&world.nodes[1].netns);
+    let leaks = Forbidden::sources(&second.ns.netns, first.addresses());
+    assert!(connect(&first.ns.netns, six).is_none());
+    leaks.assert_none();
     policies.delete("closed");
 
     first.call(&world, "DEL");
@@ -460,6 +464,7 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
         )
     };
     for address in stolen {
+        let leaks = Forbidden::matching(&client.netns, [format!("ip6 saddr {address}")]);
         let before = dropped();
         sh(
             &thief.netns,
@@ -467,5 +472,6 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
         );
         assert!(!pings_soon(&client.netns, address, 56), "{address}");
         eventually("the guard has dropped the answer", || dropped() > before);
+        leaks.assert_none();
     }
 }

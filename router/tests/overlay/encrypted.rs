@@ -22,6 +22,7 @@ use crate::cluster::{
     receive, v4,
 };
 use crate::flow::Flow;
+use crate::forbidden::Forbidden;
 use crate::relay::{move_behind_nat, part, relayed_by, way};
 
 /// A unique pattern that no other traffic contains.
@@ -398,11 +399,18 @@ fn different_passwords_are_refused_by_both_sides() {
                 })
             })
         });
+        let mut pods = [0, 1].map(|pod| packets(&world.pods[pod].netns, IFNAME));
+        let back = [&header(Mac::BROADCAST, world.pods[1].mac, MARKED), MARK].concat();
+        pods[1].send(&back).unwrap();
         for _ in 0..10 {
             send_marks(&world);
         }
         assert!(!is_up(&world, 0, 1) && !is_up(&world, 1, 0));
         assert!(!pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56));
+        for (socket, other) in pods.iter_mut().zip(world.pods.iter().rev()) {
+            let of_other = |frame: &[u8]| frame[6..12] == other.mac.0;
+            assert_eq!(receive(socket, Duration::ZERO, of_other), None);
+        }
         for node in [0, 1] {
             let peers = status(&world, node).peers;
             let known = peers.iter().any(|peer| peer.id.is_some());
@@ -537,6 +545,8 @@ fn invalid_datagrams_change_nothing() {
             now >= before.counters[name] + sealed.len() as u64 / 2
         });
     };
+    let mut pod = packets(&world.pods[1].netns, IFNAME);
+    let requests = Forbidden::matching(&world.pods[1].netns, ["icmp type echo-request"]);
     // Before the flow moves the replay window on.
     let before = status(&world, 1);
     sealed.iter().for_each(|datagram| send(datagram));
@@ -584,6 +594,9 @@ fn invalid_datagrams_change_nothing() {
     }
     flow.assert_continues("all the same");
     flow.end();
+    let is_replayed = |frame: &[u8]| frame.ends_with(MARK);
+    assert_eq!(receive(&mut pod, Duration::ZERO, is_replayed), None);
+    requests.assert_none();
     assert_eq!(peer(&world), address, "the peer has moved");
     let after = status(&world, 1);
     assert_eq!(

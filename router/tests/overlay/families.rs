@@ -13,8 +13,9 @@ use nix::sys::signal::Signal;
 use crate::cluster::{
     PATIENCE, Stranger, assert_all_reach, cluster_over, eventually, nft, pings, sh,
 };
+use crate::forbidden::Forbidden;
 use crate::kernel_path;
-use crate::network_policy::{Policies, answers, connect, echo, establish, why};
+use crate::network_policy::{Policies, answers, await_rules, connect, echo, establish, why};
 use crate::outside::delete_pod;
 use crate::verbs::weft;
 
@@ -205,13 +206,20 @@ fn policies_hold(range: &str) {
          {matchExpressions: [{key: name, operator: In, values: [node1-pod2, node2-pod2]}]}}]}]}",
     );
     let is_closed = |(client, to): &(&Pod, IpAddr)| connect(&client.netns, *to).is_none();
-    eventually("the policy applies", || {
-        let answer = why(&world.nodes[0], forbidden[0].0, server);
-        !answer.allowed && forbidden.iter().all(is_closed)
-    });
+    let watch = |connections: &[(&Pod, IpAddr)]| {
+        let sources = connections
+            .iter()
+            .map(|(client, to)| like(client.addresses(), *to));
+        Forbidden::sources(&server.netns, sources)
+    };
+    await_rules(&world.nodes[0].netns);
+    let [leaks, later_leaks] = [&forbidden, &forbidden[..forbidden.len() - 1]].map(watch);
+    assert!(!why(&world.nodes[0], forbidden[0].0, server).allowed);
+    assert!(forbidden.iter().all(is_closed));
     assert!(!bad.iter_mut().any(answers), "a forbidden one goes on");
     eventually("allowed connections go on", || good.iter_mut().all(answers));
     allowed.iter().for_each(|one| drop(open(one)));
+    leaks.assert_none();
 
     // A block of addresses is of one family.
     let (client, to) = forbidden[forbidden.len() - 1];
@@ -221,6 +229,7 @@ fn policies_hold(range: &str) {
     policies.apply("block", &spec);
     open(&(client, to));
     assert!(forbidden[..forbidden.len() - 1].iter().all(is_closed));
+    later_leaks.assert_none();
     let answer = why(&world.nodes[0], client, server);
     assert_eq!(
         answer.other_family.is_some(),

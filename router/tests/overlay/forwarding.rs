@@ -24,6 +24,7 @@ use wire::ethernet::{self, ETHERTYPE_IPV6};
 use crate::cluster::{
     Stranger, WEFT, cluster, counter, eventually, nft, packets, pings, sh, unique,
 };
+use crate::forbidden::Forbidden;
 use crate::outside::delete_pod;
 
 const V4: &str = "net/ipv4/ip_forward";
@@ -212,10 +213,12 @@ fn node_forwards_for_pods_only() {
             reaches(left.address) && reaches(right)
         });
         let before = dropped(world);
+        let leaks = Forbidden::sources(&other, [left.address]);
         let mut stranger = Pinger::open(&left.netns, 78).unwrap();
         let answer = stranger.ping(right, 56, Duration::from_millis(100));
         assert!(!matches!(answer, Ok(Some(_))), "strangers are forwarded");
         eventually("the ping is dropped", || dropped(world) > before);
+        leaks.assert_none();
         // Docker looks at it.
         assert!(is(&node, V4, "0"));
     };

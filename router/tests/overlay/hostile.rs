@@ -10,8 +10,9 @@ use hostnet::netns::NetNs;
 use lab::inside::get;
 use nix::sys::signal::Signal;
 
-use crate::cluster::{Stranger, assert_all_reach, cluster, counter, eventually, sh};
+use crate::cluster::{Stranger, assert_all_reach, cluster, counter, eventually, sh, udp};
 use crate::encrypted::{Password, status};
+use crate::forbidden::Forbidden;
 
 /// Connections of a flood: more than any port accepts at once, but fewer than this process may
 /// open.
@@ -138,6 +139,24 @@ fn pods_cannot_reach_loopback_ports_of_their_node() {
     sh(&pod.netns, &script);
     let health = SocketAddr::from(([127, 0, 0, 1], 6785));
     let connect = || TcpStream::connect_timeout(&health, Duration::from_secs(1));
+    let leaks = Forbidden::sources(&node.netns, pod.addresses());
     assert!(pod.netns.run(connect).unwrap().is_err());
+    leaks.assert_none();
     assert!(counter(&node.status().unwrap(), "drop_pod_loopback") > 0);
+}
+
+/// The test of [`Forbidden`]. Nobody answers the datagram.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn one_forbidden_packet_is_noticed() {
+    let world = cluster(1, 2, &["--range", "dual"]);
+    let (from, to) = (&world.pods[0], &world.pods[1]);
+    for (source, target) in from.addresses().zip(to.addresses()) {
+        let leaks = Forbidden::sources(&to.netns, [source]);
+        let (sender, receiver) = (udp(&from.netns, (source, 0)), udp(&to.netns, (target, 9)));
+        sender.send_to(&[0], (target, 9)).unwrap();
+        receiver.recv(&mut [0]).unwrap();
+        let check = std::thread::spawn(|| leaks.assert_none());
+        assert!(check.join().is_err(), "{source}");
+    }
 }

@@ -18,6 +18,8 @@ use tokio::runtime::{EnterGuard, Runtime};
 
 use crate::apiserver::{ApiServer, Fault};
 use crate::cluster::{PATIENCE, Stranger, WEFT, cluster, eventually, pings};
+use crate::forbidden::Forbidden;
+use crate::network_policy::await_rules;
 use crate::runtime::{Call, PodNs};
 
 /// A member's configuration file.
@@ -352,15 +354,20 @@ fn policies_of_the_cluster_apply() {
             || std::net::TcpStream::connect_timeout(&(to, 80).into(), Duration::from_millis(300));
         from.netns.run(connect).unwrap().is_ok()
     };
+    let assert_denied = |from: &PodNs, to: &PodNs, address| {
+        let leaks = Forbidden::matching(&to.netns, ["tcp flags == syn"]);
+        assert!(!reaches(from, address), "{address} is reached");
+        leaks.assert_none();
+    };
     eventually("the router is ready", || member.conflist().is_file());
     describe("shop", "server", "server");
     describe("shop", "client", "client");
     describe("open", "other", "client");
-    let (_server_pod, address) = start(&member, "shop", "server");
+    let (server_pod, address) = start(&member, "shop", "server");
     let (client, _) = start(&member, "shop", "client");
     let (other, other_address) = start(&member, "open", "other");
     eventually("the client is allowed", || reaches(&client, address));
-    assert!(!reaches(&other, address), "a pod of another namespace");
+    assert_denied(&other, &server_pod, address);
     let service = json!({
         "metadata": {"name": "front", "namespace": "shop"},
         "spec": {"clusterIP": "10.96.0.9", "selector": {"role": "server"}, "ports": [{"port": 8080, "targetPort": "web"}]},
@@ -394,6 +401,7 @@ fn policies_of_the_cluster_apply() {
     // A changed label counts at once.
     describe("shop", "client", "stranger");
     eventually("the client is cut off", || !reaches(&client, address));
+    assert_denied(&client, &server_pod, address);
     describe("shop", "client", "client");
     eventually("the client is allowed again", || reaches(&client, address));
     // Administrators come first.
@@ -406,6 +414,7 @@ fn policies_of_the_cluster_apply() {
     eventually("the administrator's policy applies", || {
         !reaches(&client, address)
     });
+    assert_denied(&client, &server_pod, address);
     server.delete("clusternetworkpolicies", "nobody");
     eventually("the administrator's policy is gone", || {
         reaches(&client, address)
@@ -415,14 +424,9 @@ fn policies_of_the_cluster_apply() {
     // The plugin fails if the router keeps waiting for the labels.
     let (late, late_address) = start(&member, "shop", "late");
     let (free, free_address) = start(&member, "open", "free");
-    assert!(
-        !reaches(&client, late_address),
-        "the pod's labels are not known"
-    );
-    assert!(
-        !reaches(&late, other_address),
-        "the pod's labels are not known"
-    );
+    // The pod's labels are not known.
+    assert_denied(&client, &late, late_address);
+    assert_denied(&late, &other, other_address);
     assert!(
         pings(&member.machine.netns, late_address, 56),
         "its node reaches it"
@@ -441,7 +445,8 @@ fn policies_of_the_cluster_apply() {
         crate::cluster::nft(&member.machine.netns, &delete);
     }
     member.restart(kubeconfig);
-    eventually("the policies are restored", || !reaches(&other, address));
+    await_rules(&member.machine.netns);
+    assert_denied(&other, &server_pod, address);
     eventually("the client is allowed", || reaches(&client, address));
     eventually("the API server listens again", || {
         let listen = || TcpListener::bind((kube.place.address, 6443));

@@ -9,7 +9,8 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::cluster::{cluster, counter, eventually, pings_soon, v4};
+use crate::cluster::{assert_blocked, cluster, counter, eventually, pings_soon, v4};
+use crate::forbidden::Forbidden;
 
 /// An address that a pod gives to itself.
 const FORGED: &str = "10.40.1.2";
@@ -31,7 +32,9 @@ fn pods_without_records_stay_under_policies_and_guard() {
     let reaches = |world: &World, from: usize, to: usize| {
         pings_soon(&world.pods[from].netns, v4(&world.pods[to]), 56)
     };
-    eventually("the policy is enforced", || !reaches(&world, 2, 0));
+    let denied = Forbidden::sources(&world.pods[0].netns, world.pods[2].addresses());
+    let spoofed = Forbidden::sources(&world.pods[1].netns, [FORGED]);
+    assert_blocked(&world.pods[2].netns, &world.pods[0]);
     eventually("allowed packets pass", || {
         reaches(&world, 1, 0) && reaches(&world, 2, 3)
     });
@@ -70,9 +73,14 @@ fn pods_without_records_stay_under_policies_and_guard() {
         eventually("policies are enforced", || {
             reaches(&world, 2, 3) == others_are_known
         });
+        if !others_are_known {
+            assert_blocked(&world.pods[2].netns, &world.pods[3]);
+        }
         assert!(!reaches(&world, 2, 0), "the server is open");
         assert_is_guarded(&world);
     }
+    denied.assert_none();
+    spoofed.assert_none();
 }
 
 /// The first pod cannot send from an address that it was not given.

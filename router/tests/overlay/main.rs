@@ -34,6 +34,8 @@ mod flat;
 mod flood;
 mod flow;
 mod flows;
+#[path = "../common/forbidden.rs"]
+mod forbidden;
 mod forwarding;
 mod frames;
 mod handover;

@@ -21,7 +21,10 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::cluster::{PATIENCE, WEFT, cluster, eventually, pings, pings_soon, v4};
+use crate::cluster::{
+    PATIENCE, WEFT, assert_blocked, cluster, eventually, pings, pings_soon, sh, v4,
+};
+use crate::forbidden::Forbidden;
 use crate::hostile::StopOnDrop;
 use crate::runtime::{Call, PodNs};
 
@@ -115,6 +118,14 @@ pub(crate) fn establish(from: &NetNs, to: impl Into<IpAddr>) -> TcpStream {
     stream
 }
 
+/// Waits until a node that had no policy rules has them in its kernel.
+#[track_caller]
+pub(crate) fn await_rules(node: &NetNs) {
+    eventually("the kernel has the policy rules", || {
+        sh(node, "nft list tables").matches("weft_policy\n").count() == 2
+    });
+}
+
 /// Whether the policies of a pod's node know the owner of an address.
 pub(crate) fn knows_address(world: &World, pod: &Pod, address: &str) -> bool {
     let (from, to) = (address.to_owned(), pod.identity.to_string());
@@ -153,9 +164,9 @@ fn policies_hold_for_open_connections_and_without_the_router() {
     let only_second = "{podSelector: {matchLabels: {name: node1-pod1}}, \
                        ingress: [{from: [{podSelector: {matchLabels: {name: node1-pod2}}}]}]}";
     policies.apply("server", only_second);
-    eventually("the policy applies", || {
-        connect(&forbidden, address).is_none()
-    });
+    await_rules(&world.nodes[0].netns);
+    let leaks = Forbidden::sources(&server, world.pods[2].addresses());
+    assert!(connect(&forbidden, address).is_none());
     assert!(!answers(&mut bad), "the forbidden connection goes on");
     assert_answers(&mut good, "with the policy");
     let answer = why(&world.nodes[0], &world.pods[2], &world.pods[0]);
@@ -193,6 +204,7 @@ fn policies_hold_for_open_connections_and_without_the_router() {
     while restarted.elapsed() < Duration::from_secs(5) {
         holds(&mut good, &mut bad, "after a restart");
     }
+    leaks.assert_none();
 
     for (switch, is_open) in [("off", true), ("on", false)] {
         world.end_router(0, Signal::SIGTERM).unwrap();
@@ -200,6 +212,10 @@ fn policies_hold_for_open_connections_and_without_the_router() {
         world.start_router_again(0, &switch).unwrap();
         eventually("policies are switched", || answers(&mut bad) == is_open);
     }
+    await_rules(&world.nodes[0].netns);
+    let leaks = Forbidden::sources(&server, world.pods[2].addresses());
+    holds(&mut good, &mut bad, "switched on again");
+    leaks.assert_none();
 
     policies.delete("server");
     eventually("the connection goes on without the policy", || {
@@ -218,6 +234,7 @@ fn pod_is_isolated_from_its_first_packet_on() {
     let start = |is_open: bool| {
         let pod = PodNs::new();
         let accepted = echo(&pod.netns);
+        let leaks = Forbidden::sources(&pod.netns, world.pods[0].addresses());
         let is_over = AtomicBool::new(false);
         thread::scope(|scope| {
             let stop = StopOnDrop(&is_over);
@@ -243,7 +260,9 @@ fn pod_is_isolated_from_its_first_packet_on() {
             drop(stop);
             pod.execute(&node.netns, &call("DEL")).expect_ok();
         });
-        accepted.load(Relaxed)
+        if !is_open {
+            leaks.assert_none();
+        }
     };
     start(true);
     let text = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: new}, \
@@ -252,7 +271,7 @@ fn pod_is_isolated_from_its_first_packet_on() {
     eventually("the router has the policy", || {
         node.status().unwrap().node.policies == Some(1)
     });
-    assert_eq!(start(false), 0, "connections to an isolated pod");
+    start(false);
 }
 
 /// The labels of a pod travel to other nodes, which allow it.
@@ -272,8 +291,8 @@ fn labels_are_known_on_all_nodes() {
     eventually("the first pod reaches those of the other node", || {
         reaches(0, 2) && reaches(0, 3)
     });
-    assert!(!reaches(1, 2), "another client");
-    assert!(!reaches(0, 1), "another server");
+    assert_blocked(&world.pods[1].netns, &world.pods[2]);
+    assert_blocked(&world.pods[0].netns, &world.pods[1]);
     for node in &world.nodes {
         let pod = world
             .pods
@@ -303,7 +322,7 @@ fn new_address_of_a_node_reaches_the_policies() {
     let reaches = || pings_soon(&moving.netns, v4(server), 56);
     let is_known = |address| knows_address(&world, server, address);
     eventually("the first address is known", || is_known("10.99.0.2"));
-    eventually("the policy applies", || !reaches());
+    assert_blocked(&moving.netns, server);
 
     let mut netlink = Netlink::open_in(&moving.netns).unwrap();
     let link = netlink.link(IFNAME).unwrap().unwrap().index;
@@ -337,26 +356,19 @@ fn invalid_policies_are_reported() {
             .map(|found| found.message)
     };
     let [from, to] = [0, 1].map(|index| &world.pods[index]);
-    eventually("the policy is enforced", || {
-        connect(&from.netns, v4(to)).is_none() && !pings_once(from, to)
-    });
+    assert_blocked(&from.netns, to);
     std::fs::write(policies.file("broken"), "kind: [").unwrap();
     eventually("the file is reported", || {
         condition("policy_files").is_some()
     });
-    assert!(!pings_once(from, to));
+    assert_blocked(&from.netns, to);
     policies.delete("broken");
     eventually("the condition ends", || condition("policy_files").is_none());
     policies.apply("odd", "{podSelector: {}, ingress: [{ports: [{port: 0}]}]}");
     eventually("the policy is reported", || {
         condition("policy_problem").is_some_and(|message| message.contains("lab/odd"))
     });
-    assert!(!pings_once(from, to));
-}
-
-fn pings_once(from: &Pod, to: &Pod) -> bool {
-    let mut pinger = lab::probe::ping::Pinger::open(&from.netns, 78).unwrap();
-    pinger.ping(v4(to), 56, SOON).ok().flatten().is_some()
+    assert_blocked(&from.netns, to);
 }
 
 /// `weft policy` as users call it.

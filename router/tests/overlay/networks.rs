@@ -9,8 +9,10 @@ use lab::layout::IFNAME;
 use lab::probe::ping::{PAYLOAD, Pinger};
 use lab::world::World;
 
-use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, pings, v4};
-use crate::encrypted::Password;
+use crate::cluster::{
+    PATIENCE, assert_all_reach, cluster, eventually, packets, pings, receive, v4,
+};
+use crate::encrypted::{Password, holding};
 use crate::flow::Flow;
 use crate::network_policy::{Policies, knows_address};
 use crate::relay::{part, peer, reunite, way};
@@ -126,6 +128,7 @@ fn stalled(public_failover: &str) -> (World, Policies) {
 #[ignore = "needs namespaces: .ci/run"]
 fn unencrypted_traffic_stays_off_a_public_network() {
     let (world, _policies) = stalled("off");
+    let mut public = packets(&world.nodes[1].netns, "second");
     let mut pinger = Pinger::open(&world.pods[0].netns, 78).unwrap();
     eventually("status names the setting", || {
         let answer = pinger.ping(v4(&world.pods[1]), PAYLOAD, Duration::from_millis(200));
@@ -133,6 +136,14 @@ fn unencrypted_traffic_stays_off_a_public_network() {
         let reason = peer(&world.nodes[0], "node2").and_then(|peer| peer.reason);
         way(&world, 0, 1).is_none() && reason.is_some_and(|why| why.contains("--public-failover"))
     });
+    // The end of the Ethernet header of the pod's IPv4 and ARP frames.
+    let headers = [[8, 0], [8, 6]].map(|kind| [&world.pods[0].mac.0[..], &kind].concat());
+    let of_pod = |frame: &[u8]| {
+        headers
+            .iter()
+            .any(|header| holding(&[frame.to_vec()], header) > 0)
+    };
+    assert_eq!(receive(&mut public, Duration::ZERO, of_pod), None);
     reunite(&world, [0, 1]);
     eventually("the pods reach each other", || {
         pings(&world.pods[0].netns, v4(&world.pods[1]), PAYLOAD)

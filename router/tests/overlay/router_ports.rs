@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{cluster, counter, eventually, pings, sh, udp, v4};
 use crate::encrypted::{MARK, capture, holding};
+use crate::forbidden::Forbidden;
 
 const MESH: u16 = 6783;
 const VXLAN: u16 = 6784;
@@ -31,6 +32,10 @@ fn pods_only_reach_router_ports_of_other_pods() {
     });
     let underlay = world.nodes.iter().map(|node| node.layout.address.into());
     let pod = &world.pods[0].netns;
+    // Masquerading hides the pod's address, but not its TTL.
+    sh(pod, "sysctl -q net.ipv4.ip_default_ttl=200");
+    let of_pod = format!("ip ttl 190-200 tcp dport {MESH}");
+    let leaks = [0, 1].map(|node| Forbidden::matching(&world.nodes[node].netns, [&of_pod]));
     for router in bridges.chain(underlay) {
         eventually(&format!("{router} is reached"), || {
             connects(pod, router, METRICS)
@@ -47,6 +52,7 @@ fn pods_only_reach_router_ports_of_other_pods() {
         }
     });
     assert_eq!(holding(&frames, MARK), 0);
+    leaks.into_iter().for_each(Forbidden::assert_none);
     let dropped = counter(&world.nodes[0].status().unwrap(), "drop_pod_router_port");
     assert!(dropped >= 4, "{dropped}");
 

@@ -6,7 +6,8 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{cluster, eventually, sh, v4};
-use crate::network_policy::{Policies, answers, connect, echo, establish};
+use crate::forbidden::Forbidden;
+use crate::network_policy::{Policies, answers, await_rules, connect, echo, establish};
 
 const ONLY_SECOND: &str = "{podSelector: {matchLabels: {name: node1-pod1}}, \
     ingress: [{from: [{podSelector: {matchLabels: {name: node1-pod2}}}]}]}";
@@ -47,6 +48,8 @@ fn copy_opens_nothing_that_policies_close_and_is_replaced() {
     echo(&server);
     echo(&allowed);
     policies.apply("server", ONLY_SECOND);
+    await_rules(&world.nodes[0].netns);
+    let leaks = Forbidden::sources(&server, world.pods[2].addresses());
     let is_closed = || isolated.iter().all(|to| connect(&forbidden, *to).is_none());
     let is_judged = || isolated.iter().all(|to| connect(&allowed, *to).is_some()) && is_closed();
     eventually("the policy applies", is_judged);
@@ -68,6 +71,7 @@ fn copy_opens_nothing_that_policies_close_and_is_replaced() {
     world.start_router_again(0, &[]).unwrap();
     eventually("the next router replaces it", || copies(&world).is_empty());
     eventually("the policy applies as before", is_judged);
+    leaks.assert_none();
 }
 
 /// The file is from a time with policies, containers, a trace and another network.

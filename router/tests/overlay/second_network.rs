@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::cluster::{
     PATIENCE, WEFT, counter, eventually, nft, packets, pings, receive, seen_as, sh, udp,
 };
+use crate::forbidden::Forbidden;
 use crate::in_cluster::{Kubernetes, Member};
 use crate::runtime::PodNs;
 
@@ -306,6 +307,14 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
         assert!(got.is_err(), "{got:?} {}", String::from_utf8_lossy(&text));
     }
     let port = node.status().unwrap().overlay.vxlan_port;
+    let at_router = Forbidden::matching(
+        &nodes[1].machine.netns,
+        [format!(
+            "udp dport {port} udp length {}",
+            8 + b"frame".len()
+        )],
+    );
+    let at_guest = Forbidden::matching(&guest.netns, ["meta l4proto tcp"]);
     let to_router = udp(&main.netns, (Ipv4Addr::UNSPECIFIED, 0));
     to_router
         .send_to(b"frame", (nodes[1].machine.address, port))
@@ -314,6 +323,8 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
         counter(&node.status().unwrap(), "drop_pod_router_port") > 0
     });
     assert_eq!(seen_as(&main.netns, &guest.netns, own[0]), None);
+    at_router.assert_none();
+    at_guest.assert_none();
     assert!(counter(&node.status().unwrap(), "drop_closed_network") > 0);
 }
 

@@ -7,7 +7,8 @@ use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{
-    WEFT, assert_all_reach, cluster, counter, eventually, nft, pings, pings_soon, v4,
+    WEFT, assert_all_reach, assert_blocked, cluster, counter, eventually, nft, pings, pings_soon,
+    v4,
 };
 use crate::relay::{DIRECT, peer, way};
 
@@ -134,6 +135,8 @@ fn node_that_leaves_stays_out_until_it_connects() {
         !pings_soon(&world.pods[0].netns, v4(&world.pods[2]), 56)
     });
     assert!(pings(&world.pods[0].netns, v4(&world.pods[1]), 56));
+    assert_blocked(&world.pods[0].netns, &world.pods[2]);
+    assert_blocked(&world.pods[2].netns, &world.pods[0]);
 
     world.end_router(2, Signal::SIGKILL).unwrap();
     world.start_router_again(2, &[]).unwrap();

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use socket2::{Socket, Type};
 
 use super::{Policies, knows_address};
-use crate::cluster::{PATIENCE, eventually, nft, pings_soon, sh};
+use crate::cluster::{PATIENCE, assert_blocked, eventually, nft, pings_soon, sh};
 use crate::shortcut::{Talk, Via, address, fast_cluster, receives, settled_cluster};
 
 /// The first pod is the client. These are its servers: on its node, and on the other one.
@@ -35,6 +35,7 @@ fn isolate(world: &World, policies: &Policies, types: &str) {
                 && sh(&world.node_of(&pods[0]).netns, "nft list tables").contains("weft_policy")
                 && !pings_soon(&pods[1].netns, address(&pods[0], 0), 56)
         });
+        assert_blocked(&pods[1].netns, &pods[0]);
     }
 }
 

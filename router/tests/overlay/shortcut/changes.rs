@@ -62,6 +62,7 @@ fn new_policy_ends_a_flow() {
         );
         policies.apply("deny", &deny);
         eventually(&format!("{direction}: the flow ends"), || !fast.arrives());
+        assert!(!fast.arrives(), "{direction}: the flow goes on");
         policies.delete("deny");
         eventually("the policy is gone", || fast.arrives());
     }
@@ -143,6 +144,7 @@ fn moved_address_ends_a_flow() {
             &format!("{datapath}: only the new pod gets a packet"),
             || !talk.arrives() && receives(&moved),
         );
+        assert!(!talk.arrives(), "{datapath}: the old pod gets a packet");
     }
 }
 
