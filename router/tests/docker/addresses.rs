@@ -1,5 +1,6 @@
 //! Types docs/fixed-addresses.md and docs/routing.md, with the real keepalived and BIRD.
 
+use crate::forbidden::Forbidden;
 use crate::hosts::{Host, Lan};
 use crate::pair;
 
@@ -63,7 +64,9 @@ fn fixed_addresses_move_and_fail_over() {
     one.until("weft status | grep 'second has 10.32.0.50.*in use by default/mail on node host2'");
     let client = two.address("client");
     two.run("systemctl restart weft; weft status --wait");
+    let leaks = Forbidden::sources(&two.netns("client"), ["10.32.0.50"]);
     one.run(&format!("not {}", reaches("second", &client)));
+    leaks.assert_none();
     two.until(&reaches("client", "10.32.0.50"));
     two.run("docker stop mail");
     one.until("weft ps | grep '10.32.0.50.*default/second'");

@@ -7,6 +7,8 @@ mod addresses;
 #[path = "../common/dns.rs"]
 mod dns;
 mod firewalls;
+#[path = "../common/forbidden.rs"]
+mod forbidden;
 mod hosts;
 mod names;
 mod proxies;
@@ -16,6 +18,7 @@ mod sandboxes;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forbidden::Forbidden;
 use hosts::{Host, Lan};
 
 /// Two hosts with Docker, whose routers run as services.
@@ -283,6 +286,7 @@ fn i1_no_container_takes_the_address_of_another() {
     // No host has routed it.
     two.until(&format!("docker exec client ping -c 1 {db} | grep ttl=64"));
 
+    let leaks = Forbidden::matching(&two.netns("client"), ["icmp type echo-request"]);
     let takes = |name| {
         format!(
             "docker run -d --network weft --name {name} --ip {db} alpine sleep 999; not docker exec {name} ping -c 1 -W 1 {client}"
@@ -294,14 +298,17 @@ fn i1_no_container_takes_the_address_of_another() {
         "docker rm -f thief; systemctl stop weft; {}; {reaches_db}",
         takes("late")
     ));
+    leaks.assert_none();
     two.run("docker rm -f late; systemctl start weft");
     two.until("weft status | grep 'health *good'");
 
     // A machine with a route reaches containers by no host.
+    let leaks = Forbidden::matching(&one.netns("db"), ["tcp flags == syn"]);
     for host in 1..=2 {
         assert!(lan.can(&format!("ip route replace 10.32.0.0/12 via 192.0.2.{host}")));
         assert!(!lan.can(&format!("timeout 1 bash -c '</dev/tcp/{db}/80'")));
     }
+    leaks.assert_none();
     for host in [one, two] {
         host.run("weft status -v | grep port_not_published");
     }
@@ -369,6 +376,9 @@ fn policies_select_containers_by_their_labels() {
             "docker run -d --network weft --name web{number} -l app=web alpine"
         ));
     }
+    let db = one.netns("db");
+    let denied = Forbidden::sources(&db, [one.address("other0"), two.address("other1")]);
+    let spoofed = Forbidden::matching(&db, ["icmp type echo-request"]);
     judged();
     two.run("weft policy why other1 db 80 | grep 'NetworkPolicy default/db'");
     two.until("weft flows db | grep 'default/other1 *default/db:80 *denied'");
@@ -391,6 +401,8 @@ fn policies_select_containers_by_their_labels() {
     two.until("weft ps | grep default/later");
     two.run("weft ps | grep 'veth.*default/other1'");
     judged();
+    denied.assert_none();
+    spoofed.assert_none();
 }
 
 #[test]
@@ -455,13 +467,19 @@ fn networks_do_not_reach_each_other() {
     for (number, host) in (1..).zip(&hosts) {
         let other = 3 - number;
         host.until("for net in weft shop; do weft status --network $net links | grep 'kernel vxlan *yes *up'; done");
-        for (own, foreign) in [("weft", &shop), ("shop", &weft)] {
+        for (own, network, foreign) in [("weft", "shop", &shop), ("shop", "weft", &weft)] {
             host.until(&format!(
                 "docker exec {own}{number} ping -c 1 -W 1 {own}{other}"
             ));
+            // Masquerading may change the source.
+            let leaks = [(one, 1), (two, 2)].map(|(host, number)| {
+                let receiver = host.netns(&format!("{network}{number}"));
+                Forbidden::matching(&receiver, ["icmp type echo-request"])
+            });
             host.run(&format!(
                 "for to in {foreign}; do not docker exec {own}{number} ping -c 1 -W 1 $to; done"
             ));
+            leaks.into_iter().for_each(Forbidden::assert_none);
         }
     }
     two.run("docker exec shop2 ping -c 1 shop1.shop.weft.internal; not docker exec weft2 nslookup -type=a shop1");

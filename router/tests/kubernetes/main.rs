@@ -362,6 +362,7 @@ fn policies_decide_who_reaches_pods() {
     eventually("pods are closed", || {
         !reaches(0, second) && !reaches(1, first)
     });
+    assert!(!reaches(0, second), "a closed pod is reached");
     // A pod reaches itself through its Service.
     eventually("the Service is closed", || {
         (0..8).any(|_| !reaches(0, service))
@@ -381,6 +382,7 @@ fn policies_decide_who_reaches_pods() {
 
     label("client-");
     eventually("the pod lost its right", || !reaches(0, second));
+    assert!(!reaches(0, second), "the pod has its right again");
     sh("kubectl delete -f router/tests/kubernetes/policies.yaml");
     eventually("pods are open again", || {
         reaches(0, second) && reaches(1, first)

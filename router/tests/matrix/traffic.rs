@@ -1,5 +1,8 @@
 //! The kinds of traffic, one line each. Every case sends all of them, in each of its families.
 
+#[path = "../common/forbidden.rs"]
+mod forbidden;
+
 use std::net::IpAddr;
 use std::thread::sleep;
 use std::time::Duration;
@@ -21,6 +24,7 @@ use crate::cluster::{CLIENTS, Cluster, SERVERS, address, status, wait};
 use crate::probe::{Direction, Ends, Probe, capture, marked};
 use crate::underlay::Shape;
 use crate::values::{Carrier, Settings};
+use forbidden::Forbidden;
 
 #[rustfmt::skip]
 pub(crate) const TRAFFIC: &[Traffic] = &[
@@ -254,8 +258,14 @@ fn forged_outside(probe: &mut Probe<'_>) -> Result<()> {
 fn denied_client(probe: &mut Probe<'_>) -> Result<()> {
     let cluster = probe.cluster;
     let ends = Ends::of(cluster.stranger(), cluster.server(), probe.family);
+    // No socket shows a SYN whose answer is dropped.
+    let leaks = Forbidden::sources(ends.to, [ends.source]);
     probe.exchange_udp(ends, SMALL)?;
-    probe.exchange_tcp(ends)
+    probe.exchange_tcp(ends)?;
+    if cluster.case.settings.guarded {
+        leaks.assert_none();
+    }
+    Ok(())
 }
 
 /// The clients' node translates a Service's address to the server's, as kube-proxy does.
