@@ -68,7 +68,7 @@ struct Waiting {
     has_stalled: bool,
 }
 
-/// What it means if an attempt gets no answer.
+/// Whether an attempt without an answer has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Silence {
     /// The protocol expects one.
@@ -201,8 +201,9 @@ impl Outcomes {
         let (key, is_tcp) = (Key::of(one), one.protocol == TCP);
         let last = found.now.saturating_sub_unsigned(one.idle);
         let sent = packets(one)[0];
+        let has_fallen_silent = failures.observe_replies(names, one, found.now);
         // Datagrams keep their entry when the pod that has answered ends.
-        let is_lost = failures.has_fallen_silent(names, one, found.now) && !is_tcp;
+        let is_lost = has_fallen_silent && !is_tcp;
         let is_answered = one.is_answered && !is_lost;
         // Each further datagram without an answer is an attempt.
         let round = (!is_answered).then_some(if is_tcp { 0 } else { sent });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::{Attempts, EndKind, Failure, FlowsBy, Span, SurveyRequest, share_fairly};
-use hostnet::nft::TrackedConnection;
+use hostnet::nft::{Phase, TrackedConnection};
 
 use super::names::{End, Names};
 use super::replies::Replies;
@@ -181,18 +181,20 @@ impl Failures {
     }
 
     /// Notes a connection's replies. Returns whether they have stopped with the end of its pod.
-    pub(super) fn has_fallen_silent(
+    pub(super) fn observe_replies(
         &mut self,
         names: &Names,
         one: &TrackedConnection,
         now: Secs,
     ) -> bool {
-        let Some(ended) = names.ended(one.server).filter(|_| one.is_answered) else {
+        let has_ended = names.ended(one.server).is_some();
+        let is_open = one.is_answered && one.phase == Phase::Open;
+        if !is_open || !has_ended && !self.replies.has_replied(one.server) {
             return false;
-        };
-        let is_silent = self.replies.observe(one, secs(ended), now);
-        self.omitted += u64::from(is_silent.is_none());
-        is_silent.unwrap_or(false)
+        }
+        let is_silent = self.replies.observe(one, now);
+        self.omitted += u64::from(has_ended && is_silent.is_none());
+        has_ended && is_silent == Some(true)
     }
 
     /// Whether the pod with this address has ended, and nothing replies in its place.
@@ -206,7 +208,11 @@ impl Failures {
         let mut flow = Flow::of(names, [&client, &server], &attempt);
         let known = self.flows.get(&flow).and_then(|all| all.get(&key.server));
         let is_new = known.is_none();
-        if attempt.failure.is_none() && server.node().is_none() && names.is_vacant(key.server) {
+        let had_no_pod = match names.ended(key.server) {
+            Some(end) => secs(end) < at,
+            None => server.node().is_none() && names.is_vacant(key.server),
+        };
+        if attempt.failure.is_none() && !attempt.is_open && had_no_pod {
             self.replies.note(key.server, at);
         }
         attempt.failure = match attempt.failure {

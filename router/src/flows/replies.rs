@@ -1,8 +1,8 @@
-//! Finds out whether the address of an ended pod still replies.
+//! Finds out whether an address without a known pod replies.
 //!
-//! The inventory is no evidence of that. A node that loses its state forgets its running pods, and
-//! the address may pass to something that is no pod. Conntrack's flag for an answer is none either,
-//! because it stays when the pod ends. So the packet counters of successive readings are compared.
+//! The inventory cannot tell: a node that loses its state forgets its running pods, and an address
+//! may pass to something that is not a pod. Conntrack's reply flag stays set when a pod ends. So the
+//! packet counters of successive readings are compared.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::Key;
 use super::names::Names;
 use super::window::{PATIENCE, Secs, WINDOW};
 
-/// Most connections, and most addresses.
+/// The capacity of each table.
 const MAX_ENTRIES: usize = 16_384;
 
 /// See the module.
@@ -23,8 +23,6 @@ pub(super) struct Replies {
     connections: HashMap<(u32, Key, u16), Counters>,
     /// When each address was last found to reply.
     replied: HashMap<IpAddr, Secs>,
-    /// The last reading at which a connection found no room.
-    overflowed: Option<Secs>,
 }
 
 /// A connection's packets at the last reading with new replies.
@@ -37,26 +35,18 @@ struct Counters {
 }
 
 impl Replies {
-    /// Notes an answered connection to a pod that was found to have `ended` then. Returns whether
-    /// its client now sends without a reply, or `None` if there is no room to find out.
-    pub(super) fn observe(
-        &mut self,
-        one: &TrackedConnection,
-        ended: Secs,
-        now: Secs,
-    ) -> Option<bool> {
+    /// Notes an answered connection. Returns whether its client now sends without a reply, or `None`
+    /// if the table is full.
+    pub(super) fn observe(&mut self, one: &TrackedConnection, now: Secs) -> Option<bool> {
         let id = (one.id, Key::of(one), one.client_port);
         let before = self.connections.get(&id).copied();
         if before.is_none() && self.connections.len() >= MAX_ENTRIES {
-            self.overflowed = Some(now);
             return None;
         }
         let [sent, received] = super::packets(one);
-        let has_replied = match before {
-            Some(before) => received != before.received || sent < before.sent,
-            // If all connections at the pod's end were noted, this one has begun later.
-            None => ended < now.saturating_sub_unsigned(one.idle) && self.overflowed < Some(ended),
-        };
+        // The counters shrink if a new connection gets the same ID.
+        let has_replied =
+            before.is_some_and(|before| received != before.received || sent < before.sent);
         if has_replied {
             self.note(one.server, now);
         }

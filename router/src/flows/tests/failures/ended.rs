@@ -62,17 +62,23 @@ fn datagrams_fail_once_the_replies_of_an_ended_pod_stop() {
 
 #[test]
 fn silent_port_of_an_address_that_answers_is_no_ended_pod() {
-    for seed in 0..8 {
+    for seed in 0..12 {
         let mut dice = Dice(SplitMix64::new(seed));
         let (mut lab, mut ends) = pair(&mut dice);
         // A node's own attempts count only while the pod's name is remembered.
         ends[0] = lab.start("job", 1);
         let working = (dice.pick(&[TCP, UDP]), 443);
+        let (keeps_socket, interval, until) = (seed % 2 == 0, 1, u32::MAX);
+        if keeps_socket {
+            lab.send(ends, working, Fate::Talks { interval, until });
+        }
         lab.stop(ends[2]);
-        lab.run(dice.pick(&[40, 200]), |lab| {
+        lab.run(dice.pick(&[60, 300]), |lab| {
             lab.send(ends, (UDP, 8125), Fate::TimesOut);
             lab.connect(ends, Fate::TimesOut);
-            lab.send(ends, working, Fate::Works);
+            if !keeps_socket {
+                lab.send(ends, working, Fate::Works);
+            }
         });
         let found = lab.texts();
         let is_silent = |text: &String| text.contains(":80: 100 % of connections get no answer");
