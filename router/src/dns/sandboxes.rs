@@ -156,9 +156,7 @@ impl Reconciler for Sandboxes {
                     .await??,
             ),
         };
-        arrivals
-            .follow_daemon()
-            .context("open Docker's mount table")?;
+        arrivals.follow_daemon().context("open the mount table")?;
         let entered = arrivals.entered.borrow_and_update().clone();
         let problem = self
             .state
@@ -198,7 +196,7 @@ impl State {
         let mut containers = names.docker.containers.iter();
         if !self.has_seen_any && containers.any(|one| one.has_started && one.own().is_some()) {
             let remedy = match names.docker.daemon {
-                Some(_) => "Docker's mount table lacks them too. Restart the containers",
+                Some(_) => "See the router's log, or restart the containers",
                 None => {
                     "If it runs in a container, mount /run/docker/netns there with the option rslave"
                 }

@@ -66,7 +66,7 @@ pub(super) struct Arrivals {
     orders: Arc<Orders>,
 }
 
-/// What the thread is told.
+/// The task's requests to the thread.
 #[derive(Debug)]
 struct Orders {
     stop: AtomicBool,

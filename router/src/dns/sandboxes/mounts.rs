@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use hostnet::poll::{PollFd, PollFlags};
 
@@ -36,8 +37,10 @@ impl Mounts {
             let root = process.join("root");
             match File::open(process.join("mountinfo")) {
                 Ok(file) => tables.push(MountTable { file, root }),
+                // On most hosts, the router's table is enough. Otherwise `names_inexact` is raised.
                 Err(error) if daemon.is_some_and(|daemon| daemon.is_running()) => {
-                    return Err(error);
+                    static LOGGED: Once = Once::new();
+                    LOGGED.call_once(|| tracing::warn!(%error, "cannot open Docker's mount table"));
                 }
                 // Docker has just ended.
                 Err(_) => {}
