@@ -29,7 +29,8 @@ impl Dockerd {
         let namespace = |process: &Path| Some(fs::metadata(process.join("net/dev")).ok()?.ino());
         let process = self.proc_dir();
         fs::read(process.join("comm")).is_ok_and(|name| name == b"dockerd\n")
-            && fs::metadata(&process).is_ok_and(|process| process.uid() == 0)
+            && fs::read_to_string(process.join("status"))
+                .is_ok_and(|status| status.contains("\nUid:\t0\t"))
             && namespace(&process).is_some_and(|its| Some(its) == namespace("/proc/self".as_ref()))
     }
 

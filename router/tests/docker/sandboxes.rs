@@ -247,6 +247,10 @@ fn docker_with_its_own_mount_namespace_is_served_through_restarts() {
     let shop_db = start(there, "shop", "db");
     start(there, "blog", "db");
     start(here, "shop", "web");
+    // Its process ID is lower than that of each later daemon.
+    here.run(
+        "cp /usr/bin/sleep /opt/dockerd; systemd-run --uid nobody -p Type=exec /opt/dockerd 1h",
+    );
     for (unit, flags) in [
         ("PrivateMounts=yes", "--exec-root /run/snap.docker"),
         ("MountFlags=slave", ""),
