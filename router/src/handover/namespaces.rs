@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn supervisor_opens_no_file_but_a_network_namespace() {
+    fn supervisor_returns_no_file_but_a_network_namespace() {
         let (near, far) = UnixStream::pair().unwrap();
         let supervisor = Supervisor(Box::leak(Box::new(near)));
         let ask = |path: &str| {

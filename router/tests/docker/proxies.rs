@@ -86,11 +86,16 @@ fn two_projects_are_served_through_a_reload_an_update_and_a_reboot() {
         let event = || hosts.iter().for_each(|host| host.hand_over(script));
         check_during(event, SITES, |site| drop(hosts[0].run(&request(site))));
     }
-    // The unit of release 0.2 lacks the capability, so this update has to restart the service.
-    let restart = "sed -i 's/ CAP_SYS_ADMIN$//' /usr/lib/systemd/system/weft.service
-        systemctl daemon-reload; systemctl restart weft";
-    for script in [restart, "dpkg -i weft.deb"] {
-        hosts[2].hand_over(script);
+    // Earlier units lack capabilities, so an update has to restart the service.
+    let capabilities = "grep CapBnd /proc/$(systemctl show -P MainPID weft)/status";
+    let all = hosts[2].run(capabilities);
+    for (missing, directory) in [("SYS_ADMIN", "docker"), ("SYS_PTRACE", "snap.docker")] {
+        hosts[2].hand_over(&format!(
+            "mkdir -p /run/{directory}; sed -i 's/ CAP_{missing}//' /usr/lib/systemd/system/weft.service
+            systemctl daemon-reload; systemctl restart weft"
+        ));
+        hosts[2].hand_over("dpkg -i weft.deb");
+        assert_eq!(hosts[2].run(capabilities), all, "{missing}");
     }
     await_sites(&hosts[0]);
     for number in 0..hosts.len() {
