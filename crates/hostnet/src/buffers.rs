@@ -46,12 +46,8 @@ impl Limit {
 
     fn report(&self, wanted: usize, granted: usize) {
         if granted < wanted && self.largest_logged.fetch_max(wanted, Relaxed) < wanted {
-            tracing::info!(
-                wanted,
-                granted,
-                "socket buffer limited by the host's {}",
-                self.sysctl
-            );
+            let sysctl = self.sysctl;
+            tracing::info!(wanted, granted, sysctl, "socket buffer limited by the host");
         }
     }
 }
