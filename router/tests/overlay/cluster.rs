@@ -19,7 +19,6 @@ use lab::probe::port;
 pub(crate) use lab::probe::{PATIENCE, eventually};
 use lab::progress::Progress;
 use lab::world::{Pod, World, WorldOptions};
-use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::forbidden::Forbidden;
 
@@ -226,11 +225,8 @@ pub(crate) fn packets(netns: &NetNs, interface: &str) -> PacketSocket {
         .unwrap()
         .index;
     let socket = netns.run(|| PacketSocket::bind(index)).unwrap().unwrap();
-    // A full buffer would hide a forbidden frame. Only real root may exceed `rmem_max`.
-    let bytes = 16 << 20;
-    setsockopt(&socket, sockopt::RcvBufForce, &bytes)
-        .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &bytes))
-        .unwrap();
+    // A full buffer would hide a forbidden frame.
+    hostnet::buffers::set_receive(&socket, 16 << 20).unwrap();
     socket
 }
 
@@ -245,6 +241,7 @@ pub(crate) fn receive(
         let left = end.saturating_duration_since(Instant::now());
         // Queued frames count even after the deadline.
         let packet = socket.recv(left).unwrap()?;
+        assert!(end.elapsed() < PATIENCE, "other frames keep the queue full");
         if wanted(packet.bytes) && !packet.outgoing {
             return Some(packet.bytes.to_vec());
         }
