@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::Context as _;
 use control::{AttachmentRef, BRIDGE_HOLDER};
@@ -76,6 +77,8 @@ pub struct Host {
     links: monitor::Links,
     spec: BridgeSpec,
     tap: String,
+    /// When the TAP's queue returns from the length of a handover to its usual one.
+    queue_drained: Option<Instant>,
     /// The MTU of new pods, and that of the ports to other nodes.
     pod_mtu: u16,
     port_mtu: u16,
@@ -122,6 +125,7 @@ impl Host {
             links: monitor::Links::open().context("follow the interfaces")?,
             spec,
             tap: settings.tap.clone(),
+            queue_drained: None,
             pod_mtu: 0,
             port_mtu: 0,
             learned: Vec::new(),
@@ -225,6 +229,7 @@ impl Host {
             return Ok(Vec::new());
         }
         self.lower_mtus()?;
+        self.shorten_queue(Instant::now())?;
         self.reach(|step, wanted| {
             !matches!(step, Step::DelAddress { address, .. } if !wanted.addresses.contains(address))
         })
@@ -245,7 +250,7 @@ impl Host {
         self.spec.tap = Some(TapSpec {
             name: self.tap.clone(),
             mtu: self.port_mtu,
-            tx_queue_len: tap_queue::TAP_QUEUE,
+            tx_queue_len: self.adopt_queue()?,
             // Frames of peers never go to other peers (I3).
             isolated: self.has_devices,
         });

@@ -1,6 +1,6 @@
 //! The length of the TAP's queue, in which frames wait for a worker or for the next router.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use hostnet::NetlinkError;
@@ -9,9 +9,11 @@ use super::Host;
 
 /// Packets queued in the TAP for a worker, as in an ordinary network card. The kernel's default of
 /// 500 only holds the acknowledgements for two GSO frames.
-pub(super) const TAP_QUEUE: u32 = 1000;
+const TAP_QUEUE: u32 = 1000;
 /// The same during a handover: 0.1 s of small packets from a few busy pods. Linux 7.3 refuses more.
 const HANDOVER_QUEUE: u32 = 32_767;
+/// Time for the next router's workers to empty that queue beside new frames.
+pub(super) const DRAIN_TIME: Duration = Duration::from_secs(5);
 /// How long a handover counts the TAP's frames.
 const SAMPLE_TIME: Duration = Duration::from_millis(100);
 /// With this many frames in a sample, [`TAP_QUEUE`] lasts at most a second.
@@ -30,6 +32,31 @@ impl Host {
         let tap = read()?;
         if tap.stats.tx_packets >= before + BUSY_FRAMES {
             set_longest(|length| self.netlink.set_txqlen(tap.index, length))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the length for a starting router. That of a handover stays for [`DRAIN_TIME`], because
+    /// the kernel discards the frames that exceed a new length, uncounted (`tun_queue_resize`).
+    pub(super) fn adopt_queue(&mut self) -> Result<u32, NetlinkError> {
+        let length = self
+            .netlink
+            .link(&self.tap)?
+            .map_or(0, |tap| tap.tx_queue_len);
+        self.queue_drained = (length > TAP_QUEUE).then(|| Instant::now() + DRAIN_TIME);
+        Ok(length.max(TAP_QUEUE))
+    }
+
+    /// Ends the length of a handover once its time is over. A long queue delays frames under load.
+    pub(super) fn shorten_queue(&mut self, now: Instant) -> Result<(), NetlinkError> {
+        if self.queue_drained.take_if(|at| *at <= now).is_some()
+            && let Some(wanted) = &mut self.spec.tap
+        {
+            wanted.tx_queue_len = TAP_QUEUE;
+            // A plan would report this as the repair of another program's change.
+            if let Some(tap) = self.netlink.link(&self.tap)? {
+                self.netlink.set_txqlen(tap.index, TAP_QUEUE)?;
+            }
         }
         Ok(())
     }

@@ -306,8 +306,8 @@ fn frames_of_a_busy_tap_wait_for_the_next_router() {
             waiting
         };
 
+        let before = queue_length(&mut host);
         std::thread::scope(|scope| {
-            let before = queue_length(&mut host);
             // The TAP is quiet in a sample during which the sender gets no CPU.
             let handover = scope.spawn(move || {
                 (0..300).any(|_| {
@@ -324,7 +324,16 @@ fn frames_of_a_busy_tap_wait_for_the_next_router() {
         for _ in 0..FRAMES {
             send(b"waiting");
         }
+        let (mut next, started) = (open(), Instant::now());
+        next.raise_bridge(1450, address()).unwrap();
+        next.join_tap().unwrap();
+        next.shorten_queue(started).unwrap();
         assert_eq!(drain(), FRAMES);
+
+        next.shorten_queue(Instant::now() + tap_queue::DRAIN_TIME)
+            .unwrap();
+        assert_eq!(next.restore_bridge().unwrap(), [""; 0]);
+        assert_eq!(queue_length(&mut next), before);
     });
 }
 
