@@ -14,7 +14,7 @@ mod rows;
 mod tests;
 mod window;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -413,6 +413,13 @@ impl Reading<'_> {
         flow.received += received - counted.1;
         flow.opened += u32::from(is_new);
         table.sums.shrink(MOST_FLOWS + SPARE_FLOWS);
+    }
+
+    /// Calls `list` for the bridge's resolved neighbours, if an added connection needs them.
+    pub fn add_neighbours(&mut self, list: impl FnOnce() -> HashSet<IpAddr>) {
+        if self.found.needs_neighbours(&self.table.sums.names) {
+            self.found.resolved = list();
+        }
     }
 
     /// Ends the reading.

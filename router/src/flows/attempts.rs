@@ -73,9 +73,11 @@ struct Waiting {
 enum Silence {
     /// The protocol expects one.
     Fails,
-    /// Earlier datagrams were answered, or a Service has chosen the pod.
+    /// Earlier datagrams were answered.
     FailsIfGone,
-    /// One-way traffic. If nobody has the address, the client's neighbour resolution fails.
+    /// One-way traffic that this node routes, so its neighbour table has the evidence.
+    FailsIfUnresolved,
+    /// One-way traffic between pods. A failed neighbour resolution of the client is logged.
     Normal,
 }
 
@@ -91,9 +93,18 @@ pub(super) struct Found {
     active: HashMap<(Key, IpAddr), u32>,
     /// Who only has the rest of a connection for which address.
     left_over: HashSet<[IpAddr; 2]>,
+    /// The addresses for which this node has a MAC address. Empty unless they are needed.
+    pub(super) resolved: HashSet<IpAddr>,
 }
 
 impl Found {
+    /// Whether an outcome depends on [`Self::resolved`].
+    pub(super) fn needs_neighbours(&self, names: &Names) -> bool {
+        self.unanswered.keys().any(|(key, .., silence)| {
+            *silence == Silence::FailsIfUnresolved && names.ended(key.server).is_some()
+        })
+    }
+
     pub(super) fn at(now: Secs) -> Self {
         Self {
             now,
@@ -248,8 +259,10 @@ impl Outcomes {
             let at = if is_tcp { last - repeated } else { last };
             let silence = if expects_answer(key) || one.asked_port == DNS_PORT {
                 Silence::Fails
-            } else if is_lost || one.asked != one.server {
+            } else if is_lost {
                 Silence::FailsIfGone
+            } else if one.asked != one.server || names.runs_here(one.client).is_none() {
+                Silence::FailsIfUnresolved
             } else {
                 Silence::Normal
             };
@@ -356,6 +369,9 @@ impl Outcomes {
             let fails = match silence {
                 Silence::Fails => true,
                 Silence::FailsIfGone => failures.is_gone(names, key.server),
+                Silence::FailsIfUnresolved => {
+                    failures.is_gone(names, key.server) && !found.resolved.contains(&key.server)
+                }
                 Silence::Normal => false,
             };
             let is_allowed = allowed.binary_search(&connection(&key)).is_ok();

@@ -1,16 +1,19 @@
 //! Reads the tracked connections: often while somebody asks, and otherwise now and then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{ConnectionCounts, DeniedConnection, FailedFlow, FlowQuery, Flows, Problem};
 use hostnet::nft::{self, Nft, NftError, PacketLog};
+use hostnet::{Netlink, NetlinkError};
 use policy::Connection;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use wire::Mac;
 
 use super::{Sums, Table};
 use crate::inventory::Inventory;
@@ -116,6 +119,7 @@ impl FlowReader {
             }
         }
         tasks.keep(Readings {
+            bridge: bridge.to_owned(),
             reader: self.clone(),
             questions: self.asked.subscribe(),
             table,
@@ -193,6 +197,7 @@ impl FlowReader {
 
 /// Reads when a question finds the last reading too old, or its time has come.
 struct Readings {
+    bridge: String,
     reader: FlowReader,
     questions: watch::Receiver<Asked>,
     table: Shared<Table>,
@@ -228,7 +233,7 @@ impl Reconciler for Readings {
             return Ok(Vec::new());
         }
         let (keep_allowed, started) = (Arc::clone(&self.keep_allowed), self.reader.started);
-        let shortcut = self.shortcut.clone();
+        let (shortcut, bridge) = (self.shortcut.clone(), self.bridge.clone());
         let latest = self.table.blocking(move |table| {
             let (begun, used) = (Instant::now(), thread_time());
             table.count(counts);
@@ -237,6 +242,11 @@ impl Reconciler for Readings {
             let bypassed = shortcut.bypassed();
             let add = |one: &_| reading.add(&bypassed.complete(one));
             let listed: Result<(), NftError> = Nft::open().and_then(|mut nft| nft.connections(add));
+            reading.add_neighbours(|| {
+                resolved_neighbours(&bridge)
+                    .inspect_err(|error| tracing::warn!(%error, "cannot read the neighbour table"))
+                    .unwrap_or_default()
+            });
             reading.end(&*keep_allowed);
             let is_first = table.readings == 1;
             let problem = listed.err().map(|error| {
@@ -266,6 +276,19 @@ impl Reconciler for Readings {
         self.reader.latest.send_replace(Arc::new(latest.await?));
         Ok(Vec::new())
     }
+}
+
+/// While it sends to a neighbour, the kernel confirms the MAC address or drops it within a minute.
+fn resolved_neighbours(bridge: &str) -> Result<HashSet<IpAddr>, NetlinkError> {
+    let mut netlink = Netlink::open()?;
+    let Some(bridge) = netlink.link(bridge)? else {
+        return Ok(HashSet::new());
+    };
+    let all = netlink.neighbours(bridge.index)?.into_iter();
+    Ok(all
+        .filter(|one| one.mac != Mac::ZERO)
+        .map(|one| one.address)
+        .collect())
 }
 
 /// Keeps the rules that log refusals, and passes on what they log.

@@ -90,22 +90,21 @@ fn silent_port_of_an_address_that_answers_is_no_ended_pod() {
 }
 
 #[test]
-fn one_way_datagrams_fail_if_a_service_or_neighbour_resolution_misses_the_pod() {
-    for (has_service, is_resolved) in [(false, true), (false, false), (true, true)] {
-        let mut lab = Lab::new(10);
-        let (client, server) = (lab.start("web", 1), lab.start("statsd", 2));
-        let asked = if has_service { ip(SERVICE) } else { server };
+fn one_way_datagrams_fail_only_if_neighbour_resolution_does() {
+    for seed in 0..40 {
+        let (mut lab, ends @ [client, asked, server]) = pair(&mut Dice(SplitMix64::new(seed / 2)));
+        let is_resolved = seed % 2 == 0;
+        let is_routed = asked != server || client == ip(NODE[0]);
+        lab.resolved
+            .extend((is_resolved && is_routed).then_some(server));
         lab.stop(server);
-        lab.run(60, |lab| match is_resolved {
-            true => lab.send([client, asked, server], (UDP, 8125), Fate::TimesOut),
+        lab.run(60, |lab| match is_resolved || is_routed {
+            true => lab.send(ends, (UDP, 8125), Fate::TimesOut),
             false => lab.tables[0].log(Logged::Search { client, server }, 1, lab.now * SECOND),
         });
         let found = lab.texts().concat();
-        assert_eq!(
-            found.contains(ENDED),
-            has_service || !is_resolved,
-            "{found}"
-        );
+        assert_eq!(found.contains(ENDED), !is_resolved, "seed {seed}: {found}");
+        assert_eq!(lab.is_spotless(), is_resolved, "seed {seed}: {found}");
     }
 }
 

@@ -29,6 +29,8 @@ pub(super) struct Lab {
     /// Seconds between two readings.
     pub(super) pace: u32,
     pub(super) packet_bytes: u64,
+    /// The addresses that answer the nodes' neighbour resolution.
+    pub(super) resolved: HashSet<IpAddr>,
     pub(super) denies: bool,
     pub(super) has_kubelet: bool,
     pub(super) opened: u16,
@@ -53,6 +55,7 @@ impl Lab {
             now: 0,
             pace,
             packet_bytes: 100,
+            resolved: HashSet::new(),
             denies: false,
             has_kubelet: false,
             opened: 0,
@@ -201,6 +204,7 @@ impl Lab {
                     reading.add(&one);
                 }
             }
+            reading.add_neighbours(|| self.resolved.clone());
             reading.end(&|all| all.retain(|_| !self.denies));
         }
     }
