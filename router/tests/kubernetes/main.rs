@@ -100,6 +100,7 @@ fn later_steps() -> Vec<Trial> {
         step(policies_decide_who_reaches_pods),
         step(addresses::pods_keep_their_addresses_on_another_node),
         step(a_router_may_change_its_own_node_only),
+        step(hostile_kubelet_cannot_register_again),
         step(restart::rolling_restart_loses_no_packet),
         step(frames_are_encrypted_on_request),
         step(restart::update_with_surge_loses_no_encrypted_packet),
@@ -348,9 +349,28 @@ fn policies_decide_who_reaches_pods() {
         let (pod, address, port) = (&pods[from], to.ip(), to.port());
         let connect = format!("busybox timeout 2 busybox nc {address} {port} | busybox grep -q .");
         let exec = format!("kubectl -n weft-test exec {pod} -- busybox sh -c");
-        sh(&format!(
-            "{exec} '{connect}' >/dev/null 2>&1 && echo yes || echo no"
-        )) == "yes"
+        sh(&format!("{exec} '{connect} && echo yes || echo no'")) == "yes"
+    };
+    let segments_received = |pod: usize| {
+        let table = sh(&format!(
+            "kubectl -n weft-test exec {} -- busybox grep ^Tcp: /proc/net/snmp",
+            pods[pod]
+        ));
+        let (names, values) = table.split_once('\n').unwrap();
+        let mut counters = names.split(' ').zip(values.split(' '));
+        counters
+            .find(|(name, _)| *name == "InSegs")
+            .unwrap()
+            .1
+            .to_owned()
+    };
+    // Each call follows an attempt that has timed out, so earlier connections are over.
+    let nothing_arrives = |from: usize, to: usize, addresses: &[SocketAddr]| {
+        let before = segments_received(to);
+        for address in addresses {
+            reaches(from, *address);
+        }
+        assert_eq!(segments_received(to), before, "{addresses:?}");
     };
     let address = |pod: &str| {
         let path = "jsonpath={.status.podIPs[-1:].ip}";
@@ -362,16 +382,15 @@ fn policies_decide_who_reaches_pods() {
     eventually("pods are closed", || {
         !reaches(0, second) && !reaches(1, first)
     });
-    assert!(!reaches(0, second), "a closed pod is reached");
-    // A pod reaches itself through its Service.
-    eventually("the Service is closed", || {
-        (0..8).any(|_| !reaches(0, service))
-    });
+    nothing_arrives(0, 1, &[second]);
+    // The Service may also choose the client itself, which is allowed.
+    nothing_arrives(0, 1, &[service; 6]);
 
     let label = |label: &str| sh(&format!("kubectl -n weft-test label {} {label}", pods[0]));
     label("client=yes");
     eventually("a pod with the label is allowed", || reaches(0, second));
     assert!(!reaches(1, first), "a pod without the label is allowed");
+    nothing_arrives(1, 0, &[first]);
     let why = "kubectl -n kube-system exec daemonset/weft -- weft policy why";
     let [from, to] = [&pods[1], &pods[0]].map(|pod| pod.replace("pod/", "weft-test/"));
     let answer = sh(&format!("{why} {from} {to} 8080 || true"));
@@ -382,7 +401,7 @@ fn policies_decide_who_reaches_pods() {
 
     label("client-");
     eventually("the pod lost its right", || !reaches(0, second));
-    assert!(!reaches(0, second), "the pod has its right again");
+    nothing_arrives(0, 1, &[second]);
     sh("kubectl delete -f router/tests/kubernetes/policies.yaml");
     eventually("pods are open again", || {
         reaches(0, second) && reaches(1, first)
@@ -422,6 +441,24 @@ fn a_router_may_change_its_own_node_only() {
     );
     let patched: Value = serde_json::from_str(&answer(router, condition)).unwrap();
     assert_eq!(patched["kind"], "Node", "{patched}");
+}
+
+fn hostile_kubelet_cannot_register_again() {
+    let block = documented_in("security.md", ("After a hostile member", 0));
+    let policy = block.strip_prefix("yaml").unwrap();
+    let register = |node: &str| {
+        sh(&format!(
+            "printf 'apiVersion: v1\\nkind: Node\\nmetadata: {{name: {node}}}' |
+            kubectl --as system:node:{node} --as-group system:nodes create --dry-run=server -f - 2>&1 || true"
+        ))
+    };
+    sh(&format!("kubectl apply -f - <<'END'{policy}\nEND"));
+    eventually("the node is refused", || {
+        register("node7").contains("deny-node7")
+    });
+    let other = register("node8");
+    assert!(other.contains("node/node8 created"), "{other}");
+    sh(&format!("kubectl delete -f - <<'END'{policy}\nEND"));
 }
 
 /// Runs commands that restart the routers, without the manifest's pause after each node.
