@@ -124,6 +124,22 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach the outside'
             description: 'the kernel refuses the nftables rules for masquerading and the spoof guard. `weft status` on the node has the details.'
+        - alert: WeftKernelFeature
+          expr: weft_conditions{condition="kernel_feature"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: kernel feature'
+            description: 'the kernel lacks a feature, so a function of weft is off. `weft status` on the node has the details.'
+        - alert: WeftHostDisplaced
+          expr: weft_conditions{condition="host_displaced"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: host displaced'
+            description: 'weft has displaced something that this machine used before. `weft status` on the node has the details.'
         - alert: WeftForwardingBlocked
           expr: weft_conditions{condition="forwarding_blocked"} > 0
           for: 5m
@@ -283,7 +299,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: neighbours nearly full'
-            description: 'the neighbour table is nearly full, or too small for the subnet''s nodes. `weft status` on the node has the details.'
+            description: 'the neighbour table is nearly full, or too small for the cluster. `weft status` on the node has the details.'
         - alert: WeftNeighboursFull
           expr: weft_conditions{condition="neighbours_full"} > 0
           for: 5m
@@ -444,6 +460,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: new pods cannot start'
             description: 'a plugin in `10-weft.conflist` is missing or incompatible. Install, symlink or update it, or remove its entry. `weft status` on the node has the details.'
+        - alert: WeftHostPorts
+          expr: weft_conditions{condition="host_ports"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: a pod''s hostPort does not work'
+            description: 'a pod''s port cannot be published. `weft status` on the node has the details.'
         - alert: WeftDockerNetwork
           expr: weft_conditions{condition="docker_network"} > 0
           for: 5m
@@ -708,6 +732,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: password missing'
             description: 'the password is unavailable, so the node uses its stored key or waits. `weft status` on the node has the details.'
+        - alert: WeftPasswordComment
+          expr: weft_conditions{condition="password_comment"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: password comment'
+            description: 'a password looks like a comment, so others may guess it. `weft status` on the node has the details.'
         - alert: WeftPasswordSecret
           expr: weft_conditions{condition="password_secret"} > 0
           for: 5m

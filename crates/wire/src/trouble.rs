@@ -49,6 +49,10 @@ troubles! {
         "the API server has failed for 30 s, so new and deleted Nodes go unnoticed";
     PacketRules, "packet_rules", "pods cannot reach the outside",
         "the kernel refuses the nftables rules for masquerading and the spoof guard";
+    KernelFeature, "kernel_feature", "",
+        "the kernel lacks a feature, so a function of weft is off";
+    HostDisplaced, "host_displaced", "",
+        "weft has displaced something that this machine used before";
     ForwardingBlocked, "forwarding_blocked", "the host's firewall blocks pods",
         "a host firewall drops pods' packets";
     InputBlocked, "input_blocked", "",
@@ -88,7 +92,7 @@ troubles! {
     BridgeFull, "bridge_full", "new pods cannot start",
         "the bridge has no free port";
     NeighboursNearlyFull, "neighbours_nearly_full", "",
-        "the neighbour table is nearly full, or too small for the subnet's nodes";
+        "the neighbour table is nearly full, or too small for the cluster";
     NeighboursFull, "neighbours_full", "some packets are lost",
         "the neighbour table is full";
     IpamBlocks, "ipam_blocks", "",
@@ -129,6 +133,8 @@ troubles! {
         "a CNI directory is full, read-only or hangs. If the plugin was removed, restart the router's pod";
     CniChain, "cni_chain", "new pods cannot start",
         "a plugin in `10-weft.conflist` is missing or incompatible. Install, symlink or update it, or remove its entry";
+    HostPorts, "host_ports", "a pod's hostPort does not work",
+        "a pod's port cannot be published";
     DockerNetwork, "docker_network", "Docker's containers cannot use the network",
         "Docker refuses weft's network. `--docker off` leaves Docker alone";
     DockerApi, "docker_api", "",
@@ -195,6 +201,8 @@ troubles! {
         "`--encryption` is on, but the cluster has no password";
     PasswordMissing, "password_missing", "",
         "the password is unavailable, so the node uses its stored key or waits";
+    PasswordComment, "password_comment", "",
+        "a password looks like a comment, so others may guess it";
     PasswordSecret, "password_secret", "",
         "new nodes cannot read the Secret `weft-password`. Apply `deploy/weft.yaml` again";
     PasswordRefused, "password_refused", "other nodes refuse this node's password",
