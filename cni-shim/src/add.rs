@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use control::{AttachRequest, Attachment, AttachmentRef, Client, ClientError, ErrorCode};
+use hostnet::errors::ResultExt as _;
 use hostnet::{Link, LinkKind, NetNs, Netlink, VethRequest};
 use ipnet::IpNet;
 use serde_json::Value;
@@ -344,9 +345,9 @@ impl Wiring<'_> {
             .map_err(|error| CniError::kernel("cannot create the veth pair", &error))?;
         *made = true;
         if self.interface_config.attachment.shortcut && !self.may_be_limited {
-            // Later, this would drop the pod's packets. After a failure, the router tries again and
-            // reports the error.
-            let _ = host.add_clsact(pair.host);
+            // Later, this would drop the pod's packets.
+            host.add_clsact(pair.host)
+                .ignore("the router tries again, and reports the error");
         }
 
         let missing = |what: &str| {

@@ -22,6 +22,11 @@
 //!
 //! [CNI specification]: https://github.com/containernetworking/cni/blob/main/SPEC.md
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -29,6 +34,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use control::{Client, DEFAULT_SOCKET, shortened};
+use hostnet::errors::ResultExt as _;
 use serde_json::{Value, json};
 
 pub use crate::bandwidth::{BANDWIDTH, limits_egress};
@@ -139,9 +145,8 @@ fn run(
     let (status, line) = match outcome {
         Ok(summary) => (0, format!("weft-cni: {subject}: {summary} in {took:.1} ms")),
         Err(error) => {
-            // If standard output is closed, the log line and the exit status still report the
-            // error.
-            let _ = write_json(stdout, &Some(error_result(call.version, &error)));
+            write_json(stdout, &Some(error_result(call.version, &error)))
+                .ignore("the log line and the exit status also report the error");
             let code = error.code as u32;
             (
                 1,
@@ -149,8 +154,7 @@ fn run(
             )
         }
     };
-    // Informational only, so errors are ignored.
-    let _ = writeln!(stderr, "{}", one_line(&shortened(line)));
+    writeln!(stderr, "{}", one_line(&shortened(line))).ignore("the line is only informational");
     status
 }
 

@@ -1,5 +1,6 @@
 //! The kernel's settings for a pod's interface.
 
+use hostnet::errors::ResultExt as _;
 use hostnet::sysctl::{self, Family, SysctlError};
 use hostnet::{Link, NetNs, Netlink};
 
@@ -16,8 +17,7 @@ pub(crate) fn prepare(ns: &NetNs, ifname: &str, needs_ipv6: bool) -> Result<(), 
     let write = |setting| sysctl::write(&sysctl::interface(Family::V6, ifname, setting), "0");
     let enabled = ns.run(|| {
         for setting in OFF {
-            // The pod also works without them, as with a read-only `/proc/sys`.
-            let _ = write(setting);
+            write(setting).ignore("the pod also works with a read-only /proc/sys");
         }
         match needs_ipv6 {
             true => write("disable_ipv6").map(drop),
@@ -38,8 +38,8 @@ pub(crate) fn prepare(ns: &NetNs, ifname: &str, needs_ipv6: bool) -> Result<(), 
 /// may have the MAC address of a guest that still runs on another node, and would get its frames.
 pub(crate) fn silence(ns: &NetNs, ifname: &str) {
     let setting = sysctl::interface(Family::V6, ifname, "addr_gen_mode");
-    // The kernel may lack IPv6.
-    drop(ns.run(|| sysctl::write(&setting, "1")));
+    ns.run(|| sysctl::write(&setting, "1"))
+        .ignore("the kernel may lack IPv6");
 }
 
 /// Announces the pod's addresses on the overlay, because other hosts may still have the previous
@@ -61,7 +61,8 @@ pub(crate) fn announce(
         // Each announcement goes to all nodes. A link-local address needs none, because it follows
         // from the MAC address.
         if has_ipv6 {
-            let _ = enable(Family::V6, "ndisc_notify");
+            enable(Family::V6, "ndisc_notify")
+                .ignore("a read-only /proc/sys also fails the next step");
         }
         enable(Family::V4, "arp_notify")
     };

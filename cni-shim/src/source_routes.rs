@@ -5,6 +5,7 @@
 //! address, and the spoof guard drops it if it is weft's. So packets from an address leave through
 //! its own interface.
 
+use hostnet::errors::ResultExt as _;
 use hostnet::sysctl;
 use hostnet::{NetNs, Netlink, Route, Rule};
 use ipnet::IpNet;
@@ -50,9 +51,9 @@ pub(crate) fn add(
     for address in &config.addresses {
         pod.add_rule(&rule(*address, table)).map_err(failed)?;
     }
-    // Only the interface that has an address should answer for it. Where `/proc/sys` is read-only,
-    // both do, and the spoof guard drops the wrong answer.
-    drop(ns.run(|| sysctl::write("net/ipv4/conf/all/arp_ignore", "1")));
+    // Only the interface that has an address should answer for it.
+    ns.run(|| sysctl::write("net/ipv4/conf/all/arp_ignore", "1"))
+        .ignore("the spoof guard drops the other interface's answer");
     Ok(())
 }
 

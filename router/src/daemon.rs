@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
@@ -204,8 +205,11 @@ async fn serve(
     let predecessor = succession.predecessor.take();
     trial::defer_files(&state, predecessor.is_some());
     let resources = Resources::acquire(&settings, &state)?;
-    // A new identity should be on disk before peers see it. A condition reports a failure.
-    let _ = state.flush(durable::START_PATIENCE).await;
+    // A new identity should be on disk before peers see it.
+    state
+        .flush(durable::START_PATIENCE)
+        .await
+        .ignore("a condition reports the error");
     let identity = &resources.identity;
     let host = Shared::new(Host::open(&settings, identity.id)?);
     let supervisor = succession.supervisor.clone();
@@ -249,8 +253,8 @@ async fn serve(
     };
     if result.is_ok() {
         let remove = |dir: &Path| fs::remove_file(handover::socket_path(dir));
-        // Nobody listens on it any more.
-        let _ = durable::unless_hanging(&settings.state_dir, remove);
+        durable::unless_hanging(&settings.state_dir, remove)
+            .ignore("nobody listens on it, and the next router replaces it");
     }
     // A socket that is left tells commands to wait for the next router.
     if matches!(result, Ok(()) | Err(Failure::Start(_))) {
@@ -326,7 +330,7 @@ async fn run_tasks(
     if hands_over {
         names.hand_over();
     }
-    let _ = closing.send(true);
+    closing.send(true).ignore("the API's server may have ended");
     wind_down(router, servers, tasks).await;
     names.finish().await;
     match router.notes.as_ref().filter(|_| hands_over) {

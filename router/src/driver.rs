@@ -36,6 +36,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
 use ipam::{NodeBlock, Notice, Universe};
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use mesh::ConnId;
@@ -393,7 +394,9 @@ impl Driver {
         if let Some(failed) = disk.and_then(|disk| disk.overdue(Instant::now())) {
             // The start goes on without the store.
             if let Some(opened) = self.opened.take() {
-                drop(opened.send(Ok(())));
+                opened
+                    .send(Ok(()))
+                    .ignore("fails only when the router stops");
             }
             self.handle(failed);
         }
@@ -412,8 +415,7 @@ impl Driver {
 
     fn answer(&mut self, request: Request) {
         match request {
-            // The caller may have gone.
-            Request::View(reply) => drop(reply.send(self.view())),
+            Request::View(reply) => reply.send(self.view()).ignore("the caller may have gone"),
             Request::Read(read) => (read.0)(&self.node, self.now()),
             Request::Input(input) => {
                 if let node::Input::OwnAddresses(own) = &input {
@@ -452,7 +454,7 @@ impl Driver {
                 let writers = self.carry_out();
                 tokio::spawn(async move {
                     flush(writers).await;
-                    let _ = reply.send(());
+                    reply.send(()).ignore("the caller may have gone");
                 });
             }
             Request::Close(reply) => {
@@ -607,8 +609,7 @@ impl Driver {
             Output::StoreTargets(changes) => self.store_targets(changes),
             Output::Started(result) => {
                 if let Some(opened) = self.opened.take() {
-                    // The router may be stopping.
-                    let _ = opened.send(result);
+                    opened.send(result).ignore("the router may be stopping");
                 }
             }
             Output::Answer(ticket, answer) => self.callers.answer(ticket, answer),
@@ -699,8 +700,9 @@ fn owned_blocks(owners: &[OwnedRange]) -> OwnedBlocks {
 async fn flush(writers: Vec<JoinHandle<()>>) {
     let flushed = async {
         for writer in writers {
-            // A failed writer cannot send anything more.
-            let _ = writer.await;
+            writer
+                .await
+                .ignore("a failed writer cannot send anything more");
         }
     };
     if timeout(LEAVE_TIMEOUT, flushed).await.is_err() {

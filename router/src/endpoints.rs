@@ -33,6 +33,7 @@ use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, BRIDGE_HOLDER, Collected, DetachRequest,
     Detached, GcRequest, PodStatus, PublishedPorts, ReleasedAttachment, is_of_router, pending,
 };
+use hostnet::errors::ResultExt as _;
 use ipam::AllocationKey;
 use ipnet::IpNet;
 use tokio::sync::{Mutex, MutexGuard};
@@ -361,8 +362,10 @@ impl Endpoints {
     async fn release(&self, attachment: &AttachmentRef) -> Result<Vec<IpNet>, ApiError> {
         // Policies must not take the address's next pod for this one.
         self.inventory.update(|all| all.remove_pod(attachment));
-        // The condition says why it failed.
-        let _ = self.enforcement.enforce().await;
+        self.enforcement
+            .enforce()
+            .await
+            .ignore("the condition says why it failed");
         let mut released = self.node.release(key(attachment)?).await?;
         {
             let mut attachments = self.attachments.lock();
@@ -375,11 +378,10 @@ impl Endpoints {
             attachments.remove([attachment]);
         }
         self.rules.remove(attachment.clone()).await;
-        // The condition says why it failed.
-        let _ = self
-            .state
+        self.state
             .saved(StateFile::Attachments, RELEASE_SAVED)
-            .await;
+            .await
+            .ignore("the condition says why it failed");
         if let Err(error) = self.forget_pending(attachment) {
             tracing::warn!(container = attachment.container_id, %error, "cannot forget a pending release");
         }

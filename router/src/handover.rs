@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use control::Ranges;
+use hostnet::errors::ResultExt as _;
 use ring::digest::{SHA256, digest};
 
 use crate::settings::{Settings, last_ranges};
@@ -143,7 +144,13 @@ impl Kit {
 
     /// The setting for which [`Self::open`] would refuse this kit, if there is one.
     pub fn changed(kit: &[OwnedFd], terms: &[String]) -> Option<String> {
-        let notes = NoteFile::from(kit.get(1)?.try_clone().ok()?).read().ok()?;
+        let notes = NoteFile::from(
+            kit.get(1)?
+                .try_clone()
+                .or_warn("cannot read the last router's notes")?,
+        )
+        .read()
+        .or_warn("cannot read the last router's notes")?;
         difference(&notes.owner.terms, terms)
     }
 

@@ -4,6 +4,11 @@
 //! `ipam`. `fastpath` forwards frames, and `hostnet` talks to the kernel. [`daemon`] starts
 //! everything. Each feature is one module, and ARCHITECTURE.md lists them.
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 pub mod api;
 pub mod cli;
 pub mod conditions;

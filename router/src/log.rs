@@ -14,7 +14,7 @@ use crate::shared::Shared;
 /// Bytes of the events in memory, which are about 2,000. The oldest make room.
 const CAPACITY: usize = 256 << 10;
 /// The crates of weft that log. A library may log a request or an answer with its secrets.
-const CRATES: [&str; 4] = ["router", "node", "datapath", "shortcut"];
+const CRATES: [&str; 5] = ["router", "hostnet", "node", "datapath", "shortcut"];
 
 /// A process has one log. A router inherits the events of its supervisor.
 static RECENT: LazyLock<Shared<Ring>> = LazyLock::new(Shared::default);

@@ -18,6 +18,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags, poll};
 use hostnet::process::{Side, fork};
 use nix::errno::Errno;
@@ -126,9 +127,10 @@ impl Held {
             Some(Message::Sockets) => self.sockets = descriptors.pop(),
             Some(Message::Failed) => self.has_failed = true,
             Some(Message::Alive) => self.alive = Some(Instant::now()),
-            // The router reports a failure.
-            Some(Message::Open) => drop(namespaces::answer(descriptors)),
-            Some(Message::OpenPath) => drop(namespaces::answer_path(descriptors)),
+            Some(Message::Open) => namespaces::answer(descriptors).ignore("the router reports it"),
+            Some(Message::OpenPath) => {
+                namespaces::answer_path(descriptors).ignore("the router reports it")
+            }
             Some(Message::Passed) => self.has_passed = true,
             // A router must not choose what runs with this process's capabilities.
             Some(Message::Fallback | Message::Replace | Message::Router | Message::Return)
@@ -168,7 +170,7 @@ impl Child {
     fn signal(&self, signal: Signal) {
         // Afterwards, another process may have the PID.
         if self.status.is_none() {
-            let _ = kill(self.pid, signal);
+            kill(self.pid, signal).or_warn("cannot signal the router");
         }
     }
 
@@ -296,9 +298,13 @@ pub fn supervise(
             Next::Router(message) => message,
             Next::Exit(_) => String::new(),
         };
-        // It may have ended already.
-        let _ = (&child.socket).write_all(message.as_bytes());
-        let _ = child.socket.shutdown(Shutdown::Write);
+        (&child.socket)
+            .write_all(message.as_bytes())
+            .ignore("the router may have ended already");
+        child
+            .socket
+            .shutdown(Shutdown::Write)
+            .or_warn("cannot tell the router to start");
         if std::mem::take(&mut parent.is_reload_due) {
             parent.check_reload();
         }
@@ -369,8 +375,9 @@ impl Parent {
         self.held.listener = None;
         if let Some((successor, for_sockets)) = self.successor.take() {
             if let Some((queue, to)) = self.held.sockets.take().zip(for_sockets) {
-                // Otherwise the successor opens new ones.
-                let _ = Message::Sockets.send(&to, &[queue]);
+                Message::Sockets
+                    .send(&to, &[queue])
+                    .or_warn("cannot pass the DNS sockets to the successor");
             }
             return self.give_way(&successor, child);
         }
@@ -480,7 +487,8 @@ impl Parent {
                 },
                 Some(1) => self.take_signal(Some(child))?,
                 Some(_) => {
-                    self.successor = listener.and_then(accept);
+                    let accepted = listener.map_or(Ok(None), accept);
+                    self.successor = accepted.or_warn("cannot accept a successor").flatten();
                     if self.successor.is_some() {
                         child.ask(HAND_OVER);
                     }
@@ -497,8 +505,9 @@ impl Parent {
 
     /// Gives the kit to a successor, and waits until this supervisor is stopped or needed again.
     fn give_way(&mut self, successor: &UnixStream, mut child: Child) -> anyhow::Result<Next> {
-        // If that fails, the socket has ended.
-        let _ = Message::Kit.send(successor, &self.held.kit);
+        Message::Kit
+            .send(successor, &self.held.kit)
+            .or_warn("cannot hand over to the successor");
         child.ending()?;
         tracing::info!("replaced: waiting to be stopped");
         successor.set_read_timeout(None)?;
@@ -593,13 +602,15 @@ impl Parent {
 }
 
 /// The next connection, if it is of a successor.
-fn accept(listener: &UnixListener) -> Option<(UnixStream, Option<UnixStream>)> {
-    let (socket, _) = listener.accept().ok()?;
-    let user = getsockopt(&socket, sockopt::PeerCredentials).ok()?.uid();
-    socket.set_read_timeout(Some(GREETING)).ok()?;
-    let is_own = [0, geteuid().as_raw()].contains(&user);
-    let (message, mut descriptors) = is_own.then(|| Message::receive(&socket))?.ok()?;
-    (message == Some(Message::Replace)).then(|| (socket, descriptors.pop().map(Into::into)))
+fn accept(listener: &UnixListener) -> std::io::Result<Option<(UnixStream, Option<UnixStream>)>> {
+    let (socket, _) = listener.accept()?;
+    let user = getsockopt(&socket, sockopt::PeerCredentials)?.uid();
+    if ![0, geteuid().as_raw()].contains(&user) {
+        return Ok(None);
+    }
+    socket.set_read_timeout(Some(GREETING))?;
+    let (message, mut descriptors) = Message::receive(&socket)?;
+    Ok((message == Some(Message::Replace)).then(|| (socket, descriptors.pop().map(Into::into))))
 }
 
 /// The index of the first descriptor that can be read, unless `limit` passes.

@@ -30,6 +30,11 @@
 //! unknown keys, and new keys have defaults. So plugin and router may differ by a version during an
 //! update. Texts are for people: a cause that a program needs is a field beside its text.
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 mod attach;
 mod client;
 mod error;

@@ -55,7 +55,7 @@ pub fn note(socket: &Path, request: &DetachRequest) -> io::Result<PathBuf> {
         .and_then(|()| fs::rename(&draft, &file))
         .and_then(|()| fs::File::open(&directory)?.sync_all());
     if written.is_err() {
-        // The original error is reported. Readers ignore drafts.
+        #[expect(clippy::let_underscore_must_use, reason = "readers ignore drafts")]
         let _ = fs::remove_file(&draft);
     }
     written.map(|()| file)

@@ -6,6 +6,11 @@
 //! directions in turn, with a limited number of reads each, so that neither starves the other. When
 //! both are empty, it sleeps again. There is no async code.
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 mod conversations;
 mod inheritance;
 mod keys;

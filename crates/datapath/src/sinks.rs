@@ -10,6 +10,7 @@ use arrayvec::ArrayVec;
 use fastpath::{
     Counters, DropReason, Forwarding, FrameSink, MAX_PARTS, SourcePort, Train, TrainSink, VnetHdr,
 };
+use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags};
 use hostnet::tap::TapQueue;
 use hostnet::udp::UdpSocket;
@@ -98,8 +99,9 @@ impl<'a> Underlay<'a> {
         }
         let SourcePort { own, check } = SourcePort::of(train, self.forwarding, self.now);
         if let Some(check) = check {
-            // An error is a check that fails.
-            let _ = spread[0].send_train_retrying(train.endpoint, &check, 0);
+            spread[0]
+                .send_train_retrying(train.endpoint, &check, 0)
+                .ignore("an error is a check that fails");
         }
         match own {
             true => &spread[0],
@@ -255,7 +257,9 @@ impl<'a> TapWriter<'a> {
             // The TAP learns the flow from this frame. The bridge drops it for its MAC addresses.
             let header = VnetHdr::PLAIN.bytes();
             let parts = [&header[..], &[0; MACS], rest];
-            let _ = self.queues[queue].write_vectored(&parts.map(IoSlice::new));
+            self.queues[queue]
+                .write_vectored(&parts.map(IoSlice::new))
+                .ignore("the flow stays in its queue, which only costs speed");
         }
     }
 

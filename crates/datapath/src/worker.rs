@@ -11,6 +11,7 @@ use fastpath::{
     BatchOutputs, Counters, Datagram, DropReason, Egress, Forwarding, Ingress, TapOffloads,
     TrainLimits, VnetHdr,
 };
+use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags, Waker, poll};
 use hostnet::tap::{TapCapabilities, TapQueue};
 use hostnet::udp::RecvBatch;
@@ -237,7 +238,7 @@ impl Worker {
     fn count_dropped(&mut self) {
         let Sockets { vxlan, sleeve, .. } = &self.parts.sockets;
         for (socket, before) in [vxlan, sleeve].into_iter().zip(&mut self.dropped) {
-            if let Ok(dropped) = socket.dropped() {
+            if let Some(dropped) = socket.dropped().or_warn("cannot count dropped datagrams") {
                 let since = dropped.wrapping_sub(*before);
                 *before = dropped;
                 let counters: &Counters = &self.counters;
@@ -463,6 +464,5 @@ impl Worker {
 /// Waits for `time`, or until woken.
 fn wait_for(waker: &Waker, time: Duration) {
     let mut woken = [PollFd::new(waker.as_fd(), PollFlags::POLLIN)];
-    // An error only shortens the wait.
-    let _ = poll(&mut woken, Some(time));
+    poll(&mut woken, Some(time)).ignore("an error only shortens the wait");
 }

@@ -13,6 +13,7 @@
 //! - [`buffers`] enlarges the buffers of sockets, also in a user namespace.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
 //! - [`environment`] removes secrets from the environment, and [`memory`] returns freed pages.
+//! - [`errors`] logs the errors that a caller can go on with.
 //! - [`nss`] keeps name lookups from loading plugins.
 //! - [`affinity`] pins threads to CPUs, and [`schedule`] sets their scheduling policy.
 //! - [`signal`] sets signal actions, and [`process`] duplicates the process. [`sharing`] passes
@@ -25,6 +26,11 @@
 //!
 //! `unsafe` code is only in the private module `sys`, with one operation per block.
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 pub mod addr;
 pub mod affinity;
 pub mod boot;
@@ -32,6 +38,7 @@ pub mod buffers;
 pub mod caps;
 pub mod conntrack;
 pub mod environment;
+pub mod errors;
 pub mod ethtool;
 pub mod fdb;
 pub mod iptables;

@@ -17,6 +17,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs};
 
+use crate::errors::ResultExt as _;
 use crate::netlink::{Netlink, NetlinkError};
 use crate::sys;
 
@@ -169,8 +170,7 @@ impl NetNs {
         made.map_err(failed("start a thread"))
             .flatten()
             .inspect_err(|_| {
-                // Clean up, and return the first error.
-                let _ = Self::remove(name);
+                Self::remove(name).ignore("the first error is returned");
             })
     }
 

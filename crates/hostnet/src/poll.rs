@@ -8,6 +8,8 @@ use nix::errno::Errno;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::time::TimeSpec;
 
+use crate::errors::ResultExt as _;
+
 pub use nix::poll::{PollFd, PollFlags};
 
 /// Waits until a descriptor is ready. Returns the number of ready descriptors, or 0 after the
@@ -43,8 +45,9 @@ impl Waker {
 
     /// Makes it ready until [`Self::reset`] is called.
     pub fn wake(&self) {
-        // EAGAIN: the counter is full, so it is already ready.
-        let _ = self.event.write(1);
+        self.event
+            .write(1)
+            .ignore("EAGAIN: the counter is full, so it is already ready");
     }
 
     /// Resets it. Returns whether it was ready.

@@ -302,6 +302,7 @@ impl UdpSocket {
                     }
                 }
                 Err(e) if sent == 0 => return Err(e),
+                // The caller sees the short count, as with sendmmsg(2).
                 Err(_) => break,
             }
         }

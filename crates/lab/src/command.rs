@@ -9,6 +9,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, anyhow, bail};
 use clap::{Subcommand, value_parser};
+use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 use wire::NextHop;
 
@@ -144,8 +145,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
     match done {
         Err(error) if error.is::<Interrupted>() => {
-            // The terminal may be closed.
-            let _ = writeln!(io::stderr(), "interrupted; the lab was removed");
+            writeln!(io::stderr(), "interrupted; the lab was removed")
+                .ignore("the terminal may be closed");
             Ok(ExitCode::from(Interrupt::EXIT))
         }
         done => done,

@@ -5,6 +5,11 @@
 //! [`Report`](report::Report), and [`page`] prints that. The lab does not change the caller's
 //! network namespace, and only executes `weft run` and `weft-cni`.
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 pub mod cleanup;
 mod command;
 pub mod decode;

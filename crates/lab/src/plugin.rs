@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 use std::{env, fmt};
 
 use anyhow::{Context, bail};
+use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -76,8 +77,9 @@ impl Call<'_> {
             .spawn()
             .with_context(|| format!("cannot execute {}", self.program.display()))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A plugin that ends without reading its input reports the reason on its output.
-            let _ = stdin.write_all(self.config.to_string().as_bytes());
+            stdin
+                .write_all(self.config.to_string().as_bytes())
+                .ignore("a plugin that ends early prints the reason");
         }
         Ok(child.wait_with_output()?)
     }

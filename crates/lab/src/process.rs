@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -76,8 +77,8 @@ impl ProcessId {
     pub fn end_all(processes: &[Self]) -> Result<(), EndError> {
         for (signal, patience) in [(Signal::SIGTERM, GRACE), (Signal::SIGKILL, PATIENCE)] {
             for process in processes.iter().filter(|process| process.is_alive()) {
-                // The process may end before the signal, which is fine.
-                let _ = kill(Pid::from_raw(process.pid), signal);
+                kill(Pid::from_raw(process.pid), signal)
+                    .ignore("the process may end before the signal, which is fine");
             }
             let end = Instant::now() + patience;
             while processes.iter().any(Self::is_alive) && Instant::now() < end {

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Interval between frames of the spinner.
@@ -103,7 +104,6 @@ impl Drop for Progress {
     }
 }
 
-/// A closed standard error must not stop the lab, so errors are ignored.
-fn print_line(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
+pub(crate) fn print_line(line: &str) {
+    writeln!(std::io::stderr(), "{line}").ignore("a closed standard error must not stop the lab");
 }

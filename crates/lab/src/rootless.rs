@@ -14,6 +14,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
+use hostnet::errors::ResultExt as _;
 use hostnet::{netns, sysctl};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -99,8 +100,9 @@ fn join(process: &File) -> io::Result<()> {
     let mounts = File::open(path(process).join("ns/mnt"))?;
     setns(user, CloneFlags::CLONE_NEWUSER)?;
     setns(mounts, CloneFlags::CLONE_NEWNS)?;
-    // The working directory is now the root directory. A deleted one cannot be restored.
-    let _ = here.and_then(env::set_current_dir);
+    // The working directory is now the root directory.
+    here.and_then(env::set_current_dir)
+        .ignore("a deleted directory cannot be restored");
     Ok(())
 }
 
@@ -133,13 +135,14 @@ pub fn replace_run() -> io::Result<()> {
         if hidden.contains(&new) {
             continue;
         }
-        // Entries may disappear meanwhile, and the lab does not need them.
+        // Entries may disappear meanwhile.
         if let Ok(target) = fs::read_link(entry.path()) {
-            let _ = symlink(target, new);
+            symlink(target, new).ignore("the lab does not need the entry");
         } else if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             fs::create_dir(&new)?;
             let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
-            let _ = mount(Some(&entry.path()), &new, None::<&str>, flags, None::<&str>);
+            mount(Some(&entry.path()), &new, None::<&str>, flags, None::<&str>)
+                .ignore("the lab does not need the entry");
         }
     }
     Ok(())

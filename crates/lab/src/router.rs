@@ -10,6 +10,7 @@ use std::{env, io, thread};
 
 use anyhow::{Context as _, bail};
 use control::{Client, Status};
+use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
@@ -86,7 +87,8 @@ impl Launch {
     /// Lifts the limit for locked memory like the systemd unit, for this process and its routers.
     /// Linux 5.10 counts BPF maps against it. Does nothing without root.
     pub fn lift_memlock_limit() {
-        let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
+        setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY)
+            .ignore("a router reports a limit that is too low");
     }
 
     /// Starts a router that the caller has to stop.
@@ -156,8 +158,7 @@ impl Router {
 
 impl Drop for Router {
     fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.kill();
+        self.kill().ignore("it may have ended already");
         if thread::panicking() {
             eprintln!("--- log in {}:\n{}", self.dir.display(), self.log());
         }

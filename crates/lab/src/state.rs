@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use hostnet::errors::ResultExt as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::Mac;
@@ -155,8 +156,7 @@ impl LabLock {
     pub fn remove(self) -> io::Result<()> {
         fs::remove_file(&self.path)?;
         if let Some(dir) = self.path.parent() {
-            // Not empty if there is a running lab.
-            let _ = fs::remove_dir(dir);
+            fs::remove_dir(dir).ignore("not empty if there is a running lab");
         }
         self.file.unlock()
     }

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
+use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 
 use crate::interrupt::Interrupt;
@@ -44,8 +45,7 @@ pub(crate) fn serve(world: &World, weft: &Path, interrupt: &Interrupt) -> anyhow
             break status;
         }
         if interrupt.sleep(INTERVAL).is_err() {
-            // It may have got the signal, too.
-            let _ = page.kill();
+            page.kill().ignore("it may have got the signal, too");
             page.wait()?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -78,10 +78,10 @@ fn start_traffic(world: &World) -> anyhow::Result<()> {
         let netns = NetNs::open(&NetNs::path(&client.layout.netns))?;
         thread::spawn(move || {
             loop {
-                // A failure shows in the page, as those of other programs do.
-                let _ = netns
+                netns
                     .run(|| TcpStream::connect_timeout(&address, TIMEOUT))
-                    .map(|stream| stream.and_then(|stream| ask(stream, len, pause)));
+                    .map(|stream| stream.and_then(|stream| ask(stream, len, pause)))
+                    .ignore("a failure shows in the page, as those of other programs do");
                 thread::sleep(pause);
             }
         });

@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use control::{Client, Status};
+use hostnet::errors::ResultExt as _;
 use hostnet::link::{BridgeOptions, VethRequest};
 use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
@@ -572,8 +573,8 @@ impl World {
         if let Err(error) = Leftovers::find(&self.state.layout.name).remove() {
             problems.push(error.to_string());
         }
-        // Not empty if it contains the caller's lock, which the caller removes.
-        let _ = fs::remove_dir(layout::dir_of(&self.state.layout.name));
+        fs::remove_dir(layout::dir_of(&self.state.layout.name))
+            .ignore("the caller removes it with its lock");
         if problems.is_empty() {
             Ok(())
         } else {
@@ -584,9 +585,11 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        if self.owned && !self.state.detached {
-            // Errors cannot be reported here. The next lab removes what remains.
-            let _ = self.tear_down();
+        if self.owned
+            && !self.state.detached
+            && let Err(error) = self.tear_down()
+        {
+            crate::progress::print_line(&format!("cannot remove the lab: {error:#}"));
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use aya::Ebpf;
 use aya::maps::{self, Array, MapData, RingBuf};
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{
     ConnectionEntry, Counted, Direction, Nft, NftError, Phase, Timeouts, TrackedConnection,
     WindowChange,
@@ -303,8 +304,9 @@ impl Connections {
 
     fn remove_flows(&mut self, one: &Admitted) {
         for direction in &one.directions {
-            // It only fails if the flow is gone.
-            let _ = self.flows.remove(&layout::tuple(direction));
+            self.flows
+                .remove(&layout::tuple(direction))
+                .ignore("it only fails if the flow is gone");
         }
     }
 

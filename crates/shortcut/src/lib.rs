@@ -10,6 +10,11 @@
 //! The program goes on when they are dropped, until [`remove`]. All calls block, and act on the
 //! network namespace of the thread that has called [`load`].
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 mod connections;
 mod generation;
 mod hooks;
@@ -23,6 +28,7 @@ use aya::maps::{Map, MapError};
 use aya::programs::{ProgramFd, SchedClassifier};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use hostnet::NetlinkError;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::NftError;
 use ipnet::IpNet;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
@@ -87,8 +93,9 @@ pub fn load(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Parts, Error>
     if Path::new("/sys/kernel/realtime").exists() {
         return Err(Error::RealTime);
     }
-    // Before Linux 5.11, maps count as locked memory. Without the privilege, the limit may suffice.
-    let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
+    // Before Linux 5.11, maps count as locked memory.
+    setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY)
+        .ignore("the limit may suffice, and otherwise loading fails");
     let mut bpf = EbpfLoader::new()
         .btf(None)
         .map_max_entries("flows", connections::MOST_FLOWS)

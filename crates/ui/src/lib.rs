@@ -3,6 +3,11 @@
 //! It listens on the loopback address of a machine that other users and programs share, and its
 //! reader is a browser that other websites use, too. `docs/security.md` lists what keeps them out.
 
+#![cfg_attr(
+    not(test),
+    warn(clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 mod answers;
 mod cached;
 mod page;

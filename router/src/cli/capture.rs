@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::value_parser;
 use control::{Client, PodStatus, ShortcutState};
+use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use hostnet::nft::PacketLog;
 use hostnet::poll::{PollFd, PollFlags, poll};
@@ -106,7 +107,7 @@ fn capture(args: &Args) -> anyhow::Result<()> {
         if checked.elapsed() >= POD_CHECK {
             checked = Instant::now();
             if !all_exist(&mut netlink, &interfaces)? {
-                let _ = writeln!(io::stderr(), "the pod has ended");
+                writeln!(io::stderr(), "the pod has ended").ignore("standard error may be closed");
                 break;
             }
         }
@@ -130,8 +131,8 @@ fn capture(args: &Args) -> anyhow::Result<()> {
     }
     drop(capture);
     let (captured, lost) = output.end(logged)?;
-    // Standard error may be closed.
-    let _ = writeln!(io::stderr(), "{captured} packets captured, {lost} lost");
+    writeln!(io::stderr(), "{captured} packets captured, {lost} lost")
+        .ignore("standard error may be closed");
     Ok(())
 }
 

@@ -46,6 +46,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use control::shortened;
+use hostnet::errors::ResultExt as _;
 use terminal::{print_error, shown};
 
 /// Exit status for an invalid command line or configuration (`EX_USAGE`).
@@ -120,8 +121,7 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match Cli::try_parse_from(line) {
         Ok(cli) => cli,
         Err(error) => {
-            // There is nowhere left to report a failure.
-            let _ = match error.kind() {
+            let printed = match error.kind() {
                 // Help is printed whole.
                 ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
                     error.print()
@@ -131,6 +131,7 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
                     text => write!(io::stderr(), "{text}"),
                 },
             };
+            printed.ignore("there is nowhere left to report it");
             if error.kind() == ErrorKind::InvalidUtf8 {
                 check_variables();
             }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
+use hostnet::errors::ResultExt as _;
 
 use super::print_error;
 use super::router::RouterArgs;
@@ -74,7 +75,6 @@ fn create(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .mode(0o600)
         .open(path)?;
     file.write_all(bytes).inspect_err(|_| {
-        // The error of the write says more.
-        let _ = fs::remove_file(path);
+        fs::remove_file(path).ignore("the error of the write says more");
     })
 }

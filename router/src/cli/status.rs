@@ -16,6 +16,7 @@ use control::{
     Client, Health, IpamStatus, OverlayStatus, PeerStatus, SessionStatus, ShortcutState,
     ShortcutStatus, Status, SurveyRequest, TrackedConnections, problems,
 };
+use hostnet::errors::ResultExt as _;
 use lab::format::{Format, FormatArgs};
 use lab::table::{Align, Table};
 
@@ -241,8 +242,7 @@ fn page(status: &Status, part: Option<Part>, verbose: bool, colour: bool) -> Str
         // They are no part of the status.
         Some(Part::Names) => Ok(()),
     };
-    // Writing to a `String` does not fail.
-    let _ = written;
+    written.ignore("writing to a String does not fail");
     out
 }
 
@@ -521,15 +521,15 @@ fn via(peer: &PeerStatus, sessions: &[SessionStatus]) -> String {
         .as_ref()
         .filter(|path| path.next_hop != next_hop)
     {
-        let _ = write!(text, ", IPv6 {}", ipv6.name());
+        text += &format!(", IPv6 {}", ipv6.name());
     }
     if let Some(subnet) = peer.plain {
-        let _ = write!(text, ", {}", network::plain(subnet));
+        text += &format!(", {}", network::plain(subnet));
         return text;
     }
     let session = sessions.iter().find(|one| Some(one.peer) == peer.id);
     if let Some(session) = session {
-        let _ = write!(text, ", key {}", span(session.age_secs));
+        text += &format!(", key {}", span(session.age_secs));
     }
     text
 }

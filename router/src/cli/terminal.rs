@@ -1,10 +1,11 @@
 //! The output of all commands. Names come from users and from other nodes, so nothing in them may
 //! control the terminal.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use control::{Health, shortened};
+use hostnet::errors::ResultExt as _;
 
 /// Ends a colour.
 pub(super) const PLAIN: &str = "\x1b[0m";
@@ -57,8 +58,8 @@ fn write_raw(text: &str) {
 pub(super) fn print_error(error: impl fmt::Display) {
     let text = escaped(&error.to_string(), false);
     let lines: Vec<_> = text.split('\n').map(str::to_owned).map(shortened).collect();
-    // If this fails, the exit status still reports the error.
-    let _ = writeln!(io::stderr(), "weft: {}", lines.join("\n"));
+    writeln!(io::stderr(), "weft: {}", lines.join("\n"))
+        .ignore("if this fails, the exit status still reports the error");
 }
 
 /// Escapes all output, in a form that is also valid in the strings of JSON and YAML. Lines and tabs
@@ -69,11 +70,10 @@ pub(super) fn escaped(text: &str, colours: bool) -> String {
         |rest: &str| colours && own.iter().chain(&[PLAIN]).any(|one| rest.starts_with(one));
     let mut out = String::with_capacity(text.len());
     for (at, char) in text.char_indices() {
-        // Writing to a `String` does not fail.
-        let _ = match controls(char) && !matches!(char, '\n' | '\t') && !is_colour(&text[at..]) {
-            true => write!(out, "\\u{:04x}", u32::from(char)),
-            false => out.write_char(char),
-        };
+        match controls(char) && !matches!(char, '\n' | '\t') && !is_colour(&text[at..]) {
+            true => out += &format!("\\u{:04x}", u32::from(char)),
+            false => out.push(char),
+        }
     }
     out
 }
@@ -109,8 +109,8 @@ impl Lifetime {
     pub(super) fn watch(&self) {
         if self.exit_with_stdin {
             std::thread::spawn(|| {
-                // An error also means that the caller has gone.
-                let _ = io::copy(&mut io::stdin(), &mut io::sink());
+                io::copy(&mut io::stdin(), &mut io::sink())
+                    .ignore("an error also means that the caller has gone");
                 std::process::exit(0);
             });
         }

@@ -1,7 +1,7 @@
 //! `weft test`: checks that pods and nodes reach each other, between all nodes of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::process::ExitCode;
 
 use control::{Client, TestCheck, TestReport, TestRequest, TestResult};
@@ -147,19 +147,18 @@ const fn nodes_to_nodes(nodes: usize) -> usize {
 fn matrix(report: &TestReport) -> String {
     let mut text = format!("{:<17}", "ms from, to");
     for column in 1..=report.nodes.len() {
-        // Writing to a `String` does not fail.
-        let _ = write!(text, "{column:>7}");
+        text += &format!("{column:>7}");
     }
     text.push('\n');
     for (row, from) in report.nodes.iter().enumerate() {
         let name: String = from.name.as_str().chars().take(NAME).collect();
-        let _ = write!(text, "{:<17}", format!("{} {name}", row + 1));
+        text += &format!("{:<17}", format!("{} {name}", row + 1));
         for to in &report.nodes {
             let results = report.results.iter();
             let cell: Vec<_> = results
                 .filter(|result| result.from == from.name && result.to == to.name)
                 .collect();
-            let _ = write!(text, "{:>7}", self::cell(&cell));
+            text += &format!("{:>7}", self::cell(&cell));
         }
         text.push('\n');
     }

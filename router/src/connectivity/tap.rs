@@ -4,6 +4,7 @@
 use anyhow::Context as _;
 use control::AttachmentRef;
 use fastpath::VnetHdr;
+use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use hostnet::sysctl::{self, Family};
 use hostnet::tap::{Offloads, Tap, TapOptions, TapQueue};
@@ -64,8 +65,8 @@ impl EndpointTap {
         let queue = queue.context("the kernel did not create a queue")?;
         // Only the endpoint may send on this port, not the kernel.
         if sysctl::has_ipv6() {
-            // Read-only in some containers. What the kernel sends in these seconds is harmless.
-            let _ = sysctl::write(&sysctl::interface(Family::V6, &name, "disable_ipv6"), "1");
+            sysctl::write(&sysctl::interface(Family::V6, &name, "disable_ipv6"), "1")
+                .ignore("the kernel's own frames are harmless");
         }
         let mut netlink = Netlink::open()?;
         let index = |netlink: &mut Netlink, name: &str| -> anyhow::Result<u32> {

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use control::{ApiError, TestReport, TestRequest};
 use futures::future::join_all;
+use hostnet::errors::ResultExt as _;
 use mesh::PeerView;
 use mesh::links::LinkView;
 use tokio::sync::{broadcast, mpsc, oneshot, watch as latest};
@@ -175,8 +176,7 @@ async fn decide(
                 }
                 Output::Answer(answer) => {
                     if let Some(reply) = waiting.take() {
-                        // The caller may have gone.
-                        let _ = reply.send(answer);
+                        reply.send(answer).ignore("the caller may have gone");
                     }
                     continue;
                 }
@@ -216,15 +216,15 @@ async fn decide(
                         let own = own.borrow().map(|own| own.ready);
                         if let Some(ready) = own {
                             let here = Message::Here { ready }.encode();
-                            // Never too large.
-                            let _ = handles.node.gossip(Some(from), CHANNEL, here).await;
+                            let sent = handles.node.gossip(Some(from), CHANNEL, here).await;
+                            sent.or_warn("cannot announce the test endpoint");
                         }
                         continue;
                     }
                     Some(Message::Here { ready }) => {
-                        // If there are too many, the node is asked again.
                         for found in &found {
-                            let _ = found.try_send((from, ready, Instant::now()));
+                            let sent = found.try_send((from, ready, Instant::now()));
+                            sent.ignore("the node is asked again");
                         }
                         continue;
                     }
@@ -242,7 +242,7 @@ async fn decide(
                     match begin(handles, &mut tester, request, started.elapsed()).await {
                         Ok(()) => waiting = Some(reply),
                         Err(error) => {
-                            let _ = reply.send(Err(error));
+                            reply.send(Err(error)).ignore("the caller may have gone");
                         }
                     }
                     continue;

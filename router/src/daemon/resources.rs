@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::time::sleep;
 
@@ -93,7 +94,7 @@ pub(super) async fn api_socket(path: PathBuf, bound: Option<UnixListener>) -> Un
             Some(listener) => return listener,
             None => sleep(BIND_INTERVAL).await,
         }
-        bound = socket::bind(&path).ok();
+        bound = socket::bind(&path).or_warn("cannot create the API socket");
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hostnet::errors::ResultExt as _;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
@@ -23,8 +24,10 @@ pub(super) async fn serve_api(
         .into_make_service_with_connect_info::<PeerUid>();
     let listener = Bounded::new(listener, json::MAX_CONNECTIONS, json::CONNECTION_LIFETIME);
     let closed = async move {
-        // An error means that the sender is gone, and with it the router.
-        let _ = closed.wait_for(|value| *value).await;
+        closed
+            .wait_for(|value| *value)
+            .await
+            .ignore("fails only when the router stops");
     };
     let served = axum::serve(listener, app).with_graceful_shutdown(closed);
     let name = "the API socket";

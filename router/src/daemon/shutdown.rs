@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::Nft;
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::timeout;
@@ -60,11 +61,15 @@ pub(super) async fn hand_over(router: &Router, notes: &LinkNotes) {
 /// Stops the workers before the process ends, unless one hangs.
 pub(super) fn stop_at_last(forwarder: Forwarder) {
     let (stopping, stopped) = std::sync::mpsc::channel::<()>();
-    let _ = std::thread::Builder::new().spawn(move || {
+    let started = std::thread::Builder::new().spawn(move || {
         forwarder.stop();
-        drop(stopping);
+        stopping.send(()).ignore("the wait has timed out");
     });
-    let _ = stopped.recv_timeout(STEP);
+    if started.or_warn("cannot stop the workers").is_some() {
+        stopped
+            .recv_timeout(STEP)
+            .or_warn("cannot stop the workers");
+    }
 }
 
 /// Tells the peers, stops forwarding, and removes what neither pods nor other machines need.
@@ -92,10 +97,16 @@ pub(super) async fn shut_down(router: &Router) {
             {
                 tracing::warn!(%error, "cannot remove the shortcut");
             }
-            drop(spawn_blocking(put_back).await);
+            spawn_blocking(put_back)
+                .await
+                .or_warn("cannot restore the sysctls");
             router.rules.withdraw().await;
         }
-        Ok(Ok(Ok(false))) => drop(spawn_blocking(put_back).await),
+        Ok(Ok(Ok(false))) => {
+            spawn_blocking(put_back)
+                .await
+                .or_warn("cannot restore the sysctls");
+        }
         Ok(Ok(Err(error))) => {
             tracing::warn!(error = format!("{error:#}"), "cannot remove the bridge");
         }
@@ -105,7 +116,10 @@ pub(super) async fn shut_down(router: &Router) {
     // Nobody reads their log now, and an earlier release would never delete them.
     let bridge = router.base.settings.bridge.clone();
     let withdraw = move || Nft::open()?.apply(&TableKind::Refusals.deletion(&bridge));
-    drop(timeout(STEP, spawn_blocking(withdraw)).await);
+    let withdrawn = async { anyhow::Ok(timeout(STEP, spawn_blocking(withdraw)).await???) };
+    withdrawn
+        .await
+        .or_warn("cannot delete the rules that log refusals");
 }
 
 /// Stops the data path and removes the bridge if it has no pods. Returns whether it is gone.

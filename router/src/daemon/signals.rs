@@ -3,6 +3,7 @@
 use std::io::Read as _;
 
 use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
 use nix::sys::signal::SigSet;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
@@ -58,8 +59,8 @@ impl Signals {
         let stdin = async {
             match &mut self.stdin {
                 Some(end) => {
-                    // The thread ends with the stream, either way.
-                    let _ = end.await;
+                    end.await
+                        .ignore("the thread ends with the stream, either way");
                 }
                 None => std::future::pending().await,
             }
@@ -102,8 +103,9 @@ fn watch_stdin() -> anyhow::Result<oneshot::Receiver<()>> {
                     Err(_) => break,
                 }
             }
-            // Fails if the router is already stopping.
-            let _ = sender.send(());
+            sender
+                .send(())
+                .ignore("fails if the router is already stopping");
         })
         .context("start the thread that reads standard input")?;
     Ok(receiver)

@@ -1,7 +1,6 @@
 //! The names of all containers, and what each means to a client.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -340,7 +339,7 @@ pub(super) fn reverse_name(address: IpAddr) -> String {
         IpAddr::V6(v6) => {
             let mut name = String::new();
             for byte in v6.octets().iter().rev() {
-                let _ = write!(name, "{:x}.{:x}.", byte & 0xf, byte >> 4);
+                name += &format!("{:x}.{:x}.", byte & 0xf, byte >> 4);
             }
             name + "ip6.arpa"
         }

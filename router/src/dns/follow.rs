@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use control::Network;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::Nft;
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -368,7 +369,11 @@ impl NameService {
                 // `--health-address` may have the TCP port on all addresses.
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
                 // Without the address, no query comes there.
-                Err(_) => has_all = false,
+                Err(error) if error.kind() == ErrorKind::AddrNotAvailable => has_all = false,
+                failed @ Err(_) => {
+                    failed.or_warn("cannot start a DNS server");
+                    has_all = false;
+                }
             }
         }
         let sockets = self.servers.iter();

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Elements, Family, Nft, NftError, Step, Table, TableRef, plan};
 
 use super::firewall::Queries;
@@ -88,7 +89,10 @@ impl NamesKeeper {
     pub(super) fn queries(&mut self) -> Option<[Queries; 2]> {
         let table = self.table.as_mut()?;
         table.installed.as_ref()?.rules.as_ref()?;
-        let counters = table.nft.counters(Family::Inet, &table.name).ok()?;
+        let counters = table
+            .nft
+            .counters(Family::Inet, &table.name)
+            .or_warn("cannot read the counters of DNS queries")?;
         Some([UDP, TCP].map(|protocol| {
             let [arrived, admitted] = AROUND_FIREWALL.map(|(place, _)| {
                 let counted = counters.get(&counter(place, protocol));

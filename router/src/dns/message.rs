@@ -10,6 +10,7 @@ use domain::base::{
     Message, MessageBuilder, Name, ParsedName, Question, Rtype, Serial, StaticCompressor, Ttl,
 };
 use domain::rdata::{A, Aaaa, Ptr, Soa};
+use hostnet::errors::ResultExt as _;
 
 /// Longest datagram with EDNS, which needs no fragments on any link, and without.
 pub(crate) const LONGEST: u16 = 1232;
@@ -82,8 +83,10 @@ impl<'a> Query<'a> {
         let is_negative = answer.counts().ancount() == 0 && rcode != Rcode::SERVFAIL;
         let mut authority = answer.authority();
         if is_negative && is_supported && !is_cut {
-            // It only lets the client cache the answer (RFC 2308 §3), so it need not fit.
-            let _ = authority.push(self.start_of_authority(domain)?);
+            // It only lets the client cache the answer (RFC 2308 §3).
+            authority
+                .push(self.start_of_authority(domain)?)
+                .ignore("the record is optional");
         }
         let mut additional = authority.additional();
         additional.clear_push_limit();

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use control::{Asker, Lookup};
+use hostnet::errors::ResultExt as _;
 use ipnet::IpNet;
 use tokio::sync::{Semaphore, watch};
 use wire::Trouble;
@@ -134,7 +135,9 @@ impl Names {
     /// Waits for the queries that the stopped servers have read.
     pub async fn finish(&self) {
         let all = self.threads.0.acquire_many(MOST_THREADS.into());
-        drop(tokio::time::timeout(FINISHING, all).await);
+        tokio::time::timeout(FINISHING, all)
+            .await
+            .ignore("the clients of late queries try again");
     }
 
     /// The numbers of queries, by their result.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags, Waker, poll};
 use socket2::Socket;
 use tokio::sync::Semaphore;
@@ -166,8 +167,9 @@ impl Listener {
         if self.sandbox.is_none() && message::is_truncated(reply) {
             self.leases.renew(Lease::Truncated);
         }
-        // The client tries again.
-        let _ = self.socket.send_to(reply, &client.into());
+        self.socket
+            .send_to(reply, &client.into())
+            .or_warn("cannot send a DNS reply");
     }
 
     fn accept_all(self: &Arc<Self>) {
@@ -185,11 +187,15 @@ impl Listener {
             renew(Lease::Containers);
             match self.socket.accept() {
                 Ok((stream, _)) => self.spawn_bounded(move |own| {
-                    let _ = own.serve_connection(&stream.into());
+                    own.serve_connection(&stream.into())
+                        .ignore("the client sees its connection close");
                 }),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // Such as a lack of descriptors.
-                Err(_) => thread::sleep(Duration::from_millis(10)),
+                failed @ Err(_) => {
+                    failed.or_warn("cannot accept a DNS connection");
+                    thread::sleep(Duration::from_millis(10));
+                }
             }
         }
         if self.service.names.is_handed_over.load(Relaxed) {
@@ -215,7 +221,9 @@ impl Listener {
                         .and_then(|reply| write(&reply))
                         .is_some()
                     {}
-                    let _ = client.shutdown(Shutdown::Read);
+                    client
+                        .shutdown(Shutdown::Read)
+                        .ignore("the client may have gone");
                 };
                 thread::Builder::new().spawn_scoped(scope, copy).ok()?;
                 Some(TcpStream::from(resolver))

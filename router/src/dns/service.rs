@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use control::{Asker, ClientError, Lookup, LookupRequest, Network};
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::Nft;
 use socket2::Socket;
 
@@ -260,14 +261,21 @@ impl Service {
             Some(sandbox) => (sandbox.socket(is_tcp), SocketAddr::new(EMBEDDED, 53)),
             None => self.resolver(flow).map(|to| (open(to, is_tcp), to))?,
         };
-        connect(socket.ok()?, to).ok()
+        connect(socket.or_warn("cannot open a socket for a DNS query")?, to)
+            .or_warn("cannot connect to a DNS server")
     }
 
     /// The server to which the client has sent its query, if the client itself may reach that.
     fn resolver(&self, flow: &Flow) -> Option<SocketAddr> {
         let (protocol, client) = (if flow.is_tcp { TCP } else { UDP }, flow.client.ip());
-        let asked = Nft::open().ok()?.asked(protocol, flow.client, flow.server);
-        let asked = asked.ok()?.filter(|asked| *asked != flow.server.ip())?;
+        let asked = Nft::open().or_warn("cannot open a netlink socket")?.asked(
+            protocol,
+            flow.client,
+            flow.server,
+        );
+        let asked = asked
+            .or_warn("cannot look up a conntrack entry")?
+            .filter(|asked| *asked != flow.server.ip())?;
         let subnet = self
             .names
             .others
@@ -292,9 +300,12 @@ impl Service {
 
 /// Whether an address is closed to the containers of other networks.
 fn is_isolated(address: IpAddr) -> Option<bool> {
-    let mut netlink = Netlink::open().ok()?;
-    let route = netlink.route_to(address).ok()?;
-    let link = route.and_then(|route| netlink.link_by_index(route.oif).ok()?);
+    let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
+    let route = netlink
+        .route_to(address)
+        .or_warn("cannot look up a route")?;
+    let link = route.map_or(Ok(None), |route| netlink.link_by_index(route.oif));
+    let link = link.or_warn("cannot look up an interface")?;
     Some(address.is_loopback() || link.is_some_and(|link| is_of_containers(&link.name)))
 }
 

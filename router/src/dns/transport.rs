@@ -4,6 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use socket2::{Domain, Socket, Type};
 
 use super::rules::{Lease, OWN_MARK};
@@ -56,10 +57,9 @@ impl Leases {
     }
 
     pub(super) fn renew(&self, lease: Lease) {
-        // The rule drops the datagram, which is an error for the sender.
-        let _ = self
-            .socket
-            .send_to(&[lease as u8], (Ipv4Addr::LOCALHOST, self.port));
+        self.socket
+            .send_to(&[lease as u8], (Ipv4Addr::LOCALHOST, self.port))
+            .ignore("the rule drops the datagram, which is an error for the sender");
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use mesh::noise::{RecordOpener, RecordSealer, Secured};
 use mesh::{ConnId, Input, MAX_MESSAGE, PREAMBLE_LEN};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -81,8 +82,9 @@ impl Outgoing {
             return Err(QueueFull);
         }
         self.waiting.fetch_add(len, Relaxed);
-        // The writer stops early only on a broken connection, which the reader reports.
-        let _ = self.queue.send(bytes);
+        self.queue
+            .send(bytes)
+            .ignore("the reader reports a broken connection");
         Ok(())
     }
 
@@ -109,7 +111,7 @@ pub(super) fn split(
     reports: mpsc::Sender<Report>,
 ) -> (Outgoing, JoinHandle<()>) {
     // Messages are small, and the peer waits for them.
-    let _ = stream.set_nodelay(true);
+    stream.set_nodelay(true).or_warn("cannot set TCP_NODELAY");
     let (reading, writing) = stream.into_split();
     let (sealer, opener, heard) = match encryption {
         Encryption::Plain => (None, None, None),
@@ -184,10 +186,10 @@ async fn read(
             Err(error) => break error.to_string(),
         }
     };
-    // Fails only when the router stops.
-    let _ = reports
+    reports
         .send(Report::Input(Input::Closed { conn, reason }))
-        .await;
+        .await
+        .ignore("fails only when the router stops");
 }
 
 async fn write(
@@ -222,13 +224,20 @@ async fn write(
                 Report::Stuck(conn, reason)
             }
         };
-        let _ = reports.send(report).await;
+        reports
+            .send(report)
+            .await
+            .ignore("fails only when the router stops");
         return;
     }
     // Everything is sent: close the connection. The kernel would retransmit to a dead node for
     // minutes.
-    let _ = socket2::SockRef::from(stream.as_ref()).set_tcp_user_timeout(Some(WRITE_DEADLINE));
-    let _ = timeout(WRITE_DEADLINE, stream.shutdown()).await;
+    socket2::SockRef::from(stream.as_ref())
+        .set_tcp_user_timeout(Some(WRITE_DEADLINE))
+        .or_warn("cannot set TCP_USER_TIMEOUT");
+    timeout(WRITE_DEADLINE, stream.shutdown())
+        .await
+        .ignore("the peer may have gone");
 }
 
 /// Limits how fast a peer is read.

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use hostnet::errors::ResultExt as _;
 use mesh::noise::Psk;
 use mesh::{ConnId, ConnectionSlots, Input, Target};
 use tokio::net::TcpStream;
@@ -141,7 +142,10 @@ impl Connections {
             Encryption::Sealed(secured) => (Some(secured.public), Some(secured.psk.clone())),
             Encryption::Plain | Encryption::Resumed(_) => (None, None),
         };
-        let local = transport.stream.local_addr().ok();
+        let local = transport
+            .stream
+            .local_addr()
+            .or_warn("cannot read a connection's local address");
         let (outgoing, reader) = connection::split(conn, transport, self.reports.clone());
         let open = Open {
             outgoing: Some(outgoing),

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use mesh::noise::Side;
 use mesh::{ConnId, DialError, Input, Target};
 use tokio::net::TcpStream;
@@ -60,8 +61,10 @@ impl Dial {
                 Report::Input(Input::DialFailed { conn, error })
             }
         };
-        // Fails only when the router stops.
-        let _ = reports.send(report).await;
+        reports
+            .send(report)
+            .await
+            .ignore("fails only when the router stops");
     }
 }
 
@@ -86,7 +89,10 @@ async fn secure_dialled(
                 }
                 _ => DialError::Refused(text),
             };
-            let _ = reports.send(Report::Refused(remote, error)).await;
+            reports
+                .send(Report::Refused(remote, error))
+                .await
+                .ignore("fails only when the router stops");
             Err(failure)
         }
     }

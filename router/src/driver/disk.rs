@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
 use ipam::Universe;
 use node::addresses::{Batch, Stored};
 use node::{Input, RequestError};
@@ -104,8 +105,9 @@ impl Disk {
             (_, Job::Load) => Progress::Loading(Instant::now()),
             _ => Progress::Storing(Instant::now()),
         };
-        // Fails if the thread has ended, which the driver checks.
-        let _ = self.jobs.send(job);
+        self.jobs
+            .send(job)
+            .ignore("fails if the thread has ended, which the driver checks");
         None
     }
 
@@ -180,8 +182,7 @@ impl Worker {
                 }
                 Ok(Job::Close(closed)) => {
                     self.store = None;
-                    // The caller may have given up.
-                    let _ = closed.send(());
+                    closed.send(()).ignore("the caller may have given up");
                     return;
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -191,8 +192,9 @@ impl Worker {
     }
 
     fn report(&self, report: DiskReport) {
-        // Fails only when the router stops.
-        let _ = self.reports.blocking_send(Report::Disk(report));
+        self.reports
+            .blocking_send(Report::Disk(report))
+            .ignore("fails only when the router stops");
     }
 
     fn load(&mut self) -> Result<Stored, StoreError> {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use control::{ApiError, IpamStatus, Left, RemoveRequest, Removed, Targets};
+use hostnet::errors::ResultExt as _;
 use ipam::{AllocationKey, HandedOver, NodeBlock, RangeId};
 use ipnet::IpNet;
 use mesh::links::{LinkInput, LinkView};
@@ -160,7 +161,11 @@ impl NodeHandle {
         read: impl FnOnce(&Node, Duration) -> T + Send + 'static,
     ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        let read = Reader(Box::new(|node, now| drop(reply.send(read(node, now)))));
+        let read = Reader(Box::new(|node, now| {
+            reply
+                .send(read(node, now))
+                .ignore("the caller may have gone")
+        }));
         self.send(Request::Read(read)).await;
         answer.await.ok()
     }
@@ -318,8 +323,9 @@ impl NodeHandle {
     pub async fn leave(&self) {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Leave(reply)).await;
-        // An error means that the node has already stopped.
-        let _ = answer.await;
+        answer
+            .await
+            .ignore("an error means that the node has already stopped");
     }
 
     /// Allocates an address for `key`: the lowest free one of `subnet` or the whole range, or
@@ -391,26 +397,30 @@ impl NodeHandle {
 
     /// Starts a range with this ID, unless this node is already in one.
     pub async fn start_range(&self, id: RangeId) {
-        // The caller looks at the pool afterwards, and tries again.
-        let _: Result<(), _> = self.ask_pool(node::Request::StartRange(id)).await;
+        self.ask_pool::<()>(node::Request::StartRange(id))
+            .await
+            .ignore("the caller looks at the pool afterwards, and tries again");
     }
 
     /// See [`ipam::Agent::freed_up_to`].
     pub async fn freed_up_to(&self, number: Option<u32>) {
-        // The caller looks at the pool afterwards, and tries again.
-        let _: Result<(), _> = self.ask_pool(node::Request::FreedUpTo(number)).await;
+        self.ask_pool::<()>(node::Request::FreedUpTo(number))
+            .await
+            .ignore("the caller looks at the pool afterwards, and tries again");
     }
 
     /// See [`ipam::Agent::confirm_membership`].
     pub async fn confirm_membership(&self) {
-        // A peer's answer admits the node too.
-        let _: Result<(), _> = self.ask_pool(node::Request::ConfirmMembership).await;
+        self.ask_pool::<()>(node::Request::ConfirmMembership)
+            .await
+            .ignore("a peer's answer admits the node too");
     }
 
     /// See [`ipam::Agent::spread`].
     pub async fn spread(&self, subnets: Vec<IpNet>) {
-        // The caller repeats it.
-        let _: Result<(), _> = self.ask_pool(node::Request::Spread(subnets)).await;
+        self.ask_pool::<()>(node::Request::Spread(subnets))
+            .await
+            .ignore("the caller repeats it");
     }
 
     /// Whether an address is outside of this node's blocks, and a new one would be inside.
@@ -512,8 +522,10 @@ impl NodeHandle {
     }
 
     async fn send(&self, request: Request) {
-        // A stopped node needs no input.
-        let _ = self.requests.send(request).await;
+        self.requests
+            .send(request)
+            .await
+            .ignore("a stopped node needs no input");
     }
 
     async fn ask_pool<T: Content>(&self, request: node::Request) -> Result<T, ApiError> {

@@ -17,6 +17,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
+use hostnet::errors::ResultExt as _;
 use ipam::{Allocation, AllocationKey, Family, Ring, Universe};
 use ipnet::IpNet;
 use node::addresses::{Stored, Write};
@@ -201,7 +202,7 @@ fn create(path: &Path, node: &PeerName, range: Universe, writes: &[Write]) -> Re
         });
     if written.is_err() {
         // The draft is incomplete, and on a full disk it takes space.
-        let _ = fs::remove_file(&draft);
+        fs::remove_file(&draft).ignore("the first error is returned");
     }
     written
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use control::ApiError;
+use hostnet::errors::ResultExt as _;
 use ipam::{AllocateError, HandedOver, RemoveError};
 use ipnet::IpNet;
 use mesh::Target;
@@ -72,7 +73,7 @@ impl Callers {
     /// releases what it may have got.
     pub(super) fn answer(&mut self, ticket: Ticket, answer: Result<Answer, RequestError>) {
         if let Some(reply) = self.waiting.remove(&ticket) {
-            let _ = reply.send(answer);
+            reply.send(answer).ignore("the caller may have gone");
         }
     }
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use mesh::noise::{Channel, ChannelError, Fingerprint, Secrets, Side};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -92,8 +93,10 @@ pub(super) async fn admit(
         // The other side sent nothing, or not everything: there is nothing to report.
         Err(_) => return,
     };
-    // Fails only when the router stops.
-    let _ = reports.send(report).await;
+    reports
+        .send(report)
+        .await
+        .ignore("fails only when the router stops");
 }
 
 /// Does the handshake. The caller limits its time.
@@ -121,9 +124,12 @@ pub(super) async fn secure(
                 return Ok(Encryption::Resumed(channel.into_plain()));
             }
             Err(error) => {
-                // Sends the reason to the other side, which may have gone.
-                let _ = stream.write_all(&channel.outgoing()).await;
-                let _ = stream.shutdown().await;
+                // Sends the reason to the other side.
+                stream
+                    .write_all(&channel.outgoing())
+                    .await
+                    .ignore("the peer may have gone");
+                stream.shutdown().await.ignore("the peer may have gone");
                 drain(stream).await;
                 return Err(error.into());
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use control::{BRIDGE_HOLDER, GcRequest};
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use ipam::NodeBlock;
 use ipnet::IpNet;
 use node::{AddressConfig, RangeStart};
@@ -184,7 +185,11 @@ impl Reconciler for OwnAddresses {
 }
 
 fn bridge_addresses(bridge: &str) -> Option<Vec<IpNet>> {
-    let mut netlink = Netlink::open().ok()?;
-    let bridge = netlink.link(bridge).ok()??;
-    netlink.addresses(bridge.index).ok()
+    let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
+    let bridge = netlink
+        .link(bridge)
+        .or_warn("cannot look up an interface")??;
+    netlink
+        .addresses(bridge.index)
+        .or_warn("cannot list the bridge's addresses")
 }

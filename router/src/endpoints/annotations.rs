@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{ApiError, AttachRequest, ErrorCode, PodRef};
+use hostnet::errors::ResultExt as _;
 use ipam::AllocationKey;
 use ipnet::IpNet;
 use policy::Labels;
@@ -47,7 +48,9 @@ impl Endpoints {
         };
         let mut changes = self.inventory.changes();
         let told = async { while !is_enough(&known()) && changes.changed().await.is_ok() {} };
-        let _ = timeout(PATIENCE, told).await;
+        timeout(PATIENCE, told)
+            .await
+            .ignore("the pod is judged by what is known by then");
         let known = known();
         let asks = known.0.as_ref().is_some_and(|own| !own.is_empty());
         // Other pods of an unknown Namespace start, also without the API server.

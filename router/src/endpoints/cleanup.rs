@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::{AttachmentRef, is_of_router, pending};
+use hostnet::errors::ResultExt as _;
 
 use super::Endpoints;
 use crate::driver::reports;
@@ -69,7 +70,8 @@ impl Endpoints {
 
     /// Releases the addresses of pods whose interface has been gone for long.
     async fn release_absent(&self, host: &Shared<Host>) {
-        let Ok(Ok(veths)) = host.blocking(Host::veths).await else {
+        let list = |host: &mut Host| host.veths().or_warn("cannot list the pods' interfaces");
+        let Ok(Some(veths)) = host.blocking(list).await else {
             return;
         };
         let expected: Vec<_> = self

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use control::{ApiError, AttachmentRef, ErrorCode, PodRef};
+use hostnet::errors::ResultExt as _;
 use ipnet::IpNet;
 use policy::Labels;
 use wire::Mac;
@@ -170,8 +171,10 @@ impl Endpoints {
             }
             true
         });
-        // The condition says why it failed.
-        let _ = self.enforcement.enforce().await;
+        self.enforcement
+            .enforce()
+            .await
+            .ignore("the condition says why it failed");
         for attachment in gone {
             self.rules.remove(attachment.clone()).await;
         }

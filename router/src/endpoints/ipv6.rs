@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use control::Ranges;
+use hostnet::errors::ResultExt as _;
 use hostnet::{Netlink, NetlinkError, sysctl};
 use ipnet::IpNet;
 use wire::Trouble;
@@ -88,7 +89,11 @@ async fn pods_with_small_mtu(endpoints: &Endpoints) -> Option<String> {
     }
     let bridge = endpoints.settings.bridge.clone();
     let pods = tokio::task::spawn_blocking(move || find_pods(&bridge));
-    let pods = pods.await.ok()?.ok()?.into_iter();
+    let pods = pods
+        .await
+        .ok()?
+        .or_warn("cannot list the pods' interfaces")?
+        .into_iter();
     let mut narrow = pods.filter(|pod| pod.mtu < IPV6_MIN_MTU.into());
     let first = narrow.next()?;
     Some(format!(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{ConnectionCounts, DeniedConnection, FailedFlow, FlowQuery, Flows, Problem};
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{self, Nft, NftError, PacketLog};
 use hostnet::{Netlink, NetlinkError};
 use policy::Connection;
@@ -190,7 +191,9 @@ impl FlowReader {
         });
         // A long reading must not make this node miss the survey.
         let is_fresh = |latest: &Arc<Latest>| !latest.is_stale(now, rates);
-        drop(timeout(PATIENCE, latest.wait_for(is_fresh)).await);
+        timeout(PATIENCE, latest.wait_for(is_fresh))
+            .await
+            .ignore("the last reading is used");
         Arc::clone(&latest.borrow())
     }
 }

@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use hostnet::errors::ResultExt as _;
 use hostnet::sharing;
 
 /// The socket on which a supervisor waits for `weft run --replace`. Whoever can open the state
@@ -96,7 +97,9 @@ impl Supervisor {
 
     /// Waits until the last router is gone. Returns what the supervisor has to say about it.
     pub fn await_last(&self) -> String {
-        io::read_to_string(self.0).unwrap_or_default()
+        io::read_to_string(self.0)
+            .or_warn("cannot wait for the last router")
+            .unwrap_or_default()
     }
 
     /// Has the supervisor hold this kit.
@@ -131,18 +134,20 @@ impl Supervisor {
         let (own, path) = (self.clone(), socket_path(state_dir));
         let bind = move || {
             // That of the last router.
-            let _ = fs::remove_file(&path);
+            fs::remove_file(&path).ignore("if it remains, binding fails");
             let listener = UnixListener::bind(&path)?;
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
             own.tell(Message::Listener, &[listener.as_fd()]);
             io::Result::Ok(())
         };
         // The disk may hang.
-        let _ = std::thread::Builder::new().spawn(move || {
-            if let Err(error) = bind() {
-                tracing::warn!(%error, "no socket for weft run --replace");
-            }
-        });
+        std::thread::Builder::new()
+            .spawn(move || {
+                if let Err(error) = bind() {
+                    tracing::warn!(%error, "no socket for weft run --replace");
+                }
+            })
+            .or_warn("no socket for weft run --replace");
     }
 
     fn tell(&self, message: Message, descriptors: &[BorrowedFd<'_>]) {

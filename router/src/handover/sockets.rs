@@ -9,6 +9,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::sharing;
 use socket2::Socket;
 
@@ -44,7 +45,9 @@ impl HeldSockets {
         };
         // Without them, the DNS server opens new ones.
         let mut last = queue
-            .and_then(|queue| unpack(queue).ok())
+            .and_then(|queue| {
+                unpack(queue).or_warn("cannot take over the last router's DNS sockets")
+            })
             .unwrap_or_default();
         last.retain(|_, socket| is_wanted(socket));
         held.replace("", last);

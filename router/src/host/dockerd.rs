@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use hostnet::errors::ResultExt as _;
+
 /// Where the control groups of version 2 are, without and with those of version 1.
 const HIERARCHIES: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
@@ -17,7 +19,9 @@ pub struct Dockerd {
 impl Dockerd {
     /// The daemon in this network namespace. Any other has other bridges.
     pub fn find() -> Option<Self> {
-        let processes = fs::read_dir("/proc").ok()?.flatten();
+        let processes = fs::read_dir("/proc")
+            .or_warn("cannot list the processes")?
+            .flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.map(|pid| Self { pid }).find(Self::is_running)
     }

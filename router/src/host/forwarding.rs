@@ -13,6 +13,7 @@ pub(crate) mod keep;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::link::{Link, LinkKind};
 use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::sysctl::{self, Family};
@@ -131,8 +132,13 @@ impl Host {
 /// The setting that keeps this node's pods from reaching the outside, if there is one. The format
 /// is that of `sysctl`.
 pub fn forwarding_off(bridge: &str, range: IpNet) -> Option<String> {
-    let mut netlink = Netlink::open().ok()?;
-    let off = off(&netlink.links().ok()?, &mut netlink, bridge, range);
+    let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
+    let off = off(
+        &netlink.links().or_warn("cannot list the interfaces")?,
+        &mut netlink,
+        bridge,
+        range,
+    );
     off.first().map(|setting| dotted(setting))
 }
 
@@ -193,7 +199,12 @@ fn off(links: &[Link], netlink: &mut Netlink, bridge: &str, range: IpNet) -> Vec
         return Vec::from_iter(Some(all_v6()).filter(|all| is(all, OFF)));
     }
     let outside = OUTSIDE.into_iter().find(IpAddr::is_ipv4);
-    let outside = outside.and_then(|address| netlink.route_to(address).ok().flatten());
+    let outside = outside.and_then(|address| {
+        netlink
+            .route_to(address)
+            .or_warn("cannot look up a route")
+            .flatten()
+    });
     let outer = others(links).filter(|link| outside.is_none_or(|route| route.oif == link.index));
     let own = links.iter().filter(|link| link.name == bridge);
     let settings = own.chain(outer).map(of_v4);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use hostnet::route::NextHops;
 use hostnet::rule::AnyRule;
 use hostnet::{LinkEvents, Netlink, NetlinkError};
@@ -93,7 +94,9 @@ impl RouteCopies {
             origins: BTreeMap::new(),
             compared: (Instant::now(), 0),
             events: match traffic {
-                Traffic::Vxlan { .. } => LinkEvents::open().and_then(LinkEvents::with_routes).ok(),
+                Traffic::Vxlan { .. } => LinkEvents::open()
+                    .and_then(LinkEvents::with_routes)
+                    .or_warn("cannot follow changes of routes"),
                 // A router advertisement changes a card's IPv6 MTU without a notification.
                 Traffic::Pods => None,
             },

@@ -11,6 +11,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::IncomingStream;
 use control::ApiError;
+use hostnet::errors::ResultExt as _;
 use tokio::net::UnixListener;
 
 use super::bounded::Bounded;
@@ -27,7 +28,7 @@ impl Connected<IncomingStream<'_, Bounded<UnixListener>>> for PeerUid {
                 .io()
                 .get_ref()
                 .peer_cred()
-                .ok()
+                .or_warn("cannot identify the API's client")
                 .map(|credentials| credentials.uid()),
         )
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use axum::Router;
+use hostnet::errors::ResultExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
@@ -43,8 +44,9 @@ pub async fn serve(listener: TcpListener, app: Router, dropped: Arc<AtomicU64>) 
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_TIMEOUT);
             let served = http.serve_connection(TokioIo::new(stream), service);
-            // Errors of a client concern only its own connection.
-            let _ = timeout(LIFETIME, served).await;
+            timeout(LIFETIME, served)
+                .await
+                .ignore("errors of a client concern only its own connection");
         });
         slots.retain(|task| !task.is_finished());
         if let Some(oldest) = slots.insert(remote.ip(), false, task.abort_handle()) {

@@ -5,6 +5,8 @@ use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use hostnet::errors::ResultExt as _;
+
 /// Bytes read at a time.
 const BLOCK: usize = 64 << 10;
 
@@ -113,8 +115,7 @@ fn write_draft(
         .and_then(|()| publish(&draft));
     match (&published, file.parent()) {
         (Ok(true), Some(dir)) => File::open(dir)?.sync_all()?,
-        // The original error is reported. Runtimes ignore drafts.
-        _ => drop(fs::remove_file(&draft)),
+        _ => fs::remove_file(&draft).ignore("runtimes ignore drafts"),
     }
     published
 }

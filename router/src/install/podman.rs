@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use cni_shim::netavark::{DRIVER, create};
 use control::Network;
+use hostnet::errors::ResultExt as _;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -60,11 +61,14 @@ pub fn uninstall(network: &Network) -> Result<bool, InstallError> {
         return Ok(false);
     }
     fs::remove_file(&file).map_err(error("remove", &file))?;
-    let mut others = fs::read_dir(NETWORKS).into_iter().flatten().flatten();
-    if !others.any(|other| is_ours(&other.path())) {
-        // A package has its link elsewhere, and the directory may have other plugins.
-        let _ = fs::remove_file(Path::new(PLUGINS[0]).join(DRIVER));
-        let _ = fs::remove_dir(PLUGINS[0]);
+    let others = fs::read_dir(NETWORKS).map_err(error("list", Path::new(NETWORKS)))?;
+    if !others.flatten().any(|other| is_ours(&other.path())) {
+        // A package has its link elsewhere.
+        let link = Path::new(PLUGINS[0]).join(DRIVER);
+        if link.is_symlink() {
+            fs::remove_file(&link).map_err(error("remove", &link))?;
+        }
+        fs::remove_dir(PLUGINS[0]).ignore("the directory may have other plugins");
     }
     Ok(true)
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
 use hostnet::ethtool::{self, Feature};
 use hostnet::fdb::{FdbChange, FdbEntry};
 use hostnet::link::{Ipv4Setting, PortFlag};
@@ -174,7 +175,8 @@ impl Devices {
         }
         // GRO finds the transport header of a decapsulated GSO frame. Linux 7.3 drops the frame at a
         // pod's port unless GRO or `br_netfilter` has done that (`qdisc_pkt_len_segs_init`).
-        let _ = ethtool::set(&device.name, Feature::Gro, true);
+        ethtool::set(&device.name, Feature::Gro, true)
+            .or_warn("cannot enable GRO on the VXLAN device");
         // Frames of peers never go to other peers (I3).
         if !link.isolated {
             netlink.set_port_flag(index, PortFlag::Isolated, true)?;
@@ -219,9 +221,9 @@ impl Devices {
         netlink.set_mac(index, self.mac)?;
         netlink.set_mtu(index, self.mtu)?;
         netlink.set_no_link_local(index)?;
-        // Fails without IPv6 or a writable `/proc/sys`. Then weft has not changed the default.
+        // Fails without IPv6 or a writable `/proc/sys`.
         let accept_ra = sysctl::interface(sysctl::Family::V6, &device.name, "accept_ra");
-        let _ = sysctl::write(&accept_ra, "0");
+        sysctl::write(&accept_ra, "0").ignore("then weft has not changed the default either");
         netlink.set_master(index, Some(bridge))?;
         if let Some(tap) = netlink.link(&self.tap)?.filter(|tap| tap.master.is_some()) {
             netlink.set_master(tap.index, None)?;

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Family, Nft};
 use ipnet::IpNet;
 use tokio::sync::watch;
@@ -184,8 +185,11 @@ pub(crate) async fn keep(
             let (to, via, kind, offer) = match output {
                 Output::Ask(id) => {
                     let ask = Message::Where.encode();
-                    // Never too large.
-                    let _ = handles.node.gossip(Some(id), CHANNEL, ask).await;
+                    handles
+                        .node
+                        .gossip(Some(id), CHANNEL, ask)
+                        .await
+                        .or_warn("cannot ask for a peer's test endpoint");
                     continue;
                 }
                 Output::BridgedPing { peer, to, offer } => {

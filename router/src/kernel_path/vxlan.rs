@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use datapath::{Datapath, Prober};
+use hostnet::errors::ResultExt as _;
 use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
 use hostnet::{LinkEvents, Netlink};
@@ -459,10 +460,10 @@ impl Keeper {
         let kernel = &mut self.kernel;
         while let Some(round) = kernel.switch.poll_round() {
             let send = |to, frame: &[u8]| {
-                // A frame that the kernel refuses counts as lost.
-                let _ = kernel
+                kernel
                     .prober
-                    .send(Encapsulation::Vxlan, round.to, to, frame);
+                    .send(Encapsulation::Vxlan, round.to, to, frame)
+                    .ignore("a frame that the kernel refuses counts as lost");
             };
             send(round.router, &round.offer.frame());
             if let Some(address) = round.asks {
@@ -549,8 +550,10 @@ impl Keeper {
         };
         if std::mem::take(&mut kept.has_lost_tap) {
             tracing::info!("VXLAN device restored");
-            // If that fails, the upkeep reports it.
-            let _ = self.host.blocking(Host::restore_bridge).await;
+            self.host
+                .blocking(Host::restore_bridge)
+                .await
+                .ignore("if that fails, the upkeep reports it");
         }
         let indices = kept.indices;
         let is_due = self.is_stale && self.loaded.elapsed() >= RELOAD;
@@ -592,7 +595,8 @@ impl Keeper {
         let Some(devices) = kernel.devices.as_ref().filter(|_| !peers.is_empty()) else {
             return;
         };
-        let Ok(Ok(behind_tap)) = devices.blocking(Devices::behind_tap).await else {
+        let list = |all: &mut Devices| all.behind_tap().or_warn("cannot list the FDB");
+        let Ok(Some(behind_tap)) = devices.blocking(list).await else {
             return;
         };
         let mut plan = Plan::default();

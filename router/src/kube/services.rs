@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use k8s_openapi::api::core::v1 as api;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::Api;
@@ -54,7 +55,9 @@ impl Services {
                     }
                 }
             });
-            drop(timeout(PATIENCE, list.changed()).await);
+            timeout(PATIENCE, list.changed())
+                .await
+                .ignore("the last list is used");
         }
         Arc::clone(&list.borrow())
     }

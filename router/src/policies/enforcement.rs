@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use control::{ApiError, PodRef};
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, NftError};
 use policy::{Closed, Tables};
 use tokio::sync::watch;
@@ -216,7 +217,9 @@ impl Enforcement {
         }
         // Without an answer, the pod is isolated until its labels are known.
         if self.progress() == Progress::Enforcing || self.started.elapsed() < STARTING {
-            let _ = timeout(limit.min(PATIENCE), self.wait_for(pod)).await;
+            timeout(limit.min(PATIENCE), self.wait_for(pod))
+                .await
+                .ignore("the pod is isolated until its labels are known");
         }
         self.enforce().await.map_err(|error| {
             ApiError::not_ready(
@@ -229,7 +232,11 @@ impl Enforcement {
     /// Waits until the policies are enforced.
     async fn enforcing(&self) {
         let is_enforcing = |progress: &Progress| *progress == Progress::Enforcing;
-        drop(self.progress.subscribe().wait_for(is_enforcing).await);
+        self.progress
+            .subscribe()
+            .wait_for(is_enforcing)
+            .await
+            .ignore("self has the sender");
     }
 
     async fn wait_for(&self, pod: &PodRef) {
@@ -272,8 +279,8 @@ impl Enforcement {
             // If the policies are unchanged, only the kernel's rules are missing.
             keeper.restore().map(drop)
         });
-        // The condition says why it failed.
-        let _ = self.report(enforced.await);
+        self.report(enforced.await)
+            .ignore("the condition says why it failed");
     }
 
     /// The policies are read with the keeper locked, so that an older state cannot replace a newer
@@ -343,8 +350,9 @@ impl Enforcement {
             .message(Trouble::PoliciesNotEnforced)
             .is_some()
         {
-            // The condition says why it failed.
-            let _ = self.enforce().await;
+            self.enforce()
+                .await
+                .ignore("the condition says why it failed");
         } else if let Some(keeper) = &self.keeper {
             let restored = keeper.blocking(PolicyKeeper::restore).await;
             let restored = restored.map(|restored| {
@@ -356,8 +364,8 @@ impl Enforcement {
                 }
                 restored.map(drop)
             });
-            // The condition says why it failed.
-            let _ = self.report(restored);
+            self.report(restored)
+                .ignore("the condition says why it failed");
         }
     }
 

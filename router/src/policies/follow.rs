@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use datapath::Datapath;
+use hostnet::errors::ResultExt as _;
 use hostnet::sysctl;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -136,8 +137,10 @@ impl Reconciler for Enforcer {
             }
         }
         let left_out = self.left_out;
-        // The condition says why it failed.
-        let _ = enforcement.enforce().await;
+        enforcement
+            .enforce()
+            .await
+            .ignore("the condition says why it failed");
         let left_out = (left_out > 0).then(|| {
             format!(
                 "network policies of other nodes do not know {left_out} pods of this one: a node can announce \

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use control::AttachmentRef;
+use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table};
 use hostnet::{iptables, sysctl};
@@ -200,7 +201,10 @@ impl RulesKeeper {
         let mut routes = BTreeMap::new();
         let mut leads_to = |address| {
             *routes.entry(address).or_insert_with(|| {
-                let route = netlink.route_to(address).ok().flatten();
+                let route = netlink
+                    .route_to(address)
+                    .or_warn("cannot look up a route")
+                    .flatten();
                 route.map(|route| route.oif)
             })
         };

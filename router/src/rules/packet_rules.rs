@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use control::AttachmentRef;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::NftError;
 use wire::{Mac, NextHop, Trouble};
 
@@ -158,7 +159,10 @@ impl PacketRules {
             NextHop::Vxlan => BTreeMap::new(),
         };
         let read = keeper.blocking(move |rules| rules.carried(hop, &bypassed));
-        read.await.ok().and_then(Result::ok).unwrap_or_default()
+        read.await
+            .ok()
+            .and_then(|read| read.or_warn("cannot read the rules' counters"))
+            .unwrap_or_default()
     }
 
     /// Removes all rules.
@@ -172,7 +176,9 @@ impl PacketRules {
             return BTreeMap::new();
         };
         let read = keeper.blocking(RulesKeeper::dropped).await;
-        read.ok().and_then(Result::ok).unwrap_or_default()
+        read.ok()
+            .and_then(|read| read.or_warn("cannot read the rules' counters"))
+            .unwrap_or_default()
     }
 
     /// Packets of the node's endpoint that would have left the node. `None` without the rule.
@@ -182,7 +188,7 @@ impl PacketRules {
             .as_ref()?
             .blocking(move |rules| rules.endpoint_left(family))
             .await;
-        read.ok()?.ok()?
+        read.ok()?.or_warn("cannot read the rules' counters")?
     }
 
     async fn change<T: Send + 'static>(

@@ -1,7 +1,7 @@
 //! Validates all options and collects the errors.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 
 use super::CniDirs;
 use super::resolved::Settings;
@@ -442,8 +442,7 @@ impl Validator<'_> {
                 Form::Value | Form::Flag => "".into(),
             };
             let value = self.effective.get(setting.key).unwrap_or(&unset);
-            // Writing to a `String` does not fail.
-            let _ = writeln!(out, "{} = {value}", setting.key);
+            out += &format!("{} = {value}\n", setting.key);
         }
         out
     }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use nix::errno::Errno;
 use zeroize::Zeroizing;
 
@@ -54,7 +55,8 @@ pub fn unless_hanging<T: Send + 'static>(
         return step(dir);
     }
     let ((done, result), dir) = (mpsc::channel(), dir.to_owned());
-    std::thread::Builder::new().spawn(move || drop(done.send(step(&dir))))?;
+    std::thread::Builder::new()
+        .spawn(move || done.send(step(&dir)).ignore("the wait has timed out"))?;
     result.recv_timeout(START_PATIENCE).map_err(|_| hangs())?
 }
 
@@ -116,6 +118,6 @@ pub(super) fn write(dir: &Path, file: StateFile, content: &[u8]) -> io::Result<(
         fs::rename(&draft, &path)
     });
     // The draft is incomplete, and on a full disk it takes space.
-    written.inspect_err(|_| drop(fs::remove_file(&draft)))?;
+    written.inspect_err(|_| fs::remove_file(&draft).ignore("the first error is returned"))?;
     sync(&File::open(dir)?)
 }

@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use hostnet::errors::ResultExt as _;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
@@ -88,15 +89,16 @@ impl Lock {
         let open = open.map_err(io)?;
         match Flock::lock(open, FlockArg::LockExclusiveNonblock) {
             Ok(mut file) => {
-                // Only the error message needs the process ID.
-                let _ = file.set_len(0);
-                let _ = writeln!(file, "process {}", std::process::id());
+                file.set_len(0)
+                    .and_then(|()| writeln!(file, "process {}", std::process::id()))
+                    .ignore("only an error message needs the process ID");
                 Ok(Self { _file: file })
             }
             Err((mut file, Errno::EWOULDBLOCK)) => {
                 let mut holder = String::new();
-                let _ = file.rewind();
-                let _ = file.take(100).read_to_string(&mut holder);
+                file.rewind()
+                    .and_then(|()| file.take(100).read_to_string(&mut holder))
+                    .ignore("the holder is called unknown");
                 let holder = match holder.trim() {
                     "" => "unknown process".to_owned(),
                     holder => holder.to_owned(),

@@ -5,6 +5,7 @@ use std::io::{self, Read as _, Seek as _};
 use std::os::unix::fs::FileExt as _;
 use std::panic;
 
+use hostnet::errors::ResultExt as _;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::wait::WaitStatus;
 
@@ -30,9 +31,10 @@ impl LastError {
     /// Replaces the text.
     pub fn write(&self, text: &str) {
         let end = text.floor_char_boundary(LONGEST);
-        // There is nowhere to report a failure.
-        let _ = self.0.set_len(0);
-        let _ = self.0.write_all_at(&text.as_bytes()[..end], 0);
+        self.0
+            .set_len(0)
+            .and_then(|()| self.0.write_all_at(&text.as_bytes()[..end], 0))
+            .ignore("the text is also in the log");
     }
 
     /// Also keeps the text of panics.
@@ -47,8 +49,10 @@ impl LastError {
 
     pub(super) fn read(&mut self) -> String {
         let mut text = String::new();
-        let _ = self.0.rewind();
-        let _ = self.0.read_to_string(&mut text);
+        self.0
+            .rewind()
+            .and_then(|()| self.0.read_to_string(&mut text))
+            .or_warn("cannot read the router's last error");
         text
     }
 }

@@ -15,6 +15,7 @@ use std::{env, thread};
 
 use anyhow::{Context as _, ensure};
 use control::Client;
+use hostnet::errors::ResultExt as _;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::prctl;
 use nix::unistd::Pid;
@@ -78,7 +79,7 @@ impl Origin {
         }
         if let Some([error, _executable, path, settings]) = returned {
             // The kernel has named the process after a descriptor.
-            let _ = prctl::set_name(c"weft");
+            prctl::set_name(c"weft").ignore("the name is only for people");
             let failed = Failed {
                 error: LastError(error.into()).read(),
                 path: OsString::from_vec(fs::read(path_of(&path))?).into(),
@@ -159,7 +160,9 @@ impl Reload {
     ) -> Self {
         let path = match before {
             Before::Failed(failed, _) => failed.path.clone(),
-            _ => env::current_exe().unwrap_or_default(),
+            _ => env::current_exe()
+                .or_warn("cannot find this executable: reloads will fail")
+                .unwrap_or_default(),
         };
         Self {
             path,

@@ -9,6 +9,7 @@ use control::{
     ApiError, DeniedConnection, FlowQuery, Flows, NodeReport, Survey, SurveyRequest,
     connection_problems,
 };
+use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -110,15 +111,15 @@ pub(crate) async fn take_part(
                         format!("this node is already asked {MOST_AT_ONCE} times"),
                         "try again in a few seconds",
                     );
-                    // The caller may have gone.
-                    let _ = reply.send(Err(error));
+                    reply.send(Err(error)).ignore("the caller may have gone");
                 }
                 Some(SurveyEvent::Ask(request, mut reply)) => {
                     let surveys = surveys.clone();
                     tasks.spawn(async move {
                         tokio::select! {
-                            // The caller may have gone.
-                            survey = surveys.survey(&request) => drop(reply.send(survey)),
+                            survey = surveys.survey(&request) => {
+                                reply.send(survey).ignore("the caller may have gone");
+                            }
                             () = reply.closed() => {}
                         }
                     });
@@ -228,8 +229,11 @@ impl Surveys {
     async fn ask(&self, run: u64, request: &SurveyRequest) {
         let request = Box::new(request.clone());
         let message = Message::Ask { run, request }.encode();
-        // A request is limited by the API, and smaller than a message.
-        let _ = self.handles.node.gossip(None, SURVEYS, message).await;
+        self.handles
+            .node
+            .gossip(None, SURVEYS, message)
+            .await
+            .or_warn("cannot ask the other nodes for reports");
     }
 
     /// Answers another node.
@@ -268,8 +272,9 @@ impl Surveys {
     /// Passes on another node's report, unless its survey is over.
     fn take(&self, from: PeerId, run: u64, report: NodeReport) {
         if let Some(survey) = self.running.lock().get(&run) {
-            // There is room for one report of each node.
-            let _ = survey.try_send((from, report));
+            survey
+                .try_send((from, report))
+                .ignore("there is room for one report of each node");
         }
     }
 

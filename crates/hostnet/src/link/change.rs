@@ -17,6 +17,7 @@ use super::{
     BridgeOptions, Ipv4Setting, Link, LinkOption, PortFlag, VethPair, VethRequest, VxlanOptions,
     ignore, of, options, read,
 };
+use crate::errors::ResultExt as _;
 use crate::netlink::{Netlink, NetlinkError, check_name};
 use crate::netns::NetNs;
 
@@ -384,8 +385,8 @@ impl Netlink {
         match self.request(operation, RouteNetlinkMessage::NewLink(rest), 0, ignore) {
             Ok(()) => Ok(index),
             Err(e) => {
-                // Return the first error.
-                let _ = self.delete_link(index);
+                self.delete_link(index)
+                    .or_warn("cannot delete an incomplete interface");
                 Err(e)
             }
         }

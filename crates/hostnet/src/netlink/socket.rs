@@ -9,6 +9,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::{ALIGN, Answer, TIMEOUT};
+use crate::errors::ResultExt as _;
 
 /// Larger than the 32 KiB that the kernel uses per datagram of a dump.
 pub(crate) const DATAGRAM_LEN: usize = 64 * 1024;
@@ -55,7 +56,10 @@ impl Socket {
     pub(crate) fn for_requests(new: OwnedFd) -> io::Result<Self> {
         let socket = Self::connect(crate::sys::socket::netlink(new), DATAGRAM_LEN)?;
         // Optional: errors without a copy of the request.
-        let _ = socket.inner.set_cap_ack(true);
+        socket
+            .inner
+            .set_cap_ack(true)
+            .or_warn("cannot shorten netlink's acknowledgements");
         let timeout = TimeVal::seconds(TIMEOUT.as_secs().cast_signed());
         setsockopt(&socket, sockopt::ReceiveTimeout, &timeout)?;
         Ok(socket)
@@ -63,7 +67,9 @@ impl Socket {
 
     /// Asks for error messages, and for dumps that the kernel filters if it can (Linux 4.20).
     pub(super) fn set_strict(&self) -> io::Result<()> {
-        let _ = self.inner.set_netlink_get_strict_chk(true);
+        self.inner
+            .set_netlink_get_strict_chk(true)
+            .or_warn("cannot have the kernel filter netlink dumps");
         self.inner.set_ext_ack(true)
     }
 

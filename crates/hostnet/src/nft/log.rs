@@ -91,6 +91,7 @@ impl PacketLog {
             match self.receive(Wait::No) {
                 Ok(more) => packets.extend(more),
                 Err(error) if is_overflow(&error) => {}
+                // The queue is empty.
                 Err(_) => break,
             }
         }

@@ -23,6 +23,7 @@ use self::stored::{StoredRule, StoredTable};
 use super::change::{encode, encode_elements, encode_table, encode_table_name};
 use super::message::{Kind, Messages};
 use super::{ChainRef, Element, Elements, Nft, NftError, Rule, Set, Step, Table, TableRef};
+use crate::errors::ResultExt as _;
 
 /// The steps for one table.
 struct TableChange<'a> {
@@ -67,8 +68,8 @@ impl Nft {
         });
         if switched.is_err() {
             for step in changes.iter().flat_map(TableChange::undo) {
-                // It may not have been created yet.
-                let _ = self.transaction(true, |messages| encode(&step, messages));
+                self.transaction(true, |messages| encode(&step, messages))
+                    .ignore("it may not have been created yet");
             }
             return switched;
         }

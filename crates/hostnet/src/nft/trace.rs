@@ -11,6 +11,7 @@ use super::rule::{Base, Expr, Meta, Operator, Register, Rule};
 use super::socket::{NFGENMSG, Nft, NftError};
 use super::{Chain, ChainKind, ChainRef, Family, Hook, HookPoint, Step, Table};
 use crate::buffers;
+use crate::errors::ResultExt as _;
 use crate::netlink::socket::{DATAGRAM_LEN, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, attributes, text};
 use crate::sockaddr::field;
@@ -89,6 +90,7 @@ impl Trace {
             let answers = match self.events.receive(Wait::No) {
                 Ok(answers) => answers,
                 Err(error) if is_overflow(&error) => continue,
+                // The queue is empty.
                 Err(_) => break,
             };
             for answer in answers.flatten() {
@@ -119,8 +121,7 @@ impl Trace {
 
 impl Drop for Trace {
     fn drop(&mut self) {
-        // Only fails if the kernel lacks memory. The next trace replaces them.
-        let _ = clear(&mut self.nft, &self.table);
+        clear(&mut self.nft, &self.table).or_warn("cannot remove the rules of a trace");
     }
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 use socket2::{Domain, Protocol, Socket, Type};
 use wire::checksum;
@@ -88,8 +89,8 @@ impl Pinger {
                 .zip(&reached)
                 .filter(|(_, reached)| !**reached)
             {
-                // Without a route or neighbour, the target counts as unreachable.
-                let _ = self.send(*target, PAYLOAD);
+                self.send(*target, PAYLOAD)
+                    .ignore("the target counts as unreachable");
             }
             let end = Instant::now() + timeout;
             while reached.contains(&false) {

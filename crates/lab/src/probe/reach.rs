@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::bail;
+use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 
 use super::port;
@@ -87,8 +88,9 @@ fn echo(socket: &UdpSocket, is_over: &AtomicBool) {
     let mut buffer = [0; 16];
     while !is_over.load(Relaxed) {
         if let Ok((len, from)) = socket.recv_from(&mut buffer) {
-            // A lost answer counts as none.
-            let _ = socket.send_to(&buffer[..len], from);
+            socket
+                .send_to(&buffer[..len], from)
+                .ignore("a lost answer counts as none");
         }
     }
 }

@@ -10,6 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use hostnet::errors::ResultExt as _;
 
 /// Maximum bytes that wait for the reader. More packets are lost.
 const BACKLOG: usize = 8 << 20;
@@ -70,8 +71,9 @@ impl Output {
             return;
         }
         self.queued.fetch_add(record.len(), Relaxed);
-        // If the writer has just ended, `end` says why.
-        let _ = self.queue.send(record);
+        self.queue
+            .send(record)
+            .ignore("if the writer has just ended, end says why");
         self.captured += 1;
         self.wanted -= 1;
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use hostnet::errors::ResultExt as _;
 
 use crate::cli::setup::token::hidden;
 use crate::cli::terminal::escaped;
@@ -55,8 +56,10 @@ pub(super) fn collect(parts: Vec<Part>, limit: Duration) -> Collected {
     let end = Instant::now() + limit;
     let start = |part: Part| {
         let (sender, receiver) = mpsc::channel();
-        // Without a thread, the channel closes.
-        let _ = thread::Builder::new().spawn(move || drop(sender.send((part.read)())));
+        let read = move || sender.send((part.read)()).ignore("the part is too late");
+        thread::Builder::new()
+            .spawn(read)
+            .ignore("the channel closes, so the part is reported as missing");
         (part.what, receiver)
     };
     let running: Vec<_> = parts.into_iter().map(start).collect();

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use control::Status;
+use hostnet::errors::ResultExt as _;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
@@ -246,8 +247,7 @@ impl Backup {
         }
         self.missing_directories.sort();
         for dir in self.missing_directories.iter().rev() {
-            // It stays if another program has put files there.
-            let _ = fs::remove_dir(dir);
+            fs::remove_dir(dir).ignore("it stays if another program has put files there");
         }
         Ok(())
     }
@@ -261,7 +261,7 @@ fn replace(path: &Path, content: &[u8], old: Option<&Metadata>, mode: u32) -> an
     );
     let write = || {
         fs::create_dir_all(dir)?;
-        drop(fs::remove_file(&draft));
+        fs::remove_file(&draft).ignore("if a draft remains, creating the new one fails");
         let mut file = File::options()
             .write(true)
             .create_new(true)
@@ -274,6 +274,7 @@ fn replace(path: &Path, content: &[u8], old: Option<&Metadata>, mode: u32) -> an
         fs::rename(&draft, path)?;
         File::open(dir)?.sync_all()
     };
-    let written = write().inspect_err(|_| drop(fs::remove_file(&draft)));
+    let written =
+        write().inspect_err(|_| fs::remove_file(&draft).ignore("the first error is returned"));
     written.with_context(|| format!("cannot write {}", path.display()))
 }

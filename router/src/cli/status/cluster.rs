@@ -1,7 +1,5 @@
 //! `weft status --all`: the problems of the cluster.
 
-use std::fmt::Write as _;
-
 use control::{Health, Problem, Survey, past_problems, problems};
 use lab::cleanup::counted;
 use serde::Serialize;
@@ -81,10 +79,8 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
     let drained = survey.drained();
     if !drained.is_empty() {
         let nodes = control::first_few(drained.into_iter().map(shown), 5);
-        let _ = writeln!(
-            out,
-            "drained    {nodes}: cordoned, without pods, and shut down or out of reach"
-        );
+        out +=
+            &format!("drained    {nodes}: cordoned, without pods, and shut down or out of reach\n");
     }
     let late = survey.reports.iter().filter_map(|report| {
         Some(format!(
@@ -95,7 +91,7 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
     });
     let late: Vec<_> = late.collect();
     if !late.is_empty() {
-        let _ = writeln!(out, "late       {}", control::first_few(late, 5));
+        out += &format!("late       {}\n", control::first_few(late, 5));
     }
     out += &list(problems);
     if !denied.is_empty() {
@@ -113,8 +109,7 @@ fn list(problems: &[Problem]) -> String {
             _ => String::new(),
         };
         // On one line, however long, so that a command in it can be copied.
-        let _ = write!(
-            out,
+        out += &format!(
             "\n{}{age}\n  {}\n",
             shown(&problem.summary()),
             shown(&problem.detail)

@@ -1,6 +1,7 @@
 //! `weft status names`: the names of the containers of all nodes.
 
 use control::NameStatus;
+use hostnet::errors::ResultExt as _;
 
 use super::{Format, write_table};
 use crate::cli::shown;
@@ -20,10 +21,10 @@ pub(super) fn show(names: &[NameStatus], format: Format) -> Result<String, Strin
         [&one.name, &one.address.to_string(), &one.node, &one.pod].map(|text| shown(text))
     });
     let mut out = String::new();
-    // Writing to a `String` does not fail.
-    let _ = write_table(
+    write_table(
         &mut out,
         &[titles].into_iter().chain(rows).collect::<Vec<_>>(),
-    );
+    )
+    .ignore("writing to a String does not fail");
     Ok(out)
 }

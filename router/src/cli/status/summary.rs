@@ -174,7 +174,7 @@ fn pods(status: &Status) -> String {
 fn explain(fault: &Fault) -> String {
     let mut text = fault.subject.clone().unwrap_or_default();
     if let (Some(_), Some(secs)) = (&fault.subject, fault.for_secs) {
-        let _ = write!(text, ", for {}", span(secs));
+        text += &format!(", for {}", span(secs));
     }
     if !text.is_empty() {
         text.push_str(": ");

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{DroppedPacket, Nft, NftError, Trace};
 use ipnet::IpNet;
 use wire::Trouble;
@@ -82,8 +83,9 @@ fn table(handles: &Handles, family: IpFamily) -> String {
 /// Removes what a killed router has left.
 pub(super) async fn clear_trace(handles: &Handles, family: IpFamily) {
     let table = table(handles, family);
-    // Without nftables there is none.
-    let _ = tokio::task::spawn_blocking(move || Trace::clear(&table)).await;
+    tokio::task::spawn_blocking(move || Trace::clear(&table))
+        .await
+        .ignore("without nftables there is none");
 }
 
 /// Asks the kernel which rules drop packets of the endpoint. The trace ends when it is dropped.
@@ -148,7 +150,8 @@ pub(super) async fn cause(
             })
             .or_else(|| {
                 // The rules of iptables-legacy cannot be traced.
-                let blocked = blocking(path, &bridge, &tap, range).ok()?;
+                let blocked = blocking(path, &bridge, &tap, range)
+                    .or_warn("cannot read the firewall's rules")?;
                 blocked.into_iter().next().map(firewall)
             })
     };
@@ -165,13 +168,20 @@ pub(super) async fn cause(
 
 /// What is wrong with the route to the endpoint, if it does not lead to the bridge.
 fn taken_route(address: IpAddr, bridge: &str, range: IpNet) -> Option<String> {
-    let mut netlink = Netlink::open().ok()?;
-    let index = netlink.link(bridge).ok()??.index;
-    let route = netlink.route_to(address).ok()?;
+    let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
+    let index = netlink
+        .link(bridge)
+        .or_warn("cannot look up an interface")??
+        .index;
+    let route = netlink
+        .route_to(address)
+        .or_warn("cannot look up a route")?;
     if route.is_some_and(|route| route.oif == index) {
         return None;
     }
-    let own = netlink.routes(Some(index)).ok()?;
+    let own = netlink
+        .routes(Some(index))
+        .or_warn("cannot list the routes")?;
     if !own.iter().any(|route| route.dst == range.trunc()) {
         return Some(format!(
             "this machine has no route to them, run: ip route replace {} dev {bridge}",
@@ -179,7 +189,10 @@ fn taken_route(address: IpAddr, bridge: &str, range: IpNet) -> Option<String> {
         ));
     }
     // A smaller network comes first, whatever the routing rules are.
-    let mut main = netlink.routes(None).ok()?.into_iter();
+    let mut main = netlink
+        .routes(None)
+        .or_warn("cannot list the routes")?
+        .into_iter();
     let part = main.find(|route| {
         let is_part = route.dst.prefix_len() > range.prefix_len();
         route.oif != Some(index) && is_part && route.dst.contains(&address)
@@ -191,7 +204,7 @@ fn taken_route(address: IpAddr, bridge: &str, range: IpNet) -> Option<String> {
             part.dst
         ));
     }
-    let links = netlink.links().ok()?;
+    let links = netlink.links().or_warn("cannot list the interfaces")?;
     let other = links
         .into_iter()
         .find(|link| Some(link.index) == route.map(|route| route.oif));
@@ -210,11 +223,18 @@ fn taken_route(address: IpAddr, bridge: &str, range: IpNet) -> Option<String> {
 
 /// The routing rule that keeps pods from other networks, if this machine itself has a route there.
 fn refused_route(address: IpAddr, bridge: &str) -> Option<String> {
-    let mut netlink = Netlink::open().ok()?;
-    let index = netlink.link(bridge).ok()??.index;
+    let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
+    let index = netlink
+        .link(bridge)
+        .or_warn("cannot look up an interface")??
+        .index;
     let beyond = beyond(address.is_ipv4());
-    netlink.route_to(beyond).ok()??;
-    let forwards = netlink.forwards(index, address, beyond).ok()?;
+    netlink
+        .route_to(beyond)
+        .or_warn("cannot look up a route")??;
+    let forwards = netlink
+        .forwards(index, address, beyond)
+        .or_warn("cannot look up a route")?;
     (!forwards).then(|| {
         format!(
             "a routing rule of this machine has no route for them, see: {} rule; ip route get \

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use control::{ApiError, AttachRequest, AttachmentRef, IpamStatus, TestCheck, TestResult};
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, NftError};
 use ipnet::IpNet;
 use tokio::sync::{mpsc, oneshot, watch as latest};
@@ -91,15 +92,17 @@ impl Stack {
                 tap.send_offloaded(frame);
             }
             while let Some(ping) = port.poll_ping() {
-                // If there are too many, the next ones count.
-                let _ = pings.try_send(ping);
+                pings
+                    .try_send(ping)
+                    .ignore("if there are too many, the next ones count");
             }
         }
         if let Some(results) = self.main.take_watched().or(self.twin.take_watched())
             && let Some(reply) = self.watching.take()
         {
-            // Fails only when the router stops.
-            let _ = reply.send(results);
+            reply
+                .send(results)
+                .ignore("fails only when the router stops");
         }
         self.results = self.main.take_results().or(self.results.take());
     }
@@ -142,8 +145,10 @@ pub(super) async fn keep_endpoint(
                 attached.send_replace(Some(ports.own));
                 if let Some(run) = run {
                     let result = Ok(ports.own.ready);
-                    // Fails only when the router stops.
-                    let _ = events.send(Input::Attached { run, result }).await;
+                    events
+                        .send(Input::Attached { run, result })
+                        .await
+                        .ignore("fails only when the router stops");
                 }
                 let outputs = (&events, &pings);
                 let end = serve(handles, &ticker, ports, &mut run, &mut commands, outputs).await;
@@ -159,7 +164,10 @@ pub(super) async fn keep_endpoint(
                 tracing::debug!(error, "no test endpoint");
                 if let Some(run) = run.take() {
                     let result = Err(error);
-                    let _ = events.send(Input::Attached { run, result }).await;
+                    events
+                        .send(Input::Attached { run, result })
+                        .await
+                        .ignore("fails only when the router stops");
                 }
             }
         }
@@ -411,8 +419,9 @@ async fn explain(handles: &Handles, results: &mut [TestResult]) {
             let (_, blocked) = firewalls(&mut Nft::open()?, &bridge, &tap, cut_off)?;
             Ok::<_, NftError>(blocked)
         };
+        let look = move || look().or_warn("cannot read the firewall's rules");
         let found = tokio::task::spawn_blocking(look).await;
-        let mut found = found.ok().and_then(Result::ok).unwrap_or_default();
+        let mut found = found.ok().flatten().unwrap_or_default();
         found.retain(|firewall| firewall.effect == Effect::Drops);
         found
     } else {

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use control::TestCheck;
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::fdb::{FdbChange, FdbEntry};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -55,7 +56,10 @@ impl Broken {
             .networks()
             .find(|range| *range == broken.range)?;
         // Some settings allow no device, and so no trial.
-        Netlink::open().ok()?.link(&broken.device).ok()??;
+        Netlink::open()
+            .or_warn("cannot open a netlink socket")?
+            .link(&broken.device)
+            .or_warn("cannot look up an interface")??;
         conditions.raise_for(
             Trouble::TunnelOffload,
             subject(settings, range),
@@ -157,13 +161,19 @@ impl Trials<'_> {
 
 /// Moves the second port of the first peer that a VXLAN device admits to that device.
 fn move_twin(bridge: &str, range: IpNet, peers: Vec<(PeerId, Probe)>) -> Option<(Broken, Probe)> {
-    let mut netlink = Netlink::open().ok()?;
+    let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
     let mut admitted = BTreeMap::<_, (u32, IpAddr)>::new();
     for underlay in IpFamily::ALL {
-        let Some(device) = netlink.link(&vxlan_device_of(bridge, underlay)).ok()? else {
+        let Some(device) = netlink
+            .link(&vxlan_device_of(bridge, underlay))
+            .or_warn("cannot look up an interface")?
+        else {
             continue;
         };
-        let entries = netlink.fdb(device.index).ok()?.into_iter();
+        let entries = netlink
+            .fdb(device.index)
+            .or_warn("cannot list the FDB")?
+            .into_iter();
         let fixed = entries.filter(|entry| entry.is_static);
         admitted.extend(fixed.filter_map(|entry| Some((entry.mac, (entry.index, entry.remote?)))));
     }
@@ -173,7 +183,9 @@ fn move_twin(bridge: &str, range: IpNet, peers: Vec<(PeerId, Probe)>) -> Option<
     let mac = *probe.mac.insert(twin_mac(peer));
     for remote in [Some(remote), None] {
         let entry = FdbEntry::learned(index, mac, remote);
-        netlink.change_fdb(&FdbChange::Add(entry)).ok()?;
+        netlink
+            .change_fdb(&FdbChange::Add(entry))
+            .or_warn("cannot add an FDB entry for the offload check")?;
     }
     let device = vxlan_device_of(bridge, IpFamily::of(remote));
     Some((

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use control::first_few;
 use futures::future::join_all;
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use ipnet::IpNet;
 use mesh::links::{LinkState, LinkView};
 use tokio::net::{TcpStream, UdpSocket};
@@ -103,11 +104,11 @@ pub(super) async fn keep_watch(
         let asked = watch.begin(v4, &linked, started.elapsed());
         let delay = mesh_delay(links.iter().filter(|link| asked.contains(&link.id)));
         for id in asked {
-            // Never too large.
-            let _ = handles
+            handles
                 .node
                 .gossip(Some(id), CHANNEL, Message::Where.encode())
-                .await;
+                .await
+                .or_warn("cannot ask for a peer's test endpoint");
         }
         let end = Instant::now() + (ANSWER + delay).min(LONGEST_ANSWER);
         while watch.is_waiting()
@@ -148,8 +149,10 @@ pub(super) async fn keep_watch(
         watch.record(me, &seen);
         let (peers, family): (Vec<_>, _) = (watch.cut_off().collect(), range.into());
         if !peers.is_empty() {
-            // Fails only when the router stops.
-            let _ = handles.failed.send(CutOff { peers, family });
+            handles
+                .failed
+                .send(CutOff { peers, family })
+                .ignore("fails only when the router stops");
         }
         // Without a trace nothing new is known.
         if is_tracing || !watch.faults().to_node {
@@ -273,9 +276,11 @@ async fn beyond(handles: &Handles, v4: bool) -> Option<Station> {
         return None;
     }
     let look = move || {
-        let mut netlink = Netlink::open().ok()?;
-        let bridge = netlink.link(&bridge).ok()??;
-        let route = netlink.route_to(ip).ok()??;
+        let mut netlink = Netlink::open().or_warn("cannot open a netlink socket")?;
+        let bridge = netlink
+            .link(&bridge)
+            .or_warn("cannot look up an interface")??;
+        let route = netlink.route_to(ip).or_warn("cannot look up a route")??;
         let mac = bridge.mac;
         // The probe does not leave a node that has its address.
         let leaves = ![bridge.index, LOOPBACK_INDEX].contains(&route.oif);
@@ -290,7 +295,8 @@ async fn answers(to: SocketAddr, rtt: Duration) -> bool {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let Ok(socket) = UdpSocket::bind((any, 0)).await else {
+    let bound = UdpSocket::bind((any, 0)).await;
+    let Some(socket) = bound.or_warn("cannot open a socket for a health check") else {
         return false;
     };
     let closed = |error: &std::io::Error| {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use std::{io, thread};
 
+use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags, Waker, poll};
 use tokio::sync::watch;
 
@@ -126,7 +127,8 @@ fn follow(
         let last = entered.borrow().clone();
         let woken = PollFd::new(orders.waker.as_fd(), PollFlags::POLLIN);
         let mut all = Vec::from_iter(mounts.changes().chain([woken]));
-        if poll(&mut all, last.problem.is_some().then_some(RETRY)).is_err() {
+        let woken = poll(&mut all, last.problem.is_some().then_some(RETRY));
+        if woken.or_warn("cannot wait for new containers").is_none() {
             thread::sleep(RETRY);
         }
         orders.waker.reset();

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use wire::Trouble;
 
 use super::Follower;
@@ -135,7 +136,9 @@ impl Follower {
         if self.handles.endpoints.docker_ports().is_empty() {
             return false;
         }
-        if let Ok(Ok(veths)) = self.handles.host.blocking(Host::veths).await {
+        if let Ok(veths) = self.handles.host.blocking(Host::veths).await
+            && let Some(veths) = veths.or_warn("cannot list the pods' interfaces")
+        {
             self.handles.endpoints.keep_docker(&veths).await;
         }
         true

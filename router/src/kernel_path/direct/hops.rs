@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::sysctl;
 use ipnet::IpNet;
 use wire::{Link, NextHop, PeerId, PeerName, Trouble};
@@ -87,7 +88,9 @@ fn direct(
         return HopState::Open(link);
     }
     let found = candidates.iter().find_map(|address| {
-        let (gateway, router) = routes.gateway(*address).ok()??;
+        let (gateway, router) = routes
+            .gateway(*address)
+            .or_warn("cannot look up a route")??;
         (router.is_none() && gateway.interface == link.interface).then_some(gateway)
     });
     let none = || Closed("the nodes have no IPv6 subnet in common".to_owned());

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::AttachmentRef;
+use hostnet::errors::ResultExt as _;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -76,7 +77,9 @@ impl Enforcement {
     pub async fn save(&self, state: &StateDir) {
         if self.progress() == Progress::Enforcing {
             let (own, state) = (self.clone(), state.clone());
-            drop(spawn_blocking(move || own.store(&state, None)).await);
+            spawn_blocking(move || own.store(&state, None))
+                .await
+                .or_warn("cannot save the policies");
         }
     }
 
@@ -151,8 +154,7 @@ impl Enforcement {
             }
             let pause = PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX);
             sleep(pause.clamp(shortest, longest)).await;
-            // `self` has the sender.
-            let _ = changes.changed().await;
+            changes.changed().await.ignore("self has the sender");
         }
     }
 }

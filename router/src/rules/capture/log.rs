@@ -6,6 +6,7 @@
 
 use std::ops::RangeInclusive;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Family, Nft, NftError, PacketLog, Step, Table};
 use nix::errno::Errno;
 
@@ -71,9 +72,10 @@ impl Capture {
 
 impl Drop for Capture {
     fn drop(&mut self) {
-        // If this fails, the kernel or the next capture deletes them.
         let delete = |table: &Table| Step::Delete(table.family, table.name.clone());
-        let _ = self.nft.apply(&self.tables.each_ref().map(delete));
+        self.nft
+            .apply(&self.tables.each_ref().map(delete))
+            .ignore("the kernel or the next capture deletes them");
     }
 }
 
@@ -90,8 +92,8 @@ pub fn clear(nft: &mut Nft) -> Result<(), NftError> {
             };
             // While this reads the group, no new capture can choose it.
             if let Some(_log) = read(group)? {
-                // If this fails, the kernel is just deleting it.
-                let _ = nft.apply(&[Step::Delete(family, table)]);
+                nft.apply(&[Step::Delete(family, table)])
+                    .ignore("if this fails, the kernel is just deleting it");
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Firewalls of the host that drop packets from pods. The router adds exceptions where it can, and
 //! reports the others.
 
+use hostnet::errors::ResultExt as _;
 use wire::Trouble;
 
 use super::PacketRules;
@@ -37,7 +38,9 @@ impl PacketRules {
             return [None, None];
         };
         let read = keeper.blocking(RulesKeeper::blocking_devices).await;
-        read.ok().and_then(Result::ok).unwrap_or_default()
+        read.ok()
+            .and_then(|read| read.or_warn("cannot read the firewall's rules"))
+            .unwrap_or_default()
     }
 
     /// Raises a condition for each kind of firewall that drops or may drop packets from pods.

@@ -6,6 +6,7 @@
 use std::fmt::{Display, Write as _};
 
 use axum::http::{HeaderMap, header};
+use hostnet::errors::ResultExt as _;
 
 /// The formats of metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,11 +113,11 @@ impl Exposition {
     }
 
     fn describe(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a `String` does not fail.
-        let _ = writeln!(
+        writeln!(
             self.text,
             "# HELP weft_{name} {help}\n# TYPE weft_{name} {kind}"
-        );
+        )
+        .ignore("writing to a String does not fail");
     }
 
     fn samples<'a, V: Display>(
@@ -133,7 +134,8 @@ impl Exposition {
                 true => String::new(),
                 false => format!("{{{}}}", labels.join(",")),
             };
-            let _ = writeln!(self.text, "weft_{name}{labels} {value}");
+            writeln!(self.text, "weft_{name}{labels} {value}")
+                .ignore("writing to a String does not fail");
         }
     }
 }
