@@ -103,9 +103,9 @@ pub const GROUP_MESSAGE_QUEUE: usize = 512;
 /// Number of sending sockets per worker. Their source ports spread flows over ECMP paths and
 /// receive queues. With more sockets, small packets of many flows would share fewer trains.
 const SOCKETS: usize = 4;
-/// Receive buffer in bytes: 50 ms at 10 Gbit/s, longer than a worker loses its CPU on a busy node.
-/// The kernel doubles the value.
-const RECEIVE_BUFFER: usize = 64 << 20;
+/// Largest receive buffer in bytes: 50 ms at 10 Gbit/s, longer than a worker loses its CPU on a busy
+/// node.
+const MAX_RECEIVE_BUFFER: usize = 64 << 20;
 /// Send buffer in bytes. Datagrams count until they leave the card, so it has to be larger than a
 /// card's queue: otherwise one slow card would stop the traffic to all peers.
 const SEND_BUFFER: usize = 64 << 20;
@@ -556,7 +556,7 @@ fn open_tap(config: &DatapathConfig) -> anyhow::Result<Tap> {
     hostnet::udp::assert_port_free(config.sleeve)?;
     Ok(Tap::open(&TapOptions {
         name: &config.tap,
-        queues: config.queues + usize::from(config.queues > 1),
+        queues: worker_count(config.queues),
         vnet_hdr: true,
         offloads: if config.offloads {
             Offloads::ALL
@@ -566,15 +566,29 @@ fn open_tap(config: &DatapathConfig) -> anyhow::Result<Tap> {
     })?)
 }
 
+/// Several queues get a further worker for light flows.
+fn worker_count(queues: usize) -> usize {
+    queues + usize::from(queues > 1)
+}
+
+/// All receive buffers together hold at most 1/16 of the memory. From 3/32 on, the kernel rations
+/// the UDP of all programs (`udp_init`, net/ipv4/udp.c).
+fn receive_buffer(memory: u64, workers: usize) -> usize {
+    let all = usize::try_from(memory / 16).unwrap_or(usize::MAX);
+    // A worker has two receiving sockets, and the kernel doubles each size.
+    (all / (4 * workers)).min(MAX_RECEIVE_BUFFER)
+}
+
 fn open_sockets(
     config: &DatapathConfig,
     is_express: bool,
     bound: Option<[OwnedFd; 2]>,
 ) -> anyhow::Result<Sockets> {
+    let memory = hostnet::memory::total().context("read the size of the memory")?;
     let receives = |bind| UdpOptions {
         bind,
         reuse_port: true,
-        recv_buffer: RECEIVE_BUFFER,
+        recv_buffer: receive_buffer(memory, worker_count(config.queues)),
         send_buffer: 0,
         gro: config.offloads,
         dont_fragment: true,
@@ -624,4 +638,20 @@ fn labels(tap: TapCapabilities) -> Vec<String> {
         .filter(|(granted, _)| *granted)
         .map(|(_, name)| name.to_owned())
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_receive_buffers_leave_udp_memory_for_other_programs() {
+        for workers in (1..=64).map(worker_count) {
+            for memory in (28..40).map(|bits| 1_u64 << bits) {
+                let held = 2 * workers * 2 * receive_buffer(memory, workers);
+                assert!((held as u64) < memory * 3 / 32, "{memory} {workers}");
+            }
+        }
+        assert_eq!(receive_buffer(16 << 30, 3), MAX_RECEIVE_BUFFER);
+    }
 }

@@ -1,10 +1,16 @@
-//! Returns freed memory to the kernel.
+//! Returns freed memory to the kernel, and reads the size of the machine's memory.
 //!
 //! glibc gives threads heaps of their own, and each stays as large as it ever was. Work that moves
 //! between threads thus costs its peak several times. Other C libraries need none of this.
 
 use std::fs;
+use std::io;
 use std::time::{Duration, Instant};
+
+use nix::sys::prctl::set_thp_disable;
+use nix::sys::sysinfo::sysinfo;
+
+use crate::errors::ResultExt as _;
 
 /// Free pages are returned after this time, or when the process has grown by this many.
 const KEPT: Duration = Duration::from_secs(30);
@@ -21,8 +27,15 @@ const LARGE: i32 = 60 * 1024;
 /// default, glibc raises both thresholds with each large block that is freed. Call it before other
 /// threads start.
 pub fn keep_heaps_small() {
+    // The kernel would merge the used pages of buffers and stacks, and so fill the gaps.
+    set_thp_disable(true).or_warn("cannot disable transparent huge pages");
     #[cfg(target_env = "gnu")]
     crate::sys::memory::set_thresholds(LARGE, TRIM);
+}
+
+/// The machine's memory in bytes.
+pub fn total() -> io::Result<u64> {
+    Ok(sysinfo()?.ram_total())
 }
 
 /// The heaps after the last release: the pages of the process without files, and the time.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::libc;
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 
 use crate::sys::sharing;
@@ -115,6 +115,16 @@ pub fn receive(socket: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
             }
         }
     }
+}
+
+/// Raises the soft limit of descriptors, which is 1,024 in shells and in pods of containerd 2.
+pub fn raise_descriptor_limit() -> io::Result<()> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let (wanted, granted) = (HIGHEST + 1, hard.min(HIGHEST + 1));
+    if granted < wanted {
+        tracing::info!(wanted, granted, "open files limited by the hard limit");
+    }
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, soft.max(granted), hard)?)
 }
 
 /// Makes this the first descriptor that the kernel closes when the process ends. It releases the

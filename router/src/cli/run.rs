@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use hostnet::errors::ResultExt as _;
 use zeroize::Zeroizing;
 
 use super::{EXIT_USAGE, print_error};
@@ -118,6 +119,7 @@ pub(super) fn run(args: Args) -> ExitCode {
     for warning in misspelt {
         tracing::warn!("{warning}");
     }
+    hostnet::sharing::raise_descriptor_limit().or_warn("cannot raise the limit of open files");
     let stop = Stop {
         with_stdin: args.exit_with_stdin,
     };
