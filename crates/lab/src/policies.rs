@@ -1,8 +1,9 @@
 //! `--policy FILE`: pods with labels, network policies, and who reaches whom.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io::Read as _;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -12,10 +13,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::layout::{Layout, MAX_NODES, MAX_PODS, PodLayout};
+use super::probe::arrivals::{self, Attempt};
 use super::probe::reach::{self, Service};
 use super::progress::Progress;
 use super::table::{Align, Table};
-use super::world::World;
+use super::world::{Pod, World};
 
 /// A file with policies, and perhaps pods.
 #[derive(Debug, Clone)]
@@ -70,6 +72,8 @@ pub struct Reached {
     pub port: String,
     /// Whether there was an answer.
     pub reached: bool,
+    /// Whether a packet arrived at the pod, with or without an answer.
+    pub arrived: bool,
     /// What the router says about it.
     pub reason: String,
     /// Whether the router says that it is allowed.
@@ -79,11 +83,17 @@ pub struct Reached {
     pub no_policy: bool,
 }
 
+impl Reached {
+    fn is_predicted(&self) -> bool {
+        self.reached == self.allowed && self.arrived == self.allowed
+    }
+}
+
 impl Matrix {
     /// The results that the routers did not predict.
     pub fn wrong(&self) -> impl Iterator<Item = &Reached> {
         let all = self.connections.iter();
-        all.filter(|one| one.reached != one.allowed)
+        all.filter(|one| !one.is_predicted())
     }
 }
 
@@ -246,7 +256,12 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
     });
     let (owners, services): (Vec<_>, Vec<_>) = services.unzip();
     let clients: Vec<_> = world.pods.iter().map(|pod| &pod.netns).collect();
-    let results = reach::all(&clients, &services)?;
+    let servers = world
+        .pods
+        .iter()
+        .filter(|pod| !pod.identity.ports.is_empty());
+    let receivers = Vec::from_iter(servers.map(|pod| (&pod.netns, attempts_at(pod, world))));
+    let (results, arrived) = arrivals::during(&receivers, || reach::all(&clients, &services))?;
     let mut connections = Vec::new();
     for (pod, reached) in world.pods.iter().zip(results) {
         let router = world.node_of(pod).client();
@@ -254,12 +269,10 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
             if owner.layout == pod.layout {
                 continue;
             }
-            let mut own = pod.addresses();
-            let from = own.find(|own| own.is_ipv4() == service.address.is_ipv4());
+            let attempt = attempt(pod, service.address, &service.port)
+                .context("the pods have different families")?;
             let answer = router.why(&PolicyQuestion {
-                from: from
-                    .context("the pods have different families")?
-                    .to_string(),
+                from: attempt.from.to_string(),
                 to: service.address.to_string(),
                 port: service.port.to_string(),
             })?;
@@ -276,6 +289,7 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
                     false => format!("{} over IPv6", service.port),
                 },
                 reached,
+                arrived: reached || arrived.contains(&attempt),
                 reason: deciding.map_or_else(String::new, |decision| decision.reason.clone()),
                 allowed: answer.allowed,
                 no_policy: deciding.is_some_and(|decision| decision.no_policy),
@@ -291,10 +305,36 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
     let problems = problems.filter(|one| ["policy_files", "policy_problem"].contains(&&*one.name));
     let problems: Vec<_> = problems.map(|one| one.message).collect();
     Ok(Matrix {
-        ok: problems.is_empty() && connections.iter().all(|one| one.reached == one.allowed),
+        ok: problems.is_empty() && connections.iter().all(Reached::is_predicted),
         connections,
         problems,
     })
+}
+
+/// `None` if the client has no address of that family.
+fn attempt(client: &Pod, to: IpAddr, port: &Port) -> Option<Attempt> {
+    Some(Attempt {
+        from: client
+            .addresses()
+            .find(|own| own.is_ipv4() == to.is_ipv4())?,
+        to: SocketAddr::new(to, port.number),
+        udp: port.udp,
+    })
+}
+
+/// The attempts of all pods to connect to this one.
+fn attempts_at(server: &Pod, world: &World) -> HashSet<Attempt> {
+    let mut attempts = HashSet::new();
+    for client in &world.pods {
+        for port in &server.identity.ports {
+            attempts.extend(
+                server
+                    .addresses()
+                    .filter_map(|to| attempt(client, to, port)),
+            );
+        }
+    }
+    attempts
 }
 
 impl std::fmt::Display for Port {
@@ -363,9 +403,12 @@ pub(super) fn render(matrix: &Matrix) -> String {
         );
     }
     for one in matrix.wrong() {
-        let verdict = if one.allowed { "allows" } else { "forbids" };
+        let (verdict, result) = match one.allowed {
+            true => ("allows", "there was no answer"),
+            false => ("forbids", "a packet arrived"),
+        };
         text += &format!(
-            "\nWRONG: the router {verdict} {} to {} {}, but the result is different\n",
+            "\nWRONG: the router {verdict} {} to {} {}, but {result}\n",
             one.from, one.to, one.port
         );
     }

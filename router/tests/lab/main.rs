@@ -5,6 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
+mod forbidden;
 mod rootless;
 
 use std::collections::BTreeSet;
