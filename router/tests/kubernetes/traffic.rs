@@ -4,13 +4,20 @@
 //! Each node has one pod of each role, named like `server1`. Each Service has one server, so the test
 //! knows which nodes a packet crosses.
 
+#[path = "../common/forbidden.rs"]
+#[expect(dead_code, reason = "other tests count by source")]
+mod forbidden;
+
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::thread;
 
+use hostnet::netns::NetNs;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
+use self::forbidden::Forbidden;
 use crate::probe::{self, Check, PORT};
 use crate::{
     all_routers_say, eventually, json, load, nodes_become_ready,
@@ -395,8 +402,38 @@ fn assert_reach(clients: &[Client], calls: fn(Client, u16) -> bool) {
 }
 
 fn assert_pass(clients: &[Client], checks: impl Fn(Client, u16, bool) -> Vec<Check>) {
-    let failed = failures(clients, checks);
-    assert!(failed.is_empty(), "\n{failed}");
+    let run = |allowed: bool| {
+        let failed = failures(clients, |client, node, ipv6| {
+            let mut checks = checks(client, node, ipv6);
+            checks.retain(|check| check.server.is_some() == allowed);
+            checks
+        });
+        assert!(failed.is_empty(), "\n{failed}");
+    };
+    for &client in clients {
+        assert!(
+            NODES
+                .iter()
+                .any(|&node| !checks(client, node, false).is_empty())
+        );
+    }
+    run(true);
+    // Denied checks run alone, so any new connection is forbidden, even a masqueraded one.
+    let opening = [
+        format!("tcp dport {PORT} tcp flags syn"),
+        format!("udp dport {PORT}"),
+    ];
+    let counters = NODES.map(|node| Forbidden::matching(&server_netns(node), &opening));
+    run(false);
+    counters.into_iter().for_each(Forbidden::assert_none);
+}
+
+/// The test sees the processes of all nodes. Some end while grep reads.
+fn server_netns(node: u16) -> NetNs {
+    let found = sh(&format!(
+        "grep -lszx POD_NAME=server{node} /proc/[0-9]*/environ | head -1"
+    ));
+    NetNs::open(&Path::new(&found).with_file_name("ns/net")).unwrap()
 }
 
 /// Each client runs its checks for each node and family.
@@ -405,9 +442,9 @@ fn failures(clients: &[Client], checks: impl Fn(Client, u16, bool) -> Vec<Check>
         let start = |&client: &Client| {
             let of_family = |&ipv6| NODES.map(|node| checks(client, node, ipv6)).concat();
             let checks: Vec<_> = families().iter().flat_map(of_family).collect();
-            assert!(!checks.is_empty());
             scope.spawn(move || {
                 let failed = match client {
+                    _ if checks.is_empty() => String::new(),
                     OUTSIDE => probe::failures(&checks),
                     _ => exec(
                         client,
