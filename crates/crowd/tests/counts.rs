@@ -1,7 +1,6 @@
 //! Checks that an event costs the same in small and large clusters. Compares counts, never times.
 //!
-//! Needs root, and the router in `WEFT_TEST_EXECUTABLE`. The parts `crowd` of `.ci/run` and
-//! `.ci/full` share the tests.
+//! Needs root, and the router in `WEFT_TEST_EXECUTABLE`. `.ci/full crowd` runs the tests.
 
 use clap::Parser;
 use crowd::{Options, Outcome};
