@@ -197,7 +197,7 @@ fn i3_the_same_behind_nats() {
 /// Handshakes are lost, delayed, duplicated, relayed, started by both sides at once, and forgotten
 /// by one side.
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i4_the_same_with_encryption() {
     run(5400..5480, |cluster| {
         cluster.password = Some(1);
@@ -263,7 +263,7 @@ fn i4_a_node_with_another_password_gets_no_frame() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i5_frames_pass_without_the_control_plane() {
     run(6000..6200, |cluster| {
         let nodes = start(cluster, 3, 8);

@@ -257,7 +257,7 @@ impl<'a> Schedule<'a> {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i1_i2_i7_hold_and_all_nodes_agree_after_recovery() {
     run(3000..4000, |cluster| {
         let mut schedule = Schedule::new(cluster)?;

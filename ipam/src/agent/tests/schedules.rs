@@ -238,7 +238,7 @@ fn i1_i2_and_agreement_in_random_schedules() {
 
 /// Without an essential part of the protocol, some schedule fails.
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn schedules_fail_without_parts_of_the_protocol() {
     for without in [Without::Epochs, Without::Confirmation] {
         let found = (0..SEEDS.into()).any(|seed| play(seed, Some(without)).is_err());

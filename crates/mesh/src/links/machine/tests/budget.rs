@@ -21,7 +21,7 @@ fn rate(net: &Net, seconds: u64) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn the_idle_probe_rate_does_not_depend_on_the_number_of_peers() {
     for count in [3, 30, 120] {
         let mut net = Net::new(count, 1);

@@ -90,7 +90,7 @@ fn few_links_are_back_10_s_after_a_repair() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn a_hundred_links_are_back_10_s_after_a_repair() {
     for seed in seeds(6) {
         assert_repair(15, seed, 100);
