@@ -1,5 +1,5 @@
-//! The table for the ports of containers. It exists only where Docker or Podman is used.
-//! - Published ports of Podman's containers. Docker has rules of its own for them.
+//! The table for the ports of containers. It exists only with Docker, Podman or a `hostPort`.
+//! - Published ports of pods and of Podman's containers. Docker has rules of its own for them.
 //! - Other machines reach containers by published ports only. Docker protects its networks like
 //!   this, and weft's exception in the host's firewall would open them.
 
@@ -24,6 +24,11 @@ const LOOPBACK_NET: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0
 const LOOPBACK_IPV6: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
 /// `NF_CT_STATE_BIT` of answers and of errors about a connection.
 const ANSWERS: u32 = 0b110;
+/// A Service on an address of the node outranks a `hostPort`, as with `portmap`. k3s's ServiceLB has
+/// both, and only kube-proxy keeps the client's address.
+const AFTER_SERVICES: i32 = -99;
+/// The bit of the packet mark that asks for masquerading. `portmap` and netavark use it for the same.
+const HAIRPIN_MARK: u32 = 0x2000;
 
 /// What the tables depend on, besides the pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -42,13 +47,17 @@ impl RuleSettings {
     ) -> Table {
         let (mut published, mut hairpin) = (Vec::new(), Vec::new());
         for pod in pods.filter(|pod| !pod.ports.is_empty()) {
-            for range in self.ranges.networks() {
-                let Some(&address) = pod.addresses.iter().find(|own| range.contains(*own)) else {
-                    continue;
-                };
+            for address in IpFamily::ALL
+                .into_iter()
+                .filter_map(|family| self.target(pod, family))
+            {
                 published.extend(pod.ports.iter().flat_map(|ports| publish(ports, address)));
-                hairpin.push(self::hairpin(range, address));
+                hairpin.push(self::hairpin(address));
             }
+        }
+        if !published.is_empty() {
+            // A translation ends the chain, so only its packet keeps the mark.
+            published = [self.mark_pods(HAIRPIN_MARK), published, self.mark_pods(0)].concat();
         }
         let is_wanted = containers.docker != DockerShare::NoNetwork
             || containers.is_used
@@ -79,8 +88,12 @@ impl RuleSettings {
                 filter(HookPoint::PreRouting, -300),
                 self.no_loopback().to_vec(),
             ),
-            chain("prerouting", nat(HookPoint::PreRouting, -100), arriving),
-            chain("output", nat(HookPoint::Output, -100), sent),
+            chain(
+                "prerouting",
+                nat(HookPoint::PreRouting, AFTER_SERVICES),
+                arriving,
+            ),
+            chain("output", nat(HookPoint::Output, AFTER_SERVICES), sent),
             chain(
                 "forward",
                 filter(HookPoint::Forward, 0),
@@ -100,6 +113,27 @@ impl RuleSettings {
             sets: Vec::new(),
             chains: if is_wanted { chains } else { Vec::new() },
         }
+    }
+
+    /// The address to which a pod's ports lead. Another IPAM plugin may give it none of the range.
+    fn target(&self, pod: &PodInterface, family: IpFamily) -> Option<IpAddr> {
+        let own = pod.addresses.iter().copied().filter(|own| family.has(*own));
+        own.min_by_key(|own| !self.ranges.contains(*own))
+    }
+
+    /// Gives the bit [`HAIRPIN_MARK`] this value in the packets of pods.
+    fn mark_pods(&self, value: u32) -> Vec<Rule> {
+        let [kept, set] = [!HAIRPIN_MARK, value].map(|bits| bits.to_ne_bytes().to_vec());
+        let mark = [
+            Expr::Meta(Meta::Mark),
+            Expr::MaskAndFlip(kept, set),
+            Expr::SetMeta(Meta::Mark),
+        ];
+        let of_range = self.ranges.networks().map(|range| Source.within(range, is));
+        let sources = of_range.chain([self.of_bridge()]);
+        sources
+            .map(|source| rule([&source[..], &mark].concat()))
+            .collect()
     }
 
     /// Docker masquerades all that leaves its bridge, also for other nodes' pods. The first
@@ -208,11 +242,12 @@ fn publish(ports: &PublishedPorts, to: IpAddr) -> Vec<Rule> {
 }
 
 /// A container would answer another one directly, under an address that it has not asked for.
-fn hairpin(range: IpNet, to: IpAddr) -> Rule {
+/// Connections through a Service have no mark, and keep their source.
+fn hairpin(to: IpAddr) -> Rule {
+    let bit = Expr::Mask(HAIRPIN_MARK.to_ne_bytes().to_vec());
     let parts = [
         &Destination.within(to.into(), is)[..],
-        &Source.within(range, is),
-        &flags(Tracked::Status, DST_NAT, is_not),
+        &[Expr::Meta(Meta::Mark), bit, is_not(&[0; 4])],
         &[Expr::Masquerade],
     ];
     rule(parts.concat())
