@@ -3,6 +3,8 @@
 //! - Other machines reach containers by published ports only. Docker protects its networks like
 //!   this, and weft's exception in the host's firewall would open them.
 
+pub(super) mod leftovers;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use control::PublishedPorts;

@@ -107,12 +107,30 @@ pub struct Unanswered {
     pub client: IpAddr,
     /// Who should answer, after translation.
     pub server: IpAddr,
+    key: EntryKey,
+}
+
+/// Identifies an entry for its deletion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct EntryKey {
+    family: u8,
     /// The first packet's addresses and ports, as the kernel has encoded them.
     original: Vec<u8>,
     /// Distinguishes the entry from a later one with the same addresses.
     id: Vec<u8>,
     /// `None` for the default zone.
     zone: Option<Vec<u8>>,
+}
+
+impl EntryKey {
+    fn of(entry: &Entry<'_>, client: IpAddr) -> Self {
+        Self {
+            family: family_of(client),
+            original: entry.original.to_vec(),
+            id: entry.id.to_vec(),
+            zone: entry.zone.map(<[u8]>::to_vec),
+        }
+    }
 }
 
 impl Nft {
@@ -150,9 +168,7 @@ impl Nft {
                 found.push(Unanswered {
                     client,
                     server,
-                    original: entry.original.to_vec(),
-                    id: entry.id.to_vec(),
-                    zone: entry.zone.map(<[u8]>::to_vec),
+                    key: EntryKey::of(entry, client),
                 });
             }
         })?;
@@ -217,9 +233,28 @@ impl Nft {
     /// # Errors
     /// The kernel refuses.
     pub fn forget(&mut self, connection: &Unanswered) -> Result<(), NftError> {
-        let family = family_of(connection.client);
+        self.delete_entry(&connection.key)
+    }
+
+    /// Forgets the connections for which `select` returns true.
+    ///
+    /// # Errors
+    /// As [`Nft::connections`].
+    pub fn forget_where(
+        &mut self,
+        mut select: impl FnMut(&TrackedConnection) -> bool,
+    ) -> Result<(), NftError> {
+        let (timeouts, mut keys) = (Timeouts::read(), Vec::new());
+        self.entries(|entry| {
+            let selected = entry.connection(&timeouts).filter(&mut select);
+            keys.extend(selected.map(|connection| EntryKey::of(entry, connection.client)));
+        })?;
+        keys.iter().try_for_each(|key| self.delete_entry(key))
+    }
+
+    fn delete_entry(&mut self, connection: &EntryKey) -> Result<(), NftError> {
         let forget = |messages: &mut Messages| {
-            messages.add(Kind::DelConnection, NLM_F_ACK, family, |a| {
+            messages.add(Kind::DelConnection, NLM_F_ACK, connection.family, |a| {
                 a.bytes(ORIGINAL | NESTED, &connection.original);
                 a.bytes(ID, &connection.id);
                 if let Some(zone) = &connection.zone {

@@ -243,6 +243,22 @@ impl Nft {
         })
     }
 
+    /// Deletes the rules of a chain. Without any, there is no transaction.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn empty_chain(&mut self, chain: &ChainRef) -> Result<(), NftError> {
+        let delete = |handle| Step::DelRule {
+            from: chain.clone(),
+            handle,
+        };
+        let steps: Vec<_> = self.handles(chain)?.into_iter().map(delete).collect();
+        if !steps.is_empty() {
+            self.apply(&steps)?;
+        }
+        Ok(())
+    }
+
     /// Handles of the rules of a chain, in order.
     pub(super) fn handles(&mut self, of: &ChainRef) -> Result<Vec<u64>, NftError> {
         let rules = self.rules(of, true)?;
