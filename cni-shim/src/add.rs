@@ -57,6 +57,7 @@ pub(crate) fn add(
             "remove ipam for an address of weft's range, or use the IPAM plugin static",
         ));
     }
+    let ports = config.ports()?;
     let ns = namespace::open(netns)?;
     namespace::refuse_own(&ns, netns)?;
     // From here on, no other call can change this container's attachments. Otherwise the name could
@@ -96,7 +97,8 @@ pub(crate) fn add(
         .mac
         .or(parameters.args.mac)
         .unwrap_or_else(random_mac);
-    let request = attach_request(parameters, config, netns, mac, delegated.as_ref());
+    let mut request = attach_request(parameters, config, netns, mac, delegated.as_ref());
+    request.ports.extend(ports);
     let answer = attach(router, &request);
     undo.router = !matches!(&answer, Err(error) if certainly_not_allocated(error));
     let interface_config = match answer {

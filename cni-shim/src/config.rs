@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use control::{AttachmentRef, Network};
+use control::{AttachmentRef, Network, PublishedPorts};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -74,6 +74,8 @@ pub(crate) struct Config {
     pub(crate) is_unlimited: bool,
     /// `runtimeConfig.mac`.
     pub(crate) mac: Option<Mac>,
+    /// `runtimeConfig.portMappings`. Only `ADD` validates it, so that a refused pod can be deleted.
+    pub(crate) port_mappings: Value,
     /// `prevResult`: from earlier plugins for `ADD`, otherwise from the whole chain.
     pub(crate) prev_result: Option<Map<String, Value>>,
     /// `cni.dev/valid-attachments`, for `GC`.
@@ -121,10 +123,16 @@ impl Config {
             dns: field(&keys, "dns")?.unwrap_or_default(),
             addresses: requested.addresses()?,
             mac: requested.mac()?,
+            port_mappings: requested.port_mappings(),
             labels: requested.labels(),
             prev_result: field(&keys, "prevResult")?,
             valid_attachments: valid_attachments(&keys)?,
         })
+    }
+
+    /// The ports that the runtime asks for.
+    pub(crate) fn ports(&self) -> Result<Vec<PublishedPorts>, CniError> {
+        runtime::ports(&self.port_mappings)
     }
 }
 

@@ -42,6 +42,7 @@ use crate::config::{Config, Document, Role};
 use crate::delegate::Delegate;
 use crate::env::{Env, Parameters, Verb};
 use crate::error::{CniError, Code};
+pub use crate::ports::{PORT_MAPPINGS, PORTMAP, published_port};
 use crate::version::SpecVersion;
 
 mod add;
@@ -58,6 +59,7 @@ mod loopback;
 mod namespace;
 pub mod netavark;
 mod pod_settings;
+mod ports;
 mod replaced;
 mod result;
 mod source_routes;

@@ -239,23 +239,10 @@ impl Container {
 
 impl PortMapping {
     fn published(&self) -> Result<Vec<PublishedPorts>, String> {
-        let address = match &*self.host_ip {
-            "" => None,
-            text => Some(crate::env::parse_address(text)?),
-        };
         let one = |name| {
-            let protocol = match name {
-                "tcp" | "" => 6,
-                "udp" => 17,
-                "sctp" => 132,
-                _ => return Err(format!("invalid protocol {name:?}: use tcp, udp or sctp")),
-            };
             Ok(PublishedPorts {
-                protocol,
-                address,
-                host: self.host_port,
-                container: self.container_port,
                 count: self.range.max(1),
+                ..crate::published_port(name, &self.host_ip, self.host_port, self.container_port)?
             })
         };
         self.protocol.split(',').map(one).collect()

@@ -14,6 +14,7 @@ mod gateway;
 pub(crate) mod ipv6;
 mod mtu;
 mod node_routes;
+mod ports;
 pub(crate) mod range;
 #[cfg(test)]
 pub(crate) mod reconciler_tests;
@@ -31,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, BRIDGE_HOLDER, Collected, DetachRequest,
-    Detached, GcRequest, PodStatus, PublishedPorts, ReleasedAttachment, is_of_router, pending,
+    Detached, GcRequest, PodStatus, ReleasedAttachment, is_of_router, pending,
 };
 use hostnet::errors::ResultExt as _;
 use ipam::AllocationKey;
@@ -72,6 +73,8 @@ pub struct Endpoints {
     gateway: Gateway,
     attachments: Shared<Attachments>,
     absences: Shared<Absences>,
+    /// Held while the rules of a pod are removed, or are changed without its shard.
+    rules_change: Mutex<()>,
     state: StateDir,
     started: Instant,
     shards: [Mutex<()>; SHARDS],
@@ -106,6 +109,7 @@ impl Endpoints {
             state: attachments.state(),
             attachments: Shared::new(attachments),
             absences: Shared::default(),
+            rules_change: Mutex::default(),
             started: Instant::now(),
             shards: std::array::from_fn(|_| Mutex::default()),
         }
@@ -133,7 +137,7 @@ impl Endpoints {
                 "choose another one for the pod",
             ));
         }
-        check_ports(&request.ports)?;
+        ports::check(&request.ports)?;
         if request.no_address && self.settings.spoof_guard {
             return Err(ApiError::bad_request(
                 "the spoof guard would drop the frames of a port without an address",
@@ -157,6 +161,7 @@ impl Endpoints {
             ranges.counterparts(address).collect()
         };
         self.attachments.lock().insert(&request, &addresses);
+        self.take_ports(&attachment, &request.ports).await;
         // From here on the bridge keeps its address (`Gateway::renew`). It may have changed before.
         let gateways = match foreign {
             true => self.gateway.addresses(),
@@ -354,8 +359,13 @@ impl Endpoints {
         };
         for attachment in former {
             self.inventory.update(|all| all.remove_pod(&attachment));
-            self.rules.remove(attachment).await;
+            self.remove_rules(attachment).await;
         }
+    }
+
+    async fn remove_rules(&self, attachment: AttachmentRef) {
+        let _in_order = self.rules_change.lock().await;
+        self.rules.remove(attachment).await;
     }
 
     /// Releases the addresses of an attachment. The caller has locked its shard.
@@ -377,7 +387,7 @@ impl Endpoints {
             }
             attachments.remove([attachment]);
         }
-        self.rules.remove(attachment.clone()).await;
+        self.remove_rules(attachment.clone()).await;
         self.state
             .saved(StateFile::Attachments, RELEASE_SAVED)
             .await
@@ -413,22 +423,6 @@ fn check_addresses(addresses: &[IpNet]) -> Result<(), ApiError> {
             "check the IPAM plugin that assigned it",
         )),
         None => Ok(()),
-    }
-}
-
-/// Each port that gets another number needs a rule of its own.
-fn check_ports(ports: &[PublishedPorts]) -> Result<(), ApiError> {
-    const MOST_RULES: usize = 1000;
-    let rules = ports.iter().map(|one| match one.host == one.container {
-        true => 1,
-        false => usize::from(one.count),
-    });
-    match rules.sum() {
-        ..=MOST_RULES => Ok(()),
-        count => Err(ApiError::bad_request(
-            format!("{count} published ports are too many"),
-            format!("the limit is {MOST_RULES}; a range that keeps its numbers counts once"),
-        )),
     }
 }
 

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use control::{AttachmentRef, PodRef, Ranges};
+use control::{AttachmentRef, PodRef, PublishedPorts, Ranges};
 use policy::{Cluster, Labels, NamedPort, Pod};
 use wire::{PeerId, PeerName};
 
@@ -102,6 +102,8 @@ pub struct PodDescription {
     pub annotations: Labels,
     /// The ports that its containers name.
     pub ports: Vec<NamedPort>,
+    /// Its ports on the node. They are not saved.
+    pub host_ports: Vec<PublishedPorts>,
     /// Whether all its containers have ended for good.
     pub has_finished: bool,
 }
@@ -226,6 +228,12 @@ impl Snapshot {
     pub fn undescribed(&self) -> impl Iterator<Item = &PodRef> {
         let pods = self.pods.values().map(|pod| &pod.pod);
         pods.filter(|pod| !self.is_known(pod))
+    }
+
+    /// The ports on the node that a running pod asks for.
+    pub fn host_ports(&self, pod: &PodRef) -> &[PublishedPorts] {
+        let running = self.described(pod).filter(|pod| !pod.has_finished);
+        running.map_or(&[], |pod| &pod.host_ports)
     }
 
     /// The annotations of a pod on this node, once the API server has told them in this run.

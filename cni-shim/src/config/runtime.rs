@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use control::{ANNOTATIONS, AttachmentRef};
+use control::{ANNOTATIONS, AttachmentRef, PublishedPorts};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use wire::Mac;
 
 use super::document::{field, invalid};
-use crate::POD_ANNOTATIONS;
 use crate::env::{one_per_family, parse_address, parse_mac};
 use crate::error::{CniError, Code};
+use crate::{POD_ANNOTATIONS, published_port};
 
 /// The runtime's requests for the pod, in `runtimeConfig` and `args`.
 pub(super) struct Requested {
@@ -39,10 +39,33 @@ impl Requested {
         self.runtime.mac.as_deref().map(parse).transpose()
     }
 
+    pub(super) fn port_mappings(&self) -> Value {
+        self.runtime.portmappings.clone()
+    }
+
     pub(super) fn labels(self) -> BTreeMap<String, String> {
         let labels = self.args.cni.labels.into_iter();
         labels.map(|one| (one.key, one.value)).collect()
     }
+}
+
+/// Reads `runtimeConfig.portMappings`. kubelet also lists ports without a `hostPort`.
+pub(super) fn ports(mappings: &Value) -> Result<Vec<PublishedPorts>, CniError> {
+    let refuse = |why: String| {
+        CniError::new(
+            Code::InvalidConfig,
+            "invalid runtimeConfig.portMappings",
+            why,
+        )
+    };
+    let all = Option::<Vec<PortMapping>>::deserialize(mappings)
+        .map_err(|error| refuse(error.to_string()))?;
+    let published = all.into_iter().flatten().filter(|one| one.hostport != 0);
+    let read = |one: PortMapping| {
+        let [protocol, address] = [one.protocol, one.hostip].map(Option::unwrap_or_default);
+        published_port(&protocol, &address, one.hostport, one.containerport).map_err(refuse)
+    };
+    published.map(read).collect()
 }
 
 fn addresses(key: &str, ips: &[String]) -> Result<Vec<IpAddr>, CniError> {
@@ -89,6 +112,17 @@ pub(super) fn valid_attachments(
 struct RuntimeConfig {
     ips: Option<Vec<String>>,
     mac: Option<String>,
+    #[serde(default)]
+    portmappings: Value,
+}
+
+#[derive(Deserialize)]
+struct PortMapping {
+    #[serde(default)]
+    hostport: u16,
+    containerport: u16,
+    protocol: Option<String>,
+    hostip: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

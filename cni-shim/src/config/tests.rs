@@ -265,3 +265,42 @@ fn keys_in_any_case() {
     let both = with("MTU", json!(1300)).unwrap();
     assert_eq!(both.mtu, Some(1300));
 }
+
+#[test]
+fn port_mappings_are_read_as_each_runtime_writes_them() {
+    let ports = |list| {
+        with("runtimeConfig", json!({ "portMappings": list }))
+            .unwrap()
+            .ports()
+    };
+    let found = ports(json!([
+        {"HostPort": 80, "ContainerPort": 8080, "Protocol": "tcp", "HostIP": ""},
+        {"hostPort": 53, "containerPort": 53, "protocol": "UDP", "hostIP": "fd00::1"},
+        {"hostPort": 9, "containerPort": 9, "protocol": "sctp", "hostIP": null},
+        {"hostPort": 0, "containerPort": 443},
+    ]));
+    let found = found
+        .unwrap()
+        .into_iter()
+        .map(|one| (one.protocol, one.address, one.host, one.container));
+    let own = Some("fd00::1".parse().unwrap());
+    assert_eq!(
+        Vec::from_iter(found),
+        [(6, None, 80, 8080), (17, own, 53, 53), (132, None, 9, 9)]
+    );
+    assert_eq!(ports(Value::Null).unwrap(), []);
+    for (key, value) in [
+        ("hostPort", json!(65_536)),
+        ("containerPort", json!(0)),
+        ("protocol", json!("quic")),
+        ("hostIP", json!("localhost")),
+    ] {
+        let mut one = json!({"hostPort": 81, "containerPort": 81});
+        one[key] = value.clone();
+        let error = ports(json!([one])).unwrap_err().to_string();
+        assert!(
+            error.contains("portMappings") && error.contains(&value.to_string()),
+            "{error}"
+        );
+    }
+}

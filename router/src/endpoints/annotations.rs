@@ -18,7 +18,7 @@ use crate::kube::annotations::ADDRESSES;
 use crate::reconcile::{Findings, Reconciler, found};
 
 /// The interface of the pod network. Multus gives others to further attachments.
-const PRIMARY: &str = "eth0";
+pub(super) const PRIMARY: &str = "eth0";
 /// How long a pod waits for the API server to tell its annotations, or those of its Namespace.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A free address moves between nodes within this time.

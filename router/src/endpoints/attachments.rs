@@ -52,7 +52,7 @@ pub struct Entry {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     names: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<PublishedPorts>,
+    pub(super) ports: Vec<PublishedPorts>,
     /// The port of a container of Docker; empty while that starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub docker_port: Option<String>,
@@ -201,6 +201,17 @@ impl Attachments {
             entry.labels.clear();
             self.save();
         }
+    }
+
+    /// Replaces the published ports of an attachment. Returns its interface.
+    pub(super) fn set_ports(
+        &mut self,
+        attachment: &AttachmentRef,
+        ports: Vec<PublishedPorts>,
+    ) -> Option<PodInterface> {
+        self.entries.get_mut(attachment)?.ports = ports;
+        self.save();
+        self.get(attachment)?.interface(attachment)
     }
 
     /// Adds an attachment with its addresses.

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cni_shim::{BANDWIDTH, PORT_MAPPINGS, PORTMAP};
+
 use super::copy::Stamp;
 
 /// Plugins that are chained if installed, each with its capability.
-pub(super) const CHAINED: [(&str, &str); 2] =
-    [("portmap", "portMappings"), ("bandwidth", "bandwidth")];
+pub(super) const CHAINED: [(&str, &str); 2] = [(PORTMAP, PORT_MAPPINGS), (BANDWIDTH, BANDWIDTH)];
 /// Versions that the configuration can offer, oldest first. The first one is only for plugins that
 /// support no other.
 const OFFERED: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];

@@ -5,10 +5,12 @@
 //!
 //! weft's parts are `name`, the versions, the `socket` of `weft-cni`, and its capabilities and those
 //! of the [`CHAINED`] plugins. It also adds these plugins, and removes those that it has added.
+//! `weft-cni` publishes ports unless another plugin does.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use cni_shim::PORT_MAPPINGS;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -93,6 +95,12 @@ impl Conflist {
             }
             previous = name;
         }
+        let maps_ports = |plugin| {
+            let plugin = self.value(plugin);
+            plugin["type"] != PLUGIN && plugin["capabilities"][PORT_MAPPINGS] == true
+        };
+        let is_taken = self.plugins().into_iter().any(maps_ports);
+        self.set_capability(self.find(PLUGIN).unwrap_or(ours), PORT_MAPPINGS, !is_taken);
     }
 
     /// Offers these CNI versions, oldest first.
@@ -236,6 +244,7 @@ mod tests {
             prop_assert_eq!(ours.len(), 1);
             prop_assert_eq!(ours[0]["socket"].as_str().unwrap_or(control::DEFAULT_SOCKET), socket);
             prop_assert_eq!(ours[0]["mtu"] == 1400, entries.contains(&OURS[0]));
+            prop_assert_eq!(&ours[0]["capabilities"][PORT_MAPPINGS], !installed.contains(&"portmap"));
             for (name, capability) in CHAINED {
                 let has_settings = name == "bandwidth" && entries.contains(&OURS[2]);
                 let is_installed = installed.contains(&name);

@@ -286,6 +286,19 @@ fn name(pod: &Pod) -> (String, String) {
     (text(&metadata.namespace), text(&metadata.name))
 }
 
+/// kubelet publishes no ports of sidecars. A pod with an invalid port fails in `ADD`.
+fn host_ports(pod: &Pod) -> Vec<control::PublishedPorts> {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    let published = ports.filter_map(|port| {
+        let [protocol, address] =
+            [&port.protocol, &port.host_ip].map(|text| text.as_deref().unwrap_or_default());
+        let [host, container] = [port.host_port?, port.container_port].map(u16::try_from);
+        cni_shim::published_port(protocol, address, host.ok()?, container.ok()?).ok()
+    });
+    published.collect()
+}
+
 fn description(pod: &Pod) -> PodDescription {
     let containers = pod.spec.iter().flat_map(|spec| {
         // Sidecars are init containers that go on.
@@ -319,6 +332,7 @@ fn description(pod: &Pod) -> PodDescription {
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect(),
         ports: ports.collect(),
+        host_ports: host_ports(pod),
         has_finished: matches!(phase, Some("Succeeded" | "Failed")),
     }
 }

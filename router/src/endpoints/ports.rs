@@ -1,0 +1,186 @@
+//! Decides which pod has a published port.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use anyhow::Context as _;
+use cni_shim::{CONFLIST, PORT_MAPPINGS};
+use control::{ApiError, AttachmentRef, PublishedPorts};
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+use wire::Trouble;
+
+use super::Endpoints;
+use super::annotations::PRIMARY;
+use crate::reconcile::{Findings, Reconciler, found};
+
+/// Each port that gets another number needs a rule of its own.
+pub(super) fn check(ports: &[PublishedPorts]) -> Result<(), ApiError> {
+    const MOST_RULES: usize = 1000;
+    let rules = ports.iter().map(|one| match one.host == one.container {
+        true => 1,
+        false => usize::from(one.count),
+    });
+    match rules.sum() {
+        ..=MOST_RULES => Ok(()),
+        count => Err(ApiError::bad_request(
+            format!("{count} published ports are too many"),
+            format!("the limit is {MOST_RULES}; a range that keeps its numbers counts once"),
+        )),
+    }
+}
+
+/// Whether a packet can match `one`, and also one of the `others`.
+fn collides(one: &PublishedPorts, others: &[PublishedPorts]) -> bool {
+    let end = |ports: &PublishedPorts| u32::from(ports.host) + u32::from(ports.count);
+    others.iter().any(|other| {
+        let shares_address = one.address.zip(other.address).is_none_or(|(a, b)| {
+            a == b || a.is_ipv4() == b.is_ipv4() && (a.is_unspecified() || b.is_unspecified())
+        });
+        let shares_port = u32::from(one.host.max(other.host)) < end(one).min(end(other));
+        one.protocol == other.protocol && shares_address && shares_port
+    })
+}
+
+impl Endpoints {
+    /// Takes the ports of a new pod from other pods. Runtimes give a port to one pod at a time, but
+    /// the `DEL` of the last one may be late or lost.
+    pub(super) async fn take_ports(&self, new: &AttachmentRef, ports: &[PublishedPorts]) {
+        if ports.is_empty() {
+            return;
+        }
+        let _in_order = self.rules_change.lock().await;
+        let mut former = Vec::new();
+        for (of, entry) in self.attachments.lock().iter() {
+            let mut kept = entry.ports.clone();
+            kept.retain(|one| !collides(one, ports));
+            if of.container_id != new.container_id && kept != entry.ports {
+                former.push((of.clone(), kept));
+            }
+        }
+        for (of, kept) in former {
+            tracing::info!(from = %of, to = %new, "published ports moved to a newer pod");
+            self.set_ports(of, kept).await;
+        }
+    }
+
+    /// The caller holds `rules_change`.
+    async fn set_ports(&self, of: AttachmentRef, ports: Vec<PublishedPorts>) {
+        let interface = self.attachments.lock().set_ports(&of, ports);
+        if let Some(interface) = interface {
+            self.rules.add(of, interface).await;
+        }
+    }
+}
+
+/// Publishes each `hostPort` that no `ADD` has brought: the pod has started with weft 0.3 or with
+/// `portmap`, or its record was lost.
+#[derive(Debug)]
+pub(super) struct MissedPorts(pub(super) Arc<Endpoints>);
+
+impl MissedPorts {
+    /// The pods that ask for ports and have none, each with its name and these ports.
+    fn pods(&self) -> Vec<(AttachmentRef, String, Vec<PublishedPorts>)> {
+        let (known, attachments) = (self.0.inventory.snapshot(), self.0.attachments.lock());
+        let bare = attachments
+            .iter()
+            .filter(|(of, entry)| of.ifname == PRIMARY && entry.ports.is_empty());
+        let missed = bare.filter_map(|(of, entry)| {
+            let pod = entry.pod.as_ref()?;
+            let wanted = known.host_ports(pod);
+            (!wanted.is_empty()).then(|| (of.clone(), pod.to_string(), wanted.to_vec()))
+        });
+        missed.collect()
+    }
+
+    fn are_free(&self, ports: &[PublishedPorts]) -> bool {
+        let attachments = self.0.attachments.lock();
+        let mut taken = attachments.iter().flat_map(|(_, entry)| &entry.ports);
+        !taken.any(|one| collides(one, ports))
+    }
+}
+
+impl Reconciler for MissedPorts {
+    const NAME: &str = "the check of pods' host ports";
+    const ON_HANG: Option<Trouble> = Some(Trouble::CniInstall);
+
+    async fn run(&mut self) -> Findings {
+        let pods = self.pods();
+        let dirs = self.0.settings.cni_dirs.as_ref();
+        let Some(file) = dirs
+            .filter(|_| !pods.is_empty())
+            .map(|dirs| dirs.conf.join(CONFLIST))
+        else {
+            return Ok(Vec::new());
+        };
+        if !spawn_blocking(move || weft_publishes(&file)).await?? {
+            return Ok(Vec::new());
+        }
+        let mut refused = None;
+        for (of, pod, ports) in pods {
+            let _one_at_a_time = self.0.shard(&of).await;
+            let _in_order = self.0.rules_change.lock().await;
+            if let Err(error) = check(&ports) {
+                refused = Some(format!("cannot publish the ports of {pod}: {error}"));
+            } else if self.are_free(&ports) {
+                tracing::info!(pod, "publishing the host ports of a running pod");
+                self.0.set_ports(of, ports).await;
+            }
+        }
+        Ok(found([(Trouble::HostPorts, refused)]))
+    }
+}
+
+/// Whether the network configuration leaves the ports to weft. An operator may have restricted those
+/// of `portmap`.
+fn weft_publishes(file: &Path) -> anyhow::Result<bool> {
+    let text = match fs::read(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        read => read.with_context(|| format!("cannot read {}", file.display()))?,
+    };
+    // The installer reports and replaces an invalid file.
+    let list: Value = serde_json::from_slice(&text).unwrap_or_default();
+    let mut plugins = list["plugins"].as_array().into_iter().flatten();
+    Ok(plugins.any(|one| one["type"] == "weft-cni" && one["capabilities"][PORT_MAPPINGS] == true))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::*;
+
+    /// Ports, and the packets that they match on a machine with three addresses.
+    fn ports() -> impl Strategy<Value = (PublishedPorts, Vec<String>)> {
+        let addresses = vec![
+            ("", "abc"),
+            ("0.0.0.0", "ab"),
+            ("192.0.2.1", "a"),
+            ("192.0.2.2", "b"),
+            ("::", "c"),
+            ("fd00::1", "c"),
+        ];
+        let parts = (
+            select(vec!["tcp", "udp"]),
+            select(addresses),
+            65_530..=65_533_u16,
+            1..=3_u16,
+        );
+        parts.prop_map(|(protocol, (address, matched), host, count)| {
+            let first = cni_shim::published_port(protocol, address, host, 1).unwrap();
+            let packets = matched
+                .chars()
+                .flat_map(|to| (0..count).map(move |n| format!("{protocol} {to} {}", host + n)));
+            (PublishedPorts { count, ..first }, packets.collect())
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn ports_collide_if_they_share_a_packet((a, of_a) in ports(), (b, of_b) in ports()) {
+            prop_assert_eq!(collides(&a, &[b]), of_a.iter().any(|packet| of_b.contains(packet)));
+        }
+    }
+}
