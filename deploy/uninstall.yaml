@@ -42,8 +42,8 @@ spec:
           securityContext:
             capabilities:
               drop: [ALL]
-              # To remove the bridge and its nftables rules.
-              add: [NET_ADMIN]
+              # To remove the bridge, its nftables rules, and files in directories of another owner.
+              add: [NET_ADMIN, DAC_OVERRIDE]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
           # Ready when everything is removed, because then nothing reads the files any more.

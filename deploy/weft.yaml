@@ -190,6 +190,8 @@ spec:
           securityContext:
             capabilities:
               drop: [ALL]
+              # The CNI directories may have another owner, as with Kubespray.
+              add: [DAC_OVERRIDE]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
           volumeMounts:
@@ -232,10 +234,10 @@ spec:
                 name: weft-settings
           securityContext:
             # NET_ADMIN: interfaces, addresses, routes and nftables of the node. SYS_NICE: the
-            # priority of the data path's threads (WEFT_WORKER_NICE).
+            # priority of the data path's threads (WEFT_WORKER_NICE). DAC_OVERRIDE: as above.
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN, SYS_NICE]
+              add: [NET_ADMIN, SYS_NICE, DAC_OVERRIDE]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
           # Restarted if its loops hang. Not ready while pods cannot be attached, or while no link

@@ -146,6 +146,8 @@ spec:
           securityContext:
             capabilities:
               drop: [ALL]
+              # The CNI directories may have another owner, as with Kubespray.
+              add: [DAC_OVERRIDE]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
           volumeMounts:

@@ -216,13 +216,45 @@ fn pod_has_least_privilege_and_highest_priority() {
         assert_eq!(security.read_only_root_filesystem, Some(true));
         let capabilities = security.capabilities.unwrap();
         assert_eq!(capabilities.drop, Some(vec!["ALL".to_owned()]));
-        let add = ["NET_ADMIN", "SYS_NICE"].map(str::to_owned);
+        let add = ["NET_ADMIN", "SYS_NICE", "DAC_OVERRIDE"].map(str::to_owned);
         assert_eq!(capabilities.add, Some(add.to_vec()));
         let resources = container.resources.clone().unwrap();
         assert!(resources.requests.is_some() && resources.limits.is_none());
         let mounts = container.volume_mounts.clone().unwrap();
         let programs = mounts.iter().find(|mount| mount.name == "cni-bin");
         assert_eq!(programs.unwrap().read_only, Some(true));
+    }
+}
+
+/// Kubespray gives the directories to the user `kube`.
+#[test]
+fn exactly_the_containers_that_write_cni_directories_ignore_their_owner() {
+    let all = ["weft.yaml", "second-network.yaml", "uninstall.yaml"]
+        .map(objects)
+        .concat();
+    for pod in all
+        .iter()
+        .filter(|object| object["kind"] == "DaemonSet")
+        .map(pod)
+    {
+        for container in pod
+            .init_containers
+            .into_iter()
+            .flatten()
+            .chain(pod.containers)
+        {
+            let mut mounts = container.volume_mounts.iter().flatten();
+            let writes =
+                mounts.any(|one| one.name.starts_with("cni-") && one.read_only != Some(true));
+            let added = container
+                .security_context
+                .unwrap()
+                .capabilities
+                .unwrap()
+                .add;
+            let overrides = added.iter().flatten().any(|name| name == "DAC_OVERRIDE");
+            assert_eq!(overrides, writes, "{}", container.name);
+        }
     }
 }
 

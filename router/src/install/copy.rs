@@ -105,6 +105,8 @@ fn write_draft(
         .write(true)
         .create(true)
         .truncate(true)
+        // The directory's owner must not redirect root's write.
+        .custom_flags(nix::libc::O_NOFOLLOW)
         .mode(mode)
         .open(&draft)
         .and_then(|mut out| {
@@ -135,6 +137,16 @@ mod tests {
             assert_eq!(fs::read_to_string(&file).unwrap(), theirs);
             assert!(!draft(&file).exists());
         }
+    }
+
+    #[test]
+    fn link_in_place_of_the_draft_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, other) = (dir.path().join("file"), dir.path().join("other"));
+        std::os::unix::fs::symlink(&other, draft(&file)).unwrap();
+        assert!(replace(&file, 0o600, |_| Ok(())).is_err());
+        replace(&file, 0o600, |_| Ok(())).unwrap();
+        assert!(file.is_file() && !other.exists());
     }
 
     #[test]
