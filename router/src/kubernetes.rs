@@ -260,22 +260,15 @@ struct NodeActions<'a> {
 }
 
 impl NodeActions<'_> {
-    /// Waits for the API server. Returns whether the provisional range is the cluster's.
+    /// Waits for the API server and kube-proxy. Returns whether the provisional range is the cluster's.
     async fn confirm_range(&self, cluster: &Cluster) -> bool {
         let mut chosen = Settings::clone(&self.handles.settings);
         let last = settings::last_ranges(&chosen);
-        loop {
-            match range_choice::of_cluster(&chosen, cluster, last).await {
-                Ok(ranges) => {
-                    chosen.set_ranges(ranges);
-                    let own = self.handles.settings.ranges;
-                    return own == chosen.ranges
-                        || (chosen.lacks_ipv6 && own.ring() == chosen.ranges.ring());
-                }
-                Err(error) => self.report(Report::Trouble(error.to_string())),
-            }
-            sleep(2 * INTERVAL).await;
-        }
+        let attempt = || range_choice::of_cluster(&self.handles.settings, cluster, last);
+        let report = |why| self.report(Report::Trouble(why));
+        chosen.set_ranges(range_choice::settle(attempt, report).await);
+        let own = self.handles.settings.ranges;
+        own == chosen.ranges || (chosen.lacks_ipv6 && own.ring() == chosen.ranges.ring())
     }
 
     fn target(&self, address: IpAddr) -> Option<Target> {

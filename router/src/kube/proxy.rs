@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use kube::api::ListParams;
+use kube::{Api, ResourceExt as _};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -35,6 +36,41 @@ pub(crate) enum LocalMode {
     ClusterCidr,
     NodeCidr,
     Interface,
+}
+
+/// Why a kube-proxy that does not answer is expected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Expected {
+    /// Its pod runs, or the Node has a `podCIDR`. It may never answer.
+    Perhaps,
+    /// Its pod on this node has yet to start.
+    Starting,
+}
+
+impl Expected {
+    /// `None` unless this is a live pod of kube-proxy.
+    fn of(pod: &Pod) -> Option<Self> {
+        let names_it = |key| {
+            pod.labels()
+                .get(key)
+                .is_some_and(|name| name == "kube-proxy")
+        };
+        if pod.namespace()? != "kube-system" || !["k8s-app", "component"].into_iter().any(names_it)
+        {
+            return None;
+        }
+        let status = pod.status.clone().unwrap_or_default();
+        let mut states = status
+            .container_statuses
+            .iter()
+            .flatten()
+            .filter_map(|one| one.state.as_ref());
+        match status.phase.as_deref() {
+            Some("Succeeded" | "Failed") => None,
+            Some("Running") if states.all(|state| state.running.is_some()) => Some(Self::Perhaps),
+            _ => Some(Self::Starting),
+        }
+    }
 }
 
 impl Proxy {
@@ -86,6 +122,19 @@ impl Cluster {
         Ok(config.as_ref().map(Proxy::read))
     }
 
+    /// Whether a kube-proxy may still come to this node.
+    pub(crate) async fn expected_proxy(&self, node: &str) -> Result<Option<Expected>, ApiFailure> {
+        let api: Api<Pod> = Api::all(self.client());
+        // The server's cache has an index by node.
+        let own = ListParams::default()
+            .fields(&format!("spec.nodeName={node}"))
+            .match_any();
+        let pods = call(format!("list the pods of node {node}"), api.list(&own)).await?;
+        let cidr = self.node(node).await?.and_then(|node| node.spec?.pod_cidr);
+        let of_pods = pods.iter().filter_map(Expected::of).max();
+        Ok(of_pods.or(cidr.map(|_| Expected::Perhaps)))
+    }
+
     /// kubeadm's `podSubnet`.
     pub(crate) async fn pod_subnets(&self) -> Result<Vec<IpNet>, ApiFailure> {
         let config = self
@@ -126,6 +175,46 @@ fn cidrs(value: &Value) -> Vec<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_pod_that_has_yet_to_start_is_certain() {
+        for (namespace, label, phase, state, expected) in [
+            (
+                "kube-system",
+                "k8s-app",
+                "Pending",
+                "waiting",
+                Some(Expected::Starting),
+            ),
+            (
+                "kube-system",
+                "component",
+                "Running",
+                "waiting",
+                Some(Expected::Starting),
+            ),
+            (
+                "kube-system",
+                "k8s-app",
+                "Running",
+                "running",
+                Some(Expected::Perhaps),
+            ),
+            ("kube-system", "k8s-app", "Failed", "terminated", None),
+            ("kube-system", "monitors", "Pending", "waiting", None),
+            ("shop", "k8s-app", "Pending", "waiting", None),
+        ] {
+            let pod = serde_json::from_value(serde_json::json!({
+                "metadata": {"namespace": namespace, "labels": {label: "kube-proxy"}},
+                "status": {"phase": phase, "containerStatuses": [{"state": {state: {}}}]},
+            }));
+            assert_eq!(
+                Expected::of(&pod.unwrap()),
+                expected,
+                "{label} {phase} {state}"
+            );
+        }
+    }
 
     #[test]
     fn each_form_of_the_configuration_is_read() {

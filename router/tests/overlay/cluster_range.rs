@@ -71,6 +71,40 @@ fn new_cluster_takes_its_pod_cidr_and_keeps_it() {
     assert_eq!(networks(&first), NETWORKS);
 }
 
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn new_cluster_waits_for_kube_proxy() {
+    let kube = Kubernetes::start();
+    let metadata =
+        json!({"name": "p", "namespace": "kube-system", "labels": {"k8s-app": "kube-proxy"}});
+    kube.server.set(
+        "pods",
+        json!({"metadata": metadata, "spec": {"nodeName": "n1"}}),
+    );
+    let mut node = kube.start_on("n1", kube.machine("n1", 111), "");
+    eventually("it waits", || node.log().contains("waiting for kube-proxy"));
+    assert!(!node.until(|_| true).not_ready.is_empty());
+    set_proxy(&kube, "10.244.0.0/16");
+    eventually("it starts again", || {
+        node.process.child.try_wait().unwrap().is_some()
+    });
+    node.restart(&kube.kubeconfig);
+    assert_eq!(networks(&node), "10.244.0.0/16");
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn cluster_with_pod_cidrs_starts_without_kube_proxy() {
+    let kube = Kubernetes::start();
+    let machine = kube.machine("n1", 111);
+    let mut object = kube.server.node("n1");
+    object["spec"] = json!({"podCIDR": "10.244.0.0/24"});
+    kube.server.set("nodes", object);
+    let node = kube.start_on("n1", machine, "");
+    assert_eq!(networks(&node), "10.32.0.0/12");
+    node.until(has_mismatch);
+}
+
 /// The manifest of weft 0.2 has named the range.
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
