@@ -30,7 +30,7 @@ use crate::driver::targets::Targets;
 use crate::driver::{NodeHandle, refusal};
 use crate::inventory::{Inventory, Nodes};
 use crate::kube::{ApiFailure, Cluster, Hints, Notice, api};
-use crate::kubernetes::cluster::{GRACE, wrong_network};
+use crate::kubernetes::cluster::{GRACE, Selection, wrong_network};
 use crate::kubernetes::events::Events;
 use crate::policies::Policies;
 use crate::policies::enforcement::Enforcement;
@@ -90,7 +90,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
         ranges: (!settings.lacks_ipv6).then(|| settings.ranges.to_string()),
         starts_range: settings.cluster_starts,
         sets_condition: settings.is_pod_network(),
-        within: settings.node_address.as_ref().and_then(network),
+        within: settings.node_address.as_ref().and_then(selection),
         discovery: settings.discovery,
         watch_secs: WATCH_SECS,
         pauses: PAUSES,
@@ -100,7 +100,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
     };
     let fabric = NodeActions {
         handles: &handles,
-        within: options.within,
+        within: options.within.clone(),
         trouble: Shared::default(),
         node_labels: NodeLabels::default(),
     };
@@ -148,13 +148,13 @@ pub(crate) async fn first_peers(settings: &Settings, api: &Cluster) -> Option<Ve
     let nodes = timeout(STARTUP_TIMEOUT, read).await.ok()?.ok()?;
     let (me, within) = (
         settings.name.as_str(),
-        settings.node_address.as_ref().and_then(network),
+        settings.node_address.as_ref().and_then(selection),
     );
     let own = nodes
         .get(me)
-        .and_then(|node| cluster::address_of(node, within, None));
+        .and_then(|node| cluster::address_of(node, within.as_ref(), None));
     Some(
-        cluster::peers(me, &nodes, within)
+        cluster::peers(me, &nodes, within.as_ref())
             .into_values()
             .chain(own)
             .collect(),
@@ -220,10 +220,10 @@ pub fn report_failed_start(node: &str, why: &str) {
     }
 }
 
-/// The network in which nodes' addresses must lie.
-fn network(choice: &NodeAddressChoice) -> Option<IpNet> {
+/// Resolves `--node-address` on this machine.
+fn selection(choice: &NodeAddressChoice) -> Option<Selection> {
     let name = match choice {
-        NodeAddressChoice::Within(net) => return Some(*net),
+        NodeAddressChoice::Within(net) => return Some(Selection::Network(*net)),
         NodeAddressChoice::Interface(name) => name,
     };
     let found = Netlink::open().and_then(|mut netlink| {
@@ -234,9 +234,9 @@ fn network(choice: &NodeAddressChoice) -> Option<IpNet> {
         IpNet::V4(v4) => v4.addr().is_link_local(),
         IpNet::V6(v6) => v6.addr().is_unicast_link_local(),
     };
-    match found.map(|all| all.into_iter().find(|net| !link_local(net))) {
-        Ok(Some(net)) => Some(net.trunc()),
-        Ok(None) => {
+    match found.map(|all| Vec::from_iter(all.into_iter().filter(|net| !link_local(net)))) {
+        Ok(nets) if !nets.is_empty() => Some(Selection::Interface(nets)),
+        Ok(_) => {
             tracing::warn!(
                 interface = name,
                 "--node-address names an interface without an address"
@@ -253,8 +253,7 @@ fn network(choice: &NodeAddressChoice) -> Option<IpNet> {
 struct NodeActions<'a> {
     handles: &'a Handles,
     node_labels: NodeLabels,
-    /// The network in which nodes' addresses must lie.
-    within: Option<IpNet>,
+    within: Option<Selection>,
     /// Since when the API server is unavailable, and the reason once the condition is raised.
     trouble: Shared<Option<(Instant, Option<String>)>>,
 }
@@ -388,7 +387,11 @@ impl RouterActions for NodeActions<'_> {
         self.node_labels.set_complete(is_complete);
         let handles = self.handles;
         let me = handles.settings.name.as_str();
-        match self.within.and_then(|net| wrong_network(me, nodes, net)) {
+        match self
+            .within
+            .as_ref()
+            .and_then(|net| wrong_network(me, nodes, net))
+        {
             Some(message) => handles.conditions.raise(Trouble::NodeAddress, message),
             None => handles.conditions.clear(Trouble::NodeAddress),
         }

@@ -11,39 +11,86 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::PeerName;
 
-use crate::inventory::{NodeFacts, Nodes};
+use crate::inventory::{NodeAddress, NodeFacts, Nodes};
+use crate::rules::octets;
 
 /// How long a node must be absent before its addresses are taken over. Deleting and recreating a
 /// Node takes less time. The addresses have to be available again within a minute.
 pub const GRACE: Duration = Duration::from_secs(20);
 
-/// Selects the address to connect to.
+/// The addresses that `--node-address` selects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Selection {
+    /// Those in this network.
+    Network(IpNet),
+    /// Those that correspond to these addresses of an interface.
+    Interface(Vec<IpNet>),
+}
+
+/// Selects the address to connect to. `me` is this node.
 ///
-/// With `within`, the first address in that network. Otherwise the first internal address of the
-/// same family as `like`, which is this node's own first address; then any internal one; then any.
-pub fn address_of(node: &NodeFacts, within: Option<IpNet>, like: Option<IpAddr>) -> Option<IpAddr> {
+/// Without a selection, that is the first internal address of the same family as this node's first;
+/// then any internal one; then any.
+pub fn address_of(
+    node: &NodeFacts,
+    within: Option<&Selection>,
+    me: Option<&NodeFacts>,
+) -> Option<IpAddr> {
     let all = || node.addresses.iter();
-    if let Some(within) = within {
-        let found = all().find(|has| within.contains(&has.address));
-        return found.map(|has| has.address);
-    }
-    let internal = || all().filter(|has| has.internal).map(|has| has.address);
-    let alike = |address: &IpAddr| like.is_none_or(|like| like.is_ipv4() == address.is_ipv4());
-    internal()
-        .find(alike)
-        .or_else(|| internal().next())
-        .or_else(|| all().next().map(|has| has.address))
+    let found = match within {
+        Some(Selection::Network(net)) => all().find(|has| net.contains(&has.address)),
+        Some(Selection::Interface(nets)) => {
+            on_link(node, nets).or_else(|| counterpart(node, me?, on_link(me?, nets)?))
+        }
+        None => {
+            let own = me.and_then(|me| address_of(me, None, None));
+            let internal = || all().filter(|has| has.internal);
+            internal()
+                .find(|has| own.is_none_or(|own| own.is_ipv4() == has.address.is_ipv4()))
+                .or_else(|| internal().next())
+                .or_else(|| all().next())
+        }
+    };
+    found.map(|has| has.address)
+}
+
+fn on_link<'a>(node: &'a NodeFacts, nets: &[IpNet]) -> Option<&'a NodeAddress> {
+    let within = |net: &IpNet| node.addresses.iter().find(|has| net.contains(&has.address));
+    nets.iter().find_map(within)
+}
+
+/// The address of a Node in another subnet that is most like `own`. Nodes do not name their
+/// interfaces, so the type counts, then the leading bytes, then the position in the list. An
+/// ExternalIP never stands in for an InternalIP, because traffic would leave the private network.
+fn counterpart<'a>(
+    node: &'a NodeFacts,
+    me: &NodeFacts,
+    own: &NodeAddress,
+) -> Option<&'a NodeAddress> {
+    let fits = |has: &&NodeAddress| {
+        has.address.is_ipv4() == own.address.is_ipv4() && (has.internal || !own.internal)
+    };
+    let position = me.addresses.iter().filter(fits).position(|has| has == own);
+    let candidates = node.addresses.iter().filter(fits).enumerate();
+    let best = candidates.min_by_key(|(at, has)| {
+        let bytes = octets(has.address).into_iter().zip(octets(own.address));
+        let differing = bytes.skip_while(|(a, b)| a == b).count();
+        (
+            has.internal != own.internal,
+            differing,
+            Some(*at) != position,
+        )
+    });
+    best.map(|(_, has)| has)
 }
 
 /// The address of each other node. Nodes without a usable address are omitted.
-pub fn peers(me: &str, nodes: &Nodes, within: Option<IpNet>) -> BTreeMap<String, IpAddr> {
-    let like = nodes
-        .get(me)
-        .and_then(|node| address_of(node, within, None));
+pub fn peers(me: &str, nodes: &Nodes, within: Option<&Selection>) -> BTreeMap<String, IpAddr> {
+    let own = nodes.get(me).map(|own| &**own);
     nodes
         .iter()
         .filter(|(name, _)| *name != me)
-        .filter_map(|(name, node)| Some((name.clone(), address_of(node, within, like)?)))
+        .filter_map(|(name, node)| Some((name.clone(), address_of(node, within, own)?)))
         .collect()
 }
 
@@ -69,20 +116,24 @@ pub fn targets(
 
 /// Explains that `--node-address` selects a network in which this node has no address, or none of
 /// the other nodes has one.
-pub fn wrong_network(me: &str, nodes: &Nodes, within: IpNet) -> Option<String> {
-    let is_outside = |node: &NodeFacts| address_of(node, Some(within), None).is_none();
-    let mut others = nodes.iter().filter(|(name, _)| *name != me).peekable();
+pub fn wrong_network(me: &str, nodes: &Nodes, within: &Selection) -> Option<String> {
     let own = nodes.get(me)?;
+    let is_outside = |node: &NodeFacts| address_of(node, Some(within), Some(own)).is_none();
+    let mut others = nodes.iter().filter(|(name, _)| *name != me).peekable();
     let (whose, node) = match others.peek().copied() {
         _ if is_outside(own) => ("this node", own),
         Some((name, node)) if others.all(|(_, node)| is_outside(node)) => (name.as_str(), node),
         _ => return None,
     };
+    let within = match within {
+        Selection::Network(net) => *net,
+        Selection::Interface(nets) => nets.first()?.trunc(),
+    };
     let found = node.addresses.iter().map(|has| has.address.to_string());
     let found: Vec<_> = found.collect();
     Some(format!(
         "WEFT_NODE_ADDRESS selects the network {within}, and {whose} has no address there, only \
-        {}. Set it to the network of the nodes, or remove it",
+        {}. Set it to the network of the nodes, or remove it, or change kubelet's --node-ip",
         found.join(", ")
     ))
 }
@@ -331,7 +382,6 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::inventory::NodeAddress;
 
     fn node(uid: &str, addresses: &[(bool, &str)]) -> Arc<NodeFacts> {
         Arc::new(NodeFacts {
@@ -365,15 +415,16 @@ mod tests {
             ],
         );
         assert_eq!(
-            address_of(&both, None, Some(ip("10.0.0.1"))),
+            address_of(&both, None, Some(&node("0", &[(true, "10.0.0.1")]))),
             Some(ip("192.0.2.1"))
         );
         assert_eq!(
-            address_of(&both, None, Some(ip("fd00::9"))),
+            address_of(&both, None, Some(&node("0", &[(true, "fd00::9")]))),
             Some(ip("fd00::1"))
         );
         assert_eq!(address_of(&both, None, None), Some(ip("fd00::1")));
-        let within = |net: &str| address_of(&both, Some(net.parse().unwrap()), None);
+        let within =
+            |net: &str| address_of(&both, Some(&Selection::Network(net.parse().unwrap())), None);
         assert_eq!(within("198.51.100.0/24"), Some(ip("198.51.100.1")));
         assert_eq!(
             within("203.0.113.0/24"),
@@ -382,7 +433,7 @@ mod tests {
         );
         let external = node("2", &[(false, "198.51.100.1")]);
         assert_eq!(
-            address_of(&external, None, Some(ip("10.0.0.1"))),
+            address_of(&external, None, Some(&node("0", &[(true, "10.0.0.1")]))),
             Some(ip("198.51.100.1"))
         );
         assert_eq!(address_of(&node("3", &[]), None, None), None);
@@ -413,7 +464,8 @@ mod tests {
             ),
             ("b".into(), node("2", &[(true, "192.0.2.2")])),
         ]);
-        let wrong = |net: &str| wrong_network("a", &nodes, net.parse().unwrap());
+        let wrong =
+            |net: &str| wrong_network("a", &nodes, &Selection::Network(net.parse().unwrap()));
         assert_eq!(wrong("192.0.2.0/24"), None);
         let own = wrong("203.0.113.0/24").unwrap();
         assert!(own.contains("this node has no address there, only 192.0.2.1, 10.0.0.1"));
@@ -422,9 +474,50 @@ mod tests {
         // One node that is on its way into the network is no mistake, nor is a node alone.
         let alone = Nodes::from([("a".into(), nodes["a"].clone())]);
         assert_eq!(
-            wrong_network("a", &alone, "10.0.0.0/8".parse().unwrap()),
+            wrong_network(
+                "a",
+                &alone,
+                &Selection::Network("10.0.0.0/8".parse().unwrap())
+            ),
             None
         );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn interface_selects_the_same_card_in_every_zone(
+            plans in proptest::sample::subsequence(vec![
+                (true, "10.Z.0.H"), (false, "20Z.0.113.H"), (true, "10.Z.1.H"),
+                (true, "100.10Z.H.7"), (true, "fd00:Z::H"),
+            ], 1..=5),
+            card: proptest::sample::Index,
+            zones in proptest::collection::vec(0..3_u8, 2..6),
+            host_bits in proptest::sample::select(vec![0, 8]),
+        ) {
+            let mut nodes = Nodes::new();
+            for (host, zone) in zones.iter().enumerate() {
+                let address = |(internal, plan): &(bool, &str)| NodeAddress {
+                    internal: *internal,
+                    address: ip(&plan.replace('Z', &zone.to_string()).replace('H', &host.to_string())),
+                };
+                let addresses = plans.iter().map(address).collect();
+                let facts = NodeFacts { addresses, ..Arc::unwrap_or_clone(node("", &[])) };
+                nodes.extend([(host.to_string(), Arc::new(facts))]);
+            }
+            let on_card = |name: &str| card.get(&nodes[name].addresses).address;
+            let own = IpNet::from(on_card("0"));
+            let own = IpNet::new_assert(own.addr(), own.prefix_len() - host_bits);
+            // A virtual address may come first.
+            let selection = Selection::Interface(vec![ip("192.0.2.9").into(), own]);
+            let found = peers("0", &nodes, Some(&selection));
+            assert_eq!(found.len(), zones.len() - 1);
+            assert!(found.iter().all(|(name, address)| *address == on_card(name)), "{found:?}");
+            assert_eq!(wrong_network("0", &nodes, &selection), None);
+
+            let unlisted = Selection::Interface(vec![ip("192.0.2.9").into()]);
+            assert!(peers("0", &nodes, Some(&unlisted)).is_empty());
+            assert!(wrong_network("0", &nodes, &unlisted).is_some());
+        }
     }
 
     #[test]

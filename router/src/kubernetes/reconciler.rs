@@ -15,7 +15,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use wire::PeerName;
 
 use super::admission::{AdmissionState, NO, admitted_key};
-use super::cluster::{Departures, MOST_TARGETS, deleted_key, is_gone, node_key, peers, targets};
+use super::cluster::{
+    Departures, MOST_TARGETS, Selection, deleted_key, is_gone, node_key, peers, targets,
+};
 use super::node_list::{NodeList, is_among_first};
 use super::range::RangeState;
 use super::range::RangeView;
@@ -130,8 +132,8 @@ pub struct ReconcilerOptions {
     pub sets_condition: bool,
     /// Whether the mesh dials the nodes that it learns from others.
     pub discovery: bool,
-    /// The network that other nodes' addresses must belong to.
-    pub within: Option<IpNet>,
+    /// Which of the other nodes' addresses are dialled.
+    pub within: Option<Selection>,
     /// Duration of one watch, in seconds. A server that answers nothing but keep-alive probes is
     /// noticed 5 s after that.
     pub watch_secs: u32,
@@ -363,7 +365,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if reaches_first {
             self.reached_first = Instant::now();
         }
-        let mut wanted = peers(me, nodes, self.options.within);
+        let mut wanted = peers(me, nodes, self.options.within.as_ref());
         if reaches_first && !self.list.is_complete {
             // The page may be outdated, and its routers dial whoever is missing.
             wanted.clear();
