@@ -26,6 +26,7 @@ mod events;
 mod hints;
 mod own_pods;
 pub(crate) mod proxy;
+mod retry;
 mod secret;
 mod services;
 pub(crate) mod slim_node;

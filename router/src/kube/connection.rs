@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tower::{BoxError, ServiceBuilder};
 
 use super::REQUEST;
+use super::retry::Pauses;
 
 /// Time limit for connecting. A lost SYN is repeated after 1 and 3 s.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -36,12 +37,18 @@ pub(super) fn client(config: &Config) -> kube::Result<Client> {
     let http: legacy::Client<_, Body> = legacy::Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(0)
         .build(connector);
+    let pauses = Pauses::default();
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(config.auth_layer()?)
         .layer(config.extra_headers_layer()?)
         .map_future(begin)
-        .service(http);
+        .service_fn(move |request| {
+            let http = http.clone();
+            pauses
+                .clone()
+                .send(request, move |request| http.request(request))
+        });
     Ok(Client::new(service, config.default_namespace.clone()))
 }
 
