@@ -1,5 +1,7 @@
 //! Plugins by others that are chained after `weft-cni`, which must provide what they need.
 
+mod host_ports;
+
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
