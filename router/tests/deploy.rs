@@ -226,6 +226,27 @@ fn pod_has_least_privilege_and_highest_priority() {
     }
 }
 
+#[test]
+fn manifest_for_krew_matches_its_archive() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut pack = Command::new(deploy().join("krew"));
+    pack.arg(dir.path()).arg("https://example.org/team/weft");
+    assert!(pack.status().unwrap().success());
+    let manifest: Value = serde_saphyr::from_str(&content(dir.path().join("krew.yaml"))).unwrap();
+    let [uri, sum, bin] =
+        ["uri", "sha256", "bin"].map(|key| manifest["spec"]["platforms"][0][key].as_str().unwrap());
+    let release = format!("https://example.org/team/weft/releases/download/v{VERSION}/");
+    let file = uri.strip_prefix(&release).unwrap();
+    let script =
+        format!("echo '{sum}  {file}' | sha256sum -c; tar -xzf {file}; ls LICENSE; ./{bin} -h");
+    let installed = Command::new("sh")
+        .args(["-ec", &script])
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert!(installed.status.success(), "{installed:?}");
+}
+
 /// Kubespray gives the directories to the user `kube`.
 #[test]
 fn exactly_the_containers_that_write_cni_directories_ignore_their_owner() {
