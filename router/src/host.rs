@@ -12,6 +12,7 @@ mod forwarding;
 mod limits;
 mod monitor;
 mod mtu;
+pub(crate) mod neighbours;
 mod network;
 pub mod overlap;
 mod ports;

@@ -26,6 +26,7 @@ use control::{AttachmentRef, PodRef, PublishedPorts, Ranges};
 use policy::{Cluster, Labels, NamedPort, Pod};
 use wire::{PeerId, PeerName};
 
+use crate::host::neighbours::PodCounts;
 use crate::rules::PodInterface;
 use announcement::Announcement;
 pub use handle::Inventory;
@@ -316,6 +317,14 @@ impl Snapshot {
         let pods = self.pods.values();
         pods.map(|own| (self.pod(own), own.interface.veth.clone()))
             .collect()
+    }
+
+    /// Counts the pods of this node and of its peers.
+    pub(crate) fn pod_counts(&self) -> PodCounts {
+        PodCounts {
+            local: self.interfaces().len(),
+            remote: self.peers().map(|(_, peer)| peer.pods.len()).sum(),
+        }
     }
 
     /// The interfaces of the pods on this node.

@@ -185,7 +185,9 @@ async fn keep_paths(
     rules.set_switched(paths.switch.for_rules()).await;
     rules.set_docker(DockerShare::of(docker.addresses)).await;
     endpoints::follow::before_rules(tasks, &router.endpoints).await;
-    let interfaces = host::follow::follow(tasks, settings, host, rules, &base.tables).await?;
+    let inventory = base.inventory.clone();
+    let pods = move || inventory.snapshot().pod_counts();
+    let interfaces = host::follow::follow(tasks, settings, host, rules, &base.tables, pods).await?;
     endpoints::follow::after_rules(tasks, &router.endpoints, host, underlay.subscribe()).await;
 
     let handles = driver::follow::Handles {

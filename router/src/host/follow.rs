@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use super::forwarding::keep::Forwarding;
 use super::limits::Limits;
 use super::monitor::Monitor;
+use super::neighbours::{Neighbours, PodCounts};
 use super::{Host, conntrack};
 use crate::reconcile::Tasks;
 use crate::rules::packet_rules::PacketRules;
@@ -22,6 +23,7 @@ pub(crate) async fn follow(
     host: &Shared<Host>,
     rules: &PacketRules,
     tables: &TableEvents,
+    pods: impl Fn() -> PodCounts + Send + Sync + 'static,
 ) -> io::Result<watch::Receiver<()>> {
     let monitor = Monitor::open(host.clone())?;
     let interfaces = monitor.changes();
@@ -38,7 +40,13 @@ pub(crate) async fn follow(
         tasks.keep(tables);
     }
     tasks.keep(monitor);
-    tasks.keep(Limits::new(host.clone()));
+    tasks.keep(Limits(host.clone()));
+    tasks.keep(Neighbours {
+        settings: Arc::clone(settings),
+        host: host.clone(),
+        pods,
+        watches: Default::default(),
+    });
     tasks.keep(conntrack::Watch::default());
     Ok(interfaces)
 }

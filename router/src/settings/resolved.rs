@@ -101,6 +101,8 @@ pub struct Settings {
     pub worker_nice: Option<i8>,
     /// Whether each worker is pinned to a CPU.
     pub pin_workers: bool,
+    /// Whether the router raises the limits of the machine's neighbour tables.
+    pub raise_neighbour_limits: bool,
     /// Whether packets that leave the range get the node's address.
     pub masquerade: bool,
     /// Networks towards which pods keep their addresses.

@@ -433,6 +433,14 @@ const MACHINE: &[Setting] = &[
         "127.0.0.1:6785",
         "address of /healthz and /readyz for local probes",
     ),
+    see(
+        "sizing.md",
+        switch(
+            "raise_neighbour_limits",
+            "on",
+            "enlarge the machine's neighbour tables as the cluster grows",
+        ),
+    ),
     one("bridge", "NAME", "weft", "bridge that the pods join"),
     one(
         "tap",

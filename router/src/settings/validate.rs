@@ -89,6 +89,7 @@ pub(super) fn validate(
         worker_nice: v.read("worker_nice", worker_nice),
         public_failover: v.read("public_failover", switch),
         pin_workers: v.read("pin_workers", switch),
+        raise_neighbour_limits: v.read("raise_neighbour_limits", switch),
         masquerade: v.read_or("masquerade", on_if(!is_second), switch),
         masquerade_except: v.list("masquerade_except", routed_network),
         route_table: v.read("route_table", route_table),
