@@ -81,6 +81,7 @@ pub fn run(
 ) -> Result<(), Failure> {
     hostnet::memory::keep_heaps_small();
     hostnet::sysctl::stay_in_namespace();
+    let signals = supervised.as_mut().and_then(|of| of.signals.take());
     let predecessor = supervised.as_mut().and_then(|of| of.predecessor.take());
     let sockets = supervised.as_mut().map(|of| {
         let is_wanted = |socket: &_| !blocks_listener(&settings, socket);
@@ -93,6 +94,7 @@ pub fn run(
         supervisor: supervisor.clone(),
         predecessor,
         sockets: sockets.unwrap_or_default(),
+        signals: signals.map(signals::relay).transpose()?,
         resumed: None,
     };
     let (forwarder, mut patience) = (succession.forwarder.clone(), LAST_GONE);
@@ -195,7 +197,7 @@ async fn serve(
     stop: Stop,
     (mut succession, crash): (Succession, Option<String>),
 ) -> Result<(), Failure> {
-    let mut signals = Signals::install(&stop)?;
+    let mut signals = Signals::install(&stop, succession.signals.take())?;
     if settings.is_range_open {
         range_choice::choose(&mut settings).await?;
         handover::set_range(&mut succession.terms, settings.ranges);

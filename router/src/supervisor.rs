@@ -78,6 +78,8 @@ pub struct Supervised {
     pub(crate) kit: Vec<OwnedFd>,
     /// The queue of its DNS sockets.
     pub(crate) sockets: Option<OwnedFd>,
+    /// Brings the number of each signal that the kernel has refused to deliver, as one byte.
+    pub(crate) signals: Option<UnixStream>,
     /// Set if the router is on trial.
     pub(crate) predecessor: Option<Predecessor>,
 }
@@ -133,7 +135,13 @@ impl Held {
             }
             Some(Message::Passed) => self.has_passed = true,
             // A router must not choose what runs with this process's capabilities.
-            Some(Message::Fallback | Message::Replace | Message::Router | Message::Return)
+            Some(
+                Message::Fallback
+                | Message::Replace
+                | Message::Router
+                | Message::Return
+                | Message::Signals,
+            )
             | None => {}
         }
     }
@@ -145,6 +153,8 @@ struct Child {
     pid: Pid,
     /// Ends when no thread of the router runs any more, long before the process is gone.
     socket: UnixStream,
+    /// See [`Supervised::signals`]. Routers up to 0.3.0 have none.
+    signals: Option<UnixStream>,
     last: LastError,
     started: Instant,
     /// When it was told to make room for the next one.
@@ -155,10 +165,11 @@ struct Child {
 }
 
 impl Child {
-    fn new(pid: Pid, socket: UnixStream, last: LastError) -> Self {
+    fn new(pid: Pid, socket: UnixStream, signals: Option<UnixStream>, last: LastError) -> Self {
         Self {
             pid,
             socket,
+            signals,
             last,
             started: Instant::now(),
             asked: None,
@@ -169,9 +180,15 @@ impl Child {
 
     fn signal(&self, signal: Signal) {
         // Afterwards, another process may have the PID.
-        if self.status.is_none() {
-            kill(self.pid, signal).or_warn("cannot signal the router");
+        if self.status.is_some() {
+            return;
         }
+        // CRI-O's AppArmor profile can deny all signals within a container.
+        let sent = kill(self.pid, signal).or_else(|refusal| match self.signals.as_ref() {
+            Some(mut socket) => socket.write_all(&[signal as u8]),
+            None => Err(refusal.into()),
+        });
+        sent.or_warn("cannot signal the router");
     }
 
     fn ask(&mut self, signal: Signal) {
@@ -270,6 +287,8 @@ pub fn supervise(
         }
         let last = LastError::new().context("get memory for the router's last error")?;
         let (socket, to_parent) = UnixStream::pair().context("connect to the router")?;
+        let (to_router, signals) = UnixStream::pair().context("connect to the router")?;
+        to_router.set_nonblocking(true)?;
         let child = match fork().context("start the router's process")? {
             Side::Child => {
                 of_router.thread_unblock().context("unblock signals")?;
@@ -286,13 +305,14 @@ pub fn supervise(
                         supervisor,
                         kit,
                         sockets: parent.held.sockets,
+                        signals: Some(signals),
                         predecessor,
                     },
                 ));
             }
-            Side::Parent(pid) => Child::new(Pid::from_raw(pid), socket, last),
+            Side::Parent(pid) => Child::new(Pid::from_raw(pid), socket, Some(to_router), last),
         };
-        drop(to_parent);
+        drop((to_parent, signals));
         let message = match next {
             Next::Early(mut before) => parent.message(before.ending()?),
             Next::Router(message) => message,

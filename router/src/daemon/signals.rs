@@ -1,14 +1,22 @@
 //! Signals and other events that stop the router.
 
 use std::io::Read as _;
+use std::os::unix::net::UnixStream;
 
 use anyhow::Context as _;
+use futures::future::OptionFuture;
 use hostnet::errors::ResultExt as _;
-use nix::sys::signal::SigSet;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::oneshot;
+use nix::sys::signal::{SIGHUP, SIGINT, SIGKILL, SIGTERM, SigSet, Signal};
+use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
 
-use crate::supervisor::HAND_OVER;
+use crate::supervisor::{CRASHED, HAND_OVER};
+
+/// Signals that the supervisor has sent through a socket.
+pub(super) type Relayed = mpsc::Receiver<Signal>;
+
+/// Number of such signals that wait while the router starts.
+const RELAYED_QUEUE: usize = 16;
 
 /// Events that stop the router besides signals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,15 +36,16 @@ pub(super) enum Signalled {
 
 #[derive(Debug)]
 pub(super) struct Signals {
-    hand_over: Signal,
-    terminate: Signal,
-    interrupt: Signal,
-    hangup: Signal,
+    hand_over: unix::Signal,
+    terminate: unix::Signal,
+    interrupt: unix::Signal,
+    hangup: unix::Signal,
+    relayed: Option<Relayed>,
     stdin: Option<oneshot::Receiver<()>>,
 }
 
 impl Signals {
-    pub(super) fn install(stop: &Stop) -> anyhow::Result<Self> {
+    pub(super) fn install(stop: &Stop, relayed: Option<Relayed>) -> anyhow::Result<Self> {
         let terminate = signal(SignalKind::terminate()).context("catch SIGTERM")?;
         let interrupt = signal(SignalKind::interrupt()).context("catch SIGINT")?;
         let hangup = signal(SignalKind::hangup()).context("catch SIGHUP")?;
@@ -50,40 +59,59 @@ impl Signals {
             terminate,
             interrupt,
             hangup,
+            relayed,
             stdin,
         })
     }
 
     /// Waits for an event that ends the router.
     pub(super) async fn next(&mut self) -> Signalled {
-        let stdin = async {
-            match &mut self.stdin {
-                Some(end) => {
-                    end.await
-                        .ignore("the thread ends with the stream, either way");
-                }
-                None => std::future::pending().await,
-            }
-        };
-        // It comes when a terminal closes, or from an operator who wants a reload.
-        let hangup = async {
-            while self.hangup.recv().await.is_some() {
-                tracing::info!(
+        loop {
+            let relayed = OptionFuture::from(self.relayed.as_mut().map(Relayed::recv));
+            let stdin = OptionFuture::from(self.stdin.as_mut());
+            let signal = tokio::select! {
+                _ = self.hand_over.recv() => HAND_OVER,
+                _ = self.terminate.recv() => SIGTERM,
+                _ = self.interrupt.recv() => SIGINT,
+                Some(()) = self.hangup.recv() => SIGHUP,
+                Some(Some(signal)) = relayed => signal,
+                Some(_) = stdin => return Signalled::Stop("end of standard input"),
+            };
+            match signal {
+                HAND_OVER => return Signalled::HandOver,
+                // It comes when a terminal closes, or from an operator who wants a reload.
+                SIGHUP => tracing::info!(
                     "SIGHUP ignored: changes of password and policy files are noticed without it, and \
                     all other settings need SIGUSR2 or a restart"
-                );
+                ),
+                signal => return Signalled::Stop(signal.as_str()),
             }
-            std::future::pending().await
-        };
-        let event = tokio::select! {
-            _ = self.hand_over.recv() => return Signalled::HandOver,
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
-            () = hangup => "SIGHUP",
-            () = stdin => "end of standard input",
-        };
-        Signalled::Stop(event)
+        }
     }
+}
+
+/// Reads the supervisor's socket in a thread, so that `SIGKILL` also ends a router whose runtime
+/// hangs.
+pub(super) fn relay(mut socket: UnixStream) -> anyhow::Result<Relayed> {
+    let (sender, receiver) = mpsc::channel(RELAYED_QUEUE);
+    let read = move || {
+        let mut number = [0];
+        // The socket ends early after a reload of 0.3.0, which uses only real signals.
+        while socket.read_exact(&mut number).is_ok() {
+            match Signal::try_from(i32::from(number[0])) {
+                Ok(SIGKILL) => std::process::exit(CRASHED.into()),
+                Ok(signal) => {
+                    sender.try_send(signal).or_warn("signal lost");
+                }
+                Err(error) => tracing::warn!(%error, ?number, "unknown signal"),
+            }
+        }
+    };
+    let thread = std::thread::Builder::new().name("signals".to_owned());
+    thread
+        .spawn(read)
+        .context("start the thread that reads signals")?;
+    Ok(receiver)
 }
 
 /// Needs a thread, because reading standard input cannot be interrupted. The thread ends with the

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use wire::kernel_probe::KernelProbe;
 use wire::{PeerId, Trouble};
 
+use super::signals::Relayed;
 use crate::conditions::{Conditions, unix_now};
 use crate::dns::KnownServices;
 use crate::docker::state::DockerState;
@@ -92,6 +93,7 @@ pub(super) struct Succession {
     pub(super) forwarder: Forwarder,
     pub(super) supervisor: Option<Supervisor>,
     pub(super) sockets: HeldSockets,
+    pub(super) signals: Option<Relayed>,
     /// Set if this router is on trial.
     pub(super) predecessor: Option<Predecessor>,
     /// The last router's data path, which runs in `forwarder`.

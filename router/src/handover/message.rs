@@ -45,10 +45,12 @@ pub enum Message {
     OpenPath = b'p',
     /// Hold this queue of [DNS sockets](super::HeldSockets) instead of the last one.
     Sockets = b's',
+    /// From a supervisor to its new executable: the socket for the running router's signals.
+    Signals = b'g',
 }
 
 impl Message {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Kit,
         Self::Listener,
         Self::Failed,
@@ -61,6 +63,7 @@ impl Message {
         Self::Open,
         Self::OpenPath,
         Self::Sockets,
+        Self::Signals,
     ];
 
     /// Sends the message.

@@ -69,10 +69,12 @@ impl Origin {
         let pid = pid.filter(|pid| *pid > 0).map(Pid::from_raw);
         let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let (mut held, mut router, mut returned) = (Held::default(), None, None);
-        while let Ok((message, descriptors)) = Message::receive(&socket) {
+        let mut signals = None;
+        while let Ok((message, mut descriptors)) = Message::receive(&socket) {
             match message {
                 Some(Message::Router) => router = <[OwnedFd; 2]>::try_from(descriptors).ok(),
                 Some(Message::Return) => returned = <[OwnedFd; 4]>::try_from(descriptors).ok(),
+                Some(Message::Signals) => signals = descriptors.pop().map(Into::into),
                 Some(Message::Fallback) => held.fallback = descriptors,
                 message => held.take(message, descriptors),
             }
@@ -90,7 +92,7 @@ impl Origin {
         let found = pid.zip(router);
         let (pid, [socket, last]) =
             found.with_context(|| format!("invalid {VARIABLE}: unset it"))?;
-        let child = Child::new(pid, socket.into(), LastError(last.into()));
+        let child = Child::new(pid, socket.into(), signals, LastError(last.into()));
         Ok(Self(Before::Reloaded(child, held)))
     }
 
@@ -186,6 +188,7 @@ impl Reload {
         Message::Router.send(&near, &[child.socket.as_fd(), child.last.0.as_fd()])?;
         Message::Kit.send(&near, &held.kit)?;
         Message::Sockets.send(&near, held.sockets.as_slice())?;
+        Message::Signals.send(&near, child.signals.as_slice())?;
         Message::Listener.send(&near, held.listener.as_slice())?;
         match held.fallback.as_slice() {
             [] => Message::Fallback.send(&near, &self.fallback()?)?,

@@ -13,6 +13,7 @@ mod churn;
 mod cluster;
 mod cluster_range;
 mod cni;
+mod confined;
 mod containerd;
 mod damage;
 #[path = "../common/datagrams.rs"]
