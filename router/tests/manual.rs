@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hostnet::kernel::Feature;
 use router::rules::drop_texts;
 use wire::Trouble;
 
@@ -218,6 +219,17 @@ fn every_condition_and_drop_reason_is_listed() {
             new.display()
         );
     }
+}
+
+#[test]
+fn every_kernel_feature_is_listed() {
+    let groups = Feature::ALL.chunk_by(|one, next| one.purpose() == next.purpose());
+    let names = |group: &[Feature]| Vec::from_iter(group.iter().map(|one| one.names())).join(" ");
+    let rows = Vec::from_iter(groups.map(|group| (names(group), group[0].purpose())));
+    let text = read("docs/kernel.md");
+    let rows = rows.iter().map(|(names, purpose)| (&**names, *purpose));
+    let page = with_table(&text, "| module or option |", rows);
+    assert!(text == page, "docs/kernel.md should be:\n{page}");
 }
 
 /// Replaces the rows of the last table whose header begins with `header`.

@@ -14,6 +14,7 @@
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
 //! - [`environment`] removes secrets from the environment, and [`memory`] returns freed pages.
 //! - [`errors`] logs the errors that a caller can go on with.
+//! - [`kernel`] lists and probes the features that a kernel may lack.
 //! - [`nss`] keeps name lookups from loading plugins.
 //! - [`affinity`] pins threads to CPUs, and [`schedule`] sets their scheduling policy.
 //! - [`signal`] sets signal actions, and [`process`] duplicates the process. [`sharing`] passes
@@ -42,6 +43,7 @@ pub mod errors;
 pub mod ethtool;
 pub mod fdb;
 pub mod iptables;
+pub mod kernel;
 pub mod link;
 mod link_events;
 pub mod memory;

@@ -39,7 +39,6 @@ pub use dropping::{DroppingChain, Sees};
 pub use forward::{ClosedChain, Passage};
 pub use hash::hash;
 pub use log::{LoggedPacket, PacketLog};
-pub use modules::Missing;
 pub use plan::plan;
 pub use rule::{Base, Expr, Field, Meta, Operator, Register, Rule, Tracked, Verdict, padded};
 pub use socket::{Counted, Nft, NftError};

@@ -244,6 +244,22 @@ impl Netlink {
         Ok(routes)
     }
 
+    /// The destinations that the kernel delivers to this machine.
+    pub fn local_networks(&mut self) -> Result<Vec<IpNet>, NetlinkError> {
+        let mut message = RouteMessage::default();
+        // Since Linux 4.20, the kernel selects them.
+        message.header.kind = libc::RTN_LOCAL.into();
+        let message = RouteNetlinkMessage::GetRoute(message);
+        self.dump(format_args!("list local routes"), &message, |answer| {
+            let found = read_any(answer)?.map(|(any, _)| any);
+            // Transparent proxies have such routes in other tables, for marked packets.
+            let is_local = |any: &AnyRoute| {
+                any.kind == libc::RTN_LOCAL && [LOCAL, Route::MAIN].contains(&any.table)
+            };
+            Ok(found.filter(is_local).map(|any| any.dst))
+        })
+    }
+
     /// The routes without a gateway of an interface, in all tables.
     pub fn link_routes(&mut self, oif: u32) -> Result<Vec<AnyRoute>, NetlinkError> {
         let mut message = RouteMessage::default();

@@ -8,6 +8,7 @@ use netlink_packet_route::rule::{
     RuleAction, RuleAttribute, RuleHeader, RuleMessage, RulePortRange,
 };
 use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
+use nix::errno::Errno;
 use nix::libc;
 
 use crate::addr::ip;
@@ -131,7 +132,11 @@ impl Netlink {
     /// All rules for IPv4 and IPv6, in the order in which the kernel asks them.
     pub fn all_rules(&mut self) -> Result<Vec<AnyRule>, NetlinkError> {
         let message = RouteNetlinkMessage::GetRule(RuleMessage::default());
-        let mut rules = self.dump(format_args!("list rules"), &message, read)?;
+        let mut rules = match self.dump(format_args!("list rules"), &message, read) {
+            // A kernel without policy routing.
+            Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => Vec::new(),
+            rules => rules?,
+        };
         rules.sort_by_key(|any| any.rule.priority);
         Ok(rules)
     }

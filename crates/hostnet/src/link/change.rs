@@ -128,6 +128,18 @@ impl Netlink {
             .index)
     }
 
+    /// Whether the kernel has no driver for this kind. A driver refuses the short MAC address.
+    pub(crate) fn lacks_kind(&mut self, kind: InfoKind) -> Result<bool, NetlinkError> {
+        const NAME: &str = "weft_probe";
+        let mut message = new(NAME, kind, None)?;
+        message.attributes.push(LinkAttribute::Address(vec![0]));
+        match self.create(format_args!("probe a driver"), NAME, message) {
+            Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => Ok(true),
+            Err(error) if error.errno() == Some(Errno::EINVAL) => Ok(false),
+            created => self.delete_link(created?.index).map(|_| false),
+        }
+    }
+
     /// Brings an interface up.
     pub fn set_up(&mut self, index: u32) -> Result<(), NetlinkError> {
         let mut message = of(index);

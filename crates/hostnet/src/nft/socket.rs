@@ -15,7 +15,8 @@ use nix::sys::socket::{getsockopt, sockopt};
 use super::change::{DYNAMIC, MAP, RANGE_END, RANGES, encode, number};
 use super::message::{Attributes, HEADERS, Kind, Messages};
 use super::rule::{COUNTER, DATA_VALUE};
-use super::{Element, Family, HookPoint, Missing, Observed, ObservedSet, Step};
+use super::{Element, Family, HookPoint, Observed, ObservedSet, Step};
+use crate::kernel::{Feature, Missing};
 use crate::netlink::socket::{Fault, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, NLMSG_DONE, NLMSG_ERROR, attributes, text};
 use crate::netns::{NetNs, NetNsError};
@@ -95,6 +96,11 @@ impl NftError {
         matches!(self, Self::Refused { errno: found, .. } if *found == errno)
     }
 
+    /// Whether the kernel lacks this feature.
+    pub fn lacks(&self, feature: Feature) -> bool {
+        matches!(self, Self::Missing(missing) if missing.0.contains(&feature))
+    }
+
     /// Whether the object does not exist.
     pub fn is_missing(&self) -> bool {
         matches!(
@@ -133,7 +139,7 @@ impl Nft {
     pub fn open() -> Result<Self, NftError> {
         let opened = Resource::Nft.open();
         Self::from_socket(opened.map_err(|source| match source.raw_os_error() {
-            Some(libc::EPROTONOSUPPORT) => NftError::Missing(Missing::nftables()),
+            Some(libc::EPROTONOSUPPORT) => NftError::Missing(Missing([Feature::Nftables].into())),
             _ => NftError::Open { source },
         })?)
     }
@@ -170,7 +176,15 @@ impl Nft {
     /// If the kernel rejects a step, for example because it lacks a module or an element does not
     /// exist.
     pub fn apply(&mut self, steps: &[Step]) -> Result<(), NftError> {
-        self.execute(true, steps)
+        let is_moot = |step: &Step| matches!(step, Step::Delete(Family::Bridge, _));
+        match self.execute(true, steps) {
+            // A kernel without the family has no such table.
+            Err(error) if error.lacks(Feature::BridgeTables) && steps.iter().any(is_moot) => {
+                let rest = steps.iter().filter(|step| !is_moot(step));
+                self.execute(true, &Vec::from_iter(rest.cloned()))
+            }
+            executed => executed,
+        }
     }
 
     /// Like [`apply`](Self::apply), but the kernel undoes the steps before they have an effect. A

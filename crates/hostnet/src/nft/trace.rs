@@ -12,6 +12,7 @@ use super::socket::{NFGENMSG, Nft, NftError};
 use super::{Chain, ChainKind, ChainRef, Family, Hook, HookPoint, Step, Table};
 use crate::buffers;
 use crate::errors::ResultExt as _;
+use crate::kernel::Feature;
 use crate::netlink::socket::{DATAGRAM_LEN, Socket, Wait, is_overflow};
 use crate::netlink::{Answer, attributes, text};
 use crate::sockaddr::field;
@@ -66,7 +67,11 @@ impl Trace {
         };
         let events = open().map_err(|source: io::Error| NftError::Open { source })?;
         let mut nft = Nft::open()?;
-        nft.apply(&tables(table, address).map(Step::Replace))?;
+        let [frames, packets] = tables(table, address).map(Step::Replace);
+        match nft.apply(&[frames, packets.clone()]) {
+            Err(error) if error.lacks(Feature::BridgeTables) => nft.apply(&[packets])?,
+            applied => applied?,
+        }
         let table = table.to_owned();
         Ok(Self { nft, events, table })
     }
