@@ -9,6 +9,7 @@ mod containers;
 mod docker;
 mod drops;
 mod edge;
+pub mod fallback;
 mod family;
 pub mod firewall;
 mod forwarding;

@@ -19,6 +19,8 @@ use super::fdb::{Indices, Plan};
 use crate::host::PROTOCOL;
 use crate::host::devices::{existing, is_device};
 use crate::host::route_copies::{RouteCopies, Traffic};
+use crate::rules::installed_tables::lacks_bridge_tables;
+use crate::rules::switch::DEVICE_TTL;
 use crate::rules::{IpFamily, vxlan_device_of};
 use crate::settings::Settings;
 
@@ -73,7 +75,7 @@ impl Devices {
         let (vni, port) = (settings.vni, settings.kernel_vxlan_port());
         let wanted = IpFamily::ALL.map(|underlay| {
             let local = Some(listen).filter(|listen| underlay.has(*listen));
-            let options = VxlanOptions {
+            let mut options = VxlanOptions {
                 // An unspecified IPv6 address selects the family.
                 local,
                 // The inner packets have checksums, but IPv6 requires an outer one too.
@@ -83,11 +85,15 @@ impl Devices {
                 max_entries: MAX_ENTRIES,
                 ..VxlanOptions::new(vni, port)
             };
+            let mut ttl = String::new();
+            if lacks_bridge_tables() {
+                (options.ttl, ttl) = (DEVICE_TTL, format!(" TTL {DEVICE_TTL}"));
+            }
             let bridge = &settings.bridge;
             (local.is_some() || listen == Ipv6Addr::UNSPECIFIED).then(|| Device {
                 name: vxlan_device_of(bridge, underlay),
                 alias: format!(
-                    "weft:{bridge} {underlay:?} VNI {} on {listen} port {port}",
+                    "weft:{bridge} {underlay:?} VNI {} on {listen} port {port}{ttl}",
                     vni.get()
                 ),
                 options,

@@ -319,6 +319,7 @@ impl Enforcement {
             *self.compiled.lock() = Some(compiled);
         }
         self.shortcut.invalidate();
+        keeper.check_complete()?;
         *self.enforced.lock() = Some(change);
         Ok(())
     }

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::net::IpAddr;
 
-use hostnet::nft::{Expr, Family, NftError, Observed, Table, Verdict};
+use hostnet::kernel::{Feature, Features, Missing};
+use hostnet::nft::{Family, NftError, Observed};
 use policy::{Tables, Update};
 
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
 use crate::rules::PodInterface;
-use crate::rules::installed_tables::InstalledTables;
+use crate::rules::installed_tables::{InstalledTables, lacks_bridge_tables};
 
 /// The rules of a node. There are none until a policy applies to one of its pods.
 #[derive(Debug)]
@@ -17,8 +18,6 @@ pub struct PolicyKeeper {
     rules: PolicyRules,
     installed: InstalledTables,
     state: Option<State>,
-    /// Whether the kernel has the module for resets.
-    can_reset: bool,
 }
 
 /// What the kernel has.
@@ -41,7 +40,6 @@ impl PolicyKeeper {
             rules,
             installed: InstalledTables::open()?.with_large_sets(PolicyRules::large_sets()),
             state: None,
-            can_reset: true,
         })
     }
 
@@ -115,7 +113,7 @@ impl PolicyKeeper {
         );
 
         let peers = mem::take(&mut enforced.verdicts.peers);
-        let rest = (!only_peers).then(|| self.tables(enforced, generation));
+        let rest = (!only_peers).then(|| self.rules.tables(enforced, generation));
         enforced.verdicts.peers = peers;
         let changed = self
             .installed
@@ -123,7 +121,7 @@ impl PolicyKeeper {
         // Another program may have changed a table.
         let changed = changed.or_else(|_| {
             self.installed
-                .restore(&self.tables(enforced, generation))
+                .restore(&self.rules.tables(enforced, generation))
                 .map(drop)
         });
         if changed.is_ok() {
@@ -149,15 +147,8 @@ impl PolicyKeeper {
         let last = observed.as_ref().and_then(PolicyRules::generation);
         let last = last.unwrap_or(Generation(0));
         let (generation, reserved) = self.next(last, last.next(self.rules.marks));
-        let tables = self.tables(&enforced, generation);
-        match self.installed.restore(&tables) {
-            Err(NftError::Missing(missing)) => {
-                self.installed.restore(&without_resets(tables))?;
-                self.can_reset = false;
-                tracing::warn!(%missing, "lost connections are dropped instead of reset");
-            }
-            restored => drop(restored?),
-        }
+        let tables = self.rules.tables(&enforced, generation);
+        self.installed.restore(&tables)?;
         self.state = Some(State {
             enforced,
             generation,
@@ -166,12 +157,29 @@ impl PolicyKeeper {
         Ok(())
     }
 
-    fn tables(&self, enforced: &Enforced, generation: Generation) -> [Table; 2] {
-        let tables = self.rules.tables(enforced, generation);
-        match self.can_reset {
-            true => tables,
-            false => without_resets(tables),
+    /// Checks that the rules see all packets of the pods that have policies.
+    ///
+    /// # Errors
+    /// The kernel lacks a feature for that. The rules still judge the packets that they see.
+    pub fn check_complete(&mut self) -> Result<(), NftError> {
+        let isolates = |state: &State| {
+            let verdicts = &state.enforced.verdicts;
+            !verdicts.ingress.pods.is_empty() || !verdicts.egress.pods.is_empty()
+        };
+        if !self.state.as_ref().is_some_and(isolates) {
+            return Ok(());
         }
+        let mut missing =
+            Features::from_iter(lacks_bridge_tables().then_some(Feature::BridgeTables));
+        if !matches!(Feature::BridgeNetfilter.is_missing(), Ok(false)) {
+            missing.insert(Feature::BridgeNetfilter);
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // The upkeep only repeats a change that has failed.
+        self.restore()?;
+        Err(NftError::Missing(Missing(missing)))
     }
 
     /// The next generation, and the reserved one after that.
@@ -201,21 +209,10 @@ impl PolicyKeeper {
         match &self.state {
             Some(_) if self.installed.is_intact()? => Ok(false),
             Some(state) => {
-                let tables = self.tables(&state.enforced, state.generation);
+                let tables = self.rules.tables(&state.enforced, state.generation);
                 self.installed.restore(&tables)
             }
             None => self.installed.delete_copies(&self.rules.table()),
         }
     }
-}
-
-fn without_resets(mut tables: [Table; 2]) -> [Table; 2] {
-    let chains = tables.iter_mut().flat_map(|table| &mut table.chains);
-    let rules = chains.flat_map(|chain| &mut chain.rules);
-    for expr in rules.flat_map(|rule| &mut rule.0) {
-        if *expr == Expr::Reset {
-            *expr = Expr::Verdict(Verdict::Drop);
-        }
-    }
-    tables
 }

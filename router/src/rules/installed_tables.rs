@@ -1,15 +1,34 @@
 //! nftables tables that the router keeps in the kernel, although other programs may change or
-//! delete them.
+//! delete them. If the kernel lacks a feature, they are [adapted](Fallback).
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
+use hostnet::kernel::{Feature, Missing};
 use hostnet::nft::{Elements, Family, Nft, NftError, Observed, Set, Step, Table, TableRef, plan};
 
+use super::fallback::Fallback;
+
+/// How often a missing feature is probed, because the operator may install its module.
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// Large sets are compared with the kernel's only after this time for each element above
 /// [`QUICKLY_READ`]. Programs such as kube-proxy change other tables all the time.
 const PAUSE_PER_ELEMENT: Duration = Duration::from_millis(3);
 const QUICKLY_READ: usize = 1000;
+
+/// Whether nftables lacks the family `bridge`. It is no module, so one probe is enough.
+pub fn lacks_bridge_tables() -> bool {
+    static LACKS: LazyLock<Option<bool>> = LazyLock::new(|| {
+        Feature::BridgeTables
+            .is_missing()
+            .or_warn("cannot probe nftables")
+    });
+    *LACKS == Some(true)
+}
 
 /// The steps that delete elements from sets of an `inet` table, and then add others.
 pub fn replace_elements(table: String, old: Vec<Set>, new: Vec<Set>) -> Vec<Step> {
@@ -45,6 +64,9 @@ pub struct InstalledTables {
     large_due: Instant,
     /// Counters of tables that were replaced since.
     counted: BTreeMap<String, u64>,
+    fallback: Fallback,
+    /// When its features were last probed.
+    probed: Instant,
 }
 
 impl InstalledTables {
@@ -60,6 +82,8 @@ impl InstalledTables {
             large: Vec::new(),
             large_due: Instant::now(),
             counted: BTreeMap::new(),
+            fallback: Fallback::default(),
+            probed: Instant::now(),
         })
     }
 
@@ -74,6 +98,7 @@ impl InstalledTables {
     /// # Errors
     /// The kernel does not answer.
     pub fn is_intact(&mut self) -> Result<bool, NftError> {
+        self.update_fallback()?;
         if self.checked == Some(self.nft.generation()?) {
             return Ok(true);
         }
@@ -103,6 +128,46 @@ impl InstalledTables {
     /// # Errors
     /// The kernel refuses. Then its rules are unchanged.
     pub fn restore(&mut self, tables: &[Table]) -> Result<bool, NftError> {
+        loop {
+            self.update_fallback()?;
+            match self.restore_adapted(&self.adapted(tables)) {
+                Err(NftError::Missing(Missing(new))) if !new.is_subset(&self.fallback.missing) => {
+                    self.fallback.missing.extend(new);
+                    self.probed = Instant::now();
+                }
+                restored => return restored,
+            }
+        }
+    }
+
+    fn adapted<'a>(&self, tables: &'a [Table]) -> Cow<'a, [Table]> {
+        let adapt = |table: &Table| self.fallback.adapt(table.clone());
+        match self.fallback.missing.is_empty() {
+            true => tables.into(),
+            false => tables.iter().map(adapt).collect(),
+        }
+    }
+
+    /// Follows the kernel's modules and the machine's addresses. A change makes a restore due.
+    fn update_fallback(&mut self) -> Result<(), NftError> {
+        let mut new = self.fallback.clone();
+        if !new.missing.is_empty() && self.probed.elapsed() >= PROBE_INTERVAL {
+            new.missing = self.nft.missing(&new.missing)?;
+            self.probed = Instant::now();
+        }
+        if new.missing.contains(&Feature::Fib) {
+            let local = Netlink::open().and_then(|mut netlink| netlink.local_networks());
+            if let Some(local) = local.or_warn("cannot list this machine's addresses") {
+                new.local = local.into_iter().collect();
+            }
+        }
+        if new != self.fallback {
+            (self.fallback, self.checked, self.large_due) = (new, None, Instant::now());
+        }
+        Ok(())
+    }
+
+    fn restore_adapted(&mut self, tables: &[Table]) -> Result<bool, NftError> {
         (self.checked, self.large_due) = (None, Instant::now());
         let generation = self.nft.generation()?;
         let mut steps = Vec::new();
@@ -158,7 +223,8 @@ impl InstalledTables {
     /// The kernel refuses. [`restore`](Self::restore) may then succeed.
     pub fn try_change(&mut self, tables: &[Table], of_large: Vec<Step>) -> Result<(), NftError> {
         let (mut steps, mut changed) = (of_large, Vec::new());
-        for table in tables {
+        let tables = self.adapted(tables);
+        for table in tables.iter() {
             let of_table = plan(self.last_seen.get(&table.reference()), table);
             changed.extend((!of_table.is_empty()).then_some(table));
             steps.extend(of_table);

@@ -18,7 +18,7 @@ use wire::NextHop;
 
 use super::capture::log;
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
-use super::installed_tables::{InstalledTables, replace_elements};
+use super::installed_tables::{InstalledTables, lacks_bridge_tables, replace_elements};
 use super::route_counters::{ByElement, RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, USED};
 use crate::rules::{
@@ -160,13 +160,18 @@ impl RulesKeeper {
     }
 
     fn tables(&self) -> [Table; 4] {
-        self.settings.tables(
+        let mut tables = self.settings.tables(
             self.pods.values(),
             &self.outer,
             &self.routes,
             self.containers,
             self.knows_way_back,
-        )
+        );
+        if lacks_bridge_tables() {
+            let [_, packets, ..] = &mut tables;
+            packets.chains.push(self.settings.encapsulated_floods());
+        }
+        tables
     }
 
     /// Deletes the saved copies of tables that no router replaces: those of traces, and those of

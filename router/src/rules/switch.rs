@@ -5,7 +5,7 @@
 //!   that the router sends to a device is counted by both.
 //! - A device gets no broadcast or multicast frame that the TAP has just got. The bridge floods its
 //!   newest port first, which is the TAP. So the kernel floods exactly while there is no TAP, from
-//!   the moment at which a router ends, however it ends.
+//!   the moment at which a router ends, however it ends. Without the family `bridge`, it never does.
 //! - Packets lose their mark when they leave by the bridge, as they would in a veth or the TAP. The
 //!   kernel would route the outer packet by it.
 //! - A set that no rule uses names the peers in use, for the next run.
@@ -37,6 +37,8 @@ pub const SWITCHED: [&str; 2] = ["to_vteps", "from_vteps"];
 const FLOODED: &str = "flooded";
 /// Longer than the bridge needs to flood a frame, and than a tick of the kernel's clock.
 const FLOODED_FOR: Duration = Duration::from_millis(40);
+/// Without the family `bridge`, this TTL tells the devices' packets from those of the router.
+pub const DEVICE_TTL: u8 = 77;
 /// Offsets of the inner frame's destination and ethertype from the UDP header.
 const INNER_DESTINATION: u32 = 16;
 const INNER_TYPE: u32 = 28;
@@ -233,6 +235,21 @@ impl RuleSettings {
             drop_as(ROUTER_PORT),
         ];
         rule(parts.concat())
+    }
+
+    /// Replaces [`Self::floods`] in the `inet` table, which sees the frames only after a device.
+    pub(super) fn encapsulated_floods(&self) -> Chain {
+        let rules = [(IpFamily::V4, 8), (IpFamily::V6, 7)].map(|(underlay, ttl)| {
+            let parts = [
+                self.for_device(),
+                transport_bits(INNER_DESTINATION, [1, 0, 0, 0], is_not),
+                underlay.packets(),
+                vec![load(Base::Network, ttl, 1), is(&[DEVICE_TTL])],
+                vec![Expr::Verdict(Verdict::Drop)],
+            ];
+            rule(parts.concat())
+        });
+        chain("floods", filter(HookPoint::Output, 0), rules.into())
     }
 
     /// The set and the chains of the `bridge` table that keep floods from the devices.

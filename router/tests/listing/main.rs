@@ -12,8 +12,10 @@ mod settings;
 
 use std::path::Path;
 
+use hostnet::kernel::Feature;
 use hostnet::nft::{Chain, Expr, Family, Meta, Nft, Operator, Rule, Step, Table, Trace, Verdict};
 use router::rules::capture::log::Capture;
+use router::rules::fallback::Fallback;
 use router::rules::installed_tables::InstalledTables;
 
 use machine::Machine;
@@ -45,6 +47,7 @@ macro_rules! with_each_nft {
 with_each_nft!(
     tables_are_listed_loaded_and_replaced,
     tables_of_captures_and_traces_load,
+    adapted_tables_load_and_keep_their_drops,
     exceptions_in_iptables_load,
     no_digest_is_listed_as_a_comment
 );
@@ -85,6 +88,55 @@ fn tables_are_listed_loaded_and_replaced(root: Option<&Path>) {
         running.load(&saved);
         assert!(installed.restore(&tables).unwrap());
         assert_installed(&mut installed.nft, &tables);
+    }
+}
+
+fn adapted_tables_load_and_keep_their_drops(root: Option<&Path>) {
+    use Feature::{BridgeTables, Counters, Fib, Limit, Log, Masquerade, Nat, NatChains, Reject};
+    let optional = [
+        Fib,
+        BridgeTables,
+        Counters,
+        Limit,
+        Log,
+        Masquerade,
+        Nat,
+        NatChains,
+        Reject,
+    ];
+    let drops = |table: &Table| {
+        let rules = table.chains.iter().flat_map(|chain| &chain.rules);
+        let exprs = rules.flat_map(|rule| &rule.0);
+        exprs
+            .filter(|expr| matches!(expr, Expr::Reset | Expr::Verdict(Verdict::Drop)))
+            .count()
+    };
+    let cases = cases::cases();
+    for seed in 0..SAMPLES / 2 {
+        let local = [
+            "127.0.0.0/8",
+            "127.0.0.1/32",
+            "192.0.2.1/32",
+            "192.0.2.2/32",
+            "::1/128",
+        ];
+        let fallback = Fallback {
+            missing: Sample::new(seed + SAMPLES).some(optional),
+            local: local.map(|net| net.parse().unwrap()).into(),
+        };
+        eprintln!("seed {seed}, without {:?}", fallback.missing);
+        let mut tables = Vec::new();
+        for whole in Sample::new(seed).tables(&cases) {
+            let table = fallback.adapt(whole.clone());
+            assert!(table.family == Family::Bridge || drops(&table) >= drops(&whole));
+            assert!(table.chains.is_empty() || table.features().is_disjoint(&fallback.missing));
+            tables.push(table);
+        }
+        let running = Machine::new(root);
+        let mut installed = running.inside(InstalledTables::open).unwrap();
+        installed.restore(&tables).unwrap();
+        assert_installed(&mut installed.nft, &tables);
+        Machine::new(root).load(&running.listing());
     }
 }
 

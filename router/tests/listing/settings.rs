@@ -78,7 +78,7 @@ impl Sample {
         self.pick(&[false, true])
     }
 
-    fn some<T, C: FromIterator<T>>(&mut self, values: impl IntoIterator<Item = T>) -> C {
+    pub(crate) fn some<T, C: FromIterator<T>>(&mut self, values: impl IntoIterator<Item = T>) -> C {
         values.into_iter().filter(|_| self.flag()).collect()
     }
 

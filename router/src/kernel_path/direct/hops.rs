@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hostnet::errors::ResultExt as _;
+use hostnet::kernel::Feature;
 use hostnet::sysctl;
 use ipnet::IpNet;
 use wire::{Link, NextHop, PeerId, PeerName, Trouble};
@@ -14,6 +15,7 @@ use crate::kernel_path::paths::Gateway;
 use crate::kernel_path::paths::HopState::{self, Closed};
 use crate::kernel_path::routes::KernelRoutes;
 use crate::rules::IpFamily;
+use crate::rules::installed_tables::lacks_bridge_tables;
 
 /// Most addresses of a peer that are tried as the gateway of IPv6.
 const CANDIDATES: usize = 8;
@@ -118,7 +120,13 @@ pub(super) fn of_peer(
     if link.relay.is_some() {
         return Closed(format!("{name} is only reached through a relay"));
     }
-    if handles.conditions.message(Trouble::PacketRules).is_some() {
+    if lacks_bridge_tables() {
+        return Closed(format!(
+            "the kernel lacks {}",
+            Feature::BridgeTables.names()
+        ));
+    }
+    if handles.conditions.has(Trouble::PacketRules, "") {
         return Closed(NO_RULES.to_owned());
     }
     if network != settings.ranges.ring() {

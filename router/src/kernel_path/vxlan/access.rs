@@ -22,7 +22,7 @@ pub(super) fn of_peers(
     view: &LinkedPeers,
     device: Option<Devices<'_>>,
 ) -> Known {
-    let has_rules = handles.conditions.message(Trouble::PacketRules).is_none();
+    let has_rules = !handles.conditions.has(Trouble::PacketRules, "");
     let links = &view.links;
     let linked = links.iter().map(|(id, (name, _))| (*id, (name, None)));
     let mut peers: BTreeMap<_, _> = linked.collect();

@@ -7,10 +7,12 @@
 use std::ops::RangeInclusive;
 
 use hostnet::errors::ResultExt as _;
+use hostnet::kernel::{Feature, Missing};
 use hostnet::nft::{Family, Nft, NftError, PacketLog, Step, Table};
 use nix::errno::Errno;
 
 use crate::rules::capture::{CapturedPackets, LOGGED};
+use crate::rules::fallback::Fallback;
 use crate::shortcuts::keep::CAPTURE_TABLE;
 
 /// The groups, and thus the largest number of captures at a time.
@@ -21,7 +23,7 @@ const FAMILIES: [Family; 2] = [Family::Inet, Family::Bridge];
 #[derive(Debug)]
 pub struct Capture {
     nft: Nft,
-    tables: [Table; 2],
+    tables: Vec<Table>,
     /// The packets.
     pub log: PacketLog,
 }
@@ -33,6 +35,15 @@ impl Capture {
     /// The kernel refuses.
     pub fn start(packets: &CapturedPackets) -> Result<Option<Self>, NftError> {
         let mut nft = Nft::open()?;
+        let missing =
+            nft.missing(&[Feature::BridgeTables, Feature::Counters, Feature::Log].into())?;
+        if missing.contains(&Feature::Log) {
+            return Err(NftError::Missing(Missing([Feature::Log].into())));
+        }
+        let fallback = Fallback {
+            missing,
+            ..Fallback::default()
+        };
         clear(&mut nft)?;
         let mut groups = GROUPS.filter_map(|group| match read(group) {
             Ok(None) => None,
@@ -43,9 +54,12 @@ impl Capture {
             return Ok(None);
         };
         let tables = packets.tables(&format!("{CAPTURE_TABLE}{group}"), group);
-        let created = nft.apply(&tables.clone().map(Step::CreateOwned));
+        let mut tables = Vec::from(tables.map(|table| fallback.adapt(table)));
+        tables.retain(|table| !table.chains.is_empty());
+        let steps = |step: fn(Table) -> Step| Vec::from_iter(tables.iter().cloned().map(step));
+        let created = nft.apply(&steps(Step::CreateOwned));
         if let Err(NftError::Refused { .. }) = created {
-            nft.apply(&tables.clone().map(Step::Replace))?;
+            nft.apply(&steps(Step::Replace))?;
         } else {
             created?;
         }
@@ -74,7 +88,7 @@ impl Drop for Capture {
     fn drop(&mut self) {
         let delete = |table: &Table| Step::Delete(table.family, table.name.clone());
         self.nft
-            .apply(&self.tables.each_ref().map(delete))
+            .apply(&Vec::from_iter(self.tables.iter().map(delete)))
             .ignore("the kernel or the next capture deletes them");
     }
 }
