@@ -7,6 +7,7 @@ mod conntrack;
 pub mod devices;
 mod docker;
 mod dockerd;
+mod features;
 pub(crate) mod follow;
 mod forwarding;
 mod limits;

@@ -199,6 +199,9 @@ fn up(args: &UpArgs) -> anyhow::Result<ExitCode> {
     lock.remove().context("cannot remove the lock")?;
     let world = built?;
     status::print(&world, false)?;
+    print(&page::functions_off(&super::examine::functions_off(
+        &world,
+    )?))?;
     let matrix = matrix.context("the lab is built, but cannot be tested")?;
     if let Some(matrix) = &matrix {
         print(&format!("\n{}", policies::render(matrix)))?;

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::bail;
+use hostnet::kernel::{self, Feature};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::decode::Layer;
@@ -67,6 +68,7 @@ pub fn examine(
         development_build: cfg!(debug_assertions),
         ok: false,
         failures,
+        off: functions_off(world)?,
         underlay: UnderlayReport {
             netns: world.layout().underlay_netns(),
             range: Ipv4Net::new(world.layout().node(1).address, UNDERLAY_PREFIX)?
@@ -142,6 +144,18 @@ pub fn examine(
     progress.finish();
     report.ok = report.failures.is_empty();
     Ok(report)
+}
+
+/// What is off because the kernel lacks a feature.
+pub(crate) fn functions_off(world: &World) -> anyhow::Result<Vec<String>> {
+    let Some(node) = world.nodes.first() else {
+        return Ok(Vec::new());
+    };
+    let all = Feature::ALL.iter().copied().collect();
+    Ok(match node.netns.run(|| kernel::missing(all))? {
+        Ok(missing) => missing.into_iter().map(Feature::loss).collect(),
+        Err(error) => vec![format!("cannot probe the kernel's features: {error}")],
+    })
 }
 
 /// The first pod, and the first pod on another node.

@@ -30,9 +30,21 @@ pub fn render(report: &Report) -> String {
     {
         page.push_str(&format!("\n{number}. {title}\n\n{body}"));
     }
+    page.push_str(&functions_off(&report.off));
     page.push('\n');
     page.push_str(&verdict(report));
     page
+}
+
+/// A paragraph about what the kernel lacks, if anything.
+pub fn functions_off(off: &[String]) -> String {
+    match off {
+        [] => String::new(),
+        _ => format!(
+            "\nOn this kernel (`weft doctor` has the remedies):\n  - {}\n",
+            off.join("\n  - ")
+        ),
+    }
 }
 
 /// The last lines: whether all tests passed.

@@ -20,6 +20,9 @@ pub struct Report {
     pub ok: bool,
     /// The failures, one sentence each.
     pub failures: Vec<String>,
+    /// What is off because the kernel lacks a feature, one sentence each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub off: Vec<String>,
     /// The nodes' network.
     pub underlay: UnderlayReport,
     /// The nodes, in order.

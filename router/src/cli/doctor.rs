@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use clap::{Args as _, Command, FromArgMatches as _};
 use control::{Client, ClientError, Status};
+use hostnet::kernel::{Feature, Features};
 use hostnet::netlink::Netlink;
-use hostnet::nft::{Family, Nft, NftError, Step};
+use hostnet::nft::{Family, Nft, NftError, plan};
 use ipnet::IpNet;
 use serde::Deserialize;
 use wire::Mac;
@@ -29,6 +30,7 @@ use crate::host::devices::is_device;
 use crate::host::{forwarding_off, network};
 use crate::install::{CONFLIST, CniDirs, PLUGIN, configurations, is_installed, newest, rival};
 use crate::rules::RuleSettings;
+use crate::rules::fallback::Fallback;
 use crate::rules::firewall::Blocked;
 use crate::rules::keeper;
 use crate::settings::{self, Options, Settings};
@@ -157,12 +159,16 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     let needed = helpers.chain(chained.iter().map(|(name, _)| name.as_str()));
     let missing = needed.filter(|name| !is_installed(&dirs.bin, name));
     let missing: BTreeSet<_> = missing.map(str::to_owned).collect();
+    let probe = |one: &Feature| (*one, one.is_missing().map_err(|error| error.to_string()));
+    let features: Vec<_> = Feature::ALL.iter().map(probe).collect();
+    let lacking = features.iter().filter(|(_, lacks)| *lacks == Ok(true));
     Observations {
         network: settings.network.clone(),
         invalid_settings: invalid_settings.filter(|_| is_down),
         tun: tun.err().map(|error| error.to_string()),
         nftables,
-        rejected: rejected(&rules),
+        rejected: rejected(&rules, lacking.map(|(one, _)| *one).collect()),
+        features,
         forwarding: networks
             .iter()
             .find_map(|range| forwarding_off(bridge, *range)),
@@ -254,11 +260,17 @@ fn rules(settings: &Settings, router: Option<&Status>) -> RuleSettings {
 }
 
 /// Lets the kernel check the router's rules. The host's rules stay as they are.
-fn rejected(settings: &RuleSettings) -> Vec<Rejected> {
+fn rejected(settings: &RuleSettings, missing: Features) -> Vec<Rejected> {
+    let fallback = Fallback {
+        missing,
+        ..Fallback::default()
+    };
     let rejected = settings.samples().into_iter().filter_map(|sample| {
-        let steps: Vec<_> = sample.tables.into_iter().map(Step::Replace).collect();
+        let tables = sample.tables.into_iter().map(|one| fallback.adapt(one));
+        let steps: Vec<_> = tables.flat_map(|table| plan(None, &table)).collect();
         let error = Nft::open().and_then(|mut nft| nft.check(&steps)).err()?;
-        Some(Rejected {
+        // A missing feature has its own finding.
+        (!matches!(error, NftError::Missing(_))).then(|| Rejected {
             feature: sample.feature,
             is_essential: sample.is_essential,
             reason: format!("{:#}", anyhow::Error::from(error)),

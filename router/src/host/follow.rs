@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::features::KernelFeatures;
 use super::forwarding::keep::Forwarding;
 use super::limits::Limits;
 use super::monitor::Monitor;
@@ -35,6 +36,7 @@ pub(crate) async fn follow(
         lost_tables: tables.lost.subscribe(),
     };
     tasks.keep_now(forwarding).await;
+    tasks.keep(KernelFeatures::new(settings));
     // Without nftables, the rules have raised a condition.
     if let Ok(tables) = LostTables::open(&settings.bridge, tables.clone()) {
         tasks.keep(tables);

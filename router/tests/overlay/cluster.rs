@@ -59,7 +59,7 @@ pub(crate) fn supervised(nodes: u16, args: &[&str]) -> World {
     })
 }
 
-fn options(
+pub(crate) fn options(
     underlay: Families,
     (nodes, pods): (u16, u16),
     underlay_mtu: u16,
@@ -85,7 +85,7 @@ fn options(
     }
 }
 
-fn build(options: &WorldOptions) -> World {
+pub(crate) fn build(options: &WorldOptions) -> World {
     World::build(options, &Interrupt::default(), &mut Progress::silent())
         .unwrap_or_else(|error| panic!("the cluster cannot be built (are you root?): {error:#}"))
 }

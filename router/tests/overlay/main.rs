@@ -45,6 +45,7 @@ mod impostor;
 mod in_cluster;
 mod ipam;
 mod join;
+mod kernel_features;
 mod kernel_path;
 mod lanes;
 mod loss;

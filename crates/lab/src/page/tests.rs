@@ -93,6 +93,7 @@ fn report() -> Report {
         development_build: true,
         ok: true,
         failures: Vec::new(),
+        off: Vec::new(),
         underlay: UnderlayReport {
             netns: "weft-lab-underlay".to_owned(),
             range: "10.99.0.0/24".parse().unwrap(),

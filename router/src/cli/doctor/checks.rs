@@ -7,6 +7,7 @@ use std::fmt;
 
 use cni_shim::{CONFLIST, LOOPBACK};
 use control::{Health, Network, NotReady, PathCause, PeerStatus, Status, first_few};
+use hostnet::kernel::Feature;
 use wire::Encapsulation;
 
 use crate::rules::firewall::{Blocked, Effect};
@@ -23,6 +24,8 @@ pub(crate) struct Observations {
     pub tun: Option<String>,
     /// Why nftables cannot be used.
     pub nftables: Option<String>,
+    /// Whether the kernel lacks each feature, or why that is unknown.
+    pub features: Vec<(Feature, Result<bool, String>)>,
     /// The nftables rules that the kernel rejects.
     pub rejected: Vec<Rejected>,
     /// The setting that disables packet forwarding.
@@ -188,7 +191,11 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
         format!("/dev/net/tun cannot be opened: {}", text(&seen.tun)),
         "modprobe tun; in a container the device must be mounted and allowed",
     );
-    if seen.nftables.is_some() || seen.rejected.is_empty() {
+    let is_complete = seen
+        .features
+        .iter()
+        .all(|(one, lacks)| *lacks != Ok(true) || !one.is_essential());
+    if seen.nftables.is_some() || (seen.rejected.is_empty() && is_complete) {
         machine(
             seen.nftables.is_none(),
             Level::Bad,
@@ -265,6 +272,7 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
         "the clock is years behind".to_owned(),
         "set the clock: certificates of the API server seem not to be valid yet",
     );
+    found.extend(features(seen));
     found.extend(plugin(seen));
     match &seen.router {
         None => {}
@@ -284,6 +292,30 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
             let tables = seen.neighbours.iter();
             found.extend(tables.filter_map(|table| table.finding(status.node.pods)));
         }
+    }
+    found
+}
+
+fn features(seen: &Observations) -> Vec<Finding> {
+    let (mut found, mut unknown) = (Vec::new(), Vec::new());
+    for (feature, lacks) in &seen.features {
+        let level = match feature.is_essential() {
+            true => Level::Bad,
+            false => Level::Remark,
+        };
+        match lacks {
+            Ok(true) => found.push(finding(level, feature.loss(), &feature.remedy())),
+            Ok(false) => {}
+            Err(why) => unknown.push(format!("{} ({why})", feature.names())),
+        }
+    }
+    if found.is_empty() && seen.nftables.is_none() {
+        let mut what = "the kernel has the features in docs/kernel.md".to_owned();
+        // A pod may not make the namespace for the probe of BPF. That is no fault.
+        if !unknown.is_empty() {
+            what += &format!("; not probed: {}", unknown.join(", "));
+        }
+        found.push(finding(Level::Good, what, ""));
     }
     found
 }
@@ -390,10 +422,11 @@ fn chain(offered: &str, seen: &Observations) -> Vec<Finding> {
 }
 
 /// Conditions that `weft doctor` checks itself.
-const OWN_CHECKS: [&str; 4] = [
+const OWN_CHECKS: [&str; 5] = [
     "forwarding_blocked",
     "forwarding_off",
     "forwarding_unclear",
+    "kernel_feature",
     "range_in_use",
 ];
 
