@@ -167,6 +167,12 @@ impl Plan {
         };
         let address = item.parse::<IpAddr>().map(IpNet::from);
         let Ok(network) = address.or_else(|_| item.parse()) else {
+            if let Some((at, odd)) =
+                pasted::odd(annotation.value).find(|(_, odd)| item.contains(odd.0))
+            {
+                let at = pasted::Position::of(annotation.value, at);
+                return Err(annotation.invalid(format!("{at} has {odd}")));
+            }
             return Err(annotation.invalid(format!(
                 "{} is no address or CIDR: write it as {fixed}",
                 shortened(format!("{item:?}"))
@@ -215,6 +221,19 @@ mod tests {
         (ADDRESSES, "10.32.0.50, 10.32.1.0/24"),
         (SUBNET, "10.32.1.128/25"),
     ];
+
+    #[test]
+    fn pasted_character_is_named() {
+        for at in 0..=9 {
+            let mut value = "10.32.0.9".to_owned();
+            value.insert(at, '\u{201d}');
+            let error = wanted("db", &[(ADDRESS, &value)], &[]);
+            assert!(
+                error.contains(&format!("column {} has U+201D", at + 1)),
+                "{error}"
+            );
+        }
+    }
 
     #[test]
     fn address_is_read_as_people_write_it() {

@@ -46,7 +46,7 @@ impl ConflistFile {
         let found = read(file).map_err(error("read", file))?;
         let mut list = match &found {
             None => Conflist::new(),
-            Some((bytes, facts)) => match Conflist::parse(bytes) {
+            Some((bytes, facts)) => match parse(bytes) {
                 Ok(list) => list,
                 Err(reason) => {
                     let since = invalid_since.unwrap_or_else(Instant::now);
@@ -76,6 +76,15 @@ impl ConflistFile {
     }
 }
 
+/// Runtimes refuse UTF-16 and pasted quotes or spaces, so the file is written again without them.
+fn parse(bytes: &[u8]) -> Result<Conflist, String> {
+    Conflist::parse(bytes).or_else(|_| match pasted::decode(bytes) {
+        (_, Some(error)) => Err(error),
+        (text, None) => Conflist::parse(pasted::respaced(&text).as_bytes())
+            .or_else(|_| Conflist::parse(pasted::retyped(&text).as_bytes())),
+    })
+}
+
 fn read(file: &Path) -> io::Result<Option<(Vec<u8>, fs::Metadata)>> {
     let file = match File::open(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -84,4 +93,23 @@ fn read(file: &Path) -> io::Result<Option<(Vec<u8>, fs::Metadata)>> {
     let mut bytes = Vec::new();
     (&file).take(LARGEST).read_to_end(&mut bytes)?;
     Ok(Some((bytes, file.metadata()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pasted_chain_is_kept() {
+        let clean = r#"{"plugins": [{"type": "weft-cni"}, {"type": "tuning"}]}"#;
+        for (plain, pasted) in [(" ", "\u{a0}"), ("\"", "\u{201c}"), (",", ",\u{200b}")] {
+            for count in 0..9 {
+                let text = format!("\u{feff}{}", clean.replacen(plain, pasted, count));
+                let wide = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                for bytes in [wide, text.into_bytes()] {
+                    assert_eq!(parse(&bytes).unwrap().as_bytes(), clean.as_bytes());
+                }
+            }
+        }
+    }
 }

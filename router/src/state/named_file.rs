@@ -66,26 +66,11 @@ fn read_within(path: &Path, most: usize, timeout: Duration) -> io::Result<Zeroiz
 /// # Errors
 /// The bytes are neither.
 pub fn decode(bytes: &[u8]) -> io::Result<Zeroizing<String>> {
-    let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
-    let unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            let text = std::str::from_utf8(bytes);
-            let text = text.map_err(|error| {
-                let at = error.valid_up_to() + 1;
-                invalid(&format!("byte {at} is not UTF-8: save the file as UTF-8"))
-            })?;
-            return Ok(Zeroizing::new(text.to_owned()));
-        }
-    };
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let units = pairs.iter().map(|pair| unit(*pair));
-    let text = char::decode_utf16(units).collect::<Result<String, _>>();
-    let text = text.ok().filter(|_| rest.is_empty());
-    let text =
-        text.ok_or_else(|| invalid("the text is not valid UTF-16: save the file as UTF-8"))?;
-    Ok(Zeroizing::new(text))
+    let (text, error) = pasted::decode(bytes);
+    let text = Zeroizing::new(text);
+    error.map_or(Ok(text), |error| {
+        Err(io::Error::new(io::ErrorKind::InvalidData, error))
+    })
 }
 
 /// The text without the byte order mark that some editors write before it.
@@ -136,7 +121,7 @@ mod tests {
             assert_eq!(without_mark(&decode(&bytes).unwrap()), text);
         }
         for (bytes, fault) in [
-            (&b"pass\xe4word"[..], "byte 5"),
+            (&b"pass\xe4word"[..], "line 1, column 5"),
             (b"\xff\xfea", "UTF-16"),
             (b"\xff\xfe\x00\xd8", "UTF-16"),
         ] {

@@ -20,25 +20,34 @@ pub struct SyntaxError {
 /// The text of a file in UTF-8, or in UTF-16 with a byte order mark. Like `kubectl`, it replaces
 /// what is neither.
 pub fn text(bytes: &[u8]) -> String {
-    let units = |of_bytes: fn([u8; 2]) -> u16| -> Vec<u16> {
-        let (pairs, _) = bytes.as_chunks();
-        pairs.iter().copied().map(of_bytes).collect()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => String::from_utf16_lossy(&units(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => String::from_utf16_lossy(&units(u16::from_be_bytes)),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
+    let (text, _) = pasted::decode(bytes);
     // Also where files were joined.
     text.replace('\u{feff}', "")
 }
 
 /// The manifests of a file, in YAML or JSON, as `kubectl` reads them. Items of lists count as
-/// manifests.
+/// manifests. Pasted spaces, quotes and dashes count as plain ones. YAML would make them a part of a
+/// key or a value, and no name, label or address has them.
 ///
 /// # Errors
 /// The text is neither, or exceeds a limit.
 pub fn documents(text: &str) -> Result<Vec<Value>, SyntaxError> {
+    if let Some(at) = text.find('\0') {
+        // The parser takes it for the end.
+        let line = pasted::Position::of(text, at).line as u64;
+        let problem = format!("has {}", pasted::Odd('\0'));
+        return Err(SyntaxError { line, problem });
+    }
+    if text.is_ascii() {
+        return parse(text);
+    }
+    // Inside a description, the plain character may be a syntax error.
+    parse(&pasted::retyped(text))
+        .or_else(|_| parse(&pasted::respaced(text)))
+        .or_else(|error| parse(text).map_err(|_| error))
+}
+
+fn parse(text: &str) -> Result<Vec<Value>, SyntaxError> {
     let documents = match yaml(text, false) {
         Err(error)
             if matches!(
@@ -172,14 +181,12 @@ fn syntax_error(text: &str, error: &Error, has_merges: bool) -> SyntaxError {
         .zip(lines)
         .filter(|(number, _)| (line.saturating_sub(1)..=line).contains(number));
     let mut spaces = near.filter_map(|(number, text)| {
-        let is_odd = |letter: char| letter.is_whitespace() && !letter.is_ascii();
         if text.trim_start_matches(' ').starts_with('\t') {
-            Some((number, "begins with a tab: indent with spaces"))
-        } else if text.contains(is_odd) {
-            Some((number, "has a space that YAML does not know: type it again"))
-        } else {
-            None
+            return Some((number, "begins with a tab: indent with spaces".to_owned()));
         }
+        let (at, odd) = pasted::deceptive(text.split('#').next()?)?;
+        let column = pasted::Position::of(text, at).column;
+        Some((number, format!("column {column} has {odd}")))
     });
     let (line, problem) = match (error, spaces.next()) {
         (Error::DuplicateMappingKey { key, .. }, _) => {
@@ -192,7 +199,7 @@ fn syntax_error(text: &str, error: &Error, has_merges: bool) -> SyntaxError {
             };
             (line, format!("{key} is there twice: {remedy}"))
         }
-        (_, Some((line, problem))) => (line, problem.to_owned()),
+        (_, Some(found)) => found,
         (error, None) => {
             let text = error.to_string();
             let (text, _) = text.split_once(" at line ").unwrap_or((&text, ""));

@@ -178,6 +178,28 @@ proptest! {
 }
 
 #[test]
+fn pasted_characters_mean_the_plain_ones() {
+    let clean = "kind: \"NetworkPolicy\"\nmetadata:\n  name: 'a-b'\nspec:\n  ingress:\n  - {}\n";
+    for (plain, pasted) in [
+        (" ", "\u{a0}"),
+        (" ", "\u{202f}"),
+        ("", "\u{200b}"),
+        ("-", "\u{2013}"),
+        ("\"", "\u{201d}"),
+        ("'", "\u{2019}"),
+        ("\n", "\u{2028}"),
+    ] {
+        let places = clean.match_indices(plain).map(|(at, _)| at);
+        let once = places.map(|at| [&clean[..at], pasted, &clean[at + plain.len()..]].concat());
+        for text in once.chain([clean.replace(plain, pasted)]) {
+            assert_eq!(documents(&text), documents(clean), "{text:?}");
+        }
+    }
+    let described = documents("a:\n\u{a0}b: \"the \u{201c}db\u{201d}\"").unwrap();
+    assert_eq!(described, [json!({"a": {"b": "the \u{201c}db\u{201d}"}})]);
+}
+
+#[test]
 fn files_that_are_no_yaml_are_explained() {
     for (text, expected) in [
         (
@@ -189,8 +211,12 @@ fn files_that_are_no_yaml_are_explained() {
             "line 3: ports is there twice: remove one of them",
         ),
         (
-            "spec:\n  a:\u{a0}1\n  b: 2\n",
-            "line 2: has a space that YAML does not know: type it again",
+            "a: 1\n\u{2014}\nb: 2\n",
+            "line 2: column 1 has U+2014, a typographic dash: type - instead",
+        ),
+        (
+            "a\0:\0",
+            "line 1: has U+0000, as in UTF-16: save the text as UTF-8",
         ),
         (
             "spec:\n\tports: 1\n",
