@@ -7,11 +7,13 @@
 mod draft;
 mod endpoint;
 mod given;
+mod list;
 mod options;
 mod resolved;
 mod table;
 mod validate;
 mod values;
+mod variables;
 
 #[cfg(test)]
 mod tests;
@@ -26,8 +28,11 @@ pub use draft::Draft;
 pub use endpoint::{Endpoint, ParseEndpointError};
 pub use given::{Given, Source};
 pub use options::Options;
+use pasted::Position;
 pub use resolved::{CniDirs, DockerChoice, NodeAddressChoice, Settings, kernel_vxlan_port};
 use strsim::levenshtein as distance;
+use toml::Spanned;
+pub use variables::{environment_file, skipped_variable, unit_variables};
 
 use crate::state::{StateDir, StateFile, named_file};
 
@@ -45,6 +50,8 @@ pub struct Problem {
     pub value: Option<String>,
     /// Where the value comes from.
     pub source: Source,
+    /// Its line, if it comes from the file.
+    pub line: Option<usize>,
     /// What is wrong, and how to correct it.
     pub message: String,
 }
@@ -93,6 +100,7 @@ impl fmt::Display for Faults<'_> {
             key,
             value,
             source,
+            line,
             message,
         } in self.problems.iter().take(SHOWN)
         {
@@ -108,10 +116,28 @@ impl fmt::Display for Faults<'_> {
                     key.replace('_', "-"),
                     key.to_ascii_uppercase()
                 )?,
-                (Source::File, Some(file)) => write!(f, " ({})", file.display())?,
+                (Source::File, Some(file)) => {
+                    let line = line
+                        .map(|line| format!(", line {line}"))
+                        .unwrap_or_default();
+                    write!(f, " ({}{line})", file.display())?;
+                }
                 (Source::File | Source::Default, _) => {}
             }
             write!(f, ": {}", shortened(message.clone()))?;
+            let written = value.as_ref().unwrap_or(key).trim();
+            let letter = pasted::odd(written)
+                .next()
+                .filter(|_| key != "password_file");
+            if let Some((at, odd)) = pasted::deceptive(written).or(letter) {
+                write!(
+                    f,
+                    ". Character {} is {odd}",
+                    written[..at].chars().count() + 1
+                )?;
+            } else if pasted::has_placeholder(written) {
+                f.write_str(". A template has left its placeholder")?;
+            }
         }
         match self.problems.len().saturating_sub(SHOWN) {
             0 => Ok(()),
@@ -133,15 +159,7 @@ pub fn load(
     let default = network_of(&flags).file();
     let path = file.unwrap_or(&default);
     match named_file::read(path, MAX_FILE) {
-        Ok(text) => {
-            let (lower, unknown) = read_file(path, named_file::without_mark(&text))?;
-            validate::validate(&flags.or(lower), host_name, unknown).map_err(|problems| {
-                SettingsError::Wrong {
-                    file: Some(path.to_owned()),
-                    problems,
-                }
-            })
-        }
+        Ok(text) => with_file(flags, path, named_file::without_mark(&text), host_name),
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             validate::validate(&flags.or(Options::default()), host_name, Vec::new()).map_err(
                 |problems| SettingsError::Wrong {
@@ -238,21 +256,36 @@ pub fn keep(settings: &Settings, state: &StateDir) {
     }
 }
 
-/// The file with the variables of a network's systemd unit.
-pub fn environment_file(network: &Network) -> PathBuf {
-    match network.is_default() {
-        true => network.file().with_file_name("environment"),
-        false => network.file().with_extension("environment"),
-    }
-}
-
-/// The `WEFT_` variables that this file sets. A missing file has none.
-pub fn unit_variables(network: &Network) -> BTreeMap<String, String> {
-    let text = std::fs::read_to_string(environment_file(network)).unwrap_or_default();
-    let all = text.lines().filter_map(|line| line.split_once('='));
-    all.map(|(name, value)| (name.trim().to_owned(), validate::plain(value).to_owned()))
-        .filter(|(name, value)| name.starts_with("WEFT_") && !value.is_empty())
-        .collect()
+/// Validates the flags together with the text of a file.
+fn with_file(
+    flags: Options,
+    path: &Path,
+    text: &str,
+    host_name: &str,
+) -> Result<Settings, SettingsError> {
+    let (lower, unknown) = read_file(path, text)?;
+    validate::validate(&flags.or(lower), host_name, unknown).map_err(|mut problems| {
+        let all: BTreeMap<String, Spanned<toml::Value>> = toml::from_str(text).unwrap_or_default();
+        let spans = all
+            .iter()
+            .map(|(key, value)| (table::find(key).map_or(&**key, |one| one.key), value.span()));
+        let spans: BTreeMap<_, _> = spans.collect();
+        for problem in problems.iter_mut().take(SHOWN) {
+            let span = spans
+                .get(&*problem.key)
+                .filter(|_| problem.source == Source::File);
+            problem.line = span.map(|span| {
+                // A list may have several lines.
+                let item = problem
+                    .value
+                    .as_ref()
+                    .and_then(|item| text.get(span.clone())?.find(item));
+                Position::of(text, span.start + item.unwrap_or(0)).line
+            });
+        }
+        let file = Some(path.to_owned());
+        SettingsError::Wrong { file, problems }
+    })
 }
 
 /// Parses the file into options and a list of unknown keys.
@@ -274,15 +307,38 @@ fn read_file(path: &Path, text: &str) -> Result<(Options, Vec<Problem>), Setting
 /// Quotes only the line of a setting. Another line may hold a password, and errors end up in logs.
 fn syntax_message(error: &toml::de::Error, text: &str) -> String {
     // The error of a missing end points behind the last line.
-    let text = text.trim_end();
-    let at = error.span().map_or(0, |span| span.start).min(text.len());
-    let number = text.bytes().take(at).filter(|byte| *byte == b'\n').count();
-    let line = text.lines().nth(number).unwrap_or_default();
+    let end = text.trim_ascii_end().len();
+    let at = Position::of(text, error.span().map_or(0, |span| span.start).min(end));
+    let line = text.lines().nth(at.line - 1).unwrap_or_default();
+    // In an array, the parser takes an odd character for an item, and fails at the next one.
+    let lines = (1..=at.line).zip(text.lines());
+    let odd = lines.filter_map(|(number, line)| {
+        let (index, odd) = misplaced(line)?;
+        let is_quoted = line[..index].matches(['"', '\'']).count() % 2 == 1;
+        let column = Position::of(line, index).column;
+        (number == at.line || !is_quoted).then_some((
+            Position {
+                line: number,
+                column,
+            },
+            odd,
+        ))
+    });
     let key = line.split(['=', ' ', ':']).find(|word| !word.is_empty());
-    match key.and_then(table::find) {
-        Some(_) => error.to_string().trim_end().to_owned(),
-        None => format!("line {}: {}", number + 1, error.message().trim_end()),
+    match (odd.last(), key.and_then(table::find)) {
+        (Some((at, odd)), _) => format!("{at} has {odd}"),
+        (None, Some(_)) => error.to_string().trim_end().to_owned(),
+        (None, None) => format!("{at}: {}", error.message().trim_end()),
     }
+}
+
+/// The first character of a line that may be a syntax error. Letters count only in the key.
+fn misplaced(line: &str) -> Option<(usize, pasted::Odd)> {
+    let comment = line.find('#').unwrap_or(line.len());
+    let value = line.find('=').unwrap_or(0);
+    pasted::odd(line).find(|(index, odd)| {
+        odd.0.is_control() || *index < comment && (odd.is_deceptive() || *index < value)
+    })
 }
 
 fn unknown(key: &str) -> Problem {
@@ -301,6 +357,7 @@ fn unknown(key: &str) -> Problem {
         key: key.to_owned(),
         value: None,
         source: Source::File,
+        line: None,
         message,
     }
 }
@@ -310,10 +367,13 @@ fn unknown(key: &str) -> Problem {
 pub fn misspelt(variables: impl Iterator<Item = String>) -> Vec<String> {
     let known: Vec<_> = Options::keys().chain(["config", "password"]).collect();
     let meant = |variable: String| {
-        let key = variable.strip_prefix("WEFT_")?.to_lowercase();
+        let plain = pasted::retyped(&variable);
+        let key = plain.trim().strip_prefix("WEFT_")?.to_lowercase();
         let near = known.iter().min_by_key(|name| distance(&key, name))?;
-        (1..=2).contains(&distance(&key, near)).then(|| {
+        let least = usize::from(plain.trim() == variable);
+        (least..=2).contains(&distance(&key, near)).then(|| {
             let near = near.to_uppercase();
+            let variable = variable.escape_default();
             format!("{variable} has no effect: did you mean WEFT_{near}?")
         })
     };

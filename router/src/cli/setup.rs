@@ -232,6 +232,9 @@ impl Setup {
 
     /// Checks the draft, and makes it the settings.
     pub(super) fn validate(&mut self) -> anyhow::Result<()> {
+        if let Some(error) = settings::skipped_variable(&self.settings.network) {
+            bail!(error);
+        }
         self.settings = self.draft.settings(self.settings.name.as_str())?;
         self.settings.check_password(true)?;
         if self.is_member() {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use toml::{Spanned, Value};
 
-use super::{MAX_FILE, Options, Settings, SettingsError, network_of, read_file, table, validate};
+use super::{MAX_FILE, Options, Settings, SettingsError, network_of, read_file, table, with_file};
 use crate::state::named_file;
 
 /// The next content of a network's configuration file.
@@ -69,10 +69,7 @@ impl Draft {
     /// # Errors
     /// The content is not TOML, or values are invalid.
     pub fn settings(&self, host_name: &str) -> Result<Settings, SettingsError> {
-        let (lower, unknown) = read_file(&self.path, &self.text)?;
-        let file = Some(self.path.clone());
-        validate::validate(&self.flags.clone().or(lower), host_name, unknown)
-            .map_err(|problems| SettingsError::Wrong { file, problems })
+        with_file(self.flags.clone(), &self.path, &self.text, host_name)
     }
 }
 

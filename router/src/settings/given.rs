@@ -93,7 +93,7 @@ impl<'de> Visitor<'de> for ListVisitor {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<List, E> {
-        Ok(List(text.split(',').map(Given::in_file).collect()))
+        Ok(List(vec![Given::in_file(text)]))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<List, A::Error> {

@@ -8,6 +8,7 @@ use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use super::given::{Given, List};
+use super::list;
 use super::table::{Form, SECTIONS, Setting, find, settings};
 use super::validate::plain;
 
@@ -42,8 +43,7 @@ impl Options {
             let text = variables
                 .get(&setting.variable())
                 .map_or("", String::as_str);
-            let values = text.split(|char| char == ',' && setting.form == Form::List);
-            options.set(setting.key, values.map(Given::by_flag).collect());
+            options.set(setting.key, vec![Given::by_flag(text)]);
         }
         options
     }
@@ -70,6 +70,15 @@ impl Options {
     }
 
     fn set(&mut self, key: &'static str, mut values: Vec<Given>) {
+        if find(key).is_some_and(|setting| setting.form == Form::List) {
+            let items = values.iter().flat_map(|given| {
+                list::items(&given.text).into_iter().map(|item| Given {
+                    text: item.to_owned(),
+                    source: given.source,
+                })
+            });
+            values = items.collect();
+        }
         values.retain(|value| !value.text.trim().is_empty());
         if !values.is_empty() {
             self.0.insert(key, values);
@@ -118,7 +127,7 @@ fn argument(setting: &Setting) -> Arg {
         .help(help);
     match setting.form {
         Form::Value => arg.allow_negative_numbers(true),
-        Form::List => arg.action(ArgAction::Append).value_delimiter(','),
+        Form::List => arg.action(ArgAction::Append),
         Form::Flag => arg
             .num_args(0..=1)
             .require_equals(true)

@@ -12,13 +12,7 @@ fn flags(line: &[&str]) -> Options {
 /// Validates these flags and the text of a file.
 fn settings(line: &[&str], file: &str) -> Result<Settings, SettingsError> {
     let path = Path::new("/etc/weft/test.toml");
-    let (lower, unknown) = read_file(path, file)?;
-    validate::validate(&flags(line).or(lower), "host-1", unknown).map_err(|problems| {
-        SettingsError::Wrong {
-            file: Some(path.to_owned()),
-            problems,
-        }
-    })
+    with_file(flags(line), path, file, "host-1")
 }
 
 fn refusal(line: &[&str], file: &str) -> String {
@@ -292,9 +286,9 @@ fn all_errors_are_reported_with_their_source() {
     assert_eq!(
         text,
         "5 invalid settings:
-  mtuu (/etc/weft/test.toml): unknown key; did you mean mtu?
-  range = \"10.32.0.1/12\" (/etc/weft/test.toml): has host bits set: write 10.32.0.0/12
-  bridge = \"a-name-of-16-bytes\" (/etc/weft/test.toml): not a device name: use 1 to 15 letters, digits, '-', '_' or '.'
+  mtuu (/etc/weft/test.toml, line 2): unknown key; did you mean mtu?
+  range = \"10.32.0.1/12\" (/etc/weft/test.toml, line 1): has host bits set: write 10.32.0.0/12
+  bridge = \"a-name-of-16-bytes\" (/etc/weft/test.toml, line 3): not a device name: use 1 to 15 letters, digits, '-', '_' or '.'
   peer = \"a:0\" (--peer or WEFT_PEER): port \"0\" is not a number from 1 to 65535
   mtu = \"99\" (--mtu or WEFT_MTU): use a number from 576 to 65485, or auto"
     );
@@ -329,6 +323,31 @@ fn toml_errors_have_a_position() {
         text.contains("line 1") && text.contains("a string, a number"),
         "{text}"
     );
+}
+
+#[test]
+fn pasted_character_is_harmless_or_named_with_its_line() {
+    let clean =
+        "mtu = 1400 # why\nstate_dir = \"/a\"\npeer = [\n \"a\",\n \"b:1\",\n]\nname = 'n'\n";
+    let wanted = settings(&[], clean).unwrap();
+    for odd in "\u{a0}\u{200b}\u{feff}\u{201c}\u{2019}\u{2013}\u{ad}\u{1b}\0".chars() {
+        for at in 0..=clean.len() {
+            let mut text = clean.to_owned();
+            text.insert(at, odd);
+            let line = format!("line {}", clean[..at].split('\n').count());
+            let code = format!("U+{:04X}", u32::from(odd));
+            match settings(&[], &text).map_err(|error| error.to_string()) {
+                Ok(found) => assert_eq!(found, wanted, "{text:?}"),
+                Err(error) => assert!(
+                    error.contains(&line) && error.contains(&code),
+                    "{text:?}: {error}"
+                ),
+            }
+        }
+    }
+    for left in ["{{ dir }}", "${DIR}", "$(DIR)", "<no value>"] {
+        assert!(refusal(&["--state-dir", &format!("/{left}")], "").contains("template"));
+    }
 }
 
 #[test]

@@ -154,6 +154,7 @@ impl Validator<'_> {
             key: key.to_owned(),
             value: given.map(|given| given.text.clone()),
             source: given.map_or(Source::Default, |given| given.source),
+            line: None,
             message: message.to_string(),
         });
     }

@@ -1,7 +1,7 @@
 //! Parsers for the values of settings. Errors say what to write instead.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -45,7 +45,12 @@ pub(super) fn port(text: &str) -> Result<u16, String> {
 }
 
 pub(super) fn absolute_path(text: &str) -> Result<PathBuf, String> {
-    if text.starts_with('/') {
+    // The router would create such a directory, and start there without its state.
+    let is_mistake =
+        pasted::deceptive(text).is_some() || pasted::has_placeholder(text) || text.contains(" #");
+    if is_mistake && !Path::new(text).exists() {
+        Err("no such path: write it without comments, placeholders or pasted characters".to_owned())
+    } else if text.starts_with('/') {
         Ok(text.into())
     } else {
         Err(
