@@ -7,6 +7,7 @@
 //!
 //! The keys are stored in the state directory, so that a restarted router has them at once.
 
+mod doubt;
 pub(crate) mod follow;
 pub(crate) mod host;
 pub(crate) mod secret;
@@ -25,6 +26,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::state::identity::{hex, unhex};
 use crate::state::{StateDir, StateFile, named_file};
+use doubt::Doubt;
 
 /// The environment variable with the password.
 pub const VARIABLE: &str = "WEFT_PASSWORD";
@@ -139,9 +141,11 @@ pub enum PasswordError {
     /// It contains no password.
     #[error("{0} contains no password: write one on the first line")]
     Empty(String),
-    /// It contains too many passwords.
-    #[error("{0} contains more than {MOST} passwords: keep the current one and at most one other")]
-    TooMany(String),
+    /// It contains too many passwords. The second text names a line.
+    #[error(
+        "{0} contains more than {MOST} passwords: keep the current one and at most one other{1}"
+    )]
+    TooMany(String, String),
     /// A password is too long.
     #[error("{0} contains a password of more than {LONGEST} bytes")]
     TooLong(String),
@@ -155,7 +159,11 @@ pub enum PasswordError {
 
 /// The passwords. The first is used, and a second one is accepted from other nodes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Passwords(Vec<Zeroizing<String>>);
+pub struct Passwords {
+    all: Vec<Zeroizing<String>>,
+    /// The first doubtful line, with its number.
+    doubt: Option<(usize, Doubt)>,
+}
 
 impl fmt::Debug for Passwords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -187,13 +195,24 @@ impl Passwords {
     pub fn parse(text: &str, place: &str) -> Result<Self, PasswordError> {
         let mut passwords: Vec<Zeroizing<String>> = Vec::new();
         let mut as_written = Vec::new();
-        for line in text.lines().map(|line| line.trim_end_matches('\r')) {
+        let mut doubt = None;
+        for (number, line) in (1..).zip(text.lines()) {
+            let line = line.trim_end_matches('\r');
             let password = named_file::without_mark(line).trim();
             if password.is_empty() {
                 continue;
             }
+            let previous = passwords.last().map_or("", |previous| previous);
+            doubt = doubt.or_else(|| Some((number, Doubt::of(password, previous)?)));
             if !passwords.iter().any(|known| **known == password) {
                 passwords.push(Zeroizing::new(password.to_owned()));
+            }
+            if passwords.len() > MOST {
+                let line = match doubt {
+                    Some((number, doubt)) => format!("; line {number} {doubt}"),
+                    None => format!("; line {number} is the third"),
+                };
+                return Err(PasswordError::TooMany(place.to_owned(), line));
             }
             if password != line {
                 as_written.push(Zeroizing::new(line.to_owned()));
@@ -201,9 +220,6 @@ impl Passwords {
         }
         if passwords.is_empty() {
             return Err(PasswordError::Empty(place.to_owned()));
-        }
-        if passwords.len() > MOST {
-            return Err(PasswordError::TooMany(place.to_owned()));
         }
         if passwords.iter().any(|password| password.len() > LONGEST) {
             return Err(PasswordError::TooLong(place.to_owned()));
@@ -216,18 +232,30 @@ impl Passwords {
         }
         let room = MOST - passwords.len();
         passwords.extend(as_written.into_iter().take(room));
-        Ok(Self(passwords))
+        Ok(Self {
+            all: passwords,
+            doubt,
+        })
+    }
+
+    /// The message about a line that was hardly meant as a password. `place` names the source.
+    pub fn doubt(&self, place: &str) -> Option<String> {
+        let (number, doubt) = self.doubt?;
+        Some(format!(
+            "line {number} of {place} {doubt}. If other nodes have the same line, rotate the \
+            password (docs/security.md)"
+        ))
     }
 
     /// The password that this node uses.
     pub fn current(&self) -> &str {
-        self.0.first().map_or("", |password| password)
+        self.all.first().map_or("", |password| password)
     }
 
     /// The passwords, one per line.
     pub fn text(&self) -> Zeroizing<String> {
         let mut text = Zeroizing::new(String::new());
-        for password in &self.0 {
+        for password in &self.all {
             text.push_str(password);
             text.push('\n');
         }
@@ -240,7 +268,7 @@ impl Passwords {
         if let Some(path) = file.filter(readable) {
             tracing::warn!(path = %path.display(), "the password file is readable by all users: run chmod 600");
         }
-        if self.0.iter().any(|password| password.len() < SHORT) {
+        if self.all.iter().any(|password| password.len() < SHORT) {
             tracing::warn!(
                 "the password is short and may be guessed: use at least 16 random letters"
             );
@@ -252,7 +280,7 @@ impl Passwords {
     /// # Errors
     /// There is not enough memory.
     pub fn stretch(&self) -> Result<Vec<Psk>, PasswordError> {
-        self.0.iter().map(|password| stretch(password)).collect()
+        self.all.iter().map(|password| stretch(password)).collect()
     }
 }
 
@@ -295,15 +323,15 @@ mod tests {
     #[test]
     fn password_in_a_file_as_people_save_it() {
         let clean = Passwords::parse("correct horse", "").unwrap();
-        assert_eq!(clean.0.len(), 1);
+        assert_eq!(clean.all.len(), 1);
         for text in [
             "correct horse \n",
             "\u{feff}correct horse\r\n",
             "\n\tcorrect horse\t\r\n\r\n",
         ] {
             let saved = Passwords::parse(text, "").unwrap();
-            assert_eq!(saved.0[0], clean.0[0], "{text:?}");
-            assert_eq!(saved.0.len(), 2, "{text:?}");
+            assert_eq!(saved.all[0], clean.all[0], "{text:?}");
+            assert_eq!(saved.all.len(), 2, "{text:?}");
             let restored = Passwords::parse(&saved.text(), "").unwrap();
             assert_eq!(restored, saved, "{text:?}");
         }

@@ -36,6 +36,9 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut setup = Setup::read(&args.network, args.name.as_ref())?;
+    if let Some(doubt) = &setup.doubt {
+        bail!("{doubt}");
+    }
     if let Some(range) = &args.range {
         let mut wanted = Draft::empty(Options::of_network(&args.network)).settings("host")?;
         wanted.ranges = Ranges::parse(range, &wanted.ranges.to_string())

@@ -31,6 +31,8 @@ pub(super) struct Setup {
     /// The status of a router that already runs.
     pub running: Option<Status>,
     pub passwords: Option<Passwords>,
+    /// See [`Passwords::doubt`].
+    pub doubt: Option<String>,
     /// Where to write the password, if it is new.
     new_password_file: Option<PathBuf>,
     /// The configuration file as it was read.
@@ -81,10 +83,16 @@ impl Setup {
         if has(StateFile::Inherited) && host::is_undecided(&settings) {
             host::inherit(&mut settings, HostPassword::read()).map_err(anyhow::Error::msg)?;
         }
-        let passwords = match (variables.get(password::VARIABLE), password_file(&settings)) {
-            (Some(text), _) => Some(Passwords::parse(text, &environment)?),
-            (None, file) if file.exists() => Some(Passwords::read(&file)?),
-            (None, _) => None,
+        let (passwords, place) = match (variables.get(password::VARIABLE), password_file(&settings))
+        {
+            (Some(text), _) => (
+                Some(Passwords::parse(text, &environment)?),
+                format!("{} in {environment}", password::VARIABLE),
+            ),
+            (None, file) if file.exists() => {
+                (Some(Passwords::read(&file)?), file.display().to_string())
+            }
+            (None, _) => (None, String::new()),
         };
         let running = match Client::new(&settings.socket, DEADLINE).status() {
             Ok(status) => Some(status),
@@ -96,6 +104,7 @@ impl Setup {
             draft,
             settings,
             running,
+            doubt: passwords.as_ref().and_then(|all| all.doubt(&place)),
             passwords,
             new_password_file: None,
             _lock: lock,
@@ -208,6 +217,9 @@ impl Setup {
         match &self.passwords {
             Some(own) if own.text().lines().any(|own| own == password) => {}
             Some(_) => {
+                if let Some(doubt) = &self.doubt {
+                    bail!("this host's password is not the token's: {doubt}");
+                }
                 let network = &self.settings.network;
                 let mut old = match file.exists() {
                     true => file.display().to_string(),

@@ -134,10 +134,10 @@ fn text(secret: &Secret, name: &str) -> Result<Option<Zeroizing<String>>, ApiFai
     let Some(bytes) = bytes.filter(|bytes| !bytes.0.is_empty()) else {
         return Ok(None);
     };
-    match str::from_utf8(&bytes.0) {
-        Ok(text) => Ok(Some(Zeroizing::new(text.to_owned()))),
-        Err(_) => Err(ApiFailure::Unusable(format!(
-            "the key {KEY} of the Secret {name} is not UTF-8 text"
+    match crate::state::named_file::decode(&bytes.0) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) => Err(ApiFailure::Unusable(format!(
+            "the key {KEY} of the Secret {name} is not UTF-8 text: {error}"
         ))),
     }
 }

@@ -153,7 +153,13 @@ pub(crate) fn follow(
     if let Some(given) = &start.given {
         given.warn(file.as_deref());
     }
-    keys.given = start.given;
+    keys.conditions = conditions.clone();
+    keys.place = match (&file, &settings.password_secret) {
+        (Some(file), _) => format!("the password file {}", file.display()),
+        (None, Some(secret)) if start.of_cluster => format!("the Secret {secret}"),
+        (None, _) => super::VARIABLE.to_owned(),
+    };
+    keys.set_given(start.given);
     match cluster.filter(|_| start.of_cluster && file.is_none()) {
         Some(cluster) => tasks.keep(secret::Secret {
             settings: Arc::clone(settings),
@@ -208,17 +214,30 @@ pub(crate) struct Keys {
     pub(super) given: Option<Passwords>,
     /// Whether the keys are known to follow from `given`.
     is_checked: bool,
+    /// The source of `given`, for messages.
+    place: String,
+    conditions: Conditions,
 }
 
 impl Keys {
-    pub(crate) const fn new(node: NodeHandle, state: StateDir, in_use: Vec<Psk>) -> Self {
+    pub(crate) fn new(node: NodeHandle, state: StateDir, in_use: Vec<Psk>) -> Self {
         Self {
             node,
             state,
             in_use,
             given: None,
             is_checked: false,
+            place: String::new(),
+            conditions: Conditions::default(),
         }
+    }
+
+    fn set_given(&mut self, given: Option<Passwords>) {
+        match given.as_ref().and_then(|given| given.doubt(&self.place)) {
+            Some(message) => self.conditions.raise(Trouble::PasswordComment, message),
+            None => self.conditions.clear(Trouble::PasswordComment),
+        }
+        self.given = given;
     }
 
     /// Replaces stored keys if the passwords have changed since.
@@ -232,7 +251,8 @@ impl Keys {
 
     /// Switches to these passwords if they differ from those in use.
     pub(super) async fn take_over(&mut self, given: Passwords) -> anyhow::Result<()> {
-        (self.given, self.is_checked) = (Some(given.clone()), true);
+        self.set_given(Some(given.clone()));
+        self.is_checked = true;
         let now = spawn_blocking(move || given.stretch()).await??;
         if now != self.in_use {
             tracing::info!(accepted = now.len(), "passwords reloaded");
@@ -275,6 +295,9 @@ mod tests {
                     None,
                 );
                 assert_eq!(bench.kinds(), [Trouble::PasswordMissing]);
+                std::fs::write(&file, "# managed").unwrap();
+                pass(1000).await;
+                assert_eq!(bench.kinds(), [Trouble::PasswordComment]);
                 std::fs::write(&file, "a password that is long enough").unwrap();
                 pass(1000).await;
                 assert_eq!(bench.kinds(), []);

@@ -110,6 +110,9 @@ fn refusals_name_their_cause_and_change_nothing() {
           [ "$(cat 2/etc/weft/*)" = "$2" ]; rm 2/etc/weft/$1; }
         with password another "another network's password" $join $token
         with environment WEFT_PASSWORD=another "another network's password" $join $token
+        with password $'# managed\nanother' 'line 1 of /etc/weft/password .* comment' weft 2 init
+        with environment 'WEFT_PASSWORD={{ it }}' placeholder weft 2 init
+        with environment 'export WEFT_PASSWORD=another' 'line 1 as NAME=VALUE' weft 2 init
         with weft.toml 'vni = 9' 'has vni 9, but the token has 1' $join $token
         with weft.toml 'peer = "192.0.2.9"' 'peer 192.0.2.9' weft 2 init
         with weft.toml 'kubernetes = true' Kubernetes weft 2 init
