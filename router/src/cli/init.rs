@@ -93,8 +93,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         } else {
             "Created"
         };
+        let sudo = std::env::var_os("SUDO_USER").map_or("", |_| "sudo ");
+        // Shells run `echo` themselves, so neither `ps` nor sudo's log shows the token.
         let mut text = format!(
-            "{verb} the network {}, {}.\nOn each other host, run:  weft join {first} {token}",
+            "{verb} the network {}, {}.\nOn each other host, run:  \
+            echo {token} | {sudo}weft join {first} -",
             args.network, settings.ranges
         );
         if let [_, others @ ..] = &addresses[..]

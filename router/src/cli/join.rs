@@ -80,8 +80,12 @@ impl Args {
 fn standard_input() -> io::Result<Zeroizing<String>> {
     if io::stdin().is_terminal() {
         print_error("paste the token, and press Enter");
-        let mut line = Zeroizing::default();
-        return io::stdin().read_line(&mut line).map(|_| line);
+        // The shell would get the rest of a wrapped token.
+        let mut text = Zeroizing::<String>::default();
+        while io::stdin().read_line(&mut text)? > 1 && Token::parse(&text).is_err() {
+            print_error("not a whole token yet: paste the rest, or press Enter");
+        }
+        return Ok(text);
     }
     let mut bytes = Zeroizing::default();
     io::stdin().take(MAX_FILE as u64).read_to_end(&mut bytes)?;

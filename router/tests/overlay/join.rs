@@ -49,7 +49,7 @@ fn hosts_without_systemd_join_a_named_network() {
         echo 'ipam_init = "seed=host1"' >1/etc/weft/shop.toml
         weft 1 init --network shop --range 10.200.0.0/16 >said
         token=$(weft 1 token --network shop)
-        grep "weft join 192.0.2.1 $token$" said
+        grep "  echo $token | \(sudo \)\?weft join 192.0.2.1 -$" said
         grep 'weft run --network shop$' said
         [ $(stat -c %a 1/etc/weft/shop.password) = 600 ]
 

@@ -78,10 +78,21 @@ impl Token {
         Ok(wrap(&lines))
     }
 
-    /// Ignores what copying adds: whitespace, quotes and a byte order mark. No error has the text.
-    pub(in crate::cli) fn parse(text: &str) -> anyhow::Result<Self> {
-        let is_added = |char: char| char.is_whitespace() || "\u{feff}\"'".contains(char);
-        let text = Zeroizing::new(text.replace(is_added, ""));
+    /// Ignores what copying adds: blanks, quotes, line continuations and comments. No error has the
+    /// text.
+    pub(in crate::cli) fn parse(written: &str) -> anyhow::Result<Self> {
+        let plain = Zeroizing::new(pasted::retyped(written));
+        let mut text = Zeroizing::new(String::with_capacity(plain.len()));
+        for (line, content) in (1..).zip(plain.lines()) {
+            for (column, letter) in (1..).zip(content.chars().take_while(|one| *one != '#')) {
+                if is_encoded(letter) {
+                    text.push(letter);
+                } else if !letter.is_whitespace() && !"\"'`\\\0".contains(letter) {
+                    let (at, code) = (pasted::Position { line, column }, u32::from(letter));
+                    bail!("invalid token: {at} has {letter:?} (U+{code:04X}): {REMEDY}");
+                }
+            }
+        }
         ensure!(!text.is_empty(), "the token is empty: {REMEDY}");
         let Some(encoded) = text.strip_prefix(PREFIX) else {
             bail!("invalid token: it does not begin with {PREFIX}: {REMEDY}");
@@ -91,6 +102,13 @@ impl Token {
             .get(CHECKSUM..)
             .and_then(|rest| str::from_utf8(rest).ok());
         let Some(lines) = lines.filter(|lines| wrap(lines) == *text) else {
+            // A word processor may have made one dash of two.
+            if let Some((at, odd)) =
+                pasted::odd(written).find(|(_, odd)| "\u{2013}\u{2014}".contains(odd.0))
+            {
+                let at = pasted::Position::of(written, at);
+                bail!("invalid token: {at} has {odd}, or {REMEDY}");
+            }
             let length = text.chars().count();
             bail!("invalid token of {length} characters: it is truncated or mistyped: {REMEDY}");
         };
@@ -112,6 +130,10 @@ impl Token {
     }
 }
 
+fn is_encoded(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || "-_".contains(letter)
+}
+
 fn wrap(lines: &str) -> String {
     let sum = digest(&SHA256, lines.as_bytes());
     let bytes = Zeroizing::new([&sum.as_ref()[..CHECKSUM], lines.as_bytes()].concat());
@@ -127,7 +149,6 @@ pub(in crate::cli) fn new_password() -> std::io::Result<Zeroizing<String>> {
 
 /// Removes tokens from an error that quotes a misplaced argument.
 pub(in crate::cli) fn hidden(text: &str) -> String {
-    let is_encoded = |char: char| char.is_ascii_alphanumeric() || "-_".contains(char);
     let mut parts = text.split(PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.fold(first, |text, part| {
@@ -189,10 +210,14 @@ mod tests {
         fn copying_is_harmless_and_damage_is_found(
             password in "[!-~é]{1,60}",
             at: prop::sample::Index,
+            added in "[\u{a0}\u{200b}\u{ad}\u{201c}\u{2019}`\t]{0,3}(\\\\| # a note)?",
         ) {
             let text = wrap(&password);
             let (start, end) = text.split_at(at.index(text.len()));
-            let pasted = format!("\u{feff} \"{start}\r\n  {end}\"\r\n");
+            let pasted = format!("\u{feff}# managed\n \"{start}{added}\r\n  {end}\"\r\n");
+            let pasted = pasted.replace('-', "\u{2011}");
+            let named = format!("line 1, column {} has '…'", start.len() + 1);
+            prop_assert!(error(&[start, "…", end].concat()).contains(&named));
             prop_assert_eq!(&*Token::parse(&pasted).unwrap().password, &password);
             let other = if end.starts_with('A') { 'B' } else { 'A' };
             for damaged in [start, &format!("{start}{other}{}", &end[1..])] {
