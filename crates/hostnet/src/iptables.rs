@@ -1,4 +1,4 @@
-//! Reads the forward chain of legacy iptables, which is separate from nftables
+//! Reads the chains of legacy iptables, which is separate from nftables
 //! (linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h). It is never modified: the
 //! kernel can only replace whole tables, which would conflict with other programs.
 
@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use nix::libc;
 
 use crate::netlink::text;
-use crate::nft::Passage;
+use crate::nft::{ChainRef, Family, Passage};
 use crate::sockaddr::field;
 use crate::sys::socket::get_bytes;
 
@@ -55,8 +55,11 @@ const INFO_LEN: usize = 84;
 const ENTRIES_HEADER: usize = 40;
 const NAME_LEN: usize = 32;
 const INTERFACE_LEN: usize = 16;
-/// Index `NF_INET_FORWARD` in the two arrays of `ipt_getinfo` that start at the following offsets.
+/// The built-in chains, in the order of `enum nf_inet_hooks`.
+const CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
 const FORWARD: usize = 2;
+/// Offsets in `ipt_getinfo`: a bit for each chain that the table has, and two arrays by chain.
+const HOOKS: usize = 32;
 const FIRST_RULES: usize = 36;
 const POLICIES: usize = 56;
 const SIZE: usize = 80;
@@ -76,30 +79,73 @@ const MAX_DEPTH: usize = 16;
 /// # Errors
 /// If the table cannot be read.
 pub fn forward(interface: &str, range: IpNet) -> io::Result<Passage> {
-    let layout = match range {
-        IpNet::V4(_) => V4,
-        IpNet::V6(_) => V6,
-    };
-    let tables = match fs::read_to_string(layout.tables) {
-        Ok(tables) => tables,
-        // The kernel has no legacy iptables.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Passage::Open),
-        Err(error) => return Err(error),
-    };
-    if !tables.lines().any(|table| table == "filter") {
+    if !tables(range)?.iter().any(|table| table == "filter") {
         return Ok(Passage::Open);
     }
+    passage("filter", FORWARD, interface, range)
+}
+
+/// The first of these built-in chains, in any table, that drops all such packets.
+///
+/// # Errors
+/// If a table cannot be read.
+pub fn dropping(chains: &[&str], interface: &str, range: IpNet) -> io::Result<Option<ChainRef>> {
+    for table in tables(range)? {
+        for (hook, chain) in CHAINS.into_iter().enumerate() {
+            if chains.contains(&chain)
+                && passage(&table, hook, interface, range)? == Passage::Closed
+            {
+                let family = match range {
+                    IpNet::V4(_) => Family::Ip,
+                    IpNet::V6(_) => Family::Ip6,
+                };
+                let chain = chain.to_owned();
+                return Ok(Some(ChainRef {
+                    family,
+                    table,
+                    chain,
+                }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The tables of the range's family.
+///
+/// # Errors
+/// If their list cannot be read.
+pub fn tables(range: IpNet) -> io::Result<Vec<String>> {
+    match fs::read_to_string(layout(range).tables) {
+        // The kernel has no legacy iptables.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => Ok(read?.lines().map(str::to_owned).collect()),
+    }
+}
+
+const fn layout(range: IpNet) -> Layout {
+    match range {
+        IpNet::V4(_) => V4,
+        IpNet::V6(_) => V6,
+    }
+}
+
+fn passage(table: &str, hook: usize, interface: &str, range: IpNet) -> io::Result<Passage> {
+    let layout = layout(range);
     let socket = match range {
         IpNet::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
         IpNet::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
     }?;
     let mut info = [0; INFO_LEN];
-    info[..6].copy_from_slice(b"filter");
+    info[..table.len()].copy_from_slice(table.as_bytes());
     get_bytes(socket.as_fd(), layout.level, GET_INFO, &mut info)?;
     let malformed = || io::Error::from(io::ErrorKind::InvalidData);
+    if word(&info, HOOKS).ok_or_else(malformed)? & (1 << hook) == 0 {
+        return Ok(Passage::Open);
+    }
     let size = word(&info, SIZE).ok_or_else(malformed)?;
     let mut entries = vec![0; ENTRIES_HEADER + size];
-    entries[..6].copy_from_slice(b"filter");
+    entries[..NAME_LEN].copy_from_slice(&info[..NAME_LEN]);
     entries[NAME_LEN..NAME_LEN + 4].copy_from_slice(&info[SIZE..]);
     // EAGAIN: another program has replaced the table meanwhile.
     get_bytes(socket.as_fd(), layout.level, GET_ENTRIES, &mut entries)?;
@@ -114,8 +160,8 @@ pub fn forward(interface: &str, range: IpNet) -> io::Result<Passage> {
         network: bytes(range.network()),
         netmask: bytes(range.netmask()),
     };
-    let first = word(&info, FIRST_RULES + 4 * FORWARD).ok_or_else(malformed)?;
-    let policy = word(&info, POLICIES + 4 * FORWARD).ok_or_else(malformed)?;
+    let first = word(&info, FIRST_RULES + 4 * hook).ok_or_else(malformed)?;
+    let policy = word(&info, POLICIES + 4 * hook).ok_or_else(malformed)?;
     let passages = [Side::In, Side::Out].map(|side| {
         let mut unclear = false;
         let by_rules = rules.accepts(first, side, &mut unclear, 0)?;
@@ -129,7 +175,11 @@ pub fn forward(interface: &str, range: IpNet) -> io::Result<Passage> {
     let [Some(coming), Some(leaving)] = passages else {
         return Err(malformed());
     };
-    Ok(coming.min(leaving))
+    Ok(match CHAINS[hook] {
+        "PREROUTING" | "INPUT" => coming,
+        "OUTPUT" => leaving,
+        _ => coming.min(leaving),
+    })
 }
 
 /// The direction of packets: from the interface, or to it.

@@ -317,7 +317,11 @@ impl Setup {
         let mut found = super::doctor::firewalls(bridge, tap, &networks).unwrap_or_default();
         found.retain(|firewall| firewall.effect != Effect::MayDrop);
         found.dedup_by(|a, b| a.command == b.command);
+        let port = self.settings.names_port();
         found
+            .into_iter()
+            .map(|one| one.for_names(bridge, port))
+            .collect()
     }
 
     /// Prints the commands that open the host's firewalls.
@@ -336,14 +340,17 @@ impl Setup {
 
 /// The commands that open a network's ports on a host with this mesh port.
 pub(super) fn firewall_commands(settings: &Settings, tcp: u16) -> String {
-    opening_ports(
-        tcp,
-        &[
-            settings.sleeve_port,
-            settings.vxlan_port,
-            settings.kernel_vxlan_port(),
-        ],
-    )
+    let mut udp = vec![settings.sleeve_port];
+    // Encrypted frames use no other port.
+    if settings.password_transition || !settings.plain_subnets().is_empty() {
+        udp.push(settings.vxlan_port);
+    }
+    udp.extend(
+        settings
+            .has_kernel_path(true)
+            .then(|| settings.kernel_vxlan_port()),
+    );
+    opening_ports(tcp, &udp)
 }
 
 /// The file that has the password, or will have it.

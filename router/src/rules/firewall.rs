@@ -4,7 +4,7 @@
 //! router adds an exception there itself. Other firewalls are up to the operator. Accepting packets
 //! in weft's own tables does not help, because every table can drop them.
 
-use hostnet::nft::{ClosedChain, DroppedPacket, DroppingChain, Family, Passage, Sees};
+use hostnet::nft::{ChainRef, ClosedChain, DroppedPacket, DroppingChain, Family, Passage, Sees};
 use ipnet::IpNet;
 
 use crate::rules::{IpFamily, VETH_PREFIX, vxlan_device_of};
@@ -18,6 +18,17 @@ pub struct Blocked {
     pub command: String,
     /// The effect on pods.
     pub effect: Effect,
+}
+
+impl Blocked {
+    /// Limits ufw's exception to the port of DNS. Containers need no other port of their host.
+    #[must_use]
+    pub fn for_names(mut self, bridge: &str, port: u16) -> Self {
+        if self.command == ufw_input(bridge) {
+            self.command += &format!(" to any port {port}");
+        }
+        self
+    }
 }
 
 /// What a firewall does with packets from pods.
@@ -129,25 +140,13 @@ pub fn dropped_by(packet: &DroppedPacket, bridge: &str, tap: &str, range: IpNet)
     let tables = ["filter", "mangle", "raw", "security"];
     let command = match iptables.filter(|_| tables.contains(&name.table.as_str())) {
         Some(_) if is_of_ufw("input") => ufw_input(bridge),
-        Some(_) if is_of_ufw("forward") => ufw_forward(bridge),
-        Some(program) => {
-            let table = match name.table.as_str() {
-                "filter" => String::new(),
-                table => format!(" -t {table}"),
-            };
-            let (into, out) = (format!("-i {bridge}"), format!("-o {bridge}"));
-            let pods = match name.chain.as_str() {
-                "INPUT" | "PREROUTING" => vec![into],
-                // The interface that they came from is not known any more.
-                "POSTROUTING" if !range.contains(&packet.to) => vec![format!("-s {range}")],
-                "OUTPUT" | "POSTROUTING" => vec![out],
-                _ => vec![into, out],
-            };
-            let rules = pods
-                .iter()
-                .map(|pods| format!("{program}{table} -I {} {pods} -j ACCEPT", name.chain));
-            rules.collect::<Vec<_>>().join(" && ")
-        }
+        Some(_) if is_of_ufw("forward") => ufw_forward(bridge, range),
+        Some(program) => iptables_exception(
+            program,
+            name,
+            bridge,
+            (!range.contains(&packet.to)).then_some(range),
+        ),
         None if name.family == Family::Inet && name.table == "firewalld" => firewalld(bridge),
         None => {
             // Frames on a bridge have the names of its ports.
@@ -167,6 +166,43 @@ pub fn dropped_by(packet: &DroppedPacket, bridge: &str, tap: &str, range: IpNet)
         command,
         effect: Effect::Drops,
     }
+}
+
+/// A chain of iptables-legacy that drops pods' packets. `leaving` is the range, if they leave it.
+pub fn dropped_by_legacy(name: &ChainRef, bridge: &str, leaving: Option<IpNet>) -> Blocked {
+    let program = match name.family {
+        Family::Ip6 => "ip6tables-legacy",
+        _ => "iptables-legacy",
+    };
+    Blocked {
+        by: format!("{program} {} {}", name.table, name.chain),
+        command: iptables_exception(program, name, bridge, leaving),
+        effect: Effect::Drops,
+    }
+}
+
+fn iptables_exception(
+    program: &str,
+    name: &ChainRef,
+    bridge: &str,
+    leaving: Option<IpNet>,
+) -> String {
+    let table = match name.table.as_str() {
+        "filter" => String::new(),
+        table => format!(" -t {table}"),
+    };
+    let (into, out) = (format!("-i {bridge}"), format!("-o {bridge}"));
+    let pods = match (name.chain.as_str(), leaving) {
+        ("INPUT" | "PREROUTING", _) => vec![into],
+        // The interface that they came from is not known any more.
+        ("POSTROUTING", Some(range)) => vec![format!("-s {range}")],
+        ("OUTPUT" | "POSTROUTING", _) => vec![out],
+        _ => vec![into, out],
+    };
+    let rules = pods
+        .iter()
+        .map(|pods| format!("{program}{table} -I {} {pods} -j ACCEPT", name.chain));
+    rules.collect::<Vec<_>>().join(" && ")
 }
 
 /// Docker puts each of its bridges into the zone `docker`, and fails if one is in another zone. It
@@ -197,8 +233,11 @@ fn ufw_input(bridge: &str) -> String {
     format!("ufw prepend allow in on {bridge}")
 }
 
-fn ufw_forward(bridge: &str) -> String {
-    format!("ufw route prepend allow in on {bridge} && ufw route prepend allow out on {bridge}")
+fn ufw_forward(bridge: &str, range: IpNet) -> String {
+    format!(
+        "ufw route prepend allow in on {bridge} && \
+        ufw route prepend allow out on {bridge} from {range}"
+    )
 }
 
 fn command(chain: &ClosedChain, bridge: &str) -> String {
@@ -218,8 +257,6 @@ fn command(chain: &ClosedChain, bridge: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use hostnet::nft::ChainRef;
-
     use super::*;
 
     fn chain(family: Family, table: &str, chain: &str, pods: Passage) -> ClosedChain {
@@ -296,6 +333,34 @@ mod tests {
             let blocked = dropped_by(&packet, "weft", "weft-tap", range);
             assert_eq!((&blocked.by[..], &blocked.command[..]), (by, command));
         }
+    }
+
+    #[test]
+    #[ignore = "needs root: .ci/run"]
+    fn every_chain_of_legacy_iptables_is_found_and_opened() {
+        use crate::host::tests::{in_namespace, shell};
+
+        let chains = [
+            ("raw", "PREROUTING"),
+            ("mangle", "FORWARD"),
+            ("mangle", "POSTROUTING"),
+            ("filter", "INPUT"),
+            ("filter", "OUTPUT"),
+        ];
+        in_namespace("legacy", || {
+            for (program, range) in [("iptables", "10.32.0.0/12"), ("ip6tables", "fd32::/48")] {
+                let range = range.parse().unwrap();
+                for (table, chain) in chains {
+                    let find = || hostnet::iptables::dropping(&[chain], "br", range).unwrap();
+                    let side = if chain == "OUTPUT" { "-d" } else { "-s" };
+                    shell(&format!(
+                        "{program}-legacy -w -t {table} -A {chain} {side} {range} -j DROP"
+                    ));
+                    shell(&dropped_by_legacy(&find().unwrap(), "br", Some(range)).command);
+                    assert_eq!(find(), None, "{table} {chain}");
+                }
+            }
+        });
     }
 
     #[test]

@@ -99,7 +99,7 @@ fn refusals_name_their_cause_and_change_nothing() {
         fails 'address comes before' weft 2 join $token 192.0.2.1
         fails 'unexpected argument' $join 6783 $token
         fails 'cannot read --token-file' $join --token-file $token
-        fails 'ufw allow 6783/tcp' $join $token
+        fails 'ufw allow 6783/tcp && ufw allow 6783/udp$' $join $token
         fails 'try sudo' unshare --user ./weft join 192.0.2.1 $token
         ip -n 2 route add 10.40.0.0/16 dev eth0
         fails 'overlaps the route to 10.40.0.0/16' $join $token

@@ -144,8 +144,12 @@ impl Nft {
         }
         let others = [self.rules(name, true)?, self.rules(&user, true)?];
         for rule in others.iter().flatten().chain(&before) {
+            // The operator has chosen the ports that pods may use.
+            let names_bridge = rule.parts.windows(2).any(|pair| {
+                matches!(pair, [Part::Name(_), Part::Is(name)] if padded(bridge).starts_with(name))
+            });
             if rule.parts.last() == Some(&Part::Accept)
-                && self.passage_by(rule, name, bridge, range)? == Passage::Open
+                && (names_bridge || self.passage_by(rule, name, bridge, range)? == Passage::Open)
             {
                 return Ok(Some(false));
             }

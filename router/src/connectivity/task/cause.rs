@@ -2,16 +2,16 @@
 
 use std::net::IpAddr;
 
-use hostnet::Netlink;
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{DroppedPacket, Nft, NftError, Trace};
+use hostnet::{Netlink, iptables};
 use ipnet::IpNet;
 use wire::Trouble;
 
 use super::Handles;
 use crate::connectivity::watch::Own;
 use crate::host::forwarding_off;
-use crate::rules::firewall::{Blocked, Effect, dropped_by};
+use crate::rules::firewall::{Blocked, Effect, dropped_by, dropped_by_legacy};
 use crate::rules::keeper::firewalls;
 use crate::rules::probes::beyond;
 use crate::rules::{IpFamily, TableKind};
@@ -43,6 +43,14 @@ impl Path {
                 Trouble::ForwardingOff,
                 Trouble::PacketRules,
             ],
+        }
+    }
+
+    /// The chains of iptables on this path.
+    const fn chains(self) -> &'static [&'static str] {
+        match self {
+            Self::FromNode | Self::ToNode => &["PREROUTING", "INPUT", "OUTPUT", "POSTROUTING"],
+            Self::Pods | Self::Large | Self::Outside => &["PREROUTING", "FORWARD", "POSTROUTING"],
         }
     }
 
@@ -154,10 +162,20 @@ pub(super) async fn cause(
                     .or_warn("cannot read the firewall's rules")?;
                 blocked.into_iter().next().map(firewall)
             })
+            .or_else(|| {
+                let chain = iptables::dropping(path.chains(), &bridge, range).ok()??;
+                let leaving = matches!(path, Path::Outside).then_some(range);
+                Some(firewall(dropped_by_legacy(&chain, &bridge, leaving)))
+            })
     };
     let found = tokio::task::spawn_blocking(look).await.ok().flatten();
     let otherwise = match by_ipsec {
         true => "IPsec drops packets on this machine, look for IPsec policies (ip xfrm policy)",
+        false if iptables::tables(range).is_ok_and(|tables| !tables.is_empty()) => {
+            "no route and no firewall rule of nftables explains it, but iptables-legacy is in use: \
+            look for a DROP or REJECT whose counter rises in iptables-legacy-save -c or \
+            ip6tables-legacy-save -c, and run weft doctor here and on other nodes"
+        }
         false => {
             "no route and no firewall rule of this machine explains it, run weft doctor here and \
             on other nodes"
