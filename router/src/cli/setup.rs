@@ -16,6 +16,7 @@ use zeroize::Zeroizing;
 
 use super::router::DEADLINE;
 use super::status::follow::knows_others;
+use crate::endpoints::range::displaced;
 use crate::password::host::{self, HostPassword};
 use crate::password::{self, Passwords};
 use crate::rules::firewall::{Blocked, Effect, opening_ports};
@@ -286,6 +287,9 @@ impl Setup {
                 network.flag(),
                 free.map_or_else(|| "CIDR".to_owned(), |free| free.to_string())
             );
+        }
+        if let Some(refusal) = displaced::refusal(&self.settings)? {
+            bail!(refusal);
         }
         Ok(())
     }

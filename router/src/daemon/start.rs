@@ -318,6 +318,7 @@ impl Base {
             self.learned_peers(&linked, cluster)
         );
         checked?;
+        range::displaced::record(settings, is_new, &self.state, &self.conditions);
         host.lock().learn_peers(learned?);
         let pool = addresses::config(settings, host)?;
         if resumed.is_none() {

@@ -72,6 +72,10 @@ pub(super) async fn start(
         cluster: of_pods.clone(),
     };
     endpoints::follow::after_store(tasks, &router.endpoints, handles).await;
+    tasks.keep(endpoints::range::displaced::Displacement {
+        settings: Arc::clone(settings),
+        inventory: base.inventory.clone(),
+    });
     let keys = Keys::new(node.clone(), base.state.clone(), started.keys);
     let own = (settings, conditions);
     password::follow::follow(tasks, own, started.passwords, keys, cluster.clone());

@@ -1,5 +1,8 @@
 //! Checks that this machine does not use addresses of the overlay's range otherwise.
 
+pub(crate) mod displaced;
+mod sockets;
+
 use std::net::IpAddr;
 
 use control::Ranges;

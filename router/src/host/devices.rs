@@ -7,13 +7,15 @@ use super::route_copies::{self, vxlan_table};
 use crate::rules::{IpFamily, vxlan_device_of};
 
 /// Whether it is one of weft's devices. It has no alias yet if the router was killed while it
-/// created the device.
+/// created the device. One that is up outside a bridge then belongs to another program.
 pub fn is_device(link: &Link, bridge: &str) -> bool {
     let names = IpFamily::ALL.map(|underlay| vxlan_device_of(bridge, underlay));
     let alias = link.alias.as_deref();
     link.kind == Some(LinkKind::Vxlan)
         && names.contains(&link.name)
-        && alias.is_none_or(|alias| alias.starts_with("weft:"))
+        && alias.map_or(!link.up || link.master.is_some(), |alias| {
+            alias.starts_with("weft:")
+        })
 }
 
 pub(crate) fn existing(netlink: &mut Netlink, bridge: &str) -> anyhow::Result<Vec<Link>> {

@@ -224,6 +224,7 @@ fn for_pods(links: &[Link], range: IpNet) -> ForPods {
     };
     let apart = others(links)
         .filter(|link| !is_asked_for(&sysctl::interface(family, &link.name, "forwarding")));
+    let apart = apart.filter(|link| range.addr().is_ipv4() || !is(&forced(link), "1"));
     let mut found = ForPods::default();
     for link in apart {
         if link.kind == Some(LinkKind::Bridge) {
@@ -266,9 +267,19 @@ fn put_back_ipv6(links: &[Link]) {
     let names = names_and_default(links.iter());
     let with_ra = names.filter(|name| is(&of_v6(name, "forwarding"), BY_WEFT_WITH_RA));
     let with_ra: Vec<_> = with_ra.map(|name| of_v6(name, "accept_ra")).collect();
+    // The kernel clears these too.
+    let forced: Vec<_> = links
+        .iter()
+        .map(forced)
+        .filter(|setting| is(setting, "1"))
+        .collect();
     disable(&all_v6());
     // Only now, because a machine that forwards would drop its advertised routes.
-    for setting in with_ra.iter().filter(|setting| is(setting, "2")) {
+    for setting in with_ra
+        .iter()
+        .filter(|setting| is(setting, "2"))
+        .chain(&forced)
+    {
         if let Err(error) = sysctl::write(setting, "1") {
             tracing::warn!(%error, "cannot restore a setting");
         }
@@ -299,6 +310,11 @@ fn of_v4(link: &Link) -> String {
 
 fn of_v6(interface: &str, setting: &str) -> String {
     sysctl::interface(Family::V6, interface, setting)
+}
+
+/// The setting with which one interface forwards IPv6 (Linux 6.17).
+fn forced(link: &Link) -> String {
+    of_v6(&link.name, "force_forwarding")
 }
 
 fn all_v6() -> String {

@@ -44,11 +44,13 @@ pub enum StateFile {
     Services,
     /// The failed trial of the network card's tunnel offload.
     Offload,
+    /// What the machine has lost to weft.
+    Displaced,
 }
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -67,6 +69,7 @@ impl StateFile {
         Self::Docker,
         Self::Services,
         Self::Offload,
+        Self::Displaced,
     ];
 
     /// The file's name.
@@ -90,6 +93,7 @@ impl StateFile {
             Self::Docker => "docker.json",
             Self::Services => "services.json",
             Self::Offload => "offload.json",
+            Self::Displaced => "displaced.json",
         }
     }
 

@@ -150,3 +150,23 @@ fn commands_that_change_a_host_end_their_work_without_a_reader() {
         weft 2 uninstall --network shop >&4; [ ! -e 2/lib/weft@shop ]
     "#);
 }
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn what_the_host_used_before_stays_or_is_reported() {
+    run(r#"
+        on() { nsenter --net=netns/1 "$@"; }
+        on nft 'table inet weft { chain mine { tcp dport 6783 accept; }; }'
+        fails 'table inet weft' weft 1 init
+        echo nameserver 10.40.0.53 >1/etc/resolv.conf
+        fails 'name server 10.40.0.53' weft 1 init
+        on ip route add 10.41.0.0/16 dev eth0 table 52; on ip rule add priority 5270 lookup 52
+        on ip link add weft-vx up type vxlan id 99 dstport 6786
+        weft 1 run 2>log &
+        until weft 1 status >said; grep -q 10.40.0.53 said; do kill -0 $!; sleep 0.1; done
+        for lost in 'table inet weft' '10.41.0.0/16 in table 52' 'UDP port 6786'; do
+          grep "host_displaced.*$lost" said
+        done
+        on ip -d link show weft-vx | grep 'id 99'
+    "#);
+}
