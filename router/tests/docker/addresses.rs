@@ -43,6 +43,9 @@ fn fixed_addresses_move_and_fail_over() {
     let lan = Lan::new();
     let hosts = pair(&lan, "");
     let page = include_str!("../../../docs/fixed-addresses.md");
+    for host in &hosts {
+        host.add_official_images("docker");
+    }
     follow(page, "Docker", &hosts, "");
     let [one, two] = &hosts;
     // Such a client never checks a neighbour again, so only an announcement moves the address.
@@ -55,12 +58,12 @@ fn fixed_addresses_move_and_fail_over() {
     let reaches = |from, to| format!("docker exec {from} ping -c 1 -W 1 {to}");
     two.run(&stops_probing("client"));
     two.until(&reaches("client", "10.32.0.50"));
-    one.run("docker run -d --network weft --name other alpine");
+    one.run("docker run -d --network weft --name other box");
     one.run(&stops_probing("other"));
     one.until(&reaches("other", "10.32.0.50"));
 
     // I1: a second container gets the address only when the first one has stopped.
-    one.run("docker run -d --network weft --name second --ip 10.32.0.50 nginx");
+    one.run("docker run -d --network weft --name second --ip 10.32.0.50 box");
     one.until("weft status | grep 'second has 10.32.0.50.*in use by default/mail on node host2'");
     let client = two.address("client");
     two.run("systemctl restart weft; weft status --wait");
@@ -76,7 +79,7 @@ fn fixed_addresses_move_and_fail_over() {
 
     for (host, name) in [(one, "left"), (two, "right")] {
         host.run(&format!(
-            "docker run -d --network weft --name {name} --cap-add NET_ADMIN nginx
+            "docker run -d --network weft --name {name} --cap-add NET_ADMIN box
             pid=$(docker inspect -f '{{{{.State.Pid}}}}' {name})
             systemd-run --unit vrrp nsenter -t $pid -n keepalived -nlP -f $PWD/keepalived.conf"
         ));
@@ -157,7 +160,7 @@ fn routing_page_is_followed() {
         ));
     };
     let webs = [one, two].map(|host| {
-        host.run("docker run -d --network weft --name web nginx");
+        host.run("docker run -d --network weft --name web box");
         (host, host.address("web"))
     });
     let all_are_routed = || {
@@ -173,7 +176,7 @@ fn routing_page_is_followed() {
     follow(page, "BGP", &hosts, flags);
     all_are_routed();
     for (number, host) in [(1, one), (2, two)] {
-        host.run("podman run -d --network weft --name mail --ip 10.32.0.50 nginx");
+        host.run("podman run -d --network weft --name mail --ip 10.32.0.50 box");
         router.until(&format!(
             "ip route show 10.32.0.50 | grep 'via 192.0.2.{number} '"
         ));

@@ -41,7 +41,7 @@ fn both<'a>(hosts: &mut [Host<'a>; 2], step: impl Fn(usize, &mut Host<'a>) + Syn
 fn start_container(number: usize, host: &Host<'_>) {
     host.until("docker network inspect weft");
     host.run(&format!(
-        "docker run -d --network weft --restart always --name box{number} -p 8080:80 nginx"
+        "docker run -d --network weft --restart always --name box{number} -p 8080:80 box"
     ));
 }
 

@@ -29,16 +29,34 @@ const FILES: [(&str, &str); 3] = [
     ),
 ];
 
-/// Each image is busybox, which answers on TCP 80 with the address of the client.
+/// The image `box` is busybox, which answers on TCP 80 with the address of the client.
 const IMAGES: &str = r#"
     mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image && cp /usr/bin/busybox bin && busybox --install -s bin
     for link in bin/*; do [ $link = bin/busybox ] || ln -sf busybox $link; done
     printf '#!/bin/sh\necho; echo client $REMOTE_ADDR\n' >www/cgi-bin/index.cgi && chmod +x www/cgi-bin/index.cgi
     tar -cf ../image.tar .
     for runtime in $runtimes; do
-      $runtime import -c 'CMD ["httpd", "-f", "-h", "/www"]' -c 'STOPSIGNAL SIGKILL' ../image.tar alpine
-      for name in postgres nginx redis; do $runtime tag alpine $name; done
+      $runtime import -c 'CMD ["httpd", "-f", "-h", "/www"]' -c 'STOPSIGNAL SIGKILL' ../image.tar box
     done"#;
+
+/// Stand-ins for the manual's images. They have no program that the official image lacks, and its
+/// port and requirements. Alpine is a busybox without `httpd`. The others are a slim Debian, which
+/// has neither `ping` nor `wget`.
+const OFFICIAL_IMAGES: &str = r#"
+    cd /tmp; mkdir -p alpine/bin debian/{bin,opt}; cp -r image/www debian
+    cp -a image/bin/{busybox,sh,nslookup,ping,sleep,wget} alpine/bin
+    cp -L --parents /bin/sh /usr/bin/getent $(ldd /usr/bin/getent | grep -o '/lib[^ ]*') debian
+    cp /usr/bin/busybox debian/opt/httpd
+    import() {
+      for runtime in $runtimes; do
+        tar -cC $2 . | $runtime import -c "CMD [\"sh\", \"-c\", \"$3\"]" -c 'STOPSIGNAL SIGKILL' - $1
+      done
+    }
+    serve='exec /opt/httpd -f -h /www -p'
+    import alpine alpine sh
+    import nginx debian "$serve 80"
+    import redis debian "$serve 6379"
+    import postgres debian ": \${POSTGRES_PASSWORD:?}; $serve 5432""#;
 
 /// A process that ends with its standard input.
 struct Held(Child);
@@ -200,6 +218,11 @@ impl<'a> Host<'a> {
         host.boot();
         host.run(&format!("runtimes='{runtimes}'{IMAGES}"));
         host
+    }
+
+    /// Adds the images that the manual's commands name.
+    pub(crate) fn add_official_images(&self, runtimes: &str) {
+        self.run(&format!("runtimes='{runtimes}'{OFFICIAL_IMAGES}"));
     }
 
     /// Starts it, after a loss of power if it runs.

@@ -55,7 +55,10 @@ fn check_during<T: Copy + Send>(
 fn documentation_is_followed() {
     let lan = Lan::new();
     let hosts: [Host<'_>; 2] = lan.hosts("docker podman");
-    hosts.iter().for_each(quick_start::install);
+    for host in &hosts {
+        quick_start::install(host);
+        host.add_official_images("docker podman");
+    }
     let page = include_str!("../../../docs/docker.md");
     let mut commands = 0;
     for block in page.split("```").skip(1).step_by(2) {
@@ -81,7 +84,7 @@ fn documentation_is_followed() {
                 host.run(&command.replace("TOKEN", &hosts[0].run("weft token")));
             } else if command.ends_with("ping db") {
                 host.until(&format!("grep -m 1 'bytes from' <({command})"));
-            } else if command.contains("ping") || command.contains("wget") {
+            } else if command.contains(" --rm ") || command.contains(" exec ") {
                 // Nobody types as fast as this test.
                 host.until(command);
             } else {
@@ -90,6 +93,7 @@ fn documentation_is_followed() {
         }
     }
     assert!(commands > 20, "{commands}");
+    hosts[1].run("not docker run --rm postgres; not docker exec web sh -c 'command -v ping || command -v wget'");
     for host in &hosts {
         host.until(
             "weft status | grep 'health *good'; weft status --network shop | grep 'health *good'",
@@ -106,8 +110,8 @@ fn names_are_found_and_other_look_ups_need_no_router() {
     hosts[1].use_resolver_of_lan();
     for (number, host) in (1..).zip(&hosts) {
         host.run(&format!(
-            "docker run -d --network weft --name Box{number} -h inner{number} --network-alias both alpine
-            docker run -d --network weft --name old{number} alpine"
+            "docker run -d --network weft --name Box{number} -h inner{number} --network-alias both box
+            docker run -d --network weft --name old{number} box"
         ));
     }
     for (number, other) in [(1, 2), (2, 1)] {
@@ -157,8 +161,8 @@ fn names_are_found_and_other_look_ups_need_no_router() {
 fn containers_return_in_any_order_of_start() {
     let lan = Lan::new();
     let [one, mut two] = pair(&lan, "");
-    one.run("docker run -d --network weft --name client alpine");
-    two.run("docker run -d --network weft --name web --restart always -p 8080:80 nginx");
+    one.run("docker run -d --network weft --name client box");
+    two.run("docker run -d --network weft --name web --restart always -p 8080:80 box");
     let is_back = |two: &Host<'_>| {
         one.until("docker exec client wget -T 2 -qO- web | grep 'client .*10\\.'");
         one.until("busybox wget -T 2 -qO- 192.0.2.2:8080 | grep 192.0.2.1");
@@ -176,7 +180,7 @@ fn containers_return_in_any_order_of_start() {
     // The router must not wake it through its socket, and needs the bridge for it.
     two.run("systemctl stop docker.service; sleep 2; not systemctl is-active docker.service");
     one.until("not docker exec client nslookup -type=a web");
-    two.run("systemctl stop weft; systemctl start docker; docker run --rm --network weft alpine ping -c 1 web");
+    two.run("systemctl stop weft; systemctl start docker; docker run --rm --network weft box ping -c 1 web");
     // Both at once, as no unit waits for the other to be ready.
     two.boot();
     is_back(&two);
@@ -195,7 +199,7 @@ fn saved_firewall_loads_at_boot() {
     let lan = Lan::new();
     let [mut host] = lan.hosts("docker");
     host.start_weft("");
-    host.run("for name in web client; do docker run -d --network weft --restart always --name $name nginx; done");
+    host.run("for name in web client; do docker run -d --network weft --restart always --name $name box; done");
     host.until("weft status names | grep client; nft list table inet weft_names | grep cgroupv2");
     // Docker's own rules are those of iptables, which `nft` cannot always read back.
     host.run(
@@ -216,11 +220,11 @@ fn saved_firewall_loads_at_boot() {
 fn network_is_kept_right() {
     let lan = Lan::new();
     let [one, two] = pair(&lan, "");
-    two.run("docker run -d --network weft --name client alpine");
-    one.run("docker run -d --network weft --name db --network-alias sql postgres; docker stop db");
+    two.run("docker run -d --network weft --name client box");
+    one.run("docker run -d --network weft --name db --network-alias sql box; docker stop db");
     // Compose names the network by its ID.
     one.run(
-        "echo '{name: shop, services: {api: {image: nginx}}, networks: {default: {name: weft, external: true}}}' >compose.yaml
+        "echo '{name: shop, services: {api: {image: box}}, networks: {default: {name: weft, external: true}}}' >compose.yaml
         docker compose up -d; docker compose stop",
     );
     let has_mtu = |mtu: u16| format!("docker network inspect weft | grep 'mtu\": \"{mtu}'");
@@ -276,8 +280,8 @@ fn network_is_kept_right() {
 fn i1_no_container_takes_the_address_of_another() {
     let lan = Lan::new();
     let [one, two] = pair(&lan, "");
-    one.run("docker run -d --network weft --name db postgres");
-    two.run("docker run -d --network weft --name client alpine");
+    one.run("docker run -d --network weft --name db box");
+    two.run("docker run -d --network weft --name client box");
     let (db, client) = (one.address("db"), two.address("client"));
     let reaches_db = format!("docker exec client wget -T 2 -qO- {db} | grep -w {client}");
     two.until(&format!(
@@ -289,7 +293,7 @@ fn i1_no_container_takes_the_address_of_another() {
     let leaks = Forbidden::matching(&two.netns("client"), ["icmp type echo-request"]);
     let takes = |name| {
         format!(
-            "docker run -d --network weft --name {name} --ip {db} alpine sleep 999; not docker exec {name} ping -c 1 -W 1 {client}"
+            "docker run -d --network weft --name {name} --ip {db} box sleep 999; not docker exec {name} ping -c 1 -W 1 {client}"
         )
     };
     two.run(&format!("{}; {reaches_db}", takes("thief")));
@@ -323,14 +327,14 @@ fn i1_forgotten_host_gives_up_its_addresses() {
     let range = "range = \"10.32.0.0/24\"";
     one.start_weft(range);
     two.start_weft(&format!("{range}\nname = \"next\""));
-    one.run("docker run -d --network weft --name client alpine");
-    two.run("docker run -d --network weft --name old --restart always nginx");
+    one.run("docker run -d --network weft --name client box");
+    two.run("docker run -d --network weft --name old --restart always box");
     let address = two.address("old");
     two.halt();
     one.until("weft rmpeer --forget next");
     one.until("weft status names >names; not grep old names");
     three.start_weft(&format!("{range}\nname = \"other\""));
-    three.run("docker run -d --network weft --name new nginx");
+    three.run("docker run -d --network weft --name new box");
     assert_eq!(three.address("new"), address);
 
     two.boot();
@@ -358,7 +362,7 @@ fn policies_select_containers_by_their_labels() {
         host.start_weft("policies = \"/srv/policies\"");
     }
     let [one, two] = &hosts;
-    one.run("docker run -d --network weft --name db -l app=db postgres");
+    one.run("docker run -d --network weft --name db -l app=db box");
     let judged = || {
         for (number, host) in hosts.iter().enumerate() {
             host.until(&format!("docker exec web{number} wget -T 2 -qO- db"));
@@ -370,10 +374,10 @@ fn policies_select_containers_by_their_labels() {
     };
     for (number, host) in hosts.iter().enumerate() {
         host.run(&format!(
-            "docker run -d --network weft --name other{number} alpine"
+            "docker run -d --network weft --name other{number} box"
         ));
         host.run(&format!(
-            "docker run -d --network weft --name web{number} -l app=web alpine"
+            "docker run -d --network weft --name web{number} -l app=web box"
         ));
     }
     let db = one.netns("db");
@@ -396,7 +400,7 @@ fn policies_select_containers_by_their_labels() {
     // It still does when a container has another MAC address.
     two.run(
         "net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' other1); nsenter --net=$net ip link set eth0 address 02:00:00:00:01:01
-        docker run -d --network weft --name later alpine"
+        docker run -d --network weft --name later box"
     );
     two.until("weft ps | grep default/later");
     two.run("weft ps | grep 'veth.*default/other1'");
@@ -416,12 +420,12 @@ fn podman_publishes_ports_and_returns_after_a_reboot() {
         host.start_weft("");
     }
     two.run(
-        "printf '%s\n' [Container] Image=nginx ContainerName=web Network=weft:app=web NetworkAlias=www \
+        "printf '%s\n' [Container] Image=box ContainerName=web Network=weft:app=web NetworkAlias=www \
           PublishPort=8080:80 PublishPort=127.0.0.1:8090:80 PublishPort=192.0.2.2:79-81:79-81 [Install] WantedBy=multi-user.target \
           >/etc/containers/systemd/web.container
         systemctl daemon-reload; systemctl start web",
     );
-    one.run("podman run -d --network weft --name client alpine");
+    one.run("podman run -d --network weft --name client box");
     for _ in 0..2 {
         one.until("podman exec client wget -T 2 -qO- www");
         one.run(
@@ -437,7 +441,7 @@ fn podman_publishes_ports_and_returns_after_a_reboot() {
         ));
         two.boot();
     }
-    two.run("systemctl stop weft web; not podman run --rm --network weft alpine 2>error; grep 'systemctl start weft' error");
+    two.run("systemctl stop weft web; not podman run --rm --network weft box 2>error; grep 'systemctl start weft' error");
     two.run("systemctl start weft; weft status --wait; weft ps >ps; not grep web ps; not busybox wget -T 1 -qO- 192.0.2.2:8080");
     two.run("sysctl net.ipv4.conf.weft.route_localnet | grep '= 0'");
     two.run("weft uninstall; podman network ls >networks; not grep weft networks");
@@ -454,7 +458,7 @@ fn networks_do_not_reach_each_other() {
     two.run("echo 'peer = \"host1\"' >/etc/weft/shop.toml; systemctl enable --now weft@shop; weft status --network shop --wait");
     for (number, host) in (1..).zip(&hosts) {
         host.run(&format!(
-            "for net in weft shop; do docker run -d --network $net --name ${{net}}{number} alpine; done"
+            "for net in weft shop; do docker run -d --network $net --name ${{net}}{number} box; done"
         ));
     }
     let in_shop = |host: &Host<'_>, name| {
@@ -484,7 +488,7 @@ fn networks_do_not_reach_each_other() {
     }
     two.run("docker exec shop2 ping -c 1 shop1.shop.weft.internal; not docker exec weft2 nslookup -type=a shop1");
     one.run("not weft run --network other --range 10.56.0.0/16 2>error; grep -e --range error");
-    one.run("docker run -d --network weft -p 8080:80 nginx; docker run -d -p 8081:80 nginx");
+    one.run("docker run -d --network weft -p 8080:80 box; docker run -d -p 8081:80 box");
     one.until("for port in 8080 8081; do for from in weft1 shop1; do docker exec $from wget -T 2 -qO- 192.0.2.1:$port; done; done");
     // The routers of a network are closed to the containers of the other one.
     for (container, port) in [("shop2", 6783), ("weft2", 18383)] {

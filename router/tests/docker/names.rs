@@ -49,7 +49,7 @@ fn projects_and_outsiders_get_their_own_answers() {
     for (here, there) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
         let run = |project, name| {
             format!(
-                "docker run -d --network weft --network-alias {name} {} alpine",
+                "docker run -d --network weft --network-alias {name} {} box",
                 service(project, name)
             )
         };
@@ -57,14 +57,12 @@ fn projects_and_outsiders_get_their_own_answers() {
             &[
                 run("shop", "db"),
                 run("blog", "db"),
-                "docker run -d --network weft --name nas alpine".into(),
+                "docker run -d --network weft --name nas box".into(),
             ]
             .join("\n"),
         );
         here.run(&[run("shop", "web"), run("blog", "web")].join("\n"));
-        here.run(
-            "docker network create other; docker run -d --network other --name outsider alpine",
-        );
+        here.run("docker network create other; docker run -d --network other --name outsider box");
         let address = |name| there.address(name).parse::<IpAddr>().unwrap();
         let [shop, blog, outsider] =
             ["shop-web-1", "blog-web-1", "outsider"].map(|name| here.netns(name));
@@ -129,12 +127,12 @@ fn names_are_found_through_other_networks_and_firewalls() {
     hosts.iter().for_each(|host| host.start_weft(""));
     let [one, two] = &hosts;
     two.use_resolver_of_lan();
-    one.run("docker run -d --network weft --name db --network-alias twin alpine");
+    one.run("docker run -d --network weft --name db --network-alias twin box");
     two.run(
-        "docker run -d --name cache alpine; docker network connect weft cache
+        "docker run -d --name cache box; docker network connect weft cache
         podman network create --subnet 172.30.0.0/24 --opt metric=1 back
-        podman run -d --network back --name twin alpine
-        podman run -d --network back --network weft --name app alpine",
+        podman run -d --network back --name twin box
+        podman run -d --network back --network weft --name app box",
     );
     let db = one.address("db");
     let asks = format!(
@@ -183,7 +181,7 @@ fn policies_apply_to_relayed_queries() {
         "mkdir /srv/policies; echo '{policy}' >/srv/policies/closed.yaml"
     ));
     host.start_weft("policies = \"/srv/policies\"");
-    host.run("for name in open closed; do docker run -d --network weft --name $name -l app=$name alpine; done");
+    host.run("for name in open closed; do docker run -d --network weft --name $name -l app=$name box; done");
     let (resolver, address) = (
         [192, 0, 2, 254].into(),
         host.address("open").parse().unwrap(),
@@ -205,7 +203,7 @@ fn slow_start_is_no_fault() {
         echo '{"runtimes": {"slow": {"path": "/usr/local/bin/slow"}}}' >/etc/docker/daemon.json; systemctl restart docker"#,
     );
     host.start_weft("");
-    host.run("docker run -d --network weft --runtime slow alpine; journalctl -u weft >log; not grep 'lost its' log");
+    host.run("docker run -d --network weft --runtime slow box; journalctl -u weft >log; not grep 'lost its' log");
 }
 
 /// A generated container.
@@ -227,7 +225,7 @@ impl Container {
     /// Starts it in these networks, each with or without its aliases.
     fn start(&self, networks: &[(String, bool)]) -> String {
         let mut script = format!(
-            "docker create {} alpine; docker network disconnect bridge {}\n",
+            "docker create {} box; docker network disconnect bridge {}\n",
             service(self.project, self.service),
             self.name()
         );

@@ -7,13 +7,13 @@ use std::process::Command;
 use crate::hosts::{Host, Lan};
 use crate::{check_during, quick_start};
 
-/// Makes images of the host's programs, with the paths of the official images.
+/// Makes images of the host's programs, with the paths and users of the official images.
 const IMAGES: &str = r#"
     mkdir -p image/{etc,run,var/{lib,log}/nginx}; cp /etc/{passwd,group} image/etc
     cp -L --parents /usr/sbin/{nginx,haproxy} $(ldd /usr/sbin/{nginx,haproxy} | grep -o '/lib[^ ]*' | sort -u) image
     cp -L --parents /lib/*/libgcc_s.so.1 image
     tar -cC image . | docker import -c 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' - nginx
-    tar -cC image . | docker import -c 'CMD ["/usr/sbin/haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]' - haproxy"#;
+    tar -cC image . | docker import -c 'USER 99' -c 'CMD ["/usr/sbin/haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]' - haproxy"#;
 
 /// For each request, `web` looks up its `db`, which answers with its project. `web` notes that.
 const PROJECT: &str = r#"
@@ -21,9 +21,9 @@ const PROJECT: &str = r#"
     printf '#!/bin/sh\nprintf "Content-Type: text/plain\\r\\n\\r\\n"; wget -T 20 -qO- db | tee -a /www/seen\n' >web/cgi-bin/index.cgi
     chmod +x web/cgi-bin/index.cgi
     echo '{services: {
-        web: {image: alpine, restart: always, volumes: ["./web:/www"], stop_signal: SIGKILL,
+        web: {image: box, restart: always, volumes: ["./web:/www"], stop_signal: SIGKILL,
           command: [sh, -c, "/www/cgi-bin/index.cgi & exec httpd -f -h /www"]},
-        db: {image: postgres, restart: always, volumes: ["./db:/www"]}},
+        db: {image: box, restart: always, volumes: ["./db:/www"]}},
       networks: {default: {name: weft, external: true}}}' >compose.yaml
     docker compose up -d --no-deps $service"#;
 

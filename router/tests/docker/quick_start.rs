@@ -113,6 +113,9 @@ fn quick_start_is_followed_and_repeated() {
     let lan = Lan::new();
     let mut hosts = installed(&lan);
     join(&lan, &hosts);
+    for host in &hosts {
+        host.add_official_images("docker");
+    }
     hosts[0].run(typed("host1$ "));
     for host in &hosts[1..] {
         // Nobody types as fast as this test.
@@ -219,7 +222,7 @@ fn routers_that_run_with_default_settings_join() {
     for (host, name) in [(second, "two"), (first, "one")] {
         host.run(&format!(
             "systemctl enable --now weft; weft status --wait
-            docker run -d --network weft --name {name} nginx"
+            docker run -d --network weft --name {name} box"
         ));
     }
     first.run("weft init; iptables -I INPUT -p udp -i eth0 -j DROP");

@@ -13,7 +13,7 @@ use crate::{check_during, pair};
 fn start(host: &Host<'_>, project: &str, name: &str) -> IpAddr {
     let flags = service(project, name);
     host.run(&format!(
-        "docker run -d --network weft --network-alias {name} {flags} alpine"
+        "docker run -d --network weft --network-alias {name} {flags} box"
     ));
     host.address(&format!("{project}-{name}-1"))
         .parse()
@@ -92,7 +92,7 @@ fn services_count_before_they_run() {
     start(&here, "shop", "web");
     start(&here, "edge", "proxy");
     here.run(&format!(
-        "docker run -d --network weft {} -l com.docker.compose.depends_on=db:service_started:false alpine",
+        "docker run -d --network weft {} -l com.docker.compose.depends_on=db:service_started:false box",
         service("wiki", "web")
     ));
     finds(
@@ -124,8 +124,8 @@ fn private_networks_and_links_come_first() {
     ));
     for project in ["app", "zoo"] {
         here.run(&format!(
-            "echo '{{name: {project}, services: {{web: {{image: nginx, networks: [default, weft], links: [\"db:cache\"]}},
-              db: {{image: postgres}}}}, networks: {{weft: {{external: true}}}}}}' >compose.yaml; docker compose up -d"
+            "echo '{{name: {project}, services: {{web: {{image: box, networks: [default, weft], links: [\"db:cache\"]}},
+              db: {{image: box}}}}, networks: {{weft: {{external: true}}}}}}' >compose.yaml; docker compose up -d"
         ));
         let db = here.run(&format!("docker exec {project}-db-1 hostname -i"));
         let web = here.netns(&format!("{project}-web-1"));
@@ -173,7 +173,7 @@ fn resolv_conf_does_not_change_the_container() {
         ));
         for runtime in ["docker", "podman"] {
             here.run(&format!(
-                "{runtime} run -d --network weft --name client alpine
+                "{runtime} run -d --network weft --name client box
                 for name in example{{,.weft,.weft.internal,.shop.svc.weft.internal}}; do
                   {runtime} exec client ping -c 1 $name | grep -F '({address})' || {{ cat /etc/resolv.conf; exit 1; }}
                 done; {runtime} rm -f client"
