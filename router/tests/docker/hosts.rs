@@ -339,6 +339,11 @@ impl<'a> Host<'a> {
         self.run("rm /etc/resolv.conf; echo nameserver 192.0.2.254 >/etc/resolv.conf");
     }
 
+    /// The host's own network namespace.
+    pub(crate) fn own_netns(&self) -> NetNs {
+        NetNs::open(Path::new(&format!("/proc/{}/ns/net", self.pid()))).unwrap()
+    }
+
     /// The network namespace of one of Docker's containers.
     pub(crate) fn netns(&self, container: &str) -> NetNs {
         let pid = self.run(&format!(

@@ -492,7 +492,14 @@ fn networks_do_not_reach_each_other() {
     one.until("for port in 8080 8081; do for from in weft1 shop1; do docker exec $from wget -T 2 -qO- 192.0.2.1:$port; done; done");
     // The routers of a network are closed to the containers of the other one.
     for (container, port) in [("shop2", 6783), ("weft2", 18383)] {
+        // After masquerading, only the TTL tells the container's packets from those of its host.
+        let sender = two.netns(container);
+        lab::inside::shell(&sender, "echo 9 >/proc/sys/net/ipv4/ip_default_ttl").unwrap();
+        let leaks = [one, two].map(|host| {
+            Forbidden::matching(&host.own_netns(), [format!("ip ttl <= 9 tcp dport {port}")])
+        });
         two.run(&format!("for to in 192.0.2.1 192.0.2.2; do not docker exec {container} nc -w 1 $to {port} -e true; done; busybox nc -w 60 192.0.2.1 {port} -e true"));
+        leaks.into_iter().for_each(Forbidden::assert_none);
     }
     two.run("systemctl stop weft; weft uninstall --network shop --force; not docker network inspect shop; not ls /var/lib/weft@shop");
     two.run(&format!(
