@@ -236,7 +236,7 @@ impl Details {
 
     /// What the user has chosen for the container in this network, to connect it again. A fixed
     /// address stays if it is among `addresses`.
-    pub fn chosen(&self, network: &str, addresses: IpNet) -> Value {
+    pub fn chosen(&self, network: &str, addresses: &[IpNet]) -> Value {
         let mut chosen = Map::new();
         let endpoint = self.network_settings.networks.get(network);
         for (key, value) in endpoint.and_then(Value::as_object).into_iter().flatten() {
@@ -244,7 +244,9 @@ impl Details {
                 .as_str()
                 .and_then(|text| text.parse::<IpAddr>().ok());
             let is_kept = match &**key {
-                "IPAMConfig" => fixed.is_some_and(|fixed| addresses.contains(&fixed)),
+                "IPAMConfig" => {
+                    fixed.is_some_and(|fixed| addresses.iter().any(|net| net.contains(&fixed)))
+                }
                 key => CHOSEN.contains(&key),
             };
             if is_kept {

@@ -86,9 +86,9 @@ fn a_container_is_a_pod_of_its_project() {
         ["app", "com.docker.compose.project", "weft/port.dns"]
     );
     let fixed = json!({ "Aliases": ["db"], "IPAMConfig": { "IPv4Address": "10.40.0.200" } });
-    assert_eq!(details.chosen("weft", net("10.40.0.128/25")), fixed);
+    assert_eq!(details.chosen("weft", &[net("10.40.0.128/25")]), fixed);
     assert_eq!(
-        details.chosen("weft", net("10.41.0.128/25")),
+        details.chosen("weft", &[net("10.41.0.128/25")]),
         json!({ "Aliases": ["db"] })
     );
 }

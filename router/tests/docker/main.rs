@@ -222,6 +222,7 @@ fn network_is_kept_right() {
     let [one, two] = pair(&lan, "");
     two.run("docker run -d --network weft --name client box");
     one.run("docker run -d --network weft --name db --network-alias sql box; docker stop db");
+    one.run("docker run -d --network weft --name mail --ip 10.32.0.50 box; docker stop mail");
     // Compose names the network by its ID.
     one.run(
         "echo '{name: shop, services: {api: {image: box}}, networks: {default: {name: weft, external: true}}}' >compose.yaml
@@ -235,6 +236,9 @@ fn network_is_kept_right() {
         ));
         two.until("for name in sql api; do docker exec client ping -c 1 -W 1 $name; done");
         one.run(&format!("docker exec db ip link | grep 'mtu {mtu}'"));
+        one.run("docker start mail");
+        two.until("docker exec client ping -c 1 -W 1 mail | grep 'from 10.32.0.50'");
+        one.run("docker stop mail");
     };
     one.run("docker network prune -f | grep weft");
     starts(1450);

@@ -127,12 +127,14 @@ impl Follower {
         addresses: IpNet,
     ) -> anyhow::Result<()> {
         let name = self.handles.settings.network.to_string();
+        let mut kept = vec![addresses];
+        kept.extend(self.handles.settings.fixed_subnet());
         let mut state = self.state.clone();
         for container in &containers {
             if let Some(details) = docker.inspect(&container.id).await? {
                 state
                     .returning
-                    .insert(container.id.clone(), details.chosen(&name, addresses));
+                    .insert(container.id.clone(), details.chosen(&name, &kept));
             }
         }
         let before = self.state.clone();
