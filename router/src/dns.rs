@@ -22,6 +22,7 @@ mod server;
 mod service;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod transport;
 
 pub use directory::Directory;

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use control::{Asker, Lookup};
 use hostnet::errors::ResultExt as _;
 use ipnet::IpNet;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use wire::Trouble;
 
 use super::conflicts::SHOWN;
 use super::local::LocalDocker;
+use super::threads::Threads;
 use super::{Directory, View};
 use crate::reconcile::Finding;
 use crate::shared::Shared;
@@ -22,8 +23,6 @@ use crate::shared::Shared;
 const STARTING: Duration = Duration::from_secs(3);
 /// Interval between two attempts meanwhile.
 const PAUSE: Duration = Duration::from_millis(5);
-/// See [`Threads`].
-const MOST_THREADS: u16 = 1024;
 /// Time limit for the last queries before a handover. New ones wait meanwhile.
 const FINISHING: Duration = Duration::from_millis(500);
 /// A failed lookup is a condition for this long.
@@ -107,16 +106,6 @@ pub struct Names {
     counts: Arc<[AtomicU64; COUNTERS.len()]>,
 }
 
-/// A permit for each query that waits and each TCP connection, on all sockets.
-#[derive(Debug, Clone)]
-pub(super) struct Threads(pub(super) Arc<Semaphore>);
-
-impl Default for Threads {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MOST_THREADS.into())))
-    }
-}
-
 /// The result for a client that is not known yet. It holds unless that changes in time.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Pending(pub(super) Lookup);
@@ -134,7 +123,11 @@ impl Names {
 
     /// Waits for the queries that the stopped servers have read.
     pub async fn finish(&self) {
-        let all = self.threads.0.acquire_many(MOST_THREADS.into());
+        let all = async {
+            while !self.threads.is_idle() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
         tokio::time::timeout(FINISHING, all)
             .await
             .ignore("the clients of late queries try again");

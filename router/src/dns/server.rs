@@ -3,7 +3,7 @@
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -12,17 +12,15 @@ use std::time::Duration;
 use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags, Waker, poll};
 use socket2::Socket;
-use tokio::sync::Semaphore;
 
 use super::message::{self, LONGEST, Query};
 use super::resolver::Counted;
 use super::rules::Lease;
 use super::sandbox::Sandbox;
 use super::service::{Flow, Service};
+use super::threads::Holder;
 use super::transport::{Leases, read_framed, write_framed};
 
-/// Most queries that wait, and most TCP connections, for each socket.
-const MOST_WAITING: usize = 128;
 /// Bytes for a burst of queries. Docker forwards up to 1,024 at once for each container.
 const BUFFER: usize = 1 << 20;
 /// Connections that wait in the kernel, as they do during a handover.
@@ -66,7 +64,6 @@ struct Listener {
     /// `None` on the host.
     sandbox: Option<Arc<Sandbox>>,
     leases: Arc<Leases>,
-    permits: Arc<Semaphore>,
     stopped: Waker,
 }
 
@@ -87,7 +84,6 @@ impl Server {
             socket,
             sandbox,
             leases: Arc::clone(leases),
-            permits: Arc::new(Semaphore::new(MOST_WAITING)),
             stopped: Waker::new()?,
         });
         let served = Arc::clone(&listener);
@@ -153,7 +149,7 @@ impl Listener {
                 continue;
             }
             let datagram = buffer[..len].to_vec();
-            self.spawn_bounded(move |own| {
+            self.spawn_bounded(Some(client), None, move |own| {
                 let reply = Query::parse(&datagram).and_then(|query| {
                     let reply = own.service.answer(&query, &datagram, &flow);
                     reply.or_else(|| own.service.pass_on(&query, &datagram, &flow))
@@ -176,8 +172,8 @@ impl Listener {
         let is_for_containers = self.sandbox.is_some() || !self.address.ip().is_loopback();
         let renew = |lease| {
             let is_wanted = self.sandbox.is_some() || self.service.wants_tcp.load(Relaxed);
-            // While all threads are busy, connections go to the resolver.
-            let has_room = self.permits().iter().all(|all| all.available_permits() > 0);
+            // Without a thread for them, connections go to the resolver.
+            let has_room = self.service.names.threads.has_room(self.holder(None));
             if is_for_containers && is_wanted && has_room {
                 self.leases.renew(lease);
             }
@@ -186,10 +182,13 @@ impl Listener {
         while self.wait(limit) {
             renew(Lease::Containers);
             match self.socket.accept() {
-                Ok((stream, _)) => self.spawn_bounded(move |own| {
-                    own.serve_connection(&stream.into())
-                        .ignore("the client sees its connection close");
-                }),
+                Ok((stream, client)) => {
+                    let stream = Arc::new(TcpStream::from(stream));
+                    self.spawn_bounded(client.as_socket(), Some(Arc::clone(&stream)), move |own| {
+                        own.serve_connection(&stream)
+                            .ignore("the client sees its connection close");
+                    });
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // Such as a lack of descriptors.
                 failed @ Err(_) => {
@@ -249,29 +248,33 @@ impl Listener {
         })
     }
 
-    /// A thread needs a permit of its socket, and one of the router.
-    fn permits(&self) -> [&Arc<Semaphore>; 2] {
-        [&self.permits, &self.service.names.threads.0]
+    /// A client gains no threads by using several of its own addresses.
+    fn holder(&self, client: Option<SocketAddr>) -> Holder {
+        let is_shared = self.sandbox.is_none() && !self.address.ip().is_loopback();
+        Holder {
+            socket: self.socket.as_raw_fd(),
+            address: client.filter(|_| is_shared).map(|client| client.ip()),
+        }
     }
 
-    /// Runs a job that waits in a thread, unless too many wait already.
-    fn spawn_bounded(self: &Arc<Self>, job: impl FnOnce(&Self) + Send + 'static) {
-        let own = Arc::clone(self);
-        let started = match self
-            .permits()
-            .map(|all| Arc::clone(all).try_acquire_owned())
-        {
-            permits @ [Ok(_), Ok(_)] => {
-                let job = move || {
-                    job(&own);
-                    drop(permits);
-                };
-                thread::Builder::new().spawn(job).is_ok()
-            }
-            _ => false,
+    /// Runs a job that waits in a thread, unless the client has its share of them already.
+    fn spawn_bounded(
+        self: &Arc<Self>,
+        client: Option<SocketAddr>,
+        connection: Option<Arc<TcpStream>>,
+        job: impl FnOnce(&Self) + Send + 'static,
+    ) {
+        let (own, names) = (Arc::clone(self), &self.service.names);
+        let Some(permit) = names.threads.admit(self.holder(client), connection) else {
+            return names.count(Counted::Overflow);
         };
-        if !started {
-            self.service.names.count(Counted::Overflow);
+        let has_evicted = permit.has_evicted;
+        let thread = thread::Builder::new().spawn(move || {
+            job(&own);
+            drop(permit);
+        });
+        if thread.or_warn("cannot start a thread for DNS").is_none() || has_evicted {
+            names.count(Counted::Overflow);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The DNS server inside Docker's containers.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpStream};
 
 use lab::probe::PATIENCE;
 
@@ -285,4 +285,30 @@ fn docker_with_its_own_mount_namespace_is_served_through_restarts() {
         "tables() { nsenter -n -t $(docker inspect -f '{{.State.Pid}}' shop-web-1) nft list tables >tables; }
         tables; grep weft tables; weft uninstall --force; tables; not grep weft tables",
     );
+}
+
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn open_connections_do_not_starve_other_containers() {
+    hostnet::sharing::raise_descriptor_limit().unwrap();
+    let lan = Lan::new();
+    let [host] = lan.hosts("docker");
+    host.start_weft("");
+    // Docker's own resolver does not know this name.
+    let (name, db) = ("db.shop.svc.weft.internal", start(&host, "shop", "db"));
+    let [modest, greedy @ ..] = std::array::from_fn::<_, 11, _>(|number| {
+        start(&host, "shop", &format!("web{number}"));
+        let client = host.netns(&format!("shop-web{number}-1"));
+        finds(&client, EMBEDDED, name, true, &[db]);
+        client
+    });
+    let open = || [(); 128].map(|()| TcpStream::connect((EMBEDDED, 53)).unwrap());
+    let _connections = greedy.each_ref().map(|client| client.run(open).unwrap());
+    host.until("weft status --json | grep -E 'names_overflow\": ?[1-9]'");
+    for tcp in [false, true] {
+        let ask = |name| look_up_within(PATIENCE, &modest, EMBEDDED, name, tcp).unwrap();
+        assert_eq!(ask(name), [db]);
+        // This needs a thread over UDP too.
+        assert!(ask("missing.weft.internal").is_empty());
+    }
 }
