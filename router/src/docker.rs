@@ -6,6 +6,7 @@
 pub mod api;
 mod containers;
 pub(crate) mod follow;
+pub mod protection;
 pub mod state;
 #[cfg(test)]
 mod tests;
@@ -28,8 +29,9 @@ const MTU: &str = "com.docker.network.driver.mtu";
 /// Without it, containers do not reach the ports that other networks of their host publish.
 const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
 /// Since release 28, Docker drops what the kernel routes from other nodes, unless the network is
-/// unprotected. `rules::containers` protects it.
+/// unprotected. `rules::containers` protects it, and [`protection`] until a router runs.
 const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv4";
+const UNPROTECTED: &str = "nat-unprotected";
 const API_OF_28: (u32, u32) = (1, 48);
 
 /// The network that Docker should have.
@@ -105,6 +107,12 @@ impl Network {
         self.labels.contains_key(LABEL) && self.options.get(BRIDGE).is_some_and(|own| own == bridge)
     }
 
+    /// Its bridge, if a router has made it and Docker leaves its ports open.
+    pub fn unprotected_bridge(&self) -> Option<&str> {
+        let bridge = self.options.get(BRIDGE)?.as_str();
+        (self.is_of(bridge) && self.options.get(GATEWAY_MODE)? == UNPROTECTED).then_some(bridge)
+    }
+
     /// The addresses that Docker gives to containers.
     pub fn addresses(&self) -> Option<IpNet> {
         self.ipam.config.first()?.range.parse().ok()
@@ -137,7 +145,7 @@ impl Wanted {
             (MASQUERADE, self.masquerade.to_string()),
         ]);
         if self.api >= API_OF_28 {
-            options.insert(GATEWAY_MODE, "nat-unprotected".to_owned());
+            options.insert(GATEWAY_MODE, UNPROTECTED.to_owned());
         }
         options
     }

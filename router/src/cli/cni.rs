@@ -12,6 +12,7 @@ use nix::sys::signal::{SigSet, Signal};
 
 use super::print_error;
 use super::router::RouterArgs;
+use crate::docker::protection;
 use crate::host::{self, forget_exceptions};
 use crate::install::{CONFLIST, CniDirs, InstallError, Installer, PLUGIN};
 use crate::kernel_path::routes;
@@ -233,6 +234,8 @@ pub(super) fn clean_up(
         remove_rules(name)?;
         said.push(format!("removed the bridge {name}"));
     }
+    // After a boot without a router, Docker has made the bridge, and its containers need the rules.
+    is_in_use |= protection::is_installed(expected) && netlink.link(expected)?.is_some();
     if !is_in_use || (only.is_some() && netlink.link(expected)?.is_none()) {
         // Docker or the operator may have deleted the bridge.
         routes::withdraw(&mut netlink, expected, &only.unwrap_or_default())?;

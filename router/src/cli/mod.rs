@@ -24,6 +24,7 @@ mod leave;
 mod manual;
 mod pods;
 mod policy;
+mod protect_docker;
 mod ps;
 mod report;
 mod rmpeer;
@@ -104,6 +105,8 @@ enum Verb {
     InstallCni(cni::InstallArgs),
     /// Remove the CNI plugin, its configuration, and what routers have left on this machine
     UninstallCni(cni::UninstallArgs),
+    /// Keep the unpublished ports of Docker's containers closed after a boot without a router
+    ProtectDocker(protect_docker::Args),
     /// Take this host out of the network and remove weft from it
     Uninstall(uninstall::Args),
     /// Install the manual pages, and completions for bash, fish and zsh
@@ -153,6 +156,7 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
             | Verb::Join(_)
             | Verb::InstallCni(_)
             | Verb::UninstallCni(_)
+            | Verb::ProtectDocker(_)
             | Verb::Uninstall(_)
     ) && let Err(error) = hostnet::signal::end_on_broken_pipe()
     {
@@ -199,6 +203,7 @@ fn run(verb: Verb) -> ExitCode {
         Verb::Report(args) => exit_status(report::run(&args)),
         Verb::InstallCni(args) => cni::install(&args),
         Verb::UninstallCni(args) => cni::uninstall(&args),
+        Verb::ProtectDocker(args) => exit_status(protect_docker::run(&args)),
         Verb::Uninstall(args) => exit_status(uninstall::run(&args)),
         Verb::InstallManual(args) => manual::run(&args, Cli::command()),
         Verb::Completion(args) => completion::run(&args, Cli::command()),

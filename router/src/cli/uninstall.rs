@@ -15,6 +15,7 @@ use super::cni::clean_up;
 use super::print_error;
 use super::router::DEADLINE;
 use crate::docker::api::{self, Docker};
+use crate::docker::protection;
 use crate::docker::state::DockerState;
 use crate::host::Dockerd;
 use crate::install::podman;
@@ -137,6 +138,8 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         let docker: DockerState = StateFile::Docker.load(&settings.state_dir);
         if docker.addresses.is_some() {
             println!("Docker does not run. When it does: docker network rm {name}");
+        } else if protection::is_used() && !protection::has_docker()? {
+            protection::remove(&settings.bridge)?;
         }
         return Ok(false);
     }
@@ -149,6 +152,7 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         };
         let found = docker.network(name).await?;
         let Some(network) = found.filter(|network| network.is_of(&settings.bridge)) else {
+            protection::remove(&settings.bridge)?;
             return Ok(false);
         };
         for container in network.containers.keys().filter(|_| force) {
@@ -156,6 +160,7 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         }
         docker.remove(&network.id).await?;
         docker.remove_stand_ins(name, &[]).await?;
+        protection::remove(&settings.bridge)?;
         Ok(true)
     })
 }

@@ -121,6 +121,14 @@ impl Docker {
         Ok(found.filter(|network| network.name == name))
     }
 
+    /// All networks, without their containers.
+    ///
+    /// # Errors
+    /// Docker refuses, or does not answer.
+    pub async fn networks(&mut self) -> Result<Vec<Network>, DockerError> {
+        Ok(self.get("/networks").await?.unwrap_or_default())
+    }
+
     /// Creates a [`stand_in`] for this ID, unless Docker knows it.
     ///
     /// # Errors

@@ -323,7 +323,18 @@ impl<'a> Host<'a> {
     /// Installs this package in place of the executable and the units that the host has come with.
     pub(crate) fn install_package(&self, package: &Path) {
         fs::copy(package, format!("/proc/{}/root/root/weft.deb", self.pid())).unwrap();
-        self.run("umount /usr/local/bin/weft; rm /usr/local/bin/weft /etc/systemd/system/weft*; dpkg -i weft.deb");
+        self.run(
+            "[ ! -e /usr/local/bin/weft ] || umount /usr/local/bin/weft
+            rm -f /usr/local/bin/weft /etc/systemd/system/weft{,@}.service; dpkg -i weft.deb",
+        );
+    }
+
+    /// Puts the last release where a package has its executable.
+    pub(crate) fn install_last_release(&self) {
+        let release = std::env::var_os("WEFT_TEST_LAST_RELEASE");
+        let release = release.expect("WEFT_TEST_LAST_RELEASE is set");
+        fs::copy(release, format!("/proc/{}/root/usr/bin/weft", self.pid())).unwrap();
+        self.run("umount /usr/local/bin/weft; rm /usr/local/bin/weft");
     }
 
     /// Runs a script that replaces the router, and waits for the next one.

@@ -11,6 +11,7 @@ mod firewalls;
 mod forbidden;
 mod hosts;
 mod names;
+mod protection;
 mod proxies;
 mod quick_start;
 mod sandboxes;

@@ -30,7 +30,7 @@ const PROJECT: &str = r#"
 /// The ports of nginx and HAProxy, with each project.
 const SITES: [(u16, &str); 4] = [(80, "shop"), (80, "blog"), (8080, "shop"), (8080, "blog")];
 
-fn build_package(dir: &Path) -> PathBuf {
+pub(crate) fn build_package(dir: &Path) -> PathBuf {
     for name in ["weft", "weft-cni"] {
         symlink(env!("CARGO_BIN_EXE_weft"), dir.join(name)).unwrap();
     }

@@ -2,12 +2,13 @@
 
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
+use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use super::Follower;
 use crate::docker::api::{Docker, DockerError};
 use crate::docker::state::DockerState;
-use crate::docker::{Listed, Network, Step, Wanted, hosts};
+use crate::docker::{Listed, Network, Step, Wanted, hosts, protection};
 use crate::rules::DockerShare;
 use crate::state::{PATIENCE, StateFile};
 
@@ -55,8 +56,10 @@ impl Follower {
             api: docker.api,
         };
         let step = wanted.step(found);
-        match &step {
-            Step::Postpone(remedy) => conditions.raise(Trouble::DockerOutdated, remedy.clone()),
+        match (&check_protection(found).await?, &step) {
+            (Some(remedy), _) | (_, Step::Postpone(remedy)) => {
+                conditions.raise(Trouble::DockerOutdated, remedy.clone());
+            }
             _ => conditions.clear(Trouble::DockerOutdated),
         }
         match (step, found) {
@@ -221,4 +224,23 @@ impl Follower {
             }
         }
     }
+}
+
+/// Installs the [`protection`] of a network that needs it. Returns the remedy if that fails.
+async fn check_protection(network: Option<&Network>) -> anyhow::Result<Option<String>> {
+    let bridge = network.and_then(Network::unprotected_bridge);
+    let Some(bridge) = bridge
+        .filter(|_| protection::has_systemd())
+        .map(str::to_owned)
+    else {
+        return Ok(None);
+    };
+    let install = move || {
+        let error = protection::install(&bridge).err()?;
+        Some(format!(
+            "a boot without this router may open the unpublished ports of Docker's containers \
+            ({error:#}): run `weft protect-docker --bridge {bridge}`"
+        ))
+    };
+    Ok(spawn_blocking(install).await?)
 }

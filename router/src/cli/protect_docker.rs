@@ -1,0 +1,110 @@
+//! `weft protect-docker`: the services and the packages run it for [`protection`].
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use control::Network;
+use hostnet::Netlink;
+
+use crate::docker::api::{Docker, SOCKET};
+use crate::docker::protection;
+use crate::host::Dockerd;
+use crate::settings::{self, Options};
+
+/// Flags of `weft protect-docker`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// Close the ports until a router starts, and install no systemd unit
+    #[arg(long)]
+    now: bool,
+
+    /// Before weft is removed: delete its unused networks in Docker, and the units that none needs
+    #[arg(long, conflicts_with = "now")]
+    prune: bool,
+
+    /// The network to protect, if this host has several
+    #[arg(long, env = "WEFT_NETWORK", value_name = "NAME")]
+    network: Option<Network>,
+
+    /// The network's bridge [default: that of its settings]
+    #[arg(long, env = "WEFT_BRIDGE", value_name = "NAME")]
+    bridge: Option<String>,
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "only root can protect Docker's containers: try sudo"
+    );
+    if args.prune {
+        return prune();
+    }
+    let bridge = args.bridge.clone().filter(|bridge| !bridge.is_empty());
+    let bridge = bridge.unwrap_or_else(|| bridge_of(&args.network.clone().unwrap_or_default()));
+    ensure!(
+        bridge.len() < nix::libc::IFNAMSIZ && !bridge.contains(['/', ' ']),
+        "invalid --bridge {bridge:?}: use at most 15 bytes, without slashes and spaces"
+    );
+    if args.now || Netlink::open()?.link(&bridge)?.is_some() {
+        protection::close(&bridge).context("install the nftables rules")?;
+    }
+    if args.now {
+        return Ok(());
+    }
+    ensure!(
+        protection::has_systemd(),
+        "systemd does not run this host: run `weft protect-docker --now` before Docker starts"
+    );
+    protection::install(&bridge)
+}
+
+fn bridge_of(network: &Network) -> String {
+    match settings::load(Options::of_network(network), None, "node") {
+        Ok(settings) => settings.bridge,
+        // `weft run` reports the error. Another bridge has its unit from an earlier start.
+        Err(_) => network
+            .default_of("bridge")
+            .unwrap_or_else(|| "weft".to_owned()),
+    }
+}
+
+fn prune() -> anyhow::Result<()> {
+    if !protection::is_used() {
+        return Ok(());
+    }
+    if Dockerd::find().is_some() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let kept = runtime.block_on(remove_unused_networks());
+        protection::remove_except(&kept.context("remove unused networks from Docker")?)?;
+    } else if !protection::has_docker()? {
+        protection::remove_except(&[])?;
+    }
+    if protection::is_used() {
+        println!(
+            "kept weft-protect@.service, because Docker may start containers in weft's networks. \
+             To remove it later, see: systemctl cat weft-protect@"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the bridges of the unprotected networks that have containers.
+async fn remove_unused_networks() -> anyhow::Result<Vec<String>> {
+    let mut docker = Docker::connect(Path::new(SOCKET)).await?;
+    let (containers, mut kept) = (docker.containers().await?, Vec::new());
+    for network in docker.networks().await? {
+        let (name, Some(bridge)) = (&network.name, network.unprotected_bridge()) else {
+            continue;
+        };
+        if containers.iter().any(|one| one.network_id(name).is_some()) {
+            kept.push(bridge.to_owned());
+        } else {
+            docker.remove(&network.id).await?;
+            docker.remove_stand_ins(name, &[]).await?;
+            println!("removed the network {name} from Docker");
+        }
+    }
+    Ok(kept)
+}

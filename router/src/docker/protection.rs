@@ -1,0 +1,217 @@
+//! Keeps containers' unpublished ports closed while no router has installed its rules.
+//!
+//! Since release 28, weft's network is unprotected in Docker, which starts its containers with or
+//! without a router. So Docker's unit wants one of weft's for each bridge. That unit reads neither
+//! settings nor state. If weft is removed, it uses iptables, which Docker depends on.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use hostnet::nft::{Expr, Family, HookPoint, Meta, Nft, Step, Table, Tracked, padded};
+
+use crate::rules::{
+    DST_NAT, TableKind, UNPUBLISHED, accept, chain, drop_as, filter, flags, is, is_not, rule,
+};
+
+const UNITS: &str = "/etc/systemd/system";
+const TEMPLATE: &str = "weft-protect@";
+const DOCKER_UNITS: [&str; 2] = ["docker.service", "snap.docker.dockerd.service"];
+/// With a bridge's name appended: the file that shows that the unit has used iptables.
+const MARKER: &str = "/run/weft-protect.";
+/// `NF_CT_STATE_BIT` of established and related packets.
+const REPLIES: u32 = 0b110;
+
+/// Whether systemd runs this host.
+pub fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").exists()
+}
+
+/// Closes the ports now, unless a router's rules decide. The next router replaces the table.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn close(bridge: &str) -> anyhow::Result<()> {
+    let mut nft = Nft::open()?;
+    for kind in [TableKind::Main, TableKind::Containers] {
+        let found = nft.observe(Family::Inet, &kind.name(bridge))?;
+        if found.is_some_and(|table| !table.is_copy()) {
+            return Ok(());
+        }
+    }
+    Ok(nft.apply(&[Step::Replace(table(bridge))])?)
+}
+
+fn table(bridge: &str) -> Table {
+    let unpublished = [
+        &[Expr::Meta(Meta::OutName), is(&padded(bridge))][..],
+        &[Expr::Meta(Meta::InName), is_not(&padded(bridge))],
+        &flags(Tracked::State, REPLIES, is),
+        &drop_as(UNPUBLISHED),
+    ];
+    // A rule of its own, because packets without a conntrack entry have no status.
+    let published = flags(Tracked::Status, DST_NAT, is_not);
+    let rules = vec![
+        rule([&published[..], &[accept()]].concat()),
+        rule(unpublished.concat()),
+    ];
+    Table {
+        family: Family::Inet,
+        name: TableKind::Containers.name(bridge),
+        counters: vec![UNPUBLISHED.to_owned()],
+        sets: Vec::new(),
+        chains: vec![chain("forward", filter(HookPoint::Forward, 0), rules)],
+    }
+}
+
+/// The same for iptables. In the table `filter`, Docker would insert its rules before it.
+fn iptables_rule(bridge: &str) -> String {
+    format!(
+        "FORWARD -t mangle ! -i {bridge} -o {bridge} \
+         -m conntrack ! --ctstate ESTABLISHED,RELATED,DNAT -j DROP"
+    )
+}
+
+fn template() -> PathBuf {
+    format!("{UNITS}/{TEMPLATE}.service").into()
+}
+
+/// The unit's name for a bridge, escaped as in systemd.unit(5).
+fn instance(bridge: &str) -> String {
+    let escaped = bridge
+        .bytes()
+        .map(|byte| match byte.is_ascii_alphanumeric() {
+            true => char::from(byte).to_string(),
+            false => format!("\\x{byte:02x}"),
+        });
+    format!("{TEMPLATE}{}.service", escaped.collect::<String>())
+}
+
+fn wants() -> [PathBuf; 2] {
+    DOCKER_UNITS.map(|docker| format!("{UNITS}/{docker}.wants").into())
+}
+
+/// Whether Docker starts the unit for this bridge.
+pub fn is_installed(bridge: &str) -> bool {
+    wants()
+        .iter()
+        .all(|dir| dir.join(instance(bridge)).exists())
+}
+
+/// Makes Docker start the unit from the next boot on. Writes only what differs.
+///
+/// # Errors
+/// The files cannot be written, as in the router's service.
+pub fn install(bridge: &str) -> anyhow::Result<()> {
+    let text = include_str!("weft-protect@.service")
+        .replace("MARKER", MARKER)
+        .replace("RULE", &iptables_rule("\"$$0\""));
+    let template = template();
+    if !fs::read_to_string(&template).is_ok_and(|found| found == text) {
+        // The routers of several networks start at once.
+        let draft = format!("{UNITS}/.{}", instance(bridge));
+        let write = || {
+            let mut file = File::create(&draft)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&draft, &template)
+        };
+        write().with_context(|| format!("write {}", template.display()))?;
+    }
+    for dir in wants() {
+        let link = dir.join(instance(bridge));
+        if !link.exists() {
+            fs::create_dir_all(&dir)
+                .and_then(|()| symlink(&template, &link))
+                .with_context(|| format!("create {}", link.display()))?;
+        }
+    }
+    replace_iptables_rule(bridge)
+}
+
+/// The rule from a boot without weft would also drop what a router admits, such as direct routes.
+fn replace_iptables_rule(bridge: &str) -> anyhow::Result<()> {
+    let marker = format!("{MARKER}{bridge}");
+    if !Path::new(&marker).exists() {
+        return Ok(());
+    }
+    close(bridge)?;
+    let mut iptables = Command::new("iptables");
+    iptables
+        .args(["-w", "-D"])
+        .args(iptables_rule(bridge).split(' '));
+    let output = iptables.output().context("run iptables")?;
+    // 1: the rule is gone already.
+    ensure!(
+        matches!(output.status.code(), Some(0 | 1)),
+        "{iptables:?}: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    fs::remove_file(&marker).with_context(|| format!("remove {marker}"))
+}
+
+/// Whether the unit exists for any bridge.
+pub fn is_used() -> bool {
+    has_systemd() && template().exists()
+}
+
+/// Whether systemd has a unit of Docker.
+///
+/// # Errors
+/// systemd does not answer.
+pub fn has_docker() -> anyhow::Result<bool> {
+    let mut systemctl = Command::new("systemctl");
+    systemctl.args(["show", "--value", "--property=FragmentPath"]);
+    let output = systemctl
+        .args(DOCKER_UNITS)
+        .output()
+        .context("run systemctl")?;
+    ensure!(output.status.success(), "{systemctl:?} has failed");
+    Ok(!output.stdout.trim_ascii().is_empty())
+}
+
+/// Removes the unit of this bridge.
+///
+/// # Errors
+/// The files cannot be removed.
+pub fn remove(bridge: &str) -> anyhow::Result<()> {
+    retain(|unit| unit != instance(bridge))
+}
+
+/// Removes the units of all other bridges.
+///
+/// # Errors
+/// The files cannot be removed.
+pub fn remove_except(bridges: &[String]) -> anyhow::Result<()> {
+    retain(|unit| bridges.iter().any(|bridge| unit == instance(bridge)))
+}
+
+fn retain(is_kept: impl Fn(&str) -> bool) -> anyhow::Result<()> {
+    if !is_used() {
+        return Ok(());
+    }
+    let remove = || {
+        let mut is_needed = false;
+        for dir in wants().into_iter().filter(|dir| dir.exists()) {
+            for entry in fs::read_dir(&dir)? {
+                let name = entry?.file_name();
+                match name.to_str().filter(|name| name.starts_with(TEMPLATE)) {
+                    Some(unit) if is_kept(unit) => is_needed = true,
+                    Some(unit) => fs::remove_file(dir.join(unit))?,
+                    None => {}
+                }
+            }
+            if fs::read_dir(&dir)?.next().is_none() {
+                fs::remove_dir(dir)?;
+            }
+        }
+        match is_needed {
+            true => Ok(()),
+            false => fs::remove_file(template()),
+        }
+    };
+    remove().with_context(|| format!("remove {TEMPLATE} from {UNITS}"))
+}
