@@ -226,7 +226,7 @@ async fn serve(
                 Err(error) => Err(Failure::Start(error)),
             })
         }
-        signalled = signals.next() => Err(match signalled {
+        signalled = signals.next(None) => Err(match signalled {
             Signalled::Stop(reason) => {
                 tracing::info!(reason, "stopping during startup");
                 Ok(())
@@ -313,7 +313,7 @@ async fn run_tasks(
     );
 
     let (result, hands_over) = tokio::select! {
-        signalled = signals.next() => match signalled {
+        signalled = signals.next(Some(&router.base.conditions)) => match signalled {
             Signalled::Stop(reason) => {
                 tracing::info!(reason, "stopping");
                 (Ok(()), false)

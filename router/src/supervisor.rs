@@ -59,7 +59,9 @@ const PASSED_ON: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP]
 /// Tells a router to hand over. The supervisor blocks it, and the router unblocks it once it can.
 pub(crate) const HAND_OVER: Signal = Signal::SIGUSR1;
 /// The signal for a reload. It stays blocked in the router.
-const RELOAD: Signal = Signal::SIGUSR2;
+pub(crate) const RELOAD: Signal = Signal::SIGUSR2;
+/// Bytes of a failed check's error that the router shows.
+const MAX_REFUSAL_LEN: usize = 1000;
 
 /// Who continues after [`supervise`].
 #[derive(Debug)]
@@ -79,6 +81,7 @@ pub struct Supervised {
     /// The queue of its DNS sockets.
     pub(crate) sockets: Option<OwnedFd>,
     /// Brings the number of each signal that the kernel has refused to deliver, as one byte.
+    /// [`RELOAD`] is followed by a line with the reason why a reload was refused.
     pub(crate) signals: Option<UnixStream>,
     /// Set if the router is on trial.
     pub(crate) predecessor: Option<Predecessor>,
@@ -191,6 +194,16 @@ impl Child {
         sent.or_warn("cannot signal the router");
     }
 
+    fn report_refusal(&self, reason: &str) {
+        if let Some(mut socket) = self.signals.as_ref() {
+            let reason = &reason[..reason.floor_char_boundary(MAX_REFUSAL_LEN)];
+            let line = [&[RELOAD as u8], reason.as_bytes(), b"\n"].concat();
+            socket
+                .write_all(&line)
+                .or_warn("cannot tell the router of the refused reload");
+        }
+    }
+
     fn ask(&mut self, signal: Signal) {
         self.asked = Some(Instant::now());
         self.signal(signal);
@@ -224,7 +237,9 @@ struct Parent {
     held: Held,
     reload: Reload,
     /// The process that checks the settings for a reload.
-    check: Option<Pid>,
+    check: Option<(Pid, LastError)>,
+    /// Why the last check has failed, in one line. Each router shows it until a reload succeeds.
+    refusal: Option<String>,
     /// Whether a reload waits for the next router.
     is_reload_due: bool,
     predecessor: Option<Predecessor>,
@@ -270,6 +285,7 @@ pub fn supervise(
         held: Held::default(),
         reload: Reload::new(&origin.0, password, settings),
         check: None,
+        refusal: None,
         is_reload_due: false,
         predecessor: None,
         attempts: std::env::var("POD_NAME")
@@ -325,6 +341,9 @@ pub fn supervise(
             .socket
             .shutdown(Shutdown::Write)
             .or_warn("cannot tell the router to start");
+        if let Some(reason) = &parent.refusal {
+            child.report_refusal(reason);
+        }
         if std::mem::take(&mut parent.is_reload_due) {
             parent.check_reload();
         }
@@ -588,17 +607,27 @@ impl Parent {
     }
 
     fn reaped(&mut self, status: WaitStatus, child: Option<&mut Child>) {
-        let is_check = self.check.take_if(|check| status.pid() == Some(*check));
+        let check = self
+            .check
+            .take_if(|(check, _)| status.pid() == Some(*check));
         let is_free = |child: &Child| child.asked.is_none() && child.status.is_none();
         match child {
             Some(child) if status.pid() == Some(child.pid) => child.status = Some(status),
-            _ if is_check.is_none() || self.is_stopped => {}
-            _ if !matches!(status, WaitStatus::Exited(_, 0)) => {
+            _ if check.is_none() || self.is_stopped => {}
+            child if !matches!(status, WaitStatus::Exited(_, 0)) => {
                 let cause = match ending(status) {
                     Ending::Crash(cause) => cause,
-                    Ending::Final(_) | Ending::Restart => "see its error above".to_owned(),
+                    Ending::Final(_) | Ending::Restart => {
+                        let errors = check
+                            .map(|(_, mut errors)| errors.read())
+                            .unwrap_or_default();
+                        Vec::from_iter(errors.trim_start_matches("weft:").split_whitespace())
+                            .join(" ")
+                    }
                 };
                 self.refuse_reload(&format!("`run --check --replace` has failed: {cause}"));
+                child.inspect(|child| child.report_refusal(&cause));
+                self.refusal = Some(cause);
             }
             // It would start its router beside this one.
             _ if self.has_predecessor() => {

@@ -1,6 +1,6 @@
 //! Signals and other events that stop the router.
 
-use std::io::Read as _;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::net::UnixStream;
 
 use anyhow::Context as _;
@@ -8,12 +8,39 @@ use futures::future::OptionFuture;
 use hostnet::errors::ResultExt as _;
 use nix::sys::signal::{SIGHUP, SIGINT, SIGKILL, SIGTERM, SigSet, Signal};
 use tokio::signal::unix::{self, SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
+use wire::Trouble;
 
-use crate::supervisor::{CRASHED, HAND_OVER};
+use crate::conditions::Conditions;
+use crate::supervisor::{CRASHED, HAND_OVER, RELOAD};
 
-/// Signals that the supervisor has sent through a socket.
-pub(super) type Relayed = mpsc::Receiver<Signal>;
+/// What the supervisor has sent through a socket.
+#[derive(Debug)]
+pub(super) struct Relayed {
+    signals: mpsc::Receiver<Signal>,
+    /// Why it has refused the last reload.
+    refusal: watch::Receiver<String>,
+}
+
+impl Relayed {
+    async fn next(&mut self, conditions: Option<&Conditions>) -> Option<Signal> {
+        let Some(conditions) = conditions else {
+            return self.signals.recv().await;
+        };
+        loop {
+            tokio::select! {
+                signal = self.signals.recv() => return signal,
+                Ok(()) = self.refusal.changed() => {}
+            }
+            let message = format!(
+                "a reload was refused: {}. The router keeps its settings, but its next start may \
+                 fail: correct them, and reload again",
+                *self.refusal.borrow_and_update()
+            );
+            conditions.raise(Trouble::SettingsInvalid, message);
+        }
+    }
+}
 
 /// Number of such signals that wait while the router starts.
 const RELAYED_QUEUE: usize = 16;
@@ -64,10 +91,10 @@ impl Signals {
         })
     }
 
-    /// Waits for an event that ends the router.
-    pub(super) async fn next(&mut self) -> Signalled {
+    /// Waits for an event that ends the router. Once it has `conditions`, they show a refused reload.
+    pub(super) async fn next(&mut self, conditions: Option<&Conditions>) -> Signalled {
         loop {
-            let relayed = OptionFuture::from(self.relayed.as_mut().map(Relayed::recv));
+            let relayed = OptionFuture::from(self.relayed.as_mut().map(|one| one.next(conditions)));
             let stdin = OptionFuture::from(self.stdin.as_mut());
             let signal = tokio::select! {
                 _ = self.hand_over.recv() => HAND_OVER,
@@ -92,14 +119,23 @@ impl Signals {
 
 /// Reads the supervisor's socket in a thread, so that `SIGKILL` also ends a router whose runtime
 /// hangs.
-pub(super) fn relay(mut socket: UnixStream) -> anyhow::Result<Relayed> {
-    let (sender, receiver) = mpsc::channel(RELAYED_QUEUE);
+pub(super) fn relay(socket: UnixStream) -> anyhow::Result<Relayed> {
+    let (sender, signals) = mpsc::channel(RELAYED_QUEUE);
+    let (refuse, refusal) = watch::channel(String::new());
+    let mut socket = BufReader::new(socket);
     let read = move || {
         let mut number = [0];
         // The socket ends early after a reload of 0.3.0, which uses only real signals.
         while socket.read_exact(&mut number).is_ok() {
             match Signal::try_from(i32::from(number[0])) {
                 Ok(SIGKILL) => std::process::exit(CRASHED.into()),
+                Ok(RELOAD) => {
+                    let mut reason = String::new();
+                    socket
+                        .read_line(&mut reason)
+                        .or_warn("cannot read why a reload was refused");
+                    refuse.send_replace(reason.trim_end().to_owned());
+                }
                 Ok(signal) => {
                     sender.try_send(signal).or_warn("signal lost");
                 }
@@ -111,7 +147,7 @@ pub(super) fn relay(mut socket: UnixStream) -> anyhow::Result<Relayed> {
     thread
         .spawn(read)
         .context("start the thread that reads signals")?;
-    Ok(receiver)
+    Ok(Relayed { signals, refusal })
 }
 
 /// Needs a thread, because reading standard input cannot be interrupted. The thread ends with the

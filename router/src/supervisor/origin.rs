@@ -174,12 +174,14 @@ impl Reload {
     }
 
     /// Starts the check of the settings. It also fails for a release without handover, which lacks
-    /// `--replace`.
-    pub(super) fn check(&self) -> io::Result<Pid> {
+    /// `--replace`. Returns the process, and its standard error.
+    pub(super) fn check(&self) -> io::Result<(Pid, LastError)> {
+        let errors = LastError::new()?;
         let mut command = self.command(&self.path);
         command.args(["--check", "--replace"]);
+        command.stderr(errors.0.try_clone()?);
         let check = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
-        Ok(Pid::from_raw(check.id().cast_signed()))
+        Ok((Pid::from_raw(check.id().cast_signed()), errors))
     }
 
     /// Replaces this executable. The router runs on, until the new one tells it to hand over.

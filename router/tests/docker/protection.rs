@@ -70,6 +70,20 @@ fn ports_stay_closed_whatever_stops_the_router() {
     let lan = Lan::new();
     let [mut host] = lan.hosts("docker");
     start(&lan, &host);
+    for (unit, name) in [("weft", "weft"), ("weft@shop", "shop")] {
+        host.run(&format!(
+            "echo 'mut = 1300' >>/etc/weft/{name}.toml; not systemctl reload {unit}"
+        ));
+        host.until(&format!(
+            "weft status --network {name} | grep 'settings_invalid.*mut'"
+        ));
+        host.run(&format!(
+            "sed -i /mut/d /etc/weft/{name}.toml; systemctl reload {unit}"
+        ));
+        host.until(&format!(
+            "weft status --network {name} | grep 'health *good'"
+        ));
+    }
     let scripts = [
         // Valid, but the start fails.
         "echo 'metrics_address = \"192.0.2.77:1\"' | tee -a /etc/weft/{weft,shop}.toml",

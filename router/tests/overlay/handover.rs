@@ -363,3 +363,29 @@ fn router_goes_on_if_no_other_can_take_over() {
     );
     assert!(world.nodes[0].status().is_ok());
 }
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn refused_reload_is_a_condition_until_one_succeeds() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let world = supervised(1, &["--config", config.path().to_str().unwrap()]);
+    let shows = |text: &str| {
+        let mut conditions = status(&world, 0).conditions.into_iter();
+        conditions.any(|one| one.name == "settings_invalid" && one.message.contains(text))
+    };
+    for (settings, named) in [
+        ("mut = 1300", "mut"),
+        ("\n\nmtu = [", "line 3"),
+        ("offloads = 'maybe'", "maybe"),
+        ("password_file = '/missing'", "/missing"),
+    ] {
+        fs::write(&config, settings).unwrap();
+        signal(world.nodes[0].router_pid(), Signal::SIGUSR2);
+        eventually(settings, || shows(named));
+    }
+    crash(&world, 0);
+    eventually("the next router shows it too", || shows("/missing"));
+    fs::write(&config, "").unwrap();
+    reload(&world, 0);
+    assert!(!shows(""));
+}
