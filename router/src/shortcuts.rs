@@ -69,16 +69,20 @@ impl Shortcut {
     pub fn status(&self) -> ShortcutStatus {
         let is_paused = self.generation.lock().as_ref().map(Generation::is_paused);
         let report = self.report.lock();
+        let attached = &report.attached;
+        let nowhere = attached
+            .skipped
+            .first()
+            .filter(|_| attached.interfaces == 0);
+        let reason = report.failure.as_ref().or(nowhere).cloned();
         ShortcutStatus {
             state: match is_paused {
-                _ if report.failure.is_some() && is_paused != Some(true) => {
-                    ShortcutState::Unavailable
-                }
+                _ if reason.is_some() && is_paused != Some(true) => ShortcutState::Unavailable,
                 Some(false) => ShortcutState::On,
                 Some(true) => ShortcutState::Paused,
                 None => ShortcutState::Starting,
             },
-            reason: report.failure.clone(),
+            reason,
             connections: report.totals.connections as u64,
             interfaces: report.attached.interfaces as u64,
             waiting: report.attached.waiting as u64,

@@ -5,9 +5,11 @@ use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
 use aya::programs::ProgramFd;
+use hostnet::kernel::Feature;
 use hostnet::tc::{Filter, FilterQdisc, Hook};
 use hostnet::{Link, LinkEvents, LinkKind, Netlink, NetlinkError};
 use ipnet::IpNet;
+use nix::errno::Errno;
 
 use crate::Error;
 use crate::connections::restore_tracking;
@@ -129,6 +131,10 @@ impl Hooks {
                 )),
                 _ => match self.attach(link, is_port, qdisc.is_some()) {
                     Ok(()) => State::Attached,
+                    // The kernel does not know the kind of qdisc or filter.
+                    Err(error) if error.errno() == Some(Errno::ENOENT) => {
+                        State::Skipped(format!("{}: {error}: {}", link.name, Feature::Bpf.remedy()))
+                    }
                     Err(error) => State::Skipped(format!("{}: {error}", link.name)),
                 },
             };
