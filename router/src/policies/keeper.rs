@@ -5,7 +5,7 @@ use std::mem;
 use std::net::IpAddr;
 
 use hostnet::kernel::{Feature, Features, Missing};
-use hostnet::nft::{Family, NftError, Observed};
+use hostnet::nft::{Family, NftError, Observed, Table};
 use policy::{Tables, Update};
 
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
@@ -18,6 +18,8 @@ pub struct PolicyKeeper {
     rules: PolicyRules,
     installed: InstalledTables,
     state: Option<State>,
+    /// The result of [`missing_features`] that the rules follow.
+    missing: Features,
 }
 
 /// What the kernel has.
@@ -40,6 +42,7 @@ impl PolicyKeeper {
             rules,
             installed: InstalledTables::open()?.with_large_sets(PolicyRules::large_sets()),
             state: None,
+            missing: missing_features(),
         })
     }
 
@@ -113,7 +116,7 @@ impl PolicyKeeper {
         );
 
         let peers = mem::take(&mut enforced.verdicts.peers);
-        let rest = (!only_peers).then(|| self.rules.tables(enforced, generation));
+        let rest = (!only_peers).then(|| self.tables(enforced, generation));
         enforced.verdicts.peers = peers;
         let changed = self
             .installed
@@ -121,7 +124,7 @@ impl PolicyKeeper {
         // Another program may have changed a table.
         let changed = changed.or_else(|_| {
             self.installed
-                .restore(&self.rules.tables(enforced, generation))
+                .restore(&self.tables(enforced, generation))
                 .map(drop)
         });
         if changed.is_ok() {
@@ -147,7 +150,7 @@ impl PolicyKeeper {
         let last = observed.as_ref().and_then(PolicyRules::generation);
         let last = last.unwrap_or(Generation(0));
         let (generation, reserved) = self.next(last, last.next(self.rules.marks));
-        let tables = self.rules.tables(&enforced, generation);
+        let tables = self.tables(&enforced, generation);
         self.installed.restore(&tables)?;
         self.state = Some(State {
             enforced,
@@ -160,26 +163,35 @@ impl PolicyKeeper {
     /// Checks that the rules see all packets of the pods that have policies.
     ///
     /// # Errors
-    /// The kernel lacks a feature for that. The rules still judge the packets that they see.
+    /// The kernel lacks a feature for that. Then the rules drop more than the policies deny.
     pub fn check_complete(&mut self) -> Result<(), NftError> {
-        let isolates = |state: &State| {
-            let verdicts = &state.enforced.verdicts;
-            !verdicts.ingress.pods.is_empty() || !verdicts.egress.pods.is_empty()
+        let missing = missing_features();
+        let before = mem::replace(&mut self.missing, missing);
+        let Some(state) = self
+            .state
+            .as_ref()
+            .filter(|state| isolates(&state.enforced))
+        else {
+            return Ok(());
         };
-        if !self.state.as_ref().is_some_and(isolates) {
+        if before != self.missing {
+            self.installed
+                .restore(&self.tables(&state.enforced, state.generation))?;
+        }
+        if self.missing.is_empty() {
             return Ok(());
         }
-        let mut missing =
-            Features::from_iter(lacks_bridge_tables().then_some(Feature::BridgeTables));
-        if !matches!(Feature::BridgeNetfilter.is_missing(), Ok(false)) {
-            missing.insert(Feature::BridgeNetfilter);
-        }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        // The upkeep only repeats a change that has failed.
+        // While a change fails, the upkeep repeats it instead of restoring the rules.
         self.restore()?;
-        Err(NftError::Missing(Missing(missing)))
+        Err(NftError::Missing(Missing(self.missing.clone())))
+    }
+
+    fn tables(&self, enforced: &Enforced, generation: Generation) -> [Table; 2] {
+        let mut tables = self.rules.tables(enforced, generation);
+        if isolates(enforced) {
+            self.rules.close(&mut tables, &self.missing);
+        }
+        tables
     }
 
     /// The next generation, and the reserved one after that.
@@ -209,10 +221,24 @@ impl PolicyKeeper {
         match &self.state {
             Some(_) if self.installed.is_intact()? => Ok(false),
             Some(state) => {
-                let tables = self.rules.tables(&state.enforced, state.generation);
+                let tables = self.tables(&state.enforced, state.generation);
                 self.installed.restore(&tables)
             }
             None => self.installed.delete_copies(&self.rules.table()),
         }
     }
+}
+
+/// Whether a policy applies to a pod of this node.
+fn isolates(Enforced { verdicts, .. }: &Enforced) -> bool {
+    !verdicts.ingress.pods.is_empty() || !verdicts.egress.pods.is_empty()
+}
+
+/// The missing features that hide packets from the rules.
+fn missing_features() -> Features {
+    let mut missing = Features::from_iter(lacks_bridge_tables().then_some(Feature::BridgeTables));
+    if !matches!(Feature::BridgeNetfilter.is_missing(), Ok(false)) {
+        missing.insert(Feature::BridgeNetfilter);
+    }
+    missing
 }

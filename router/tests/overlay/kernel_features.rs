@@ -107,7 +107,20 @@ fn only_what_needs_them_is_off(choice: u32) {
     let isolated = "nft list set inet weft_policy ingress_isolated || true";
     let is_isolated = || sh(&node.netns, isolated).contains("elements");
     eventually("the policy is installed", is_isolated);
+    let arrivals = Forbidden::matching(&pod.netns, ["udp dport 9"]);
+    let sender = udp(&far.netns, (Ipv4Addr::UNSPECIFIED, 0));
+    sender.set_broadcast(true).unwrap();
+    for group in [pod.address.broadcast(), [224, 0, 0, 1].into()] {
+        sender.send_to(b"!", (group, 9)).unwrap();
+    }
+    sh(&pod.netns, "ip address add fe80::1/64 dev eth0 nodad");
+    sh(
+        &far.netns,
+        "ip address add fe80::2/64 dev eth0 nodad; echo >/dev/udp/fe80::1%eth0/9",
+    );
+    assert!(pings(&pod.netns, stranger.address, 56), "egress is allowed");
     assert_blocked(&far.netns, pod);
+    arrivals.assert_none();
     nft(&node.netns, "delete table inet weft_policy");
     eventually("the policy is restored", is_isolated);
     let is_complete = !missing.contains(&Feature::BridgeTables);

@@ -1,13 +1,14 @@
 //! The table that drops frames from and to pods with policies if connection tracking does not see
 //! them.
 
+use hostnet::kernel::{Feature, Features};
 use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Set, Table, Verdict, padded};
 use policy::{DirectionTables, Tables};
 
 use super::{NEIGHBOUR_SOLICIT, PolicyRules, is_icmpv6, jump};
 use crate::rules::{
     DENIED_FRAME, IpFamily, NEIGHBOUR_ADVERT, PodInterface, SECOND, Side, chain, drop_as, filter,
-    is, is_ipv6, load, lookup, octets, rule, set, vxlan_device_of,
+    is, is_ipv6, is_not, load, lookup, octets, rule, set, vxlan_device_of,
 };
 
 /// Names of the sets.
@@ -16,11 +17,44 @@ const SENDERS: &str = "senders";
 const ADDRESSES: &str = "pod_addresses";
 /// Before `br_netfilter` passes packets to the hooks of IP.
 const BRIDGE_FILTER: i32 = -200;
+/// `PACKET_BROADCAST` and `PACKET_MULTICAST` (linux/if_packet.h).
+const GROUP_PACKETS: [u8; 2] = [1, 2];
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
 
 impl PolicyRules {
+    /// Drops what would pass unjudged, because the kernel lacks these features.
+    pub(in crate::policies) fn close(
+        &self,
+        [packets, frames]: &mut [Table; 2],
+        missing: &Features,
+    ) {
+        let closed = |rules| chain("closed", filter(HookPoint::Forward, BRIDGE_FILTER), rules);
+        let denied = |condition: [Expr; 2]| rule([&condition[..], &drop_as(DENIED_FRAME)].concat());
+        if missing.contains(&Feature::BridgeNetfilter) {
+            let sides = [(Meta::InName, SENDERS), (Meta::OutName, RECEIVERS)];
+            let rules = sides.map(|(side, pods)| denied([Expr::Meta(side), lookup(pods, false)]));
+            frames
+                .chains
+                .push(closed([discovery(), rules.into()].concat()));
+        }
+        // An `inet` table cannot tell the bridge's ports apart, so this applies to all pods.
+        if missing.contains(&Feature::BridgeTables) {
+            let is_routed = |side| pass(vec![Expr::Meta(side), is_not(&padded(&self.bridge))]);
+            let is_discovery = |kind| pass([IpFamily::V6.packets(), is_icmpv6(kind)].concat());
+            let rules = [
+                [Meta::InName, Meta::OutName].map(is_routed),
+                [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(is_discovery),
+                GROUP_PACKETS.map(|kind| denied([Expr::Meta(Meta::PacketType), is(&[kind])])),
+                [Side::Source, Side::Destination]
+                    .map(|side| link_local(IpFamily::V6.packets(), side)),
+            ];
+            packets.counters.push(DENIED_FRAME.to_owned());
+            packets.chains.push(closed(rules.concat()));
+        }
+    }
+
     pub(super) fn frames(&self, verdicts: &Tables, pods: &[PodInterface]) -> Table {
         let receivers = isolated(RECEIVERS, &verdicts.ingress, pods);
         let senders = isolated(SENDERS, &verdicts.egress, pods);
@@ -117,7 +151,7 @@ fn discovery() -> Vec<Rule> {
 fn sent_to_pod() -> Vec<Rule> {
     let [_, v6] = own_addresses(Meta::OutName, Side::Destination);
     let rest = [
-        link_local(Side::Source),
+        link_local(of_type(ETHERTYPE_IPV6), Side::Source),
         pass(v6),
         rule(drop_as(DENIED_FRAME)),
     ];
@@ -134,7 +168,7 @@ fn sent_by_pod() -> Vec<Rule> {
     ];
     let [v4, v6] = own.map(|own| pass([own, unicast.clone()].concat()));
     let rest = [
-        link_local(Side::Destination),
+        link_local(of_type(ETHERTYPE_IPV6), Side::Destination),
         v6,
         rule(drop_as(DENIED_FRAME)),
     ];
@@ -165,17 +199,13 @@ fn own_addresses(pod: Meta, side: Side) -> [Vec<Expr>; 2] {
 }
 
 /// Drops packets with a link-local address, which no policy can mean. Every IPv6 host has one.
-fn link_local(side: Side) -> Rule {
+fn link_local(is_ipv6: Vec<Expr>, side: Side) -> Rule {
     let (offset, _) = IpFamily::V6.place(side);
     let is_link_local = vec![
         load(Base::Network, offset, 2),
         Expr::Mask(vec![0xff, 0xc0]),
         is(&[0xfe, 0x80]),
     ];
-    let parts = [
-        of_type(ETHERTYPE_IPV6),
-        is_link_local,
-        drop_as(DENIED_FRAME),
-    ];
+    let parts = [is_ipv6, is_link_local, drop_as(DENIED_FRAME)];
     rule(parts.concat())
 }
