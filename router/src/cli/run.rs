@@ -107,7 +107,8 @@ pub(super) fn run(args: Args) -> ExitCode {
         return ExitCode::from(EXIT_USAGE);
     }
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let misspelt = settings::misspelt(variables);
+    let mut misspelt = settings::misspelt(variables);
+    misspelt.extend(settings::skipped_variable(&settings.network));
     if args.check {
         misspelt.iter().for_each(print_error);
         return check(&settings, password.is_some());
