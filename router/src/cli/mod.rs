@@ -56,6 +56,7 @@ pub const EXIT_USAGE: u8 = 64;
 /// A network for containers: connects the pods of all nodes as if they were on one Ethernet switch.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, max_term_width = 100)]
+#[command(after_help = "The manual is the folder docs, in /usr/share/doc/weft or in the source.")]
 struct Cli {
     #[command(subcommand)]
     verb: Verb,
