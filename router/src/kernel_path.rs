@@ -28,6 +28,7 @@ pub mod switch;
 pub(crate) mod vxlan;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +112,8 @@ pub struct View {
     pub name: PeerName,
     /// The next hop that pods' packets take. `None`: the router.
     pub hop: Option<NextHop>,
+    /// Where they go, if the next hop is the peer's VXLAN device.
+    pub address: Option<SocketAddr>,
     /// Why not a better one.
     pub reason: Option<String>,
     /// Whether the reason is that probes to the VXLAN device's port get no answer.

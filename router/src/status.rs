@@ -289,6 +289,7 @@ fn add_kernel_path(
     [peer.kernel, peer.kernel_ipv6] = [Some(ranges.ring()), ranges.embedded()].map(|range| {
         report.view(id, range?.into()).map(|view| KernelPathStatus {
             next_hop: view.hop,
+            address: view.address,
             cause: view.reason.as_ref().map(|_| cause(view.unanswered)),
             reason: view.reason,
             since_secs: view.since.as_secs(),

@@ -330,6 +330,9 @@ pub struct KernelPathStatus {
     /// Where it sends them. `None`: to the router, which uses one of the peer's paths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_hop: Option<NextHop>,
+    /// The address and UDP port of the peer's VXLAN device, if that is the next hop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<SocketAddr>,
     /// Why not to a better next hop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,

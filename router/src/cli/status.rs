@@ -312,7 +312,7 @@ fn write_details(out: &mut String, status: &Status, now: u64) -> fmt::Result {
     if !node.underlay.is_empty() {
         writeln!(out, "           reached at {}", join(&node.underlay))?;
     }
-    write_overlay(out, &status.overlay)?;
+    write_overlay(out, status)?;
     write_pool(out, &status.ipam)?;
     let local = status.macs.iter().filter(|mac| mac.port == "local").count();
     writeln!(
@@ -365,7 +365,8 @@ fn write_flooding(out: &mut String, counters: &BTreeMap<String, u64>) -> fmt::Re
     )
 }
 
-fn write_overlay(out: &mut String, overlay: &OverlayStatus) -> fmt::Result {
+fn write_overlay(out: &mut String, status: &Status) -> fmt::Result {
+    let overlay = &status.overlay;
     let OverlayStatus {
         bridge,
         bridge_mac,
@@ -393,9 +394,12 @@ fn write_overlay(out: &mut String, overlay: &OverlayStatus) -> fmt::Result {
         offloads => offloads.join(" "),
     };
     writeln!(out, "           tap {tap}, {workers}, offloads {offloads}")?;
+    let mut devices = status.peers.iter();
+    let device = devices.find_map(|peer| peer.kernel.as_ref()?.address);
+    let kernel = device.map_or_else(String::new, |to| format!(" (kernel path: {})", to.port()));
     writeln!(
         out,
-        "           VXLAN to UDP {}, VNI {}, sleeve to UDP {}",
+        "           VXLAN to UDP {}{kernel}, VNI {}, sleeve to UDP {}",
         overlay.vxlan_port, overlay.vni, overlay.sleeve_port,
     )?;
     let trusted = match (overlay.encrypted, overlay.trusted_subnets.as_slice()) {
@@ -490,8 +494,7 @@ fn write_peers(out: &mut String, status: &Status) -> fmt::Result {
             peer.name.clone(),
             peer.state.as_str().to_owned(),
             network::state_age(peer),
-            peer.address
-                .map_or_else(dash, |address| address.to_string()),
+            network::destination(peer),
             via(peer, &status.sessions),
             if peer.mtu == 0 {
                 dash()

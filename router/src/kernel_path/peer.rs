@@ -539,6 +539,7 @@ impl Peer {
         View {
             name: self.facts.name.clone(),
             hop: self.is_used().then_some(NextHop::Direct),
+            address: None,
             reason: (!self.is_used()).then(|| self.why_not()),
             unanswered: false,
             since: now.saturating_sub(self.since),

@@ -759,6 +759,7 @@ mod tests {
             }
             status.peers[1].kernel = Some(control::KernelPathStatus {
                 next_hop: None,
+                address: None,
                 reason: Some("any wording".to_owned()),
                 cause: Some(PathCause::NoReply),
                 since_secs: 9,

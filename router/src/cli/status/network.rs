@@ -167,6 +167,7 @@ pub(super) fn write_links(out: &mut String, status: &Status) -> fmt::Result {
         for (kernel, family) in [link.kernel, link.kernel_ipv6].into_iter().zip(families) {
             rows.extend(kernel.map(|one| kernel_path(std::mem::take(&mut name), one, family)));
         }
+        let is_bypassed = way.in_use && link.kernel.is_some_and(|path| path.next_hop.is_some());
         rows.push([
             name,
             encapsulation_and_relay(way.encapsulation, way.via.as_deref()),
@@ -181,6 +182,7 @@ pub(super) fn write_links(out: &mut String, status: &Status) -> fmt::Result {
             way.reason
                 .clone()
                 .or_else(|| way.plain.map(plain))
+                .or_else(|| is_bypassed.then(|| "for broadcast and multicast".to_owned()))
                 .unwrap_or_default(),
         ]);
     }
@@ -196,7 +198,9 @@ fn kernel_path(name: String, kernel: &KernelPathStatus, family: &str) -> [String
         if is_used { "yes" } else { "-" }.to_owned(),
         if is_used { "up" } else { "-" }.to_owned(),
         span(kernel.since_secs),
-        dash(),
+        kernel
+            .address
+            .map_or_else(dash, |address| address.to_string()),
         dash(),
         kernel.rtt_us.map_or_else(dash, rtt),
         dash(),
@@ -255,6 +259,16 @@ pub(super) fn write_targets(out: &mut String, status: &Status) -> fmt::Result {
         ]
     }));
     write_table(out, &rows)
+}
+
+/// Where pods' packets for a peer go. Those on a direct route have no port.
+pub(super) fn destination(peer: &PeerStatus) -> String {
+    let kernel = peer.kernel.as_ref().filter(|path| path.next_hop.is_some());
+    match (kernel.map(|path| path.address), peer.address) {
+        (Some(Some(address)), _) | (None, Some(address)) => address.to_string(),
+        (Some(None), Some(router)) => router.ip().to_string(),
+        (_, None) => dash(),
+    }
 }
 
 /// How long a peer has been in its state. Empty for a target where no node was ever found.
@@ -345,6 +359,30 @@ node-2          vxlan   yes   up     1m15s  192.0.2.171:6784  1450  0.31ms  0%
             line.ends_with("  plain (trusted subnet 192.0.2.0/24)"),
             "{out}"
         );
+    }
+
+    #[test]
+    fn i8_destination_is_that_of_the_path_in_use() {
+        let mut peers = crate::status::sample::status().peers.into_iter();
+        let mut peer = peers.find(|peer| peer.name == "node-2").unwrap();
+        let device = "192.0.2.171:8474";
+        for (next_hop, address, shown) in [
+            (None, None, "192.0.2.171:6784"),
+            (Some(NextHop::Vxlan), device.parse().ok(), device),
+            // A router of 0.3.0 does not name the port.
+            (Some(NextHop::Vxlan), None, "192.0.2.171"),
+            (Some(NextHop::Direct), None, "192.0.2.171"),
+        ] {
+            peer.kernel = Some(KernelPathStatus {
+                next_hop,
+                address,
+                reason: None,
+                cause: None,
+                since_secs: 0,
+                rtt_us: None,
+            });
+            assert_eq!(destination(&peer), shown);
+        }
     }
 
     #[test]

@@ -339,9 +339,11 @@ impl Path {
             }
             _ => Some(UNTESTED.to_owned()),
         };
+        let device = self.device().filter(|_| self.is_used());
         Some(View {
             name,
             hop: self.is_used().then_some(NextHop::Vxlan),
+            address: device.map(|ip| SocketAddr::new(ip, port)),
             reason,
             unanswered,
             since: now.saturating_sub(self.since),

@@ -110,6 +110,7 @@ fn a_peer_is_blamed_only_after_it_was_probed() {
         (peer.state, peer.reason, peer.since_secs) = (PeerState::Connecting, None, probed_for);
         peer.kernel = Some(control::KernelPathStatus {
             next_hop,
+            address: None,
             reason: None,
             cause: None,
             since_secs: 0,
