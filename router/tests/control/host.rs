@@ -49,7 +49,7 @@ fn chained_plugin_without_its_executable_is_a_fault() {
     let faults = place.status().faults(router::conditions::unix_now());
     assert!(faults.iter().any(|fault| fault.health == Health::Bad));
     let said = doctor(&place);
-    for line in ["BAD  the plugin mesh-cni", "note the plugin portmap"] {
+    for line in ["BAD  the plugin mesh-cni", "note the plugin bandwidth"] {
         assert!(said.contains(line), "{said}");
     }
     assert!(!said.contains("loopback"), "{said}");

@@ -76,17 +76,12 @@ pub(crate) struct Rejected {
 }
 
 /// Plugins besides `weft-cni` that pods need, each with what happens without it, and the remedy.
-pub(crate) const HELPERS: [(&str, &str, &str); 3] = [
+pub(crate) const HELPERS: [(&str, &str, &str); 2] = [
     (
         LOOPBACK,
         "containerd starts no pod",
         "remove what has that name, if anything, and run weft install-cni; in Kubernetes, restart \
         the router's pod instead",
-    ),
-    (
-        "portmap",
-        "hostPort and published ports have no effect",
-        REFERENCE_PLUGINS,
     ),
     (
         "bandwidth",
@@ -611,7 +606,6 @@ mod tests {
         for (name, is_chained, level, effect) in [
             ("loopback", false, Level::Bad, "containerd starts no pod"),
             ("loopback", false, Level::Remark, "containerd starts no pod"),
-            ("portmap", false, Level::Remark, "hostPort"),
             ("bandwidth", false, Level::Remark, "ingress-bandwidth"),
             ("portmap", true, Level::Bad, "no pod starts"),
             ("istio-cni", true, Level::Bad, "no pod starts"),
