@@ -144,7 +144,10 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     // A running router uses its ports itself.
     let is_down = matches!(router, Err(ClientError::Connect { .. }));
     let (nftables, blocked) = match firewalls(bridge, tap, &networks) {
-        Ok(blocked) => (None, blocked),
+        Ok(blocked) => {
+            let narrow = |one: Blocked| one.for_names(bridge, settings.names_port());
+            (None, blocked.into_iter().map(narrow).collect())
+        }
         Err(error) => (Some(error.to_string()), Vec::new()),
     };
     let network = Netlink::open().and_then(|mut netlink| network(&mut netlink, bridge, &[]));

@@ -410,7 +410,10 @@ fn blocked(settings: &Settings) -> Finding {
     let found = Nft::open().and_then(|mut nft| firewalls(&mut nft, bridge, &settings.tap, ranges));
     let mut found = found.into_iter().flat_map(|(_, blocked)| blocked);
     let remedy = match found.find(|one| one.effect == Effect::DropsToMachine) {
-        Some(found) => format!("run: {}", found.command),
+        Some(found) => format!(
+            "run: {}",
+            found.for_names(bridge, settings.names_port()).command
+        ),
         None => format!(
             "admit UDP and TCP to port {} of this host from all bridges of containers",
             settings.names_port()
