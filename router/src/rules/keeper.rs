@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use control::AttachmentRef;
+use control::{AttachmentRef, PublishedPorts};
 use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table};
@@ -17,6 +17,7 @@ use shortcut::Routed;
 use wire::NextHop;
 
 use super::capture::log;
+use super::containers::leftovers::{clear_portmap, redirect_flows};
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use super::installed_tables::{InstalledTables, lacks_bridge_tables, replace_elements};
 use super::route_counters::{ByElement, RouteCounters, Totals};
@@ -147,6 +148,8 @@ impl RulesKeeper {
         }
         if is_restored || !self.is_installed {
             self.is_installed = true;
+            let ports = self.pods.values().flat_map(|pod| &pod.ports);
+            redirect_flows(&mut self.installed.nft, &self.settings, &self.pods, ports);
             if let Err(error) = self.delete_unowned_copies() {
                 let error = format!("{error:#}");
                 tracing::debug!(error, "cannot look for saved rules of other networks");
@@ -291,9 +294,11 @@ impl RulesKeeper {
             return Ok(());
         }
         let needs_rules = self.needs_rules(&pod);
+        let mut ports = pod.ports.clone();
         let before = self.pods.insert(attachment, pod);
+        ports.extend(before.iter().flat_map(|pod| &pod.ports));
         match needs_rules || before.is_some() {
-            true => self.apply_pods(),
+            true => self.apply_pods(&ports),
             false => Ok(()),
         }
     }
@@ -303,8 +308,9 @@ impl RulesKeeper {
     /// # Errors
     /// As [`RulesKeeper::assert`].
     pub fn remove(&mut self, attachment: &AttachmentRef) -> Result<(), NftError> {
+        clear_portmap(&mut self.installed.nft, attachment);
         match self.pods.remove(attachment) {
-            Some(pod) if self.needs_rules(&pod) => self.apply_pods(),
+            Some(pod) if self.needs_rules(&pod) => self.apply_pods(&pod.ports),
             _ => Ok(()),
         }
     }
@@ -410,9 +416,10 @@ impl RulesKeeper {
         has_all || !pod.ports.is_empty() || !pod.veth.starts_with(VETH_PREFIX)
     }
 
-    /// Applies a change of the pods.
-    fn apply_pods(&mut self) -> Result<(), NftError> {
+    /// Applies a change of the pods, which concerns these ports.
+    fn apply_pods(&mut self, ports: &[PublishedPorts]) -> Result<(), NftError> {
         self.apply(Vec::new())?;
+        redirect_flows(&mut self.installed.nft, &self.settings, &self.pods, ports);
         self.route_loopback();
         Ok(())
     }
