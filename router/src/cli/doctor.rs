@@ -21,9 +21,7 @@ use serde::Deserialize;
 use wire::Mac;
 
 use super::cni::DirArgs;
-use super::doctor::checks::{
-    Finding, HELPERS, Level, NeighbourTable, Observations, Rejected, examine,
-};
+use super::doctor::checks::{Finding, HELPERS, Level, Observations, Rejected, examine};
 use super::router::RouterArgs;
 use super::{EXIT_USAGE, print_error};
 use crate::host::devices::is_device;
@@ -181,10 +179,6 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
             .iter()
             .flat_map(|range| network.wider(*range))
             .collect(),
-        neighbours: networks
-            .iter()
-            .filter_map(|range| neighbours(*range))
-            .collect(),
         ports: match is_down {
             true => taken_ports(settings),
             false => Vec::new(),
@@ -209,14 +203,6 @@ fn conflists(dir: &Path) -> Option<Vec<String>> {
         names.retain(|name| name.as_str() >= CONFLIST);
     }
     Some(names)
-}
-
-/// Only the machine's first network namespace has the setting.
-fn neighbours(range: IpNet) -> Option<NeighbourTable> {
-    let ipv6 = range.addr().is_ipv6();
-    let limit = hostnet::sysctl::read(&NeighbourTable::setting(ipv6)).ok()?;
-    let limit = limit.parse().ok()?;
-    Some(NeighbourTable { ipv6, limit })
 }
 
 pub(super) fn firewalls(

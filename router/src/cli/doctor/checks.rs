@@ -36,8 +36,6 @@ pub(crate) struct Observations {
     pub overlap: Option<String>,
     /// Routes that contain the range.
     pub wider: Vec<String>,
-    /// The kernel's neighbour table of each of the pods' families, if its limit can be read.
-    pub neighbours: Vec<NeighbourTable>,
     /// Ports that the router needs but another program uses.
     pub ports: Vec<String>,
     /// The port of the kernel's VXLAN device, if another program uses it.
@@ -91,42 +89,6 @@ pub(crate) const HELPERS: [(&str, &str, &str); 2] = [
 ];
 const REFERENCE_PLUGINS: &str = "if pods need that, copy it there from the CNI reference plugins \
     (package containernetworking-plugins); the router adds it to the configuration";
-
-/// A neighbour table. All pods of the machine share it.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct NeighbourTable {
-    /// Whether it is that of IPv6.
-    pub ipv6: bool,
-    /// Its limit, `gc_thresh3`.
-    pub limit: u64,
-}
-
-impl NeighbourTable {
-    /// The setting with the limit, as a path in `/proc/sys`.
-    pub(crate) fn setting(ipv6: bool) -> String {
-        format!(
-            "net/ipv{}/neigh/default/gc_thresh3",
-            if ipv6 { 6 } else { 4 }
-        )
-    }
-
-    /// A remark if the table is too small for this many pods. An IPv6 neighbour takes two entries,
-    /// one of them for its link-local address.
-    fn finding(self, pods: u64) -> Option<Finding> {
-        /// Neighbours of a usual pod.
-        const NEIGHBOURS: u64 = 10;
-        let needed = pods * NEIGHBOURS * if self.ipv6 { 2 } else { 1 };
-        let setting = Self::setting(self.ipv6).replace('/', ".");
-        let what = format!(
-            "{setting} is {}, and {pods} pods with {NEIGHBOURS} neighbours each need {needed}: new \
-             connections fail when the table is full",
-            self.limit
-        );
-        let limit = (2 * needed).next_power_of_two();
-        let remedy = format!("sysctl -w {setting}={limit}, and set it in /etc/sysctl.d");
-        (needed > self.limit).then(|| finding(Level::Remark, what, &remedy))
-    }
-}
 
 /// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -284,8 +246,6 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
         )),
         Some(Ok(status)) => {
             found.extend(router(status, &seen.network, seen.clock));
-            let tables = seen.neighbours.iter();
-            found.extend(tables.filter_map(|table| table.finding(status.node.pods)));
         }
     }
     found
@@ -815,13 +775,5 @@ mod tests {
             ..healthy()
         };
         assert_eq!(bad(&seen).len(), 1);
-    }
-
-    #[test]
-    fn ipv6_needs_twice_the_neighbour_table() {
-        let remark = |ipv6| NeighbourTable { ipv6, limit: 1024 }.finding(60);
-        assert_eq!(remark(false), None);
-        let remedy = remark(true).unwrap().remedy;
-        assert!(remedy.contains("net.ipv6.neigh.default.gc_thresh3=4096"));
     }
 }
