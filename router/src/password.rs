@@ -21,6 +21,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use argon2::{Algorithm, Argon2, Params, Version};
+use hostnet::errors::ResultExt as _;
 use mesh::noise::Psk;
 use zeroize::{Zeroize as _, Zeroizing};
 
@@ -86,7 +87,10 @@ pub fn store_keys(state: &StateDir, keys: &[Psk]) {
 /// The passwords that this node last read from the cluster's Secret, so that it can restore them
 /// there.
 pub fn stored_text(state_dir: &Path) -> Option<Passwords> {
-    let text = Zeroizing::new(fs::read_to_string(StateFile::Secret.path(state_dir)).ok()?);
+    let text = match fs::read_to_string(StateFile::Secret.path(state_dir)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        read => Zeroizing::new(read.or_warn("cannot read the stored password")?),
+    };
     Passwords::parse(&text, StateFile::Secret.name()).ok()
 }
 

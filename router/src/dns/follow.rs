@@ -85,7 +85,12 @@ struct Surroundings {
 
 impl Surroundings {
     fn read(settings: &Settings) -> Self {
-        let text = std::fs::read("/etc/resolv.conf").unwrap_or_default();
+        let text = match std::fs::read("/etc/resolv.conf") {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read
+                .or_warn("cannot read /etc/resolv.conf")
+                .unwrap_or_default(),
+        };
         // Routers find each other by their networks' names.
         let is_found = settings.socket == settings.network.socket();
         let siblings = Network::on_this_host().filter(|one| is_found && *one != settings.network);
