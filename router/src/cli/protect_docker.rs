@@ -5,11 +5,13 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use control::Network;
 use hostnet::Netlink;
+use hostnet::nft::Nft;
 
 use crate::docker::api::{Docker, SOCKET};
 use crate::docker::protection;
 use crate::host::Dockerd;
-use crate::settings::{self, Options};
+use crate::rules::keeper;
+use crate::settings::{self, Options, Settings};
 
 /// Flags of `weft protect-docker`.
 #[derive(Debug, clap::Args)]
@@ -62,10 +64,40 @@ fn bridge_of(network: &Network) -> String {
     match settings::load(Options::of_network(network), None, "node") {
         Ok(settings) => settings.bridge,
         // `weft run` reports the error. Another bridge has its unit from an earlier start.
-        Err(_) => network
-            .default_of("bridge")
-            .unwrap_or_else(|| "weft".to_owned()),
+        Err(_) => default_bridge(network),
     }
+}
+
+fn default_bridge(network: &Network) -> String {
+    network
+        .default_of("bridge")
+        .unwrap_or_else(|| "weft".to_owned())
+}
+
+/// Removes the units of a network that Docker does not have.
+pub(super) fn remove_units(settings: &Settings) -> anyhow::Result<()> {
+    // A start with invalid settings has protected the default bridge.
+    let default = default_bridge(&settings.network);
+    if Netlink::open()?.link(&default)?.is_none() {
+        protection::remove(&default)?;
+    }
+    protection::remove(&settings.bridge)
+}
+
+/// Deletes the bridge of a removed network if no router has marked it. Docker creates it at a boot,
+/// but deletes only bridges that it created together with their network.
+pub(super) fn delete_unmarked_bridge(name: &str) -> anyhow::Result<()> {
+    let mut netlink = Netlink::open()?;
+    if let Some(bridge) = netlink.link(name)?.filter(|link| link.alias.is_none())
+        && netlink
+            .links()?
+            .iter()
+            .all(|port| port.master != Some(bridge.index))
+    {
+        netlink.delete_link(bridge.index)?;
+        keeper::withdraw(&mut Nft::open()?, name)?;
+    }
+    Ok(())
 }
 
 fn prune() -> anyhow::Result<()> {
@@ -103,6 +135,7 @@ async fn remove_unused_networks() -> anyhow::Result<Vec<String>> {
         } else {
             docker.remove(&network.id).await?;
             docker.remove_stand_ins(name, &[]).await?;
+            delete_unmarked_bridge(bridge)?;
             println!("removed the network {name} from Docker");
         }
     }

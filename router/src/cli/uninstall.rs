@@ -13,6 +13,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 
 use super::cni::clean_up;
 use super::print_error;
+use super::protect_docker::{delete_unmarked_bridge, remove_units};
 use super::router::DEADLINE;
 use crate::docker::api::{self, Docker};
 use crate::docker::protection;
@@ -139,7 +140,7 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         if docker.addresses.is_some() {
             println!("Docker does not run. When it does: docker network rm {name}");
         } else if protection::is_used() && !protection::has_docker()? {
-            protection::remove(&settings.bridge)?;
+            remove_units(settings)?;
         }
         return Ok(false);
     }
@@ -152,7 +153,7 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         };
         let found = docker.network(name).await?;
         let Some(network) = found.filter(|network| network.is_of(&settings.bridge)) else {
-            protection::remove(&settings.bridge)?;
+            remove_units(settings)?;
             return Ok(false);
         };
         for container in network.containers.keys().filter(|_| force) {
@@ -160,7 +161,8 @@ pub(super) fn remove_from_docker(settings: &Settings, force: bool) -> anyhow::Re
         }
         docker.remove(&network.id).await?;
         docker.remove_stand_ins(name, &[]).await?;
-        protection::remove(&settings.bridge)?;
+        delete_unmarked_bridge(&settings.bridge)?;
+        remove_units(settings)?;
         Ok(true)
     })
 }
