@@ -6,6 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
 mod forbidden;
+mod readme;
 mod rootless;
 
 use std::collections::BTreeSet;
