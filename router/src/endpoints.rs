@@ -161,7 +161,10 @@ impl Endpoints {
             ranges.counterparts(address).collect()
         };
         self.attachments.lock().insert(&request, &addresses);
-        self.take_ports(&attachment, &request.ports).await;
+        // Only Podman gives names. Before 5.3, it finds a port in use after the attachment.
+        if request.names.is_empty() {
+            self.take_ports(&attachment, &request.ports).await;
+        }
         // From here on the bridge keeps its address (`Gateway::renew`). It may have changed before.
         let gateways = match foreign {
             true => self.gateway.addresses(),

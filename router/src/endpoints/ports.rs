@@ -44,7 +44,7 @@ fn collides(one: &PublishedPorts, others: &[PublishedPorts]) -> bool {
 }
 
 impl Endpoints {
-    /// Takes the ports of a new pod from other pods. Runtimes give a port to one pod at a time, but
+    /// Takes the ports of a new pod from other pods. kubelet gives a port to one pod at a time, but
     /// the `DEL` of the last one may be late or lost.
     pub(super) async fn take_ports(&self, new: &AttachmentRef, ports: &[PublishedPorts]) {
         if ports.is_empty() {
@@ -126,6 +126,10 @@ impl Reconciler for MissedPorts {
             } else if self.are_free(&ports) {
                 tracing::info!(pod, "publishing the host ports of a running pod");
                 self.0.set_ports(of, ports).await;
+            } else {
+                refused = Some(format!(
+                    "another pod has a host port of {pod}: recreate one of them"
+                ));
             }
         }
         Ok(found([(Trouble::HostPorts, refused)]))

@@ -17,7 +17,7 @@ use shortcut::Routed;
 use wire::NextHop;
 
 use super::capture::log;
-use super::containers::leftovers::{clear_portmap, redirect_flows};
+use super::containers::leftovers::{Flows, clear_portmap, redirect_flows};
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use super::installed_tables::{InstalledTables, lacks_bridge_tables, replace_elements};
 use super::route_counters::{ByElement, RouteCounters, Totals};
@@ -149,7 +149,13 @@ impl RulesKeeper {
         if is_restored || !self.is_installed {
             self.is_installed = true;
             let ports = self.pods.values().flat_map(|pod| &pod.ports);
-            redirect_flows(&mut self.installed.nft, &self.settings, &self.pods, ports);
+            redirect_flows(
+                &mut self.installed.nft,
+                &self.settings,
+                &self.pods,
+                ports,
+                Flows::Untranslated,
+            );
             if let Err(error) = self.delete_unowned_copies() {
                 let error = format!("{error:#}");
                 tracing::debug!(error, "cannot look for saved rules of other networks");
@@ -419,7 +425,13 @@ impl RulesKeeper {
     /// Applies a change of the pods, which concerns these ports.
     fn apply_pods(&mut self, ports: &[PublishedPorts]) -> Result<(), NftError> {
         self.apply(Vec::new())?;
-        redirect_flows(&mut self.installed.nft, &self.settings, &self.pods, ports);
+        redirect_flows(
+            &mut self.installed.nft,
+            &self.settings,
+            &self.pods,
+            ports,
+            Flows::All,
+        );
         self.route_loopback();
         Ok(())
     }

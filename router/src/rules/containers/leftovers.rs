@@ -5,10 +5,20 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use control::{AttachmentRef, PublishedPorts};
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{ChainRef, Family, Nft, TrackedConnection};
 use ring::digest::{SHA512, digest};
 
 use crate::rules::{IpFamily, LOOPBACK_INDEX, PodInterface, RuleSettings, TCP};
+
+/// The flows that may be moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::rules) enum Flows {
+    /// Those that began without rules. Others may belong to a Service on the same port.
+    Untranslated,
+    /// Also those of the port's last pod.
+    All,
+}
 
 /// Deletes the conntrack entries of the `changed` ports that the rules for `pods` would translate
 /// differently. A client of UDP or SCTP that keeps its port never lets such an entry expire.
@@ -17,6 +27,7 @@ pub(in crate::rules) fn redirect_flows<'a>(
     settings: &RuleSettings,
     pods: &BTreeMap<AttachmentRef, PodInterface>,
     changed: impl IntoIterator<Item = &'a PublishedPorts>,
+    flows: Flows,
 ) {
     let changed: Vec<_> = changed
         .into_iter()
@@ -32,8 +43,10 @@ pub(in crate::rules) fn redirect_flows<'a>(
             let address = settings.target(pod, IpFamily::of(flow.asked))?;
             Some(SocketAddr::new(address, pod.ports.iter().find_map(port)?))
         };
-        changed.iter().any(|ports| port(ports).is_some())
-            && pods.values().find_map(server).unwrap_or(asked) != (flow.server, flow.port).into()
+        let reached = SocketAddr::new(flow.server, flow.port);
+        (flows == Flows::All || reached == asked)
+            && changed.iter().any(|ports| port(ports).is_some())
+            && pods.values().find_map(server).unwrap_or(asked) != reached
     };
     if let Err(error) = forget_local(nft, is_misdirected) {
         let error = format!("{error:#}");
@@ -45,10 +58,15 @@ pub(in crate::rules) fn redirect_flows<'a>(
 fn forget_local(nft: &mut Nft, select: impl Fn(&TrackedConnection) -> bool) -> anyhow::Result<()> {
     let (mut netlink, mut is_local) = (Netlink::open()?, BTreeMap::new());
     nft.forget_where(|flow| {
-        select(flow) && *is_local.entry(flow.asked).or_insert_with(|| {
-            // The lookup fails for unreachable addresses, which are not local.
-            matches!(netlink.route_to(flow.asked), Ok(Some(route)) if route.oif == LOOPBACK_INDEX)
-        })
+        select(flow)
+            && *is_local.entry(flow.asked).or_insert_with(|| {
+                let route = netlink
+                    .route_to(flow.asked)
+                    .or_warn("cannot look up a route");
+                route
+                    .flatten()
+                    .is_some_and(|route| route.oif == LOOPBACK_INDEX)
+            })
     })?;
     Ok(())
 }
@@ -68,6 +86,10 @@ fn container_port(ports: &PublishedPorts, protocol: u8, asked: SocketAddr) -> Op
 /// Empties the chains that `portmap` has made for a pod that is gone. They remain after `GC`, or if
 /// the plugin was removed meanwhile, and would shadow the port's next pod.
 pub(in crate::rules) fn clear_portmap(nft: &mut Nft, pod: &AttachmentRef) {
+    // The chains belong to the container, and lead to its first interface.
+    if pod.ifname != "eth0" {
+        return;
+    }
     // `FormatChainName` of the CNI plugins hashes the names of the network and the container.
     let hash = digest(&SHA512, format!("weft{}", pod.container_id).as_bytes());
     let first = hash
