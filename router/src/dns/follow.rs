@@ -40,6 +40,7 @@ use crate::rules::keeper::firewalls;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::state::named_file;
 use crate::state::{StateDir, StateFile};
 
 /// A new container may get further networks during this time.
@@ -85,12 +86,7 @@ struct Surroundings {
 
 impl Surroundings {
     fn read(settings: &Settings) -> Self {
-        let text = match std::fs::read("/etc/resolv.conf") {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read
-                .or_warn("cannot read /etc/resolv.conf")
-                .unwrap_or_default(),
-        };
+        let text = named_file::read_optional("/etc/resolv.conf".as_ref());
         // Routers find each other by their networks' names.
         let is_found = settings.socket == settings.network.socket();
         let siblings = Network::on_this_host().filter(|one| is_found && *one != settings.network);

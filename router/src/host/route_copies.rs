@@ -230,8 +230,7 @@ fn for_devices(
 /// # Errors
 /// The kernel refuses.
 pub fn delete(netlink: &mut Netlink, table: u32) -> Result<(), NetlinkError> {
-    // A kernel without policy routing cannot list rules.
-    for any in netlink.all_rules().unwrap_or_default() {
+    for any in netlink.all_rules()? {
         if any.rule.table == table {
             netlink.del_rule(&any.rule)?;
         }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use nix::fcntl::OFlag;
 use zeroize::Zeroizing;
 
@@ -76,6 +77,15 @@ pub fn decode(bytes: &[u8]) -> io::Result<Zeroizing<String>> {
 /// The text without the byte order mark that some editors write before it.
 pub fn without_mark(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text)
+}
+
+/// Reads a file of the system that need not exist. Logs any other error.
+pub fn read_optional(path: &Path) -> Vec<u8> {
+    let read = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Vec::new(),
+        read => read.map_err(|error| format!("{}: {error}", path.display())),
+    };
+    read.or_warn("cannot read a file").unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -3,14 +3,14 @@
 //! The default route covers every range, so only evidence of use counts. Some evidence disappears
 //! with the start. It is collected before, and stored until the operator deletes it.
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use control::{Ranges, first_few};
 use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Family, Nft};
 use hostnet::route::Route;
 use tokio::task::spawn_blocking;
@@ -23,7 +23,7 @@ use crate::inventory::Inventory;
 use crate::reconcile::{Findings, Reconciler, found};
 use crate::rules::TableKind;
 use crate::settings::Settings;
-use crate::state::{StateDir, StateFile};
+use crate::state::{StateDir, StateFile, named_file};
 
 /// Most addresses or routes that a message names.
 const NAMED: usize = 4;
@@ -51,7 +51,10 @@ pub(crate) fn refusal(settings: &Settings) -> anyhow::Result<Option<String>> {
 
 /// Reports what this start and earlier ones take. Call it before the bridge and the rules exist.
 pub(crate) fn record(settings: &Settings, is_new: bool, state: &StateDir, conditions: &Conditions) {
-    let mut all: Vec<String> = StateFile::Displaced.load(state.path());
+    let range = settings.ranges.to_string();
+    // Another range, such as a provisional one, takes nothing any more.
+    let mut stored: BTreeMap<String, Vec<String>> = StateFile::Displaced.load(state.path());
+    let mut all = stored.remove(&range).unwrap_or_default();
     let mut new = Vec::from_iter(foreign_table(&settings.bridge));
     match is_new.then(|| before_first_start(settings)).transpose() {
         Ok(found) => new.extend(found.into_iter().flatten()),
@@ -66,7 +69,7 @@ pub(crate) fn record(settings: &Settings, is_new: bool, state: &StateDir, condit
         all.drain(..all.len().saturating_sub(MAX_STORED));
         state.store(
             StateFile::Displaced,
-            serde_json::json!(all).to_string().into(),
+            serde_json::json!({ range: all }).to_string().into(),
         );
     }
     if !all.is_empty() {
@@ -173,12 +176,12 @@ fn partners(ranges: Ranges) -> anyhow::Result<Option<String>> {
     if let Err(error) = tracked {
         tracing::debug!(%error, "cannot list forwarded connections");
     }
-    Ok(named("its connections with", all))
+    Ok(named("its recent connections with", all))
 }
 
 /// This machine's name servers in the range.
 fn name_servers(ranges: Ranges) -> BTreeSet<IpAddr> {
-    let files = RESOLVERS.map(|file| pasted::decode(&fs::read(file).unwrap_or_default()).0);
+    let files = RESOLVERS.map(|file| pasted::decode(&named_file::read_optional(file.as_ref())).0);
     let lines = files.iter().flat_map(|text| text.lines());
     let servers = lines.filter_map(|line| {
         line.strip_prefix("nameserver")?
@@ -192,8 +195,7 @@ fn name_servers(ranges: Ranges) -> BTreeSet<IpAddr> {
 
 /// Routes into the range that a rule selects, as those of a VPN. weft's own rule comes first.
 fn hidden_routes(netlink: &mut Netlink, settings: &Settings) -> anyhow::Result<Option<String>> {
-    // A kernel without policy routing cannot list rules.
-    let rules = netlink.all_rules().unwrap_or_default();
+    let rules = netlink.all_rules()?;
     let mut tables: BTreeSet<_> = rules.iter().map(|any| any.rule.table).collect();
     // Neither the kernel's three tables, nor those of `host::route_copies`.
     tables.retain(|table| table.abs_diff(Route::MAIN) > 1 && table >> 24 != u32::from(PROTOCOL));
@@ -236,10 +238,9 @@ fn closed_port(netlink: &mut Netlink, settings: &Settings) -> anyhow::Result<Opt
 /// An operator's table that has the name of weft's. A saved copy of weft's has its chains.
 fn foreign_table(bridge: &str) -> Option<String> {
     let name = TableKind::Main.name(bridge);
-    // Without nftables, there is none.
     let table = Nft::open()
         .and_then(|mut nft| nft.observe(Family::Inet, &name))
-        .ok()??;
+        .or_warn("cannot look for a table with the name of weft's")??;
     (table.is_copy() && !table.chains.contains_key("leaving")).then(|| {
         format!("weft replaces the nftables table inet {name} with its own: load your rules under another name")
     })
@@ -304,6 +305,10 @@ mod tests {
                     state.settle();
                     check(conditions.message(Trouble::HostDisplaced), kind != "table");
                 }
+                let other = crate::host::tests::settings(&["--range=10.42.0.0/16"]);
+                let conditions = Conditions::default();
+                record(&other, false, &state, &conditions);
+                check(conditions.message(Trouble::HostDisplaced), false);
                 drop((server, client));
             });
         }
