@@ -1,8 +1,8 @@
 //! The file with the variables of a network's systemd unit (`EnvironmentFile`, systemd.exec(5)).
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
+use std::{fs, io};
 
 use control::Network;
 
@@ -17,13 +17,17 @@ pub fn environment_file(network: &Network) -> PathBuf {
 }
 
 /// Like systemd, it knows only UTF-8.
-fn read(network: &Network) -> String {
-    String::from_utf8_lossy(&fs::read(environment_file(network)).unwrap_or_default()).into_owned()
+fn read(network: &Network) -> io::Result<String> {
+    match fs::read(environment_file(network)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        read => Ok(String::from_utf8_lossy(&read?).into_owned()),
+    }
 }
 
 /// The `WEFT_` variables that the file sets. A missing file has none.
 pub fn unit_variables(network: &Network) -> BTreeMap<String, String> {
-    let text = read(network);
+    // `skipped_variable` reports the error.
+    let text = read(network).unwrap_or_default();
     let all = text.lines().filter_map(|line| line.split_once('='));
     all.map(|(name, value)| (name.trim().to_owned(), plain(value).to_owned()))
         .filter(|(name, value)| name.starts_with("WEFT_") && !value.is_empty())
@@ -32,7 +36,11 @@ pub fn unit_variables(network: &Network) -> BTreeMap<String, String> {
 
 /// The error for the first `WEFT_` variable that systemd skips. It may be the password.
 pub fn skipped_variable(network: &Network) -> Option<String> {
-    let (file, why) = (environment_file(network), skipped(&read(network))?);
+    let file = environment_file(network);
+    let why = match read(network) {
+        Ok(text) => skipped(&text)?,
+        Err(error) => return Some(format!("cannot read {}: {error}", file.display())),
+    };
     Some(format!(
         "systemd ignores a variable in {}: {why}",
         file.display()
