@@ -18,8 +18,8 @@ pub(super) fn items(text: &str) -> Vec<&str> {
     let items = lines.flat_map(|line| line.split(is_between));
     let items = items.map(|item| item.trim().trim_matches(['"', '\'']));
     let items: Vec<_> = items.filter(|item| !item.is_empty()).collect();
-    // Comments alone are an error, because an empty `allow_identity` admits all nodes.
-    match items.is_empty() && text.contains('#') {
+    // Comments or brackets alone are an error, because an empty `allow_identity` admits all nodes.
+    match items.is_empty() && text.contains(['#', '[']) {
         true => vec![text],
         false => items,
     }
@@ -62,5 +62,6 @@ mod tests {
             }
         }
         assert_eq!(items("# a\n# b"), ["# a\n# b"]);
+        assert_eq!(items("[]"), ["[]"]);
     }
 }
