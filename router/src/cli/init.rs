@@ -37,7 +37,11 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut setup = Setup::read(&args.network, args.name.as_ref())?;
     if let Some(doubt) = &setup.doubt {
-        bail!("{doubt}");
+        // The command may be repeated in a network that runs with this password.
+        if !setup.is_member() {
+            bail!("{doubt}");
+        }
+        super::print_error(doubt);
     }
     if let Some(range) = &args.range {
         let mut wanted = Draft::empty(Options::of_network(&args.network)).settings("host")?;
