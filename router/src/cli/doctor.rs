@@ -142,6 +142,8 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     // A running router uses its ports itself.
     let is_down = matches!(router, Err(ClientError::Connect { .. }));
     let (nftables, blocked) = match firewalls(bridge, tap, &networks) {
+        // Pods also need the API server and kubelet of their node.
+        Ok(blocked) if settings.kubernetes => (None, blocked),
         Ok(blocked) => {
             let narrow = |one: Blocked| one.for_names(bridge, settings.names_port());
             (None, blocked.into_iter().map(narrow).collect())

@@ -21,7 +21,7 @@ pub struct Blocked {
 }
 
 impl Blocked {
-    /// Limits ufw's exception to the port of DNS. Containers need no other port of their host.
+    /// Limits ufw's exception to the port of DNS. Docker and Podman need no other.
     #[must_use]
     pub fn for_names(mut self, bridge: &str, port: u16) -> Self {
         if self.command == ufw_input(bridge) {
