@@ -44,7 +44,7 @@ const IMAGES: &str = r#"
 /// has neither `ping` nor `wget`.
 const OFFICIAL_IMAGES: &str = r#"
     cd /tmp; mkdir -p alpine/bin debian/{bin,opt}; cp -r image/www debian
-    cp -a image/bin/{busybox,sh,nslookup,ping,sleep,wget} alpine/bin
+    cp -a image/bin/{busybox,sh,nslookup,ping,sleep,timeout,wget} alpine/bin
     cp -L --parents /bin/sh /usr/bin/getent $(ldd /usr/bin/getent | grep -o '/lib[^ ]*') debian
     cp /usr/bin/busybox debian/opt/httpd
     import() {
