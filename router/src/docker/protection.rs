@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use hostnet::nft::{Expr, Family, HookPoint, Meta, Nft, Step, Table, Tracked, padded};
+use hostnet::nft::{Expr, Family, HookPoint, Meta, Table, Tracked, padded};
 
+use crate::rules::installed_tables::InstalledTables;
 use crate::rules::{
     DST_NAT, TableKind, UNPUBLISHED, accept, chain, drop_as, filter, flags, is, is_not, rule,
 };
@@ -35,14 +36,15 @@ pub fn has_systemd() -> bool {
 /// # Errors
 /// The kernel refuses.
 pub fn close(bridge: &str) -> anyhow::Result<()> {
-    let mut nft = Nft::open()?;
+    let mut installed = InstalledTables::open()?;
     for kind in [TableKind::Main, TableKind::Containers] {
-        let found = nft.observe(Family::Inet, &kind.name(bridge))?;
+        let found = installed.nft.observe(Family::Inet, &kind.name(bridge))?;
         if found.is_some_and(|table| !table.is_copy()) {
             return Ok(());
         }
     }
-    Ok(nft.apply(&[Step::Replace(table(bridge))])?)
+    installed.restore(&[table(bridge)])?;
+    Ok(())
 }
 
 fn table(bridge: &str) -> Table {
