@@ -140,7 +140,7 @@ troubles! {
     DockerApi, "docker_api", "",
         "Docker does not answer, so new containers lack names and policies";
     DockerOutdated, "docker_outdated", "",
-        "Docker's network has another MTU, or weft did not create it";
+        "Docker's network has another MTU, lacks `weft protect-docker`, or weft did not create it";
     DockerFull, "docker_full", "",
         "Docker has no free address on this host";
     DockerAddress, "docker_address", "a container is cut off",

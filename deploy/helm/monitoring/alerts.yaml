@@ -491,7 +491,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: docker outdated'
-            description: 'Docker''s network has another MTU, or weft did not create it. `weft status` on the node has the details.'
+            description: 'Docker''s network has another MTU, lacks `weft protect-docker`, or weft did not create it. `weft status` on the node has the details.'
         - alert: WeftDockerFull
           expr: weft_conditions{condition="docker_full"} > 0
           for: 5m
