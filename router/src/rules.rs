@@ -16,6 +16,7 @@ mod forwarding;
 mod guard;
 pub mod installed_tables;
 pub mod keeper;
+mod leftovers;
 pub mod packet_rules;
 pub mod peer_routes;
 pub mod probes;

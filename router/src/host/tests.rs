@@ -8,6 +8,7 @@ use hostnet::netns::NetNs;
 use hostnet::tap::{Offloads, Tap, TapOptions};
 
 use super::*;
+use crate::rules::firewall::dropped_by_legacy;
 use crate::settings::{Options, load};
 
 pub(crate) mod machine;
@@ -339,4 +340,30 @@ fn frames_of_a_busy_tap_wait_for_the_next_router() {
 
 fn queue_length(host: &mut Host) -> u32 {
     host.netlink.link("tap").unwrap().unwrap().tx_queue_len
+}
+
+#[test]
+#[ignore = "needs root: .ci/run"]
+fn every_chain_of_legacy_iptables_is_found_and_opened() {
+    let chains = [
+        ("raw", "PREROUTING"),
+        ("mangle", "FORWARD"),
+        ("mangle", "POSTROUTING"),
+        ("filter", "INPUT"),
+        ("filter", "OUTPUT"),
+    ];
+    in_namespace("legacy", || {
+        for (program, range) in [("iptables", "10.32.0.0/12"), ("ip6tables", "fd32::/48")] {
+            let range = range.parse().unwrap();
+            for (table, chain) in chains {
+                let find = || hostnet::iptables::dropping(&[chain], "br", range).unwrap();
+                let side = if chain == "OUTPUT" { "-d" } else { "-s" };
+                shell(&format!(
+                    "{program}-legacy -w -t {table} -A {chain} {side} {range} -j DROP"
+                ));
+                shell(&dropped_by_legacy(&find().unwrap(), "br", Some(range)).command);
+                assert_eq!(find(), None, "{table} {chain}");
+            }
+        }
+    });
 }

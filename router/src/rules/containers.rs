@@ -3,8 +3,6 @@
 //! - Other machines reach containers by published ports only. Docker protects its networks like
 //!   this, and weft's exception in the host's firewall would open them.
 
-pub(super) mod leftovers;
-
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use control::PublishedPorts;
@@ -118,7 +116,7 @@ impl RuleSettings {
     }
 
     /// The address to which a pod's ports lead. Another IPAM plugin may give it none of the range.
-    fn target(&self, pod: &PodInterface, family: IpFamily) -> Option<IpAddr> {
+    pub(super) fn target(&self, pod: &PodInterface, family: IpFamily) -> Option<IpAddr> {
         let own = pod.addresses.iter().copied().filter(|own| family.has(*own));
         own.min_by_key(|own| !self.ranges.contains(*own))
     }

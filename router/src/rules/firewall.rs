@@ -336,34 +336,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs root: .ci/run"]
-    fn every_chain_of_legacy_iptables_is_found_and_opened() {
-        use crate::host::tests::{in_namespace, shell};
-
-        let chains = [
-            ("raw", "PREROUTING"),
-            ("mangle", "FORWARD"),
-            ("mangle", "POSTROUTING"),
-            ("filter", "INPUT"),
-            ("filter", "OUTPUT"),
-        ];
-        in_namespace("legacy", || {
-            for (program, range) in [("iptables", "10.32.0.0/12"), ("ip6tables", "fd32::/48")] {
-                let range = range.parse().unwrap();
-                for (table, chain) in chains {
-                    let find = || hostnet::iptables::dropping(&[chain], "br", range).unwrap();
-                    let side = if chain == "OUTPUT" { "-d" } else { "-s" };
-                    shell(&format!(
-                        "{program}-legacy -w -t {table} -A {chain} {side} {range} -j DROP"
-                    ));
-                    shell(&dropped_by_legacy(&find().unwrap(), "br", Some(range)).command);
-                    assert_eq!(find(), None, "{table} {chain}");
-                }
-            }
-        });
-    }
-
-    #[test]
     fn each_firewall_gets_the_right_command() {
         let chains = [
             chain(Family::Ip, "filter", "FORWARD", Passage::Closed),

@@ -17,9 +17,9 @@ use shortcut::Routed;
 use wire::NextHop;
 
 use super::capture::log;
-use super::containers::leftovers::{Flows, clear_portmap, redirect_flows};
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use super::installed_tables::{InstalledTables, lacks_bridge_tables, replace_elements};
+use super::leftovers::{Flows, clear_portmap, redirect_flows};
 use super::route_counters::{ByElement, RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, USED};
 use crate::rules::{

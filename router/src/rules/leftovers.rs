@@ -9,11 +9,11 @@ use hostnet::errors::ResultExt as _;
 use hostnet::nft::{ChainRef, Family, Nft, TrackedConnection};
 use ring::digest::{SHA512, digest};
 
-use crate::rules::{IpFamily, LOOPBACK_INDEX, PodInterface, RuleSettings, TCP};
+use super::{IpFamily, LOOPBACK_INDEX, PodInterface, RuleSettings, TCP};
 
 /// The flows that may be moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::rules) enum Flows {
+pub(super) enum Flows {
     /// Those that began without rules. Others may belong to a Service on the same port.
     Untranslated,
     /// Also those of the port's last pod.
@@ -22,7 +22,7 @@ pub(in crate::rules) enum Flows {
 
 /// Deletes the conntrack entries of the `changed` ports that the rules for `pods` would translate
 /// differently. A client of UDP or SCTP that keeps its port never lets such an entry expire.
-pub(in crate::rules) fn redirect_flows<'a>(
+pub(super) fn redirect_flows<'a>(
     nft: &mut Nft,
     settings: &RuleSettings,
     pods: &BTreeMap<AttachmentRef, PodInterface>,
@@ -85,7 +85,7 @@ fn container_port(ports: &PublishedPorts, protocol: u8, asked: SocketAddr) -> Op
 
 /// Empties the chains that `portmap` has made for a pod that is gone. They remain after `GC`, or if
 /// the plugin was removed meanwhile, and would shadow the port's next pod.
-pub(in crate::rules) fn clear_portmap(nft: &mut Nft, pod: &AttachmentRef) {
+pub(super) fn clear_portmap(nft: &mut Nft, pod: &AttachmentRef) {
     // The chains belong to the container, and lead to its first interface.
     if pod.ifname != "eth0" {
         return;
