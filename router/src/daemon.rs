@@ -354,7 +354,7 @@ fn unexpected(ended: Ended, tap: &str) -> (Result<(), Failure>, bool) {
             (Err(Failure::Restart), false)
         }
         Ended::Mtu => (Err(Failure::Restart), true),
-        Ended::Password | Ended::Range => (Err(Failure::Restart), false),
+        Ended::Password | Ended::Range | Ended::Interface => (Err(Failure::Restart), false),
         ended => (Err(Failure::Crash(ended.into())), true),
     }
 }

@@ -17,6 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use ipam::{PeerSpace, RangeId};
 use ipnet::IpNet;
@@ -127,6 +128,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
     let all = async { tokio::join!(keep(cluster.clone(), options, &fabric), policies, events) };
     tokio::select! {
         _ = all => "the Kubernetes watcher".into(),
+        () = await_interface(settings, conditions), if fabric.within.is_none() => Ended::Interface,
         true = range_choice::is_overruled(settings, &cluster), if settings.is_range_open => Ended::Range,
     }
 }
@@ -220,6 +222,22 @@ pub fn report_failed_start(node: &str, why: &str) {
     }
 }
 
+/// Returns once the interface of `--node-address` has an address, as after DHCP or a VPN's start.
+async fn await_interface(settings: &Settings, conditions: &Conditions) {
+    let Some(choice @ NodeAddressChoice::Interface(name)) = &settings.node_address else {
+        return std::future::pending().await;
+    };
+    let message = format!(
+        "WEFT_NODE_ADDRESS names the interface {name}, which has no address here, so this node \
+        dials each Node's first InternalIP: start the interface, or correct the name"
+    );
+    conditions.raise(Trouble::NodeInterface, message);
+    while selection(choice).is_none() {
+        sleep(INTERVAL).await;
+    }
+    tracing::info!(interface = name, "address appeared: starting again");
+}
+
 /// Resolves `--node-address` on this machine.
 fn selection(choice: &NodeAddressChoice) -> Option<Selection> {
     let name = match choice {
@@ -234,20 +252,9 @@ fn selection(choice: &NodeAddressChoice) -> Option<Selection> {
         IpNet::V4(v4) => v4.addr().is_link_local(),
         IpNet::V6(v6) => v6.addr().is_unicast_link_local(),
     };
-    match found.map(|all| Vec::from_iter(all.into_iter().filter(|net| !link_local(net)))) {
-        Ok(nets) if !nets.is_empty() => Some(Selection::Interface(nets)),
-        Ok(_) => {
-            tracing::warn!(
-                interface = name,
-                "--node-address names an interface without an address"
-            );
-            None
-        }
-        Err(error) => {
-            tracing::warn!(interface = name, %error, "cannot read the interface of --node-address");
-            None
-        }
-    }
+    let mut nets = found.or_warn("cannot read the interface of --node-address")?;
+    nets.retain(|net| !link_local(net));
+    (!nets.is_empty()).then_some(Selection::Interface(nets))
 }
 
 struct NodeActions<'a> {

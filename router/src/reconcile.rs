@@ -100,6 +100,9 @@ pub enum Ended {
     /// The router has to start again.
     #[error("the cluster has another range")]
     Range,
+    /// The router has to start again.
+    #[error("the interface of --node-address has got an address")]
+    Interface,
     /// The router that this one has replaced has to go on.
     #[error("{0}")]
     Trial(String),

@@ -46,7 +46,7 @@ impl Trouble {
 // Each row: variant, name, harm to pods or "", meaning.
 troubles! {
     KubernetesApi, "kubernetes_api", "",
-        "the API server has failed for 30 s, so new and deleted Nodes go unnoticed";
+        "the API server has failed for 30 s, so new and deleted Nodes go unnoticed; or a new cluster awaits kube-proxy";
     PacketRules, "packet_rules", "pods cannot reach the outside",
         "the kernel refuses the nftables rules for masquerading and the spoof guard";
     KernelFeature, "kernel_feature", "",
@@ -173,6 +173,8 @@ troubles! {
         "the router crashed in the last ten minutes. Please report it";
     NodeAddress, "node_address", "other nodes do not find this one",
         "no Node's address matches `WEFT_NODE_ADDRESS`";
+    NodeInterface, "node_interface", "",
+        "the interface in `WEFT_NODE_ADDRESS` has no address, so another network is used";
     StateLost, "state_lost", "",
         "the state directory is gone. Make it writable before the router restarts";
     IpamForeign, "ipam_foreign", "pods have addresses outside this node's range",

@@ -115,7 +115,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: kubernetes api'
-            description: 'the API server has failed for 30 s, so new and deleted Nodes go unnoticed. `weft status` on the node has the details.'
+            description: 'the API server has failed for 30 s, so new and deleted Nodes go unnoticed; or a new cluster awaits kube-proxy. `weft status` on the node has the details.'
         - alert: WeftPacketRules
           expr: weft_conditions{condition="packet_rules"} > 0
           for: 5m
@@ -620,6 +620,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: other nodes do not find this one'
             description: 'no Node''s address matches `WEFT_NODE_ADDRESS`. `weft status` on the node has the details.'
+        - alert: WeftNodeInterface
+          expr: weft_conditions{condition="node_interface"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: node interface'
+            description: 'the interface in `WEFT_NODE_ADDRESS` has no address, so another network is used. `weft status` on the node has the details.'
         - alert: WeftStateLost
           expr: weft_conditions{condition="state_lost"} > 0
           for: 5m

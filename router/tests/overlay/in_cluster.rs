@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::runtime::{EnterGuard, Runtime};
 
 use crate::apiserver::{ApiServer, Fault};
-use crate::cluster::{PATIENCE, Stranger, WEFT, cluster, eventually, pings};
+use crate::cluster::{PATIENCE, Stranger, WEFT, cluster, eventually, pings, sh};
 use crate::forbidden::Forbidden;
 use crate::network_policy::await_rules;
 use crate::runtime::{Call, PodNs};
@@ -583,4 +583,34 @@ fn admin_network_policies_are_named_if_they_can_be_read() {
     names.iter().for_each(|name| server.delete(KINDS[0], name));
     server.delete(KINDS[0], "tenants");
     eventually("the condition ends", || messages(&member).is_empty());
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn late_interface_is_reported_until_the_router_starts_on_it() {
+    let kube = Kubernetes::start();
+    let mut node = kube.start_on("n1", kube.machine("n1", 111), "node_address = 'vpn0'");
+    let is_reported = |status: &Status| {
+        status
+            .conditions
+            .iter()
+            .any(|one| one.name == "node_interface")
+    };
+    node.until(is_reported);
+    sh(
+        &node.machine.netns,
+        "ip link add vpn0 up type bridge; ip address add 198.51.100.1/24 dev vpn0",
+    );
+    eventually("it starts again", || {
+        node.process.child.try_wait().unwrap().is_some()
+    });
+    node.restart(&kube.kubeconfig);
+    // The Node does not list that address.
+    let status = node.until(|status| {
+        status
+            .conditions
+            .iter()
+            .any(|one| one.message.contains("198.51.100."))
+    });
+    assert!(!is_reported(&status));
 }
