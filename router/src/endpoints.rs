@@ -137,7 +137,7 @@ impl Endpoints {
                 "choose another one for the pod",
             ));
         }
-        ports::check(&request.ports)?;
+        ports::check(&request.ports, &self.settings)?;
         if request.no_address && self.settings.spoof_guard {
             return Err(ApiError::bad_request(
                 "the spoof guard would drop the frames of a port without an address",

@@ -13,7 +13,7 @@ use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
 use super::mtu::MtuCheck;
 use super::node_routes::NodeRoutes;
-use super::ports::MissedPorts;
+use super::ports::{MissedPorts, PortForwarding};
 use super::range::RangeCheck;
 use super::routed::{ExportedRoutes, RoutedNodes};
 use super::upkeep::Upkeep;
@@ -112,6 +112,9 @@ pub(crate) async fn after_store(tasks: &mut Tasks, endpoints: &Arc<Endpoints>, h
         changes: inventory.changes(),
         inventory: inventory.clone(),
     });
+    if !settings.masquerade {
+        tasks.keep(PortForwarding(Arc::clone(endpoints)));
+    }
     if settings.is_pod_network() {
         tasks.keep(AnnotationCheck(Arc::clone(endpoints)));
         tasks.keep(MissedPorts(Arc::clone(endpoints)));

@@ -13,20 +13,44 @@ use wire::Trouble;
 
 use super::Endpoints;
 use super::annotations::PRIMARY;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::host::forwarding_off;
+use crate::reconcile::{Finding, Findings, Reconciler, found};
+use crate::rules::{TCP, UDP};
+use crate::settings::Settings;
 
-/// Each port that gets another number needs a rule of its own.
-pub(super) fn check(ports: &[PublishedPorts]) -> Result<(), ApiError> {
-    const MOST_RULES: usize = 1000;
+/// Refuses the ports that other nodes need, and too many rules.
+pub(super) fn check(ports: &[PublishedPorts], settings: &Settings) -> Result<(), ApiError> {
+    for (protocol, port) in [
+        (TCP, settings.control_port),
+        (UDP, settings.sleeve_port),
+        (UDP, settings.vxlan_port),
+        (UDP, settings.kernel_vxlan_port()),
+    ] {
+        let own = PublishedPorts {
+            protocol,
+            address: settings.listen.filter(|address| !address.is_unspecified()),
+            host: port,
+            container: port,
+            count: 1,
+        };
+        if collides(&own, ports) {
+            return Err(ApiError::bad_request(
+                format!("cannot publish port {port}: other nodes reach weft there"),
+                "choose another port of the host",
+            ));
+        }
+    }
+    // Each port that gets another number needs a rule of its own.
+    const MAX_RULES: usize = 1000;
     let rules = ports.iter().map(|one| match one.host == one.container {
         true => 1,
         false => usize::from(one.count),
     });
     match rules.sum() {
-        ..=MOST_RULES => Ok(()),
+        ..=MAX_RULES => Ok(()),
         count => Err(ApiError::bad_request(
             format!("{count} published ports are too many"),
-            format!("the limit is {MOST_RULES}; a range that keeps its numbers counts once"),
+            format!("the limit is {MAX_RULES}; a range that keeps its numbers counts once"),
         )),
     }
 }
@@ -121,7 +145,7 @@ impl Reconciler for MissedPorts {
         for (of, pod, ports) in pods {
             let _one_at_a_time = self.0.shard(&of).await;
             let _in_order = self.0.rules_change.lock().await;
-            if let Err(error) = check(&ports) {
+            if let Err(error) = check(&ports, &self.0.settings) {
                 refused = Some(format!("cannot publish the ports of {pod}: {error}"));
             } else if self.are_free(&ports) {
                 tracing::info!(pod, "publishing the host ports of a running pod");
@@ -133,6 +157,40 @@ impl Reconciler for MissedPorts {
             }
         }
         Ok(found([(Trouble::HostPorts, refused)]))
+    }
+}
+
+/// Without masquerading, weft leaves IP forwarding to the operator. Published ports need it.
+#[derive(Debug)]
+pub(super) struct PortForwarding(pub(super) Arc<Endpoints>);
+
+impl Reconciler for PortForwarding {
+    const NAME: &str = "the check of forwarding for published ports";
+
+    async fn run(&mut self) -> Findings {
+        let is_public = |ports: &PublishedPorts| ports.address.is_none_or(|own| !own.is_loopback());
+        if !self
+            .0
+            .attachments
+            .lock()
+            .iter()
+            .any(|(_, entry)| entry.ports.iter().any(is_public))
+        {
+            return Ok(Vec::new());
+        }
+        let (bridge, range) = (
+            self.0.settings.bridge.clone(),
+            self.0.settings.ranges.ring(),
+        );
+        let off = spawn_blocking(move || forwarding_off(&bridge, range)).await?;
+        Ok(Vec::from_iter(off.map(|setting| Finding {
+            kind: Trouble::HostPorts,
+            message: format!(
+                "published ports need IP forwarding, which weft leaves alone with --masquerade \
+                off. Run: sysctl -w {setting}=1"
+            ),
+            subject: setting,
+        })))
     }
 }
 
@@ -179,6 +237,19 @@ mod tests {
                 .flat_map(|to| (0..count).map(move |n| format!("{protocol} {to} {}", host + n)));
             (PublishedPorts { count, ..first }, packets.collect())
         })
+    }
+
+    #[test]
+    fn ports_of_the_router_cannot_be_published() {
+        let settings = crate::host::tests::settings(&[]);
+        let refused = |protocol| {
+            Vec::from_iter((6780..6790).filter(|port| {
+                let ports = cni_shim::published_port(protocol, "", *port, 80).unwrap();
+                check(&[ports], &settings).is_err()
+            }))
+        };
+        assert_eq!(refused("tcp"), [6783]);
+        assert_eq!(refused("udp"), [6783, 6784, 6786]);
     }
 
     proptest! {
