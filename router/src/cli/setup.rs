@@ -287,6 +287,12 @@ impl Setup {
                 network.flag(),
                 free.map_or_else(|| "CIDR".to_owned(), |free| free.to_string())
             );
+            for route in own.wider(range) {
+                super::print_error(format_args!(
+                    "warning: the range {range} is part of the route to {route}: machines there \
+                     with addresses of the range become unreachable"
+                ));
+            }
         }
         if let Some(refusal) = displaced::refusal(&self.settings)? {
             bail!(refusal);
