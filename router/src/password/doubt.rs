@@ -45,7 +45,7 @@ impl Doubt {
         let plain = zeroize::Zeroizing::new(pasted::retyped(line));
         if COMMENTS.iter().any(|start| plain.starts_with(start)) && !is_generated {
             Some(Self::Comment)
-        } else if pasted::has_placeholder(line) || line.starts_with("{{ ") {
+        } else if pasted::has_placeholder(line) || line.starts_with("{{ ") || is_example(line) {
             Some(Self::Placeholder)
         } else if is_short
             && WRAPS.contains(&previous.len())
@@ -60,6 +60,14 @@ impl Doubt {
             pasted::deceptive(line).map(|(_, odd)| Self::Pasted(odd))
         }
     }
+}
+
+/// Whether it is a word that manuals and templates put in the place of a password.
+fn is_example(line: &str) -> bool {
+    let letters = zeroize::Zeroizing::new(line.replace(['_', '-'], ""));
+    ["changeme", "replaceme", "newpassword", "yourpassword"]
+        .iter()
+        .any(|word| letters.eq_ignore_ascii_case(word))
 }
 
 fn is_base64(text: &str) -> bool {
@@ -78,7 +86,7 @@ mod tests {
         #[test]
         fn doubtful_line_stays_a_password_and_is_named(
             real in "(//|--)?[A-Za-z0-9+/]{32}",
-            line in "(#|;|//|--|<!--) ?xyzzy( [a-z]{1,9}){0,3}|\\{\\{ xyzzy \\}\\}|\\$\\{xyzzy\\}|\"xyzzy\"|xyzzy[\u{200b}\u{2013}]",
+            line in "(#|;|//|--|<!--) ?xyzzy( [a-z]{1,9}){0,3}|\\{\\{ xyzzy \\}\\}|\\$\\{xyzzy\\}|CHANGE_?ME|\"xyzzy\"|xyzzy[\u{200b}\u{2013}]",
             start in "\u{feff}?[ \t]{0,2}",
             end in "\r?\n",
             is_first: bool,
