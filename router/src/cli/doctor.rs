@@ -141,9 +141,12 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     let networks: Vec<_> = rules.ranges.networks().collect();
     // A running router uses its ports itself.
     let is_down = matches!(router, Err(ClientError::Connect { .. }));
+    let has_docker = router
+        .as_ref()
+        .is_ok_and(|status| status.ipam.docker.is_some());
     let (nftables, blocked) = match firewalls(bridge, tap, &networks) {
-        // Pods also need the API server and kubelet of their node.
-        Ok(blocked) if settings.kubernetes => (None, blocked),
+        // Pods of Kubernetes also need the API server and kubelet of their node.
+        Ok(blocked) if !has_docker => (None, blocked),
         Ok(blocked) => {
             let narrow = |one: Blocked| one.for_names(bridge, settings.names_port());
             (None, blocked.into_iter().map(narrow).collect())
@@ -168,6 +171,8 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     Observations {
         network: settings.network.clone(),
         invalid_settings: invalid_settings.filter(|_| is_down),
+        is_unprivileged: !hostnet::caps::has_net_admin(),
+        will_forward: is_down && settings.masquerade,
         tun: tun.err().map(|error| error.to_string()),
         nftables,
         rejected: rejected(&rules, lacking.map(|(one, _)| *one).collect()),

@@ -22,6 +22,10 @@ pub(crate) struct Observations {
     pub invalid_settings: Option<String>,
     /// Why `/dev/net/tun` cannot be opened.
     pub tun: Option<String>,
+    /// Whether this process lacks `CAP_NET_ADMIN`, so that some checks would fail for that alone.
+    pub is_unprivileged: bool,
+    /// Whether the router is stopped, and enables forwarding when it starts.
+    pub will_forward: bool,
     /// Why nftables cannot be used.
     pub nftables: Option<String>,
     /// Whether the kernel lacks each feature, or why that is unknown.
@@ -141,18 +145,30 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
             finding(level, bad, remedy)
         });
     };
-    machine(
-        seen.tun.is_none(),
-        Level::Bad,
-        "/dev/net/tun can be opened",
-        format!("/dev/net/tun cannot be opened: {}", text(&seen.tun)),
-        "modprobe tun; in a container the device must be mounted and allowed",
-    );
+    if seen.is_unprivileged {
+        let what = "/dev/net/tun, nftables, kernel features and ports were not checked";
+        machine(
+            false,
+            Level::Bad,
+            "",
+            what.to_owned(),
+            "run weft doctor as root",
+        );
+    } else {
+        machine(
+            seen.tun.is_none(),
+            Level::Bad,
+            "/dev/net/tun can be opened",
+            format!("/dev/net/tun cannot be opened: {}", text(&seen.tun)),
+            "modprobe tun; in a container the device must be mounted and allowed",
+        );
+    }
     let is_complete = seen
         .features
         .iter()
         .all(|(one, lacks)| *lacks != Ok(true) || !one.is_essential());
-    if seen.nftables.is_some() || (seen.rejected.is_empty() && is_complete) {
+    if !seen.is_unprivileged && (seen.nftables.is_some() || seen.rejected.is_empty() && is_complete)
+    {
         machine(
             seen.nftables.is_none(),
             Level::Bad,
@@ -173,16 +189,18 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
         );
         machine(false, level, "", what, &rules.reason);
     }
-    machine(
-        seen.forwarding.is_none(),
-        Level::Bad,
-        "the node forwards packets",
-        format!(
-            "the node does not forward packets, and {} is 0: pods cannot leave the overlay",
-            text(&seen.forwarding)
-        ),
-        "set it to 1 with sysctl -w, and in /etc/sysctl.d",
-    );
+    if !seen.will_forward {
+        machine(
+            seen.forwarding.is_none(),
+            Level::Bad,
+            "the node forwards packets",
+            format!(
+                "the node does not forward packets, and {} is 0: pods cannot leave the overlay",
+                text(&seen.forwarding)
+            ),
+            "set it to 1 with sysctl -w, and in /etc/sysctl.d",
+        );
+    }
     for firewall in &seen.blocked {
         let (level, drops) = match firewall.effect {
             Effect::Drops => (Level::Bad, "drops packets from pods"),
@@ -207,14 +225,16 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
         "nothing to do, unless machines there have addresses of the range: they are unreachable",
     );
     let free_port = "ss -lntup shows the program; the ports can be changed on all nodes";
-    machine(
-        seen.ports.is_empty(),
-        Level::Bad,
-        "the router's ports are available",
-        format!("another program uses {}", seen.ports.join(", ")),
-        free_port,
-    );
-    if let Some(port) = seen.kernel_port {
+    if !seen.is_unprivileged {
+        machine(
+            seen.ports.is_empty(),
+            Level::Bad,
+            "the router's ports are available",
+            format!("another program uses {}", seen.ports.join(", ")),
+            free_port,
+        );
+    }
+    if let Some(port) = seen.kernel_port.filter(|_| !seen.is_unprivileged) {
         let what = format!("another program uses UDP {port}, so pods' packets take a slower path");
         machine(false, Level::Remark, "", what, free_port);
     }
