@@ -10,7 +10,6 @@ use domain::base::{
     Message, MessageBuilder, Name, ParsedName, Question, Rtype, Serial, StaticCompressor, Ttl,
 };
 use domain::rdata::{A, Aaaa, Ptr, Soa};
-use hostnet::errors::ResultExt as _;
 
 /// Longest datagram with EDNS, which needs no fragments on any link, and without.
 pub(crate) const LONGEST: u16 = 1232;
@@ -84,9 +83,8 @@ impl<'a> Query<'a> {
         let mut authority = answer.authority();
         if is_negative && is_supported && !is_cut {
             // It only lets the client cache the answer (RFC 2308 §3).
-            authority
-                .push(self.start_of_authority(domain)?)
-                .ignore("the record is optional");
+            #[expect(clippy::let_underscore_must_use, reason = "it need not fit")]
+            let _ = authority.push(self.start_of_authority(domain)?);
         }
         let mut additional = authority.additional();
         additional.clear_push_limit();
