@@ -7,9 +7,9 @@
 //!
 //! The keys are stored in the state directory, so that a restarted router has them at once.
 
-mod doubt;
 pub(crate) mod follow;
 pub(crate) mod host;
+mod mistake;
 pub(crate) mod secret;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;
@@ -27,7 +27,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::state::identity::{hex, unhex};
 use crate::state::{StateDir, StateFile, named_file};
-use doubt::Doubt;
+use mistake::Mistake;
 
 /// The environment variable with the password.
 pub const VARIABLE: &str = "WEFT_PASSWORD";
@@ -165,8 +165,8 @@ pub enum PasswordError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Passwords {
     all: Vec<Zeroizing<String>>,
-    /// The first doubtful line, with its number.
-    doubt: Option<(usize, Doubt)>,
+    /// The first mistaken line, with its number.
+    mistake: Option<(usize, Mistake)>,
 }
 
 impl fmt::Debug for Passwords {
@@ -199,7 +199,7 @@ impl Passwords {
     pub fn parse(text: &str, place: &str) -> Result<Self, PasswordError> {
         let mut passwords: Vec<Zeroizing<String>> = Vec::new();
         let mut as_written = Vec::new();
-        let mut doubt = None;
+        let mut mistake = None;
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim_end_matches('\r');
             let password = named_file::without_mark(line).trim();
@@ -207,13 +207,13 @@ impl Passwords {
                 continue;
             }
             let previous = passwords.last().map_or("", |previous| previous);
-            doubt = doubt.or_else(|| Some((number, Doubt::of(password, previous)?)));
+            mistake = mistake.or_else(|| Some((number, Mistake::of(password, previous)?)));
             if !passwords.iter().any(|known| **known == password) {
                 passwords.push(Zeroizing::new(password.to_owned()));
             }
             if passwords.len() > MOST {
-                let line = match doubt {
-                    Some((number, doubt)) => format!("; line {number} {doubt}"),
+                let line = match mistake {
+                    Some((number, mistake)) => format!("; line {number} {mistake}"),
                     None => format!("; line {number} is the third"),
                 };
                 return Err(PasswordError::TooMany(place.to_owned(), line));
@@ -238,15 +238,15 @@ impl Passwords {
         passwords.extend(as_written.into_iter().take(room));
         Ok(Self {
             all: passwords,
-            doubt,
+            mistake,
         })
     }
 
     /// The message about a line that was hardly meant as a password. `place` names the source.
-    pub fn doubt(&self, place: &str) -> Option<String> {
-        let (number, doubt) = self.doubt?;
+    pub fn mistake(&self, place: &str) -> Option<String> {
+        let (number, mistake) = self.mistake?;
         Some(format!(
-            "line {number} of {place} {doubt}. If other nodes have the same line, rotate the \
+            "line {number} of {place} {mistake}. If other nodes have the same line, rotate the \
             password (docs/security.md)"
         ))
     }

@@ -36,12 +36,12 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut setup = Setup::read(&args.network, args.name.as_ref())?;
-    if let Some(doubt) = &setup.doubt {
+    if let Some(mistake) = &setup.mistake {
         // The command may be repeated in a network that runs with this password.
         if !setup.is_member() {
-            bail!("{doubt}");
+            bail!("{mistake}");
         }
-        super::print_error(doubt);
+        super::print_error(mistake);
     }
     if let Some(range) = &args.range {
         let mut wanted = Draft::empty(Options::of_network(&args.network)).settings("host")?;

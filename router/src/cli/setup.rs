@@ -32,8 +32,8 @@ pub(super) struct Setup {
     /// The status of a router that already runs.
     pub running: Option<Status>,
     pub passwords: Option<Passwords>,
-    /// See [`Passwords::doubt`].
-    pub doubt: Option<String>,
+    /// See [`Passwords::mistake`].
+    pub mistake: Option<String>,
     /// Where to write the password, if it is new.
     new_password_file: Option<PathBuf>,
     /// The configuration file as it was read.
@@ -105,7 +105,7 @@ impl Setup {
             draft,
             settings,
             running,
-            doubt: passwords.as_ref().and_then(|all| all.doubt(&place)),
+            mistake: passwords.as_ref().and_then(|all| all.mistake(&place)),
             passwords,
             new_password_file: None,
             _lock: lock,
@@ -218,8 +218,8 @@ impl Setup {
         match &self.passwords {
             Some(own) if own.text().lines().any(|own| own == password) => {}
             Some(_) => {
-                if let Some(doubt) = &self.doubt {
-                    bail!("this host's password is not the token's: {doubt}");
+                if let Some(mistake) = &self.mistake {
+                    bail!("this host's password is not the token's: {mistake}");
                 }
                 let network = &self.settings.network;
                 let mut old = match file.exists() {

@@ -233,7 +233,7 @@ impl Keys {
     }
 
     fn set_given(&mut self, given: Option<Passwords>) {
-        match given.as_ref().and_then(|given| given.doubt(&self.place)) {
+        match given.as_ref().and_then(|given| given.mistake(&self.place)) {
             Some(message) => self.conditions.raise(Trouble::PasswordComment, message),
             None => self.conditions.clear(Trouble::PasswordComment),
         }

@@ -16,7 +16,7 @@ use hostnet::packet::PacketSocket;
 /// The index that binds a packet socket to all interfaces.
 const ANY_INTERFACE: u32 = 0;
 /// Interval at which an idle receiver looks whether the recording is over.
-const POLL: Duration = Duration::from_millis(100);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a receiver reads on afterwards, if other traffic keeps it busy.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -63,7 +63,7 @@ fn record(
         if end.try_recv() == Err(TryRecvError::Disconnected) {
             ended.get_or_insert_with(Instant::now);
         }
-        match socket.recv(POLL)? {
+        match socket.recv(RECEIVE_TIMEOUT)? {
             Some(packet) => {
                 arrived.extend(attempt(packet.bytes).filter(|one| watched.contains(one)))
             }

@@ -3,7 +3,7 @@
 
 /// What is wrong with a line. It never holds the password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Doubt {
+pub(super) enum Mistake {
     #[error("looks like a comment, but counts as a password that others may guess: remove it")]
     Comment,
     #[error(
@@ -35,7 +35,7 @@ const COMMENTS: [&str; 11] = [
 /// Line lengths of `xxd -p`, `openssl` and `base64`.
 const WRAPS: [usize; 3] = [60, 64, 76];
 
-impl Doubt {
+impl Mistake {
     /// Judges a line without its blanks. `previous` is the password before it.
     pub(super) fn of(line: &str, previous: &str) -> Option<Self> {
         let is_short = line.len() < super::SHORT;
@@ -84,21 +84,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn doubtful_line_stays_a_password_and_is_named(
+        fn mistaken_line_stays_a_password_and_is_named(
             real in "(//|--)?[A-Za-z0-9+/]{32}",
             line in "(#|;|//|--|<!--) ?xyzzy( [a-z]{1,9}){0,3}|\\{\\{ xyzzy \\}\\}|\\$\\{xyzzy\\}|CHANGE_?ME|\"xyzzy\"|xyzzy[\u{200b}\u{2013}]",
             start in "\u{feff}?[ \t]{0,2}",
             end in "\r?\n",
             is_first: bool,
         ) {
-            prop_assert_eq!(Passwords::parse(&real, "").unwrap().doubt("it"), None);
+            prop_assert_eq!(Passwords::parse(&real, "").unwrap().mistake("it"), None);
             let (first, second, number) = if is_first { (&line, &real, 1) } else { (&real, &line, 3) };
             let text = format!("{start}{first}{end}{end}{second}{end}");
             let passwords = Passwords::parse(&text, "it").unwrap();
             prop_assert_eq!(&*passwords.text(), &format!("{first}\n{second}\n"));
             let too_many = Passwords::parse(&(text + "third"), "it").unwrap_err();
             let place = format!("line {number} ");
-            for message in [passwords.doubt("it").unwrap(), too_many.to_string()] {
+            for message in [passwords.mistake("it").unwrap(), too_many.to_string()] {
                 prop_assert!(message.contains(&place));
                 prop_assert!(!message.contains("xyzzy") && !message.contains(&real));
             }
@@ -106,8 +106,8 @@ mod tests {
 
         #[test]
         fn short_end_of_a_wrapped_password_is_named(text in "[A-Za-z0-9]{64}\n[a-z]{3,11}=\n") {
-            let doubt = Passwords::parse(&text, "").unwrap().doubt("it");
-            prop_assert!(doubt.unwrap().contains("wrapped"));
+            let mistake = Passwords::parse(&text, "").unwrap().mistake("it");
+            prop_assert!(mistake.unwrap().contains("wrapped"));
         }
     }
 }
