@@ -90,14 +90,27 @@ pub enum ProbeError {
 
 impl Feature {
     /// Whether pods cannot reach other networks without it.
-    pub fn is_essential(self) -> bool {
-        self <= Self::Masquerade
+    pub const fn is_essential(self) -> bool {
+        matches!(
+            self,
+            Self::Tun
+                | Self::Bridge
+                | Self::Veth
+                | Self::Nftables
+                | Self::InetTables
+                | Self::Conntrack
+                | Self::NatChains
+                | Self::Masquerade
+        )
     }
 
     /// Says that it is missing, and what that costs.
     pub fn loss(self) -> String {
         let names = self.names().replace(' ', " or ");
-        format!("off, because the kernel lacks {names}: {}", self.purpose())
+        format!(
+            "the kernel lacks {names}, which turns off {}",
+            self.purpose()
+        )
     }
 
     /// How to get it.
