@@ -56,11 +56,13 @@ impl Follower {
             api: docker.api,
         };
         let step = wanted.step(found);
-        match (&check_protection(found).await?, &step) {
-            (Some(remedy), _) | (_, Step::Postpone(remedy)) => {
-                conditions.raise(Trouble::DockerOutdated, remedy.clone());
-            }
-            _ => conditions.clear(Trouble::DockerOutdated),
+        let mut remedies = Vec::from_iter(check_protection(found).await?);
+        if let Step::Postpone(remedy) = &step {
+            remedies.push(remedy.clone());
+        }
+        match remedies.is_empty() {
+            true => conditions.clear(Trouble::DockerOutdated),
+            false => conditions.raise(Trouble::DockerOutdated, remedies.join("; ")),
         }
         match (step, found) {
             (Step::Remove, Some(found)) => {
