@@ -177,6 +177,8 @@ pub const LOOPBACK_INDEX: u32 = 1;
 pub const VETH_PREFIX: &str = "vw";
 /// The address type for this machine's own addresses (linux/rtnetlink.h).
 const RTN_LOCAL: u32 = 2;
+/// The state bits of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
+pub(crate) const ANSWERED: u32 = 0b110;
 /// `IPS_DST_NAT`.
 pub(crate) const DST_NAT: u32 = 1 << 5;
 pub(crate) const NFPROTO_IPV4: u8 = 2;

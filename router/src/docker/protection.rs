@@ -15,7 +15,8 @@ use hostnet::nft::{Expr, Family, HookPoint, Meta, Table, Tracked, padded};
 
 use crate::rules::installed_tables::InstalledTables;
 use crate::rules::{
-    DST_NAT, TableKind, UNPUBLISHED, accept, chain, drop_as, filter, flags, is, is_not, rule,
+    ANSWERED, DST_NAT, TableKind, UNPUBLISHED, accept, chain, drop_as, filter, flags, is, is_not,
+    rule,
 };
 
 const UNITS: &str = "/etc/systemd/system";
@@ -23,8 +24,6 @@ const TEMPLATE: &str = "weft-protect@";
 const DOCKER_UNITS: [&str; 2] = ["docker.service", "snap.docker.dockerd.service"];
 /// With a bridge's name appended: the file that shows that the unit has used iptables.
 const MARKER: &str = "/run/weft-protect.";
-/// `NF_CT_STATE_BIT` of established and related packets.
-const REPLIES: u32 = 0b110;
 
 /// Whether systemd runs this host.
 pub fn has_systemd() -> bool {
@@ -51,7 +50,7 @@ fn table(bridge: &str) -> Table {
     let unpublished = [
         &[Expr::Meta(Meta::OutName), is(&padded(bridge))][..],
         &[Expr::Meta(Meta::InName), is_not(&padded(bridge))],
-        &flags(Tracked::State, REPLIES, is),
+        &flags(Tracked::State, ANSWERED, is),
         &drop_as(UNPUBLISHED),
     ];
     // A rule of its own, because packets without a conntrack entry have no status.

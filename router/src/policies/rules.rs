@@ -37,7 +37,7 @@ use policy::Tables;
 use self::recovery::{RECORD, RECOVER, RECOVER_INPUT, RESET_UNKNOWN};
 use self::roles::{End, Roles};
 use crate::rules::{
-    ACK, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
+    ACK, ANSWERED, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
     PodInterface, SYN, Side, TCP, TableKind, accept, chain, drop_as, flags, goto, is, is_not, jump,
     load, lookup, rule,
 };
@@ -176,13 +176,11 @@ const INGRESS: Direction = Direction {
 const BEFORE_FILTER: i32 = -10;
 /// `NF_CT_STATE_INVALID_BIT` and `NF_CT_STATE_UNTRACKED_BIT`.
 const NO_CONNECTION: u32 = 1 | 1 << 6;
-/// The bits of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
-const ANSWERED: u32 = 0b110;
 /// The bit of `IP_CT_NEW`.
 const NEW_CONNECTION: u32 = 1 << 3;
 /// RFC 9293, section 3.1.
 const RST: u8 = 4;
-const NEIGHBOUR_SOLICIT: u8 = 135;
+pub(super) const NEIGHBOUR_SOLICIT: u8 = 135;
 
 impl PolicyRules {
     /// The name of both tables.

@@ -13,17 +13,15 @@ use ipnet::IpNet;
 
 use super::Side::{Destination, Source};
 use super::{
-    DST_NAT, DockerShare, IpFamily, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings, SECOND,
-    TableKind, UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4, is_not,
-    jump, load, octets, rule, within,
+    ANSWERED, DST_NAT, DockerShare, IpFamily, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings,
+    SECOND, TableKind, UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4,
+    is_not, jump, load, octets, rule, within,
 };
 
 /// The chain for connections to this machine.
 const PUBLISHED: &str = "published";
 const LOOPBACK_NET: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 const LOOPBACK_IPV6: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
-/// `NF_CT_STATE_BIT` of answers and of errors about a connection.
-const ANSWERS: u32 = 0b110;
 /// A Service on an address of the node outranks a `hostPort`, as with `portmap`. k3s's ServiceLB has
 /// both, and only kube-proxy keeps the client's address.
 const AFTER_SERVICES: i32 = -99;
@@ -179,7 +177,7 @@ impl RuleSettings {
             let parts = [
                 &Source.within(range, is_not)[..],
                 &Destination.within(closed, is),
-                &flags(Tracked::State, ANSWERS, is),
+                &flags(Tracked::State, ANSWERED, is),
                 &drop_as(UNPUBLISHED),
             ];
             Some(rule(parts.concat()))
