@@ -12,6 +12,7 @@ pub(crate) mod manifests;
 pub mod question;
 pub mod rules;
 pub mod trial;
+mod veth_filters;
 pub mod view;
 pub mod watch;
 

@@ -4,6 +4,7 @@
 //! Sleeve has its lane in the datagram, which also works behind a NAT and on relays. VXLAN has no
 //! field for that, so its source port tells the express worker from the others.
 
+use hostnet::tc::op;
 use hostnet::udp::{UdpOptions, UdpSocket};
 use nix::libc::{
     BPF_A, BPF_ABS, BPF_ADD, BPF_ALU, BPF_B, BPF_DIV, BPF_H, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_JSET,
@@ -91,13 +92,6 @@ const fn load_ip(size: u32, v4: u32, v6: u32) -> [sock_filter; 5] {
         op(BPF_JMP, 1, 0, 0),
         op(BPF_LD | size | BPF_ABS, IP + v4, 0, 0),
     ]
-}
-
-/// An instruction. A comparison skips `jt` others if it is true, and `jf` otherwise.
-#[expect(clippy::cast_possible_truncation, reason = "codes have one byte")]
-const fn op(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
-    let code = code as u16;
-    sock_filter { code, jt, jf, k }
 }
 
 #[cfg(test)]

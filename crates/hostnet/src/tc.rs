@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
@@ -46,6 +46,13 @@ pub struct Filter {
     pub priority: u16,
     /// Distinguishes filters with one priority.
     pub handle: u32,
+}
+
+/// An instruction of classic BPF. A comparison skips `jt` others if it is true, and `jf` otherwise.
+#[expect(clippy::cast_possible_truncation, reason = "codes have one byte")]
+pub const fn op(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_filter {
+    let code = code as u16;
+    libc::sock_filter { code, jt, jf, k }
 }
 
 impl Netlink {
@@ -109,17 +116,53 @@ impl Netlink {
     /// Adds or replaces a filter. The program's result is the verdict (`direct-action`).
     pub fn set_filter(
         &mut self,
-        (index, hook): (u32, Hook),
+        at: (u32, Hook),
         filter: Filter,
         (name, program): (&str, BorrowedFd<'_>),
     ) -> Result<(), NetlinkError> {
-        let mut message = filter.message(index, hook);
-        let options = [
+        let program = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(name.to_owned()),
-            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
         ];
-        let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
+        self.set_program(at, filter, program)
+    }
+
+    /// Like [`Self::set_filter`], with classic BPF, which needs no `CAP_BPF`.
+    pub fn set_classic_filter(
+        &mut self,
+        at: (u32, Hook),
+        filter: Filter,
+        program: &[libc::sock_filter],
+    ) -> Result<(), NetlinkError> {
+        const TCA_BPF_OPS_LEN: u16 = 4;
+        const TCA_BPF_OPS: u16 = 5;
+        // The kernel refuses more than 4,096.
+        let count = u16::try_from(program.len()).unwrap_or(u16::MAX);
+        let bytes = program.iter().flat_map(|op| {
+            [
+                &op.code.to_ne_bytes()[..],
+                &[op.jt, op.jf],
+                &op.k.to_ne_bytes(),
+            ]
+            .concat()
+        });
+        let program = [
+            DefaultNla::new(TCA_BPF_OPS_LEN, count.to_ne_bytes().into()),
+            DefaultNla::new(TCA_BPF_OPS, bytes.collect()),
+        ];
+        self.set_program(at, filter, program.map(TcFilterBpfOption::Other))
+    }
+
+    fn set_program(
+        &mut self,
+        (index, hook): (u32, Hook),
+        filter: Filter,
+        program: [TcFilterBpfOption; 2],
+    ) -> Result<(), NetlinkError> {
+        let mut message = filter.message(index, hook);
+        let flags = TcFilterBpfOption::Flags(TcBpfFlags::DirectAction);
+        let options = program.into_iter().chain([flags]).map(TcOption::Bpf);
+        let options = TcAttribute::Options(options.collect());
         message.attributes.push(options);
         let message = RouteNetlinkMessage::NewTrafficFilter(message);
         let operation = format_args!("add a BPF filter to interface {index}");

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::net::IpAddr;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::kernel::{Feature, Features, Missing};
 use hostnet::nft::{Family, NftError, Observed, Table};
 use policy::{Tables, Update};
 
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
+use crate::policies::veth_filters;
 use crate::rules::PodInterface;
 use crate::rules::installed_tables::{InstalledTables, lacks_bridge_tables};
 
@@ -167,6 +169,12 @@ impl PolicyKeeper {
     pub fn check_complete(&mut self) -> Result<(), NftError> {
         let missing = missing_features();
         let before = mem::replace(&mut self.missing, missing);
+        if lacks_bridge_tables()
+            && let Some(state) = &self.state
+        {
+            veth_filters::update(&state.enforced)
+                .or_warn("cannot filter the frames of a pod with policies");
+        }
         let Some(state) = self
             .state
             .as_ref()

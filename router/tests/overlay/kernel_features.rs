@@ -4,17 +4,20 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use etherparse::PacketBuilder;
 use hostnet::NetNs;
 use hostnet::kernel::Feature;
+use hostnet::packet::PacketSocket;
 use lab::layout::Families;
-use lab::world::{Node, World, WorldOptions};
+use lab::world::{Node, Pod, World, WorldOptions};
+use nix::net::if_::if_nametoindex;
 use serde_json::json;
 use tempfile::TempDir;
 use wire::{NextHop, Trouble};
 
 use crate::cluster::{
-    Stranger, WEFT, assert_all_reach, assert_blocked, build, eventually, nft, options, pings,
-    pings_soon, seen_as, sh, udp, v4,
+    PATIENCE, Stranger, WEFT, assert_all_reach, assert_blocked, build, eventually, nft, options,
+    pings, pings_soon, seen_as, sh, udp, v4,
 };
 use crate::forbidden::Forbidden;
 use crate::network_policy::Policies;
@@ -32,8 +35,8 @@ const PARTS: [(&str, Feature); 7] = [
 ];
 const DENY_ALL: &str = "{podSelector: {}, policyTypes: [Ingress]}";
 
-/// Two nodes with a pod each. The directory has their `weft`, and a file for each hidden part.
-fn cluster_without(hidden: &[&str], args: &[&str]) -> (TempDir, World) {
+/// The directory has the `weft` of the nodes, and a file for each hidden part.
+fn cluster_without(hidden: &[&str], size: (u16, u16), args: &[&str]) -> (TempDir, World) {
     let dir = tempfile::tempdir().unwrap();
     let (path, hidden) = (dir.path().display(), hidden.join(" "));
     let source = concat!(
@@ -50,7 +53,7 @@ fn cluster_without(hidden: &[&str], args: &[&str]) -> (TempDir, World) {
     let world = build(&WorldOptions {
         weft: dir.path().join("weft"),
         cni: Some(dir.path().join("weft-cni")),
-        ..options(Families::Ipv4, (2, 1), 1500, args)
+        ..options(Families::Ipv4, size, 1500, args)
     });
     (dir, world)
 }
@@ -68,7 +71,7 @@ fn only_what_needs_them_is_off(choice: u32) {
     let (hidden, missing): (Vec<_>, Vec<_>) = parts.map(|(_, part)| part).unzip();
     eprintln!("without {hidden:?}");
     let policies = Policies::new();
-    let (dir, world) = cluster_without(&hidden, &policies.args());
+    let (dir, world) = cluster_without(&hidden, (2, 1), &policies.args());
     let (node, pod, far) = (&world.nodes[0], &world.pods[0], &world.pods[1]);
     let names: BTreeSet<_> = missing.iter().map(|one| one.names().to_owned()).collect();
     eventually("status names them", || {
@@ -103,6 +106,7 @@ fn only_what_needs_them_is_off(choice: u32) {
         Some(server.recv_from(&mut [0]).unwrap().1.ip()) == pod.gateway
     });
 
+    let is_complete = !missing.contains(&Feature::BridgeTables);
     policies.apply("deny", DENY_ALL);
     let isolated = "nft list set inet weft_policy ingress_isolated || true";
     let is_isolated = || sh(&node.netns, isolated).contains("elements");
@@ -123,7 +127,6 @@ fn only_what_needs_them_is_off(choice: u32) {
     arrivals.assert_none();
     nft(&node.netns, "delete table inet weft_policy");
     eventually("the policy is restored", is_isolated);
-    let is_complete = !missing.contains(&Feature::BridgeTables);
     assert_eq!(starts_pod(node), is_complete);
     assert_eq!(
         subjects(node, Trouble::PoliciesNotEnforced).is_empty(),
@@ -190,6 +193,75 @@ fn assert_forged_source_is_dropped(world: &World, stranger: &Stranger) {
     arrivals.assert_none();
 }
 
+/// Sends frames that no `inet` rule attributes to the pods. Returns how many arrive.
+fn evading_frames(from: &Pod, to: &Pod) -> usize {
+    let open = |pod: &Pod| {
+        let bind = || PacketSocket::bind(if_nametoindex("eth0").unwrap()).unwrap();
+        pod.netns.run(bind).unwrap()
+    };
+    let packet = |source: [u8; 4], destination| {
+        let mut bytes = vec![0x08, 0];
+        let udp = PacketBuilder::ipv4(source, destination, 64).udp(9, 9);
+        udp.write(&mut bytes, b"evades").unwrap();
+        bytes
+    };
+    let own = packet(v4(from).octets(), v4(to).octets());
+    let mut frames = vec![
+        packet([10, 47, 0, 8], [10, 47, 0, 9]),
+        b"\x88\xb5evades".to_vec(),
+    ];
+    for tag in [[0x81, 0, 0, 0], [0x81, 0, 0, 7], [0x88, 0xa8, 0, 0]] {
+        frames.extend((1..=3).map(|depth| [tag.repeat(depth), own.clone()].concat()));
+    }
+    // ARP always passes, so it marks the end.
+    frames.push([&[0x08, 0x06][..], &[0; 28], b"end"].concat());
+    let (near, mut far) = (open(from), open(to));
+    for frame in frames {
+        near.send(&[&to.mac.0[..], &from.mac.0, &frame].concat())
+            .unwrap();
+    }
+    let mut arrived = 0;
+    loop {
+        let frame = far.recv(PATIENCE).unwrap().expect("ARP passes").bytes;
+        if frame.ends_with(b"end") {
+            return arrived;
+        }
+        // An ICMP error of the receiver quotes the packet.
+        arrived += usize::from(frame.starts_with(&to.mac.0) && frame.ends_with(b"evades"));
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn no_frame_evades_a_policy_without_bridge_tables() {
+    let policies = Policies::new();
+    let args = [&policies.args()[..], &["--range", "dual"]].concat();
+    let (_dir, world) = cluster_without(&["bridge"], (1, 2), &args);
+    let (node, selected, open) = (&world.nodes[0], &world.pods[0], &world.pods[1]);
+    let is_enforced = || subjects(node, Trouble::PoliciesNotEnforced).is_empty();
+    let evading = || {
+        [
+            evading_frames(selected, open),
+            evading_frames(open, selected),
+        ]
+    };
+    assert_eq!(evading(), [11; 2]);
+
+    policies.apply(
+        "one",
+        "{podSelector: {matchLabels: {name: node1-pod1}}, \
+         ingress: [{from: [{podSelector: {}}]}], egress: [{to: [{podSelector: {}}]}]}",
+    );
+    eventually("the policy applies", || !is_enforced());
+    assert_eq!(evading(), [0; 2]);
+    sh(&open.netns, "ip neighbour flush all");
+    assert_all_reach(&world);
+
+    policies.delete("one");
+    eventually("the policy is gone", is_enforced);
+    assert_eq!(evading(), [11; 2]);
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn pods_work_without_all_optional_parts() {
@@ -207,7 +279,7 @@ fn pods_work_without_each_part_and_without_several() {
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn guards_stay_without_masquerading_until_its_module_arrives() {
-    let (dir, world) = cluster_without(&["masq"], &[]);
+    let (dir, world) = cluster_without(&["masq"], (2, 1), &[]);
     let (node, stranger) = (&world.nodes[0], Stranger::join(&world, 100));
     eventually("status names it", || {
         subjects(node, Trouble::PacketRules).contains("nft_masq")
