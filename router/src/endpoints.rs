@@ -20,6 +20,7 @@ pub(crate) mod range;
 pub(crate) mod reconciler_tests;
 mod requested;
 mod routed;
+mod sockets;
 mod unknown;
 mod upkeep;
 

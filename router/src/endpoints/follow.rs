@@ -13,7 +13,7 @@ use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
 use super::mtu::MtuCheck;
 use super::node_routes::NodeRoutes;
-use super::ports::{MissedPorts, PortForwarding};
+use super::ports::{HiddenServers, MissedPorts, PortForwarding};
 use super::range::RangeCheck;
 use super::routed::{ExportedRoutes, RoutedNodes};
 use super::upkeep::Upkeep;
@@ -117,6 +117,7 @@ pub(crate) async fn after_store(tasks: &mut Tasks, endpoints: &Arc<Endpoints>, h
     }
     if settings.is_pod_network() {
         tasks.keep(AnnotationCheck(Arc::clone(endpoints)));
+        tasks.keep(HiddenServers(Arc::clone(endpoints)));
         tasks.keep(MissedPorts(Arc::clone(endpoints)));
         tasks.keep(SubnetSpread(Arc::clone(endpoints)));
     }

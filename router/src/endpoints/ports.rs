@@ -1,5 +1,6 @@
 //! Decides which pod has a published port.
 
+use std::net::Ipv6Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
@@ -11,8 +12,8 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
-use super::Endpoints;
 use super::annotations::PRIMARY;
+use super::{Endpoints, sockets};
 use crate::host::forwarding_off;
 use crate::reconcile::{Finding, Findings, Reconciler, found};
 use crate::rules::{TCP, UDP};
@@ -141,8 +142,13 @@ impl Reconciler for MissedPorts {
         if !spawn_blocking(move || weft_publishes(&file)).await?? {
             return Ok(Vec::new());
         }
-        let mut refused = None;
+        let (servers, mut refused) = (spawn_blocking(host_servers).await??, None);
         for (of, pod, ports) in pods {
+            // CRI-O publishes ports itself, and reserves them with a socket.
+            if servers.iter().any(|server| collides(server, &ports)) {
+                tracing::debug!(pod, "host port left to the program that listens on it");
+                continue;
+            }
             let _one_at_a_time = self.0.shard(&of).await;
             let _in_order = self.0.rules_change.lock().await;
             if let Err(error) = check(&ports, &self.0.settings) {
@@ -157,6 +163,59 @@ impl Reconciler for MissedPorts {
             }
         }
         Ok(found([(Trouble::HostPorts, refused)]))
+    }
+}
+
+/// The ports on which this machine's programs listen.
+fn host_servers() -> io::Result<Vec<PublishedPorts>> {
+    let mut all = Vec::new();
+    for (name, protocol) in [("tcp", TCP), ("udp", UDP)] {
+        all.extend(sockets::servers(name)?.iter().map(|local| PublishedPorts {
+            protocol,
+            // By default, such a socket accepts IPv4 too.
+            address: Some(local.ip()).filter(|ip| *ip != Ipv6Addr::UNSPECIFIED),
+            host: local.port(),
+            container: local.port(),
+            count: 1,
+        }));
+    }
+    // No rule translates packets to this address.
+    all.retain(|server| server.address != Some(Ipv6Addr::LOCALHOST.into()));
+    Ok(all)
+}
+
+/// Reports the programs of this machine that lose their clients to a `hostPort`. Kubernetes does not
+/// check that, unlike Docker and Podman.
+#[derive(Debug)]
+pub(super) struct HiddenServers(pub(super) Arc<Endpoints>);
+
+impl Reconciler for HiddenServers {
+    const NAME: &str = "the comparison of host ports with this machine's servers";
+
+    async fn run(&mut self) -> Findings {
+        let mut pods = Vec::new();
+        for (_, entry) in self.0.attachments.lock().iter() {
+            // Containers with names are Podman's, which holds a socket on each of their ports.
+            let has_host_ports = !entry.ports.is_empty() && entry.names.is_empty();
+            let pod = entry.pod.as_ref().filter(|_| has_host_ports);
+            pods.extend(pod.map(|pod| (pod.to_string(), entry.ports.clone())));
+        }
+        if pods.is_empty() {
+            return Ok(Vec::new());
+        }
+        let servers = spawn_blocking(host_servers).await??;
+        let findings = pods.into_iter().filter_map(|(pod, ports)| {
+            let port = servers.iter().find(|server| collides(server, &ports))?.host;
+            Some(Finding {
+                kind: Trouble::HostDisplaced,
+                message: format!(
+                    "hostPort {port} of {pod} takes the clients of a program on this machine \
+                    (ss -ltunp): choose another hostPort or hostIP, or stop that program"
+                ),
+                subject: pod,
+            })
+        });
+        Ok(findings.collect())
     }
 }
 

@@ -1,7 +1,6 @@
 //! Checks that this machine does not use addresses of the overlay's range otherwise.
 
 pub(crate) mod displaced;
-mod sockets;
 
 use std::net::IpAddr;
 

@@ -16,8 +16,8 @@ use hostnet::route::Route;
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
-use super::sockets;
 use crate::conditions::Conditions;
+use crate::endpoints::sockets;
 use crate::host::{PROTOCOL, devices};
 use crate::inventory::Inventory;
 use crate::reconcile::{Findings, Reconciler, found};
@@ -28,7 +28,7 @@ use crate::state::{StateDir, StateFile, named_file};
 /// Most addresses or routes that a message names.
 const NAMED: usize = 4;
 /// Most addresses of connections that are counted.
-const MAX_PARTNERS: usize = 1000;
+const MAX_CONNECTED_HOSTS: usize = 1000;
 /// Most messages that are stored. The oldest go first.
 const MAX_STORED: usize = 4;
 /// The second file has the servers behind systemd-resolved.
@@ -40,7 +40,7 @@ pub(crate) fn refusal(settings: &Settings) -> anyhow::Result<Option<String>> {
     if netlink.link(&settings.bridge)?.is_some() {
         return Ok(None);
     }
-    let mut used = Vec::from_iter(partners(settings.ranges)?);
+    let mut used = Vec::from_iter(connected_hosts(settings.ranges)?);
     // In an existing network, the name server may be a container, and the route may lead to one.
     if settings.peers.is_empty() {
         used.extend(named("the name server", name_servers(settings.ranges)));
@@ -97,7 +97,7 @@ fn before_first_start(settings: &Settings) -> anyhow::Result<Vec<String>> {
         "weft has deleted the route that dropped packets for",
         dropping,
     );
-    let cut = hidden(ranges, partners(ranges)?.as_slice());
+    let cut = hidden(ranges, connected_hosts(ranges)?.as_slice());
     Ok(cut.into_iter().chain(deleted).collect())
 }
 
@@ -155,11 +155,11 @@ fn hidden(ranges: Ranges, used: &[String]) -> Option<String> {
 }
 
 /// The machines in the range that have connections with this one, or through it.
-fn partners(ranges: Ranges) -> anyhow::Result<Option<String>> {
+fn connected_hosts(ranges: Ranges) -> anyhow::Result<Option<String>> {
     let mut all = BTreeSet::new();
     let mut add = |near: IpAddr, far: IpAddr| {
         // With both ends in the range, it is left from a pod network.
-        if ranges.contains(far) && !ranges.contains(near) && all.len() < MAX_PARTNERS {
+        if ranges.contains(far) && !ranges.contains(near) && all.len() < MAX_CONNECTED_HOSTS {
             all.insert(far);
         }
     };

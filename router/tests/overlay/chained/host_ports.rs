@@ -12,6 +12,7 @@ use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use socket2::{Domain, SockRef, Socket, Type};
+use wire::Trouble;
 
 use crate::cluster::{PATIENCE, Stranger, cluster, cluster_over, eventually, nft, sh, udp};
 use crate::forbidden::Forbidden;
@@ -361,6 +362,50 @@ fn host_port_works_while_portmap_comes_and_goes() {
         server.end(node, "DEL");
         assert!(!sh(&node.netns, "iptables-save -t nat").contains("--to-destination"));
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn server_of_the_node_behind_a_host_port_is_reported() {
+    let kube = Kubernetes::start();
+    let node = kube.start_on("n1", kube.machine("n1", 111), "");
+    node.until(|status| status.not_ready.is_empty());
+    let (netns, socket) = (&node.machine.netns, node.dir.path().join("weft.sock"));
+    let _pod = Server::add(netns, config(&socket, &mappings("")));
+    let _unaffected = [
+        udp(netns, (ANY, HOST_PORT + 1)),
+        udp(netns, (Ipv6Addr::LOCALHOST, HOST_PORT)),
+    ];
+    let await_report = |is_due| {
+        node.until(|status| has(status, Trouble::HostDisplaced) == is_due);
+    };
+    let tcp = port::tcp(netns, (ANY, HOST_PORT)).unwrap();
+    await_report(true);
+    drop(tcp);
+    await_report(false);
+    let _resolver = udp(netns, ([127, 0, 0, 53], HOST_PORT));
+    await_report(true);
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn host_port_without_ip_forwarding_is_reported() {
+    let world = cluster(1, 1, &["--masquerade", "off"]);
+    let node = &world.nodes[0];
+    let _pod = Server::on(node, "");
+    for forwards in [0, 1] {
+        sh(
+            &node.netns,
+            &format!("sysctl -q net.ipv4.ip_forward={forwards}"),
+        );
+        eventually("the condition follows", || {
+            has(&node.status().unwrap(), Trouble::HostPorts) == (forwards == 0)
+        });
+    }
+}
+
+fn has(status: &control::Status, kind: Trouble) -> bool {
+    status.conditions.iter().any(|one| one.name == kind.name())
 }
 
 /// As after an update from weft 0.3.

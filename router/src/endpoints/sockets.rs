@@ -7,8 +7,30 @@ use std::net::{IpAddr, SocketAddr};
 /// `TCP_SYN_SENT` and `TCP_SYN_RECV`: the other end may not exist.
 const OPENING: [&str; 2] = ["02", "03"];
 
+/// `TCP_LISTEN`.
+const LISTENING: &str = "0A";
+
 /// Calls `each` with the local and the remote address of each socket of `tcp` or `udp`.
-pub(super) fn list(protocol: &str, mut each: impl FnMut(SocketAddr, SocketAddr)) -> io::Result<()> {
+pub(super) fn list(protocol: &str, each: impl FnMut(SocketAddr, SocketAddr)) -> io::Result<()> {
+    list_while(protocol, |_| true, each)
+}
+
+/// The local addresses of the sockets that accept any client.
+pub(super) fn servers(protocol: &str) -> io::Result<Vec<SocketAddr>> {
+    let mut servers = Vec::new();
+    // The kernel lists TCP's listeners before its connections, which may be many.
+    let goes_on = |state: &str| protocol != "tcp" || state == LISTENING;
+    list_while(protocol, goes_on, |local, remote| {
+        servers.extend((remote.port() == 0).then_some(local));
+    })?;
+    Ok(servers)
+}
+
+fn list_while(
+    protocol: &str,
+    goes_on: impl Fn(&str) -> bool,
+    mut each: impl FnMut(SocketAddr, SocketAddr),
+) -> io::Result<()> {
     for family in ["", "6"] {
         let file = match File::open(format!("/proc/thread-self/net/{protocol}{family}")) {
             // The kernel has no IPv6.
@@ -20,6 +42,9 @@ pub(super) fn list(protocol: &str, mut each: impl FnMut(SocketAddr, SocketAddr))
                 && let (Some(local), Some(remote)) = (address(local), address(remote))
                 && !OPENING.contains(&state)
             {
+                if !goes_on(state) {
+                    break;
+                }
                 each(local, remote);
             }
         }
