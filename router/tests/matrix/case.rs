@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, wait};
 use crate::dns::{look_up, look_up_within};
 use crate::probe::{Direction, Header, Probe, Seen, bridge_of};
-use crate::traffic::{TRAFFIC, Traffic, check_carrier};
+use crate::traffic::{TRAFFIC, Traffic, check_carrier, check_host_port};
 use crate::underlay::{Shape, UNDERLAYS, Underlay};
 use crate::values::{
     Carrier, ENCRYPTION, EVENTS, Event, HOSTS, Host, Keeps, PATHS, Path, SETTINGS, Settings,
@@ -93,6 +93,7 @@ impl Case {
                 sizes::check_mismatch(&cluster),
                 check_refusals(&cluster),
                 wait(|| cluster.check_health()).context("at the end"),
+                check_host_port(&cluster),
                 check_names(&cluster).context("DNS"),
             ],
             (event, traffic) => vec![event, traffic],

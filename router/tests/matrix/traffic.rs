@@ -3,11 +3,11 @@
 #[path = "../common/forbidden.rs"]
 mod forbidden;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use control::NextHop;
 use hostnet::netns::NetNs;
 use lab::inside::shell;
@@ -18,10 +18,10 @@ use lab::probe::port::tracked_packets;
 use lab::world::{Pod, WARM_UP_PACKETS, warm_up};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cluster::{CLIENTS, Cluster, SERVERS, address, status, wait};
-use crate::probe::{Direction, Ends, Probe, capture, marked};
+use crate::cluster::{CLIENTS, Cluster, PATIENCE, SERVERS, address, status, wait};
+use crate::probe::{Direction, Ends, Probe, capture, carries, marked};
 use crate::underlay::Shape;
 use crate::values::{Carrier, Settings};
 use forbidden::Forbidden;
@@ -103,35 +103,42 @@ fn ethertype(probe: &mut Probe<'_>) -> Result<()> {
     probe.send_frames(Direction::Back, open, client)
 }
 
+/// The pod with this number on the servers' node. The first call adds it.
+fn extra_pod(cluster: &Cluster, number: u16, runtime_config: &Value) -> Result<NetNs> {
+    let node = &cluster.world.nodes[SERVERS];
+    let name = cluster.world.layout().pod(node.layout.number, number).netns;
+    let path = NetNs::path(&name);
+    if path.exists() {
+        return Ok(NetNs::open(&path)?);
+    }
+    let netns = NetNs::create(&name)?;
+    let config = json!({
+        "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": node.layout.socket,
+        "runtimeConfig": runtime_config,
+    });
+    let add = Call {
+        program: &cluster.executables[SERVERS],
+        verb: "ADD",
+        container_id: &format!("extra{number}"),
+        netns: &name,
+        args: "",
+        plugins: None,
+        config: &config,
+    };
+    node.netns.run(|| add.run())??;
+    if cluster.case.path.shortcut {
+        warm_up(&netns, cluster.server().gateway)?;
+        cluster.settle()?;
+    }
+    Ok(netns)
+}
+
 /// A new pod on the servers' node asks for an address outside of all blocks.
 fn fixed_address(probe: &mut Probe<'_>) -> Result<()> {
     const FIXED: [&str; 2] = ["10.32.0.50", "fd32::10.32.0.50"];
     let cluster = probe.cluster;
-    let node = &cluster.world.nodes[SERVERS];
-    let name = cluster.world.layout().pod(node.layout.number, 3).netns;
-    let path = NetNs::path(&name);
-    if !path.exists() {
-        NetNs::create(&name)?;
-        let config = json!({
-            "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": node.layout.socket,
-            "runtimeConfig": { "ips": [FIXED[0]], "mac": "02:00:00:00:00:50" },
-        });
-        let add = Call {
-            program: &cluster.executables[SERVERS],
-            verb: "ADD",
-            container_id: "fixed",
-            netns: &name,
-            args: "",
-            plugins: None,
-            config: &config,
-        };
-        node.netns.run(|| add.run())??;
-        if cluster.case.path.shortcut {
-            warm_up(&NetNs::open(&path)?, cluster.server().gateway)?;
-            cluster.settle()?;
-        }
-    }
-    let netns = NetNs::open(&path)?;
+    let wishes = json!({ "ips": [FIXED[0]], "mac": "02:00:00:00:00:50" });
+    let netns = extra_pod(cluster, 3, &wishes)?;
     let ends = usual(probe).with_receiver(&netns, FIXED[probe.family].parse()?);
     probe.exchange_udp(ends, SMALL)?;
     probe.exchange_tcp(ends)
@@ -285,6 +292,38 @@ fn service(probe: &mut Probe<'_>) -> Result<()> {
     shell(&probe.cluster.world.nodes[CLIENTS].netns, &proxy)?;
     probe.exchange_udp(ends, SMALL)?;
     probe.exchange_tcp(ends)
+}
+
+/// A machine beside the servers' node, that node, and a pod on it reach a `hostPort`.
+pub(crate) fn check_host_port(cluster: &Cluster) -> Result<()> {
+    // weft 0.3 leaves these ports to `portmap`.
+    if cluster.executables[SERVERS] != cluster.tested {
+        return Ok(());
+    }
+    let (world, underlay) = (&cluster.world, cluster.case.underlay);
+    let ports = json!({ "portMappings": [{ "hostPort": 8080, "containerPort": 80 }] });
+    let pod = extra_pod(cluster, 5, &ports)?;
+    let listener = pod.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, 80)))??;
+    socket2::SockRef::from(&listener).set_read_timeout(Some(PATIENCE))?;
+    for family in cluster.families() {
+        let target = SocketAddr::new(underlay.address(world, SERVERS, family), 8080);
+        for (name, client) in [
+            ("outside", &underlay.neighbour(world, family)?),
+            ("the node", &world.nodes[SERVERS].netns),
+            ("a pod", &cluster.open().netns),
+        ] {
+            let what = format!("hostPort {target} from {name}");
+            let near = client.run(|| TcpStream::connect_timeout(&target, PATIENCE))?;
+            let (near, far) = (near.context(what.clone())?, listener.accept()?.0);
+            near.set_read_timeout(Some(PATIENCE))?;
+            let bytes = [7; 8000];
+            ensure!(
+                carries(&near, &far, &bytes) && carries(&far, &near, &bytes),
+                "{what} loses data"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the status names the expected carrier, and that packets really take it: routers see

@@ -222,5 +222,5 @@ fn inner_address(node: usize, family: usize, host: u8) -> IpAddr {
 
 fn assign(address: IpAddr, interface: &str) -> String {
     let length = if address.is_ipv4() { "24" } else { "64 nodad" };
-    format!("ip address add {address}/{length} dev {interface}")
+    format!("ip address replace {address}/{length} dev {interface}")
 }
