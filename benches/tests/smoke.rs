@@ -32,7 +32,7 @@ fn left_behind() -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn bytes_on_the_underlay_are_those_of_the_headers() {
     let output = weft_bench(&["overhead", "--quick", "--bytes", "--json"]);
     let record: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();

@@ -167,7 +167,7 @@ fn recovers(peers: usize, seed: u64) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn paths_are_back_within_10_s_of_a_repair() {
     (0..12).for_each(|seed| recovers(2, seed));
     (12..15).for_each(|seed| recovers(16, seed));

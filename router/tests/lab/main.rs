@@ -269,7 +269,7 @@ fn page_has_all_sections() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn remains_of_a_killed_lab_are_removed() {
     let turn = Turn::take();
     for step in ["starting a router", "attaching", "pinging from every pod"] {

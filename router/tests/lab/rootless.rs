@@ -143,7 +143,7 @@ fn ordinary_user_keeps_a_lab_until_down() {
 }
 
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn nothing_is_left_of_an_ordinary_users_lab_after_signals() {
     let turn = Turn::take();
     let user = User::new(1);

@@ -23,6 +23,8 @@ use settings::Sample;
 
 /// Number of generated settings.
 const SAMPLES: u64 = 40;
+/// How many of them `.ci/run` loads and replaces.
+const QUICK_SAMPLES: u64 = 4;
 
 /// Makes two tests of each function.
 macro_rules! with_each_nft {
@@ -53,8 +55,25 @@ with_each_nft!(
 );
 
 fn tables_are_listed_loaded_and_replaced(root: Option<&Path>) {
+    list_load_and_replace(
+        root,
+        if root.is_some() {
+            SAMPLES
+        } else {
+            QUICK_SAMPLES
+        },
+    );
+}
+
+#[test]
+#[ignore = "needs root: .ci/full"]
+fn all_samples_are_listed_loaded_and_replaced_on_this_machine() {
+    list_load_and_replace(None, SAMPLES);
+}
+
+fn list_load_and_replace(root: Option<&Path>, samples: u64) {
     let cases = cases::cases();
-    for seed in 0..SAMPLES {
+    for seed in 0..samples {
         eprintln!("seed {seed}");
         let tables = Sample::new(seed).tables(&cases);
         let running = Machine::new(root);

@@ -67,7 +67,7 @@ fn start(world: &mut World, nodes: &[usize]) {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn policies_deny_no_allowed_packet_while_routers_restart() {
     let policies = Policies::new();
     let mut world = two_nodes(&policies);

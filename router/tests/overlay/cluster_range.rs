@@ -107,7 +107,7 @@ fn cluster_with_pod_cidrs_starts_without_kube_proxy() {
 
 /// The manifest of weft 0.2 has named the range.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn running_cluster_keeps_its_range_when_the_setting_goes() {
     let kube = Kubernetes::start();
     set_proxy(&kube, "10.244.0.0/16");

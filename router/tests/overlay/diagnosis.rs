@@ -117,7 +117,7 @@ impl Shop {
 
 /// More are refused than the kernel logs.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn failing_share_of_customers_is_a_problem_a_metric_and_two_log_lines() {
     let world = crate::cluster::cluster(2, 1, &[]);
     let customer = crate::cluster::Stranger::join(&world, 100);

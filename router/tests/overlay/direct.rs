@@ -101,7 +101,7 @@ fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
 
 /// Each of them lets pings pass, and connections that exist.
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn routes_end_where_new_connections_are_dropped_or_translated() {
     let filter = |rule| format!("chain own {{ type filter hook forward priority 0; {rule}; }}");
     let nat = "chain own { type nat hook postrouting priority 0; oifname eth0 masquerade; }";
@@ -312,7 +312,7 @@ fn datagram(from: Mac, to: Mac, source: Ipv4Addr, destination: Ipv4Addr) -> Vec<
 
 /// Linux distributions differ in whether a packet needs a route back.
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn paths_work_with_any_reverse_path_filter() {
     for [one, two] in [["1", "1"], ["1", "0"], ["2", "1"]] {
         let world = cluster(2, 1);

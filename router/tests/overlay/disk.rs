@@ -139,7 +139,7 @@ fn pod_is_refused_until_its_record_is_saved() {
 
 /// A FIFO in place of each file's draft makes all writes hang, from the router's start on.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i5_disk_that_hangs_only_affects_new_pods() {
     let (policies, password) = (Policies::new(), Password::new("one password of tests\n"));
     let mut world = switched(2, 1, &[policies.args(), password.args()].concat());

@@ -157,7 +157,7 @@ fn underlay_of_both() {
 
 /// As with Tailscale. Each link has to carry IPv6 packets of 1280 bytes.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn underlay_with_an_mtu_of_1280() {
     let password = Password::new("one of a test");
     let encrypted = password.args();
@@ -260,7 +260,7 @@ fn announced(frame: &[u8]) -> Option<IpAddr> {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn a_start_floods_only_announcements_and_discovery_nothing() {
     let world = cluster(3, 1, &[&DUAL[..], &["--datapath", "userspace"]].concat());
     wait_for_groups(&world.pods);

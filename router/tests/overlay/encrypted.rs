@@ -209,7 +209,7 @@ fn i4_nothing_of_a_pod_is_readable_on_the_underlay() {
 
 /// Such links use VXLAN, whose port takes no handshake. Their agreement needs the session.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn sessions_of_unencrypted_links_are_renewed_before_they_expire() {
     let password = Password::new("a long password for tests\n");
     let [flag, path] = password.args();

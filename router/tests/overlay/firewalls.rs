@@ -68,7 +68,7 @@ fn pods_pass_the_forward_chain_of_docker() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn other_firewalls_are_reported_with_a_command() {
     let world = cluster(1, 2, &[]);
     let node = &world.nodes[0];

@@ -192,7 +192,7 @@ fn i1_one_of_two_pods_gets_an_address_and_a_dead_node_keeps_it() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn restarted_node_starts_pods_of_each_kind_while_its_peer_is_down() {
     let (kube, mut nodes) = cluster();
     let (none, fixed) = (json!({}), json!({"weft/address": "10.32.0.50"}));
@@ -231,7 +231,7 @@ fn restarted_node_starts_pods_of_each_kind_while_its_peer_is_down() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn ignored_annotations_get_one_event_on_their_pod() {
     let (kube, _nodes) = cluster();
     let metadata =

@@ -171,7 +171,7 @@ fn of_interface(name: &str) -> String {
 
 /// A host with two networks must not become a router between them, unless somebody else wants it.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn node_forwards_for_pods_only() {
     let mut world = cluster(1, 1, &[]);
     let left = Stranger::join(&world, 100);

@@ -108,7 +108,7 @@ fn i4_direct_traffic_survives_updates_and_crashes() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i4_relayed_traffic_survives_updates_and_crashes() {
     let password = Password::new(PASSWORD);
     let world = supervised(3, &password.args());
@@ -123,7 +123,7 @@ fn i4_relayed_traffic_survives_updates_and_crashes() {
 
 /// As when two hosts behind NATs have met through a third one, which is off now.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn links_outlast_reloads_without_the_mesh() {
     let password = Password::new(PASSWORD);
     let world = supervised(2, &password.args());
@@ -135,7 +135,7 @@ fn links_outlast_reloads_without_the_mesh() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i4_traffic_behind_a_nat_survives_updates_and_crashes() {
     let password = Password::new(PASSWORD);
     let mut world = supervised(2, &password.args());
@@ -175,7 +175,7 @@ fn i4_recorded_datagrams_are_refused_after_a_crash() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn replaced_router_returns_unless_it_is_stopped() {
     let password = Password::new(PASSWORD);
     let mut world = supervised(2, &password.args());
@@ -260,7 +260,7 @@ fn reload_with_another_decisive_setting_stops_the_router_first() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn old_executable_returns_if_a_reload_fails() {
     // A hard link needs the same file system.
     let dir = tempfile::tempdir_in(Path::new(WEFT).parent().unwrap()).unwrap();

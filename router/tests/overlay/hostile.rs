@@ -92,7 +92,7 @@ fn i6_probes_work_during_a_flood_of_the_metrics_port() {
 
 /// A machine on the underlay floods the mesh ports of all nodes, while a node restarts.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i6_restarted_node_joins_during_a_flood() {
     let password = Password::new("a long password for tests\n");
     for args in [&[][..], &password.args()] {

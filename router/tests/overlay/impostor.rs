@@ -240,7 +240,7 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i5_hostile_member_cannot_replace_another_node() {
     let password = Password::new("a long password for tests\n");
     let mut world = cluster(2, 1, &password.args());

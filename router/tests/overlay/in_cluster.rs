@@ -464,7 +464,7 @@ fn policies_of_the_cluster_apply() {
 
 /// Otherwise the node would be cut off, while Kubernetes places pods there.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn router_with_invalid_settings_uses_the_last_ones() {
     let kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &kube.server, &kube.kubeconfig);
@@ -515,7 +515,7 @@ fn router_with_invalid_settings_uses_the_last_ones() {
 
 /// The peers' addresses are only known to the API server.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn node_address_inside_the_range_is_reported() {
     let kube = Kubernetes::start();
     let (world, server, kubeconfig) = (&kube.world, &kube.server, &kube.kubeconfig);

@@ -66,7 +66,7 @@ fn hosts_without_systemd_join_a_named_network() {
 
 /// The second machine loses its state twice. With another address, it could be a third one.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn name_of_a_stopped_member_is_only_given_to_its_reinstallation() {
     run(r#"
         weft 1 init >said; token=$(weft 1 token); weft 1 run 2>log &
@@ -123,7 +123,7 @@ fn refusals_name_their_cause_and_change_nothing() {
 
 /// A namesake may be in the part of the list that never arrives.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn host_that_does_not_list_its_members_is_not_joined() {
     run(r#"
         weft 1 init >said; token=$(weft 1 token); weft 1 run 2>log &

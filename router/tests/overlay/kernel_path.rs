@@ -229,7 +229,7 @@ fn i7_nobody_notices_that_routers_restart() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i7_nobody_notices_a_restart_with_a_password_over_ipv6() {
     let password = Password::new("a long password for tests\n");
     let args = [&password.args()[..], &["--encryption", "off"]].concat();
@@ -340,7 +340,7 @@ fn gso_frames_arrive_without_br_netfilter() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn a_damaged_device_is_repaired() {
     let world = cluster(2, 1, &[]);
     let node = &world.nodes[0].netns;
@@ -453,7 +453,7 @@ fn an_address_that_has_moved_is_reached_after_the_bridge_forgets_it() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i6_a_pod_that_invents_addresses_cuts_nobody_off() {
     const INVENTED: u32 = 70_000;
     let world = cluster(2, 2, &[]);

@@ -111,7 +111,7 @@ fn multicast_only_reaches_members() {
 
 /// Each copy is encrypted for its node.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn encrypted_multicast_only_reaches_members() {
     let password = Password::new("a long password for tests\n");
     joined_and_no_others(&password.args());

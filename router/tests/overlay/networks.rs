@@ -161,7 +161,7 @@ fn a_setting_lets_unencrypted_traffic_move_to_a_public_network() {
 
 /// Two nodes have `docker0` and another interface with the same address. The third has neither.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn ambiguous_addresses_are_not_used() {
     let policies = Policies::new();
     let world = cluster(3, 1, &policies.args());

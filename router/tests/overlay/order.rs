@@ -27,7 +27,7 @@ const FEWEST: usize = 100;
 /// Workers and senders are pinned to CPUs. A veth queues packets by the sender's CPU, so a thread
 /// that moves reorders its packets even without an overlay.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn packets_of_a_flow_stay_in_order() {
     let password = Password::new("a password for lanes");
     let [flag, file] = password.args();

@@ -115,7 +115,7 @@ fn on_all(world: &World, is_so: impl Fn(&IpamStatus, &str) -> bool) -> bool {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn pool_can_be_reset_after_a_member_claims_the_range() {
     for started in [None, Some(1)] {
         let world = cluster(3, 1, &[]);

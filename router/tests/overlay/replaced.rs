@@ -49,7 +49,7 @@ fn ask_status(world: &World, node: usize, over: Arc<AtomicBool>) -> JoinHandle<(
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn replacing_a_router_breaks_no_connection_and_fails_no_status_call() {
     let password = Password::new("a long password for tests\n");
     for args in [&[][..], &password.args()] {

@@ -246,7 +246,7 @@ fn report_of_a_host_holds_no_secret() {
 
 /// One router has a token in its kubeconfig. The other has it in a file, as a service account does.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn report_of_a_cluster_holds_no_secret() {
     const TOKENS: [&str; 2] = ["a-token-in-the-kubeconfig", "a-token-of-a-service-account"];
     let kube = Kubernetes::start();

@@ -71,7 +71,7 @@ fn unused(node: &Node) -> Ipv4Addr {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn requests_only_reach_the_owner_of_an_address() {
     let password = Password::new("a long password for tests\n");
     for (range, sealed) in [

@@ -151,7 +151,7 @@ fn other_networks_are_still_masqueraded() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn table_follows_blocks_and_fixed_addresses_and_outlives_the_router() {
     let mut world = cluster(2, 1, &["--range=dual", "--route-table=67"]);
     let routes = |world: &World, node: usize, table: u32| {

@@ -186,13 +186,13 @@ fn guest_moves(settings: &str, is_kernel: bool) {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn guest_moves_on_the_kernel_path() {
     guest_moves("", true);
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn guest_moves_with_encryption() {
     guest_moves("encryption = true", false);
 }
@@ -330,7 +330,7 @@ fn guest_reaches_neither_its_node_nor_the_main_network() {
 
 /// Calico, Talos and MicroK8s choose among the node's addresses. EKS masquerades nearly everything.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn node_has_no_part_in_the_network() {
     let (kube, mut nodes) = start("range = \"dual\"");
     let pods = nodes

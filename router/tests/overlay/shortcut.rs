@@ -236,7 +236,7 @@ fn serves_direct_routes() {
 }
 
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn serves_the_tap() {
     let password = Password::new("a long password for tests\n");
     carries_everything(2, "userspace", &password.args());

@@ -9,7 +9,7 @@ use crate::relay::{DIRECT, part, peer, reunite, way};
 
 /// A hanging router does not affect others (I5).
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i5_hanging_router_does_not_affect_others() {
     let world = cluster(4, 1, &[]);
     let flows = [
@@ -50,7 +50,7 @@ fn i5_hanging_router_does_not_affect_others() {
 
 /// A hanging relay is replaced within seconds.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn hanging_relay_is_replaced() {
     let world = cluster(4, 1, &[]);
     part(&world, 0, 2, "");

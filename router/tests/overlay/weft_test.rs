@@ -276,7 +276,7 @@ fn i7_endpoints_survive_killed_tests_and_routers() {
 
 /// The router is killed, starts again, and a node joins: no condition appears.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i8_restarts_are_no_faults() {
     let mut world = cluster(3, 1, &[]);
     for _ in 0..4 {
@@ -295,7 +295,7 @@ fn i8_restarts_are_no_faults() {
 
 /// A member starts tests faster than the node can attach endpoints.
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i6_tests_work_during_a_flood_of_test_messages() {
     let world = cluster(1, 0, &[]);
     let stranger = Stranger::join(&world, 100);

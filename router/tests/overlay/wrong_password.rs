@@ -21,7 +21,7 @@ fn condition(world: &World, node: usize, name: &str) -> Option<String> {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn wrong_password_is_reported_by_both_sides() {
     let (right, wrong) = (
         Password::new("a long password for tests\n"),

@@ -368,6 +368,7 @@ fn silent_router_is_named() {
 
 /// Runs what the views say in a shell, as a reader would.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn commands_of_the_views_are_valid() {
     let weft = env!("CARGO_BIN_EXE_weft");
     let ui = Ui::start(Cluster::new(100, 2000, true).with_hostile_names());

@@ -121,6 +121,7 @@ fn overview_names_trouble_and_who_causes_it() {
 }
 
 #[test]
+#[ignore = "slow: .ci/full"]
 fn large_matrix_has_the_troubled_and_the_busiest() {
     let asked = Asked::new(Cluster::new(400, 2000, true), &SurveyRequest::default());
     let answer = views::overview(&asked.seen()).view;

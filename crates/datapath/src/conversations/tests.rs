@@ -167,6 +167,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(15))]
 
     #[test]
+    #[ignore = "slow: .ci/full"]
     fn steady_flows_do_not_move_back_and_forth(
         queues in 2..10_usize,
         flows in prop::collection::vec((1..200_u32, 6..16_u32, any::<bool>()), 1..30),

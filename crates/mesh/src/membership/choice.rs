@@ -174,7 +174,7 @@ mod tests {
     /// Average and maximum number of connections grow with the logarithm, and the network is
     /// connected.
     #[test]
-    #[ignore = "slow: .ci/run"]
+    #[ignore = "slow: .ci/full"]
     fn a_large_network_is_connected_with_few_connections_per_node() {
         for (count, most) in [(20_u64, 13), (100, 19), (500, 24)] {
             let mut edges: BTreeMap<PeerId, BTreeSet<PeerId>> = BTreeMap::new();

@@ -114,7 +114,7 @@ fn shapes() -> Vec<(&'static str, Vec<NetworkPolicy>)> {
 
 /// The work is counted, because time is not the same everywhere.
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn work_grows_with_the_size_of_policies() {
     for (shape, policies) in shapes() {
         let mut cluster = cluster();

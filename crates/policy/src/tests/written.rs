@@ -237,7 +237,7 @@ fn anchors(first: &str, value: &str, count: usize) -> String {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn files_beyond_a_limit_are_refused_briefly() {
     let keys = |count| {
         let keys: Vec<_> = (0..count).map(|number| format!("k{number}: 1")).collect();

@@ -217,7 +217,7 @@ fn records_last_until_their_node_leaves_or_is_removed() {
 
 /// The mesh drops a stopped node after an hour, and does not know it after a restart.
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn records_of_a_stopped_router_outlast_the_mesh() {
     run(0..1, |cluster| {
         let mut schedule = Schedule::new(cluster)?;

@@ -189,7 +189,7 @@ fn links_follow_nodes_that_exchange_addresses() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i3_the_same_behind_nats() {
     run(5000..5300, |cluster| schedule(cluster, true));
 }
@@ -342,7 +342,7 @@ fn traffic_moves_to_another_path_within_seconds_and_returns() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i6_a_slow_reader_does_not_affect_other_nodes() {
     run(6700..6730, |cluster| {
         let nodes = start(cluster, 3, 8);

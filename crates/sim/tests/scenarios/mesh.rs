@@ -293,7 +293,7 @@ fn a_leaving_node_is_removed_everywhere_and_may_rejoin() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn all_nodes_agree_after_crashes_restarts_and_lost_state() {
     run(800..900, |cluster| {
         let nodes = settled(cluster, 10)?;

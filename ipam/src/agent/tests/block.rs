@@ -458,6 +458,7 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
 /// In a large cluster, the ring arrives before most mesh entries. A node that began with pool space
 /// would need every other node to confirm its block.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn a_new_node_gets_a_block_from_the_only_owner_that_it_reaches() {
     let owners: Vec<_> = (0..500).map(|number| format!("n{number:03}")).collect();
     let owners: Vec<_> = owners.iter().map(String::as_str).collect();
@@ -483,6 +484,7 @@ fn a_new_node_gets_a_block_from_the_only_owner_that_it_reaches() {
 }
 
 #[test]
+#[ignore = "slow: .ci/full"]
 fn silent_owners_do_not_hide_a_free_block() {
     let owners: Vec<_> = (0..500).map(|number| format!("n{number:03}")).collect();
     let owners: Vec<_> = owners.iter().map(String::as_str).collect();

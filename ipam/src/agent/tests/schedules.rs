@@ -227,7 +227,7 @@ fn play(seed: u64, without: Option<Without>) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i1_i2_and_agreement_in_random_schedules() {
     for seed in 0..u64::from(super::sample(SEEDS)) {
         if let Err(error) = play(seed, None) {

@@ -25,7 +25,7 @@ fn an_allocation_from_a_block_sends_nothing() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn space_is_requested_early_and_in_growing_blocks() {
     let mut world = World::of("10.32.0.0/12", &["a", "b"], &["a"]);
     for i in 0..5000 {

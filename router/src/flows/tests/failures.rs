@@ -31,6 +31,7 @@ impl Dice {
 }
 
 #[test]
+#[ignore = "slow: .ci/full"]
 fn any_failing_share_is_one_problem_until_it_ends() {
     for seed in 0..36 {
         let mut dice = Dice(SplitMix64::new(seed));
@@ -155,6 +156,7 @@ fn share_is_right_with_sampled_refusals_and_reused_ports() {
 /// A pod refuses for a moment when it starts and when it is told to end, and stays in the Service
 /// for a moment after its end.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn rollouts_are_no_problem() {
     for seed in 0..24 {
         let mut dice = Dice(SplitMix64::new(seed));
@@ -269,6 +271,7 @@ fn two_short_failures_of_a_quiet_flow_are_no_problem() {
 
 /// A blocking `connect` waits for 127 s.
 #[test]
+#[ignore = "slow: .ci/full"]
 fn outage_of_a_client_with_rare_attempts_is_one_problem() {
     for pause in (15..=260).step_by(7) {
         let mut lab = Lab::new(10);

@@ -229,7 +229,7 @@ fn changes_are_undone(name: &str, address: &str, family: &str, more: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn changes_by_other_programs_are_undone() {
     let more = ["ip route flush table all dev br"];
     changes_are_undone("undone", "10.45.3.1/12", "-4", &more);

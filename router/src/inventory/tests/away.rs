@@ -30,7 +30,7 @@ fn records(node: u8, pods: &BTreeMap<u8, String>) -> BTreeSet<Vec<u8>> {
 /// Pods start and end, and routers go away. The address of a pod whose router is away may go to
 /// another node. This router restarts at any time.
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn each_address_has_the_labels_and_the_name_of_its_last_owner() {
     for seed in 0..200 {
         let mut random = SplitMix64::new(seed);

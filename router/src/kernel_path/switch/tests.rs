@@ -485,7 +485,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    #[ignore = "slow: .ci/run"]
+    #[ignore = "slow: .ci/full"]
     fn both_sides_agree_on_a_working_path_after_any_trouble(
         events in prop::collection::vec((event(), 0..300_u32), 0..6),
     ) {

@@ -227,7 +227,7 @@ fn has_port(texts: &[String], protocol: Protocol, port: u16) -> bool {
 
 proptest! {
     #[test]
-    #[ignore = "slow: .ci/run"]
+    #[ignore = "slow: .ci/full"]
     fn answer_is_right_for_each_pod(pods in pods(), old in policies(), new in policies()) {
         let (before, after) = (cluster(&pods, old), cluster(&pods, new));
         let result = compare(&before, &after, || false);

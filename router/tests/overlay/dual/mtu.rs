@@ -112,7 +112,7 @@ fn the_kernel_path_ignores_a_cached_path_mtu() {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn old_and_new_pods_work_after_encryption_is_turned_on() {
     let password = Password::new("one of a test");
     let mut world = cluster_over(Families::Ipv4, (2, 2), 1500, &DUAL);

@@ -118,7 +118,7 @@ fn survive(world: &World, is_fast: bool) {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn allowed_connections_survive() {
     let policies = Policies::new();
     let mut world = settled_cluster(2, "vxlan", &policies.args());

@@ -12,7 +12,7 @@ use crate::outside::delete_pod;
 
 /// A pod sends exact copies of the frames of its neighbour, and the neighbour changes its address.
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn spoof_guard_holds() {
     for datapath in ["vxlan", "direct"] {
         let world = fast_cluster(2, datapath, &["--spoof-guard", "on"]);
@@ -120,7 +120,7 @@ fn deleted_pod_ends_a_flow() {
 
 /// An address moves to another pod, with and without its MAC address. Nothing goes to the old one.
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn moved_address_ends_a_flow() {
     for (datapath, with_mac) in [("vxlan", true), ("direct", true), ("direct", false)] {
         let world = fast_cluster(2, datapath, &["--spoof-guard", "off"]);

@@ -127,7 +127,7 @@ fn half_closed_connection_ends_after_gigabytes() {
 /// Conntrack has missed the last acknowledgement, and would forget the entry after five minutes.
 /// After a change of the path, that acknowledgement arrives by another port.
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn idle_connection_keeps_its_entry() {
     let world = fast_cluster(2, "vxlan", &[]);
     let [before, after] = [0, 1].map(|family| through_a_service(&world, family));

@@ -77,7 +77,7 @@ fn new_pod_has_its_qdisc_from_the_start() {
 }
 
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn outlives_its_router_until_it_is_switched_off() {
     let mut world = fast_cluster(2, "direct", &[]);
     let to = (&world.pods[2].netns, address(&world.pods[2], 0));
@@ -112,7 +112,7 @@ fn outlives_its_router_until_it_is_switched_off() {
 }
 
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn uninstalling_removes_it_and_keeps_other_filters() {
     // Without the flag, the bridge and its pods stay.
     for flags in [&["--force"][..], &[]] {

@@ -32,7 +32,7 @@ fn capture_has_every_packet() {
 }
 
 #[test]
-#[ignore = "needs root: .ci/run"]
+#[ignore = "needs root: .ci/full"]
 fn links_count_every_packet() {
     const PACKETS: u64 = 3000;
     for datapath in ["vxlan", "direct", "userspace"] {

@@ -79,7 +79,7 @@ fn assert_falls_back(args: &[&str], broken: usize, span: Duration) {
 }
 
 #[test]
-#[ignore = "needs namespaces: .ci/run"]
+#[ignore = "needs namespaces: .ci/full"]
 fn i8_broken_tunnel_offload_ends_the_kernel_path_until_it_is_repaired() {
     assert_falls_back(&[], 1, Duration::from_secs(4));
 }

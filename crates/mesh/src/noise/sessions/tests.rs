@@ -398,7 +398,7 @@ fn i5_sessions_are_renewed_without_loss() {
 /// Attempts to renew a session become rare while none succeeds. If the network recovers just before
 /// the session expires, the next attempt must still come in time.
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn a_delayed_renewal_succeeds_before_the_session_expires() {
     for early in 0..16 {
         let mut world = two();

@@ -229,7 +229,7 @@ fn policies() -> impl Strategy<Value = Vec<Policy>> {
 
 proptest! {
     #[test]
-    #[ignore = "slow: .ci/run"]
+    #[ignore = "slow: .ci/full"]
     fn verdicts_are_those_of_calico(policies in policies(), has_kubernetes in any::<bool>()) {
         let named = (0..).zip(&policies);
         let documents = named.map(|(index, policy)| policy.document(&format!("p{index}")));

@@ -107,6 +107,7 @@ fn a_thousand_links_are_back_10_s_after_a_repair() {
 }
 
 #[test]
+#[ignore = "slow: .ci/full"]
 fn peers_that_stay_absent_cost_few_probes() {
     let mut net = Net::new(100, 1);
     net.hubs = 2;

@@ -85,7 +85,7 @@ fn trouble(seed: u64) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
+#[ignore = "slow: .ci/full"]
 fn i3_links_recover_from_random_faults() {
     for seed in seeds(200) {
         trouble(seed);
