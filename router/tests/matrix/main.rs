@@ -48,11 +48,9 @@ const SHORT_FORM: &[&str] = &[
     "kernel::host::masquerade::gateway::kill",
     "kernel::dual_manifest::docker::flat::encryption",
     "shortcut_direct::dual_manifest::docker::flat::conntrack",
-    "relayed::dual::clean::flat::last_release",
-    "kernel::dual_manifest::clean::flat::update",
+    "relayed::dual::clean::flat::none",
     "encrypted::dual_manifest::firewalld::flat::reload",
     "encrypted::dual_manifest::ufw::flat::crash",
-    "encrypted::dual_manifest::firewalld::flat::old_peer",
 ];
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -122,8 +120,9 @@ fn short_form_covers_every_value() {
     let underlays = UNDERLAYS.iter().map(|underlay| underlay.name);
     assert_eq!(names(|case| case.underlay.name), underlays.collect());
     let events = values::all_events().map(|event| event.name);
-    // A trial takes 40 s.
-    let events = events.filter(|name| *name != SURGE.name);
+    // A surge's trial takes 40 s, and the build of the last release takes minutes.
+    let long = [SURGE.name, UPDATE.name, OLD_PEER.name, "last_release"];
+    let events = events.filter(|name| !long.contains(name));
     assert_eq!(names(|case| case.event.name), events.collect());
     for case in cases {
         assert_eq!(
