@@ -50,7 +50,7 @@ pub struct Entry {
     pub foreign: bool,
     /// The names by which other containers find this one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) names: Vec<String>,
+    names: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) ports: Vec<PublishedPorts>,
     /// The port of a container of Docker; empty while that starts.

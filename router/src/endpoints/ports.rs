@@ -1,6 +1,6 @@
 //! Decides which pod has a published port.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
@@ -142,13 +142,8 @@ impl Reconciler for MissedPorts {
         if !spawn_blocking(move || weft_publishes(&file)).await?? {
             return Ok(Vec::new());
         }
-        let (servers, mut refused) = (spawn_blocking(host_servers).await??, None);
+        let mut refused = None;
         for (of, pod, ports) in pods {
-            // CRI-O publishes ports itself, and reserves them with a socket.
-            if servers.iter().any(|server| collides(server, &ports)) {
-                tracing::debug!(pod, "host port left to the program that listens on it");
-                continue;
-            }
             let _one_at_a_time = self.0.shard(&of).await;
             let _in_order = self.0.rules_change.lock().await;
             if let Err(error) = check(&ports, &self.0.settings) {
@@ -193,17 +188,25 @@ impl Reconciler for HiddenServers {
     const NAME: &str = "the comparison of host ports with this machine's servers";
 
     async fn run(&mut self) -> Findings {
-        let mut pods = Vec::new();
-        for (_, entry) in self.0.attachments.lock().iter() {
-            // Containers with names are Podman's, which holds a socket on each of their ports.
-            let has_host_ports = !entry.ports.is_empty() && entry.names.is_empty();
-            let pod = entry.pod.as_ref().filter(|_| has_host_ports);
-            pods.extend(pod.map(|pod| (pod.to_string(), entry.ports.clone())));
+        let (known, mut pods) = (self.0.inventory.snapshot(), Vec::new());
+        for (of, entry) in self.0.attachments.lock().iter() {
+            if let Some(pod) = entry.pod.as_ref().filter(|_| of.ifname == PRIMARY)
+                && let ports @ [_, ..] = known.host_ports(pod)
+            {
+                pods.push((pod.to_string(), ports.to_vec()));
+            }
         }
         if pods.is_empty() {
             return Ok(Vec::new());
         }
-        let servers = spawn_blocking(host_servers).await??;
+        let mut servers = spawn_blocking(host_servers).await??;
+        let ranges = self.0.settings.ranges;
+        let has_pods = |own: IpAddr| {
+            ranges
+                .networks()
+                .any(|range| range.addr().is_ipv4() == own.is_ipv4())
+        };
+        servers.retain(|server| server.address.is_none_or(has_pods));
         let findings = pods.into_iter().filter_map(|(pod, ports)| {
             let port = servers.iter().find(|server| collides(server, &ports))?.host;
             Some(Finding {

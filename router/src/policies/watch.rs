@@ -288,6 +288,19 @@ fn name(pod: &Pod) -> (String, String) {
 
 /// kubelet publishes no ports of sidecars. A pod with an invalid port fails in `ADD`.
 fn host_ports(pod: &Pod) -> Vec<control::PublishedPorts> {
+    // CRI-O publishes ports itself, and holds a socket on each. A container's ID names the runtime.
+    let mut states = pod
+        .status
+        .iter()
+        .flat_map(|status| status.container_statuses.iter().flatten());
+    if states.any(|state| {
+        state
+            .container_id
+            .as_ref()
+            .is_some_and(|id| id.starts_with("cri-o:"))
+    }) {
+        return Vec::new();
+    }
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     let published = ports.filter_map(|port| {

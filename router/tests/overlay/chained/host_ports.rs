@@ -371,7 +371,8 @@ fn server_of_the_node_behind_a_host_port_is_reported() {
     let node = kube.start_on("n1", kube.machine("n1", 111), "");
     node.until(|status| status.not_ready.is_empty());
     let (netns, socket) = (&node.machine.netns, node.dir.path().join("weft.sock"));
-    let _pod = Server::add(netns, config(&socket, &mappings("")));
+    let pod = Server::add(netns, config(&socket, &mappings("")));
+    describe(&kube, &pod, "containerd");
     let _unaffected = [
         udp(netns, (ANY, HOST_PORT + 1)),
         udp(netns, (Ipv6Addr::LOCALHOST, HOST_PORT)),
@@ -385,6 +386,8 @@ fn server_of_the_node_behind_a_host_port_is_reported() {
     await_report(false);
     let _resolver = udp(netns, ([127, 0, 0, 53], HOST_PORT));
     await_report(true);
+    describe(&kube, &pod, "cri-o");
+    await_report(false);
 }
 
 #[test]
@@ -404,6 +407,16 @@ fn host_port_without_ip_forwarding_is_reported() {
     }
 }
 
+/// Gives the API server a pod with host ports, which this container runtime has started.
+fn describe(kube: &Kubernetes, pod: &Server, runtime: &str) {
+    let object = json!({
+        "metadata": {"name": pod.ns.name, "namespace": "shop"},
+        "spec": {"nodeName": "n1", "containers": [{"name": "web", "ports": mappings("")}]},
+        "status": {"containerStatuses": [{"name": "web", "containerID": format!("{runtime}://1")}]},
+    });
+    kube.server.set("pods", object);
+}
+
 fn has(status: &control::Status, kind: Trouble) -> bool {
     status.conditions.iter().any(|one| one.name == kind.name())
 }
@@ -417,13 +430,7 @@ fn running_pod_gets_its_host_port() {
     node.until(|status| status.not_ready.is_empty());
     let (netns, socket) = (&node.machine.netns, node.dir.path().join("weft.sock"));
     let server = Server::add(netns, config(&socket, &Value::Null));
-    kube.server.set(
-        "pods",
-        json!({
-            "metadata": {"name": server.ns.name, "namespace": "shop"},
-            "spec": {"nodeName": "n1", "containers": [{"name": "web", "ports": mappings("")}]},
-        }),
-    );
+    describe(&kube, &server, "containerd");
     await_ports(netns);
     server.serves(&kube.machine("n2", 112).netns, node.machine.address.into());
 }
