@@ -42,7 +42,7 @@ pub(crate) enum LocalMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expected {
     /// Its pod runs, or the Node has a `podCIDR`. It may never answer.
-    Silent,
+    Possible,
     /// Its pod on this node has yet to start.
     Starting,
 }
@@ -67,7 +67,7 @@ impl Expected {
             .filter_map(|one| one.state.as_ref());
         match status.phase.as_deref() {
             Some("Succeeded" | "Failed") => None,
-            Some("Running") if states.all(|state| state.running.is_some()) => Some(Self::Silent),
+            Some("Running") if states.all(|state| state.running.is_some()) => Some(Self::Possible),
             _ => Some(Self::Starting),
         }
     }
@@ -132,7 +132,7 @@ impl Cluster {
         let pods = call(format!("list the pods of node {node}"), api.list(&own)).await?;
         let cidr = self.node(node).await?.and_then(|node| node.spec?.pod_cidr);
         let of_pods = pods.iter().filter_map(Expected::of).max();
-        Ok(of_pods.or(cidr.map(|_| Expected::Silent)))
+        Ok(of_pods.or(cidr.map(|_| Expected::Possible)))
     }
 
     /// kubeadm's `podSubnet`.
@@ -198,7 +198,7 @@ mod tests {
                 "k8s-app",
                 "Running",
                 "running",
-                Some(Expected::Silent),
+                Some(Expected::Possible),
             ),
             ("kube-system", "k8s-app", "Failed", "terminated", None),
             ("kube-system", "monitors", "Pending", "waiting", None),

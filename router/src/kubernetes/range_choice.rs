@@ -79,7 +79,7 @@ pub(super) async fn settle<F: Future<Output = Result<Choice, ApiFailure>>>(
     loop {
         match attempt().await {
             Ok((ranges, None)) => return ranges,
-            Ok((ranges, Some(Expected::Silent)))
+            Ok((ranges, Some(Expected::Possible)))
                 if deadline.is_some_and(|end| end <= Instant::now()) =>
             {
                 tracing::warn!(range = %ranges, "no answer from kube-proxy: taking the default range");
@@ -194,7 +194,7 @@ mod tests {
                         let now = start.elapsed().as_secs();
                         let expected = match (unseen..unseen + pulling).contains(&now) {
                             true => Expected::Starting,
-                            false if now < unseen + pulling + silent => Expected::Silent,
+                            false if now < unseen + pulling + silent => Expected::Possible,
                             false => return Ok((own, None)),
                         };
                         Ok((Ranges::default(), Some(expected)))
