@@ -96,9 +96,12 @@ impl Enforcement {
         let keeper = match settings.network_policy {
             true => PolicyKeeper::open(rules).map(Some),
             // There may be rules of an earlier run.
-            false => Nft::open()
-                .and_then(|mut nft| nft.apply(&TableKind::Policy.deletion(&settings.bridge)))
-                .map(|()| None),
+            false => {
+                super::veth_filters::update(&settings.bridge, &Enforced::default());
+                Nft::open()
+                    .and_then(|mut nft| nft.apply(&TableKind::Policy.deletion(&settings.bridge)))
+                    .map(|()| None)
+            }
         };
         let keeper = match keeper {
             Ok(keeper) => keeper.map(Shared::new),

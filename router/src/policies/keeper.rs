@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::net::IpAddr;
 
-use hostnet::errors::ResultExt as _;
 use hostnet::kernel::{Feature, Features, Missing};
 use hostnet::nft::{Family, NftError, Observed, Table};
 use policy::{Tables, Update};
@@ -169,12 +168,8 @@ impl PolicyKeeper {
     pub fn check_complete(&mut self) -> Result<(), NftError> {
         let missing = missing_features();
         let before = mem::replace(&mut self.missing, missing);
-        if lacks_bridge_tables()
-            && let Some(state) = &self.state
-        {
-            veth_filters::update(&state.enforced)
-                .or_warn("cannot filter the frames of a pod with policies");
-        }
+        let enforced = self.state.as_ref().map(|state| &state.enforced);
+        veth_filters::update(&self.rules.bridge, enforced.unwrap_or(&Enforced::default()));
         let Some(state) = self
             .state
             .as_ref()

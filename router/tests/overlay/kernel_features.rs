@@ -11,6 +11,7 @@ use hostnet::packet::PacketSocket;
 use lab::layout::Families;
 use lab::world::{Node, Pod, World, WorldOptions};
 use nix::net::if_::if_nametoindex;
+use nix::sys::signal::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 use wire::{NextHop, Trouble};
@@ -210,6 +211,15 @@ fn evading_frames(from: &Pod, to: &Pod) -> usize {
         packet([10, 47, 0, 8], [10, 47, 0, 9]),
         b"\x88\xb5evades".to_vec(),
     ];
+    // An IPv6 header whose ICMP message is missing.
+    frames.push(
+        [
+            &[0x86, 0xdd, 0x60, 0, 0, 0, 0, 0, 58, 64][..],
+            &[0xfd; 26],
+            b"evades",
+        ]
+        .concat(),
+    );
     for tag in [[0x81, 0, 0, 0], [0x81, 0, 0, 7], [0x88, 0xa8, 0, 0]] {
         frames.extend((1..=3).map(|depth| [tag.repeat(depth), own.clone()].concat()));
     }
@@ -234,32 +244,50 @@ fn evading_frames(from: &Pod, to: &Pod) -> usize {
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn no_frame_evades_a_policy_without_bridge_tables() {
+    const ALL: usize = 12;
     let policies = Policies::new();
     let args = [&policies.args()[..], &["--range", "dual"]].concat();
-    let (_dir, world) = cluster_without(&["bridge"], (1, 2), &args);
-    let (node, selected, open) = (&world.nodes[0], &world.pods[0], &world.pods[1]);
-    let is_enforced = || subjects(node, Trouble::PoliciesNotEnforced).is_empty();
-    let evading = || {
-        [
-            evading_frames(selected, open),
-            evading_frames(open, selected),
-        ]
+    let (dir, mut world) = cluster_without(&["bridge"], (1, 2), &args);
+    let await_policy = |world: &World, is_due: bool| {
+        eventually("the condition follows the policy", || {
+            subjects(&world.nodes[0], Trouble::PoliciesNotEnforced).is_empty() != is_due
+        });
     };
-    assert_eq!(evading(), [11; 2]);
+    let select_first = |world: &World, kind: &str| {
+        let spec = json!({
+            "podSelector": {"matchLabels": {"name": "node1-pod1"}}, "policyTypes": [kind],
+            "ingress": [{"from": [{"podSelector": {}}]}], "egress": [{"to": [{"podSelector": {}}]}],
+        });
+        policies.apply("one", &spec.to_string());
+        await_policy(world, true);
+    };
+    let evading = |world: &World| {
+        [(0, 1), (1, 0)].map(|(from, to)| evading_frames(&world.pods[from], &world.pods[to]))
+    };
+    for (kind, expected) in [("Ingress", [ALL, 0]), ("Egress", [0, ALL])] {
+        select_first(&world, kind);
+        assert_eq!(evading(&world), expected);
+        sh(&world.pods[1].netns, "ip neighbour flush all");
+        assert_all_reach(&world);
+        policies.delete("one");
+        await_policy(&world, false);
+        assert_eq!(evading(&world), [ALL; 2]);
+    }
 
-    policies.apply(
-        "one",
-        "{podSelector: {matchLabels: {name: node1-pod1}}, \
-         ingress: [{from: [{podSelector: {}}]}], egress: [{to: [{podSelector: {}}]}]}",
-    );
-    eventually("the policy applies", || !is_enforced());
-    assert_eq!(evading(), [0; 2]);
-    sh(&open.netns, "ip neighbour flush all");
-    assert_all_reach(&world);
-
-    policies.delete("one");
-    eventually("the policy is gone", is_enforced);
-    assert_eq!(evading(), [11; 2]);
+    // The plugin `bandwidth` adds this qdisc.
+    let limit = "for veth in $(ip -o link | grep -o 'vw[^@]*'); do
+        tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress; done";
+    sh(&world.nodes[0].netns, limit);
+    select_first(&world, "Ingress");
+    assert_blocked(&world.pods[1].netns, &world.pods[0]);
+    let off = ["--range=dual", "--network-policy=off"].map(Into::into);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    world
+        .start_router_as(0, &dir.path().join("weft"), off.into())
+        .unwrap();
+    eventually("the pod is free", || {
+        pings_soon(&world.pods[1].netns, v4(&world.pods[0]), 56)
+    });
 }
 
 #[test]

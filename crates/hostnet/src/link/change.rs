@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_ECHO, NLM_F_EXCL};
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     AfSpecInet, AfSpecInet6, AfSpecUnspec, In6AddrGenMode, InfoBridgePort, InfoData, InfoKind,
     InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo,
     LinkMessage, Prop, VxlanDf,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 use wire::Mac;
 
@@ -275,6 +275,26 @@ impl Netlink {
             0,
             ignore,
         )
+    }
+
+    /// Disables a bridge's port, or lets it forward. A change of its carrier enables it again.
+    pub fn set_port_enabled(&mut self, index: u32, on: bool) -> Result<(), NetlinkError> {
+        const BR_STATE_DISABLED: u8 = 0;
+        const BR_STATE_FORWARDING: u8 = 3;
+        let state = if on {
+            BR_STATE_FORWARDING
+        } else {
+            BR_STATE_DISABLED
+        };
+        let state = DefaultNla::new(nix::libc::IFLA_PROTINFO, vec![state]);
+        let mut message = with(index, LinkAttribute::Other(state));
+        message.header.interface_family = AddressFamily::Bridge;
+        let operation = format_args!("set the bridge state of interface {index}");
+        match self.request(operation, RouteNetlinkMessage::SetLink(message), 0, ignore) {
+            // It has no carrier, so it is disabled.
+            Err(error) if error.errno() == Some(Errno::ENETDOWN) => Ok(()),
+            result => result,
+        }
     }
 
     /// Sets a flag of a bridge's port.
