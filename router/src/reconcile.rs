@@ -11,9 +11,11 @@ pub(crate) mod tests;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use hostnet::errors::ResultExt as _;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use wire::Trouble;
@@ -23,6 +25,8 @@ use liveness::{Loops, STALL_TIMEOUT, Ticker};
 
 /// The interval of a reconciler that is woken for everything.
 pub const RARELY: Duration = Duration::from_secs(3600);
+/// Longest wait for [`Tasks::stop_lock`]. The supervisor allows 5 s for a handover.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A fault that lasts until a run does not find it any more.
 #[derive(Debug)]
@@ -124,6 +128,7 @@ impl From<&'static str> for Ended {
 #[derive(Debug)]
 pub struct Tasks {
     running: JoinSet<Ended>,
+    stop_lock: Arc<Mutex<()>>,
     conditions: Conditions,
     loops: Loops,
 }
@@ -133,6 +138,7 @@ impl Tasks {
     pub fn new(conditions: Conditions, loops: Loops) -> Self {
         Self {
             running: JoinSet::new(),
+            stop_lock: Arc::default(),
             conditions,
             loops,
         }
@@ -181,8 +187,16 @@ impl Tasks {
         }
     }
 
+    /// A task holds this during a step that [`Self::stop`] should not interrupt.
+    pub fn stop_lock(&self) -> Arc<Mutex<()>> {
+        Arc::clone(&self.stop_lock)
+    }
+
     /// Ends all tasks.
     pub async fn stop(mut self) {
+        let _no_new_step = timeout(STOP_TIMEOUT, self.stop_lock.lock())
+            .await
+            .or_warn("interrupting a task");
         self.running.shutdown().await;
     }
 }

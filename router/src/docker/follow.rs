@@ -69,6 +69,7 @@ pub(crate) struct Handles {
 struct Follower {
     handles: Handles,
     ticker: Ticker,
+    stop_lock: Arc<tokio::sync::Mutex<()>>,
     state: DockerState,
     /// All containers; empty until Docker has listed them.
     containers: Vec<LocalContainer>,
@@ -94,6 +95,7 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, state: DockerState) {
         presence: addresses::Presence::new(handles.is_new),
         handles,
         ticker: watchdog::start(tasks),
+        stop_lock: tasks.stop_lock(),
         state,
         containers: Vec::new(),
         is_refused: false,

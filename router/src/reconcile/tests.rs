@@ -204,3 +204,22 @@ proptest! {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn stop_waits_for_a_locked_step_unless_it_hangs() {
+    for step in [1, 500, 3900, 4100, 60_000].map(Duration::from_millis) {
+        let mut tasks = Tasks::new(Conditions::default(), Loops::default());
+        let (held, (finish, finished)) =
+            (tasks.stop_lock().lock_owned().await, watch::channel(false));
+        tasks.spawn(async move {
+            tokio::time::sleep(step).await;
+            finish.send_replace(true);
+            drop(held);
+            pending::<Ended>().await
+        });
+        let began = Instant::now();
+        tasks.stop().await;
+        assert_eq!(*finished.borrow(), step < STOP_TIMEOUT);
+        assert_eq!(began.elapsed(), step.min(STOP_TIMEOUT));
+    }
+}

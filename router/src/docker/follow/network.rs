@@ -84,6 +84,9 @@ impl Follower {
     }
 
     async fn create(&mut self, docker: &mut Docker, wanted: &Wanted) -> anyhow::Result<()> {
+        // Docker goes on without its client. A router that stopped now would delete the bridge
+        // meanwhile, and have no record of the network.
+        let _until_noted = self.stop_lock.clone().lock_owned().await;
         // A container may start at once. But if Docker refuses, it may have another network in the
         // range, which the guard would cut off.
         if !self.is_refused {
