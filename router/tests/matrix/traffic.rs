@@ -307,11 +307,16 @@ pub(crate) fn check_host_port(cluster: &Cluster) -> Result<()> {
     socket2::SockRef::from(&listener).set_read_timeout(Some(PATIENCE))?;
     for family in cluster.families() {
         let target = SocketAddr::new(underlay.address(world, SERVERS, family), 8080);
-        for (name, client) in [
-            ("outside", &underlay.neighbour(world, family)?),
+        let outside = underlay.neighbour(world, family)?;
+        let mut clients = vec![
             ("the node", &world.nodes[SERVERS].netns),
             ("a pod", &cluster.open().netns),
-        ] {
+        ];
+        // A NAT gateway accepts no packets for itself, and a network's firewall closes the port.
+        if underlay.shape != Shape::Nat && cluster.case.host.network.is_empty() {
+            clients.push(("outside", &outside));
+        }
+        for (name, client) in clients {
             let what = format!("hostPort {target} from {name}");
             let near = client.run(|| TcpStream::connect_timeout(&target, PATIENCE))?;
             let (near, far) = (near.context(what.clone())?, listener.accept()?.0);

@@ -108,7 +108,7 @@ impl Underlay {
         }
     }
 
-    /// A machine in the subnet of the servers' node. Call this once for each family.
+    /// A machine in the subnet of the servers' node.
     pub(crate) fn neighbour(&self, world: &World, family: usize) -> Result<NetNs> {
         if self.has_gateway(SERVERS) {
             return Ok(NetNs::open(&NetNs::path(&gateway_name(world, SERVERS)))?);
