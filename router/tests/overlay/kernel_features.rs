@@ -275,7 +275,7 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
     }
 
     // The plugin `bandwidth` adds this qdisc.
-    let limit = "for veth in $(ip -o link | grep -o 'vw[^@]*'); do
+    let limit = "for veth in $(ip -brief link show master weft type veth | cut -d@ -f1); do
         tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress; done";
     sh(&world.nodes[0].netns, limit);
     select_first(&world, "Ingress");
