@@ -212,7 +212,7 @@ async fn stop_waits_for_a_locked_step_unless_it_hangs() {
         let (held, (finish, finished)) =
             (tasks.stop_lock().lock_owned().await, watch::channel(false));
         tasks.spawn(async move {
-            tokio::time::sleep(step).await;
+            sleep(step).await;
             finish.send_replace(true);
             drop(held);
             pending::<Ended>().await
