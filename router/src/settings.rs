@@ -235,6 +235,16 @@ fn stored(state_dir: &Path) -> Option<Options> {
     Some(read_file(&path, &text).ok()?.0)
 }
 
+/// The settings of this node's last start in Kubernetes.
+pub fn previous(settings: &Settings) -> Option<Settings> {
+    validate::validate(
+        &stored(&settings.state_dir)?,
+        &settings.name.to_string(),
+        Vec::new(),
+    )
+    .ok()
+}
+
 /// The range of the last start in Kubernetes.
 pub fn last_ranges(settings: &Settings) -> Option<Ranges> {
     let last = stored(&settings.state_dir)?;

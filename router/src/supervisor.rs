@@ -94,6 +94,8 @@ pub(crate) struct Predecessor {
     /// What its router gave the node.
     pub(crate) baseline: Baseline,
     pub(crate) replaced: Instant,
+    /// In a pod, its end does not approve the update: its container may only have restarted.
+    pub(crate) is_in_pod: bool,
 }
 
 impl Predecessor {
@@ -272,6 +274,7 @@ pub fn supervise(
     settings: &Settings,
 ) -> anyhow::Result<Role> {
     let terms = handover::terms(settings, password.as_deref().map(String::as_str));
+    let attempts = Attempts::new(settings, password.as_deref().map(String::as_str));
     let of_router: SigSet = PASSED_ON.into_iter().chain([Signal::SIGCHLD]).collect();
     let signals = of_router | RELOAD;
     // A parent that ignores it passes that on, and then the kernel does not tell of the child's
@@ -288,9 +291,7 @@ pub fn supervise(
         refusal: None,
         is_reload_due: false,
         predecessor: None,
-        attempts: std::env::var("POD_NAME")
-            .ok()
-            .map(|pod| Attempts::new(&pod, settings, &terms)),
+        attempts,
         successor: None,
         is_stopped: false,
         crashes: 0,
@@ -358,6 +359,11 @@ impl Parent {
             .is_some_and(Predecessor::is_waiting)
     }
 
+    /// Whether a pod's trial goes on. Without its predecessor, it falls back to the stored settings.
+    const fn is_pod_on_trial(&self) -> bool {
+        self.attempts.is_some() && self.predecessor.is_some() && !self.held.has_passed
+    }
+
     /// Has the router before this supervisor hand over.
     fn begin(&mut self, before: Before, terms: &[String]) -> anyhow::Result<Next> {
         match before {
@@ -400,6 +406,7 @@ impl Parent {
                     socket,
                     baseline,
                     replaced,
+                    is_in_pod: self.attempts.is_some(),
                 });
             }
         }
@@ -427,7 +434,7 @@ impl Parent {
         if !is_planned && (!has_started || short_lives >= COLD) {
             self.undo_reload(&mut child)?;
         }
-        let has_fallback = !is_planned && self.has_predecessor();
+        let has_fallback = !is_planned && (self.has_predecessor() || self.is_pod_on_trial());
         let goes_on = !self.is_stopped && !has_failed && !has_fallback;
         if goes_on && short_lives < COLD && !self.held.kit.is_empty() {
             self.short_lives = short_lives;
@@ -556,6 +563,9 @@ impl Parent {
                 Some(_) => match Message::receive(successor) {
                     Ok((message, descriptors)) => self.take(message, descriptors),
                     Err(_) => {
+                        if let Some(attempts) = &self.attempts {
+                            attempts.record_return();
+                        }
                         tracing::warn!("the successor has ended: starting the router again");
                         return Ok(Next::Router(String::new()));
                     }
@@ -571,7 +581,11 @@ impl Parent {
         if message == Some(Message::Kit) {
             let kit = &self.held.kit;
             let is_gone = |to: &mut Predecessor| Message::Kit.send(&to.socket, kit).is_err();
-            self.predecessor.take_if(is_gone);
+            let is_needed = self.is_pod_on_trial();
+            self.predecessor.take_if(|to| is_gone(to) && !is_needed);
+        }
+        if let (Some(Message::Passed), Some(attempts)) = (message, &self.attempts) {
+            attempts.clear();
         }
     }
 

@@ -94,7 +94,7 @@ pub(super) fn run(args: Args) -> ExitCode {
         let what = "a reload has failed, and the executable before it runs again";
         settings.refused = Some(format!("{what}: {error}"));
     }
-    let password = password.map(|text| Zeroizing::new(text.to_string_lossy().into_owned()));
+    let mut password = password.map(|text| Zeroizing::new(text.to_string_lossy().into_owned()));
     if password.is_some() && settings.password_file.is_some() {
         print_error(PasswordError::Twice);
         return ExitCode::from(EXIT_USAGE);
@@ -129,6 +129,14 @@ pub(super) fn run(args: Args) -> ExitCode {
             true => origin.or_replace(&settings)?,
             false => origin,
         };
+        let text = password.as_deref().map(String::as_str);
+        if let Some(last) = origin.before_failed_update(&settings, text) {
+            tracing::error!(
+                error = last.refused,
+                "continuing with the settings of the last start"
+            );
+            (settings, password) = (last, None);
+        }
         // The Node keeps its network.
         node.take_if(|_| origin.has_fallback());
         supervise(origin, password.clone(), &settings)

@@ -32,7 +32,7 @@ pub(super) async fn watch(
     let mut trial = Trial::default();
     // Without answers, kubelet would end both routers.
     let needs_probe = settings::has_moved_probes(&reporter.settings);
-    while predecessor.is_waiting() {
+    while predecessor.is_in_pod || predecessor.is_waiting() {
         supervisor.keep_alive();
         let mut losses = match reporter.status().await {
             Ok(status) => predecessor.baseline.losses(&status),
@@ -41,6 +41,10 @@ pub(super) async fn watch(
         if needs_probe && !reporter.was_probed.load(Relaxed) {
             let remedy = "give the pod's probes the port of WEFT_HEALTH_ADDRESS";
             losses.push(Loss::new("it gets no readiness probe", remedy));
+        }
+        // The rollout has gone on to other nodes, which explains lost links.
+        if !predecessor.is_waiting() {
+            losses.retain(|loss| loss.is_final);
         }
         match trial.judge(&losses, predecessor.replaced.elapsed()) {
             None => tokio::time::sleep(INTERVAL.max(reporter.node.pace().await * 2)).await,

@@ -21,10 +21,10 @@ use nix::sys::prctl;
 use nix::unistd::Pid;
 use zeroize::Zeroizing;
 
-use super::{Baseline, Child, Held, LastError, trial};
+use super::{Attempts, Baseline, Child, Held, LastError, trial};
 use crate::handover::{Message, socket_path};
 use crate::password;
-use crate::settings::Settings;
+use crate::settings::{self, Settings};
 use crate::state::lock::{Lock, LockError};
 
 /// Has the PID of the running router, or 0. The descriptors wait on standard input.
@@ -136,6 +136,26 @@ impl Origin {
             );
             thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    /// The settings from before a failed update, if this pod would now apply it without a trial.
+    /// Kubernetes deletes the old pod when its container restarts, and goes on to the next node.
+    /// That node's trial would pass with this one as its peer.
+    pub fn before_failed_update(
+        &self,
+        settings: &Settings,
+        password: Option<&str>,
+    ) -> Option<Settings> {
+        let attempts =
+            Attempts::new(settings, password).filter(|_| matches!(self.0, Before::Nothing))?;
+        let cause = attempts.objection()?;
+        let mut last = settings::previous(settings)?;
+        // The file may have changed too. The router uses its stored keys.
+        last.password_file = None;
+        last.refused = Some(format!(
+            "this update has failed ({cause}). To force it, delete this pod"
+        ));
+        Some(last)
     }
 
     /// Whether another supervisor goes on if this one's router cannot start.

@@ -24,7 +24,7 @@ pub(crate) struct Loss {
     /// The cause and the remedy.
     pub(crate) detail: String,
     /// Whether waiting cannot help.
-    is_final: bool,
+    pub(crate) is_final: bool,
 }
 
 impl Loss {

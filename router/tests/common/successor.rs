@@ -16,6 +16,11 @@ pub(crate) struct Successor(pub(crate) Child);
 impl Successor {
     /// The first of the `further` flags replaces that of the node.
     pub(crate) fn start(world: &World, node: usize, further: &[&str]) -> Self {
+        let mut command = Self::command(world, node, further);
+        Self::spawn(&world.nodes[node], &mut command)
+    }
+
+    pub(crate) fn command(world: &World, node: usize, further: &[&str]) -> Command {
         let node = &world.nodes[node];
         let line = fs::read(format!("/proc/{}/cmdline", node.router_pid().unwrap())).unwrap();
         let line = line.split(|byte| *byte == 0).skip(1).map(OsStr::from_bytes);
@@ -29,6 +34,10 @@ impl Successor {
         }
         let log = File::options().append(true).open(&node.layout.log).unwrap();
         command.arg("--replace").args(further).stderr(log);
+        command
+    }
+
+    pub(crate) fn spawn(node: &Node, command: &mut Command) -> Self {
         Self(node.netns.run(|| command.spawn()).unwrap().unwrap())
     }
 

@@ -1,5 +1,6 @@
 //! A router that gives its node less than the one it has replaced makes way for that one.
 
+use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -58,6 +59,117 @@ fn first_password_is_undone() {
 fn mistyped_password_is_undone() {
     let [right, wrong] = [PASSWORD, "a long pasword for tests"].map(Password::new);
     assert_undone(&supervised(2, &right.args()), &wrong.args());
+}
+
+/// Starts the containers of a node's router pods, which all mount one password.
+struct Kubelet {
+    world: World,
+    command: Command,
+    secret: Password,
+    _peer_secret: Password,
+}
+
+impl Kubelet {
+    /// Also returns the container of the pod `old`. The password is mistyped afterwards.
+    fn new() -> (Self, Successor) {
+        let [secret, peer_secret] = [PASSWORD; 2].map(Password::new);
+        let mut world = supervised(2, &peer_secret.args());
+        let command = Successor::command(&world, NODE, &secret.args());
+        // Only routers in Kubernetes store their settings.
+        let settings = Successor::command(&world, NODE, &secret.args())
+            .arg("--check")
+            .output();
+        let stored = format!("{}/settings.toml", status(&world, NODE).node.state_dir);
+        std::fs::write(stored, settings.unwrap().stdout).unwrap();
+        let mut old = Successor::command(&world, NODE, &[]);
+        world.end_router(NODE, Signal::SIGTERM).unwrap();
+        // Like a variable, its password changes only when the container restarts.
+        let old = succeed(&world, NODE, || {
+            Successor::spawn(&world.nodes[NODE], old.env("POD_NAME", "old"))
+        });
+        secret.write("a long pasword for tests");
+        (
+            Self {
+                world,
+                command,
+                secret,
+                _peer_secret: peer_secret,
+            },
+            old,
+        )
+    }
+
+    fn start(&mut self, pod: &str) -> Successor {
+        let starts = || log(&self.world, NODE).matches("router started").count();
+        let before = starts();
+        let container =
+            Successor::spawn(&self.world.nodes[NODE], self.command.env("POD_NAME", pod));
+        eventually("the router starts", || starts() > before);
+        container
+    }
+
+    fn stop(mut container: Successor) {
+        kill(
+            Pid::from_raw(container.0.id().cast_signed()),
+            Signal::SIGTERM,
+        )
+        .unwrap();
+        container.0.wait().unwrap();
+    }
+
+    fn is_held(&self) -> bool {
+        status(&self.world, NODE)
+            .not_ready
+            .concat()
+            .contains("this update has failed")
+    }
+
+    fn assert_keeps_the_password(&mut self, pod: &str) -> Successor {
+        let reloads = |world: &World| log(world, NODE).matches("passwords reloaded").count();
+        let before = reloads(&self.world);
+        let container = self.start(pod);
+        eventually("the router refuses the update", || self.is_held());
+        // A router starts with its stored keys in any case.
+        sleep(Duration::from_secs(4));
+        await_links(&self.world);
+        assert_eq!(reloads(&self.world), before);
+        container
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn failed_update_stays_stopped_until_it_is_corrected() {
+    let (mut kubelet, old) = Kubelet::new();
+    assert!(!kubelet.start("new").passes(&kubelet.world.nodes[NODE]));
+    eventually("the old router returns", || {
+        log(&kubelet.world, NODE).contains("the successor has ended")
+    });
+    Kubelet::stop(old);
+    Kubelet::stop(kubelet.assert_keeps_the_password("new"));
+    let _old = kubelet.assert_keeps_the_password("old");
+    kubelet.secret.write(PASSWORD);
+    let mut corrected = kubelet.start("new");
+    assert!(corrected.passes(&kubelet.world.nodes[NODE]));
+    assert!(!kubelet.is_held());
+    await_links(&kubelet.world);
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn trial_outlasts_the_old_container_and_a_new_pod_forces_the_update() {
+    let (mut kubelet, old) = Kubelet::new();
+    let mut new = kubelet.start("new");
+    Kubelet::stop(old);
+    assert!(!new.passes(&kubelet.world.nodes[NODE]));
+    Kubelet::stop(kubelet.assert_keeps_the_password("new"));
+    let _forced = kubelet.start("forced");
+    eventually("the peer refuses the password", || {
+        status(&kubelet.world, NODE)
+            .conditions
+            .iter()
+            .any(|one| one.name == "password_refused")
+    });
 }
 
 /// The router is ready, because one of its links works.
