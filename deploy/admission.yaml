@@ -1,6 +1,8 @@
 # Limits what routers can do beyond RBAC. A router may only change the status of its own Node, but
-# not its labels, which determine where pods are placed. And it may only create the ConfigMap of its
-# network's record. Needs Kubernetes 1.30: kubectl apply -f admission.yaml
+# not its labels, which determine where pods are placed. It may only create the ConfigMap of its
+# network's record, and only write a password into a Secret that has none.
+#
+# Needs Kubernetes 1.30: kubectl apply -f admission.yaml. The Helm chart installs its own copy.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -14,7 +16,7 @@ spec:
       - apiGroups: [""]
         apiVersions: [v1]
         operations: [UPDATE]
-        resources: [nodes/status]
+        resources: [nodes/status, secrets]
       - apiGroups: [""]
         apiVersions: [v1]
         operations: [CREATE]
@@ -40,6 +42,20 @@ spec:
       message: a router may not change a node's labels or annotations
     - expression: request.resource.resource != "configmaps" || object.metadata.name == variables.account
       messageExpression: '"a router may create no ConfigMap but " + variables.account'
+    - expression: >-
+        request.resource.resource != "secrets" || size(oldObject.?data.password.orValue("")) == 0
+      message: a router may not change the password
+    # With an owner that does not exist, Kubernetes would delete the Secret.
+    - expression: >-
+        request.resource.resource != "secrets" ||
+        object.?immutable == oldObject.?immutable &&
+        object.metadata.?labels == oldObject.metadata.?labels &&
+        object.metadata.?annotations == oldObject.metadata.?annotations &&
+        object.metadata.?finalizers == oldObject.metadata.?finalizers &&
+        object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences &&
+        [object, oldObject].all(secret, secret.?data.orValue({}).all(key,
+          key == "password" || object.?data[?key] == oldObject.?data[?key]))
+      message: a router may add nothing but the password to a Secret
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

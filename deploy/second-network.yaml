@@ -142,6 +142,7 @@ spec:
         - name: install-plugin
           image: weft:0.4.0
           imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
           securityContext:
             capabilities:
@@ -157,6 +158,7 @@ spec:
         - name: weft
           image: weft:0.4.0
           imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, run]
           env:
             - name: WEFT_NAME

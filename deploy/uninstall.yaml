@@ -37,6 +37,7 @@ spec:
         - name: uninstall
           image: weft:0.4.0
           imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           command:
             [/usr/local/bin/weft, uninstall-cni, --force, --forget-password, /var/lib/weft, --wait]
           securityContext:

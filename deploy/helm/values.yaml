@@ -6,6 +6,14 @@
 # pod network: docs/second-network.md. Each network is a release of its own.
 secondNetwork: ""
 
+# The routers' namespace: kube-system by default, whatever the release's is. It must exist, allow
+# the Pod Security level "privileged", and cannot change later.
+namespace: ""
+
+# Keeps a node's token from changing the password or other Nodes: docs/security.md. By default, it
+# is on where the cluster supports it (Kubernetes 1.30). `helm template` sees no cluster: set true.
+admissionPolicy: ""
+
 image:
   repository: ""
   tag: ""
@@ -17,7 +25,7 @@ imagePullSecrets: []
 # The cluster's password. A second line is accepted from other nodes too. With neither this nor
 # existingSecret, the first router generates one. See "Password" in docs/install.md.
 password: ""
-# A Secret of yours in kube-system that holds the password, and its key if that is not "password".
+# Your Secret with the password, in the routers' namespace, and its key if that is not "password".
 existingSecret: ""
 existingSecretKey: ""
 
@@ -36,6 +44,14 @@ cni:
 # Kubernetes gives to new nodes and to the control plane.
 tolerations: []
 nodeSelector: {}
+affinity: {}
+# The default is system-node-critical. With a lower priority, kubelet may evict a router.
+priorityClassName: ""
+
+# As in a pod and its container. WEFT_CONFIG, WEFT_PASSWORD_FILE and WEFT_STATE_DIR may point into
+# these mounts. The state directory needs a hostPath, because it must outlive the pod.
+extraVolumes: []
+extraVolumeMounts: []
 
 # Of the router. Merged with its requests of 100m CPU and 64Mi memory.
 resources: {}
@@ -45,6 +61,7 @@ resources: {}
 updateStrategy: {}
 annotations: {}
 podAnnotations: {}
+podLabels: {}
 
 # Adds what docs/monitoring.md describes, for the Prometheus operator.
 monitoring:

@@ -186,6 +186,7 @@ spec:
         - name: install-plugin
           image: weft:0.4.0
           imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
           securityContext:
             capabilities:
@@ -201,6 +202,7 @@ spec:
         - name: weft
           image: weft:0.4.0
           imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, run]
           env:
             - name: WEFT_NAME

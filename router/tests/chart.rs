@@ -111,6 +111,84 @@ fn values_change_the_manifest() {
 
 #[test]
 #[ignore = "needs Helm: .ci/run"]
+fn pod_follows_the_rules_of_the_cluster() {
+    let term = json!({ "matchExpressions": [{ "key": "a", "operator": "Exists" }] });
+    let mut values = json!({
+        "podLabels": { "team": 7 },
+        "priorityClassName": "network",
+        "affinity": { "nodeAffinity": {
+            "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": [term] },
+        } },
+        "extraVolumes": [{ "name": "own", "secret": { "secretName": "own", "defaultMode": 256 } }],
+        "extraVolumeMounts": [{ "name": "own", "mountPath": "/own/" }],
+        "settings": { "WEFT_PASSWORD_FILE": "/own/password", "WEFT_CONFIG": "/own/weft.toml" },
+    });
+    let found = chart(&values);
+    let labels = &daemonset(&found)["spec"]["template"]["metadata"]["labels"];
+    assert_eq!(
+        *labels,
+        json!({ "app.kubernetes.io/name": "weft", "team": "7" })
+    );
+    for key in ["affinity", "priorityClassName"] {
+        assert_eq!(pod(&found)[key], values[key]);
+    }
+    assert_eq!(
+        *named(&pod(&found)["volumes"], "own"),
+        values["extraVolumes"][0]
+    );
+    assert_eq!(
+        *named(&container(&found)["volumeMounts"], "own"),
+        values["extraVolumeMounts"][0]
+    );
+    values["settings"]["WEFT_CONFIG"] = json!("/owner/weft.toml");
+    for (values, remedy) in [
+        (&*values.to_string(), "does not mount"),
+        ("podLabels: {app.kubernetes.io/name: a}", "remove it"),
+        ("extraVolumes: [{name: password}]", "another name"),
+        ("extraVolumeMounts: [{name: a, mountPath: /a}]", "add it"),
+        ("namespace: A_b", "invalid namespace"),
+    ] {
+        let error = file(values).unwrap_err();
+        assert!(error.contains(remedy), "{error}");
+    }
+}
+
+#[test]
+#[ignore = "needs Helm: .ci/run"]
+fn only_the_value_moves_the_namespace() {
+    assert_eq!(set(&["--namespace", "net"]).unwrap(), chart(&json!({})));
+    for values in ["monitoring.enabled=true", "secondNetwork=vms"] {
+        let values = format!("{values},namespace=no,password=a,admissionPolicy=true");
+        for (name, object) in set(&["--set", &values]).unwrap() {
+            let stays = object.to_string().contains("kube-system");
+            assert_eq!(stays, name.ends_with(" weft:pod-cidr"), "{object}");
+            assert!(!object["metadata"]["namespace"].is_boolean(), "{object}");
+        }
+    }
+}
+
+/// `.ci/kubectl/chart` tests the policy's effect.
+#[test]
+#[ignore = "needs Helm: .ci/run"]
+fn admission_policy_follows_the_cluster_and_its_switch() {
+    let api = "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy";
+    for (api, value, expected) in [
+        (api, "", true),
+        (api, "false", false),
+        ("v1", "", false),
+        ("v1", "true", true),
+    ] {
+        let found = set(&["-a", api, "--set", &format!("admissionPolicy={value}")]).unwrap();
+        assert_eq!(
+            found.contains_key("ValidatingAdmissionPolicy weft.kube-system"),
+            expected,
+            "{api} {value}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs Helm: .ci/run"]
 fn surge_equals_the_patch() {
     // The only list is that of the containers, and has one item.
     fn merge(into: &mut Value, patch: &Value) {

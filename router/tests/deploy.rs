@@ -201,6 +201,19 @@ fn kubectl_selects_the_container_of_the_router() {
 }
 
 #[test]
+fn kubectl_describe_shows_why_a_container_ended() {
+    let all = ["weft.yaml", "second-network.yaml", "uninstall.yaml"]
+        .map(objects)
+        .concat();
+    for pod in all.iter().filter(|one| one["kind"] == "DaemonSet").map(pod) {
+        for container in pod.init_containers.iter().flatten().chain(&pod.containers) {
+            let policy = container.termination_message_policy.as_deref();
+            assert_eq!(policy, Some("FallbackToLogsOnError"), "{}", container.name);
+        }
+    }
+}
+
+#[test]
 fn pod_has_least_privilege_and_highest_priority() {
     let pod = pod(&one("DaemonSet"));
     assert_eq!(pod.host_network, Some(true));
@@ -495,6 +508,7 @@ fn copies_in_the_chart_are_current() {
     for file in [
         "weft.yaml",
         "second-network.yaml",
+        "admission.yaml",
         "monitoring/alerts.yaml",
         "monitoring/scrape.yaml",
         "monitoring/weft-dashboard.json",

@@ -34,6 +34,10 @@
   {{- $values := (first .).Values }}
   {{- $pod := (last .).spec.template.spec }}
   {{- include "weft.setTexts" (list "nodeSelector" $values.nodeSelector $pod.nodeSelector) }}
+  {{- with $values.affinity }}{{ $_ := set $pod "affinity" . }}{{ end }}
+  {{- with include "weft.text" (list "priorityClassName" $values.priorityClassName) }}
+    {{- $_ := set $pod "priorityClassName" . }}
+  {{- end }}
   {{- with $values.tolerations }}
     {{- $tolerations := list }}
     {{- range . }}
@@ -58,6 +62,30 @@
     {{- with get (dict "cni-bin" $cni.binDir "cni-conf" $cni.confDir) $volume.name }}
       {{- $_ := set $volume.hostPath "path" . }}
     {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- define "weft.setLabels" }}
+  {{- $labels := (last .).spec.template.metadata.labels }}
+  {{- include "weft.setTexts" (list "podLabels" (first .).Values.podLabels $labels) }}
+  {{- if ne (get $labels "app.kubernetes.io/name") (last .).metadata.name }}
+    {{- fail "podLabels changes app.kubernetes.io/name, which selects the routers: remove it" }}
+  {{- end }}
+{{- end }}
+
+{{- define "weft.setVolumes" }}
+  {{- $values := (first .).Values }}
+  {{- $pod := (last .).spec.template.spec }}
+  {{- $router := first $pod.containers }}
+  {{- $_ := set $pod "volumes" (concat $pod.volumes ($values.extraVolumes | default list)) }}
+  {{- $names := list "password" }}
+  {{- range $pod.volumes }}
+    {{- if has .name $names }}{{ fail (printf "extraVolumes: the name %s is taken: choose another name" .name) }}{{ end }}
+    {{- $names = append $names .name }}
+  {{- end }}
+  {{- range $values.extraVolumeMounts | default list }}
+    {{- if not (has .name $names) }}{{ fail (printf "extraVolumeMounts: there is no volume %s: add it to extraVolumes" .name) }}{{ end }}
+    {{- $_ := set $router "volumeMounts" (append $router.volumeMounts .) }}
   {{- end }}
 {{- end }}
 
@@ -150,7 +178,7 @@ get to the same password even where the chart cannot look at the cluster, as in 
 not about the password. A setting that only kubectl has changed leaves the checksum as it is.
 */}}
 {{- define "weft.changesNodes" }}
-  {{- $live := (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" (first .)) "-settings")).data | default dict }}
+  {{- $live := (lookup "v1" "ConfigMap" (include "weft.namespace" (first .)) (print (include "weft.name" (first .)) "-settings")).data | default dict }}
   {{- $settings := list }}
   {{- range list $live (include "weft.settings" (first .) | fromJson) }}
     {{- $settings = append $settings (omit . "WEFT_PASSWORD" "WEFT_PASSWORD_SECRET" "WEFT_PASSWORD_TRANSITION" | toJson) }}
@@ -183,7 +211,7 @@ not about the password. A setting that only kubectl has changed leaves the check
   {{- $isManual := eq ($given.type | default "") "OnDelete" }}
   {{- if include "weft.passwordSplits" $root }}
     {{- $steps := "or change it in three steps, see \"Change the password with Helm\" in docs/install.md" }}
-    {{- $live := lookup "apps/v1" "DaemonSet" "kube-system" (include "weft.name" $root) }}
+    {{- $live := lookup "apps/v1" "DaemonSet" (include "weft.namespace" $root) (include "weft.name" $root) }}
     {{- if $isManual }}
       {{- fail (print "a new password restarts all routers at once, which updateStrategy OnDelete forbids: add --set updateStrategy.type=RollingUpdate, " $steps) }}
     {{- else if ne (first $live.spec.template.spec.containers).image (first $spec.template.spec.containers).image }}

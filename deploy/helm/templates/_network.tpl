@@ -16,6 +16,22 @@
   {{- list "weft" (include "weft.secondNetwork" .) | compact | join "-" }}
 {{- end }}
 
+{{- /* The routers' namespace. That of the release has no effect on it. */}}
+{{- define "weft.namespace" }}
+  {{- $name := include "weft.text" (list "namespace" .Values.namespace) | trim | default "kube-system" }}
+  {{- if not (regexMatch "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$" $name) }}
+    {{- fail (printf "invalid namespace %q: use up to 63 lower-case letters, digits and hyphens" $name) }}
+  {{- end }}
+  {{- $name }}
+{{- end }}
+
+{{- /* (list ROOT OBJECT): moves an object and its subjects from kube-system to that namespace. */}}
+{{- define "weft.setNamespace" }}
+  {{- range append ((last .).subjects | default list) (last .).metadata }}
+    {{- if eq (get . "namespace") "kube-system" }}{{ $_ := set . "namespace" (include "weft.namespace" (first $)) }}{{ end }}
+  {{- end }}
+{{- end }}
+
 {{- /* The manifest for kubectl. A second network gets its name, and a port that follows from it. */}}
 {{- define "weft.manifest" }}
   {{- with include "weft.secondNetwork" . }}
@@ -30,11 +46,16 @@
 {{- define "weft.keepsNetwork" }}
   {{- if .Release.IsUpgrade }}
     {{- $names := list }}
-    {{- range (lookup "apps/v1" "DaemonSet" "kube-system" "").items }}
+    {{- range (lookup "apps/v1" "DaemonSet" "" "").items }}
       {{- $of := .metadata.annotations | default dict }}
       {{- $isOwn := and (eq (get $of "meta.helm.sh/release-name") $.Release.Name) (eq (get $of "meta.helm.sh/release-namespace") $.Release.Namespace) }}
       {{- $isRouter := eq (first .spec.template.spec.containers).name "weft" }}
-      {{- if and $isOwn $isRouter }}{{ $names = append $names .metadata.name }}{{ end }}
+      {{- if and $isOwn $isRouter }}
+        {{- $names = append $names .metadata.name }}
+        {{- if ne .metadata.namespace (include "weft.namespace" $) }}
+          {{- fail (printf "the routers cannot move to the namespace %s, because their password and record are in %s: add --set namespace=%[2]s" (include "weft.namespace" $) .metadata.namespace) }}
+        {{- end }}
+      {{- end }}
     {{- end }}
     {{- if and $names (not (has (include "weft.name" .) $names)) }}
       {{- fail (printf "this release has the network %s, and these values have %s: add --reuse-values, or install another release" (first $names) (include "weft.name" .)) }}

@@ -40,9 +40,9 @@
   {{- end }}
 {{- end }}
 
-{{- /* (list NAME KEY): a value of a Secret in the cluster. */}}
+{{- /* (list ROOT NAME KEY): a value of a Secret in the cluster. */}}
 {{- define "weft.liveSecret" }}
-  {{- get ((lookup "v1" "Secret" "kube-system" (first .)).data | default dict) (last .) | b64dec }}
+  {{- get ((lookup "v1" "Secret" (include "weft.namespace" (first .)) (index . 1)).data | default dict) (last .) | b64dec }}
 {{- end }}
 
 {{- /*
@@ -51,16 +51,16 @@ stop at its first node. Fails if the new routers would have no password. Empty w
 as in `helm template`.
 */}}
 {{- define "weft.passwordSplits" }}
-  {{- with lookup "apps/v1" "DaemonSet" "kube-system" (include "weft.name" $) }}
+  {{- with lookup "apps/v1" "DaemonSet" (include "weft.namespace" $) (include "weft.name" $) }}
     {{- $own := "" }}
     {{- range .spec.template.spec.volumes }}
       {{- if eq .name "password" }}
-        {{- $own = include "weft.liveSecret" (list .secret.secretName (first .secret.items).key) }}
+        {{- $own = include "weft.liveSecret" (list $ .secret.secretName (first .secret.items).key) }}
       {{- end }}
     {{- end }}
-    {{- $settings := (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" $) "-settings")).data | default dict }}
-    {{- $own = $own | default (include "weft.liveSecret" (list (include "weft.name" $) "password")) | default $settings.WEFT_PASSWORD }}
-    {{- $generated := list ($settings.WEFT_PASSWORD_SECRET | default (print (include "weft.name" $) "-password")) "password" }}
+    {{- $settings := (lookup "v1" "ConfigMap" (include "weft.namespace" $) (print (include "weft.name" $) "-settings")).data | default dict }}
+    {{- $own = $own | default (include "weft.liveSecret" (list $ (include "weft.name" $) "password")) | default $settings.WEFT_PASSWORD }}
+    {{- $generated := list $ ($settings.WEFT_PASSWORD_SECRET | default (print (include "weft.name" $) "-password")) "password" }}
     {{- $old := $own | default (include "weft.liveSecret" $generated) }}
 
     {{- $new := include "weft.password" $ }}
@@ -68,12 +68,12 @@ as in `helm template`.
     {{- if not $new }}
       {{- /* Routers that mount no Secret read the Secret weft. Helm deletes it if the chart made it. */}}
       {{- $name := $secret.name | default (include "weft.name" $) }}
-      {{- $release := dig "metadata" "annotations" "meta.helm.sh/release-name" "" (lookup "v1" "Secret" "kube-system" $name) }}
+      {{- $release := dig "metadata" "annotations" "meta.helm.sh/release-name" "" (lookup "v1" "Secret" (include "weft.namespace" $) $name) }}
       {{- if not (and (eq $name (include "weft.name" $)) (eq $release $.Release.Name)) }}
-        {{- $new = include "weft.liveSecret" (list $name ($secret.key | default "password")) }}
+        {{- $new = include "weft.liveSecret" (list $ $name ($secret.key | default "password")) }}
       {{- end }}
       {{- if and $secret (not $new) }}
-        {{- fail (printf "existingSecret: kube-system has no Secret %s of yours with the key %s: create it first" $secret.name $secret.key) }}
+        {{- fail (printf "existingSecret: %s has no Secret %s of yours with the key %s: create it first" (include "weft.namespace" $) $secret.name $secret.key) }}
       {{- end }}
     {{- end }}
 

@@ -18,8 +18,8 @@ WEFT_CNI_BIN_DIR: ["^/opt/cni/bin/?$", "set cni.binDir instead"]
 WEFT_CNI_CONF_DIR: ["^/etc/cni/net.d/?$", "set cni.confDir instead"]
 WEFT_STATE_DIR: ["^/(var/lib|run)/weft(/|$)", "use a directory in /var/lib/weft, which the pod mounts"]
 WEFT_SOCKET: ["^/(var/lib|run)/weft/", "use a path in /run/weft, which the pod mounts"]
-WEFT_PASSWORD_FILE: ["^/(var/lib|run)/weft/", "the pod does not mount this file: set password or existingSecret"]
-WEFT_CONFIG: ["^/(var/lib|run)/weft/|^/dev/null$", "the pod does not mount this file: put its keys into settings"]
+WEFT_PASSWORD_FILE: ["^/(var/lib|run)/weft/", "the pod does not mount this file: set password or existingSecret, or add extraVolumeMounts"]
+WEFT_CONFIG: ["^/(var/lib|run)/weft/|^/dev/null$", "the pod does not mount this file: put its keys into settings, or add extraVolumeMounts"]
 WEFT_HEALTH_ADDRESS: [":[0-9]+$", "kubelet's probes need an address, such as 127.0.0.1:6785"]
 {{- end }}
 
@@ -60,6 +60,12 @@ WEFT_HEALTH_ADDRESS: [":[0-9]+$", "kubelet's probes need an address, such as 127
         {{- $items = append $items (include "weft.text" (list $name .)) }}
       {{- end }}
       {{- $text = join "," $items }}
+    {{- end }}
+    {{- /* Not the socket: the node's CNI plugin needs it under the same path. */}}
+    {{- if has $key (list "WEFT_PASSWORD_FILE" "WEFT_CONFIG" "WEFT_STATE_DIR") }}
+      {{- range $.Values.extraVolumeMounts | default list }}
+        {{- if hasPrefix (print (clean .mountPath) "/") (print (clean (trim $text)) "/") }}{{ $_ := unset $limits $key }}{{ end }}
+      {{- end }}
     {{- end }}
     {{- with get $limits $key }}
       {{- if and $text (not (regexMatch (first .) (trim $text))) }}

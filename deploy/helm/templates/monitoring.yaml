@@ -13,6 +13,7 @@
 {{- range list "scrape.yaml" "alerts.yaml" }}
 {{- range splitList "\n---\n" (include "weft.file" (list $ (print "monitoring/" .))) }}
 {{- $object := fromYaml . }}
+{{- include "weft.setNamespace" (list $ $object) }}
 {{- $_ := set $object.metadata "labels" (merge $object.metadata.labels $labels) }}
 {{- if and $address (eq $object.kind "Service") }}
   {{- $_ := set (first $object.spec.ports) "port" (splitList ":" $address | last | atoi) }}
@@ -26,7 +27,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: weft-dashboard
-  namespace: kube-system
+  namespace: {{ include "weft.namespace" $ | quote }}
   labels:
     grafana_dashboard: "1"
 data:

@@ -3,8 +3,9 @@
 {{- $settings := include "weft.settings" . | fromJson }}
 {{- range splitList "\n---\n" (include "weft.manifest" .) }}
 {{- $object := fromYaml . }}
+{{- include "weft.setNamespace" (list $ $object) }}
 {{- if eq $object.kind "ConfigMap" }}
-  {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" "kube-system" (print (include "weft.name" $) "-settings")) }}
+  {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" (include "weft.namespace" $) (print (include "weft.name" $) "-settings")) }}
   {{- /* The chart of 0.2 has set this one by itself. The routers keep it. */}}
   {{- $default := ternary "10.32.0.0/12" "" (eq (include "weft.name" $) "weft") }}
   {{- if and $live (ne $live $default) (not ($.Values.settings | default dict).WEFT_RANGE) }}
@@ -23,7 +24,7 @@
   {{- include "weft.setTexts" (list "annotations" $.Values.annotations $annotations) }}
   {{- with $annotations }}{{ $_ := set $object.metadata "annotations" . }}{{ end }}
   {{- include "weft.setTexts" (list "podAnnotations" $.Values.podAnnotations $template.metadata.annotations) }}
-  {{- range list "Image" "Nodes" "Resources" "Settings" "Password" "UpdateStrategy" }}
+  {{- range list "Image" "Nodes" "Labels" "Volumes" "Resources" "Settings" "Password" "UpdateStrategy" }}
     {{- include (print "weft.set" .) (list $ $object) }}
   {{- end }}
   {{- if include "weft.switch" (list "privileged" $.Values.privileged) }}
@@ -40,7 +41,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ include "weft.name" $ }}
-  namespace: kube-system
+  namespace: {{ include "weft.namespace" $ | quote }}
   labels:
     app.kubernetes.io/name: {{ include "weft.name" $ }}
 stringData:

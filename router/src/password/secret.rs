@@ -164,7 +164,10 @@ async fn look(
         ClusterPassword::Lost => Answer::Lost(waiting(&format!(
             "the Secret {secret} is empty, but the cluster has a password. A node that has the \
             password writes it there. If no node has it any more, set a new one: kubectl -n \
-            kube-system patch secret {secret} -p '{{\"stringData\":{{\"password\":\"...\"}}}}'"
+            {} patch secret {secret} -p '{{\"stringData\":{{\"password\":\"...\"}}}}'",
+            std::env::var("POD_NAMESPACE")
+                .as_deref()
+                .unwrap_or("kube-system")
         ))),
     })
 }
