@@ -2,12 +2,14 @@
 //! `docs/install.md`, first with Helm and then with the manifest.
 //!
 //! `.ci/kubernetes` and `.ci/kind` provide a cluster. With the argument `--short`, the test installs
-//! the chart and tries only pods, a Service and a policy. `--traffic=VARIANT` runs [`traffic`].
+//! the chart and tries only pods, a Service and a policy. `--traffic=VARIANT` runs [`traffic`],
+//! and `--migration=VARIANT` runs [`migration`].
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
 mod addresses;
 mod helm;
+mod migration;
 mod pages;
 mod probe;
 mod restart;
@@ -46,14 +48,15 @@ fn main() -> ExitCode {
         probe::main(&words[1..]);
         return ExitCode::SUCCESS;
     }
-    let (forms, others): (Vec<_>, Vec<_>) = words
-        .into_iter()
-        .partition(|word| word == "--short" || word.starts_with("--traffic="));
+    let (forms, others): (Vec<_>, Vec<_>) = words.into_iter().partition(|word| {
+        word == "--short" || word.starts_with("--traffic=") || word.starts_with("--migration=")
+    });
     let mut arguments = Arguments::from_iter(others);
     arguments.test_threads = Some(1);
     let mut trials = vec![step(images_are_built_and_loaded)];
-    match forms.first().map(|form| form.strip_prefix("--traffic=")) {
-        Some(Some(variant)) => trials.extend(traffic::steps(variant)),
+    match forms.first().map(|form| form.split_once('=')) {
+        Some(Some(("--migration", variant))) => trials.extend(migration::steps(variant)),
+        Some(Some((_, variant))) => trials.extend(traffic::steps(variant)),
         Some(None) => trials.extend(first_steps().chain([
             step(pods_reach_a_service),
             step(policies_decide_who_reaches_pods),

@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a denied client waits for an answer.
 const SILENCE: Duration = Duration::from_secs(2);
 /// Asks a UDP server for its greeting: its name and the client's address.
-const HELLO: &[u8] = b"?";
+pub(crate) const HELLO: &[u8] = b"?";
 const LARGEST: usize = 8000;
 
 /// A destination, and the expected result for both TCP and UDP.
@@ -36,23 +36,43 @@ pub(crate) struct Check {
     pub(crate) discovers_mtu: bool,
 }
 
+/// Packs this executable as the image `weft-probe:1`. Its arguments are the ports to serve.
+pub(crate) fn load_image() {
+    let dir = concat!(env!("CARGO_TARGET_TMPDIR"), "/probe");
+    let executable = env::current_exe().unwrap();
+    let (executable, name) = (executable.display(), NAME);
+    crate::sh(&format!(
+        "install -D -s {executable} {dir}/bin/{name}
+         cp $(command -v busybox) {dir}/bin
+         ldd {executable} | grep -o '/[^ ]*' | xargs cp -L --parents -t {dir}
+         .ci/cluster/pack {dir} '{name} serve' docker.io/library/weft-probe:1"
+    ));
+    crate::load(&format!("{dir}.tar"));
+}
+
 pub(crate) fn main(arguments: &[String]) {
     if arguments == ["serve"] {
-        serve();
+        serve(PORT);
+    } else if arguments.first().is_some_and(|verb| verb == "serve") {
+        thread::scope(|scope| {
+            for port in &arguments[1..] {
+                scope.spawn(|| serve(port.parse().unwrap()));
+            }
+        });
     } else {
         let checks: Vec<Check> = serde_json::from_reader(io::stdin()).unwrap();
         print!("{}", failures(&checks));
     }
 }
 
-fn serve() {
+fn serve(port: u16) {
     let name = env::var("POD_NAME").unwrap();
     let greeting = &|client: SocketAddr| format!("{name} {}\n", client.ip());
     thread::scope(|scope| {
         // A wildcard socket of a node would answer from the bridge's address.
         for address in env::var("POD_IPS").unwrap().rsplit(',') {
-            let udp = UdpSocket::bind((address, PORT)).unwrap();
-            let tcp = TcpListener::bind((address, PORT)).unwrap();
+            let udp = UdpSocket::bind((address, port)).unwrap();
+            let tcp = TcpListener::bind((address, port)).unwrap();
             scope.spawn(move || {
                 let mut buffer = [0; LARGEST];
                 while let Ok((len, client)) = udp.recv_from(&mut buffer) {
