@@ -130,7 +130,30 @@ const fn layout(range: IpNet) -> Layout {
     }
 }
 
-fn passage(table: &str, hook: usize, interface: &str, range: IpNet) -> io::Result<Passage> {
+/// The names of the chains that programs have added to a table.
+///
+/// # Errors
+/// If the table cannot be read.
+pub fn chains(table: &str, range: IpNet) -> io::Result<Vec<String>> {
+    let (layout, (_, entries)) = (layout(range), read(table, range)?);
+    let rules = std::iter::successors(Some(&entries[..]), |rule| {
+        rule.get(half(rule, layout.target_offset + 2)?.max(layout.header)..)
+    });
+    // A chain begins with an entry whose target `ERROR` has its name. Another one ends the table.
+    let names = rules.filter_map(|rule| {
+        let target = rule.get(half(rule, layout.target_offset)?..)?;
+        let (header, data) = target.split_at_checked(EXTENSION_HEADER)?;
+        (text(&header[2..]) == "ERROR").then(|| text(data))
+    });
+    Ok(names.filter(|name| name != "ERROR").collect())
+}
+
+fn malformed() -> io::Error {
+    io::ErrorKind::InvalidData.into()
+}
+
+/// A table's `ipt_getinfo` and its entries.
+fn read(table: &str, range: IpNet) -> io::Result<([u8; INFO_LEN], Vec<u8>)> {
     let layout = layout(range);
     let socket = match range {
         IpNet::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
@@ -139,22 +162,26 @@ fn passage(table: &str, hook: usize, interface: &str, range: IpNet) -> io::Resul
     let mut info = [0; INFO_LEN];
     info[..table.len()].copy_from_slice(table.as_bytes());
     get_bytes(socket.as_fd(), layout.level, GET_INFO, &mut info)?;
-    let malformed = || io::Error::from(io::ErrorKind::InvalidData);
-    if word(&info, HOOKS).ok_or_else(malformed)? & (1 << hook) == 0 {
-        return Ok(Passage::Open);
-    }
     let size = word(&info, SIZE).ok_or_else(malformed)?;
     let mut entries = vec![0; ENTRIES_HEADER + size];
     entries[..NAME_LEN].copy_from_slice(&info[..NAME_LEN]);
     entries[NAME_LEN..NAME_LEN + 4].copy_from_slice(&info[SIZE..]);
     // EAGAIN: another program has replaced the table meanwhile.
     get_bytes(socket.as_fd(), layout.level, GET_ENTRIES, &mut entries)?;
+    Ok((info, entries.split_off(ENTRIES_HEADER)))
+}
+
+fn passage(table: &str, hook: usize, interface: &str, range: IpNet) -> io::Result<Passage> {
+    let (layout, (info, entries)) = (layout(range), read(table, range)?);
+    if word(&info, HOOKS).ok_or_else(malformed)? & (1 << hook) == 0 {
+        return Ok(Passage::Open);
+    }
     let mut name = [0; INTERFACE_LEN];
     for (to, byte) in name.iter_mut().zip(interface.bytes()) {
         *to = byte;
     }
     let rules = Rules {
-        entries: &entries[ENTRIES_HEADER..],
+        entries: &entries,
         layout,
         name,
         network: bytes(range.network()),

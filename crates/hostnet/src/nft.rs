@@ -13,6 +13,7 @@
 mod change;
 mod connections;
 mod dropping;
+mod foreign;
 mod forward;
 mod hash;
 mod listing;
@@ -36,6 +37,7 @@ pub use connections::{
     ConnectionEntry, Direction, Phase, Timeouts, TrackedConnection, Unanswered, WindowChange,
 };
 pub use dropping::{DroppingChain, Sees};
+pub use foreign::ForeignRule;
 pub use forward::{ClosedChain, Passage};
 pub use hash::hash;
 pub use log::{LoggedPacket, PacketLog};

@@ -436,7 +436,7 @@ fn is_inside(elements: &BTreeMap<Vec<u8>, bool>, range: IpNet) -> bool {
 }
 
 /// Parses `NFTA_RULE_EXPRESSIONS`. Omits expressions that do not affect the verdict.
-fn parts(list: &[u8]) -> Vec<Part> {
+pub(super) fn parts(list: &[u8]) -> Vec<Part> {
     let parts = attributes(list).map(|(_, element)| {
         let element: BTreeMap<u16, &[u8]> = attributes(element).collect();
         let name = element.get(&1).map_or_else(String::new, |name| text(name));

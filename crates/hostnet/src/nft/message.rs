@@ -24,6 +24,8 @@ pub(super) enum Kind {
     DelConnection = 0x0102,
     LoggedPacket = 0x0400,
     ConfigureLog = 0x0401,
+    DestroyIpSet = 0x0603,
+    ListIpSets = 0x0607,
     NewTable = 0x0a00,
     GetTable = 0x0a01,
     DelTable = 0x0a02,
