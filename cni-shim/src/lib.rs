@@ -7,8 +7,8 @@
 //!
 //! The plugin is stateless. The router assigns addresses. Names of interfaces are derived from the
 //! container, so later calls can find them in the kernel. The plugin executes no other programs,
-//! except for an IPAM plugin in the configuration (`ipam.type`). Other plugins can also use
-//! `weft-cni` as their IPAM plugin.
+//! except for an IPAM plugin in the configuration (`ipam.type`), and the plugins of a former
+//! network ([`DELETE_FOR`]). Other plugins can also use `weft-cni` as their IPAM plugin.
 //!
 //! Under the name `loopback`, the executable is the plugin of that name.
 //!
@@ -42,6 +42,8 @@ use crate::config::{Config, Document, Role};
 use crate::delegate::Delegate;
 use crate::env::{Env, Parameters, Verb};
 use crate::error::{CniError, Code};
+pub use crate::former::DELETE_FOR;
+use crate::former::Former;
 pub use crate::ports::{PORT_MAPPINGS, PORTMAP, published_port};
 use crate::version::SpecVersion;
 
@@ -53,6 +55,7 @@ mod del;
 mod delegate;
 mod env;
 mod error;
+mod former;
 mod gc;
 mod ipam;
 mod loopback;
@@ -196,6 +199,9 @@ impl Call {
         let input = read_input(stdin)?;
         if verb == Verb::Version {
             return answer_version(&input, &SpecVersion::supported());
+        }
+        if let Some(former) = Former::parse(&input) {
+            return former.run(verb, env);
         }
         let document = Document::parse(&input)?;
         self.version = document.version;
