@@ -28,6 +28,30 @@ pub const ECHO_PORT: u16 = 7;
 /// UDP port at which hosts answer "port unreachable". traceroute(8) uses it for the same reason.
 pub const CLOSED_PORT: u16 = 33_434;
 
+/// Begins the answer to [`TestCheck::Dns`], before the source address that has arrived. weft 0.3
+/// returns the data unchanged, and compares only the length.
+const SOURCE_TAG: &[u8] = b"source";
+
+/// The data of the answer, if this is a packet of [`TestCheck::Dns`].
+pub(super) fn source_report(request: &Packet<'_>) -> Option<Vec<u8>> {
+    let source = match request.from.ip {
+        IpAddr::V4(v4) => v4.to_ipv6_mapped(),
+        IpAddr::V6(v6) => v6,
+    };
+    let is_check = matches!(
+        request.transport,
+        Transport::Udp {
+            destination: DNS_PORT,
+            ..
+        }
+    );
+    (is_check && request.data.len() == DNS_DATA).then(|| {
+        let mut data = [SOURCE_TAG, &source.octets()].concat();
+        data.resize(DNS_DATA, 0);
+        data
+    })
+}
+
 /// A check to make.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
@@ -116,6 +140,8 @@ struct Check {
     answer: Option<(usize, Duration)>,
     /// The text of an ICMP error.
     refused: Option<String>,
+    /// The source address that has arrived instead of the endpoint's.
+    translated: Option<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -193,6 +219,7 @@ impl Check {
             probe,
             answer: None,
             refused: None,
+            translated: None,
         }
     }
 
@@ -402,6 +429,21 @@ impl Checks {
         }
     }
 
+    /// Fails a check whose answer reports another source address than the endpoint's.
+    pub(super) fn compare_source(&mut self, answer: &Packet<'_>) {
+        let reported = answer
+            .data
+            .strip_prefix(SOURCE_TAG)
+            .and_then(<[u8]>::first_chunk::<16>);
+        let source = reported.map(|octets| IpAddr::from(*octets).to_canonical());
+        if let Some(source) = source.filter(|source| *source != self.me.ip)
+            && let Some((check, _)) = self.check_of(answer.transport, true)
+            && check.probe.address == answer.from.ip
+        {
+            check.translated = Some(source);
+        }
+    }
+
     /// Records the answer to a check, however late. Returns the node and the round trip.
     pub(super) fn answered(
         &mut self,
@@ -487,8 +529,12 @@ impl Checks {
                 to: check.probe.to.clone(),
                 check: check.probe.check,
                 ipv6: self.me.ip.is_ipv6(),
-                rtt_us: check.answer.map(|(_, rtt)| micros(rtt)),
-                error: check.answer.is_none().then(|| check.error()),
+                rtt_us: check.answer.filter(|_| check.translated.is_none()).map(|(_, rtt)| micros(rtt)),
+                error: match check.translated {
+Some(source) => Some(format!("NAT changes the source address {} to {source}, so policies cannot identify clients: \
+                         see the nodes' masquerading rules (nft list ruleset, iptables-legacy-save)", self.me.ip)),
+None => check.answer.is_none().then(|| check.error()),
+},
             },
             lost: check.answer.map_or(0, |(number, _)| number),
         });

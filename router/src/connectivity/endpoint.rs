@@ -8,7 +8,7 @@ use std::time::Duration;
 use control::{TestCheck, TestResult};
 use wire::PeerName;
 
-use super::checks::{Checks, DNS_PORT, ECHO_PORT, Outcome, Probe};
+use super::checks::{Checks, DNS_PORT, ECHO_PORT, Outcome, Probe, source_report};
 use super::fragments::Fragments;
 use super::message::Target;
 use super::offer::{self, Offer, Ping, ProbeKind};
@@ -310,6 +310,7 @@ impl Endpoint {
                 },
             },
             _ => {
+                self.test.compare_source(packet);
                 self.test.answered(packet, now);
                 self.watch.answered(packet, now);
                 if let Some((node, rtt)) = self.earlier.answered(packet, now) {
@@ -319,6 +320,7 @@ impl Endpoint {
             }
         };
         let observed = Offer::decode(packet.data).map(|offer| offer.answer(packet.from.ip));
+        let observed = observed.or_else(|| source_report(packet));
         let data = match reply {
             Transport::Tcp { .. } => &[],
             Transport::Udp { .. } if let Some(observed) = &observed => &observed[..],
