@@ -14,7 +14,7 @@ jobs:
   test:
     uses: ./.github/workflows/debian.yaml
     with:
-      command: .ci/full --without cluster --without services --without arm64 --without soak
+      command: .ci/full --without cluster --without services --without migration --without arm64 --without soak
 
   cluster:
     uses: ./.github/workflows/kind.yaml

@@ -159,6 +159,7 @@ impl Node {
             fixed: None,
         };
         let policy = PolicyRules {
+            crossing: Vec::new(),
             bridge: BRIDGE.to_owned(),
             marks: 0xffff_0000,
         };

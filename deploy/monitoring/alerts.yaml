@@ -460,6 +460,22 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: new pods cannot start'
             description: 'a plugin in `10-weft.conflist` is missing or incompatible. Install, symlink or update it, or remove its entry. `weft status` on the node has the details.'
+        - alert: WeftPodsStranded
+          expr: weft_conditions{condition="pods_stranded"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: pods have lost their former network'
+            description: 'running pods have addresses of a network that is gone. Recreate them. `weft status` on the node has the details.'
+        - alert: WeftMigration
+          expr: weft_conditions{condition="migration"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: migration'
+            description: 'a migration cannot go on, or pods use another network without one. `weft status` on the node has the details.'
         - alert: WeftHostPorts
           expr: weft_conditions{condition="host_ports"} > 0
           for: 5m

@@ -29,7 +29,7 @@ pub use allocator::{
     AllocateError, Allocation, AllocationKey, Allocator, Change, KeyError, RestoreError, Usage,
 };
 pub use encoding::DecodeError;
-pub use node_block::{NodeBlock, fixed_subnet};
+pub use node_block::{NodeBlock, block_capacity, fixed_subnet};
 pub use range::{Family, Range, Universe, UniverseError};
 pub use range_id::{ParseRangeIdError, RangeId};
 pub use range_set::RangeSet;

@@ -38,6 +38,11 @@ pub fn fixed_subnet(network: IpNet) -> Option<IpNet> {
     (Range::of(sixteenth).size() >= size(Range::of(network))).then_some(sixteenth)
 }
 
+/// The number of blocks in a network, and the addresses in each.
+pub fn block_capacity(network: IpNet) -> (u128, u128) {
+    (count(Range::of(network)), size(Range::of(network)))
+}
+
 /// Candidate places for the blocks of the node `name` in a network, in order of preference. None is
 /// in its [`fixed_subnet`].
 pub(crate) fn places(name: &PeerName, network: Range) -> impl Iterator<Item = Range> + use<'_> {

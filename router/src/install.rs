@@ -15,7 +15,7 @@ mod merge;
 pub mod podman;
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 pub use crate::settings::CniDirs;
@@ -28,6 +28,20 @@ pub use executables::is_installed;
 
 /// Name of the plugin's executable.
 pub const PLUGIN: &str = "weft-cni";
+
+/// The configuration that selects the network of new pods during a migration.
+pub(crate) const SELECTED_CONFLIST: &str = "00-weft.conflist";
+
+/// Writes or removes [`SELECTED_CONFLIST`].
+pub(crate) fn set_selected(dir: &Path, text: Option<&str>) -> Result<(), InstallError> {
+    let file = dir.join(SELECTED_CONFLIST);
+    match text {
+        Some(text) => copy::replace(&file, 0o600, |out| writeln!(out, "{text}"))
+            .map_err(error("write", &file)),
+        None if file.exists() => fs::remove_file(&file).map_err(error("remove", &file)),
+        None => Ok(()),
+    }
+}
 
 /// The network configurations in a runtime's directory, in the order in which the runtime reads
 /// them.
@@ -69,6 +83,7 @@ impl CniDirs {
     /// # Errors
     /// A file cannot be removed.
     pub fn uninstall(&self) -> Result<(), InstallError> {
+        set_selected(&self.conf, None)?;
         let (conflist, plugin) = (self.conf.join(CONFLIST), self.bin.join(PLUGIN));
         let loopback = self.bin.join(LOOPBACK);
         let mut files = Vec::from([&conflist, &plugin, &loopback].map(|file| copy::draft(file)));
@@ -185,8 +200,8 @@ impl Installer {
     pub fn check_precedence(&self) -> Result<(), InstallError> {
         rival(&self.dirs.conf).map_or(Ok(()), |other| {
             let reason = format!(
-                "the runtime gives new pods to {other:?}, which sorts first: remove the other \
-                network provider and this file"
+                "the runtime gives new pods to {other:?}, which sorts first. If pods use that \
+                 network: kubectl weft migrate plan. Otherwise remove its file"
             );
             let file = self.dirs.conf.join(CONFLIST);
             Err(error("activate", &file)(io::Error::other(reason)))

@@ -5,6 +5,7 @@
 
 mod announcement;
 mod changes;
+mod foreign;
 mod handle;
 mod labels;
 mod lookup;
@@ -23,6 +24,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use control::{AttachmentRef, PodRef, PublishedPorts, Ranges};
+use ipnet::IpNet;
 use policy::{Cluster, Labels, NamedPort, Pod};
 use wire::{PeerId, PeerName};
 
@@ -53,6 +55,8 @@ pub struct Snapshot {
     node: PeerName,
     /// The pods' addresses.
     ranges: Ranges,
+    /// Those of the network that weft is replacing.
+    old_ranges: Arc<[IpNet]>,
     /// Whether the API server describes the pods.
     kubernetes: bool,
     /// The cluster's nodes, from the API server.
@@ -107,6 +111,12 @@ pub struct PodDescription {
     pub host_ports: Vec<PublishedPorts>,
     /// Whether all its containers have ended for good.
     pub has_finished: bool,
+    /// Whether it is being deleted.
+    pub is_terminating: bool,
+    /// Whether it uses the node's network namespace.
+    pub is_on_host: bool,
+    /// Its addresses from the cluster's pod network, as kubelet has reported them.
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Snapshot {
@@ -115,6 +125,7 @@ impl Snapshot {
         Self {
             node,
             ranges,
+            old_ranges: Arc::default(),
             kubernetes,
             nodes: Arc::default(),
             addresses: <[_; 2]>::default(),
@@ -217,7 +228,7 @@ impl Snapshot {
 
     /// Whether the labels of this node's pods are missing or from the last run.
     pub fn awaits_labels(&self) -> bool {
-        self.kubernetes && !self.is_listed && !self.pods.is_empty()
+        self.kubernetes && !self.is_listed && !(self.pods.is_empty() && self.old_ranges.is_empty())
     }
 
     /// Whether the labels of a pod on this node are known.
@@ -275,11 +286,7 @@ impl Snapshot {
     pub fn announcements(&self) -> BTreeSet<Vec<u8>> {
         let [mut addresses, overlay_addresses] = self.addresses.clone();
         // In a large cluster, most routers do not watch this one's Node.
-        let listed = self
-            .nodes
-            .get(self.node.as_str())
-            .into_iter()
-            .flat_map(|own| &own.addresses);
+        let listed = self.own_node().into_iter().flat_map(|own| &own.addresses);
         addresses.extend(listed.map(|has| has.address));
         let node = Announcement::node(addresses, overlay_addresses);
         let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
@@ -287,6 +294,10 @@ impl Snapshot {
         let pods = pods.map(|(pod, names)| Announcement::pod(&pod, names.clone()));
         let services = self.services.iter().take(MOST_SERVICES);
         let all = pods
+            .chain(
+                self.old_pods()
+                    .map(|pod| Announcement::pod(&pod, Vec::new())),
+            )
             .chain([node])
             .chain(services.cloned().map(Announcement::Service));
         all.map(|record| record.encode()).collect()
@@ -387,7 +398,8 @@ impl Snapshot {
     }
 
     fn local_pods(&self) -> impl Iterator<Item = Arc<Pod>> {
-        self.pods.values().map(|pod| Arc::new(self.pod(pod)))
+        let own = self.pods.values().map(|pod| self.pod(pod));
+        own.chain(self.old_pods()).map(Arc::new)
     }
 
     /// Those of these addresses that are in the range, and that no known pod has.

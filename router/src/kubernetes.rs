@@ -17,6 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use control::MigrationStage;
 use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use ipam::{PeerSpace, RangeId};
@@ -277,6 +278,15 @@ impl NodeActions<'_> {
         own == chosen.ranges || (chosen.lacks_ipv6 && own.ring() == chosen.ranges.ring())
     }
 
+    /// Until a node is switched, its condition `NetworkUnavailable` belongs to the old network.
+    fn serves_new_pods(&self) -> bool {
+        let stage = self.handles.reporter.migration_stage();
+        !matches!(
+            stage,
+            Some(MigrationStage::Unknown | MigrationStage::Beside)
+        )
+    }
+
     fn target(&self, address: IpAddr) -> Option<Target> {
         let port = self.handles.settings.control_port;
         SocketAddr::new(address, port).to_string().parse().ok()
@@ -380,11 +390,11 @@ impl RouterActions for NodeActions<'_> {
     }
 
     async fn is_ready(&self) -> bool {
-        self.handles.reporter.can_attach().await
+        self.serves_new_pods() && self.handles.reporter.can_attach().await
     }
 
     fn refusal(&self) -> Option<String> {
-        refusal::by_password(&self.handles.conditions)
+        refusal::by_password(&self.handles.conditions).filter(|_| self.serves_new_pods())
     }
 
     fn nodes(&self, nodes: &Arc<Nodes>, is_complete: bool) {

@@ -28,6 +28,7 @@ pub mod kernel_path;
 pub mod kube;
 pub mod kubernetes;
 pub mod log;
+mod migration;
 pub mod password;
 pub mod policies;
 pub mod reconcile;

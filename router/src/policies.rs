@@ -146,7 +146,14 @@ impl Policies {
             let peers = &mut rule.rule.peers;
             if peers.iter().any(|peer| matches!(peer, RulePeer::Pods(_))) {
                 // The labels of a new pod arrive a moment after it starts.
-                peers.extend(inventory.ranges().networks().map(RulePeer::NewPods));
+                let old = inventory.old_ranges().iter().copied();
+                peers.extend(
+                    inventory
+                        .ranges()
+                        .networks()
+                        .chain(old)
+                        .map(RulePeer::NewPods),
+                );
             }
         }
 

@@ -22,6 +22,7 @@ pub mod peer_routes;
 pub mod probes;
 pub mod refusals;
 pub mod route_counters;
+mod sources;
 pub mod switch;
 mod table_kind;
 pub mod table_watch;
@@ -89,6 +90,8 @@ pub struct OuterInterfaces {
     pub for_pods: BTreeMap<IpNet, ForPods>,
     /// Those whose names begin with `weft`, but that are not the bridge of a network.
     pub no_networks: BTreeSet<String>,
+    /// Whether frames that stay on a bridge pass no hooks of IP.
+    pub lacks_bridge_netfilter: bool,
 }
 
 /// The interfaces outside of the overlay that forward packets because of weft alone.
@@ -141,13 +144,13 @@ impl RuleSettings {
         containers: ContainerRules,
         knows_way_back: bool,
     ) -> [Table; 4] {
+        let mut packets = self.forwarding(outer, routes, knows_way_back);
+        if self.edge != Edge::Closed {
+            self.keep_sources(&mut packets, pods.clone(), outer, &routes.old_ranges);
+        }
         [
             self.guard(pods.clone(), routes),
-            self.with_edge(
-                self.forwarding(outer, routes, knows_way_back),
-                pods.clone(),
-                &routes.nodes,
-            ),
+            self.with_edge(packets, pods.clone(), &routes.nodes),
             self.docker_guard(containers.docker, pods.clone()),
             self.ports(pods, containers),
         ]
@@ -179,6 +182,8 @@ pub const VETH_PREFIX: &str = "vw";
 const RTN_LOCAL: u32 = 2;
 /// The state bits of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
 pub(crate) const ANSWERED: u32 = 0b110;
+/// The lowest priority that the kernel allows for NAT.
+const FIRST_NAT: i32 = -199;
 /// `IPS_DST_NAT`.
 pub(crate) const DST_NAT: u32 = 1 << 5;
 pub(crate) const NFPROTO_IPV4: u8 = 2;
@@ -298,6 +303,11 @@ pub(crate) fn chain(name: &str, hook: Option<Hook>, rules: Vec<Rule>) -> Chain {
 
 pub(crate) const fn filter(at: HookPoint, priority: i32) -> Option<Hook> {
     let kind = ChainKind::Filter;
+    Some(Hook { kind, at, priority })
+}
+
+const fn nat(at: HookPoint, priority: i32) -> Option<Hook> {
+    let kind = ChainKind::Nat;
     Some(Hook { kind, at, priority })
 }
 

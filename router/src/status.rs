@@ -71,6 +71,8 @@ pub struct Reports<'a> {
     pub not_ready: Vec<(NotReady, String)>,
     /// Conditions for the operator.
     pub conditions: Vec<Condition>,
+    /// The move from another pod network.
+    pub migration: Option<control::MigrationStatus>,
     /// The caller's monotonic time.
     pub now: Duration,
 }
@@ -170,6 +172,7 @@ pub fn assemble(reports: Reports<'_>) -> Status {
         denials: reports.denials,
         connections: reports.connections,
         drained: Vec::from_iter(drained),
+        migration: reports.migration,
         conditions: reports.conditions,
         not_ready,
         not_ready_causes,

@@ -43,6 +43,7 @@ mod health;
 mod http;
 mod legacy;
 mod lookup;
+mod migration;
 mod network;
 pub mod pending;
 mod policy;
@@ -68,6 +69,7 @@ pub use failures::{
 pub use health::{Fault, Health};
 pub use http::percent_encoded;
 pub use lookup::{Asker, COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, LookupRequest, PODMAN_DOMAIN};
+pub use migration::{MigrationStage, MigrationStatus};
 pub use network::{Network, ParseNetworkError};
 pub use policy::{
     AllowingRule, DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL,

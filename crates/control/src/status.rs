@@ -63,6 +63,9 @@ pub struct Status {
     /// The cordoned nodes without pods that are out of reach. `peers` lacks them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<String>,
+    /// The move from another pod network. `None` without `--migrate-from`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<crate::MigrationStatus>,
     /// Conditions that need an operator's attention.
     #[serde(default)]
     pub conditions: Vec<Condition>,

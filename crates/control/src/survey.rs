@@ -231,6 +231,9 @@ pub struct NodeReport {
     /// As [`Status::drained`](crate::Status::drained).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<String>,
+    /// As [`Status::migration`](crate::Status::migration).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<crate::MigrationStatus>,
     /// The age of the report, if the node has not answered in time and this is its last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_secs: Option<u64>,

@@ -133,6 +133,10 @@ troubles! {
         "a CNI directory is full, read-only or hangs. If the plugin was removed, restart the router's pod";
     CniChain, "cni_chain", "new pods cannot start",
         "a plugin in `10-weft.conflist` is missing or incompatible. Install, symlink or update it, or remove its entry";
+    PodsStranded, "pods_stranded", "pods have lost their former network",
+        "running pods have addresses of a network that is gone. Recreate them";
+    Migration, "migration", "",
+        "a migration cannot go on, or pods use another network without one";
     HostPorts, "host_ports", "a pod's hostPort does not work",
         "a pod's port cannot be published";
     DockerNetwork, "docker_network", "Docker's containers cannot use the network",

@@ -135,6 +135,12 @@
     {{- $capabilities := (first $template.spec.containers).securityContext.capabilities }}
     {{- $_ := set $capabilities "add" (append $capabilities.add "BPF") }}
   {{- end }}
+  {{- if (fromJson $settings).WEFT_MIGRATE_FROM }}
+    {{- /* The router deletes the old network's plugins at the end. */}}
+    {{- range (first $template.spec.containers).volumeMounts }}
+      {{- if eq .name "cni-bin" }}{{ $_ := unset . "readOnly" }}{{ end }}
+    {{- end }}
+  {{- end }}
   {{- with (fromJson $settings).WEFT_HEALTH_ADDRESS }}
     {{- $host := regexReplaceAll ":[0-9]+$" (trim .) "" | trimAll "[]" }}
     {{- $port := splitList ":" (trim .) | last | atoi }}

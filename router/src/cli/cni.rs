@@ -242,6 +242,7 @@ pub(super) fn clean_up(
         remove_rules(expected)?;
     }
     if !is_in_use {
+        crate::migration::restore_filters()?;
         for link in netlink.links()?.iter().filter(|link| is_ours(link)) {
             delete(&mut netlink, link)?;
         }

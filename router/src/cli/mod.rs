@@ -22,6 +22,7 @@ mod init;
 mod join;
 mod leave;
 mod manual;
+mod migrate;
 mod pods;
 mod policy;
 mod protect_docker;
@@ -92,6 +93,8 @@ enum Verb {
     Capture(capture::Args),
     /// Explain network policies: why a connection is denied, and what a policy would change
     Policy(policy::Args),
+    /// Move a running cluster from another pod network to weft; run it as kubectl weft migrate
+    Migrate(migrate::Args),
     /// Take over the addresses of a node that is permanently gone
     Rmpeer(rmpeer::Args),
     /// Check that pods and nodes reach each other, between all nodes of the cluster
@@ -197,6 +200,7 @@ fn run(verb: Verb) -> ExitCode {
         Verb::Flows(args) => flows::run(&args),
         Verb::Capture(args) => capture::run(&args),
         Verb::Policy(args) => policy::run(&args),
+        Verb::Migrate(args) => exit_status(migrate::run(&args)),
         Verb::Rmpeer(args) => rmpeer::run(&args),
         Verb::Test(args) => test::run(&args),
         Verb::Ui(args) => ui::run(&args),

@@ -22,11 +22,13 @@ use crate::install::keep::{Plugin, PodmanNetwork};
 use crate::kernel_path::direct::{self, DirectRoutes};
 use crate::kernel_path::{self, Report, vxlan};
 use crate::kube::Services;
+use crate::migration;
 use crate::password::follow::Keys;
 use crate::password::snapshots::Snapshots;
 use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
 use crate::rules::DockerShare;
+use crate::shared::Shared;
 use crate::state::{StateDir, durable};
 use crate::status::Reporter;
 use crate::{
@@ -86,6 +88,7 @@ pub(super) async fn start(
     if let Some(dirs) = settings.cni_dirs.clone() {
         tasks.keep(Plugin::new(settings, dirs, Arc::clone(&reporter)));
     }
+    migration::follow(tasks, &reporter, &base.state);
     if let Some(cluster) = cluster {
         let handles = kubernetes::Handles {
             state: base.state.clone(),
@@ -147,6 +150,9 @@ fn reporter(
         http_dropped: Arc::default(),
         surveys_refused: 0.into(),
         inventory: router.base.inventory.clone(),
+        migration: Shared::new(
+            (!router.base.settings.migrate_from.is_empty()).then(Default::default),
+        ),
         flows: FlowReader::new(router.base.settings.name.as_str()),
     }
 }
@@ -187,6 +193,7 @@ async fn keep_paths(
         broken: Broken::recall(settings, &base.conditions),
     };
     rules.set_switched(paths.switch.for_rules()).await;
+    rules.set_old_ranges(settings.migrate_from.clone()).await;
     rules.set_docker(DockerShare::of(docker.addresses)).await;
     endpoints::follow::before_rules(tasks, &router.endpoints).await;
     let inventory = base.inventory.clone();

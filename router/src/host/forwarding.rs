@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use hostnet::errors::ResultExt as _;
+use hostnet::kernel::Feature;
 use hostnet::link::{Link, LinkKind};
 use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::sysctl::{self, Family};
@@ -125,6 +126,7 @@ impl Host {
         Ok(OuterInterfaces {
             for_pods: for_pods.collect(),
             no_networks: no_networks.map(|link| link.name.clone()).collect(),
+            lacks_bridge_netfilter: matches!(Feature::BridgeNetfilter.is_missing(), Ok(true)),
         })
     }
 }

@@ -57,8 +57,9 @@ const OFFERED: [(u8, u8); 19] = [
 ];
 /// Their prefix length. Most Service ranges are not larger.
 const OFFERED_LEN: u8 = 12;
-/// Interfaces that flannel, Calico, Cilium and kube-router leave on a node.
-const LEFT_BY_CNI: [&str; 10] = [
+/// Interfaces that flannel, Calico, Weave Net, Cilium and kube-router leave on a node.
+const LEFT_BY_CNI: [&str; 11] = [
+    "weave",
     "cilium_host",
     "kube-bridge",
     "tunl0",
@@ -70,6 +71,12 @@ const LEFT_BY_CNI: [&str; 10] = [
     "vxlan.calico",
     "vxlan-v6.calico",
 ];
+
+/// Private ranges that few networks use.
+pub(crate) fn offered_ranges() -> impl Iterator<Item = IpNet> {
+    let range = |(a, b)| Ipv4Net::new_assert([a, b, 0, 0].into(), OFFERED_LEN).into();
+    OFFERED.into_iter().map(range)
+}
 
 impl Network {
     /// Describes everything in the range that must stay reachable.
@@ -120,12 +127,8 @@ impl Network {
 
     /// An unused range. Prefers one that is not part of a larger route.
     pub fn free(&self) -> Option<IpNet> {
-        let offered = OFFERED.iter().filter_map(|&(a, b)| {
-            let range = Ipv4Net::new([a, b, 0, 0].into(), OFFERED_LEN).ok()?;
-            let range = IpNet::from(range);
-            // Only one address of the Service range is known. The rest of it is close.
-            self.conflicts(range).is_empty().then_some(range)
-        });
+        // Only one address of the Service range is known. The rest of it is close.
+        let offered = offered_ranges().filter(|range| self.conflicts(*range).is_empty());
         let offered: Vec<_> = offered.collect();
         let alone = offered.iter().find(|range| self.wider(**range).is_empty());
         alone.or_else(|| offered.first()).copied()
@@ -175,8 +178,8 @@ impl Network {
         if let Some(commands) = self.removal(range) {
             return Some(format!(
                 "the range {range} is in use on this machine by {}, as flannel and other pod networks \
-                leave them. Uninstall that network, and remove its file in /etc/cni/net.d. Then reboot \
-                the node, or remove the routes and recreate its pods: {commands}",
+                have them. To move its pods to weft: kubectl weft migrate plan. Only if that network is \
+                 uninstalled and has no pods, reboot the node, or run: {commands}",
                 first_few(&conflicts, 2)
             ));
         }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use control::Network;
+use control::{MigrationStage, Network};
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
@@ -24,6 +24,8 @@ use crate::status::Reporter;
 pub(crate) struct Plugin {
     installer: Shared<Installer>,
     is_only_network: bool,
+    /// A migration decides itself which configuration comes first.
+    checks_precedence: bool,
     /// Tells when pods can be attached; `None` once they could.
     awaited: Option<Arc<Reporter>>,
 }
@@ -33,6 +35,7 @@ impl Plugin {
         Self {
             installer: Shared::new(Installer::new(dirs, &settings.socket)),
             is_only_network: settings.kubernetes,
+            checks_precedence: settings.kubernetes && settings.migrate_from.is_empty(),
             awaited: Some(reporter),
         }
     }
@@ -48,14 +51,17 @@ impl Reconciler for Plugin {
 
     async fn run(&mut self) -> Findings {
         if let Some(node) = &self.awaited
-            && !node.can_attach().await
+            && (node.migration_stage() == Some(MigrationStage::Unknown) || !node.can_attach().await)
         {
             return Ok(Vec::new());
         }
         self.awaited = None;
-        let is_only_network = self.is_only_network;
+        let (is_only_network, checks_precedence) = (self.is_only_network, self.checks_precedence);
         let install = move |installer: &mut Installer| {
-            let installed = install(installer, is_only_network);
+            let mut installed = install(installer, is_only_network);
+            if checks_precedence && installed.is_ok() {
+                installed = installer.check_precedence().and(installed);
+            }
             (installed, installer.unusable_plugins())
         };
         let (installed, unusable) = self.installer.blocking(install).await?;
@@ -94,9 +100,6 @@ fn install(installer: &mut Installer, is_only_network: bool) -> Result<bool, Ins
     let Some(other) = installer.other_network().filter(|_| !is_only_network) else {
         let changed = installer.install()?;
         installer.check_loopback()?;
-        if is_only_network {
-            installer.check_precedence()?;
-        }
         return Ok(changed);
     };
     let changed = installer.install_plugin()?;
@@ -134,6 +137,7 @@ mod tests {
         bench.tasks.keep(Plugin {
             installer: Shared::new(Installer::new(dirs, control::DEFAULT_SOCKET.as_ref())),
             is_only_network: true,
+            checks_precedence: true,
             awaited: None,
         });
         pass(0).await;

@@ -43,6 +43,7 @@ impl Inventory {
         first
             .pods
             .extend(pods.map(|(attachment, pod)| (attachment, Arc::new(pod))));
+        first.old_ranges = settings.migrate_from.clone().into();
         first.into()
     }
 

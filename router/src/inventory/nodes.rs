@@ -65,6 +65,11 @@ impl Snapshot {
             .collect()
     }
 
+    /// This router's Node.
+    pub fn own_node(&self) -> Option<&Arc<NodeFacts>> {
+        self.nodes.get(self.node.as_str())
+    }
+
     /// The name of the Node with this address.
     pub fn node_at(&self, address: IpAddr) -> Option<&str> {
         let has = |node: &NodeFacts| node.addresses.iter().any(|has| has.address == address);

@@ -162,6 +162,10 @@ impl Snapshot {
                 Announcement::pod(&self.pod(pod), Vec::new()),
             )
         })
+        .chain(
+            self.old_pods()
+                .map(|pod| (None, Announcement::pod(&pod, Vec::new()))),
+        )
         .collect()
     }
 
@@ -194,6 +198,7 @@ impl Snapshot {
                     uid,
                     labels: Arc::unwrap_or_clone(pod.labels),
                     ports: pod.ports,
+                    addresses: pod.addresses,
                     ..PodDescription::default()
                 };
                 self.describe(&pod.namespace, &pod.name, Some(description));

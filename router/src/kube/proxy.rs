@@ -93,7 +93,7 @@ impl Proxy {
     }
 
     /// Reads a `KubeProxyConfiguration`. `/configz` has the fields of Go's type, which vary.
-    fn read(config: &Value) -> Self {
+    pub(crate) fn read(config: &Value) -> Self {
         let field = |paths: &[&str]| paths.iter().find_map(|path| config.pointer(path));
         let found = field(&["/clusterCIDR", "/ClusterCIDR", "/DetectLocal/ClusterCIDRs"]);
         let mode = match field(&["/detectLocalMode", "/DetectLocalMode"]).and_then(Value::as_str) {
@@ -162,7 +162,7 @@ impl Cluster {
 }
 
 /// The networks in a list, or in a text with commas. Kubernetes ignores host bits.
-fn cidrs(value: &Value) -> Vec<IpNet> {
+pub(crate) fn cidrs(value: &Value) -> Vec<IpNet> {
     if let Some(list) = value.as_array() {
         return list.iter().flat_map(cidrs).collect();
     }

@@ -92,6 +92,11 @@ impl Enforcement {
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
             marks: settings.policy_marks,
+            crossing: settings
+                .ranges
+                .networks()
+                .filter(|_| !settings.migrate_from.is_empty())
+                .collect(),
         };
         let keeper = match settings.network_policy {
             true => PolicyKeeper::open(rules).map(Some),

@@ -32,6 +32,7 @@ use hostnet::nft::{
     Base, Chain, ChainKind, Expr, Family, Hook, HookPoint, Meta, Register, Rule, Table, Tracked,
     Verdict, padded,
 };
+use ipnet::IpNet;
 use policy::Tables;
 
 use self::recovery::{RECORD, RECOVER, RECOVER_INPUT, RESET_UNKNOWN};
@@ -76,6 +77,8 @@ pub struct PolicyRules {
     /// The bits of connections' marks that hold the generation. If there are none, every packet is
     /// judged.
     pub marks: u32,
+    /// weft's ranges during a migration. Packets from there reach old pods without the bridge.
+    pub crossing: Vec<IpNet>,
 }
 
 /// Identifies the state of the policies in connections' marks. Never 0, which all new connections
@@ -266,14 +269,8 @@ impl PolicyRules {
             .map(recovery::accept_established)
             .unwrap_or_default();
         rules.extend(self.remembered(generation));
+        rules.extend(self.unrelated());
         rules.extend([
-            rule([
-                Expr::Meta(Meta::InName),
-                is_not(&padded(&self.bridge)),
-                Expr::Meta(Meta::OutName),
-                is_not(&padded(&self.bridge)),
-                accept(),
-            ]),
             if_saved_copy(),
             // An entry with an earlier generation's mark has the right roles.
             rule([self.is_unmarked(), vec![jump(RECOVER)]].concat()),
@@ -283,6 +280,22 @@ impl PolicyRules {
         let judged = |family: IpFamily| [family.packets(), vec![goto(&family.name(JUDGE))]];
         rules.extend(IpFamily::ALL.map(|family| rule(judged(family).concat())));
         rules
+    }
+
+    /// Accepts packets that neither come from weft's pods nor go to them.
+    fn unrelated(&self) -> Vec<Rule> {
+        let sides = [Meta::InName, Meta::OutName];
+        let elsewhere = sides.map(|side| [Expr::Meta(side), is_not(&padded(&self.bridge))]);
+        let accepted = |source| rule([elsewhere.concat(), source, vec![accept()]].concat());
+        if self.crossing.is_empty() {
+            return vec![accepted(Vec::new())];
+        }
+        let source =
+            |family: IpFamily| match self.crossing.iter().find(|own| family.has(own.addr())) {
+                Some(range) => Side::Source.within(*range, is_not),
+                None => family.packets(),
+            };
+        IpFamily::ALL.map(source).map(accepted).to_vec()
     }
 
     /// Connections of pods to their own node. Addresses of the node that it does not know are open.

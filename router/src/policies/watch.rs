@@ -6,6 +6,7 @@ mod node_labels;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt as _, watcher as watch};
-use kube::{Api, Client, Resource};
+use kube::{Api, Client, Resource, ResourceExt as _};
 use policy::NamedPort;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -312,7 +313,24 @@ fn host_ports(pod: &Pod) -> Vec<control::PublishedPorts> {
     published.collect()
 }
 
-fn description(pod: &Pod) -> PodDescription {
+/// None on the host's network, or if the pod has asked Multus for another default network.
+fn addresses(pod: &Pod) -> Vec<IpAddr> {
+    let is_elsewhere = is_on_host(pod)
+        || pod
+            .annotations()
+            .contains_key("v1.multus-cni.io/default-network");
+    let status = pod.status.iter().filter(|_| !is_elsewhere);
+    let addresses = status.flat_map(|status| status.pod_ips.iter().flatten());
+    addresses.filter_map(|one| one.ip.parse().ok()).collect()
+}
+
+fn is_on_host(pod: &Pod) -> bool {
+    pod.spec
+        .as_ref()
+        .is_some_and(|spec| spec.host_network == Some(true))
+}
+
+pub(crate) fn description(pod: &Pod) -> PodDescription {
     let containers = pod.spec.iter().flat_map(|spec| {
         // Sidecars are init containers that go on.
         let sidecars = spec.init_containers.iter().flatten();
@@ -346,6 +364,9 @@ fn description(pod: &Pod) -> PodDescription {
             .collect(),
         ports: ports.collect(),
         host_ports: host_ports(pod),
+        is_terminating: pod.metadata.deletion_timestamp.is_some(),
+        is_on_host: is_on_host(pod),
+        addresses: addresses(pod),
         has_finished: matches!(phase, Some("Succeeded" | "Failed")),
     }
 }

@@ -6,16 +6,14 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use control::PublishedPorts;
-use hostnet::nft::{
-    Base, ChainKind, Expr, Family, Hook, HookPoint, Meta, Operator, Rule, Table, Tracked,
-};
+use hostnet::nft::{Base, Expr, Family, HookPoint, Meta, Operator, Rule, Table, Tracked};
 use ipnet::IpNet;
 
 use super::Side::{Destination, Source};
 use super::{
     ANSWERED, DST_NAT, DockerShare, IpFamily, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings,
     SECOND, TableKind, UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4,
-    is_not, jump, load, octets, rule, within,
+    is_not, jump, load, nat, octets, rule, within,
 };
 
 /// The chain for connections to this machine.
@@ -26,7 +24,7 @@ const LOOPBACK_IPV6: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::LOCALHOST), 
 /// both, and only kube-proxy keeps the client's address.
 const AFTER_SERVICES: i32 = -99;
 /// The bit of the packet mark that asks for masquerading. `portmap` and netavark use it for the same.
-const HAIRPIN_MARK: u32 = 0x2000;
+pub(super) const HAIRPIN_MARK: u32 = 0x2000;
 
 /// What the tables depend on, besides the pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -75,10 +73,6 @@ impl RuleSettings {
         // The kernel would refuse other machines' packets to 127.0.0.1, but only after they are
         // translated. It never routes from ::1, and clients try 127.0.0.1 after a refusal.
         let (arriving, sent) = (untranslated(LOOPBACK_NET), untranslated(LOOPBACK_IPV6));
-        let nat = |at, priority| {
-            let kind = ChainKind::Nat;
-            Some(Hook { kind, at, priority })
-        };
         let chains = vec![
             chain(PUBLISHED, None, published),
             chain(
@@ -96,11 +90,6 @@ impl RuleSettings {
                 "forward",
                 filter(HookPoint::Forward, 0),
                 self.unpublished(containers),
-            ),
-            chain(
-                "between_hosts",
-                nat(HookPoint::PostRouting, 99),
-                Vec::from_iter(self.same_source(containers)),
             ),
             chain("postrouting", nat(HookPoint::PostRouting, 100), hairpin),
         ];
@@ -132,23 +121,6 @@ impl RuleSettings {
         sources
             .map(|source| rule([&source[..], &mark].concat()))
             .collect()
-    }
-
-    /// Docker masquerades all that leaves its bridge, also for other nodes' pods. The first
-    /// translation of a connection counts, and this one changes nothing.
-    fn same_source(&self, containers: ContainerRules) -> Option<Rule> {
-        let range = self.ranges.ring();
-        let parts = [
-            &[Expr::Meta(Meta::OutName), is_not(&self.bridge_name())][..],
-            &Source.within(range, is),
-            &Destination.within(range, is),
-            &[
-                IpFamily::V4.load(Source),
-                Expr::TranslateSource(IpFamily::V4.field()),
-            ],
-        ];
-        let is_needed = containers.docker != DockerShare::NoNetwork && range.addr().is_ipv4();
-        is_needed.then(|| rule(parts.concat()))
     }
 
     /// For published ports on 127.0.0.1, the kernel routes such addresses by the bridge

@@ -17,14 +17,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use hostnet::nft::{ChainKind, Expr, Hook, HookPoint, Meta, Rule, Table};
+use hostnet::nft::{Expr, HookPoint, Meta, Rule, Table};
 use hostnet::nft::{Tracked, Verdict};
 use ipnet::IpNet;
 
 use super::Side::{self, Destination, Source};
 use super::{
-    CLOSED_NETWORK, DST_NAT, IpFamily, PodInterface, RTN_LOCAL, RuleSettings, accept, chain,
-    drop_as, filter, flags, is, is_not, lookup, octets, rule, set,
+    CLOSED_NETWORK, DST_NAT, FIRST_NAT, IpFamily, PodInterface, RTN_LOCAL, RuleSettings, accept,
+    chain, drop_as, filter, flags, is, is_not, lookup, nat, octets, rule, set,
 };
 
 /// The sets of the nodes' addresses, and of those of this node's pods.
@@ -34,8 +34,6 @@ const LOCAL_PODS: &str = "local_pods";
 const RAW: i32 = -301;
 const FILTER: i32 = -1;
 const SRCNAT: i32 = 99;
-/// The lowest priority that the kernel allows for NAT.
-const FIRST_NAT: i32 = -199;
 
 /// What may pass between the overlay and other networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -203,11 +201,6 @@ impl RuleSettings {
             ),
         ]);
     }
-}
-
-const fn nat(at: HookPoint, priority: i32) -> Option<Hook> {
-    let kind = ChainKind::Nat;
-    Some(Hook { kind, at, priority })
 }
 
 /// Matches packets for an address of this machine.

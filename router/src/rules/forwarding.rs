@@ -19,8 +19,7 @@
 //!   is counted and dropped where it would leave.
 
 use hostnet::nft::{
-    Base, Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Meta, Register, Rule, Set, Table,
-    Tracked, padded,
+    Base, Chain, Expr, Family, Field, HookPoint, Meta, Register, Rule, Set, Table, Tracked, padded,
 };
 use ipnet::IpNet;
 
@@ -29,16 +28,16 @@ use super::probes::{LEAVING_SEQUENCE, beyond};
 use super::{
     ACK, DST_NAT, ForPods, IpFamily, LEFT, OTHER_NETWORK, OUTSIDE_SOURCE, OuterInterfaces,
     PeerRoutes, ROUTER_PORT, RTN_LOCAL, RuleSettings, STALE_ROUTE, STRANGER, SYN, SwitchedPeers,
-    TCP, UDP, accept, chain, drop_as, filter, flags, goto, is, is_not, jump, load, lookup, octets,
-    rule, set,
+    TCP, UDP, accept, chain, drop_as, filter, flags, goto, is, is_not, jump, load, lookup, nat,
+    octets, rule, set,
 };
 
-/// `enum nf_ip_hook_priorities`: before connection tracking, for filtering, for source NAT, and
-/// after all others.
+/// `enum nf_ip_hook_priorities`: before connection tracking, for filtering, and after all others.
 const RAW: i32 = -300;
 const FILTER: i32 = 0;
-const SRCNAT: i32 = 100;
 const LAST: i32 = i32::MAX;
+/// After the source NAT of iptables (100) and firewalld (110), so that their rules decide.
+const LAST_NAT: i32 = 1000;
 /// The set of interfaces that forward because of weft alone.
 const FOR_PODS: &str = "forward_for_pods";
 /// The set of interfaces that [`RuleSettings::of_other_networks`] would mistake by their names.
@@ -95,11 +94,6 @@ impl RuleSettings {
         let leaving = [routed, leaving].concat();
         let ports = [self.kernel_vxlan_port(), self.vxlan_port];
         let untracked = |side| ports.map(|port| self.vxlan(side, port)).to_vec();
-        let nat = Some(Hook {
-            kind: ChainKind::Nat,
-            at: HookPoint::PostRouting,
-            priority: SRCNAT,
-        });
         let arriving = untracked(Meta::InName);
         let sent = [
             self.sent_to_devices(&routes.switched),
@@ -119,7 +113,11 @@ impl RuleSettings {
             chain("accounting", None, vec![accounting()]),
             chain("input", filter(HookPoint::Input, FILTER), received),
             chain("forward", filter(HookPoint::Forward, FILTER), forwarded),
-            chain("postrouting", nat, self.translated()),
+            chain(
+                "postrouting",
+                nat(HookPoint::PostRouting, LAST_NAT),
+                self.translated(),
+            ),
             chain("leaving", filter(HookPoint::PostRouting, LAST), leaving),
         ]);
         Table {
@@ -166,6 +164,28 @@ impl RuleSettings {
         let mut rules: Vec<_> = networks().map(|range| self.between_pods(range)).collect();
         if !routes.networks.is_empty() {
             rules.extend(self.families().map(|family| self.routed_to_pod(family)));
+        }
+        // Packets for the pods of an old network arrive by that network.
+        for range in networks() {
+            let old = routes
+                .old_ranges
+                .iter()
+                .filter(|old| IpFamily::from(range).has(old.addr()));
+            rules.extend(old.map(|old| {
+                let to_old = [
+                    Destination.within(*old, is),
+                    Destination.within(range, is_not),
+                ];
+                rule(
+                    [
+                        self.not_of_bridge(),
+                        Source.within(range, is),
+                        to_old.concat(),
+                        vec![accept()],
+                    ]
+                    .concat(),
+                )
+            }));
         }
         rules.extend(networks().map(|range| self.outside_sources(range, THROUGH)));
         if let Some(of_others) = self.of_other_networks() {

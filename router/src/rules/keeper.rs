@@ -23,9 +23,9 @@ use super::leftovers::{Flows, clear_portmap, redirect_flows};
 use super::route_counters::{ByElement, RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, USED};
 use crate::rules::{
-    ContainerRules, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces, PeerRoutes,
-    PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, TableKind, VETH_PREFIX,
-    peer_routes,
+    ContainerRules, Edge, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces,
+    PeerRoutes, PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, TableKind,
+    VETH_PREFIX, peer_routes,
 };
 
 /// The packet rules of a node.
@@ -418,7 +418,7 @@ impl RulesKeeper {
     }
 
     fn needs_rules(&self, pod: &PodInterface) -> bool {
-        let has_all = self.settings.spoof_guard || !self.settings.edge.routed().is_empty();
+        let has_all = self.settings.spoof_guard || self.settings.edge != Edge::Closed;
         has_all || !pod.ports.is_empty() || !pod.veth.starts_with(VETH_PREFIX)
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use control::AttachmentRef;
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::NftError;
+use ipnet::IpNet;
 use wire::{Mac, NextHop, Trouble};
 
 use super::keeper::RulesKeeper;
@@ -124,9 +125,12 @@ impl PacketRules {
         self.shortcut.set_underlay(used.collect());
         let set = move |all: &mut PeerRoutes| {
             let PeerRoutes {
-                switched, nodes, ..
+                switched,
+                nodes,
+                old_ranges,
+                ..
             } = std::mem::replace(all, routes);
-            (all.switched, all.nodes) = (switched, nodes);
+            (all.switched, all.nodes, all.old_ranges) = (switched, nodes, old_ranges);
         };
         let changed = self.change(move |rules| rules.change_paths(set)).await;
         changed.is_some()
@@ -146,6 +150,12 @@ impl PacketRules {
         self.change(move |rules| rules.change_paths(set))
             .await
             .is_some()
+    }
+
+    /// Says which ranges belong to a pod network that weft is replacing.
+    pub async fn set_old_ranges(&self, ranges: Vec<IpNet>) {
+        let set = move |all: &mut PeerRoutes| all.old_ranges = ranges;
+        self.change(move |rules| rules.change_paths(set)).await;
     }
 
     /// See [`RulesKeeper::carried`].

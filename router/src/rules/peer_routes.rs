@@ -61,6 +61,8 @@ pub struct PeerRoutes {
     pub switched: SwitchedPeers,
     /// The addresses of all nodes in the networks of [`Edge::Routed`](super::Edge::Routed).
     pub nodes: BTreeSet<IpAddr>,
+    /// The ranges of a pod network that weft is replacing, while that is on this node.
+    pub old_ranges: Vec<IpNet>,
 }
 
 /// Addresses a frame to the bridge.

@@ -107,6 +107,8 @@ pub struct Settings {
     pub masquerade: bool,
     /// Networks towards which pods keep their addresses.
     pub masquerade_except: Vec<IpNet>,
+    /// The ranges of the pod network that weft is replacing.
+    pub migrate_from: Vec<IpNet>,
     /// The routing table with this node's addresses, if any.
     pub route_table: Option<u32>,
     /// Whether network policies are enforced.

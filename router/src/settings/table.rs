@@ -316,6 +316,14 @@ const PACKETS: &[Setting] = &[
         ),
     ),
     see(
+        "migrate.md",
+        list(
+            "migrate_from",
+            "CIDR",
+            "ranges of the pod network that weft replaces in a running cluster",
+        ),
+    ),
+    see(
         "routing.md#bgp",
         one(
             "route_table",

@@ -91,6 +91,7 @@ pub(super) fn validate(
         pin_workers: v.read("pin_workers", switch),
         raise_neighbour_limits: v.read("raise_neighbour_limits", switch),
         masquerade: v.read_or("masquerade", on_if(!is_second), switch),
+        migrate_from: v.list("migrate_from", routed_network),
         masquerade_except: v.list("masquerade_except", routed_network),
         route_table: v.read("route_table", route_table),
         network_policy: v.read_or("network_policy", judges, switch),
@@ -389,6 +390,17 @@ impl Validator<'_> {
         if settings.kubernetes && settings.docker != DockerChoice::Off {
             let message = "this is only for hosts without Kubernetes: remove it";
             self.conflict("docker", message);
+        }
+        if !settings.migrate_from.is_empty() {
+            if !settings.is_pod_network() || settings.cni_dirs.is_none() {
+                let message = "this is only for the pod network of a Kubernetes cluster: set \
+                    --kubernetes and --cni-conf-dir, or remove it";
+                self.conflict("migrate_from", message);
+            } else if settings.is_range_open {
+                let message = "weft needs a range beside the old network: set WEFT_RANGE as \
+                    kubectl weft migrate plan prints it";
+                self.conflict("migrate_from", message);
+            }
         }
         let is_direct = settings.datapath == Some(NextHop::Direct);
         for (key, is_set) in [

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use control::{
-    ApiError, AttachmentRef, Condition, DOCKER_HOLDER, IpamStatus, NodeStatus, OverlayStatus,
-    SessionStatus, Status, TrackedConnections, is_of_router,
+    ApiError, AttachmentRef, Condition, DOCKER_HOLDER, IpamStatus, MigrationStage, MigrationStatus,
+    NodeStatus, OverlayStatus, SessionStatus, Status, TrackedConnections, is_of_router,
 };
 use hostnet::Conntrack;
 use ipnet::IpNet;
@@ -30,6 +30,7 @@ use crate::reconcile::liveness::Loops;
 use crate::rules::UNTRACKED;
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
+use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
 use crate::status;
 
@@ -59,6 +60,8 @@ pub struct Reporter {
     pub(crate) surveys_refused: AtomicU64,
     pub(crate) inventory: Inventory,
     pub(crate) flows: FlowReader,
+    /// `None` without `--migrate-from`.
+    pub(crate) migration: Shared<Option<MigrationStatus>>,
 }
 
 /// What does not change while the router runs.
@@ -143,9 +146,14 @@ impl Reporter {
             denials: self.enforcement.denials(),
             connections: self.flows.counts(),
             inventory: &self.inventory.snapshot(),
+            migration: self.migration.lock().clone(),
             conditions,
             now: mesh.now,
         }))
+    }
+
+    pub(crate) fn migration_stage(&self) -> Option<MigrationStage> {
+        Some(self.migration.lock().as_ref()?.stage)
     }
 
     fn node(&self, mesh: &NodeView, ipam: &IpamStatus) -> NodeStatus {

@@ -174,6 +174,7 @@ pub fn report(inputs: Inputs<'_>) -> NodeReport {
         late_ms: status.node.late_ms,
         mtu: status.overlay.mtu,
         drained: status.drained.iter().take(MOST_FAULTS).cloned().collect(),
+        migration: status.migration.clone(),
         age_secs: None,
     }
 }

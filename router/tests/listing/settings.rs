@@ -154,6 +154,7 @@ impl Sample {
         let networks = ranges.networks();
         OuterInterfaces {
             for_pods: self.some(networks.map(|range| (range, for_pods.clone()))),
+            lacks_bridge_netfilter: self.pick(&[false, true]),
             no_networks: self.some(["weft0".to_owned()]),
         }
     }
@@ -164,6 +165,7 @@ impl Sample {
         let vteps = ["192.0.2.2", "2001:db8::2"].map(|vtep| vtep.parse().unwrap());
         PeerRoutes {
             nodes: self.some(["192.0.2.1", "2001:db8::1"].map(|node| node.parse().unwrap())),
+            old_ranges: self.some(["10.0.0.0/9", "fd99::/56"].map(|old| old.parse().unwrap())),
             selected: self.some(networks.clone()),
             networks,
             own: ranges.networks().map(|range| block(range, 0)).collect(),
@@ -225,6 +227,7 @@ impl Sample {
         let rules = PolicyRules {
             bridge: self.bridge.to_owned(),
             marks: self.pick(&MARKS),
+            crossing: self.some(["10.32.0.0/12", "fd32::/48"].map(|range| range.parse().unwrap())),
         };
         let enforced = Enforced {
             verdicts: cluster.compile("here"),

@@ -200,6 +200,7 @@ impl Node {
         let rules = PolicyRules {
             bridge: BRIDGE.to_owned(),
             marks: 0xff00_0000,
+            crossing: Vec::new(),
         };
         let keeper = netns.run(|| PolicyKeeper::open(rules)).unwrap().unwrap();
         let mut node = Self {

@@ -310,10 +310,17 @@ fn plugin(seen: &Observations) -> Vec<Finding> {
             "the container runtime uses weft's network configuration",
             "",
         )),
+        Some(other) if matches!(&seen.router, Some(Ok(status)) if status.migration.is_some()) => {
+            found.push(finding(
+                Level::Remark,
+                format!("this node is not switched yet, so the container runtime uses {other}"),
+                "kubectl weft migrate node NAME",
+            ));
+        }
         Some(other) if conflists.iter().any(|name| name == CONFLIST) => found.push(finding(
             Level::Bad,
             format!("the container runtime uses {other}, which sorts before {CONFLIST}"),
-            "remove the other network provider, or rename its file",
+            "if pods use that network: kubectl weft migrate plan. Otherwise remove its file",
         )),
         other => found.push(finding(
             Level::Remark,

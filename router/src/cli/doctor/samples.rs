@@ -64,7 +64,12 @@ impl RuleSettings {
             ..Enforced::default()
         };
         let refusals = crate::rules::refusals::tables(&bridge, LOG_GROUP);
-        let policies = PolicyRules { bridge, marks: 1 }.tables(&enforced, Generation(1));
+        let policies = PolicyRules {
+            crossing: Vec::new(),
+            bridge,
+            marks: 1,
+        }
+        .tables(&enforced, Generation(1));
         let names = names.table(std::iter::empty());
         [
             sample("masquerading and the spoof guard", true, node),

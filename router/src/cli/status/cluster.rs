@@ -1,6 +1,6 @@
 //! `weft status --all`: the problems of the cluster.
 
-use control::{Health, Problem, Survey, past_problems, problems};
+use control::{Health, MigrationStage, Problem, Survey, past_problems, problems};
 use lab::cleanup::counted;
 use serde::Serialize;
 
@@ -76,6 +76,7 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
         counted(usize::try_from(pods).unwrap_or(usize::MAX), "pod"),
         survey.via
     );
+    out.extend(migration(survey));
     let drained = survey.drained();
     if !drained.is_empty() {
         let nodes = control::first_few(drained.into_iter().map(shown), 5);
@@ -98,6 +99,24 @@ fn text(survey: &Survey, problems: &[Problem], colour: bool) -> String {
         out += "\ndenied by policies:\n";
     }
     out + &list(denied)
+}
+
+fn migration(survey: &Survey) -> Option<String> {
+    let all = survey
+        .reports
+        .iter()
+        .filter_map(|report| Some((&report.node, report.migration.as_ref()?)));
+    let (_, running) = all.clone().find(|(_, one)| one.is_running())?;
+    let waiting = all.filter(|(_, one)| one.stage == MigrationStage::Beside);
+    let waiting = control::first_few(waiting.map(|(node, _)| shown(node)), 3);
+    let label = if waiting.is_empty() {
+        ""
+    } else {
+        "; not switched: "
+    };
+    Some(format!(
+        "migration  beside another network, {running}{label}{waiting}\n"
+    ))
 }
 
 fn list(problems: &[Problem]) -> String {

@@ -52,6 +52,9 @@ pub(super) fn write(
             None => writeln!(out, "{label:<LABEL$}{text}")?,
         }
     }
+    if let Some(migration) = status.migration.as_ref().filter(|one| one.is_running()) {
+        writeln!(out, "migration  beside another network, {migration}")?;
+    }
     let most = if verbose { faults.len() } else { EXPLAINED };
     if !faults.is_empty() {
         writeln!(out)?;

@@ -1,0 +1,80 @@
+//! `weft migrate finish`: lets the routers remove the old network.
+
+use std::collections::BTreeMap;
+
+use anyhow::{bail, ensure};
+use control::{MigrationStage, first_few};
+use kube::ResourceExt as _;
+
+use super::session::{Session, label, say};
+use crate::kube::api::is_ready;
+use crate::migration::{FINISHED, MAX_NAMED, k3s_runs_flannel};
+
+pub(super) fn run(session: &Session) -> anyhow::Result<()> {
+    check_unused(session)?;
+    let (mut ready, mut down) = (Vec::new(), Vec::new());
+    let nodes = session.nodes(|node| {
+        (
+            node.name_any(),
+            is_ready(node),
+            k3s_runs_flannel(node.annotations()),
+        )
+    })?;
+    for (name, is_ready, runs_flannel) in nodes {
+        ensure!(
+            !runs_flannel,
+            "k3s still runs flannel on {name}: see \"Remove the old network\" in kubectl weft migrate plan"
+        );
+        if is_ready { &mut ready } else { &mut down }.push(name);
+    }
+    label(&ready, Some(FINISHED))?;
+    label(&down, Some(FINISHED))?;
+    let mut leftovers = BTreeMap::<_, Vec<_>>::new();
+    for report in session.await_stage(&ready, &[MigrationStage::Finished])? {
+        for leftover in report.migration.unwrap_or_default().leftovers {
+            leftovers
+                .entry(leftover)
+                .or_default()
+                .push(report.node.clone());
+        }
+    }
+    label(&ready, None)?;
+    say(&format!(
+        "The old network is removed from {}.",
+        first_few(ready, MAX_NAMED)
+    ))?;
+    for (leftover, nodes) in leftovers {
+        say(&format!(
+            "Left on {}: {leftover}",
+            first_few(nodes, MAX_NAMED)
+        ))?;
+    }
+    ensure!(
+        down.is_empty(),
+        "not Ready: {}. Their routers finish when they return. Then repeat this",
+        first_few(down, MAX_NAMED)
+    );
+    say(
+        "Its RBAC objects, ConfigMaps and CRDs are yours to delete. Remove the setting WEFT_MIGRATE_FROM.",
+    )
+}
+
+fn check_unused(session: &Session) -> anyhow::Result<()> {
+    let pods = session.pods("")?;
+    let old = pods.iter().filter(|pod| {
+        pod.address
+            .is_some_and(|address| !session.ranges.contains(address))
+    });
+    let old: Vec<_> = old.map(|pod| format!("{pod} on {}", pod.node)).collect();
+    ensure!(
+        old.is_empty(),
+        "pods still run on the old network: {}. Run kubectl weft migrate node --all",
+        first_few(old, MAX_NAMED)
+    );
+    match pods.iter().find_map(|pod| Some((pod, pod.daemon?))) {
+        Some((pod, network)) => bail!(
+            "{network} still runs as {pod}: delete its DaemonSet, and wait until its pods have gone"
+        ),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,191 @@
+//! The cluster as `weft migrate` sees it from a router's pod.
+//!
+//! It reads with the router's token. Only the user may label Nodes and evict pods, so it writes
+//! these requests to standard output. `kubectl-weft` answers each with a line: the error, if any.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use std::{fmt, io, thread};
+
+use anyhow::{Context as _, bail, ensure};
+use control::{Client, MigrationStage, NodeReport, Ranges, SurveyRequest, first_few};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::Api;
+use kube::api::ListParams;
+use serde::de::DeserializeOwned;
+use tokio::runtime::{Builder, Runtime};
+use wire::Trouble;
+
+use crate::cli::router::RouterArgs;
+use crate::cli::shown;
+use crate::kube::api::{Cluster, call, facts};
+use crate::migration::MAX_NAMED;
+use crate::migration::pods::PodFacts;
+
+/// Time between two looks at the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for routers to follow their labels.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Objects in a page of a list. This process shares the router's memory limit.
+const PAGE_SIZE: u32 = 100;
+
+pub(super) struct Session {
+    runtime: Runtime,
+    cluster: Cluster,
+    router: Client,
+    /// weft's addresses.
+    pub(super) ranges: Ranges,
+}
+
+impl Session {
+    pub(super) fn open(router: &RouterArgs) -> anyhow::Result<Self> {
+        let status = router.client().status()?;
+        ensure!(
+            status.migration.is_some(),
+            "weft runs without WEFT_MIGRATE_FROM: see kubectl weft migrate plan"
+        );
+        let networks = [status.ipam.range]
+            .into_iter()
+            .chain(status.ipam.ipv6_network);
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        Ok(Self {
+            cluster: runtime.block_on(Cluster::infer(&router.network))?,
+            runtime,
+            router: router.client(),
+            ranges: crate::migration::plan::joined(networks).parse()?,
+        })
+    }
+
+    /// The Linux nodes, each reduced by `reduce`.
+    pub(super) fn nodes<T>(&self, reduce: impl Fn(&Node) -> T) -> anyhow::Result<Vec<T>> {
+        let api = Api::all(self.cluster.client());
+        self.list(&api, "", |node| facts(node).map(|_| reduce(node)))
+    }
+
+    /// The unfinished pods that match a field selector.
+    pub(super) fn pods(&self, fields: &str) -> anyhow::Result<Vec<PodFacts>> {
+        self.list(
+            &Api::<Pod>::all(self.cluster.client()),
+            fields,
+            PodFacts::of,
+        )
+    }
+
+    pub(super) fn pods_in(&self, namespace: &str) -> anyhow::Result<Vec<PodFacts>> {
+        self.list(
+            &Api::namespaced(self.cluster.client(), namespace),
+            "",
+            PodFacts::of,
+        )
+    }
+
+    fn list<K: Clone + fmt::Debug + DeserializeOwned, T>(
+        &self,
+        api: &Api<K>,
+        fields: &str,
+        reduce: impl Fn(&K) -> Option<T>,
+    ) -> anyhow::Result<Vec<T>> {
+        let (mut all, mut params) = (
+            Vec::new(),
+            ListParams::default().fields(fields).limit(PAGE_SIZE),
+        );
+        loop {
+            let page = self
+                .runtime
+                .block_on(call("list Nodes and pods".to_owned(), api.list(&params)))?;
+            all.extend(page.items.iter().filter_map(&reduce));
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// The reports of the routers that answer now.
+    pub(super) fn reports(&self) -> anyhow::Result<Vec<NodeReport>> {
+        let mut reports = self.router.survey(&SurveyRequest::default())?.reports;
+        reports.retain(|report| report.age_secs.is_none());
+        Ok(reports)
+    }
+
+    /// Waits until the router of each node has reported one of these stages. Returns those reports.
+    pub(super) fn await_stage(
+        &self,
+        nodes: &[String],
+        stages: &[MigrationStage],
+    ) -> anyhow::Result<Vec<NodeReport>> {
+        let (started, mut waiting, mut done) =
+            (Instant::now(), BTreeSet::from_iter(nodes), Vec::new());
+        while !waiting.is_empty() {
+            pause()?;
+            let mut reason = "see kubectl weft status --all".to_owned();
+            for report in self.reports()? {
+                let mut faults = report
+                    .faults
+                    .iter()
+                    .filter(|_| waiting.contains(&report.node));
+                if let Some(fault) =
+                    faults.find(|fault| fault.subject.as_deref() == Some(Trouble::Migration.name()))
+                {
+                    reason.clone_from(&fault.detail);
+                }
+                if report
+                    .migration
+                    .as_ref()
+                    .is_some_and(|one| stages.contains(&one.stage))
+                    && waiting.remove(&report.node)
+                {
+                    done.push(report);
+                }
+            }
+            if !waiting.is_empty() && started.elapsed() > STAGE_TIMEOUT {
+                bail!(
+                    "the label has no effect on {}: {reason}",
+                    first_few(waiting, MAX_NAMED)
+                );
+            }
+        }
+        Ok(done)
+    }
+
+    /// Tells the user how many pods have moved.
+    pub(super) fn say_progress(&self, prefix: &str) -> anyhow::Result<()> {
+        let status = self.router.status()?.migration.unwrap_or_default();
+        say(&format!("{prefix}: {status}"))
+    }
+}
+
+/// Returns kubectl's error, if there is one.
+fn request(line: &str) -> anyhow::Result<Option<String>> {
+    println!("{}", shown(line));
+    let answer = io::stdin()
+        .lines()
+        .next()
+        .context("interrupted: repeat the command to go on")??;
+    Ok((!answer.trim().is_empty()).then(|| answer.trim().to_owned()))
+}
+
+pub(super) fn say(text: &str) -> anyhow::Result<()> {
+    request(&format!("say {text}")).map(drop)
+}
+
+/// Sets or removes the label of Nodes.
+pub(super) fn label(nodes: &[String], value: Option<&str>) -> anyhow::Result<()> {
+    for node in nodes {
+        if let Some(error) = request(&format!("label {node} {}", value.unwrap_or_default()))? {
+            bail!("cannot label the Node {node}: {error}");
+        }
+    }
+    Ok(())
+}
+
+/// Returns why the API server refuses, if it does.
+pub(super) fn evict(pod: &PodFacts) -> anyhow::Result<Option<String>> {
+    request(&format!("evict {} {} {}", pod.namespace, pod.name, pod.uid))
+}
+
+/// Waits for the next look. Fails if the user has ended the command.
+pub(super) fn pause() -> anyhow::Result<()> {
+    thread::sleep(POLL_INTERVAL);
+    request("ping").map(drop)
+}

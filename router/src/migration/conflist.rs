@@ -1,0 +1,86 @@
+//! Selects the network of new pods, by a CNI configuration that sorts before those of both.
+//!
+//! It is a copy of the selected one, with an entry that ends the other network's pods. The old file
+//! stays, because its daemon would write it again. containerd does not notice a symbolic link.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Context as _;
+use cni_shim::{BANDWIDTH, DELETE_FOR, PORTMAP};
+use serde_json::{Value, json};
+
+use super::networks::is_old_file;
+use crate::install::{CONFLIST, PLUGIN, SELECTED_CONFLIST, configurations, set_selected};
+
+/// The name of the old network's configuration.
+pub(super) fn old_file(dir: &Path) -> anyhow::Result<Option<String>> {
+    let names = configurations(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    Ok(names.into_iter().find(|name| is_old_file(name)))
+}
+
+/// Gives new pods to weft or to the old network. `has_pods`: weft has pods on this node.
+pub(super) fn select(
+    dir: &Path,
+    old_file: &str,
+    is_switched: bool,
+    has_pods: bool,
+) -> anyhow::Result<()> {
+    if !is_switched && !has_pods && old_file < CONFLIST {
+        return Ok(set_selected(dir, None)?);
+    }
+    let old = read(&dir.join(old_file))?;
+    let selected = match is_switched {
+        true => for_weft(read(&dir.join(CONFLIST))?, &old),
+        false => with_plugins(old, [deletion("weft")]),
+    };
+    // The agent of a service mesh may have written the same in another format.
+    if !read(&dir.join(SELECTED_CONFLIST)).is_ok_and(|found| found == selected) {
+        set_selected(dir, Some(&selected.to_string()))?;
+        tracing::info!(network = %selected["name"], "network for new pods selected");
+    }
+    Ok(())
+}
+
+/// Reads a list of plugins, or the configuration of a single one as such a list.
+fn read(file: &Path) -> anyhow::Result<Value> {
+    let failed = || format!("cannot read {}", file.display());
+    let found: Value =
+        serde_json::from_slice(&fs::read(file).with_context(failed)?).with_context(failed)?;
+    anyhow::ensure!(found["name"].is_string(), "{}: it has no name", failed());
+    Ok(match found["plugins"].is_array() {
+        true => found,
+        false => {
+            json!({"name": found["name"], "cniVersion": found["cniVersion"], "plugins": [found]})
+        }
+    })
+}
+
+/// Keeps the plugins that others have chained to the old network, or pods would bypass their mesh.
+fn for_weft(own: Value, old: &Value) -> Value {
+    let is_missing = |plugin: &&Value| {
+        let kind = &plugin["type"];
+        kind != PORTMAP && kind != BANDWIDTH && plugins(&own).all(|has| has["type"] != *kind)
+    };
+    let chained: Vec<_> = plugins(old).skip(1).filter(is_missing).cloned().collect();
+    let mut list = with_plugins(own, [deletion(old["name"].as_str().unwrap_or_default())]);
+    if !chained.is_empty() {
+        // They are known to support the old list's version. 0.3.1 only corrects the text of 0.3.0.
+        let version = old["cniVersion"].as_str().unwrap_or_default().max("0.3.1");
+        (list["cniVersion"], list["cniVersions"]) = (json!(version), json!([version]));
+    }
+    with_plugins(list, chained)
+}
+
+fn plugins(list: &Value) -> impl Iterator<Item = &Value> {
+    list["plugins"].as_array().into_iter().flatten()
+}
+
+fn with_plugins(mut list: Value, more: impl IntoIterator<Item = Value>) -> Value {
+    list["plugins"] = plugins(&list).cloned().chain(more).collect();
+    list
+}
+
+fn deletion(network: &str) -> Value {
+    json!({"type": PLUGIN, DELETE_FOR: network})
+}

@@ -1,0 +1,208 @@
+//! Brings a node to the stage of the migration that its label asks for.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use control::{MigrationStage, MigrationStatus};
+use hostnet::Netlink;
+use hostnet::route::Route;
+use policy::Pod;
+use tokio::sync::watch;
+use wire::Trouble;
+
+use super::reverse_path::{loosen_filter, restore_filters};
+use super::{FINISHED, LABEL, OldNetwork, SWITCHED, cleanup, conflist};
+use crate::install::{CONFLIST, CniDirs, rival, set_selected};
+use crate::inventory::Snapshot;
+use crate::policies::enforcement::Progress;
+use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
+use crate::shared::Shared;
+use crate::status::Reporter;
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Migration {
+    reporter: Arc<Reporter>,
+    changes: watch::Receiver<u64>,
+    node: Shared<NodeState>,
+}
+
+#[derive(Debug)]
+struct NodeState {
+    dirs: CniDirs,
+    status: MigrationStatus,
+}
+
+impl Migration {
+    pub(crate) fn new(dirs: CniDirs, reporter: Arc<Reporter>) -> Self {
+        let status = MigrationStatus::default();
+        Self {
+            changes: reporter.inventory.changes(),
+            node: Shared::new(NodeState { dirs, status }),
+            reporter,
+        }
+    }
+}
+
+impl Reconciler for Migration {
+    const NAME: &str = "the migration";
+    const PAUSE: Duration = Duration::from_millis(500);
+    const ON_HANG: Option<Trouble> = Some(Trouble::Migration);
+
+    async fn woken(&mut self) {
+        changed(&mut self.changes).await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        let Reporter {
+            inventory,
+            enforcement,
+            settings,
+            rules,
+            migration,
+            ..
+        } = &*self.reporter;
+        let inventory = inventory.snapshot();
+        let knows_pods = inventory.is_listed() && enforcement.progress() == Progress::Enforcing;
+        let update =
+            move |node: &mut NodeState| (node.update(&inventory, knows_pods), node.status.clone());
+        let (result, status) = self.node.blocking(update).await?;
+        let old_ranges = match status.stage {
+            MigrationStage::Alone | MigrationStage::Finished => Vec::new(),
+            _ => settings.migrate_from.clone(),
+        };
+        rules.set_old_ranges(old_ranges).await;
+        *migration.lock() = Some(status);
+        Ok(found([(
+            Trouble::Migration,
+            result.err().map(|error| format!("{error:#}")),
+        )]))
+    }
+}
+
+/// Undoes weft's own changes if the operator has removed the old network without `finish`.
+#[derive(Debug)]
+pub(super) struct Abandoned(pub(super) CniDirs);
+
+impl Reconciler for Abandoned {
+    const NAME: &str = "the end of a migration";
+    const ON_HANG: Option<Trouble> = Some(Trouble::CniInstall);
+
+    fn interval(&self) -> Duration {
+        RARELY
+    }
+
+    async fn run(&mut self) -> Findings {
+        let dir = self.0.conf.clone();
+        let undo = move || {
+            if conflist::old_file(&dir)?.is_none() {
+                set_selected(&dir, None)?;
+                restore_filters()?;
+            }
+            Ok(Vec::new())
+        };
+        tokio::task::spawn_blocking(undo).await?
+    }
+}
+
+impl NodeState {
+    /// `knows_pods`: the inventory has those of the whole cluster.
+    fn update(&mut self, inventory: &Snapshot, knows_pods: bool) -> anyhow::Result<()> {
+        self.count(inventory);
+        let Some(node) = inventory.own_node() else {
+            return Ok(());
+        };
+        match node.labels.get(LABEL).map(String::as_str) {
+            None => self.select(inventory, false),
+            Some(SWITCHED) => self.select(inventory, true),
+            Some(FINISHED) if self.status.stage == MigrationStage::Finished => Ok(()),
+            Some(FINISHED) => {
+                self.select(inventory, true)?;
+                if knows_pods {
+                    self.finish(inventory)
+                } else {
+                    Ok(())
+                }
+            }
+            Some(other) => bail!(
+                "invalid label {LABEL}={other} of this Node: use {SWITCHED} or {FINISHED}, or remove it"
+            ),
+        }
+    }
+
+    fn count(&mut self, inventory: &Snapshot) {
+        let is_old = |pod: &&Arc<Pod>| pod.addresses.iter().any(|has| inventory.is_old(has));
+        let remote = inventory
+            .peers()
+            .flat_map(|(_, peer)| &peer.pods)
+            .filter(is_old)
+            .count();
+        let counts = inventory.pod_counts();
+        self.status.moved = (counts.local + counts.remote - remote) as u64;
+        self.status.remaining = (remote + inventory.old_pods().count()) as u64;
+    }
+
+    fn select(&mut self, inventory: &Snapshot, wants_weft: bool) -> anyhow::Result<()> {
+        let dir = &self.dirs.conf;
+        let is_routed = loosen_filters(inventory)?;
+        let old_file = conflist::old_file(dir)?;
+        let is_switched = wants_weft && dir.join(CONFLIST).exists();
+        if let Some(file) = &old_file {
+            conflist::select(dir, file, is_switched, inventory.interfaces().len() > 0)?;
+        } else {
+            set_selected(dir, None)?;
+        }
+        if let Some(other) =
+            rival(dir).filter(|first| Some(first) != old_file.as_ref() && first.as_str() < CONFLIST)
+        {
+            self.status.stage = MigrationStage::Beside;
+            bail!(
+                "the runtime gives new pods to {other:?}, which weft cannot switch: see docs/migrate.md"
+            );
+        }
+        self.status.stage = match old_file {
+            Some(_) if !is_switched => MigrationStage::Beside,
+            None if !is_routed => MigrationStage::Alone,
+            _ => MigrationStage::Switched,
+        };
+        Ok(())
+    }
+
+    fn finish(&mut self, inventory: &Snapshot) -> anyhow::Result<()> {
+        let status = &mut self.status;
+        ensure!(
+            status.remaining == 0,
+            "the old network stays, because only {status}: run kubectl weft migrate node --all"
+        );
+        if let Some(network) = inventory.host_pods().find_map(OldNetwork::of_daemon) {
+            bail!("the old network stays, because {network} still runs here: delete its DaemonSet");
+        }
+        status.leftovers = cleanup::remove(&self.dirs, inventory)?;
+        restore_filters()?;
+        status.stage = MigrationStage::Finished;
+        tracing::info!(leftovers = ?status.leftovers, "old network removed");
+        Ok(())
+    }
+}
+
+/// Loosens the filters of the interfaces that lead to other nodes' pods. Returns whether this node
+/// has routes of the old network.
+fn loosen_filters(inventory: &Snapshot) -> anyhow::Result<bool> {
+    let mut netlink = Netlink::open()?;
+    let routes = netlink.routes(None)?;
+    let is_old = |route: &Route| cleanup::is_old_route(route, inventory);
+    if !routes.iter().any(is_old) {
+        return Ok(false);
+    }
+    let to_nodes = routes.iter().filter(|route| {
+        route.gateway.is_some() && (is_old(route) || inventory.ranges().ring().contains(&route.dst))
+    });
+    for index in BTreeSet::from_iter(to_nodes.filter_map(|route| route.oif)) {
+        if let Some(link) = netlink.link_by_index(index)? {
+            loosen_filter(&link.name)?;
+        }
+    }
+    Ok(true)
+}
