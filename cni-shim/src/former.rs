@@ -130,3 +130,84 @@ impl Cached {
         input
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use serde_json::json;
+
+    use super::*;
+
+    fn call(verb: &str, container: &str, dir: &Path) -> (u8, String, String) {
+        let input = json!({"cniVersion": "0.3.0", DELETE_FOR: "old", "cacheDir": dir, "prevResult": {"ips": []}});
+        let env = |name: &str| match name {
+            "CNI_COMMAND" => Some(verb.into()),
+            "CNI_CONTAINERID" => Some(container.into()),
+            "CNI_IFNAME" => Some("eth0".into()),
+            "CNI_PATH" => Some(dir.into()),
+            _ => None,
+        };
+        let (mut output, mut log) = (Vec::new(), Vec::new());
+        let status = crate::main_entry(
+            &[],
+            &env,
+            &mut input.to_string().as_bytes(),
+            &mut output,
+            &mut log,
+        );
+        (
+            status,
+            String::from_utf8(output).unwrap(),
+            String::from_utf8(log).unwrap(),
+        )
+    }
+
+    #[test]
+    fn only_del_of_a_cached_pod_calls_its_plugins_even_if_one_fails() {
+        for (version, last) in [("0.3.1", "good"), ("1.0.0", "good"), ("1.0.0", "missing")] {
+            let dir = tempfile::tempdir().unwrap();
+            let (dir, file) = (dir.path(), dir.path().join("results/old-c1-eth0"));
+            let script =
+                r#"mkdir results; printf '#!/bin/sh\ncat >>"$0.log"' >good; chmod +x good"#;
+            assert!(
+                Command::new("sh")
+                    .args(["-c", script])
+                    .current_dir(dir)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            let list = json!({"name": "old", "cniVersion": version, "plugins": [
+                {"type": "good", "capabilities": {"portMappings": true}}, {"type": last}, {"type": "good", DELETE_FOR: "weft"},
+            ]});
+            let cached = json!({
+                "config": BASE64_STANDARD.encode(list.to_string()), "result": {"cniVersion": version},
+                "capabilityArgs": {"portMappings": [80], "dns": {}},
+            });
+            fs::write(&file, cached.to_string()).unwrap();
+            assert_eq!(call("ADD", "c1", dir).1, "{\"ips\":[]}\n");
+            assert_eq!(call("DEL", "c2", dir).0, 0);
+            assert!(!dir.join("good.log").exists());
+
+            let ((status, _, log), fails) = (call("DEL", "c1", dir), last == "missing");
+            assert_eq!(
+                (status, log.contains("missing"), file.exists()),
+                (0, fails, fails),
+                "{log}"
+            );
+            let inputs = fs::read(dir.join("good.log")).unwrap();
+            let inputs: Vec<Value> = serde_json::Deserializer::from_slice(&inputs)
+                .into_iter()
+                .map(Result::unwrap)
+                .collect();
+            assert_eq!(inputs.len(), 2 - usize::from(fails));
+            let first = inputs.last().unwrap();
+            assert_eq!(first["runtimeConfig"], json!({"portMappings": [80]}));
+            assert_eq!(
+                (&first["name"], first["prevResult"].is_null()),
+                (&json!("old"), version == "0.3.1")
+            );
+        }
+    }
+}

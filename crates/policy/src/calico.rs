@@ -1,7 +1,7 @@
 //! Translates Calico's policies to Kubernetes' own.
 //!
 //! What has no equivalent is left out and named in a [`Note`]. The rest has the same effect as in
-//! Calico, with the exceptions that `docs/migrate-from-calico.md` lists.
+//! Calico, with the exceptions that `docs/calico-policies.md` lists.
 
 mod expression;
 mod fields;

@@ -84,3 +84,51 @@ fn with_plugins(mut list: Value, more: impl IntoIterator<Item = Value>) -> Value
 fn deletion(network: &str) -> Value {
     json!({"type": PLUGIN, DELETE_FOR: network})
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_file_has_the_selected_network_and_ends_the_pods_of_the_other() {
+        let list = json!({"name": "old", "cniVersion": "0.3.0", "plugins": [
+            {"type": "any"}, {"type": "portmap"}, {"type": "istio-cni"},
+        ]});
+        let single = json!({"name": "old", "cniVersion": "0.3.1", "type": "any"});
+        for (name, old) in [
+            ("10-weave.conflist", &list),
+            ("calico.conflist", &list),
+            ("10-flannel.conf", &single),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let dir = dir.path();
+            let own = json!({"name": "weft", "plugins": [{"type": PLUGIN}]});
+            for (name, content) in [(name, old), (CONFLIST, &own)] {
+                fs::write(dir.join(name), content.to_string()).unwrap();
+            }
+            for (is_switched, has_pods) in [
+                (false, false),
+                (true, false),
+                (true, true),
+                (false, true),
+                (false, false),
+            ] {
+                select(dir, &old_file(dir).unwrap().unwrap(), is_switched, has_pods).unwrap();
+                let first = read(&dir.join(&configurations(dir).unwrap()[0])).unwrap();
+                let (selected, other) = if is_switched {
+                    ("weft", "old")
+                } else {
+                    ("old", "weft")
+                };
+                let has = |key, value| plugins(&first).any(|plugin| plugin[key] == value);
+                assert_eq!(first["name"], selected, "{name}");
+                assert!(
+                    has(DELETE_FOR, other) || !is_switched && !has_pods,
+                    "{first}"
+                );
+                assert_eq!(has("type", "istio-cni"), *old == list, "{first}");
+            }
+            assert_eq!(fs::read_to_string(dir.join(name)).unwrap(), old.to_string());
+        }
+    }
+}

@@ -4,6 +4,8 @@ mod differences;
 mod objects;
 mod range;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 

@@ -144,3 +144,68 @@ impl NodeMove {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesh::SplitMix64;
+
+    use super::*;
+
+    /// Controllers replace pods at random speed, and the command is interrupted at random. The
+    /// workload "broken" never becomes ready on the new network.
+    #[test]
+    fn each_workload_lacks_at_most_one_pod_and_all_others_move() {
+        for seed in 0..200 {
+            let (mut rng, is_back) = (SplitMix64::new(seed), seed % 2 == 1);
+            let mut one_in = |count| rng.next_u64().is_multiple_of(count);
+            let mut addresses =
+                [[10, 244, 0, 2], [10, 32, 0, 2]].map(|octets| Some(IpAddr::from(octets)));
+            addresses.rotate_left(is_back.into());
+            let [from, to] = addresses;
+            let kinds = ["ReplicaSet", "StatefulSet", "broken", "Job", "Node", ""];
+            let mut pods = Vec::from_iter(kinds.iter().cycle().take(24).enumerate().map(
+                |(number, kind)| PodFacts {
+                    uid: number.to_string(),
+                    node: if one_in(3) { "n2" } else { "n1" }.to_owned(),
+                    address: from,
+                    owner: (!kind.is_empty()).then(|| ((*kind).to_owned(), String::new())),
+                    is_ready: true,
+                    ..PodFacts::default()
+                },
+            ));
+            let is = |pod: &PodFacts, kind| pod.owner.as_ref().is_some_and(|owner| owner.0 == kind);
+            let mut moving = NodeMove {
+                node: "n1".to_owned(),
+                ranges: Ranges::default(),
+                is_back,
+                owners: BTreeSet::new(),
+                excused: BTreeSet::new(),
+            };
+            for _ in 0..100 {
+                if one_in(10) {
+                    moving.owners.clear();
+                }
+                let evictions = moving.next(&pods).evictions;
+                for pod in &mut pods {
+                    if evictions.contains(pod) {
+                        pod.is_terminating = true;
+                    } else if one_in(2) && pod.is_terminating {
+                        (pod.is_terminating, pod.is_ready, pod.address) = (false, false, None);
+                    } else if one_in(2) && !pod.is_ready {
+                        (pod.address, pod.is_ready) = (to, !is(pod, "broken"));
+                    }
+                }
+                for kind in kinds {
+                    let down = pods
+                        .iter()
+                        .filter(|pod| is(pod, kind) && (pod.is_terminating || !pod.is_ready));
+                    assert!(down.count() <= 1, "seed {seed}: {pods:#?}");
+                }
+            }
+            for pod in pods.iter().filter(|pod| !is(pod, "broken")) {
+                let moves = pod.node == "n1" && (is(pod, "ReplicaSet") || is(pod, "StatefulSet"));
+                assert_eq!(pod.address == to, moves, "seed {seed}: {pod:?}");
+            }
+        }
+    }
+}

@@ -79,17 +79,8 @@ fn chart_is_installed() {
 }
 
 fn pods_start() {
-    let dir = concat!(env!("CARGO_TARGET_TMPDIR"), "/probe");
-    let executable = std::env::current_exe().unwrap();
-    let (executable, name) = (executable.display(), probe::NAME);
-    sh(&format!(
-        "install -D -s {executable} {dir}/bin/{name}
-         cp $(command -v busybox) {dir}/bin
-         ldd {executable} | grep -o '/[^ ]*' | xargs cp -L --parents -t {dir}
-         .ci/cluster/pack {dir} '{name} serve' docker.io/library/weft-probe:1
-         kubectl create namespace weft-test"
-    ));
-    load(&format!("{dir}.tar"));
+    probe::load_image();
+    sh("kubectl create namespace weft-test");
     sh("kubectl -n weft-test wait --for=create serviceaccount default --timeout=5m");
     let roles = ["node", "server", "client", "stranger", "confined"];
     create(roles.into_iter().flat_map(on_each_node).map(pod));

@@ -104,7 +104,10 @@ fn the_kernel_encapsulates_where_the_network_drops_pods_addresses() {
 #[ignore = "needs root: .ci/full"]
 fn routes_end_where_new_connections_are_dropped_or_translated() {
     let filter = |rule| format!("chain own {{ type filter hook forward priority 0; {rule}; }}");
-    let nat = "chain own { type nat hook postrouting priority 0; oifname eth0 masquerade; }";
+    // Without kube-proxy's mark, weft would keep the source.
+    let nat =
+        "chain marks { type filter hook forward priority 0; oifname eth0 meta mark set 0x4000; }
+        chain own { type nat hook postrouting priority 0; oifname eth0 masquerade; }";
     let blocked = "pings pass, but new connections do not";
     let cases = [
         (

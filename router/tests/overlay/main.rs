@@ -37,6 +37,7 @@ mod flow;
 mod flows;
 #[path = "../common/forbidden.rs"]
 mod forbidden;
+mod foreign_nat;
 mod forwarding;
 mod frames;
 mod handover;
@@ -51,6 +52,7 @@ mod lanes;
 mod loss;
 mod lost_records;
 mod membership;
+mod migration;
 mod multicast;
 mod names;
 mod network_policy;

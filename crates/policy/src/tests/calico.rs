@@ -491,7 +491,7 @@ spec:
 
 #[test]
 fn example_in_the_documentation_is_what_weft_prints() {
-    let page = include_str!("../../../../docs/migrate-from-calico.md");
+    let page = include_str!("../../../../docs/calico-policies.md");
     let mut blocks = page.split("```yaml\n").skip(1);
     let mut block = || blocks.next().unwrap().split("```").next().unwrap();
     let (input, output) = (block(), block());

@@ -14,8 +14,8 @@ fn add_service(world: &World) {
         "add table inet proxy
          add chain inet proxy in {{ type nat hook prerouting priority -100; }}
          add chain inet proxy out {{ type nat hook postrouting priority 100; }}
-         add rule inet proxy in ip daddr {} dnat ip to {}
-         add rule inet proxy in ip6 daddr {} dnat ip6 to {}
+         add rule inet proxy in ip daddr {} meta mark set 0x4000 dnat ip to {}
+         add rule inet proxy in ip6 daddr {} meta mark set 0x4000 dnat ip6 to {}
          add rule inet proxy out ct status dnat masquerade",
         SERVICES[0], server[0], SERVICES[1], server[1]
     );
