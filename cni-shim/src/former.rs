@@ -5,9 +5,11 @@
 //! [`DELETE_FOR`], which repeats what libcni would do with its cached configuration.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use hostnet::errors::ResultExt as _;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -21,6 +23,10 @@ pub const DELETE_FOR: &str = "deleteFor";
 
 /// Where containerd and CRI-O have libcni's cache.
 const CACHE_DIR: &str = "/var/lib/cni";
+
+/// How long the runtime gets errors, and so repeats `DEL`. A plugin whose daemon is gone fails for
+/// good, and its pods have to end all the same.
+const RETRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// The configuration of such an entry.
 #[derive(Deserialize)]
@@ -76,15 +82,38 @@ impl Former {
         let (container, ifname) = (attachment.container_id, attachment.ifname);
         let dir = self.cache_dir.unwrap_or_else(|| CACHE_DIR.into());
         let file = dir.join(format!("results/{network}-{container}-{ifname}"));
-        // A plugin whose daemon is gone fails for good. Its pods have to end all the same.
-        Ok(done(match delete(&file, env) {
+        let marker = dir.join(format!("weft-failed-{container}"));
+        let summary = match delete(&file, env) {
             Ok(()) => format!("container {container} deleted from {network}"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 format!("container {container} is not in {network}")
             }
-            Err(error) => format!("cannot delete container {container} from {network}: {error}"),
-        }))
+            Err(error) if failing_for(&marker).is_some_and(|time| time < RETRY_PERIOD) => {
+                let message = format!("cannot delete the pod from {network}");
+                return Err(CniError::new(
+                    Code::TryAgainLater,
+                    message,
+                    error.to_string(),
+                ));
+            }
+            Err(error) => {
+                fs::remove_file(&file).ignore("the next DEL gives up too");
+                format!("gave up deleting container {container} from {network}: {error}")
+            }
+        };
+        fs::remove_file(marker).ignore("it exists only after a failure");
+        Ok(done(summary))
     }
+}
+
+/// The time since the first call with this file.
+fn failing_for(marker: &Path) -> Option<Duration> {
+    let file = fs::File::options()
+        .create(true)
+        .append(true)
+        .open(marker)
+        .ok()?;
+    file.metadata().ok()?.modified().ok()?.elapsed().ok()
 }
 
 /// Calls all plugins of a cached attachment, the last one first.
@@ -140,7 +169,9 @@ mod tests {
     use super::*;
 
     fn call(verb: &str, container: &str, dir: &Path) -> (u8, String, String) {
-        let input = json!({"cniVersion": "0.3.0", DELETE_FOR: "old", "cacheDir": dir, "prevResult": {"ips": []}});
+        let input = json!({
+            "cniVersion": "0.3.0", DELETE_FOR: "old", "cacheDir": dir, "prevResult": {"ips": []},
+        });
         let env = |name: &str| match name {
             "CNI_COMMAND" => Some(verb.into()),
             "CNI_CONTAINERID" => Some(container.into()),
@@ -179,7 +210,9 @@ mod tests {
                     .success()
             );
             let list = json!({"name": "old", "cniVersion": version, "plugins": [
-                {"type": "good", "capabilities": {"portMappings": true}}, {"type": last}, {"type": "good", DELETE_FOR: "weft"},
+                {"type": "good", "capabilities": {"portMappings": true}},
+                {"type": last},
+                {"type": "good", DELETE_FOR: "weft"},
             ]});
             let cached = json!({
                 "config": BASE64_STANDARD.encode(list.to_string()), "result": {"cniVersion": version},
@@ -193,7 +226,7 @@ mod tests {
             let ((status, _, log), fails) = (call("DEL", "c1", dir), last == "missing");
             assert_eq!(
                 (status, log.contains("missing"), file.exists()),
-                (0, fails, fails),
+                (u8::from(fails), fails, fails),
                 "{log}"
             );
             let inputs = fs::read(dir.join("good.log")).unwrap();
@@ -202,6 +235,11 @@ mod tests {
                 .map(Result::unwrap)
                 .collect();
             assert_eq!(inputs.len(), 2 - usize::from(fails));
+            if fails {
+                let marker = fs::File::open(dir.join("weft-failed-c1")).unwrap();
+                marker.set_modified(std::time::UNIX_EPOCH).unwrap();
+                assert_eq!((call("DEL", "c1", dir).0, file.exists()), (0, false));
+            }
             let first = inputs.last().unwrap();
             assert_eq!(first["runtimeConfig"], json!({"portMappings": [80]}));
             assert_eq!(
