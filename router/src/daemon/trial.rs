@@ -44,7 +44,7 @@ pub(super) async fn watch(
         }
         // The rollout has gone on to other nodes, which explains lost links.
         if !predecessor.is_waiting() {
-            losses.retain(|loss| loss.is_final);
+            losses.retain(|loss| !loss.is_of_peer);
         }
         match trial.judge(&losses, predecessor.replaced.elapsed()) {
             None => tokio::time::sleep(INTERVAL.max(reporter.node.pace().await * 2)).await,

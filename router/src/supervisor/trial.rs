@@ -24,7 +24,9 @@ pub(crate) struct Loss {
     /// The cause and the remedy.
     pub(crate) detail: String,
     /// Whether waiting cannot help.
-    pub(crate) is_final: bool,
+    is_final: bool,
+    /// Whether the update of another node can cause it.
+    pub(crate) is_of_peer: bool,
 }
 
 impl Loss {
@@ -34,6 +36,7 @@ impl Loss {
             summary: summary.into(),
             detail: detail.to_owned(),
             is_final: false,
+            is_of_peer: false,
         }
     }
 }
@@ -80,12 +83,14 @@ impl Baseline {
         let harms = new.filter_map(|one| {
             Some(Loss {
                 is_final: one.name == Trouble::PasswordRefused.name(),
+                is_of_peer: one.name == Trouble::NodeCutOff.name(),
                 ..Loss::new(one.harm_to_pods()?, &one.message)
             })
         });
-        let unready = status
-            .unready()
-            .map(|(_, why)| Loss::new("it is not ready", why));
+        let unready = status.unready().map(|(cause, why)| Loss {
+            is_of_peer: cause == control::NotReady::NoLink,
+            ..Loss::new("it is not ready", why)
+        });
         let now = Self::of(status);
         let reasons: BTreeMap<_, _> = status
             .peers
@@ -98,10 +103,11 @@ impl Baseline {
                 true if self.direct.contains(name) && !now.direct.contains(name) => "relayed",
                 true => return None,
             };
-            Some(Loss::new(
-                format!("the link to {name} is {state}"),
-                reasons.get(name).copied().unwrap_or_default(),
-            ))
+            let reason = reasons.get(name).copied().unwrap_or_default();
+            Some(Loss {
+                is_of_peer: true,
+                ..Loss::new(format!("the link to {name} is {state}"), reason)
+            })
         });
         harms.chain(unready).chain(links).collect()
     }
