@@ -23,7 +23,7 @@ impl RuleSettings {
     pub(super) fn keep_sources<'a>(
         &self,
         table: &mut Table,
-        pods: impl Iterator<Item = &'a PodInterface> + Clone,
+        pods: impl Iterator<Item = &'a PodInterface>,
         outer: &OuterInterfaces,
         old_ranges: &[IpNet],
     ) {
@@ -34,16 +34,17 @@ impl RuleSettings {
             is_not(&[0; 4]),
             accept(),
         ])];
+        let is_redirected = flags(Tracked::Status, DST_NAT, is_not);
         if outer.lacks_bridge_netfilter {
             // The bridge would deliver the answer without undoing the redirection.
-            rules.push(rule(
-                [&flags(Tracked::Status, DST_NAT, is_not)[..], &[accept()]].concat(),
-            ));
+            let to_bridge = [Expr::Meta(Meta::OutName), is(&self.bridge_name()), accept()];
+            rules.push(rule([is_redirected.clone(), to_bridge].concat()));
         }
+        let addresses: Vec<_> = pods.flat_map(|pod| &pod.addresses).copied().collect();
         for range in self.ranges.networks() {
             let family = IpFamily::from(range);
-            let addresses = pods.clone().flat_map(|pod| &pod.addresses);
             let pairs = addresses
+                .iter()
                 .filter(|own| family.has(**own))
                 .map(|own| octets(*own).repeat(2).into());
             table.sets.push(set(
@@ -52,13 +53,28 @@ impl RuleSettings {
                 pairs.collect(),
             ));
             // IPVS and Docker masquerade a pod's connection to itself without a mark.
-            rules.push(rule([is_pair(family, Source), vec![accept()]].concat()));
+            rules.push(rule(
+                [pair(family, [Source, Destination], false), vec![accept()]].concat(),
+            ));
+            // The answer between two other nodes' pods would not pass this node, which has redirected it.
+            let are_remote = [Source, Destination]
+                .map(|side| pair(family, [side; 2], true))
+                .concat();
+            rules.push(rule(
+                [
+                    &is_redirected[..],
+                    &between(range, range),
+                    &are_remote,
+                    &[accept()],
+                ]
+                .concat(),
+            ));
             rules.push(kept(family, between(range, range)));
             for &old in old_ranges.iter().filter(|old| family.has(old.addr())) {
                 // The old network would also hide outside clients, and policies allow a pod's node.
                 let is_forwarded = vec![Expr::SourceType, is_not(&RTN_LOCAL.to_ne_bytes())];
                 rules.push(kept(family, between(range, old)));
-                for to_pod in [between(old, range), is_pair(family, Destination)] {
+                for to_pod in [between(old, range), pair(family, [Destination; 2], false)] {
                     rules.push(kept(family, [to_pod, is_forwarded.clone()].concat()));
                 }
             }
@@ -75,9 +91,9 @@ fn between(from: IpNet, to: IpNet) -> Vec<Expr> {
     [Source.within(from, is), Destination.within(to, is)].concat()
 }
 
-/// Matches if this address and the destination are those of one local pod.
-fn is_pair(family: IpFamily, first: Side) -> Vec<Expr> {
-    let (offset, len) = family.place(Destination);
+/// Matches if both addresses are those of one local pod, or with `absent` if they are not.
+fn pair(family: IpFamily, [first, second]: [Side; 2], absent: bool) -> Vec<Expr> {
+    let (offset, len) = family.place(second);
     let second = Expr::Payload {
         base: Base::Network,
         offset,
@@ -89,7 +105,7 @@ fn is_pair(family: IpFamily, first: Side) -> Vec<Expr> {
         vec![
             family.load(first),
             second,
-            lookup(&family.name(PAIRS), false),
+            lookup(&family.name(PAIRS), absent),
         ],
     ]
     .concat()
