@@ -30,16 +30,19 @@ pub use executables::is_installed;
 pub const PLUGIN: &str = "weft-cni";
 
 /// The configuration that selects the network of new pods during a migration.
-pub(crate) const SELECTED_CONFLIST: &str = "00-weft.conflist";
+pub(crate) const SELECTED_CONFLIST: &str = "00-weft-migration.conflist";
 
-/// Writes or removes [`SELECTED_CONFLIST`].
-pub(crate) fn set_selected(dir: &Path, text: Option<&str>) -> Result<(), InstallError> {
+/// Replaces a configuration atomically.
+pub(crate) fn write_conflist(file: &Path, text: &str) -> Result<(), InstallError> {
+    copy::replace(file, 0o600, |out| writeln!(out, "{text}")).map_err(error("write", file))
+}
+
+/// Removes [`SELECTED_CONFLIST`], if it exists.
+pub(crate) fn remove_selected(dir: &Path) -> Result<(), InstallError> {
     let file = dir.join(SELECTED_CONFLIST);
-    match text {
-        Some(text) => copy::replace(&file, 0o600, |out| writeln!(out, "{text}"))
-            .map_err(error("write", &file)),
-        None if file.exists() => fs::remove_file(&file).map_err(error("remove", &file)),
-        None => Ok(()),
+    match file.exists() {
+        true => fs::remove_file(&file).map_err(error("remove", &file)),
+        false => Ok(()),
     }
 }
 
@@ -83,7 +86,7 @@ impl CniDirs {
     /// # Errors
     /// A file cannot be removed.
     pub fn uninstall(&self) -> Result<(), InstallError> {
-        set_selected(&self.conf, None)?;
+        remove_selected(&self.conf)?;
         let (conflist, plugin) = (self.conf.join(CONFLIST), self.bin.join(PLUGIN));
         let loopback = self.bin.join(LOOPBACK);
         let mut files = Vec::from([&conflist, &plugin, &loopback].map(|file| copy::draft(file)));

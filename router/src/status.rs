@@ -647,6 +647,7 @@ pub(crate) mod sample {
         let named = targets.iter().map(|view| view.target.clone());
         let named = Targets::new(named.collect(), node::TargetChanges::default());
         let status = assemble(Reports {
+            migration: None,
             node,
             overlay,
             peers: &peers,

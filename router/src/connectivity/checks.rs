@@ -235,7 +235,18 @@ impl Check {
         Some(rtt)
     }
 
+    /// The round trip, unless the check has failed.
+    fn passed(&self) -> Option<Duration> {
+        Some(self.answer.filter(|_| self.translated.is_none())?.1)
+    }
+
     fn error(&self) -> String {
+        if let Some(source) = self.translated {
+            return format!(
+                "NAT changes the source address to {source}, so policies cannot identify clients: \
+                 look for masquerading in nft list ruleset and iptables-legacy-save"
+            );
+        }
         let via = self.probe.via;
         match (&self.refused, self.probe.check) {
             _ if self.tries.sent.is_empty() && via.is_ipv4() => {
@@ -529,12 +540,8 @@ impl Checks {
                 to: check.probe.to.clone(),
                 check: check.probe.check,
                 ipv6: self.me.ip.is_ipv6(),
-                rtt_us: check.answer.filter(|_| check.translated.is_none()).map(|(_, rtt)| micros(rtt)),
-                error: match check.translated {
-Some(source) => Some(format!("NAT changes the source address {} to {source}, so policies cannot identify clients: \
-                         see the nodes' masquerading rules (nft list ruleset, iptables-legacy-save)", self.me.ip)),
-None => check.answer.is_none().then(|| check.error()),
-},
+                rtt_us: check.passed().map(micros),
+                error: check.passed().is_none().then(|| check.error()),
             },
             lost: check.answer.map_or(0, |(number, _)| number),
         });

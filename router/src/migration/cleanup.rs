@@ -10,11 +10,11 @@ use hostnet::nft::{Family, ForeignRule, Nft, Step};
 use hostnet::route::Route;
 use hostnet::{Netlink, iptables};
 
-use super::MAX_NAMED;
 use super::networks::{
-    CHAINS, COMMENTS, DEVICES, IP_SETS, TABLES, has_prefix, is_old_file, state_dirs,
+    DEVICES, FILES, KUBE_ROUTER_RULES, RULES, TABLES, is_old_conflist, state_dirs,
 };
-use crate::install::{CniDirs, set_selected};
+use super::{MAX_NAMED, conflist};
+use crate::install::CniDirs;
 use crate::inventory::Snapshot;
 
 /// `RTPROT_BIRD`, and the protocol of Calico's Felix.
@@ -24,18 +24,33 @@ const IPIP_DEVICE: &str = "tunl0";
 /// Steps in a transaction. Calico has thousands of chains, and the send buffer is limited.
 const MAX_STEPS: usize = 500;
 
+/// Tells whether a chain, comment or IP set is the old network's.
+type Filter<'a> = &'a dyn Fn(&str) -> bool;
+
 /// Returns what stays, with the reason. Can be repeated after an error.
 pub(super) fn remove(dirs: &CniDirs, inventory: &Snapshot) -> anyhow::Result<Vec<String>> {
     let (mut netlink, mut nft) = (Netlink::open()?, Nft::open()?);
+    // kube-router may also be a firewall of its own, which stays.
+    let has_kube_router = inventory
+        .host_pods()
+        .any(|name| name.starts_with("kube-router"));
+    let is_old_name = &|name: &str| {
+        RULES.contains(name)
+            || !has_kube_router && KUBE_ROUTER_RULES.contains(name.trim_start_matches("inet6:"))
+    };
     for family in [Family::Ip, Family::Ip6] {
-        remove_rules(&mut nft, family).context("cannot delete the old network's rules")?;
+        remove_rules(&mut nft, family, is_old_name)
+            .context("cannot delete the old network's rules")?;
     }
     let left = [
         (
             "chains of iptables-legacy, until the next reboot",
-            legacy_chains(inventory)?,
+            legacy_chains(inventory, is_old_name)?,
         ),
-        ("IP sets that rules still use", remove_ip_sets(&mut nft)?),
+        (
+            "IP sets, until the next reboot",
+            remove_ip_sets(&mut nft, is_old_name)?,
+        ),
         (
             "devices, until the next reboot",
             remove_devices(&mut netlink, inventory)?,
@@ -44,7 +59,7 @@ pub(super) fn remove(dirs: &CniDirs, inventory: &Snapshot) -> anyhow::Result<Vec
             "routes of unknown origin",
             remove_routes(&mut netlink, inventory)?,
         ),
-        ("files that the router may not delete", remove_files(dirs)?),
+        ("files, if they exist", remove_files(dirs)?),
     ];
     let left = left.into_iter().filter(|(_, names)| !names.is_empty());
     Ok(left
@@ -64,18 +79,21 @@ pub(super) fn is_old_route(route: &Route, inventory: &Snapshot) -> bool {
             .any(|own| own.contains(&route.dst))
 }
 
-fn remove_rules(nft: &mut Nft, family: Family) -> anyhow::Result<()> {
+fn remove_rules(nft: &mut Nft, family: Family, is_old_name: Filter<'_>) -> anyhow::Result<()> {
     let tables = nft
         .tables(family)?
         .into_keys()
-        .filter(|name| TABLES.contains(&name.as_str()));
+        .filter(|name| TABLES.contains(name));
     nft.apply(&Vec::from_iter(
         tables.map(|name| Step::Delete(family, name)),
     ))?;
     let mut chains = nft.all_chains(family)?;
-    chains.retain(|chain| has_prefix(&chain.chain, CHAINS));
+    chains.retain(|chain| is_old_name(&chain.chain));
     // No packet may enter the chains while some of them are empty.
-    let entries = nft.all_rules(family)?.into_iter().filter(is_entry);
+    let entries = nft
+        .all_rules(family)?
+        .into_iter()
+        .filter(|rule| is_entry(rule, is_old_name));
     let steps: Vec<_> = entries
         .map(|rule| Step::DelRule {
             from: rule.chain,
@@ -94,40 +112,39 @@ fn remove_rules(nft: &mut Nft, family: Family) -> anyhow::Result<()> {
 }
 
 /// Whether the old network has added this rule to a chain that stays.
-fn is_entry(rule: &ForeignRule) -> bool {
-    let is_old = rule
-        .jump
-        .as_ref()
-        .is_some_and(|chain| has_prefix(chain, CHAINS))
-        || has_prefix(&rule.comment, COMMENTS)
+fn is_entry(rule: &ForeignRule, is_old_name: Filter<'_>) -> bool {
+    let is_old = rule.jump.as_ref().is_some_and(|chain| is_old_name(chain))
+        || is_old_name(&rule.comment)
         || rule.chain.chain == "FORWARD" && rule.interface.as_deref() == Some("weave");
-    is_old && !has_prefix(&rule.chain.chain, CHAINS)
+    is_old && !is_old_name(&rule.chain.chain)
 }
 
-fn legacy_chains(inventory: &Snapshot) -> anyhow::Result<BTreeSet<String>> {
+fn legacy_chains(
+    inventory: &Snapshot,
+    is_old_name: Filter<'_>,
+) -> anyhow::Result<BTreeSet<String>> {
     let mut chains = BTreeSet::new();
     for &range in inventory.old_ranges() {
         for table in iptables::tables(range)? {
             chains.extend(iptables::chains(&table, range).context("cannot read iptables-legacy")?);
         }
     }
-    chains.retain(|name| has_prefix(name, CHAINS));
+    chains.retain(|name| is_old_name(name));
     Ok(chains)
 }
 
-fn remove_ip_sets(nft: &mut Nft) -> anyhow::Result<BTreeSet<String>> {
+fn remove_ip_sets(nft: &mut Nft, is_old_name: Filter<'_>) -> anyhow::Result<BTreeSet<String>> {
     let mut sets = nft.ip_sets()?;
-    sets.retain(|name| has_prefix(name, IP_SETS));
+    sets.retain(|name| is_old_name(name));
     // Weave Net has sets of sets, whose members can only be deleted after them.
-    for _ in 0..2 {
-        sets.retain(|name| nft.delete_ip_set(name).is_err());
-    }
-    Ok(sets)
+    sets.retain(|name| nft.delete_ip_set(name).is_err());
+    let left = |name: String| Some(format!("{name} ({})", nft.delete_ip_set(&name).err()?));
+    Ok(sets.into_iter().filter_map(left).collect())
 }
 
 fn remove_devices(netlink: &mut Netlink, inventory: &Snapshot) -> anyhow::Result<BTreeSet<String>> {
     let (links, mut left) = (netlink.links()?, BTreeSet::new());
-    let is_old = |link: &Link| link.kind.is_some() && has_prefix(&link.name, DEVICES);
+    let is_old = |link: &Link| link.kind.is_some() && DEVICES.contains(&link.name);
     for link in links
         .iter()
         .filter(|link| is_old(link) || link.name == IPIP_DEVICE)
@@ -201,21 +218,20 @@ fn remove_files(dirs: &CniDirs) -> anyhow::Result<BTreeSet<String>> {
     for dir in [&dirs.conf, &dirs.bin] {
         for entry in fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            if is_old_file(&name) {
+            if is_old_conflist(&name) || FILES.contains(&name) {
                 left.extend(state_dirs(&name).iter().map(ToString::to_string));
-                let file = dir.join(name);
+                let file = dir.join(&name);
                 if let Err(error) = fs::remove_file(&file) {
-                    left.insert(format!("{} ({})", file.display(), error.kind()));
+                    let file = file.display();
+                    anyhow::ensure!(
+                        !is_old_conflist(&name),
+                        "cannot delete {file}: {error}. Delete it on the node"
+                    );
+                    left.insert(format!("{file} ({})", error.kind()));
                 }
             }
         }
     }
-    if let Some(file) = super::conflist::old_file(&dirs.conf)? {
-        anyhow::bail!(
-            "cannot delete {}: delete it on the node",
-            dirs.conf.join(file).display()
-        );
-    }
-    set_selected(&dirs.conf, None)?;
+    conflist::end_selection(&dirs.conf)?;
     Ok(left)
 }

@@ -10,13 +10,15 @@ use anyhow::Context as _;
 use cni_shim::{BANDWIDTH, DELETE_FOR, PORTMAP};
 use serde_json::{Value, json};
 
-use super::networks::is_old_file;
-use crate::install::{CONFLIST, PLUGIN, SELECTED_CONFLIST, configurations, set_selected};
+use super::networks::is_old_conflist;
+use crate::install::{
+    CONFLIST, PLUGIN, SELECTED_CONFLIST, configurations, remove_selected, write_conflist,
+};
 
 /// The name of the old network's configuration.
 pub(super) fn old_file(dir: &Path) -> anyhow::Result<Option<String>> {
     let names = configurations(dir).with_context(|| format!("cannot read {}", dir.display()))?;
-    Ok(names.into_iter().find(|name| is_old_file(name)))
+    Ok(names.into_iter().find(|name| is_old_conflist(name)))
 }
 
 /// Gives new pods to weft or to the old network. `has_pods`: weft has pods on this node.
@@ -27,16 +29,30 @@ pub(super) fn select(
     has_pods: bool,
 ) -> anyhow::Result<()> {
     if !is_switched && !has_pods && old_file < CONFLIST {
-        return Ok(set_selected(dir, None)?);
+        return Ok(remove_selected(dir)?);
     }
     let old = read(&dir.join(old_file))?;
+    let current = read(&dir.join(SELECTED_CONFLIST)).unwrap_or_default();
     let selected = match is_switched {
-        true => for_weft(read(&dir.join(CONFLIST))?, &old),
+        true => {
+            let own = with_plugins(
+                read(&dir.join(CONFLIST))?,
+                [deletion(old["name"].as_str().unwrap_or_default())],
+            );
+            // The agent of a service mesh edits the first file.
+            with_chained(
+                own,
+                if current["name"] == "weft" {
+                    &current
+                } else {
+                    &old
+                },
+            )
+        }
         false => with_plugins(old, [deletion("weft")]),
     };
-    // The agent of a service mesh may have written the same in another format.
-    if !read(&dir.join(SELECTED_CONFLIST)).is_ok_and(|found| found == selected) {
-        set_selected(dir, Some(&selected.to_string()))?;
+    if current != selected {
+        write_conflist(&dir.join(SELECTED_CONFLIST), &selected.to_string())?;
         tracing::info!(network = %selected["name"], "network for new pods selected");
     }
     Ok(())
@@ -56,14 +72,26 @@ fn read(file: &Path) -> anyhow::Result<Value> {
     })
 }
 
-/// Keeps the plugins that others have chained to the old network, or pods would bypass their mesh.
-fn for_weft(own: Value, old: &Value) -> Value {
+/// Leaves new pods to weft's own file, which inherits the chained plugins.
+pub(super) fn end_selection(dir: &Path) -> anyhow::Result<()> {
+    let (selected, own) = (dir.join(SELECTED_CONFLIST), dir.join(CONFLIST));
+    if selected.exists() && own.exists() {
+        let before = read(&own)?;
+        let after = with_chained(before.clone(), &read(&selected)?);
+        if after != before {
+            write_conflist(&own, &after.to_string())?;
+        }
+    }
+    Ok(remove_selected(dir)?)
+}
+
+/// Adds the plugins that others have chained to another list, or pods would bypass their mesh.
+fn with_chained(mut list: Value, old: &Value) -> Value {
     let is_missing = |plugin: &&Value| {
         let kind = &plugin["type"];
-        kind != PORTMAP && kind != BANDWIDTH && plugins(&own).all(|has| has["type"] != *kind)
+        kind != PORTMAP && kind != BANDWIDTH && plugins(&list).all(|has| has["type"] != *kind)
     };
     let chained: Vec<_> = plugins(old).skip(1).filter(is_missing).cloned().collect();
-    let mut list = with_plugins(own, [deletion(old["name"].as_str().unwrap_or_default())]);
     if !chained.is_empty() {
         // They are known to support the old list's version. 0.3.1 only corrects the text of 0.3.0.
         let version = old["cniVersion"].as_str().unwrap_or_default().max("0.3.1");
@@ -129,6 +157,13 @@ mod tests {
                 assert_eq!(has("type", "istio-cni"), *old == list, "{first}");
             }
             assert_eq!(fs::read_to_string(dir.join(name)).unwrap(), old.to_string());
+            select(dir, name, true, true).unwrap();
+            end_selection(dir).unwrap();
+            let last = fs::read_to_string(dir.join(CONFLIST)).unwrap();
+            assert!(
+                last.contains("istio-cni") == (*old == list) && !last.contains(DELETE_FOR),
+                "{last}"
+            );
         }
     }
 }

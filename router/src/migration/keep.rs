@@ -14,19 +14,21 @@ use wire::Trouble;
 
 use super::reverse_path::{loosen_filter, restore_filters};
 use super::{FINISHED, LABEL, OldNetwork, SWITCHED, cleanup, conflist};
-use crate::install::{CONFLIST, CniDirs, rival, set_selected};
+use crate::install::{CONFLIST, CniDirs, SELECTED_CONFLIST, rival};
 use crate::inventory::Snapshot;
 use crate::policies::enforcement::Progress;
 use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
 use crate::shared::Shared;
 use crate::status::Reporter;
 
-/// See the module.
+/// Follows the label, and publishes the node's stage.
 #[derive(Debug)]
 pub(crate) struct Migration {
     reporter: Arc<Reporter>,
     changes: watch::Receiver<u64>,
     node: Shared<NodeState>,
+    /// Whether the rules for the old ranges, with which the router starts, are gone.
+    has_dropped_rules: bool,
 }
 
 #[derive(Debug)]
@@ -42,6 +44,7 @@ impl Migration {
             changes: reporter.inventory.changes(),
             node: Shared::new(NodeState { dirs, status }),
             reporter,
+            has_dropped_rules: false,
         }
     }
 }
@@ -69,11 +72,17 @@ impl Reconciler for Migration {
         let update =
             move |node: &mut NodeState| (node.update(&inventory, knows_pods), node.status.clone());
         let (result, status) = self.node.blocking(update).await?;
-        let old_ranges = match status.stage {
-            MigrationStage::Alone | MigrationStage::Finished => Vec::new(),
-            _ => settings.migrate_from.clone(),
-        };
-        rules.set_old_ranges(old_ranges).await;
+        let is_alone = |stage| matches!(stage, MigrationStage::Alone | MigrationStage::Finished);
+        if is_alone(status.stage) != self.has_dropped_rules {
+            let old_ranges = if self.has_dropped_rules {
+                settings.migrate_from.clone()
+            } else {
+                Vec::new()
+            };
+            if rules.set_old_ranges(old_ranges).await {
+                self.has_dropped_rules = is_alone(status.stage);
+            }
+        }
         *migration.lock() = Some(status);
         Ok(found([(
             Trouble::Migration,
@@ -98,10 +107,17 @@ impl Reconciler for Abandoned {
         let dir = self.0.conf.clone();
         let undo = move || {
             if conflist::old_file(&dir)?.is_none() {
-                set_selected(&dir, None)?;
+                conflist::end_selection(&dir)?;
                 restore_filters()?;
             }
-            Ok(Vec::new())
+            let message =
+                "WEFT_MIGRATE_FROM was removed during a migration: set it again, and finish";
+            Ok(found([(
+                Trouble::Migration,
+                dir.join(SELECTED_CONFLIST)
+                    .exists()
+                    .then(|| message.to_owned()),
+            )]))
         };
         tokio::task::spawn_blocking(undo).await?
     }
@@ -115,11 +131,11 @@ impl NodeState {
             return Ok(());
         };
         match node.labels.get(LABEL).map(String::as_str) {
-            None => self.select(inventory, false),
-            Some(SWITCHED) => self.select(inventory, true),
+            None => self.select(inventory, false, knows_pods),
+            Some(SWITCHED) => self.select(inventory, true, knows_pods),
             Some(FINISHED) if self.status.stage == MigrationStage::Finished => Ok(()),
             Some(FINISHED) => {
-                self.select(inventory, true)?;
+                self.select(inventory, true, knows_pods)?;
                 if knows_pods {
                     self.finish(inventory)
                 } else {
@@ -127,7 +143,8 @@ impl NodeState {
                 }
             }
             Some(other) => bail!(
-                "invalid label {LABEL}={other} of this Node: use {SWITCHED} or {FINISHED}, or remove it"
+                "invalid label {LABEL}={other} of this Node: use {SWITCHED} or {FINISHED}, or \
+                 remove it"
             ),
         }
     }
@@ -144,22 +161,37 @@ impl NodeState {
         self.status.remaining = (remote + inventory.old_pods().count()) as u64;
     }
 
-    fn select(&mut self, inventory: &Snapshot, wants_weft: bool) -> anyhow::Result<()> {
+    fn select(
+        &mut self,
+        inventory: &Snapshot,
+        wants_weft: bool,
+        knows_pods: bool,
+    ) -> anyhow::Result<()> {
         let dir = &self.dirs.conf;
-        let is_routed = loosen_filters(inventory)?;
         let old_file = conflist::old_file(dir)?;
+        let is_over = old_file.is_none() && !wants_weft && knows_pods && self.status.remaining == 0;
+        let is_routed = !is_over && loosen_filters(inventory)?;
         let is_switched = wants_weft && dir.join(CONFLIST).exists();
-        if let Some(file) = &old_file {
-            conflist::select(dir, file, is_switched, inventory.interfaces().len() > 0)?;
-        } else {
-            set_selected(dir, None)?;
+        match &old_file {
+            Some(file) => {
+                conflist::select(dir, file, is_switched, inventory.interfaces().len() > 0)?
+            }
+            None if !wants_weft && inventory.old_pods().next().is_some() => {
+                self.status.stage = MigrationStage::Beside;
+                bail!(
+                    "cannot find the old network's CNI file: set the chart's cni.confDir to its \
+                     directory"
+                );
+            }
+            None => conflist::end_selection(dir)?,
         }
         if let Some(other) =
             rival(dir).filter(|first| Some(first) != old_file.as_ref() && first.as_str() < CONFLIST)
         {
             self.status.stage = MigrationStage::Beside;
             bail!(
-                "the runtime gives new pods to {other:?}, which weft cannot switch: see docs/migrate.md"
+                "the runtime gives new pods to {other:?}, which weft cannot switch: see \
+                 docs/migrate.md"
             );
         }
         self.status.stage = match old_file {
@@ -174,10 +206,13 @@ impl NodeState {
         let status = &mut self.status;
         ensure!(
             status.remaining == 0,
-            "the old network stays, because only {status}: run kubectl weft migrate node --all"
+            "cannot remove the old network while only {status}: run kubectl weft migrate node --all"
         );
         if let Some(network) = inventory.host_pods().find_map(OldNetwork::of_daemon) {
-            bail!("the old network stays, because {network} still runs here: delete its DaemonSet");
+            bail!(
+                "cannot remove the old network while {network} still runs here: delete its \
+                 DaemonSet"
+            );
         }
         status.leftovers = cleanup::remove(&self.dirs, inventory)?;
         restore_filters()?;

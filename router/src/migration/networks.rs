@@ -5,52 +5,39 @@ use std::fmt;
 /// The annotation in which k3s lists its flags as JSON, with those of its configuration file.
 pub(crate) const K3S_ARGUMENTS: &str = "k3s.io/node-args";
 
-/// Prefixes of their devices, without the veths of pods.
-pub(super) const DEVICES: &[&str] = &[
-    "cni0",
-    "flannel.",
-    "flannel-v6.",
-    "flannel-wg",
-    "vxlan.calico",
-    "vxlan-v6.calico",
-    "vethwe-",
-    "vethwedu",
-    "vxlan-6784",
-    "weave",
-    "datapath",
-];
-/// Prefixes of their chains in iptables. k3s enforces policies with those of kube-router.
-pub(super) const CHAINS: &[&str] = &[
-    "FLANNEL-",
-    "cali-",
-    "WEAVE",
-    "KUBE-ROUTER-",
-    "KUBE-POD-FW-",
-    "KUBE-NWPLCY-",
-];
-/// Prefixes of the comments of their rules in built-in chains.
-pub(super) const COMMENTS: &[&str] = &[
-    "flanneld ",
-    "cali:",
-    "Block non-local access to Weave Net",
-    "KUBE-ROUTER rule",
-    "rule to explicitly ACCEPT traffic that comply",
-];
+/// Their devices, without the veths of pods.
+pub(super) const DEVICES: Names = Names(
+    "cni0|flannel.*|flannel-v6.*|flannel0|flannel-wg|flannel-wg-v6|vxlan.calico|vxlan-v6.calico|\
+     weave|datapath|vethwe-*|vethwedu|vxlan-6784",
+);
+/// Their chains in iptables, the comments of their rules in built-in chains, and their IP sets.
+pub(super) const RULES: Names = Names(
+    "FLANNEL-*|flanneld *|cali-*|cali:*|cali4*|cali6*|WEAVE|WEAVE-*|weave-*|weaver-no-masq-local|\
+     Block non-local access to Weave Net*",
+);
+/// The same for kube-router, with which k3s enforces policies.
+pub(super) const KUBE_ROUTER_RULES: Names = Names(
+    "KUBE-ROUTER*|KUBE-POD-FW-*|KUBE-NWPLCY-*|KUBE-SRC-*|KUBE-DST-*|kube-router-local-pods|\
+     rule to explicitly ACCEPT traffic that comply*",
+);
 /// Their tables in nftables.
-pub(super) const TABLES: &[&str] = &["flannel-ipv4", "flannel-ipv6", "calico"];
-/// Prefixes of their IP sets.
-pub(super) const IP_SETS: &[&str] = &[
-    "cali4",
-    "cali6",
-    "weave-",
-    "weaver-",
-    "KUBE-SRC-",
-    "KUBE-DST-",
-    "inet6:KUBE-SRC-",
-    "inet6:KUBE-DST-",
-];
-/// Prefixes of their CNI plugins, and of their CNI files after the leading number.
-const FILES: &[&str] = &["flannel", "canal", "calico", "weave"];
+pub(super) const TABLES: Names = Names("flannel-ipv4|flannel-ipv6|calico");
+/// Their plugins and credentials in the CNI directories.
+pub(super) const FILES: Names = Names(
+    "flannel|calico|calico-ipam|calico-kubeconfig|calico-tls|weave-net|weave-ipam|weave-plugin-*",
+);
+
+/// Names with `|` between them. A final `*` stands for any text.
+pub(super) struct Names(&'static str);
+
+impl Names {
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.0.split('|').any(|one| {
+            one.strip_suffix('*')
+                .map_or(one == name, |prefix| name.starts_with(prefix))
+        })
+    }
+}
 
 /// A network that weft can replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +48,8 @@ pub(crate) enum OldNetwork {
     Canal,
     Calico,
     Weave,
+    /// Any of them, after its pods and its daemons have gone.
+    Removed,
 }
 
 impl OldNetwork {
@@ -81,6 +70,16 @@ impl OldNetwork {
         Some(found.next()?.1)
     }
 
+    /// The network that sets this reason in a Node's condition `NetworkUnavailable`.
+    pub(crate) fn of_reason(reason: &str) -> Option<Self> {
+        match reason {
+            "FlannelIsUp" => Some(Self::Flannel),
+            "CalicoIsUp" => Some(Self::Calico),
+            "WeaveIsUp" => Some(Self::Weave),
+            _ => None,
+        }
+    }
+
     /// Whether it gives each node the addresses of its `podCIDR`.
     pub(super) const fn uses_pod_cidrs(self) -> bool {
         matches!(self, Self::Flannel | Self::K3s | Self::Canal)
@@ -95,19 +94,20 @@ impl fmt::Display for OldNetwork {
             Self::Canal => "Canal",
             Self::Calico => "Calico",
             Self::Weave => "Weave Net",
+            Self::Removed => "removed",
         })
     }
 }
 
-pub(super) fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| name.starts_with(prefix))
-}
-
-/// Whether a file in a CNI directory belongs to one of these networks.
-pub(super) fn is_old_file(name: &str) -> bool {
-    has_prefix(
-        name.trim_start_matches(|c: char| c.is_ascii_digit() || c == '-'),
-        FILES,
+/// Whether this is the CNI configuration of one of these networks.
+pub(super) fn is_old_conflist(file: &str) -> bool {
+    let name = file.trim_start_matches(|c: char| c.is_ascii_digit() || c == '-');
+    matches!(
+        name.split_once('.'),
+        Some((
+            "flannel" | "canal" | "calico" | "weave",
+            "conflist" | "conf"
+        ))
     )
 }
 

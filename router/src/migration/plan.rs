@@ -17,6 +17,9 @@ use super::OldNetwork;
 pub(crate) use objects::Objects;
 use range::AddressSpace;
 
+/// The default range lets this many nodes join during the migration.
+const MIN_JOINING_NODES: usize = 16;
+
 /// The user's choices.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -102,7 +105,7 @@ impl<'a> Plan<'a> {
     }
 
     pub(crate) fn is_possible(&self) -> bool {
-        self.obstacles().is_empty()
+        self.network == OldNetwork::Removed || self.obstacles().is_empty()
     }
 
     fn summary(&self) -> Vec<String> {
@@ -142,10 +145,7 @@ fn choose_ranges(
     given: Option<Ranges>,
 ) -> anyhow::Result<Ranges> {
     let conflict = |ranges: &Ranges| ranges.networks().find_map(|range| space.conflict(range));
-    let installed = objects
-        .entry("WEFT_RANGE")
-        .and_then(|text| text.parse().ok());
-    let installed = installed.filter(|ranges| conflict(ranges).is_none());
+    let installed = objects.installed_ranges();
     // The family of the pods' first address stays the first.
     let mut families = space.old.clone();
     families.dedup_by_key(|old| old.addr().is_ipv4());
@@ -160,6 +160,11 @@ fn choose_ranges(
         let (nodes, addresses) = ipam::block_capacity(*range);
         nodes >= objects.all("Node").count() as u128
             && nodes * addresses > objects.pods.len() as u128
+    };
+    let leaves_room = |range: &IpNet| {
+        space
+            .free_pod_cidrs(*range)
+            .is_none_or(|count| count >= MIN_JOINING_NODES)
     };
     match (given, installed) {
         (Some(given), Some(installed)) if given != installed => {
@@ -190,7 +195,7 @@ fn choose_ranges(
         (None, None) => {
             let free: Option<Vec<_>> = families
                 .iter()
-                .map(|old| space.candidates(*old).find(fits))
+                .map(|old| space.candidates(*old).filter(leaves_room).find(fits))
                 .collect();
             free.and_then(|free| joined(free).parse().ok())
                 .context("found no free range: name one with --range CIDR")
@@ -205,7 +210,9 @@ impl fmt::Display for Plan<'_> {
             ("Summary", self.summary()),
             ("What will differ", bullets(self.differences())),
         ];
-        if self.is_possible() {
+        if self.network == OldNetwork::Removed {
+            sections = vec![("Finish", self.finish())];
+        } else if self.is_possible() {
             let moving = [
                 "Try one node first: kubectl weft migrate node NAME",
                 "$ kubectl weft migrate node --all",

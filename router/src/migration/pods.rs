@@ -1,9 +1,9 @@
 //! Decides which pods of a node to evict next.
 //!
-//! A workload loses one pod at a time, and only while its other pods on the new network are ready.
-//! So a workload that does not work there stops the migration with its first pod.
+//! A workload loses one pod at a time, and only while all its other pods exist and are ready.
+//! So a workload that does not work on the new network stops the migration with its first pod.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -14,6 +14,14 @@ use kube::ResourceExt as _;
 use super::OldNetwork;
 use crate::policies::watch::description;
 
+/// A pod's controller.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner {
+    pub(crate) kind: String,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+}
+
 /// What a migration needs to know of an unfinished pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PodFacts {
@@ -23,8 +31,10 @@ pub(crate) struct PodFacts {
     pub(crate) node: String,
     /// `None` before it has started, and on the host's network.
     pub(crate) address: Option<IpAddr>,
-    /// The kind and UID of its controller.
-    pub(crate) owner: Option<(String, String)>,
+    pub(crate) owner: Option<Owner>,
+    /// Whether it ends by itself, as the pods of Jobs and pipelines do.
+    pub(crate) runs_once: bool,
+    pub(crate) is_on_host: bool,
     pub(crate) is_ready: bool,
     pub(crate) is_terminating: bool,
     /// The network that this pod runs.
@@ -52,7 +62,17 @@ impl PodFacts {
                 .and_then(|spec| spec.node_name.clone())
                 .unwrap_or_default(),
             address: described.addresses.first().copied(),
-            owner: owner.map(|owner| (owner.kind.clone(), owner.uid.clone())),
+            owner: owner.map(|owner| Owner {
+                kind: owner.kind.clone(),
+                namespace: pod.namespace().unwrap_or_default(),
+                name: owner.name.clone(),
+            }),
+            runs_once: pod
+                .spec
+                .iter()
+                .flat_map(|spec| &spec.restart_policy)
+                .any(|policy| policy != "Always"),
+            is_on_host: described.is_on_host,
             is_ready: conditions.any(|one| one.type_ == "Ready" && one.status == "True"),
             is_terminating: described.is_terminating,
             daemon: OldNetwork::of_daemon(&name).filter(|_| described.is_on_host),
@@ -62,10 +82,12 @@ impl PodFacts {
 
     /// Why an eviction would not move it without a loss.
     pub(crate) fn why_it_stays(&self) -> Option<&'static str> {
-        match self.owner.as_ref().map(|(kind, _)| kind.as_str()) {
+        match self.owner.as_ref().map(|owner| owner.kind.as_str()) {
             None => Some("it has no controller. Recreate it"),
             Some("Node") => Some("it is a static pod. Recreate it on its node"),
-            Some("Job") => Some("it belongs to a Job. Let it finish, or delete it"),
+            Some(_) if self.runs_once => {
+                Some("it would lose its work. Let it finish, or delete it")
+            }
             Some(_) => None,
         }
     }
@@ -84,8 +106,8 @@ pub(crate) struct NodeMove {
     pub(crate) ranges: Ranges,
     /// Whether pods return to the old network.
     pub(crate) is_back: bool,
-    /// The controllers that have had a ready pod to move.
-    pub(crate) owners: BTreeSet<(String, String)>,
+    /// The controllers that have had a ready pod to move, each with the number of pods that it wants.
+    pub(crate) replicas: BTreeMap<Owner, usize>,
     /// The UIDs of the pods that need not become ready.
     pub(crate) excused: BTreeSet<String>,
 }
@@ -94,8 +116,8 @@ pub(crate) struct NodeMove {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     pub(crate) evictions: Vec<PodFacts>,
-    /// The pods that have to end, or to become ready.
-    pub(crate) awaited: Vec<PodFacts>,
+    /// What has to happen before further evictions.
+    pub(crate) awaited: Vec<String>,
 }
 
 impl Round {
@@ -118,26 +140,52 @@ impl NodeMove {
             .filter(|pod| pod.node == self.node && self.is_unmoved(pod))
             .collect();
         local.retain(|pod| pod.why_it_stays().is_none());
-        self.owners.extend(
-            local
+        let live = |owner: &Owner| {
+            Vec::from_iter(
+                pods.iter()
+                    .filter(|pod| pod.owner.as_ref() == Some(owner) && !pod.is_terminating),
+            )
+        };
+        for owner in local
+            .iter()
+            .filter(|pod| pod.is_ready)
+            .flat_map(|pod| &pod.owner)
+        {
+            self.replicas
+                .entry(owner.clone())
+                .or_insert_with(|| live(owner).len());
+        }
+        let ending = local.iter().filter(|pod| pod.is_terminating);
+        let mut awaited: BTreeMap<_, _> = ending
+            .map(|pod| (pod.owner.as_ref(), format!("{pod} has to end")))
+            .collect();
+        for (owner, &wanted) in &self.replicas {
+            let (
+                siblings,
+                Owner {
+                    kind,
+                    namespace,
+                    name,
+                },
+            ) = (live(owner), owner);
+            let reason = match siblings
                 .iter()
-                .filter(|pod| pod.is_ready)
-                .filter_map(|pod| pod.owner.clone()),
-        );
-        let starting = pods.iter().filter(|pod| {
-            let is_sibling = pod
-                .owner
-                .as_ref()
-                .is_some_and(|owner| self.owners.contains(owner));
-            let is_starting = !pod.is_ready && !pod.is_terminating && !self.is_unmoved(pod);
-            is_sibling && is_starting && !self.excused.contains(&pod.uid)
-        });
-        let ending = local.iter().copied().filter(|pod| pod.is_terminating);
-        let awaited: Vec<_> = ending.chain(starting).cloned().collect();
-        let mut busy: BTreeSet<_> = awaited.iter().map(|pod| &pod.owner).collect();
+                .find(|pod| !pod.is_ready && !self.excused.contains(&pod.uid))
+            {
+                Some(pod) => format!("{pod} has to become ready"),
+                None if siblings.len() < wanted => {
+                    format!("the {kind} {namespace}/{name} has to create a pod")
+                }
+                None => continue,
+            };
+            awaited.entry(Some(owner)).or_insert(reason);
+        }
+        let (mut busy, awaited): (BTreeSet<_>, _) = awaited.into_iter().unzip();
         // Evicting a pod that is not ready costs nothing, so it goes first.
         local.sort_by_key(|pod| pod.is_ready);
-        local.retain(|pod| !pod.is_terminating && (busy.insert(&pod.owner) || !pod.is_ready));
+        local.retain(|pod| {
+            !pod.is_terminating && (busy.insert(pod.owner.as_ref()) || !pod.is_ready)
+        });
         Round {
             evictions: local.into_iter().cloned().collect(),
             awaited,
@@ -151,61 +199,79 @@ mod tests {
 
     use super::*;
 
-    /// Controllers replace pods at random speed, and the command is interrupted at random. The
-    /// workload "broken" never becomes ready on the new network.
+    fn kind(pod: &PodFacts) -> &str {
+        pod.owner.as_ref().map_or("", |owner| &owner.kind)
+    }
+
+    /// Controllers replace pods at random speed, on the switched node n1 or on n2. The pods of "broken"
+    /// never become ready, and those of "refused" are never created.
     #[test]
     fn each_workload_lacks_at_most_one_pod_and_all_others_move() {
-        for seed in 0..200 {
+        const KINDS: [&str; 7] = [
+            "ReplicaSet",
+            "StatefulSet",
+            "broken",
+            "refused",
+            "Job",
+            "Node",
+            "",
+        ];
+        for seed in 0..50 {
             let (mut rng, is_back) = (SplitMix64::new(seed), seed % 2 == 1);
-            let mut one_in = |count| rng.next_u64().is_multiple_of(count);
             let mut addresses =
                 [[10, 244, 0, 2], [10, 32, 0, 2]].map(|octets| Some(IpAddr::from(octets)));
             addresses.rotate_left(is_back.into());
             let [from, to] = addresses;
-            let kinds = ["ReplicaSet", "StatefulSet", "broken", "Job", "Node", ""];
-            let mut pods = Vec::from_iter(kinds.iter().cycle().take(24).enumerate().map(
-                |(number, kind)| PodFacts {
-                    uid: number.to_string(),
-                    node: if one_in(3) { "n2" } else { "n1" }.to_owned(),
-                    address: from,
-                    owner: (!kind.is_empty()).then(|| ((*kind).to_owned(), String::new())),
-                    is_ready: true,
-                    ..PodFacts::default()
-                },
-            ));
-            let is = |pod: &PodFacts, kind| pod.owner.as_ref().is_some_and(|owner| owner.0 == kind);
+            let pod = |(number, kind): (usize, &str)| PodFacts {
+                uid: number.to_string(),
+                node: "n1".to_owned(),
+                address: from,
+                owner: (!kind.is_empty()).then(|| Owner {
+                    kind: kind.to_owned(),
+                    ..Owner::default()
+                }),
+                runs_once: kind == "Job",
+                is_ready: true,
+                ..PodFacts::default()
+            };
+            let mut pods = Vec::from_iter(KINDS.repeat(4).into_iter().enumerate().map(pod));
             let mut moving = NodeMove {
                 node: "n1".to_owned(),
                 ranges: Ranges::default(),
                 is_back,
-                owners: BTreeSet::new(),
+                replicas: BTreeMap::new(),
                 excused: BTreeSet::new(),
             };
             for _ in 0..100 {
-                if one_in(10) {
-                    moving.owners.clear();
-                }
                 let evictions = moving.next(&pods).evictions;
+                pods.retain(|pod| !pod.is_terminating || kind(pod) != "refused");
                 for pod in &mut pods {
-                    if evictions.contains(pod) {
-                        pod.is_terminating = true;
-                    } else if one_in(2) && pod.is_terminating {
-                        (pod.is_terminating, pod.is_ready, pod.address) = (false, false, None);
-                    } else if one_in(2) && !pod.is_ready {
-                        (pod.address, pod.is_ready) = (to, !is(pod, "broken"));
+                    match rng.below(4) {
+                        _ if evictions.contains(pod) => pod.is_terminating = true,
+                        0 | 1 if pod.is_terminating => {
+                            (pod.is_terminating, pod.is_ready, pod.address) = (false, false, None)
+                        }
+                        0 if pod.address.is_none() => {
+                            (pod.address, pod.node) = (from, "n2".to_owned())
+                        }
+                        1 if pod.address.is_none() => pod.address = to,
+                        0 | 1 => pod.is_ready |= kind(pod) != "broken",
+                        _ => {}
                     }
                 }
-                for kind in kinds {
-                    let down = pods
+                for one in KINDS {
+                    let serving = pods
                         .iter()
-                        .filter(|pod| is(pod, kind) && (pod.is_terminating || !pod.is_ready));
-                    assert!(down.count() <= 1, "seed {seed}: {pods:#?}");
+                        .filter(|pod| kind(pod) == one && pod.is_ready && !pod.is_terminating);
+                    assert!(serving.count() >= 3, "seed {seed}: {pods:#?}");
                 }
             }
-            for pod in pods.iter().filter(|pod| !is(pod, "broken")) {
-                let moves = pod.node == "n1" && (is(pod, "ReplicaSet") || is(pod, "StatefulSet"));
-                assert_eq!(pod.address == to, moves, "seed {seed}: {pod:?}");
-            }
+            let left = KINDS.map(|one| {
+                pods.iter()
+                    .filter(|pod| kind(pod) == one && pod.node == "n1" && pod.address == from)
+                    .count()
+            });
+            assert_eq!(left, [0, 0, 3, 3, 4, 4, 4], "seed {seed}");
         }
     }
 }

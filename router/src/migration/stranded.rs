@@ -23,16 +23,16 @@ const REPORT_GRACE_PERIOD: Duration = Duration::from_secs(14);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     /// No interface of this node leads to its own pod.
-    NoInterface,
+    Detached,
     /// No route leads to an old pod of another node.
-    NoRoute,
+    Unrouted,
     /// The old network's pod on this node has ended.
-    NoDaemon,
+    DaemonStopped,
     /// The pod has another network, which `--migrate-from` does not name.
-    NoMigration,
+    OtherNetwork,
 }
 
-/// See the module.
+/// Compares the pods' addresses with this node's routes.
 #[derive(Debug)]
 pub(crate) struct StrandedPods {
     reporter: Arc<Reporter>,
@@ -47,28 +47,30 @@ impl Cause {
         let pods = first_few(pods, MAX_NAMED);
         let moving = "Restore that network, or run kubectl weft migrate node --all --force";
         let (kind, message) = match self {
-            Self::NoInterface => (
+            Self::Detached => (
                 Trouble::PodsStranded,
                 format!(
                     "no interface of this node leads to {pods}: their network is gone. Recreate them with \
-                 kubectl delete pod"
+                     kubectl delete pod"
                 ),
             ),
-            Self::NoRoute => (
+            Self::Unrouted => (
                 Trouble::PodsStranded,
                 format!(
                     "this node has no route to pods on the old network, such as {pods}. {moving}"
                 ),
             ),
-            Self::NoDaemon => (
+            Self::DaemonStopped => (
                 Trouble::Migration,
-                format!("the old network's daemon has ended before {pods}. {moving}"),
+                format!(
+                    "the old network's daemon has stopped, but pods still use it: {pods}. {moving}"
+                ),
             ),
-            Self::NoMigration => (
+            Self::OtherNetwork => (
                 Trouble::Migration,
                 format!(
                     "another network has attached {pods}, so weft's policies do not cover them. To move \
-                 them: kubectl weft migrate plan"
+                     them: kubectl weft migrate plan"
                 ),
             ),
         };
@@ -129,9 +131,9 @@ impl StrandedPods {
                 Some(route.oif) != bridge && (route.gateway.is_none() || route.gateway == route.src)
             });
             let cause = match route {
-                None => Cause::NoInterface,
-                Some(_) if !inventory.is_old(&address) => Cause::NoMigration,
-                Some(_) if self.had_daemon && !has_daemon => Cause::NoDaemon,
+                None => Cause::Detached,
+                Some(_) if !inventory.is_old(&address) => Cause::OtherNetwork,
+                Some(_) if self.had_daemon && !has_daemon => Cause::DaemonStopped,
                 Some(_) => continue,
             };
             found.push((cause, format!("{pod} ({address})")));
@@ -149,7 +151,7 @@ impl StrandedPods {
                 .find_map(|pod| Some((pod, old_address(pod)?)))
                 && !has_old_route(&mut netlink, inventory, address)?
             {
-                found.push((Cause::NoRoute, format!("{pod} ({address})")));
+                found.push((Cause::Unrouted, format!("{pod} ({address})")));
             }
         }
         Ok(found)

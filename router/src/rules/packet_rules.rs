@@ -152,10 +152,13 @@ impl PacketRules {
             .is_some()
     }
 
-    /// Says which ranges belong to a pod network that weft is replacing.
-    pub async fn set_old_ranges(&self, ranges: Vec<IpNet>) {
+    /// Says which ranges belong to a pod network that weft is replacing. Returns whether the rules are
+    /// in place.
+    pub async fn set_old_ranges(&self, ranges: Vec<IpNet>) -> bool {
         let set = move |all: &mut PeerRoutes| all.old_ranges = ranges;
-        self.change(move |rules| rules.change_paths(set)).await;
+        self.change(move |rules| rules.change_paths(set))
+            .await
+            .is_some()
     }
 
     /// See [`RulesKeeper::carried`].

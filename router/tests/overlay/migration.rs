@@ -93,7 +93,7 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
     );
     assert_eq!(
         files(),
-        "00-weft.conflist 10-flannel.conflist 10-weft.conflist"
+        "00-weft-migration.conflist 10-flannel.conflist 10-weft.conflist"
     );
 
     label("finished");

@@ -353,6 +353,7 @@ impl Cluster {
         let delays = links.iter().filter_map(|link| link.rtt_us);
         let delay = delays.sum::<u64>() / links.len() as u64;
         NodeReport {
+            migration: None,
             age_secs: None,
             drained: Vec::new(),
             node: name.clone(),

@@ -55,22 +55,16 @@ pub(super) fn run(session: &Session) -> anyhow::Result<()> {
         first_few(down, MAX_NAMED)
     );
     say(
-        "Its RBAC objects, ConfigMaps and CRDs are yours to delete. Remove the setting WEFT_MIGRATE_FROM.",
+        "Its RBAC objects, ConfigMaps and CRDs are yours to delete. For the last \
+         steps: kubectl weft migrate plan",
     )
 }
 
 fn check_unused(session: &Session) -> anyhow::Result<()> {
     let pods = session.pods("")?;
-    let old = pods.iter().filter(|pod| {
-        pod.address
-            .is_some_and(|address| !session.ranges.contains(address))
-    });
-    let old: Vec<_> = old.map(|pod| format!("{pod} on {}", pod.node)).collect();
-    ensure!(
-        old.is_empty(),
-        "pods still run on the old network: {}. Run kubectl weft migrate node --all",
-        first_few(old, MAX_NAMED)
-    );
+    if let Some(old) = session.old_pods(&pods) {
+        bail!("pods still run on the old network: {old}. Run kubectl weft migrate node --all");
+    }
     match pods.iter().find_map(|pod| Some((pod, pod.daemon?))) {
         Some((pod, network)) => bail!(
             "{network} still runs as {pod}: delete its DaemonSet, and wait until its pods have gone"

@@ -1,6 +1,6 @@
 //! `weft migrate node`: switches nodes, and moves their pods.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
@@ -9,9 +9,9 @@ use kube::ResourceExt as _;
 use wire::Trouble;
 
 use super::session::{Session, evict, label, pause, say};
-use crate::kube::api::is_ready;
+use crate::kube::api::{is_ready, network_reason};
 use crate::migration::pods::{NodeMove, PodFacts, Round};
-use crate::migration::{MAX_NAMED, SWITCHED};
+use crate::migration::{MAX_NAMED, OldNetwork, SWITCHED, k3s_runs_flannel};
 
 /// Flags of `weft migrate node`.
 #[derive(Debug, clap::Args)]
@@ -57,8 +57,10 @@ pub(super) fn run(session: &Session, args: &Args) -> anyhow::Result<()> {
     if let Some(unknown) = chosen.iter().find(|name| !all.contains(name)) {
         bail!("no Linux node is named {unknown:?}: see kubectl get nodes");
     }
-    if !args.back && !args.force {
-        check_routers(session, &ready)?;
+    match (args.force, args.back) {
+        (true, _) => {}
+        (false, true) => check_old_network(session, &chosen)?,
+        (false, false) => check_routers(session, &ready)?,
     }
     let (value, stages, network): (_, &[_], _) = match args.back {
         true => (None, &[MigrationStage::Beside], "the old network"),
@@ -81,6 +83,14 @@ pub(super) fn run(session: &Session, args: &Args) -> anyhow::Result<()> {
         move_pods(session, node, args)?;
         session.say_progress(&format!("{node} is done"))?;
     }
+    if args.all
+        && !args.back
+        && let Some(old) = session.old_pods(&session.pods("")?)
+    {
+        say(&format!(
+            "Do not remove the old network yet. These pods still use it: {old}"
+        ))?;
+    }
     ensure!(
         down.is_empty(),
         "not Ready, so their pods have not moved: {}. Repeat this later",
@@ -89,12 +99,38 @@ pub(super) fn run(session: &Session, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The old network's CNI file outlives its daemon.
+fn check_old_network(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
+    // flannel may run without a pod, and attaches pods without its daemon.
+    let has_flannel = session.nodes(|node| {
+        let is_canal = node
+            .annotations()
+            .keys()
+            .any(|key| key.starts_with("projectcalico.org/"));
+        k3s_runs_flannel(node.annotations())
+            || OldNetwork::of_reason(network_reason(node)) == Some(OldNetwork::Flannel) && !is_canal
+    })?;
+    for node in nodes.iter().filter(|_| !has_flannel.contains(&true)) {
+        ensure!(
+            session
+                .pods(&format!("spec.nodeName={node}"))?
+                .iter()
+                .any(|pod| pod.daemon.is_some() && pod.is_ready),
+            "the old network has no ready pod on {node}: install it again, or add --force"
+        );
+    }
+    Ok(())
+}
+
 /// Old pods reach moved ones only through their own node's router.
 fn check_routers(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
     let reports = session.reports()?;
     let is_in_the_way = |fault: &&Fault| {
         matches!(fault.health, Health::Bad | Health::Starting)
-            || fault.subject.as_deref() == Some(Trouble::ClusterCidr.name())
+            || matches!(
+                fault.subject.as_deref().and_then(Trouble::named),
+                Some(Trouble::ClusterCidr | Trouble::Migration)
+            )
     };
     for node in nodes {
         let report = reports
@@ -102,7 +138,8 @@ fn check_routers(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
             .find(|report| report.node == *node && report.migration.is_some());
         let Some(report) = report else {
             bail!(
-                "no router with WEFT_MIGRATE_FROM answers on {node}: wait for weft's rollout, or add --force"
+                "no router with WEFT_MIGRATE_FROM answers on {node}: wait for weft's rollout, \
+                 or add --force"
             );
         };
         if let Some(fault) = report.faults.iter().find(is_in_the_way) {
@@ -117,45 +154,77 @@ fn check_routers(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
 }
 
 fn move_pods(session: &Session, node: &str, args: &Args) -> anyhow::Result<()> {
-    let before = session.pods(&format!("spec.nodeName={node}"))?;
-    let namespaces: BTreeSet<_> = before.iter().map(|pod| &pod.namespace).collect();
-    let look = || -> anyhow::Result<Vec<PodFacts>> {
-        let lists = namespaces
-            .iter()
-            .map(|namespace| session.pods_in(namespace));
-        Ok(lists.collect::<Result<Vec<_>, _>>()?.concat())
-    };
-    let excused = if args.force { look()? } else { Vec::new() };
+    let local = || session.pods(&format!("spec.nodeName={node}"));
+    let before = local()?;
     let mut moving = NodeMove {
         node: node.to_owned(),
         ranges: session.ranges,
         is_back: args.back,
-        owners: BTreeSet::new(),
-        excused: excused.into_iter().map(|pod| pod.uid).collect(),
+        replicas: BTreeMap::new(),
+        excused: BTreeSet::new(),
     };
+    // kubelet reports a pod's address only after it has pulled the images.
+    let may_have_to_move = |moving: &NodeMove, pod: &PodFacts| {
+        moving.is_unmoved(pod) || pod.address.is_none() && !pod.is_on_host
+    };
+    let before = Vec::from_iter(
+        before
+            .into_iter()
+            .filter(|pod| may_have_to_move(&moving, pod)),
+    );
+    evict_all(session, &mut moving, &before, args)?;
+    for pod in local()?
+        .iter()
+        .filter(|pod| may_have_to_move(&moving, pod) && is_among(pod, &before))
+    {
+        let reason = pod
+            .why_it_stays()
+            .unwrap_or("it is still starting. Repeat this later");
+        say(&format!("  {pod} has not moved: {reason}"))?;
+    }
+    Ok(())
+}
+
+fn is_among(pod: &PodFacts, pods: &[PodFacts]) -> bool {
+    pods.iter().any(|other| other.uid == pod.uid)
+}
+
+/// `before` has the pods that are older than the node's switch.
+fn evict_all(
+    session: &Session,
+    moving: &mut NodeMove,
+    before: &[PodFacts],
+    args: &Args,
+) -> anyhow::Result<()> {
+    let (node, is_lenient) = (moving.node.clone(), args.force || args.back);
+    let namespaces: BTreeSet<_> = before.iter().map(|pod| &pod.namespace).collect();
     let (mut last, mut said, mut progress) = (None::<Round>, BTreeSet::new(), Instant::now());
     loop {
-        let round = moving.next(&look()?);
-        // Two looks have to agree, because a controller takes a moment to replace a pod.
-        if round.is_done() && last.as_ref().is_some_and(Round::is_done) {
-            break;
-        }
-        let mut delays: Vec<_> = round
-            .awaited
+        let lists = namespaces
             .iter()
-            .map(|pod| match pod.is_terminating {
-                true => format!("{pod} has to end"),
-                false => format!("{pod} has to become ready"),
-            })
-            .collect();
-        for pod in round.evictions.iter().filter(|pod| {
-            last.as_ref()
-                .is_some_and(|last| last.evictions.contains(pod))
-        }) {
+            .map(|namespace| session.pods_in(namespace));
+        let pods = lists.collect::<Result<Vec<_>, _>>()?.concat();
+        if is_lenient && last.is_none() {
+            moving.excused = pods.iter().map(|pod| pod.uid.clone()).collect();
+        }
+        for (owner, wanted) in moving.replicas.iter_mut().filter(|_| !is_lenient) {
+            *wanted = session.replicas(owner)?.unwrap_or(*wanted);
+        }
+        let round = moving.next(&pods);
+        // Two looks have to agree, because the first one only finds the controllers.
+        if round.is_done() && last.as_ref().is_some_and(Round::is_done) {
+            return Ok(());
+        }
+        let mut delays = round.awaited.clone();
+        for pod in last
+            .iter()
+            .flat_map(|last| &last.evictions)
+            .filter(|pod| is_among(pod, &round.evictions))
+        {
             ensure!(
-                before.iter().any(|earlier| earlier.uid == pod.uid),
-                "the new pod {pod} got the wrong network: check that cni.confDir is the directory of the \
-                 container runtime on {node}"
+                is_among(pod, before),
+                "the new pod {pod} got the wrong network: check that cni.confDir is the directory of \
+                 the container runtime on {node}"
             );
             match evict(pod)? {
                 None => {
@@ -173,17 +242,12 @@ fn move_pods(session: &Session, node: &str, args: &Args) -> anyhow::Result<()> {
         }
         ensure!(
             delays.is_empty() || progress.elapsed() < Duration::from_secs(args.timeout.into()),
-            "no progress on {node} for {} s: {}\nRepeat the command to go on, or undo it with --back",
+            "no progress on {node} for {} s: {}\nRepeat the command to go on. --force skips pods \
+             that are not ready, and --back undoes the move",
             args.timeout,
             first_few(delays, MAX_NAMED)
         );
         last = Some(round);
         pause()?;
     }
-    for pod in before.iter().filter(|pod| moving.is_unmoved(pod)) {
-        if let Some(reason) = pod.why_it_stays() {
-            say(&format!("  {pod} has not moved: {reason}"))?;
-        }
-    }
-    Ok(())
 }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use control::{Client, MigrationStage, NodeReport, Ranges, SurveyRequest, first_few};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Api;
-use kube::api::ListParams;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
 use wire::Trouble;
@@ -20,7 +20,7 @@ use crate::cli::router::RouterArgs;
 use crate::cli::shown;
 use crate::kube::api::{Cluster, call, facts};
 use crate::migration::MAX_NAMED;
-use crate::migration::pods::PodFacts;
+use crate::migration::pods::{Owner, PodFacts};
 
 /// Time between two looks at the cluster.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,6 +77,36 @@ impl Session {
             "",
             PodFacts::of,
         )
+    }
+
+    /// The pods that a controller wants, if the router may read it.
+    pub(super) fn replicas(&self, owner: &Owner) -> anyhow::Result<Option<usize>> {
+        let Owner {
+            kind,
+            namespace,
+            name,
+        } = owner;
+        if !["ReplicaSet", "StatefulSet"].contains(&kind.as_str()) {
+            return Ok(None);
+        }
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", kind));
+        let api =
+            Api::<DynamicObject>::namespaced_with(self.cluster.client(), namespace, &resource);
+        let found = self.runtime.block_on(call(
+            format!("read {kind} {namespace}/{name}"),
+            api.get_opt(name),
+        ))?;
+        Ok(found.and_then(|found| found.data["spec"]["replicas"].as_u64()?.try_into().ok()))
+    }
+
+    /// Names the pods among these that are on the old network, if there are any.
+    pub(super) fn old_pods(&self, pods: &[PodFacts]) -> Option<String> {
+        let old = pods.iter().filter(|pod| {
+            pod.address
+                .is_some_and(|address| !self.ranges.contains(address))
+        });
+        let old: Vec<_> = old.map(|pod| format!("{pod} on {}", pod.node)).collect();
+        (!old.is_empty()).then(|| first_few(old, MAX_NAMED))
     }
 
     fn list<K: Clone + fmt::Debug + DeserializeOwned, T>(

@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 use super::Plan;
-use super::objects::{items, name, text};
-use super::range::{of_family, overlap};
+use super::objects::{items, name};
+use super::range::overlap;
 use crate::kube::proxy::{LocalMode, cidrs};
 use crate::migration::{MAX_NAMED, OldNetwork};
 
@@ -33,7 +33,7 @@ fn that_apply<const N: usize>(notes: [(bool, &str); N]) -> impl Iterator<Item = 
     notes
         .into_iter()
         .filter(|(applies, _)| *applies)
-        .map(|(_, note)| note.to_owned())
+        .map(|(_, note)| note.replace(". ", ".\n  "))
 }
 
 impl Plan<'_> {
@@ -51,32 +51,68 @@ impl Plan<'_> {
         let backend = objects
             .flannel_backend()
             .filter(|_| self.network.uses_pod_cidrs());
-        let runs = |word| {
-            objects
-                .all("DaemonSet")
-                .any(|set| text(&set["metadata"]["name"]).contains(word))
-        };
         let mut found: Vec<_> = that_apply([
             (
-                backend.is_some_and(|backend| !["vxlan", "host-gw", "ipip", "udp"].contains(&backend)),
-                "flannel's backend carries only its own addresses. Change it to vxlan or host-gw first.",
+                backend
+                    .is_some_and(|backend| !["vxlan", "host-gw", "ipip", "udp"].contains(&backend)),
+                "flannel's backend carries only its own addresses. Change it to vxlan or \
+                 host-gw first.",
             ),
             (
                 felix("wireguardEnabled") || felix("wireguardEnabledV6"),
                 "Calico's WireGuard carries only its own addresses. Turn it off first.",
             ),
-            (felix("bpfEnabled"), "Calico's eBPF mode bypasses weft's rules. Return to iptables and kube-proxy first."),
-            (runs("multus"), "Multus chooses the network of new pods, so weft cannot switch it. Remove it meanwhile."),
-            (runs("cilium"), "Cilium runs here, and weft cannot take over its pods."),
             (
-                objects.proxy().is_some_and(|proxy| proxy.mode != LocalMode::ClusterCidr),
-                "kube-proxy would hide the addresses of weft's pods. Set its detectLocalMode to ClusterCIDR.",
+                felix("bpfEnabled"),
+                "Calico's eBPF mode bypasses weft's rules. Return to iptables and kube-proxy \
+                 first.",
             ),
             (
-                objects.all("Node").any(|node| node["metadata"]["labels"]["kubernetes.io/os"] == "windows"),
+                objects.runs("multus"),
+                "Multus chooses the network of new pods, so weft cannot switch it. Remove it \
+                 meanwhile.",
+            ),
+            (
+                self.network == OldNetwork::Calico
+                    && objects.of_calico("IPPool").next().is_none()
+                    && self.options.from.is_empty(),
+                "Calico has no IPPool in the API server, so its settings and policies are \
+                 unknown. Check them against docs/migrate.md, and name its ranges with \
+                 --from.",
+            ),
+            (
+                ["iptables", "nftables"]
+                    .iter()
+                    .any(|mode| objects.file("config.conf")[mode]["masqueradeAll"] == true),
+                "kube-proxy hides all clients of Services from policies. Turn its \
+                 masqueradeAll off.",
+            ),
+            (
+                objects.runs("cilium"),
+                "Cilium runs here, and weft cannot take over its pods.",
+            ),
+            (
+                objects
+                    .proxy()
+                    .is_some_and(|proxy| proxy.mode != LocalMode::ClusterCidr),
+                "kube-proxy would hide the addresses of weft's pods. Set its detectLocalMode \
+                 to ClusterCIDR.",
+            ),
+            (
+                objects
+                    .all("Node")
+                    .any(|node| node["metadata"]["labels"]["kubernetes.io/os"] == "windows"),
                 "weft does not run on Windows, so pods there would not reach moved pods.",
             ),
-        ]).collect();
+        ])
+        .collect();
+        let conflict = self
+            .ranges
+            .networks()
+            .find_map(|range| self.space.conflict(range));
+        found.extend(conflict.map(|conflict| {
+            format!("weft's range {conflict}. If a new Node has that podCIDR, delete it.")
+        }));
         let is_known = |address| {
             self.ranges.contains(address) || self.space.old.iter().any(|old| old.contains(&address))
         };
@@ -105,17 +141,53 @@ impl Plan<'_> {
                     .of_calico("IPPool")
                     .any(|pool| pool["spec"]["natOutgoing"] != true));
         let mut found: Vec<_> = that_apply([
-            (true, "Each pod is recreated with a new address. Firewalls that name pod addresses need weft's range."),
-            (true, "If the networks' MTUs differ, large UDP datagrams between them rely on path MTU discovery."),
-            (is_unencapsulated, "Packets to old pods cross the nodes' network with source addresses of weft's range."),
-            (is_routed, "weft masquerades pods and announces no routes, unless you follow docs/routing.md."),
-            (self.network == OldNetwork::K3s, "Turning flannel off needs a shell on each node, and a restart of k3s. Pods keep running."),
+            (
+                true,
+                "Each pod is recreated with a new address. Firewalls that name pod addresses \
+                 need weft's range.",
+            ),
+            (
+                true,
+                "If the networks' MTUs differ, large UDP datagrams between them rely on path \
+                 MTU discovery.",
+            ),
+            (
+                is_unencapsulated,
+                "Packets to old pods cross the nodes' network with source addresses of weft's \
+                 range.",
+            ),
+            (
+                objects.annotations("rke2.io/node-args").next().is_some(),
+                "Changing RKE2's `cni` or `kube-proxy-arg` needs a shell on its nodes, and a \
+                 restart of RKE2.",
+            ),
+            (
+                objects.variable("WEAVE_PASSWORD").is_some(),
+                "Weave Net's IPsec state and its rule in OUTPUT stay until the next reboot.",
+            ),
+            (
+                is_routed,
+                "weft masquerades pods and announces no routes, unless you follow \
+                 docs/routing.md.",
+            ),
             (
                 self.network == OldNetwork::K3s,
-                "If k3s uses iptables-legacy, weft cannot delete its policy rules: reboot those nodes at the end.",
+                "Turning flannel off needs a shell on each node, and a restart of k3s. Pods \
+                 keep running.",
             ),
-        ]).collect();
-        found.extend(self.joining_nodes());
+            (
+                self.network == OldNetwork::K3s,
+                "If k3s uses iptables-legacy, weft cannot delete its policy rules: reboot \
+                 those nodes at the end.",
+            ),
+        ])
+        .collect();
+        if let Some(count) = self.space.free_pod_cidrs(self.ranges.ring()) {
+            found.push(format!(
+                "Until the end, at most {count} nodes may join. Later ones would get a \
+                 podCIDR in weft's range."
+            ));
+        }
         found.extend(
             self.policy_differences()
                 .into_iter()
@@ -125,51 +197,34 @@ impl Plan<'_> {
         found
     }
 
-    /// Kubernetes gives new Nodes the next `podCIDR`, also in weft's range.
-    fn joining_nodes(&self) -> Option<String> {
-        let range = self.ranges.ring();
-        let last = of_family(&self.objects.pod_cidrs(), range)
-            .max()
-            .filter(|_| self.network.uses_pod_cidrs())?;
-        let old = self
-            .space
-            .old
-            .iter()
-            .find(|old| old.contains(&range) && old.addr().is_ipv4())?;
-        let later = old
-            .subnets(last.prefix_len())
-            .ok()?
-            .skip_while(|subnet| *subnet <= last);
-        let count = later.take_while(|subnet| !overlap(subnet, &range)).count();
-        Some(format!(
-            "Until the end, at most {count} nodes may join. Later ones would get a podCIDR in weft's range."
-        ))
-    }
-
-    fn policy_differences(&self) -> [Option<String>; 3] {
+    fn policy_differences(&self) -> [Option<String>; 4] {
         let objects = self.objects;
         let is_unenforced = match self.network {
-            OldNetwork::Flannel => true,
+            OldNetwork::Flannel => {
+                !objects.runs("kube-network-policies") && !objects.runs("kube-router")
+            }
             OldNetwork::K3s => objects
                 .k3s_flag("--disable-network-policy")
                 .is_some_and(|next| next != "false"),
             OldNetwork::Weave => objects
                 .variable("EXPECT_NPC")
                 .is_some_and(|value| value == "0"),
-            OldNetwork::Canal | OldNetwork::Calico => false,
+            OldNetwork::Canal | OldNetwork::Calico | OldNetwork::Removed => false,
         };
-        let of_cluster = objects.all("ClusterNetworkPolicy.policy.networking.k8s.io");
-        let new = objects
-            .all("NetworkPolicy")
-            .filter(|_| is_unenforced)
-            .chain(of_cluster);
-        let new = new.filter(|policy| policy["metadata"]["annotations"]["weft/audit"] != "true");
-        let new = listed(
-            "These policies take effect for the first time, once either end of a connection has moved:",
-            new.map(name),
-        );
-        let audit = "\n  To only log what they would deny, in kubectl weft policy denied --all, first run:\n    \
-            kubectl annotate networkpolicy --all --all-namespaces weft/audit=true";
+        let first_time = |kind: &str| {
+            let enforced = objects
+                .all(kind)
+                .filter(|policy| policy["metadata"]["annotations"]["weft/audit"] != "true");
+            let sentence = "These policies take effect for the first time, once either end of a \
+                connection has moved:";
+            Some(format!(
+                "{}\n  To only list what they would deny (kubectl weft policy denied --all), run \
+                 this first.\n  Repeat it with weft/audit- to enforce them.\n    \
+                 kubectl annotate {} --all -A weft/audit=true",
+                listed(sentence, enforced.map(name))?,
+                kind.to_lowercase()
+            ))
+        };
         let blocks = objects.all("NetworkPolicy").flat_map(|policy| {
             let stale = blocks(policy).filter(|block| {
                 let covers_weft = self.ranges.networks().any(|range| block.contains(&range));
@@ -184,7 +239,8 @@ impl Plan<'_> {
         let foreign = foreign
             .flat_map(|(kind, all)| all.iter().map(move |one| format!("{kind} {}", name(one))));
         [
-            new.map(|text| text + audit),
+            first_time("NetworkPolicy").filter(|_| is_unenforced),
+            first_time("ClusterNetworkPolicy.policy.networking.k8s.io"),
             listed(
                 "These ipBlocks name old pod addresses. Add weft's range, or select by label:",
                 blocks,

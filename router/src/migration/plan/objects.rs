@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::IpAddr;
 
+use control::Ranges;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
@@ -105,12 +106,44 @@ impl Objects {
             Some(OldNetwork::K3s)
         } else if found.contains(&OldNetwork::Flannel) && found.contains(&OldNetwork::Calico) {
             Some(OldNetwork::Canal)
+        } else if found.is_empty() && self.have_all_moved() {
+            Some(OldNetwork::Removed)
         } else {
-            found
-                .first()
-                .copied()
-                .or(self.flannel_backend().map(|_| OldNetwork::Flannel))
+            // A daemon may also be a service of the node.
+            let mut conditions = self
+                .all("Node")
+                .flat_map(|node| items(&node["status"]["conditions"]));
+            let of_nodes = conditions.find_map(|one| OldNetwork::of_reason(text(&one["reason"])));
+            found.first().copied().or(of_nodes)
         }
+    }
+
+    pub(super) fn is_installed(&self) -> bool {
+        self.all("ConfigMap")
+            .any(|map| map["metadata"]["name"] == "weft-settings")
+    }
+
+    /// weft's range, if a migration has begun.
+    pub(super) fn installed_ranges(&self) -> Option<Ranges> {
+        self.entry("WEFT_MIGRATE_FROM")
+            .and(self.entry("WEFT_RANGE"))?
+            .parse()
+            .ok()
+    }
+
+    fn have_all_moved(&self) -> bool {
+        let mut addresses = self.pods.iter().filter_map(|pod| pod.address);
+        self.installed_ranges()
+            .is_some_and(|ranges| addresses.all(|address| ranges.contains(address)))
+    }
+
+    /// Whether a DaemonSet or one of its containers has this text in its name.
+    pub(super) fn runs(&self, word: &str) -> bool {
+        self.all("DaemonSet").any(|set| {
+            let mut parts =
+                items(&set["spec"]["template"]["spec"]["containers"]).chain([&set["metadata"]]);
+            parts.any(|part| text(&part["name"]).contains(word))
+        })
     }
 
     pub(super) fn flannel_backend(&self) -> Option<&str> {
@@ -118,18 +151,24 @@ impl Objects {
             .next()
     }
 
-    fn annotations(&self, key: &'static str) -> impl Iterator<Item = &str> {
+    pub(super) fn annotations(&self, key: &'static str) -> impl Iterator<Item = &str> {
         self.all("Node")
             .filter_map(move |node| node["metadata"]["annotations"][key].as_str())
     }
 
-    /// The word after a flag of k3s.
+    /// The words after a flag of k3s, with commas between them.
     pub(super) fn k3s_flag(&self, flag: &str) -> Option<String> {
         self.annotations(K3S_ARGUMENTS)
             .map(k3s_arguments)
             .find_map(|words| {
-                let at = words.iter().position(|word| word == flag)?;
-                Some(words.get(at + 1).cloned().unwrap_or_default())
+                let values = words
+                    .windows(2)
+                    .filter(|pair| pair[0] == flag)
+                    .map(|pair| pair[1].as_str());
+                words
+                    .iter()
+                    .any(|word| word == flag)
+                    .then(|| Vec::from_iter(values).join(","))
             })
     }
 
@@ -152,7 +191,7 @@ impl Objects {
     }
 
     /// The same, parsed as YAML or JSON.
-    fn file(&self, key: &str) -> Value {
+    pub(super) fn file(&self, key: &str) -> Value {
         self.entry(key)
             .and_then(|text| serde_saphyr::from_str(text).ok())
             .unwrap_or_default()
@@ -182,6 +221,7 @@ impl Objects {
                 .of_calico("IPPool")
                 .flat_map(|pool| cidrs(&pool["spec"]["cidr"]))
                 .collect(),
+            OldNetwork::Removed => cidrs(&self.entry("WEFT_MIGRATE_FROM").into()),
             OldNetwork::Weave => cidrs(
                 self.variable("IPALLOC_RANGE")
                     .unwrap_or(&"10.32.0.0/12".into()),

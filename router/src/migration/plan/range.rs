@@ -83,6 +83,21 @@ impl AddressSpace {
             .filter(|range| self.conflict(*range).is_none())
     }
 
+    /// The Nodes that can join before Kubernetes gives one a `podCIDR` in this range. `None` if it
+    /// never does.
+    pub(super) fn free_pod_cidrs(&self, range: IpNet) -> Option<usize> {
+        let old = self
+            .old
+            .iter()
+            .find(|old| old.contains(&range) && old.addr().is_ipv4())?;
+        let last = of_family(&self.pods, range).max()?;
+        let later = old
+            .subnets(last.prefix_len())
+            .ok()?
+            .skip_while(|subnet| *subnet <= last);
+        Some(later.take_while(|subnet| !overlap(subnet, &range)).count())
+    }
+
     /// The `clusterCIDR` while both networks run. Empty if one that covers both would also cover nodes
     /// or public addresses, which kube-proxy would then take for pods.
     pub(super) fn cluster_cidr(&self, ranges: &[IpNet]) -> Vec<IpNet> {

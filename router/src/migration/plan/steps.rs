@@ -1,7 +1,7 @@
 //! The commands of a plan. Their lines begin with `$`.
 
 use ipnet::IpNet;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::objects::{items, text};
 use super::{Plan, joined};
@@ -52,16 +52,16 @@ impl Plan<'_> {
                 "kube-proxy has to keep the source addresses of both networks' pods.".to_owned(),
             );
             if cidr.is_empty() {
-                steps.push("No CIDR covers both. Without one, pods reach a LoadBalancer with externalTrafficPolicy\n\
-                    Local only if it has a pod on their node.".to_owned());
+                steps.push(
+                    "No CIDR covers both. Without one, pods reach a LoadBalancer with\n\
+                     externalTrafficPolicy Local only if it has a pod on their node."
+                        .to_owned(),
+                );
             }
             steps.extend(self.proxy_steps(&cidr));
         }
         steps.extend(self.calico_steps());
-        steps.extend(self.helm(
-            self.objects.entry("WEFT_LOG_LEVEL").is_some(),
-            &self.values(),
-        ));
+        steps.extend(self.helm(self.objects.is_installed(), &self.values()));
         steps
     }
 
@@ -82,7 +82,8 @@ impl Plan<'_> {
         let edit = format!(r#"s|clusterCIDR: (\\")?[0-9a-fA-F.:/,]*(\\")?|clusterCIDR: {cidr}|g"#);
         vec![
             format!(
-                "{kubectl} get configmap kube-proxy -o json | sed -E '{edit}' | kubectl replace -f -"
+                "{kubectl} get configmap kube-proxy -o json | sed -E '{edit}' | kubectl \
+                 replace -f -"
             ),
             format!("{kubectl} rollout restart daemonset/kube-proxy"),
             format!("{kubectl} rollout status daemonset/kube-proxy"),
@@ -103,14 +104,16 @@ impl Plan<'_> {
         let Some((_, set)) = self.objects.daemons().next().filter(|_| guesses) else {
             return Vec::new();
         };
-        let patch = r#"{"spec":{"calicoNetwork":{"nodeAddressAutodetectionV4":{"firstFound":null,"kubernetes":"NodeInternalIP"}}}}"#;
+        let method = json!({"firstFound": null, "kubernetes": "NodeInternalIP"});
+        let patch = json!({"spec": {"calicoNetwork": {"nodeAddressAutodetectionV4": method}}});
         vec![
             "Calico must not take the address of weft's bridge for that of its node.".to_owned(),
             match has_operator(set) {
                 true => format!("$ kubectl patch installation default --type merge -p '{patch}'"),
                 false => {
                     kubectl("set env", set)
-                        + " IP_AUTODETECTION_METHOD=kubernetes-internal-ip IP6_AUTODETECTION_METHOD=kubernetes-internal-ip"
+                        + " IP_AUTODETECTION_METHOD=kubernetes-internal-ip \
+                            IP6_AUTODETECTION_METHOD=kubernetes-internal-ip"
                 }
             },
             kubectl("rollout status", set),
@@ -157,6 +160,7 @@ impl Plan<'_> {
             let data = self
                 .objects
                 .k3s_flag("--data-dir")
+                .or_else(|| self.objects.k3s_flag("-d"))
                 .unwrap_or_else(|| "/var/lib/rancher/k3s".to_owned());
             return vec![
                 format!("cni.binDir={data}/data/cni"),
@@ -209,10 +213,28 @@ impl Plan<'_> {
             steps.push("Add `flannel-backend: none` and `disable-network-policy: true` to\n\
                 /etc/rancher/k3s/config.yaml on each server. Restart k3s there, then on each agent.\n\
                 Finish at once: until then, k3s's last policy rules may deny new pods.".to_owned());
-        } else if self.objects.daemons().any(|(_, set)| has_operator(set)) {
+            return steps;
+        }
+        steps.push(
+            "If Helm, GitOps or your distribution manages it, remove it there instead \
+             (RKE2: `cni: none`)."
+                .to_owned(),
+        );
+        if self.objects.daemons().any(|(_, set)| has_operator(set)) {
+            // These hold finalizers on the Installation.
+            let parts = self
+                .objects
+                .by_kind
+                .keys()
+                .filter(|kind| kind.ends_with(".operator.tigera.io"));
+            steps.extend(parts.map(|kind| {
+                format!(
+                    "$ kubectl delete {} --all --wait=false",
+                    quoted(&kind.to_lowercase())
+                )
+            }));
             steps.push("$ kubectl delete installation default".to_owned());
         } else {
-            steps.push("If Helm, GitOps or your distribution manages it, remove it there instead (RKE2: `cni: none`).".to_owned());
             steps.extend(
                 self.objects
                     .daemons()
@@ -225,7 +247,14 @@ impl Plan<'_> {
     pub(super) fn finish(&self) -> Vec<String> {
         let mut steps = vec!["$ kubectl weft migrate finish".to_owned()];
         steps.extend(self.helm(true, &["settings.WEFT_MIGRATE_FROM="]));
-        if self.cluster_cidr().is_empty() {
+        let cidrs = self.cluster_cidr();
+        // A CIDR of twice weft's size has no other addresses than those of the old network.
+        let is_tight = |range: IpNet| {
+            cidrs
+                .iter()
+                .any(|cidr| *cidr == range || Some(*cidr) == range.supernet())
+        };
+        if !self.ranges.networks().all(is_tight) {
             steps.extend(self.proxy_steps(&Vec::from_iter(self.ranges.networks())));
         }
         steps

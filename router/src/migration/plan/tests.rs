@@ -75,6 +75,12 @@ fn cluster(name: &str, old: &str) -> Vec<Value> {
     node["status"] = json!({"addresses": [{"address": "10.0.0.1"}]});
     vec![
         node,
+        object(
+            "crd.projectcalico.org/v1",
+            "IPPool",
+            "default",
+            json!({"cidr": old}),
+        ),
         daemon(
             name,
             json!([{"name": "IPALLOC_RANGE", "value": old}, {"name": "IP", "value": "autodetect"}]),
@@ -178,7 +184,7 @@ fn chosen_range_is_free_and_stays_after_kube_proxy_has_changed() {
                 "seed {seed}: {cidr}"
             );
         }
-        items[2]["data"]["config.conf"] = json!(format!("clusterCIDR: {}", joined(cidrs.clone())));
+        items[3]["data"]["config.conf"] = json!(format!("clusterCIDR: {}", joined(cidrs.clone())));
         let again = with_plan(&items, &["--from", &old.to_string()], read);
         assert_eq!(again, Ok((range, cidrs)), "seed {seed}");
     }
@@ -197,7 +203,7 @@ fn unfit_ranges_are_refused() {
     }
     items.push(config_map(
         "weft-settings",
-        json!({"WEFT_RANGE": "10.80.0.0/12"}),
+        json!({"WEFT_RANGE": "10.80.0.0/12", "WEFT_MIGRATE_FROM": "10.244.0.0/16"}),
     ));
     assert_says(
         &items,
@@ -283,5 +289,21 @@ fn text_from_the_cluster_stays_one_word_of_a_command() {
             r"--set 'cni.binDir=/a'\''; b $ c/data/cni'",
         ],
         &[],
+    );
+}
+
+#[test]
+fn last_steps_remain_after_the_old_network_has_gone() {
+    let mut items = cluster("other", "10.0.0.0/8");
+    assert_says(&items, &[], &["found none"], &[]);
+    items.push(config_map(
+        "weft-settings",
+        json!({"WEFT_RANGE": "10.48.0.0/12", "WEFT_MIGRATE_FROM": "10.32.0.0/12"}),
+    ));
+    assert_says(
+        &items,
+        &[],
+        &["migrate finish", "clusterCIDR: 10.48.0.0/12"],
+        &["Install"],
     );
 }
