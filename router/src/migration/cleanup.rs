@@ -1,7 +1,8 @@
 //! Removes the old network's devices, routes, rules and files from a node.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use anyhow::Context as _;
 use control::first_few;
@@ -23,6 +24,8 @@ const CALICO_PROTOCOLS: [u8; 2] = [12, 80];
 const IPIP_DEVICE: &str = "tunl0";
 /// Steps in a transaction. Calico has thousands of chains, and the send buffer is limited.
 const MAX_STEPS: usize = 500;
+/// Time limit for IP sets to become unused.
+const IP_SET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tells whether a chain, comment or IP set is the old network's.
 type Filter<'a> = &'a dyn Fn(&str) -> bool;
@@ -136,8 +139,13 @@ fn legacy_chains(
 fn remove_ip_sets(nft: &mut Nft, is_old_name: Filter<'_>) -> anyhow::Result<BTreeSet<String>> {
     let mut sets = nft.ip_sets()?;
     sets.retain(|name| is_old_name(name));
-    // Weave Net has sets of sets, whose members can only be deleted after them.
-    sets.retain(|name| nft.delete_ip_set(name).is_err());
+    // The kernel releases the sets of deleted rules after an RCU grace period. Weave Net also has
+    // sets of sets, whose members can only be deleted after them.
+    let started = Instant::now();
+    while !sets.is_empty() && started.elapsed() < IP_SET_TIMEOUT {
+        thread::sleep(IP_SET_TIMEOUT / 50);
+        sets.retain(|name| nft.delete_ip_set(name).is_err());
+    }
     let left = |name: String| Some(format!("{name} ({})", nft.delete_ip_set(&name).err()?));
     Ok(sets.into_iter().filter_map(left).collect())
 }

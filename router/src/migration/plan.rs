@@ -29,6 +29,9 @@ pub(crate) struct Options {
     /// The old network's ranges [default: those in its configuration]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     from: Vec<IpNet>,
+    /// Encrypt the traffic between nodes [default: if Weave Net does]
+    #[arg(long)]
+    encrypt: bool,
     /// weft's image, if your nodes get it under another name than the chart's
     #[arg(long, value_name = "NAME:TAG")]
     image: Option<String>,

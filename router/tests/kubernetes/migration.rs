@@ -109,7 +109,11 @@ fn old_network_works_alone() {
         eventually("the Service answers", || !sh(&connect).is_empty());
     }
     clients::start(service.parse().unwrap());
-    await_traffic(&["old->old"]);
+    eventually("the old network has read the first pods", || {
+        state().failures.clear();
+        await_traffic(&["old->old", "denied old->Service"]);
+        state().failures.is_empty()
+    });
     replace_pods("node1");
     await_traffic(&[
         "old->old",
@@ -132,7 +136,12 @@ fn plan_changes_nothing() {
         format!("{objects}\n{}", nodes.join("\n"))
     };
     let before = snapshot();
-    let plan = PLAN.get_or_init(|| succeed(&manual("Plan")));
+    let flags = if variant() == "encrypted" {
+        " --encrypt"
+    } else {
+        ""
+    };
+    let plan = PLAN.get_or_init(|| succeed(&(manual("Plan") + flags)));
     await_empty("plan has changed", || {
         let after = snapshot();
         let only_in = |one: &str, other: &str| {
@@ -155,7 +164,6 @@ fn installation_moves_no_pod() {
     let _stage = stage("install");
     let before = pods();
     let values = match variant() {
-        "encrypted" => " --set settings.WEFT_ENCRYPTION=on",
         "canal" => " --set settings.WEFT_SHORTCUT=on --set settings.WEFT_DATAPATH=direct",
         _ => "",
     };

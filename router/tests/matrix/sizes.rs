@@ -115,11 +115,12 @@ fn between_pods(cluster: &Cluster, family: usize) -> Result<Vec<Pair<'_>>> {
         "nft 'table {ip} sizes {{
             chain services {{
                 type nat hook prerouting priority -100
+                {ip} saddr {source} {ip} daddr {card} meta mark set 0x4000
                 {ip} saddr {source} {ip} daddr {{ {service}, {card} }} dnat to {backend}
             }}
             chain node_ports {{
                 type nat hook postrouting priority 100
-                ct status dnat ct original {ip} daddr {card} masquerade
+                ct status dnat ct original {ip} daddr {card} meta mark set 0 masquerade
             }}
         }}'"
     );

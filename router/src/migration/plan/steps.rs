@@ -14,6 +14,12 @@ const PORTS_BESIDE_WEAVE: [&str; 3] = [
     "settings.WEFT_METRICS_ADDRESS=0.0.0.0:7782",
 ];
 
+/// Without a surge, encrypted traffic would pause when the last steps restart the routers.
+const ENCRYPTION: [&str; 2] = [
+    "settings.WEFT_ENCRYPTION=on",
+    "updateStrategy.rollingUpdate.maxSurge=1",
+];
+
 /// Quotes a word for the shell, if it needs that.
 fn quoted(word: &str) -> String {
     match word
@@ -134,8 +140,8 @@ impl Plan<'_> {
         if self.network == OldNetwork::Weave {
             values.extend(PORTS_BESIDE_WEAVE.map(str::to_owned));
         }
-        if self.objects.variable("WEAVE_PASSWORD").is_some() {
-            values.push("settings.WEFT_ENCRYPTION=on".to_owned());
+        if self.options.encrypt || self.objects.variable("WEAVE_PASSWORD").is_some() {
+            values.extend(ENCRYPTION.map(str::to_owned));
         }
         values.extend(self.cni_dirs());
         if let Some(image) = &self.options.image {

@@ -1,6 +1,7 @@
 //! Connects all ready pods to each other until the test ends. The clients are threads of the test
 //! in the pods' network namespaces.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -256,7 +257,10 @@ fn tcp(target: SocketAddr, timeout: Duration, greeting: &mut String) -> Result<I
 
 /// Like [`tcp`].
 fn udp(target: SocketAddr, timeout: Duration, greeting: &mut String) -> Result<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    // A random port could meet the conntrack entry of an earlier attempt, whose server has ended.
+    thread_local!(static ATTEMPTS: Cell<u16> = const { Cell::new(0) });
+    let port = 32_768 + ATTEMPTS.replace((ATTEMPTS.get() + 1) % 28_000);
+    let socket = UdpSocket::bind(("0.0.0.0", port))?;
     socket.connect(target)?;
     socket.set_read_timeout(Some(timeout))?;
     let mut buffer = [0; LARGE_PAYLOAD.len()];

@@ -34,8 +34,8 @@ items:
     spec:
       nodeName: node2
       <<: &pod
-        # The server ignores SIGTERM, so it serves for this long.
-        terminationGracePeriodSeconds: 6
+        # The server ignores SIGTERM, so it serves until a busy kube-proxy has dropped it.
+        terminationGracePeriodSeconds: 12
         automountServiceAccountToken: false
       containers:
         - &probe
