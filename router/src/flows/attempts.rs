@@ -5,10 +5,10 @@
 //! | answered | the server has sent a packet |
 //! | refused, rejected | a logged reset or ICMP error |
 //! | no answer | no packet of the server for [`PATIENCE`], or three searches for its MAC address |
-//! | denied | no answer, and the policies forbid the connection |
+//! | denied | no answer or an ICMP error, and the policies forbid the connection |
 //! | stalled | one side of an open connection repeats data, and the other sends nothing |
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -363,7 +363,14 @@ impl Outcomes {
             port: key.port,
         };
         let silent = found.unanswered.keys().map(|(key, ..)| connection(key));
-        let mut allowed = Vec::from_iter(std::collections::BTreeSet::from_iter(silent));
+        // During a migration, kube-router enforces the same policies with ICMP errors.
+        let is_rejected = |logged: &Attempt| logged.failure == Some(Failure::Rejected);
+        let rejected = self
+            .logged
+            .iter()
+            .filter(|one| is_rejected(one))
+            .map(|one| connection(&one.key));
+        let mut allowed = Vec::from_iter(BTreeSet::from_iter(silent.chain(rejected)));
         keep_allowed(&mut allowed);
         for ((key, asked, at, silence), count) in found.unanswered {
             let fails = match silence {
@@ -391,7 +398,9 @@ impl Outcomes {
                 }
                 _ => names.reports(key, logged.asked),
             };
-            if is_own && !names.is_of_earlier_pod(ends, logged.at) {
+            if is_own && is_rejected(&logged) && allowed.binary_search(&connection(&key)).is_err() {
+                failures.add_outcome("denied", logged.count);
+            } else if is_own && !names.is_of_earlier_pod(ends, logged.at) {
                 failures.count(names, logged);
             }
         }
