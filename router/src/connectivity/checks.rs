@@ -116,7 +116,7 @@ pub(super) struct Checks {
     me: Station,
     name: PeerName,
     identifier: u16,
-    first_port: u16,
+    pub(super) first_port: u16,
     checks: Vec<Check>,
     neighbours: BTreeMap<IpAddr, Neighbour>,
     /// This node's bridge, and until when it is asked [`DIRECTLY`].

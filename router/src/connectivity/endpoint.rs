@@ -28,6 +28,8 @@ const IDENTIFIERS: [u16; 2] = [0x7765, 0x7766];
 /// First source ports of both runs, in the dynamic range (RFC 6335 §6).
 const FIRST_PORTS: [u16; 2] = [49_152, 57_344];
 
+/// A test of 100 nodes leaves this many of its ports unused.
+const TEST_PORT_OFFSETS: u16 = 192;
 /// Sets of flows for [`Endpoint::watch`], and the ports of each. Connection tracking forgets a flow
 /// before its turn comes again.
 const FLOWS: u64 = 32;
@@ -42,6 +44,8 @@ pub struct Endpoint {
     name: PeerName,
     /// The checks of `weft test`.
     test: Checks,
+    /// The number of tests so far, modulo [`TEST_PORT_OFFSETS`].
+    tests: u16,
     /// The checks that are always made.
     watch: Checks,
     /// The ones before. Their late answers tell the round trip.
@@ -62,6 +66,7 @@ impl Endpoint {
             mtu,
             name,
             test,
+            tests: 0,
             watch,
             earlier,
             answers: VecDeque::new(),
@@ -110,6 +115,9 @@ impl Endpoint {
                 add(TestCheck::Tcp, ready.address);
             }
         }
+        // conntrack would repeat the last test's NAT, although the rules have changed.
+        self.test.first_port = FIRST_PORTS[0] + self.tests;
+        self.tests = (self.tests + 1) % TEST_PORT_OFFSETS;
         self.test.start(probes, self.mtu, now);
     }
 
