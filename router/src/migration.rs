@@ -14,6 +14,7 @@ mod stranded;
 
 use std::sync::Arc;
 
+use crate::kube::Cluster;
 use crate::reconcile::Tasks;
 use crate::state::StateDir;
 use crate::status::Reporter;
@@ -33,7 +34,12 @@ pub(crate) const FINISHED: &str = "finished";
 pub(crate) const MAX_NAMED: usize = 5;
 
 /// Starts the tasks of a cluster's pod network.
-pub(crate) fn follow(tasks: &mut Tasks, reporter: &Arc<Reporter>, state: &StateDir) {
+pub(crate) fn follow(
+    tasks: &mut Tasks,
+    reporter: &Arc<Reporter>,
+    state: &StateDir,
+    cluster: &Cluster,
+) {
     let settings = &reporter.settings;
     if !settings.is_pod_network() {
         return;
@@ -41,7 +47,7 @@ pub(crate) fn follow(tasks: &mut Tasks, reporter: &Arc<Reporter>, state: &StateD
     tasks.keep(StrandedPods::new(Arc::clone(reporter), state.clone()));
     match settings.cni_dirs.clone() {
         Some(dirs) if settings.migrate_from.is_empty() => tasks.keep(Abandoned(dirs)),
-        Some(dirs) => tasks.keep(Migration::new(dirs, Arc::clone(reporter))),
+        Some(dirs) => tasks.keep(Migration::new(dirs, Arc::clone(reporter), cluster.clone())),
         None => {}
     }
 }

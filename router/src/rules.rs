@@ -428,7 +428,7 @@ mod tests {
 
     #[test]
     fn encrypted_node_has_no_hooks_for_vxlan() {
-        for (seals, trusts_subnets, hooks) in [(false, false, 8), (true, true, 8), (true, false, 5)]
+        for (seals, trusts_subnets, hooks) in [(false, false, 9), (true, true, 9), (true, false, 6)]
         {
             let settings = RuleSettings {
                 seals,

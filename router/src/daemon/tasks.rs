@@ -88,8 +88,8 @@ pub(super) async fn start(
     if let Some(dirs) = settings.cni_dirs.clone() {
         tasks.keep(Plugin::new(settings, dirs, Arc::clone(&reporter)));
     }
-    migration::follow(tasks, &reporter, &base.state);
     if let Some(cluster) = cluster {
+        migration::follow(tasks, &reporter, &base.state, &cluster);
         let handles = kubernetes::Handles {
             state: base.state.clone(),
             settings: Arc::clone(settings),

@@ -16,6 +16,7 @@ use super::reverse_path::{loosen_filter, restore_filters};
 use super::{FINISHED, LABEL, OldNetwork, SWITCHED, cleanup, conflist};
 use crate::install::{CONFLIST, CniDirs, SELECTED_CONFLIST, rival};
 use crate::inventory::Snapshot;
+use crate::kube::Cluster;
 use crate::policies::enforcement::Progress;
 use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
 use crate::shared::Shared;
@@ -25,6 +26,7 @@ use crate::status::Reporter;
 #[derive(Debug)]
 pub(crate) struct Migration {
     reporter: Arc<Reporter>,
+    cluster: Cluster,
     changes: watch::Receiver<u64>,
     node: Shared<NodeState>,
     /// Whether the rules for the old ranges, with which the router starts, are gone.
@@ -38,12 +40,13 @@ struct NodeState {
 }
 
 impl Migration {
-    pub(crate) fn new(dirs: CniDirs, reporter: Arc<Reporter>) -> Self {
+    pub(crate) fn new(dirs: CniDirs, reporter: Arc<Reporter>, cluster: Cluster) -> Self {
         let status = MigrationStatus::default();
         Self {
             changes: reporter.inventory.changes(),
             node: Shared::new(NodeState { dirs, status }),
             reporter,
+            cluster,
             has_dropped_rules: false,
         }
     }
@@ -82,6 +85,14 @@ impl Reconciler for Migration {
             if rules.set_old_ranges(old_ranges).await {
                 self.has_dropped_rules = is_alone(status.stage);
             }
+        }
+        if status.stage == MigrationStage::Finished
+            && self.reporter.migration_stage() != Some(status.stage)
+        {
+            // The reason of this condition tells which network a Node has.
+            self.cluster
+                .set_network_available(settings.name.as_str())
+                .await?;
         }
         *migration.lock() = Some(status);
         Ok(found([(

@@ -230,7 +230,7 @@ fn node_goes_back() {
 
 fn all_nodes_move() {
     let _stage = stage("move all");
-    assert_contains(&succeed(&manual("Move all nodes")), "shop/bare");
+    assert_contains(&refuse(&manual("Move all nodes")), "shop/bare");
     assert_moved(&NODES);
     await_traffic(&["old->new", "new->old", "denied new->new"]);
 }
@@ -290,6 +290,10 @@ fn finish_leaves_nothing() {
         assert_eq!(on(node, &filters), "", "on {node}");
     }
     assert_eq!(sh("kubectl get nodes -l weft/migration -o name"), "");
+    assert_eq!(
+        sh("kubectl get nodes -o yaml | grep -c 'reason: WeftIsUp'"),
+        "2"
+    );
     await_empty("the nodes have taints", || {
         sh("kubectl get nodes -o 'jsonpath={..taints}'")
     });

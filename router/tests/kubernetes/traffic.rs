@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 use self::forbidden::Forbidden;
 use crate::probe::{self, Check, PORT};
 use crate::{
-    all_routers_say, eventually, json, load, nodes_become_ready,
-    pods_are_in_the_range_of_the_cluster, routers, sh, step,
+    all_routers_say, eventually, json, nodes_become_ready, pods_are_in_the_range_of_the_cluster,
+    routers, sh, step,
 };
 
 const NODES: [u16; 2] = [1, 2];

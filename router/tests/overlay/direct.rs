@@ -376,3 +376,24 @@ fn closed_forward_chains_let_paths_through() {
     settle(&world, DIRECT);
     assert_all_reach(&world);
 }
+
+/// The server would otherwise answer past the node that has redirected the connection.
+#[test]
+#[ignore = "needs root: .ci/full"]
+fn node_that_redirects_between_other_nodes_may_masquerade() {
+    let world = cluster(3, 1);
+    settle(&world, DIRECT);
+    let (node, client, server) = (&world.nodes[0], &world.pods[1], &world.pods[2]);
+    let gateway = node.status().unwrap().overlay.bridge_addresses[0].addr();
+    let rules = format!(
+        "table ip proxy {{
+            chain in {{ type nat hook prerouting priority -100; udp dport 80 dnat to {}; }}
+            chain out {{ type nat hook postrouting priority 100; udp dport 80 snat to {gateway}; }}
+        }}",
+        v4(server)
+    );
+    nft(&node.netns, &rules);
+    let [sender, socket] = [client, server].map(|pod| cluster::udp(&pod.netns, (v4(pod), 80)));
+    sender.send_to(b"?", (gateway, 80)).unwrap();
+    assert_eq!(socket.recv_from(&mut [0]).unwrap().1.ip(), gateway);
+}

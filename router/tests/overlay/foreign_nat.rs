@@ -54,14 +54,6 @@ fn pods_keep_their_source_whatever_masquerades() {
             v4(server)
         );
     }
-    // So does one that a third node redirects.
-    let (client, server) = (&world.pods[2], &world.pods[3]);
-    let gateway = world.nodes[0].status().unwrap().overlay.bridge_addresses[0].addr();
-    let socket = udp(&server.netns, (v4(server), 4));
-    udp(&client.netns, (v4(client), 0))
-        .send_to(b"?", (gateway, 4))
-        .unwrap();
-    assert_eq!(socket.recv_from(&mut [0]).unwrap().1.ip(), gateway);
 }
 
 #[test]

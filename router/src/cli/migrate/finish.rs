@@ -63,7 +63,7 @@ pub(super) fn run(session: &Session) -> anyhow::Result<()> {
 fn check_unused(session: &Session) -> anyhow::Result<()> {
     let pods = session.pods("")?;
     if let Some(old) = session.old_pods(&pods) {
-        bail!("pods still run on the old network: {old}. Run kubectl weft migrate node --all");
+        bail!("pods still run on the old network:{old}");
     }
     match pods.iter().find_map(|pod| Some((pod, pod.daemon?))) {
         Some((pod, network)) => bail!(

@@ -16,9 +16,9 @@ use crate::migration::{MAX_NAMED, OldNetwork, SWITCHED, k3s_runs_flannel};
 /// Flags of `weft migrate node`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The nodes
+    /// The nodes, unless you write --all
     #[arg(
-        value_name = "NAME",
+        value_name = "NAME|--all",
         required_unless_present = "all",
         conflicts_with = "all"
     )]
@@ -83,19 +83,17 @@ pub(super) fn run(session: &Session, args: &Args) -> anyhow::Result<()> {
         move_pods(session, node, args)?;
         session.say_progress(&format!("{node} is done"))?;
     }
-    if args.all
-        && !args.back
-        && let Some(old) = session.old_pods(&session.pods("")?)
-    {
-        say(&format!(
-            "Do not remove the old network yet. These pods still use it: {old}"
-        ))?;
-    }
     ensure!(
         down.is_empty(),
         "not Ready, so their pods have not moved: {}. Repeat this later",
         first_few(down, MAX_NAMED)
     );
+    if args.all
+        && !args.back
+        && let Some(old) = session.old_pods(&session.pods("")?)
+    {
+        bail!("do not remove the old network yet, because pods still use it:{old}");
+    }
     Ok(())
 }
 
@@ -234,6 +232,10 @@ fn evict_all(
                 Some(error) if error.contains("(Forbidden)") => {
                     bail!("cannot evict {pod}: {error}")
                 }
+                Some(error) if error.contains("disruption budget") => delays.push(format!(
+                    "a disruption budget protects {pod} (kubectl -n {} get pdb)",
+                    pod.namespace
+                )),
                 Some(error) => delays.push(format!("{pod}: {error}")),
             }
         }

@@ -99,13 +99,19 @@ impl Session {
         Ok(found.and_then(|found| found.data["spec"]["replicas"].as_u64()?.try_into().ok()))
     }
 
-    /// Names the pods among these that are on the old network, if there are any.
+    /// Names the pods among these that are on the old network, if there are any. Each gets a new
+    /// line with its remedy.
     pub(super) fn old_pods(&self, pods: &[PodFacts]) -> Option<String> {
         let old = pods.iter().filter(|pod| {
             pod.address
                 .is_some_and(|address| !self.ranges.contains(address))
         });
-        let old: Vec<_> = old.map(|pod| format!("{pod} on {}", pod.node)).collect();
+        let old: Vec<_> = old
+            .map(|pod| match pod.why_it_stays() {
+                Some(reason) => format!("\n  {pod}: {reason}"),
+                None => format!("\n  {pod}: run kubectl weft migrate node {}", pod.node),
+            })
+            .collect();
         (!old.is_empty()).then(|| first_few(old, MAX_NAMED))
     }
 

@@ -67,6 +67,14 @@ impl Plan<'_> {
             steps.extend(self.proxy_steps(&cidr));
         }
         steps.extend(self.calico_steps());
+        let namespace = quoted(&self.options.namespace);
+        if namespace != "kube-system" {
+            let level = "pod-security.kubernetes.io/enforce=privileged";
+            steps.extend([
+                format!("$ kubectl get ns {namespace} || kubectl create ns {namespace}"),
+                format!("$ kubectl label ns {namespace} --overwrite {level}"),
+            ]);
+        }
         steps.extend(self.helm(self.objects.is_installed(), &self.values()));
         steps
     }

@@ -52,7 +52,13 @@ impl Enforcement {
         });
         let answered = answered.await?;
         let mut answer = answered.map_err(|error| ApiError::bad_request(error, ""))?;
-        answer.not_enforced = self.not_enforced();
+        let inventory = self.inventory.snapshot();
+        let ends = [&answer.connection.client, &answer.connection.server].map(|end| end.address);
+        let is_unmoved = ends.iter().any(|end| inventory.is_old(end))
+            && !ends.iter().any(|end| inventory.ranges().contains(*end));
+        let unmoved = is_unmoved
+            .then(|| "neither end has moved to weft, so the old network decides".to_owned());
+        answer.not_enforced = unmoved.or_else(|| self.not_enforced());
         Ok(answer)
     }
 
