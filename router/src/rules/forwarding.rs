@@ -104,7 +104,7 @@ impl RuleSettings {
         let forwarded = self.forwarded(outer, routes);
         if self.uses_vxlan(&routes.switched) {
             chains.extend([
-                chain(UNTRACKED, None, self.untracked()),
+                chain(UNTRACKED, None, self.untracked(&routes.old_ranges)),
                 chain("prerouting", filter(HookPoint::PreRouting, RAW), arriving),
                 chain("output", filter(HookPoint::Output, RAW), sent),
             ]);
@@ -307,9 +307,11 @@ impl RuleSettings {
 
     /// VXLAN on the underlay. Packets between pods also pass here, and pods may use the port for
     /// anything.
-    fn untracked(&self) -> Vec<Rule> {
+    fn untracked(&self, old_ranges: &[IpNet]) -> Vec<Rule> {
         let of_pods = |range| rule([Source.within(range, is), vec![accept()]].concat());
-        let of_pods = self.ranges.networks().map(of_pods);
+        // Masquerading can also give this port to the client of an old pod.
+        let ranges = self.ranges.networks().chain(old_ranges.iter().copied());
+        let of_pods = ranges.map(of_pods);
         of_pods.chain([rule([Expr::NoTrack])]).collect()
     }
 

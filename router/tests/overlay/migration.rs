@@ -24,6 +24,11 @@ const MACHINE: &str = "set -e
     iptables-nft -A FORWARD -m comment --comment cali:abc -j MARK --set-mark 0x10000
     iptables-nft -A FORWARD -o weave -j DROP";
 
+/// Counts a datagram of the old network to weft's VXLAN port, if conntrack sees it.
+const TO_VXLAN_PORT: &str = "nft 'table ip seen { chain out { type filter hook output priority 0
+        ip daddr 10.244.0.7 udp dport 6784 ct state new counter; }; }'
+    bash -c 'echo >/dev/udp/10.244.0.7/6784'; nft list table ip seen";
+
 fn pod(name: &str, address: &str) -> Value {
     json!({
         "metadata": {"name": name, "namespace": "shop"},
@@ -84,6 +89,8 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
     };
     reaches(MigrationStage::Beside);
     assert!(filter() > 1);
+    let counted = sh(netns, TO_VXLAN_PORT);
+    assert!(counted.contains("packets 1 "), "{counted}");
     label("yes");
     member.until(|status| says(status, "migration", "invalid label weft/migration=yes"));
     label("switched");
