@@ -1,5 +1,6 @@
 use clap::Parser;
 use mesh::SplitMix64;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::range::overlap;
@@ -20,7 +21,7 @@ fn with_plan<T>(
         .chunks(2)
         .map(|some| json!({"items": some}).to_string())
         .collect();
-    let objects = Objects::read(lists.as_bytes()).unwrap();
+    let objects = Objects::read(lists.as_bytes()).map_err(|error| error.to_string())?;
     let options = Line::parse_from(["plan"].iter().chain(flags)).options;
     Plan::new(&objects, &options)
         .map(|plan| read(&plan))
@@ -38,15 +39,15 @@ fn assert_says(items: &[Value], flags: &[&str], said: &[&str], unsaid: &[&str]) 
     }
 }
 
-fn object(version: &str, kind: &str, name: &str, spec: Value) -> Value {
+fn object(version: &str, kind: &str, name: &str, spec: impl Serialize) -> Value {
     json!({"apiVersion": version, "kind": kind, "metadata": {"namespace": "shop", "name": name}, "spec": spec})
 }
 
-fn config_map(name: &str, data: Value) -> Value {
+fn config_map(name: &str, data: impl Serialize) -> Value {
     json!({"kind": "ConfigMap", "metadata": {"namespace": "kube-system", "name": name}, "data": data})
 }
 
-fn daemon(name: &str, env: Value) -> Value {
+fn daemon(name: &str, env: impl Serialize) -> Value {
     let pod = json!({"hostNetwork": true, "containers": [{"env": env}]});
     let mut set = object(
         "apps/v1",
