@@ -195,6 +195,9 @@ impl RuleSettings {
             }
             rules.extend(networks().map(|range| entering_from(&of_others, range)));
         }
+        // With a direct route, a routed client's packet leaves by the underlay again.
+        let routed = self.routed(Source).filter(|_| !routes.networks.is_empty());
+        rules.extend(routed.map(|(_, enters)| rule([enters, vec![accept()]].concat())));
         for range in networks() {
             rules.extend(strangers(range.into(), outer.for_pods.get(&range)));
         }
