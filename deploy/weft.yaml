@@ -31,7 +31,7 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [list]
-  # To report weft's annotations outside of a pod template. A router asks for metadata only.
+  # To report weft's annotations outside of a pod template, and for the replicas in a migration.
   - apiGroups: [apps]
     resources: [replicasets, statefulsets]
     verbs: [get]

@@ -54,6 +54,8 @@ impl Migration {
 
 impl Reconciler for Migration {
     const NAME: &str = "the migration";
+    /// Any pod's change wakes it, and a run counts all pods. Half the interval at which `weft migrate`
+    /// polls gathers those changes without delaying the command.
     const PAUSE: Duration = Duration::from_millis(500);
     const ON_HANG: Option<Trouble> = Some(Trouble::Migration);
 
