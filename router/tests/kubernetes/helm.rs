@@ -1,4 +1,4 @@
-//! The steps with Helm. They cover what `router/tests/chart.rs` cannot: the chart's view of a running
+//! The steps with Helm. They cover what `router/tests/chart` cannot: the chart's view of a running
 //! cluster, and rollbacks.
 
 use crate::{

@@ -7,24 +7,26 @@
     reason = "any unexpected result fails the test"
 )]
 
+mod input;
+mod render;
+
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use ipnet::IpNet;
-use k8s_openapi::api::apps::v1::DaemonSet;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use router::settings::Options;
 use serde_json::{Value, json};
 
+use self::render::{
+    Objects, chart, container, copy_chart, daemonset, file, helm, named, objects, pod, set, yaml,
+};
+
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm");
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
-
-/// Kubernetes objects by kind and name.
-type Objects = BTreeMap<String, Value>;
 
 #[test]
 #[ignore = "needs Helm: .ci/run"]
@@ -211,124 +213,6 @@ fn surge_equals_the_patch() {
             chart(&json!({ "updateStrategy": { "rollingUpdate": rolling } })),
             expected
         );
-    }
-}
-
-/// Each value of `values.yaml`, with its path for `--set`.
-fn defaults() -> Vec<(String, Value)> {
-    let mut found = Vec::new();
-    for (key, value) in yaml(&format!("{CHART}/values.yaml")).as_object().unwrap() {
-        found.push((key.clone(), value.clone()));
-        let inner = value.as_object().into_iter().flatten();
-        found.extend(inner.map(|(inner, value)| (format!("{key}.{inner}"), value.clone())));
-    }
-    found
-}
-
-#[test]
-#[ignore = "needs Helm: .ci/run"]
-fn empty_values_change_nothing() {
-    let expected = chart(&json!({}));
-    for (path, default) in defaults() {
-        let found = set(&["--set", &format!("{path}=null")]);
-        assert_eq!(found.unwrap(), expected, "{path}");
-        if !default.is_object() {
-            let found = set(&["--set", &format!("{path}=")]);
-            assert_eq!(found.unwrap(), expected, "{path}");
-        }
-    }
-}
-
-#[test]
-#[ignore = "needs Helm: .ci/run"]
-fn unknown_keys_are_refused() {
-    let inner = [
-        "imagePullSecrets[0].name",
-        "tolerations[0].key",
-        "resources.limits",
-        "resources.limits.cpu",
-        "updateStrategy.type",
-        "updateStrategy.rollingUpdate.maxUnavailable",
-        "settings.WEFT_MTU",
-    ];
-    let paths = defaults().into_iter().map(|(path, _)| path);
-    for path in paths.chain(inner.map(str::to_owned)) {
-        let error = set(&["--set", &format!("{path}X=1")]).unwrap_err();
-        let key = path.rsplit('.').next().unwrap();
-        assert!(error.contains(&format!("{key}X")), "{error}");
-    }
-    for key in ["mtu", "MTU", "weft_mtu", "weftMtu", "WEFT-MTU"] {
-        let error = set(&["--set", &format!("settings.{key}=1400")]).unwrap_err();
-        assert!(error.contains("write settings.WEFT_MTU"), "{error}");
-    }
-}
-
-/// The values that take text, as YAML around `$`.
-const TEXTS: [&str; 9] = [
-    "password: $",
-    "settings: {WEFT_TAP: $}",
-    "annotations: {a: $}",
-    "podAnnotations: {a: $}",
-    "nodeSelector: {a: $}",
-    "tolerations: [{key: a, value: $}]",
-    "imagePullSecrets: [{name: $}]",
-    "monitoring: {enabled: true, labels: {a: $}}",
-    "image: {tag: $}",
-];
-
-/// The results of [`TEXTS`], in its order.
-fn texts(found: &Objects) -> [Value; 9] {
-    let of = |name: &str| found.get(name).unwrap_or(&Value::Null);
-    let daemonset = of("DaemonSet weft");
-    let image = container(found)["image"].as_str().unwrap();
-    [
-        &of("Secret weft")["stringData"]["password"],
-        &of("ConfigMap weft-settings")["data"]["WEFT_TAP"],
-        &daemonset["metadata"]["annotations"]["a"],
-        &daemonset["spec"]["template"]["metadata"]["annotations"]["a"],
-        &pod(found)["nodeSelector"]["a"],
-        &pod(found)["tolerations"][0]["value"],
-        &pod(found)["imagePullSecrets"][0]["name"],
-        &of("ServiceMonitor weft")["metadata"]["labels"]["a"],
-        &json!(image.strip_prefix("weft:")),
-    ]
-    .map(Value::clone)
-}
-
-#[test]
-#[ignore = "needs Helm: .ci/run"]
-fn any_text_arrives_as_written() {
-    // What YAML, templates and Helm's splitting of documents treat specially.
-    let word = r#"(off|y|null|~|007|1e3|1\.10|---|\{\{ \. \}\}|: | #|[-!&*|>%@'"\\,\[{é\t ]|a)"#;
-    let text = format!("{word}{{0,3}}(off|0x1|---|'){word}{{0,2}}(\r?\n{word}{{1,3}})?\n?");
-    for_all(
-        16,
-        &proptest::string::string_regex(&text).unwrap(),
-        |text| {
-            let values = TEXTS[..8].join("\n").replace('$', &json!(text).to_string());
-            let found = texts(&file(&values).unwrap());
-            assert_eq!(found[..8], vec![json!(text); 8]);
-        },
-    );
-}
-
-#[test]
-#[ignore = "needs Helm: .ci/run"]
-fn bare_words_arrive_as_written_or_are_refused() {
-    for_all(4, &"[1-9][0-9]{6,14}", |digits| {
-        let values = TEXTS.join("\n").replace('$', &digits);
-        assert_eq!(texts(&file(&values).unwrap())[..], vec![json!(digits); 9]);
-        let flags = format!("password={digits},image.tag={digits}");
-        let [password, .., tag] = texts(&set(&["--set", &flags]).unwrap());
-        assert_eq!([password, tag], [json!(digits), json!(digits)]);
-    });
-    for (place, values) in TEXTS.iter().enumerate() {
-        for word in ["0", "1.10", "12345678901234567890", "off", "on"] {
-            match file(&values.replace('$', word)) {
-                Ok(found) => assert_eq!(texts(&found)[place], word, "{values}"),
-                Err(error) => assert!(error.contains("put it in quotes"), "{error}"),
-            }
-        }
     }
 }
 
@@ -738,80 +622,4 @@ fn check(found: &Objects) -> String {
         .unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
-}
-
-/// What helm installs with these values.
-fn chart(values: &Value) -> Objects {
-    file(&values.to_string()).unwrap()
-}
-
-/// What helm installs with this file of values, or its error.
-fn file(text: &str) -> Result<Objects, String> {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, text).unwrap();
-    set(&["-f", file.path().to_str().unwrap()])
-}
-
-/// What helm installs with these flags, or its error. Checks the types of the `DaemonSet`.
-fn set(flags: &[&str]) -> Result<Objects, String> {
-    let found = objects(&helm(&[&["template", "weft", CHART], flags].concat())?);
-    let mut daemonset = daemonset(&found).clone();
-    // The API server accepts numbers as quantities, but k8s-openapi does not.
-    daemonset["spec"]["template"]["spec"]["containers"][0]["resources"].take();
-    let unknown = |path: serde_ignored::Path<'_>| panic!("unknown field {path}");
-    let _: DaemonSet = serde_ignored::deserialize(&daemonset, unknown).unwrap();
-    Ok(found)
-}
-
-fn helm(arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new("helm").args(arguments).output();
-    let output = output.expect("cannot run helm: install it, or run .ci/run");
-    match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout).unwrap()),
-        false => Err(String::from_utf8(output.stderr).unwrap()),
-    }
-}
-
-fn copy_chart(to: &Path) {
-    let copied = Command::new("cp").args(["-r", CHART]).arg(to).status();
-    assert!(copied.unwrap().success());
-}
-
-fn yaml(path: &str) -> Value {
-    serde_saphyr::from_str(&fs::read_to_string(path).unwrap()).unwrap()
-}
-
-fn daemonset(found: &Objects) -> &Value {
-    found
-        .values()
-        .find(|one| one["kind"] == "DaemonSet")
-        .unwrap()
-}
-
-fn pod(found: &Objects) -> &Value {
-    &daemonset(found)["spec"]["template"]["spec"]
-}
-
-fn container(found: &Objects) -> &Value {
-    &pod(found)["containers"][0]
-}
-
-/// The item of a list with this name, or null.
-fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
-    let mut items = list.as_array().unwrap().iter();
-    let found = items.find(|item| item["name"] == name);
-    found.unwrap_or(&Value::Null)
-}
-
-/// The objects by kind and name.
-fn objects(text: &str) -> Objects {
-    let objects: Vec<Value> = serde_saphyr::from_multiple(text).unwrap();
-    let name = |object: &Value| {
-        let [kind, name] = [&object["kind"], &object["metadata"]["name"]].map(Value::as_str);
-        format!("{} {}", kind.unwrap(), name.unwrap())
-    };
-    objects
-        .into_iter()
-        .map(|object| (name(&object), object))
-        .collect()
 }
