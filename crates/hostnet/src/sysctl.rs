@@ -75,6 +75,16 @@ pub fn write(name: &str, value: &str) -> Result<bool, SysctlError> {
     Ok(true)
 }
 
+/// The name of an interface's reverse path filter.
+pub fn rp_filter(name: &str) -> String {
+    interface(Family::V4, name, "rp_filter")
+}
+
+/// Whether that filter is strict. The larger of its setting and that of `all` counts.
+pub fn has_strict_rp_filter(interface: &str) -> Result<bool, SysctlError> {
+    Ok(read(&rp_filter("all"))?.max(read(&rp_filter(interface))?) == "1")
+}
+
 /// Whether the namespace supports IPv6.
 pub fn has_ipv6() -> bool {
     open("net/ipv6/.").is_ok()

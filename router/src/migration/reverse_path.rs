@@ -2,42 +2,34 @@
 //! destination's network, but the route back to its source leads through the other one.
 
 use hostnet::Netlink;
-use hostnet::sysctl::{self, Family, SysctlError};
+use hostnet::sysctl::{self, SysctlError, rp_filter};
 
 /// Each setting with its loose substitute. The kernel treats any value above 1 as loose, so the
 /// substitute records the setting across restarts.
 const SUBSTITUTES: [(&str, &str); 2] = [("0", "10"), ("1", "11")];
 
-fn setting(interface: &str) -> String {
-    sysctl::interface(Family::V4, interface, "rp_filter")
-}
-
-/// Loosens an interface's filter if it is strict. The larger of its setting and `all` counts.
+/// Loosens an interface's filter if it is strict.
 pub(super) fn loosen_filter(interface: &str) -> Result<(), SysctlError> {
-    let (all, own) = (
-        sysctl::read(&setting("all"))?,
-        sysctl::read(&setting(interface))?,
-    );
-    match SUBSTITUTES
+    let own = sysctl::read(&rp_filter(interface))?;
+    if let Some((_, loose)) = SUBSTITUTES
         .into_iter()
         .find(|(original, _)| *original == own)
+        && sysctl::has_strict_rp_filter(interface)?
     {
-        Some((_, loose)) if all.max(own) == "1" => {
-            sysctl::write(&setting(interface), loose).map(drop)
-        }
-        _ => Ok(()),
+        sysctl::write(&rp_filter(interface), loose)?;
     }
+    Ok(())
 }
 
 /// Undoes [`loosen_filter`] on all interfaces.
 pub(crate) fn restore_filters() -> anyhow::Result<()> {
     for link in Netlink::open()?.links()? {
         // A pod's interface may have gone meanwhile.
-        let Ok(own) = sysctl::read(&setting(&link.name)) else {
+        let Ok(own) = sysctl::read(&rp_filter(&link.name)) else {
             continue;
         };
         if let Some((original, _)) = SUBSTITUTES.into_iter().find(|(_, loose)| *loose == own) {
-            sysctl::write(&setting(&link.name), original)?;
+            sysctl::write(&rp_filter(&link.name), original)?;
         }
     }
     Ok(())

@@ -66,14 +66,11 @@ pub(super) fn look_up(
 }
 
 /// A remote pod's ARP request arrives on the bridge, but the route back is the direct one. With a
-/// strict filter, the node would not answer. The larger of the two settings counts.
+/// strict filter, the node would not answer.
 pub(super) fn loosen_rp_filter(bridge: &str) {
-    let [all, own] =
-        ["all", bridge].map(|name| sysctl::interface(sysctl::Family::V4, name, "rp_filter"));
-    let mode = sysctl::read(&all).ok().max(sysctl::read(&own).ok());
-    if mode.as_deref() == Some("1")
-        && let Err(error) = sysctl::write(&own, "2")
-    {
+    let loosened = sysctl::has_strict_rp_filter(bridge)
+        .and_then(|is_strict| Ok(is_strict && sysctl::write(&sysctl::rp_filter(bridge), "2")?));
+    if let Err(error) = loosened {
         tracing::debug!(%error, "cannot loosen the reverse path filter");
     }
 }
