@@ -29,6 +29,7 @@ pub mod kube;
 pub mod kubernetes;
 pub mod log;
 mod migration;
+mod old_networks;
 pub mod password;
 pub mod policies;
 pub mod reconcile;

@@ -6,7 +6,6 @@
 mod cleanup;
 mod conflist;
 mod keep;
-mod networks;
 pub(crate) mod plan;
 pub(crate) mod pods;
 mod reverse_path;
@@ -19,7 +18,6 @@ use crate::reconcile::Tasks;
 use crate::state::StateDir;
 use crate::status::Reporter;
 use keep::{Abandoned, Migration};
-pub(crate) use networks::{OldNetwork, k3s_runs_flannel};
 pub(crate) use reverse_path::restore_filters;
 use stranded::StrandedPods;
 

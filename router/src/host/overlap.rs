@@ -9,6 +9,8 @@ use std::net::IpAddr;
 use control::first_few;
 use ipnet::{IpNet, Ipv4Net};
 
+use crate::old_networks::{IPIP_DEVICE, is_left_by_cni};
+
 /// The machine's networks, without the overlay.
 #[derive(Debug, Clone, Default)]
 pub struct Network {
@@ -57,20 +59,6 @@ const OFFERED: [(u8, u8); 19] = [
 ];
 /// Their prefix length. Most Service ranges are not larger.
 const OFFERED_LEN: u8 = 12;
-/// Interfaces that flannel, Calico, Weave Net, Cilium and kube-router leave on a node.
-const LEFT_BY_CNI: [&str; 11] = [
-    "weave",
-    "cilium_host",
-    "kube-bridge",
-    "tunl0",
-    "cni0",
-    "flannel.1",
-    "flannel-v6.1",
-    "flannel-wg",
-    "flannel-wg-v6",
-    "vxlan.calico",
-    "vxlan-v6.calico",
-];
 
 /// Private ranges that few networks use.
 pub(crate) fn offered_ranges() -> impl Iterator<Item = IpNet> {
@@ -137,13 +125,12 @@ impl Network {
     /// The commands that free the range, if only another pod network is in the way.
     fn removal(&self, range: IpNet) -> Option<String> {
         let (mut rest, mut devices) = (self.clone(), BTreeSet::new());
-        let is_left = |interface: &str| LEFT_BY_CNI.contains(&interface);
         let addresses = rest.addresses.extract_if(.., |(at, interface)| {
-            range.contains(&*at) && is_left(interface)
+            range.contains(&*at) && is_left_by_cni(interface)
         });
         devices.extend(addresses.map(|(_, interface)| interface));
         let routes = rest.routes.extract_if(.., |route| {
-            range.contains(&route.to) && is_left(&route.interface)
+            range.contains(&route.to) && is_left_by_cni(&route.interface)
         });
         devices.extend(routes.map(|route| route.interface));
         // flannel's backend host-gw routes to the other nodes.
@@ -160,8 +147,7 @@ impl Network {
             routes.map(|route| format!("{ip} route flush root {range} dev {}", route.interface));
         let flush: BTreeSet<_> = flush.collect();
         let deletions = devices.iter().map(|name| match name.as_str() {
-            // The kernel keeps this device.
-            "tunl0" => "ip address flush tunl0".to_owned(),
+            IPIP_DEVICE => format!("ip address flush {name}"),
             name => format!("ip link delete {name}"),
         });
         let commands: Vec<_> = deletions.chain(flush).collect();

@@ -11,17 +11,15 @@ use hostnet::nft::{Family, ForeignRule, Nft, Step};
 use hostnet::route::Route;
 use hostnet::{Netlink, iptables};
 
-use super::networks::{
-    DEVICES, FILES, KUBE_ROUTER_RULES, RULES, TABLES, is_old_conflist, state_dirs,
-};
 use super::{MAX_NAMED, conflist};
 use crate::install::CniDirs;
 use crate::inventory::Snapshot;
+use crate::old_networks::{
+    DEVICES, FILES, IPIP_DEVICE, KUBE_ROUTER_RULES, RULES, TABLES, is_old_conflist, state_dirs,
+};
 
 /// `RTPROT_BIRD`, and the protocol of Calico's Felix.
 const CALICO_PROTOCOLS: [u8; 2] = [12, 80];
-/// Calico's IPIP device. The kernel keeps it, and other programs may use it too.
-const IPIP_DEVICE: &str = "tunl0";
 /// Steps in a transaction. Calico has thousands of chains, and the send buffer is limited.
 const MAX_STEPS: usize = 500;
 /// Time limit for IP sets to become unused.

@@ -10,10 +10,10 @@ use anyhow::Context as _;
 use cni_shim::{BANDWIDTH, DELETE_FOR, PORTMAP};
 use serde_json::{Value, json};
 
-use super::networks::is_old_conflist;
 use crate::install::{
     CONFLIST, PLUGIN, SELECTED_CONFLIST, configurations, remove_selected, write_conflist,
 };
+use crate::old_networks::is_old_conflist;
 
 /// The name of the old network's configuration.
 pub(super) fn old_file(dir: &Path) -> anyhow::Result<Option<String>> {

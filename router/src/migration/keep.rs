@@ -13,10 +13,11 @@ use tokio::sync::watch;
 use wire::Trouble;
 
 use super::reverse_path::{loosen_filter, restore_filters};
-use super::{FINISHED, LABEL, OldNetwork, SWITCHED, cleanup, conflist};
+use super::{FINISHED, LABEL, SWITCHED, cleanup, conflist};
 use crate::install::{CONFLIST, CniDirs, SELECTED_CONFLIST, rival};
 use crate::inventory::Snapshot;
 use crate::kube::Cluster;
+use crate::old_networks::OldNetwork;
 use crate::policies::enforcement::Progress;
 use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
 use crate::shared::Shared;

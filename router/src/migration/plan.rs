@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail, ensure};
 use control::Ranges;
 use ipnet::IpNet;
 
-use super::OldNetwork;
+use crate::old_networks::OldNetwork;
 pub(crate) use objects::Objects;
 use range::AddressSpace;
 

@@ -11,7 +11,7 @@ use control::Ranges;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 
-use super::OldNetwork;
+use crate::old_networks::OldNetwork;
 use crate::policies::watch::description;
 
 /// A pod's controller.

@@ -10,9 +10,10 @@ use hostnet::Netlink;
 use policy::Pod;
 use wire::Trouble;
 
-use super::{MAX_NAMED, OldNetwork};
+use super::MAX_NAMED;
 use crate::driver::reports;
 use crate::inventory::Snapshot;
+use crate::old_networks::OldNetwork;
 use crate::reconcile::{Finding, Findings, Reconciler};
 use crate::state::{StateDir, StateFile};
 use crate::status::Reporter;

@@ -8,7 +8,8 @@ use kube::ResourceExt as _;
 
 use super::session::{Session, label, say};
 use crate::kube::api::is_ready;
-use crate::migration::{FINISHED, MAX_NAMED, k3s_runs_flannel};
+use crate::migration::{FINISHED, MAX_NAMED};
+use crate::old_networks::k3s_runs_flannel;
 
 pub(super) fn run(session: &Session) -> anyhow::Result<()> {
     check_unused(session)?;

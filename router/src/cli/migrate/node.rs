@@ -11,7 +11,8 @@ use wire::Trouble;
 use super::session::{Session, evict, label, pause, say};
 use crate::kube::api::{is_ready, network_reason};
 use crate::migration::pods::{NodeMove, PodFacts, Round};
-use crate::migration::{MAX_NAMED, OldNetwork, SWITCHED, k3s_runs_flannel};
+use crate::migration::{MAX_NAMED, SWITCHED};
+use crate::old_networks::{OldNetwork, k3s_runs_flannel};
 
 /// Flags of `weft migrate node`.
 #[derive(Debug, clap::Args)]

@@ -10,7 +10,8 @@ use super::Plan;
 use super::objects::{items, name};
 use super::range::overlap;
 use crate::kube::proxy::{LocalMode, cidrs};
-use crate::migration::{MAX_NAMED, OldNetwork};
+use crate::migration::MAX_NAMED;
+use crate::old_networks::OldNetwork;
 
 /// A sentence with one name on each further line. `None` without names.
 fn listed(sentence: &str, names: impl IntoIterator<Item = String>) -> Option<String> {

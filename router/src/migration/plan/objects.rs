@@ -12,9 +12,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::kube::proxy::{Proxy, cidrs};
-use crate::migration::networks::{K3S_ARGUMENTS, k3s_arguments};
 use crate::migration::pods::PodFacts;
-use crate::migration::{OldNetwork, k3s_runs_flannel};
+use crate::old_networks::{K3S_ARGUMENTS, OldNetwork, k3s_arguments, k3s_runs_flannel};
 
 /// The input of a plan.
 #[derive(Debug, Default)]

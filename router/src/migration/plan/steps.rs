@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::objects::{items, text};
 use super::{Plan, joined};
-use crate::migration::OldNetwork;
+use crate::old_networks::OldNetwork;
 
 /// Weave Net has weft's default ports.
 const PORTS_BESIDE_WEAVE: [&str; 3] = [

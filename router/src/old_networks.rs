@@ -6,32 +6,36 @@ use std::fmt;
 pub(crate) const K3S_ARGUMENTS: &str = "k3s.io/node-args";
 
 /// Their devices, without the veths of pods.
-pub(super) const DEVICES: Names = Names(
+pub(crate) const DEVICES: Names = Names(
     "cni0|flannel.*|flannel-v6.*|flannel0|flannel-wg|flannel-wg-v6|vxlan.calico|vxlan-v6.calico|\
      weave|datapath|vethwe-*|vethwedu|vxlan-6784",
 );
-/// Their chains in iptables, the comments of their rules in built-in chains, and their IP sets.
-pub(super) const RULES: Names = Names(
+/// Calico's IPIP device. The kernel keeps it, and other programs may use it too.
+pub(crate) const IPIP_DEVICE: &str = "tunl0";
+/// The devices of Cilium and kube-router, which weft cannot replace while they run.
+const OTHER_DEVICES: Names = Names("cilium_host|kube-bridge");
+/// The old networks' iptables chains, IP sets, and comments on rules in built-in chains.
+pub(crate) const RULES: Names = Names(
     "FLANNEL-*|flanneld *|cali-*|cali:*|cali4*|cali6*|WEAVE|WEAVE-*|weave-*|weaver-no-masq-local|\
      Block non-local access to Weave Net*",
 );
 /// The same for kube-router, with which k3s enforces policies.
-pub(super) const KUBE_ROUTER_RULES: Names = Names(
+pub(crate) const KUBE_ROUTER_RULES: Names = Names(
     "KUBE-ROUTER*|KUBE-POD-FW-*|KUBE-NWPLCY-*|KUBE-SRC-*|KUBE-DST-*|kube-router-local-pods|\
      rule to explicitly ACCEPT traffic that comply*",
 );
 /// Their tables in nftables.
-pub(super) const TABLES: Names = Names("flannel-ipv4|flannel-ipv6|calico");
+pub(crate) const TABLES: Names = Names("flannel-ipv4|flannel-ipv6|calico");
 /// Their plugins and credentials in the CNI directories.
-pub(super) const FILES: Names = Names(
+pub(crate) const FILES: Names = Names(
     "flannel|calico|calico-ipam|calico-kubeconfig|calico-tls|weave-net|weave-ipam|weave-plugin-*",
 );
 
 /// Names with `|` between them. A final `*` stands for any text.
-pub(super) struct Names(&'static str);
+pub(crate) struct Names(&'static str);
 
 impl Names {
-    pub(super) fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.0.split('|').any(|one| {
             one.strip_suffix('*')
                 .map_or(one == name, |prefix| name.starts_with(prefix))
@@ -81,7 +85,7 @@ impl OldNetwork {
     }
 
     /// Whether it gives each node the addresses of its `podCIDR`.
-    pub(super) const fn uses_pod_cidrs(self) -> bool {
+    pub(crate) const fn uses_pod_cidrs(self) -> bool {
         matches!(self, Self::Flannel | Self::K3s | Self::Canal)
     }
 }
@@ -99,8 +103,13 @@ impl fmt::Display for OldNetwork {
     }
 }
 
+/// Whether any known pod network leaves this interface on a node.
+pub(crate) fn is_left_by_cni(interface: &str) -> bool {
+    DEVICES.contains(interface) || OTHER_DEVICES.contains(interface) || interface == IPIP_DEVICE
+}
+
 /// Whether this is the CNI configuration of one of these networks.
-pub(super) fn is_old_conflist(file: &str) -> bool {
+pub(crate) fn is_old_conflist(file: &str) -> bool {
     let name = file.trim_start_matches(|c: char| c.is_ascii_digit() || c == '-');
     matches!(
         name.split_once('.'),
@@ -112,7 +121,7 @@ pub(super) fn is_old_conflist(file: &str) -> bool {
 }
 
 /// The state directories of the network with this CNI file. The router's pod does not mount them.
-pub(super) fn state_dirs(file: &str) -> &'static [&'static str] {
+pub(crate) fn state_dirs(file: &str) -> &'static [&'static str] {
     let dirs: [(_, &[_]); 4] = [
         (
             "flannel",
@@ -138,7 +147,7 @@ pub(super) fn state_dirs(file: &str) -> &'static [&'static str] {
 }
 
 /// The words of [`K3S_ARGUMENTS`].
-pub(super) fn k3s_arguments(annotation: &str) -> Vec<String> {
+pub(crate) fn k3s_arguments(annotation: &str) -> Vec<String> {
     serde_json::from_str(annotation).unwrap_or_default()
 }
 
