@@ -152,6 +152,17 @@ impl Cluster {
         Ok(nodes.iter().filter_map(facts).collect())
     }
 
+    /// The first Nodes of the control plane.
+    pub(crate) async fn control_plane(&self) -> Result<Vec<Node>, ApiFailure> {
+        let nodes = self.nodes();
+        let params = ListParams::default()
+            .labels("node-role.kubernetes.io/control-plane")
+            .limit(FIRST_NODES.into());
+        Ok(call("list nodes".to_owned(), nodes.list(&params))
+            .await?
+            .items)
+    }
+
     fn records(&self) -> Api<ConfigMap> {
         Api::default_namespaced(self.client.clone())
     }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use control::{MigrationStage, MigrationStatus};
 use hostnet::Netlink;
 use hostnet::route::Route;
+use kube::ResourceExt as _;
 use policy::Pod;
 use tokio::sync::watch;
 use wire::Trouble;
@@ -17,7 +18,7 @@ use super::{FINISHED, LABEL, SWITCHED, cleanup, conflist};
 use crate::install::{CONFLIST, CniDirs, SELECTED_CONFLIST, rival};
 use crate::inventory::Snapshot;
 use crate::kube::Cluster;
-use crate::old_networks::OldNetwork;
+use crate::old_networks::{OldNetwork, k3s_runs_flannel};
 use crate::policies::enforcement::Progress;
 use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
 use crate::shared::Shared;
@@ -32,6 +33,8 @@ pub(crate) struct Migration {
     node: Shared<NodeState>,
     /// Whether the rules for the old ranges, with which the router starts, are gone.
     has_dropped_rules: bool,
+    /// The last result of [`Self::k3s_objection`], and its time.
+    k3s: Option<(Option<String>, Instant)>,
 }
 
 #[derive(Debug)]
@@ -49,7 +52,45 @@ impl Migration {
             reporter,
             cluster,
             has_dropped_rules: false,
+            k3s: None,
         }
+    }
+
+    /// Why this node cannot remove the old network yet.
+    async fn objection(&mut self, inventory: &Snapshot) -> Option<String> {
+        let mut status = MigrationStatus::default();
+        count_pods(&mut status, inventory);
+        if status.remaining > 0 {
+            return Some(format!(
+                "only {status}. Run kubectl weft migrate node --all"
+            ));
+        }
+        let daemon = inventory.host_pods().find_map(OldNetwork::of_daemon);
+        match daemon {
+            Some(network) => Some(format!("{network} still runs here. Delete its DaemonSet")),
+            None => self.k3s_objection().await,
+        }
+    }
+
+    /// flannel in k3s has no pod. Only the servers' Nodes tell whether it is on.
+    async fn k3s_objection(&mut self) -> Option<String> {
+        if let Some((objection, at)) = &self.k3s
+            && at.elapsed() < self.interval()
+        {
+            return objection.clone();
+        }
+        let objection = match self.cluster.control_plane().await {
+            Ok(nodes) => nodes
+                .iter()
+                .find(|node| k3s_runs_flannel(node.annotations()))
+                .map(|node| {
+                    let name = node.name_any();
+                    format!("k3s on {name} runs flannel. Restart it with flannel-backend: none")
+                }),
+            Err(error) => Some(error.to_string()),
+        };
+        self.k3s = Some((objection.clone(), Instant::now()));
+        objection
     }
 }
 
@@ -65,18 +106,28 @@ impl Reconciler for Migration {
     }
 
     async fn run(&mut self) -> Findings {
+        let inventory = self.reporter.inventory.snapshot();
+        let label = inventory.own_node().and_then(|node| node.labels.get(LABEL));
+        let is_finishing = label.is_some_and(|label| label == FINISHED)
+            && self.reporter.migration_stage() != Some(MigrationStage::Finished);
+        let objection = match is_finishing {
+            true => self.objection(&inventory).await,
+            false => None,
+        };
         let Reporter {
-            inventory,
             enforcement,
             settings,
             rules,
             migration,
             ..
         } = &*self.reporter;
-        let inventory = inventory.snapshot();
         let knows_pods = inventory.is_listed() && enforcement.progress() == Progress::Enforcing;
-        let update =
-            move |node: &mut NodeState| (node.update(&inventory, knows_pods), node.status.clone());
+        let update = move |node: &mut NodeState| {
+            (
+                node.update(&inventory, knows_pods, objection),
+                node.status.clone(),
+            )
+        };
         let (result, status) = self.node.blocking(update).await?;
         let is_alone = |stage| matches!(stage, MigrationStage::Alone | MigrationStage::Finished);
         if is_alone(status.stage) != self.has_dropped_rules {
@@ -138,9 +189,15 @@ impl Reconciler for Abandoned {
 }
 
 impl NodeState {
-    /// `knows_pods`: the inventory has those of the whole cluster.
-    fn update(&mut self, inventory: &Snapshot, knows_pods: bool) -> anyhow::Result<()> {
-        self.count(inventory);
+    /// `knows_pods`: the inventory has those of the whole cluster. `objection`: why the old network
+    /// has to stay.
+    fn update(
+        &mut self,
+        inventory: &Snapshot,
+        knows_pods: bool,
+        objection: Option<String>,
+    ) -> anyhow::Result<()> {
+        count_pods(&mut self.status, inventory);
         let Some(node) = inventory.own_node() else {
             return Ok(());
         };
@@ -151,7 +208,7 @@ impl NodeState {
             Some(FINISHED) => {
                 self.select(inventory, true, knows_pods)?;
                 if knows_pods {
-                    self.finish(inventory)
+                    self.finish(inventory, objection)
                 } else {
                     Ok(())
                 }
@@ -161,18 +218,6 @@ impl NodeState {
                  remove it"
             ),
         }
-    }
-
-    fn count(&mut self, inventory: &Snapshot) {
-        let is_old = |pod: &&Arc<Pod>| pod.addresses.iter().any(|has| inventory.is_old(has));
-        let remote = inventory
-            .peers()
-            .flat_map(|(_, peer)| &peer.pods)
-            .filter(is_old)
-            .count();
-        let counts = inventory.pod_counts();
-        self.status.moved = (counts.local + counts.remote - remote) as u64;
-        self.status.remaining = (remote + inventory.old_pods().count()) as u64;
     }
 
     fn select(
@@ -216,17 +261,10 @@ impl NodeState {
         Ok(())
     }
 
-    fn finish(&mut self, inventory: &Snapshot) -> anyhow::Result<()> {
+    fn finish(&mut self, inventory: &Snapshot, objection: Option<String>) -> anyhow::Result<()> {
         let status = &mut self.status;
-        ensure!(
-            status.remaining == 0,
-            "cannot remove the old network while only {status}: run kubectl weft migrate node --all"
-        );
-        if let Some(network) = inventory.host_pods().find_map(OldNetwork::of_daemon) {
-            bail!(
-                "cannot remove the old network while {network} still runs here: delete its \
-                 DaemonSet"
-            );
+        if let Some(objection) = objection {
+            bail!("cannot remove the old network: {objection}");
         }
         status.leftovers = cleanup::remove(&self.dirs, inventory)?;
         restore_filters()?;
@@ -234,6 +272,18 @@ impl NodeState {
         tracing::info!(leftovers = ?status.leftovers, "old network removed");
         Ok(())
     }
+}
+
+fn count_pods(status: &mut MigrationStatus, inventory: &Snapshot) {
+    let is_old = |pod: &&Arc<Pod>| pod.addresses.iter().any(|has| inventory.is_old(has));
+    let remote = inventory
+        .peers()
+        .flat_map(|(_, peer)| &peer.pods)
+        .filter(is_old)
+        .count();
+    let counts = inventory.pod_counts();
+    status.moved = (counts.local + counts.remote - remote) as u64;
+    status.remaining = (remote + inventory.old_pods().count()) as u64;
 }
 
 /// Loosens the filters of the interfaces that lead to other nodes' pods. Returns whether this node

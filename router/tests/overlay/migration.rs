@@ -103,12 +103,20 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
         "00-weft-migration.conflist 10-flannel.conflist 10-weft.conflist"
     );
 
+    let start_k3s = |arguments: &str| {
+        let mut node = server.node("n1");
+        node["metadata"]["annotations"] = json!({"k3s.io/node-args": arguments});
+        server.set("nodes", node);
+    };
+    start_k3s(r#"["server"]"#);
     label("finished");
     member.until(|status| says(status, "migration", "0 of 1 pods"));
     server.delete("pods", "shop/old");
     member.until(|status| says(status, "migration", "flannel still runs"));
-    sh(netns, "ip link show cni0");
     server.delete("pods", "shop/kube-flannel-ds-x7k2p");
+    member.until(|status| says(status, "migration", "k3s on n1 runs flannel"));
+    sh(netns, "ip link show cni0");
+    start_k3s(r#"["server", "--flannel-backend", "none"]"#);
     let named = reaches(MigrationStage::Finished).leftovers.join("\n");
     for name in ["weave (in use)", "10.244.2.0/24", "/run/flannel"] {
         assert!(named.contains(name), "{named}");
