@@ -130,7 +130,7 @@ pub(super) fn run(args: Args) -> ExitCode {
             false => origin,
         };
         let text = password.as_deref().map(String::as_str);
-        if let Some(last) = origin.before_failed_update(&settings, text) {
+        if let Some(last) = origin.before_failed_update(&settings, text)? {
             tracing::error!(
                 error = last.refused,
                 "continuing with the settings of the last start"

@@ -141,21 +141,27 @@ impl Origin {
     /// The settings from before a failed update, if this pod would now apply it without a trial.
     /// Kubernetes deletes the old pod when its container restarts, and goes on to the next node.
     /// That node's trial would pass with this one as its peer.
+    ///
+    /// # Errors
+    /// Those settings are lost.
     pub fn before_failed_update(
         &self,
         settings: &Settings,
         password: Option<&str>,
-    ) -> Option<Settings> {
+    ) -> anyhow::Result<Option<Settings>> {
         let attempts =
-            Attempts::new(settings, password).filter(|_| matches!(self.0, Before::Nothing))?;
-        let cause = attempts.objection()?;
-        let mut last = settings::previous(settings)?;
+            Attempts::new(settings, password).filter(|_| matches!(self.0, Before::Nothing));
+        let Some(cause) = attempts.and_then(|attempts| attempts.objection()) else {
+            return Ok(None);
+        };
+        let refusal = format!("this update has failed ({cause}). To force it, delete this pod");
+        let mut last = settings::previous(settings).with_context(|| {
+            format!("cannot read the settings of the last start, and {refusal}")
+        })?;
         // The file may have changed too. The router uses its stored keys.
         last.password_file = None;
-        last.refused = Some(format!(
-            "this update has failed ({cause}). To force it, delete this pod"
-        ));
-        Some(last)
+        last.refused = Some(refusal);
+        Ok(Some(last))
     }
 
     /// Whether another supervisor goes on if this one's router cannot start.
