@@ -93,10 +93,12 @@ impl Plan<'_> {
         }
         let kubectl = "$ kubectl -n kube-system";
         // In JSON, the configuration is one line, whichever style its YAML has.
-        let edit = format!(r#"s|clusterCIDR: (\\")?[0-9a-fA-F.:/,]*(\\")?|clusterCIDR: {cidr}|g"#);
+        let edit = quoted(&format!(
+            r#"s@clusterCIDR: (\\"|')?[0-9a-fA-F.:/,]*(\\"|')?@clusterCIDR: {cidr}@g"#
+        ));
         vec![
             format!(
-                "{kubectl} get configmap kube-proxy -o json | sed -E '{edit}' | kubectl \
+                "{kubectl} get configmap kube-proxy -o json | sed -E {edit} | kubectl \
                  replace -f -"
             ),
             format!("{kubectl} rollout restart daemonset/kube-proxy"),

@@ -1,3 +1,5 @@
+use std::process::Command;
+
 use clap::Parser;
 use mesh::SplitMix64;
 use serde::Serialize;
@@ -188,6 +190,26 @@ fn chosen_range_is_free_and_stays_after_kube_proxy_has_changed() {
         items[3]["data"]["config.conf"] = json!(format!("clusterCIDR: {}", joined(cidrs.clone())));
         let again = with_plan(&items, &["--from", &old.to_string()], read);
         assert_eq!(again, Ok((range, cidrs)), "seed {seed}");
+    }
+}
+
+#[test]
+fn printed_command_edits_kube_proxy_in_any_quoting() {
+    let items = cluster("weave-net", "10.32.0.0/12");
+    let plan = with_plan(&items, &[], |plan| plan.to_string()).unwrap();
+    let edit = plan
+        .split(" | ")
+        .find(|part| part.starts_with("sed"))
+        .unwrap();
+    for quote in ["", "'", "\""] {
+        let config = json!(format!("clusterCIDR: {quote}10.32.0.0/12{quote}\nmode: ''"));
+        let script = format!("printf %s \"$0\" | {edit}");
+        let output = Command::new("sh")
+            .args(["-c", &script, &config.to_string()])
+            .output()
+            .unwrap();
+        let edited: String = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(edited, "clusterCIDR: 10.32.0.0/11\nmode: ''");
     }
 }
 
