@@ -25,7 +25,7 @@ pub(crate) const KUBE_ROUTER_RULES: Names = Names(
      rule to explicitly ACCEPT traffic that comply*",
 );
 /// Their tables in nftables.
-pub(crate) const TABLES: Names = Names("flannel-ipv4|flannel-ipv6|calico");
+pub(crate) const TABLES: Names = Names("flannel-ipv4|flannel-ipv6|calico|calico-arp");
 /// Their plugins and credentials in the CNI directories.
 pub(crate) const FILES: Names = Names(
     "flannel|calico|calico-ipam|calico-kubeconfig|calico-tls|weave-net|weave-ipam|weave-plugin-*",

@@ -59,6 +59,8 @@ pub enum Family {
     Bridge,
     /// Frames on individual interfaces (`NFPROTO_NETDEV`).
     Netdev,
+    /// ARP packets (`NFPROTO_ARP`).
+    Arp,
 }
 
 impl Family {
@@ -271,6 +273,7 @@ impl fmt::Display for ChainRef {
             Family::Ip6 => "ip6",
             Family::Bridge => "bridge",
             Family::Netdev => "netdev",
+            Family::Arp => "arp",
         };
         write!(f, "{family} {} {}", self.table, self.chain)
     }

@@ -39,7 +39,7 @@ pub(super) fn remove(dirs: &CniDirs, inventory: &Snapshot) -> anyhow::Result<Vec
         RULES.contains(name)
             || !has_kube_router && KUBE_ROUTER_RULES.contains(name.trim_start_matches("inet6:"))
     };
-    for family in [Family::Ip, Family::Ip6] {
+    for family in [Family::Ip, Family::Ip6, Family::Arp] {
         remove_rules(&mut nft, family, is_old_name)
             .context("cannot delete the old network's rules")?;
     }

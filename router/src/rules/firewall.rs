@@ -131,7 +131,7 @@ pub fn dropped_by(packet: &DroppedPacket, bridge: &str, tap: &str, range: IpNet)
     let iptables = match name.family {
         Family::Ip => Some("iptables"),
         Family::Ip6 => Some("ip6tables"),
-        Family::Inet | Family::Bridge | Family::Netdev => None,
+        Family::Inet | Family::Bridge | Family::Netdev | Family::Arp => None,
     };
     let is_of_ufw = |hook| {
         let chains = ["ufw", "ufw6"].map(|ufw| format!("{ufw}-user-{hook}"));
@@ -152,7 +152,7 @@ pub fn dropped_by(packet: &DroppedPacket, bridge: &str, tap: &str, range: IpNet)
             // Frames on a bridge have the names of its ports.
             let interfaces = match name.family {
                 Family::Bridge | Family::Netdev => ports(bridge, tap).to_vec(),
-                Family::Inet | Family::Ip | Family::Ip6 => vec![bridge.to_owned()],
+                Family::Inet | Family::Ip | Family::Ip6 | Family::Arp => vec![bridge.to_owned()],
             };
             let rules = interfaces.iter().flat_map(|interface| {
                 let rule = |side| format!("insert rule {name} {side}name \"{interface}\" accept");

@@ -18,6 +18,7 @@ const MACHINE: &str = "set -e
     ip route add 10.244.2.0/24 via 10.99.0.99
     ip route add blackhole 10.244.3.0/26 proto 80
     nft add table ip flannel-ipv4
+    nft add table arp calico-arp || echo this kernel has no such tables
     for chain in FLANNEL-FWD cali-FORWARD WEAVE-NPC KUBE-ROUTER-FORWARD KUBE-FORWARD; do
         iptables-nft -N $chain; iptables-nft -A FORWARD -j $chain
     done

@@ -288,6 +288,7 @@ pub(super) const fn number(family: Family) -> u8 {
     match family {
         Family::Inet => 1,
         Family::Ip => 2,
+        Family::Arp => 3,
         Family::Netdev => 5,
         Family::Bridge => 7,
         Family::Ip6 => 10,

@@ -48,7 +48,7 @@ impl Family {
         match self {
             Self::Bridge => Feature::BridgeTables,
             Self::Inet => Feature::InetTables,
-            Self::Ip | Self::Ip6 | Self::Netdev => Feature::Nftables,
+            Self::Ip | Self::Ip6 | Self::Netdev | Self::Arp => Feature::Nftables,
         }
     }
 }
