@@ -90,7 +90,7 @@ impl Member {
         Router { child, dir }
     }
 
-    fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         client(self.dir.path())
     }
 

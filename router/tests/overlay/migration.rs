@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use control::{MigrationStage, Status};
+use control::{MigrationStage, PolicyQuestion, Status};
 use serde_json::{Value, json};
 
 use crate::cluster::sh;
@@ -23,6 +23,8 @@ const MACHINE: &str = "set -e
         iptables-nft -N $chain; iptables-nft -A FORWARD -j $chain
     done
     iptables-nft -A FORWARD -m comment --comment cali:abc -j MARK --set-mark 0x10000
+    iptables-legacy -N cali-INPUT; iptables-legacy -N MINE; iptables-legacy -A MINE -j RETURN
+    iptables-legacy -t nat -N FLANNEL-POSTRTG
     iptables-nft -A FORWARD -o weave -j DROP";
 
 /// Counts a datagram of the old network to weft's VXLAN port, if conntrack sees it.
@@ -92,6 +94,18 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
     assert!(filter() > 1);
     let counted = sh(netns, TO_VXLAN_PORT);
     assert!(counted.contains("packets 1 "), "{counted}");
+    let is_left_to_old_network = |to: &str| {
+        let [from, to, port] = ["shop/old", to, "80"].map(str::to_owned);
+        let answer = member
+            .client()
+            .why(&PolicyQuestion { from, to, port })
+            .unwrap();
+        answer
+            .not_enforced
+            .is_some_and(|why| why.contains("neither end has moved"))
+    };
+    member.until(|status| status.migration.as_ref().unwrap().remaining == 1);
+    assert!(is_left_to_old_network("10.244.2.7") && !is_left_to_old_network("10.244.130.7"));
     label("yes");
     member.until(|status| says(status, "migration", "invalid label weft/migration=yes"));
     label("switched");
@@ -119,7 +133,12 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
     sh(netns, "ip link show cni0");
     start_k3s(r#"["server", "--flannel-backend", "none"]"#);
     let named = reaches(MigrationStage::Finished).leftovers.join("\n");
-    for name in ["weave (in use)", "10.244.2.0/24", "/run/flannel"] {
+    for name in [
+        "weave (in use)",
+        "10.244.2.0/24",
+        "/run/flannel",
+        "reboot: FLANNEL-POSTRTG, cali-INPUT\n",
+    ] {
         assert!(named.contains(name), "{named}");
     }
     let left = sh(

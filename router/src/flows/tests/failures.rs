@@ -534,6 +534,19 @@ fn denied_connections_are_counted_and_left_to_the_node_that_denies_them() {
 }
 
 #[test]
+fn rejection_is_a_denial_only_if_the_policies_agree() {
+    for denies in [true, false] {
+        let mut lab = Lab::new(10);
+        let ends = [lab.start("web", 1), ip(SERVICE), lab.start("db", 2)];
+        lab.denies = denies;
+        lab.run(30, |lab| lab.connect(ends, Fate::Rejected));
+        assert_eq!(lab.is_spotless(), denies);
+        let denied = lab.tables[0].failures.outcomes.get("denied");
+        assert_eq!(denied.is_some_and(|count| *count > 0), denies);
+    }
+}
+
+#[test]
 fn refusals_over_ipv6_are_no_problem_if_the_client_falls_back() {
     for falls_back in [true, false] {
         let mut lab = Lab::new(10);
