@@ -286,7 +286,7 @@ impl<'a> Nodes<'a> {
         };
         let text = match late.count() {
             1 => "has a busy router".to_owned(),
-            count => format!("and {} more nodes have busy routers", count - 1),
+            count => format!("{} have busy routers", and_more_nodes(count - 1)),
         };
         let detail = format!(
             "it runs up to {late_ms} ms late, which delays no packet that the kernel carries. Check \
@@ -394,7 +394,7 @@ impl<'a> Nodes<'a> {
         let faults = faults.into_values().map(|(nodes, problem)| {
             let text = match nodes.len() {
                 1 => format!("reports: {}", problem.text),
-                count => format!("and {} more nodes report: {}", count - 1, problem.text),
+                count => format!("{} report: {}", and_more_nodes(count - 1), problem.text),
             };
             Problem {
                 node: nodes.first().map(|node| (*node).to_owned()),
@@ -516,8 +516,7 @@ fn drops(reports: &[NodeReport]) -> Vec<Problem> {
         let (worst, drop) = nodes.iter().min_by(|a, b| b.1.rate.total_cmp(&a.1.rate))?;
         let verb = match nodes.len() {
             1 => "drops".to_owned(),
-            2 => "and 1 more node drop".to_owned(),
-            count => format!("and {} more nodes drop", count - 1),
+            count => format!("{} drop", and_more_nodes(count - 1)),
         };
         let title = match &drop.title[..] {
             "" => reason.replace('_', " "),
@@ -570,4 +569,8 @@ pub fn uncapitalised(title: &str) -> String {
         }
         _ => title.to_owned(),
     }
+}
+
+fn and_more_nodes(count: usize) -> String {
+    format!("and {count} more node{}", if count == 1 { "" } else { "s" })
 }

@@ -348,8 +348,13 @@ fn show_denied(denied: &DeniedConnections, of_all: bool) -> String {
             false => "",
         };
         let [client, server] = [&connection.client, &connection.server].map(end);
+        let packets = if denied.count == 1 {
+            "packet"
+        } else {
+            "packets"
+        };
         format!(
-            "{age} s ago, {} packets: {client} to {server}, {}\n  {verdict}: {}{now}\n",
+            "{age} s ago, {} {packets}: {client} to {server}, {}\n  {verdict}: {}{now}\n",
             denied.count, connection.port, denied.reason
         )
     });

@@ -93,6 +93,7 @@ impl Network {
         if let Some(first) = peers.first() {
             found.push(match peers.len() - 1 {
                 0 => format!("the node {first}"),
+                1 => format!("the node {first} and 1 more node"),
                 more => format!("the node {first} and {more} more nodes"),
             });
         }
