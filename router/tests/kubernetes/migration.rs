@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use std::{env, thread};
 
-use ipnet::IpNet;
+use control::Ranges;
 use libtest_mimic::Trial;
 use serde_json::json;
 
@@ -21,7 +21,7 @@ const WITH_PLUGIN: &str = "PATH=$PWD/deploy:$PATH";
 const ROUTERS_ARE_READY: &str = "kubectl -n kube-system rollout status daemonset weft --timeout=5m";
 /// Lists a node's network state, without counters.
 const INVENTORY: &str = "ip -br link; ip route show table all; ip rule; nft list tables
-    iptables-save | grep -v '^#' | sed 's/ .[0-9]*:[0-9]*.$//'; ipset list -name
+    (iptables-save; ip6tables-save) | grep -v '^#' | sed 's/ .[0-9]*:[0-9]*.$//'; ipset list -name
     find /etc/cni/net.d /opt/cni/bin || :";
 
 static VARIANT: OnceLock<String> = OnceLock::new();
@@ -53,10 +53,10 @@ fn variant() -> &'static str {
 }
 
 fn enforces_policies() -> bool {
-    !matches!(variant(), "flannel" | "encrypted")
+    !matches!(variant(), "flannel" | "encrypted" | "dual")
 }
 
-fn old_range() -> IpNet {
+fn old_ranges() -> Ranges {
     env::var("CLUSTER_PODS").unwrap().parse().unwrap()
 }
 
@@ -93,7 +93,7 @@ fn old_network_starts_alone() {
          kubectl -n shop wait --for=create serviceaccount default --timeout=5m
          sed 's|OLD_SUBNET|{}/24|' router/tests/kubernetes/migration/pods.yaml | kubectl -n shop create -f -
          kubectl -n kube-system rollout status deployment coredns --timeout=5m",
-        old_range().network()
+        old_ranges().ring().network()
     ));
     await_pods();
 }
@@ -101,14 +101,17 @@ fn old_network_starts_alone() {
 /// A failure here is the imitation's.
 fn old_network_works_alone() {
     let _stage = stage("before weft");
-    let service = sh("kubectl -n shop get service web -o 'jsonpath={.spec.clusterIP}'");
+    let addresses = clients::addresses(&sh(
+        "kubectl -n shop get service web -o 'jsonpath={.spec.clusterIPs[*]}'",
+    ));
+    let service = addresses[0];
     for pod in crate::names("shop", "app=agent") {
         let connect = format!(
             "kubectl -n shop exec {pod} -- busybox timeout 2 busybox nc {service} 8080 || :"
         );
         eventually("the Service answers", || !sh(&connect).is_empty());
     }
-    clients::start(service.parse().unwrap());
+    clients::start(addresses.leak());
     eventually("the old network has read the first pods", || {
         state().failures.clear();
         await_traffic(&["old->old", "denied old->Service"]);
@@ -175,7 +178,7 @@ fn installation_moves_no_pod() {
     }
     let values = crate::json("helm get values weft -o json");
     let range = values["settings"]["WEFT_RANGE"].as_str().unwrap();
-    state().weft_range = Some(range.parse().unwrap());
+    state().weft_ranges = Some(range.parse().unwrap());
     assert_healthy();
     assert_eq!(pods(), before);
     assert_eq!(
@@ -241,7 +244,7 @@ fn finish_refuses_early() {
     sh("kubectl -n shop delete pod bare");
     assert_moved(&NODES);
     let cause = match variant() {
-        "flannel" | "encrypted" => "kube-flannel-ds",
+        "flannel" | "encrypted" | "dual" => "kube-flannel-ds",
         "calico" => "calico-node",
         "weave" => "weave-net",
         other => other,
@@ -272,12 +275,12 @@ fn finish_leaves_nothing() {
     for node in NODES {
         let left = on(node, &format!("({INVENTORY}) | grep -iE '{old}' || :"));
         assert!(left.is_empty(), "left on {node}:\n{left}");
-        for route in on(node, "ip -4 route show table all").lines() {
+        for route in on(node, "ip route show table all").lines() {
             let target = route
                 .split([' ', '/'])
                 .find_map(|word| word.parse::<IpAddr>().ok());
             let is_old =
-                target.is_some_and(|to| old_range().contains(&to) && !state().has_moved(to));
+                target.is_some_and(|to| old_ranges().contains(to) && !state().has_moved(to));
             assert!(!is_old, "left on {node}: {route}");
         }
         assert_eq!(on(node, "ls /etc/cni/net.d"), "10-weft.conflist");
@@ -429,7 +432,7 @@ fn await_status(texts: &[&str]) {
 /// Only a pod's own plugins remove its lease, its `portmap` chain and its cached result.
 fn assert_ended_pods_left_nothing() {
     // Each line ends with a pod's address or name.
-    let list = r#"find /var/lib/cni/networks -name '10.*' || :
+    let list = r#"find /var/lib/cni/networks -name '[0-9]*' || :
         iptables-save -t nat | grep -oP '^-A CNI-DN-.*--to-destination [\d.]+' || :
         grep -roP '"K8S_POD_NAME","\K[^"]+' /var/lib/cni/results || :"#;
     await_empty("ended pods have left", || {

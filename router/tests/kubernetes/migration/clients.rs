@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
-use ipnet::IpNet;
+use control::Ranges;
 use nix::sched::{CloneFlags, setns};
 
 use crate::probe::HELLO;
@@ -26,14 +26,15 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A denied client waits this long. A slow answer can hide one leak, but not all of them.
 const DENIED_TIMEOUT: Duration = Duration::from_millis(150);
 const LARGE_PAYLOAD: [u8; 4000] = [b'x'; 4000];
-/// UDP payloads that fill the MTUs 1500, 1450 and 1400.
-const FULL_SIZES: [usize; 3] = [1472, 1422, 1372];
+/// Datagrams fill each of these.
+const MTUS: [usize; 3] = [1500, 1450, 1400];
 const OUTSIDE: &str = "outside";
 
 #[derive(Clone)]
 struct Pod {
-    address: IpAddr,
-    node: IpAddr,
+    addresses: Vec<IpAddr>,
+    /// The addresses of its node.
+    node: Vec<IpAddr>,
     is_ready: bool,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct State {
     /// Includes the pods that have ended.
     pods: BTreeMap<String, Pod>,
     pub(super) step: &'static str,
-    pub(super) weft_range: Option<IpNet>,
+    pub(super) weft_ranges: Option<Ranges>,
     pub(super) counts: BTreeMap<String, usize>,
     pub(super) failures: Vec<String>,
 }
@@ -54,13 +55,13 @@ pub(super) fn state() -> MutexGuard<'static, State> {
 
 impl State {
     pub(super) fn has_moved(&self, address: IpAddr) -> bool {
-        self.weft_range
-            .is_some_and(|range| range.contains(&address))
+        self.weft_ranges
+            .is_some_and(|ranges| ranges.contains(address))
     }
 
     fn side<'a>(&self, name: &'a str) -> &'a str {
         match self.pods.get(name) {
-            Some(pod) if self.has_moved(pod.address) => "new",
+            Some(pod) if self.has_moved(pod.addresses[0]) => "new",
             Some(_) => "old",
             None => name,
         }
@@ -76,8 +77,8 @@ impl State {
             format!(
                 "{name} ({} {} on {})",
                 self.side(name),
-                pod.address,
-                pod.node
+                pod.addresses[0],
+                pod.node[0]
             )
         })
     }
@@ -95,13 +96,20 @@ impl State {
     }
 }
 
-pub(super) fn start(service: IpAddr) {
+/// Parses addresses with spaces between them.
+pub(super) fn addresses(list: &str) -> Vec<IpAddr> {
+    list.split_whitespace()
+        .map(|one| one.parse().unwrap())
+        .collect()
+}
+
+pub(super) fn start(service: &'static [IpAddr]) {
     thread::spawn(move || watch_pods(service));
     thread::spawn(move || run_client(OUTSIDE, service));
 }
 
-fn watch_pods(service: IpAddr) {
-    let fields = r#"jsonpath={.metadata.name},{.status.podIP},{.status.hostIP},{.status.conditions[?(@.type=="Ready")].status},{.metadata.deletionTimestamp}{"\n"}"#;
+fn watch_pods(service: &'static [IpAddr]) {
+    let fields = r#"jsonpath={.metadata.name},{.status.podIPs[*].ip},{.status.hostIPs[*].ip},{.status.conditions[?(@.type=="Ready")].status},{.metadata.deletionTimestamp}{"\n"}"#;
     let mut watch = Command::new("setpriv")
         .args(["--pdeathsig", "TERM", "kubectl", "--kubeconfig"])
         .arg(std::env::var_os(crate::KUBECONFIG).unwrap())
@@ -111,17 +119,17 @@ fn watch_pods(service: IpAddr) {
         .unwrap();
     for line in BufReader::new(watch.stdout.take().unwrap()).lines() {
         let line = line.unwrap();
-        let [name, address, node, ready, deleted] =
-            Vec::from_iter(line.split(',')).try_into().unwrap();
-        let (Ok(address), Ok(node)) = (address.parse(), node.parse()) else {
+        let [name, own, node, ready, deleted] = Vec::from_iter(line.split(',')).try_into().unwrap();
+        let [addresses, node] = [own, node].map(addresses);
+        if addresses.is_empty() || node.is_empty() {
             continue;
-        };
+        }
         let is_ready = ready == "True" && deleted.is_empty();
         let mut state = state();
         let before = state.pods.insert(
             name.to_owned(),
             Pod {
-                address,
+                addresses,
                 node,
                 is_ready,
             },
@@ -169,23 +177,31 @@ fn enter(pod: &str) -> Result<()> {
     )?)
 }
 
-fn run_client(client: &str, service: IpAddr) {
+fn run_client(client: &str, service: &'static [IpAddr]) {
     while state().is_ready(client) {
         let pods = state().pods.clone();
-        let ports = |address| [OPEN_PORT, GUARDED_PORT].map(|port| SocketAddr::new(address, port));
         let mut targets = Vec::new();
+        let mut add = |server, addresses: &[IpAddr], ports: &[u16]| {
+            for &address in addresses {
+                targets.extend(
+                    ports
+                        .iter()
+                        .map(|&port| (server, SocketAddr::new(address, port))),
+                );
+            }
+        };
         if client != OUTSIDE {
-            targets.extend(ports(service).map(|target| ("Service", target)));
+            add("Service", service, &[OPEN_PORT, GUARDED_PORT]);
         }
         for (name, pod) in pods
             .iter()
             .filter(|(name, pod)| pod.is_ready && *name != client)
         {
             if client != OUTSIDE {
-                targets.extend(ports(pod.address).map(|target| (&name[..], target)));
+                add(name, &pod.addresses, &[OPEN_PORT, GUARDED_PORT]);
             } else if name.starts_with("agent") {
-                targets.push((name, (pod.node, HOST_PORT).into()));
-                targets.push(("NodePort", (pod.node, NODE_PORT).into()));
+                add(name, &pod.node, &[HOST_PORT]);
+                add("NodePort", &pod.node, &[NODE_PORT]);
             }
         }
         for (server, target) in targets {
@@ -260,7 +276,7 @@ fn udp(target: SocketAddr, timeout: Duration, greeting: &mut String) -> Result<I
     // A random port could meet the conntrack entry of an earlier attempt, whose server has ended.
     thread_local!(static ATTEMPTS: Cell<u16> = const { Cell::new(0) });
     let port = 32_768 + ATTEMPTS.replace((ATTEMPTS.get() + 1) % 28_000);
-    let socket = UdpSocket::bind(("0.0.0.0", port))?;
+    let socket = UdpSocket::bind((if target.is_ipv4() { "0.0.0.0" } else { "::" }, port))?;
     socket.connect(target)?;
     socket.set_read_timeout(Some(timeout))?;
     let mut buffer = [0; LARGE_PAYLOAD.len()];
@@ -275,8 +291,15 @@ fn udp(target: SocketAddr, timeout: Duration, greeting: &mut String) -> Result<I
         ensure!(buffer[..len] == LARGE_PAYLOAD[..len], "wrong echo");
         Ok(())
     };
-    echo(LARGE_PAYLOAD.len(), timeout).context("no echo of fragments")?;
-    for len in FULL_SIZES {
+    let headers = if target.is_ipv4() { 28 } else { 48 };
+    let mut lengths = MTUS.map(|mtu| mtu - headers).to_vec();
+    // Only in IPv4 can a router split fragments further.
+    if target.is_ipv4() {
+        echo(LARGE_PAYLOAD.len(), timeout).context("no echo of fragments")?;
+    } else {
+        lengths.push(LARGE_PAYLOAD.len());
+    }
+    for len in lengths {
         // Path MTU discovery can cost each end one datagram.
         echo(len, timeout / 20)
             .or_else(|_| echo(len, timeout / 20))

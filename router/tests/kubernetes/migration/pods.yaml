@@ -22,6 +22,7 @@ items:
     metadata: {name: web}
     spec:
       type: NodePort
+      ipFamilyPolicy: PreferDualStack
       selector: {app: web}
       ports:
         - {name: open-tcp, port: 8080, nodePort: 30080}
