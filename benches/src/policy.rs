@@ -152,6 +152,7 @@ impl Node {
             trusts_subnets: false,
             control_port: 6783,
             vxlan_port: 6784,
+            vni: wire::Vni::DEFAULT,
             sleeve_port: 6783,
             masquerade: true,
             spoof_guard: false,

@@ -36,7 +36,7 @@ use hostnet::nft::{
     Set, Table, Tracked, Verdict,
 };
 use ipnet::IpNet;
-use wire::Mac;
+use wire::{Mac, Vni};
 
 pub use containers::ContainerRules;
 pub use docker::{DockerShare, is_docker_port};
@@ -71,6 +71,8 @@ pub struct RuleSettings {
     pub control_port: u16,
     /// UDP port of VXLAN.
     pub vxlan_port: u16,
+    /// The VXLAN network identifier.
+    pub vni: Vni,
     /// UDP port of sleeve.
     pub sleeve_port: u16,
     /// Whether packets that leave the range are masqueraded.
@@ -352,6 +354,7 @@ mod tests {
             trusts_subnets: false,
             control_port: 6783,
             vxlan_port: 6784,
+            vni: Vni::DEFAULT,
             sleeve_port: 6783,
             masquerade: true,
             spoof_guard: true,

@@ -233,6 +233,7 @@ fn rules(settings: &Settings, router: Option<&Status>) -> RuleSettings {
         trusts_subnets: false,
         control_port: settings.control_port,
         vxlan_port: settings.vxlan_port,
+        vni: settings.vni,
         sleeve_port: settings.sleeve_port,
         masquerade: true,
         spoof_guard: true,

@@ -22,6 +22,7 @@ use hostnet::nft::{
     Base, Chain, Expr, Family, Field, HookPoint, Meta, Register, Rule, Set, Table, Tracked, padded,
 };
 use ipnet::IpNet;
+use wire::Vni;
 
 use super::Side::{Destination, Source};
 use super::probes::{LEAVING_SEQUENCE, beyond};
@@ -48,6 +49,8 @@ const FROM_OUTSIDE: &str = "from_outside";
 const THROUGH: &str = "through";
 /// The chain for datagrams to the port of VXLAN.
 const UNTRACKED: &str = "untracked";
+/// Offset of the VNI from the UDP header.
+const VNI_OFFSET: u32 = 12;
 
 impl RuleSettings {
     pub(super) fn forwarding(
@@ -104,7 +107,7 @@ impl RuleSettings {
         let forwarded = self.forwarded(outer, routes);
         if self.uses_vxlan(&routes.switched) {
             chains.extend([
-                chain(UNTRACKED, None, self.untracked(&routes.old_ranges)),
+                chain(UNTRACKED, None, self.untracked()),
                 chain("prerouting", filter(HookPoint::PreRouting, RAW), arriving),
                 chain("output", filter(HookPoint::Output, RAW), sent),
             ]);
@@ -308,14 +311,19 @@ impl RuleSettings {
         ])
     }
 
-    /// VXLAN on the underlay. Packets between pods also pass here, and pods may use the port for
-    /// anything.
-    fn untracked(&self, old_ranges: &[IpNet]) -> Vec<Rule> {
+    /// VXLAN on the underlay. The port alone does not tell: pods may use it for anything, and
+    /// masquerading may give it to any client, whose answers need their conntrack entry.
+    fn untracked(&self) -> Vec<Rule> {
         let of_pods = |range| rule([Source.within(range, is), vec![accept()]].concat());
-        // Masquerading can also give this port to the client of an old pod.
-        let ranges = self.ranges.networks().chain(old_ranges.iter().copied());
-        let of_pods = ranges.map(of_pods);
-        of_pods.chain([rule([Expr::NoTrack])]).collect()
+        let of_pods = self.ranges.networks().map(of_pods);
+        // Loading only three bytes would be slower.
+        let has_vni = rule([
+            load(Base::Transport, VNI_OFFSET, 4),
+            Expr::Mask((Vni::MAX << 8).to_be_bytes().to_vec()),
+            is(&(self.vni.get() << 8).to_be_bytes()),
+            Expr::NoTrack,
+        ]);
+        of_pods.chain([has_vni]).collect()
     }
 
     /// Drops packets to a router's port, under a condition.

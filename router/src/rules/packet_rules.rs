@@ -56,6 +56,7 @@ impl PacketRules {
             trusts_subnets: !settings.trusted_subnets.is_empty(),
             control_port: settings.control_port,
             vxlan_port: settings.vxlan_port,
+            vni: settings.vni,
             sleeve_port: settings.sleeve_port,
             masquerade: settings.masquerade,
             spoof_guard: settings.spoof_guard,

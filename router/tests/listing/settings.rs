@@ -94,6 +94,7 @@ impl Sample {
             trusts_subnets: self.flag(),
             control_port: port,
             vxlan_port: port + 1,
+            vni: wire::Vni::DEFAULT,
             sleeve_port: port,
             masquerade: self.flag(),
             spoof_guard: self.flag(),

@@ -91,6 +91,37 @@ fn masquerading_comes_last_whichever_rules_are_older() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
+fn answers_arrive_whichever_port_masquerading_chooses() {
+    /// A DNS header whose ID looks like the flags of VXLAN.
+    const ANSWER: [u8; 12] = [8, 0, 0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];
+    let world = cluster(2, 1, &[]);
+    let (node, stranger) = (&world.nodes[0].netns, Stranger::join(&world, 100));
+    let server = udp(&stranger.netns, (stranger.address, 53));
+    for port in 6780..6790 {
+        nft(
+            node,
+            &source_nat(100, &format!("udp dport 53 masquerade to :{port}")),
+        );
+        let client = udp(&world.pods[0].netns, (v4(&world.pods[0]), port + 1000));
+        client.send_to(b"?", (stranger.address, 53)).unwrap();
+        let (_, source) = server.recv_from(&mut [0]).unwrap();
+        assert_eq!(source.port(), port);
+        for len in 0..=ANSWER.len() {
+            server.send_to(&ANSWER[..len], source).unwrap();
+            assert_eq!(client.recv(&mut [0; 16]).ok(), Some(len), "port {port}");
+        }
+    }
+    let counting = "table inet seen { chain in { type filter hook input priority -1
+        udp dport { 6784, 6786 } ct state != untracked counter; }; }";
+    nft(node, counting);
+    let [near, far] = [0, 1].map(|at| &world.pods[at]);
+    assert!(seen_as(&near.netns, &far.netns, v4(far).into()).is_some());
+    let tracked = sh(node, "nft list table inet seen");
+    assert!(tracked.contains("packets 0 "), "{tracked}");
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn weft_test_names_a_changed_source() {
     let world = cluster(2, 0, &[]);
     let node = &world.nodes[0];

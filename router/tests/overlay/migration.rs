@@ -27,11 +27,6 @@ const MACHINE: &str = "set -e
     iptables-legacy -t nat -N FLANNEL-POSTRTG
     iptables-nft -A FORWARD -o weave -j DROP";
 
-/// Counts a datagram of the old network to weft's VXLAN port, if conntrack sees it.
-const TO_VXLAN_PORT: &str = "nft 'table ip seen { chain out { type filter hook output priority 0
-        ip daddr 10.244.0.7 udp dport 6784 ct state new counter; }; }'
-    bash -c 'echo >/dev/udp/10.244.0.7/6784'; nft list table ip seen";
-
 fn pod(name: &str, address: &str) -> Value {
     json!({
         "metadata": {"name": name, "namespace": "shop"},
@@ -92,8 +87,6 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
     };
     reaches(MigrationStage::Beside);
     assert!(filter() > 1);
-    let counted = sh(netns, TO_VXLAN_PORT);
-    assert!(counted.contains("packets 1 "), "{counted}");
     let is_left_to_old_network = |to: &str| {
         let [from, to, port] = ["shop/old", to, "80"].map(str::to_owned);
         let answer = member
