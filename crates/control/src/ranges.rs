@@ -72,6 +72,21 @@ impl Ranges {
         Ok(Self { ring, embedding })
     }
 
+    /// The ranges with this [`Self::ring`] and this [`Self::embedded`] network.
+    pub(crate) fn of_networks(ring: IpNet, embedded: Option<IpNet>) -> Self {
+        let embedding = match embedded {
+            Some(IpNet::V6(v6)) => Some((prefix(v6.addr()), Role::Second)),
+            _ => None,
+        };
+        Self { ring, embedding }
+    }
+
+    /// Replaces the ring's range by another of its family.
+    #[must_use]
+    pub const fn with_ring(self, ring: IpNet) -> Self {
+        Self { ring, ..self }
+    }
+
     /// The range that the address ring divides.
     pub const fn ring(&self) -> IpNet {
         self.ring
@@ -151,7 +166,7 @@ impl Ranges {
         let IpAddr::V6(v6) = gateway else {
             return None;
         };
-        let embedding = Some((Ipv6Net::new_assert(v6, PREFIX_LEN).trunc(), Role::Ending));
+        let embedding = Some((prefix(v6), Role::Ending));
         let is_ending = self.embedding.is_none() && self.is_counterpart(gateway);
         is_ending.then_some(Self { embedding, ..*self })
     }
@@ -160,6 +175,10 @@ impl Ranges {
     pub fn is_counterpart(&self, address: IpAddr) -> bool {
         matches!(address, IpAddr::V6(v6) if self.ring.contains(&IpAddr::from(last_bits(v6))))
     }
+}
+
+fn prefix(counterpart: Ipv6Addr) -> Ipv6Net {
+    Ipv6Net::new_assert(counterpart, PREFIX_LEN).trunc()
 }
 
 fn last_bits(address: Ipv6Addr) -> Ipv4Addr {
@@ -288,6 +307,12 @@ mod tests {
             prop_assert!(embedded.contains(&six));
             prop_assert_eq!(six == other, one == two);
             prop_assert_eq!([one, six].map(|any| all.ring_address(any)), [Some(one); 2]);
+        }
+
+        #[test]
+        fn networks_in_the_status_give_the_same_addresses(all in dual()) {
+            let read = Ranges::of_networks(all.ring(), all.embedded());
+            prop_assert_eq!((read.ring(), read.embedded()), (all.ring(), all.embedded()));
         }
 
         #[test]

@@ -552,6 +552,11 @@ impl IpamStatus {
         [self.range].into_iter().chain(self.ipv6_network)
     }
 
+    /// Ranges that have these networks.
+    pub fn ranges(&self) -> crate::Ranges {
+        crate::Ranges::of_networks(self.range, self.ipv6_network)
+    }
+
     /// These networks, for people.
     pub fn networks_text(&self) -> String {
         let networks: Vec<_> = self.networks().map(|net| net.to_string()).collect();

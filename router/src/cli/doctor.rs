@@ -247,8 +247,7 @@ fn rules(settings: &Settings, router: Option<&Status>) -> RuleSettings {
         ..
     }) = router
     {
-        let ranges: Vec<_> = ipam.networks().map(|net| net.to_string()).collect();
-        rules.ranges = ranges.join(",").parse().unwrap_or(ipam.range.into());
+        rules.ranges = ipam.ranges();
         (rules.bridge, rules.tap) = (overlay.bridge.clone(), overlay.tap.clone());
         (rules.vxlan_port, rules.sleeve_port) = (overlay.vxlan_port, overlay.sleeve_port);
         rules.control_port = node.control.map_or(rules.control_port, |at| at.port());

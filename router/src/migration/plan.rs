@@ -54,7 +54,7 @@ pub(crate) struct Plan<'a> {
 }
 
 /// Networks with commas between them.
-pub(crate) fn joined(networks: impl IntoIterator<Item = IpNet>) -> String {
+fn joined(networks: impl IntoIterator<Item = IpNet>) -> String {
     Vec::from_iter(networks.into_iter().map(|one| one.to_string())).join(",")
 }
 
@@ -131,7 +131,7 @@ impl<'a> Plan<'a> {
             .candidates(old[0])
             .filter(|range| range.prefix_len() < ring.prefix_len());
         if let Some(larger) = larger.take(3).last() {
-            let both = joined([larger].into_iter().chain(self.ranges.embedded()));
+            let both = self.ranges.with_ring(larger);
             lines.push(format!(
                 "{larger} has {}. For its steps, with those for kube-proxy:",
                 room(larger)

@@ -44,15 +44,12 @@ impl Session {
             status.migration.is_some(),
             "weft runs without WEFT_MIGRATE_FROM: see kubectl weft migrate plan"
         );
-        let networks = [status.ipam.range]
-            .into_iter()
-            .chain(status.ipam.ipv6_network);
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Self {
             cluster: runtime.block_on(Cluster::infer(&router.network))?,
             runtime,
             router: router.client(),
-            ranges: crate::migration::plan::joined(networks).parse()?,
+            ranges: status.ipam.ranges(),
         })
     }
 

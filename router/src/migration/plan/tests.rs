@@ -24,7 +24,9 @@ fn with_plan<T>(
         .map(|some| json!({"items": some}).to_string())
         .collect();
     let objects = Objects::read(lists.as_bytes()).map_err(|error| error.to_string())?;
-    let options = Line::parse_from(["plan"].iter().chain(flags)).options;
+    let options = Line::try_parse_from(["plan"].iter().chain(flags))
+        .map_err(|error| error.to_string())?
+        .options;
     Plan::new(&objects, &options)
         .map(|plan| read(&plan))
         .map_err(|error| error.to_string())
@@ -210,6 +212,29 @@ fn printed_command_edits_kube_proxy_in_any_quoting() {
             .unwrap();
         let edited: String = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(edited, "clusterCIDR: 10.32.0.0/11\nmode: ''");
+    }
+}
+
+#[test]
+fn offered_larger_range_is_accepted() {
+    for name in ["kube-flannel-ds", "canal", "calico-node"] {
+        for old in [
+            "10.244.0.0/16",
+            "10.244.0.0/16,fd00:1::/56",
+            "fd00:1::/56,10.244.0.0/16",
+            "fd00:1::/56",
+        ] {
+            let items = cluster(name, old);
+            let plan = with_plan(&items, &[], |plan| plan.to_string()).unwrap();
+            let (_, offer) = plan.split_once("plan --range ").unwrap();
+            let range = offer.lines().next().unwrap();
+            assert_says(
+                &items,
+                &["--range", range],
+                &[&format!("range {range}: room"), "helm install"],
+                &[],
+            );
+        }
     }
 }
 
