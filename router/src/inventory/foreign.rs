@@ -46,11 +46,14 @@ impl Snapshot {
             })
     }
 
-    /// Those on the old network.
+    /// Those on the old network, with their addresses there.
     pub fn old_pods(&self) -> impl Iterator<Item = Pod> {
         let foreign = (!self.old_ranges.is_empty()).then(|| self.foreign_pods());
         let pods = foreign.into_iter().flatten().map(|(pod, _)| pod);
-        pods.filter(|pod| pod.addresses.iter().all(|address| self.is_old(address)))
+        pods.filter_map(|mut pod| {
+            pod.addresses.retain(|address| self.is_old(address));
+            (!pod.addresses.is_empty()).then_some(pod)
+        })
     }
 
     /// The names of the unfinished pods in the node's own network namespace.

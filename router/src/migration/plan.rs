@@ -18,7 +18,7 @@ pub(crate) use objects::Objects;
 use range::AddressSpace;
 
 /// The default range lets this many nodes join during the migration.
-const MIN_JOINING_NODES: usize = 16;
+const MIN_JOINING_NODES: u128 = 16;
 
 /// The user's choices.
 #[derive(Debug, clap::Args)]

@@ -31,6 +31,8 @@ pub(crate) struct PodFacts {
     pub(crate) node: String,
     /// `None` before it has started, and on the host's network.
     pub(crate) address: Option<IpAddr>,
+    /// Its address of the other family.
+    pub(crate) second_address: Option<IpAddr>,
     pub(crate) owner: Option<Owner>,
     /// Whether it ends by itself, as the pods of Jobs and pipelines do.
     pub(crate) runs_once: bool,
@@ -62,6 +64,7 @@ impl PodFacts {
                 .and_then(|spec| spec.node_name.clone())
                 .unwrap_or_default(),
             address: described.addresses.first().copied(),
+            second_address: described.addresses.get(1).copied(),
             owner: owner.map(|owner| Owner {
                 kind: owner.kind.clone(),
                 namespace: pod.namespace().unwrap_or_default(),

@@ -51,7 +51,10 @@ fn labels_switch_a_node_and_remove_only_the_unused_old_network() {
     let mut daemon = pod("kube-flannel-ds-x7k2p", "10.99.0.111");
     daemon["spec"]["hostNetwork"] = json!(true);
     server.set("pods", daemon);
-    server.set("pods", pod("old", "10.244.0.7"));
+    // It counts although `migrate_from` lacks its second family.
+    let mut old = pod("old", "10.244.0.7");
+    old["status"]["podIPs"] = json!([{"ip": "10.244.0.7"}, {"ip": "fd00::7"}]);
+    server.set("pods", old);
     let member = kube.start_on(
         "n1",
         machine,

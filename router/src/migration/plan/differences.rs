@@ -117,10 +117,12 @@ impl Plan<'_> {
         let is_known = |address| {
             self.ranges.contains(address) || self.space.old.iter().any(|old| old.contains(&address))
         };
-        let outside = objects
-            .pods
-            .iter()
-            .filter(|pod| !pod.address.is_some_and(is_known));
+        let outside = objects.pods.iter().filter(|pod| {
+            !pod.address
+                .into_iter()
+                .chain(pod.second_address)
+                .all(is_known)
+        });
         found.extend(sampled(
             "These pods are outside of the old range. Name all ranges with --from:",
             &Vec::from_iter(outside),
@@ -183,7 +185,11 @@ impl Plan<'_> {
             ),
         ])
         .collect();
-        if let Some(count) = self.space.free_pod_cidrs(self.ranges.ring()) {
+        let limits = self
+            .ranges
+            .networks()
+            .filter_map(|range| self.space.free_pod_cidrs(range));
+        if let Some(count) = limits.min() {
             found.push(format!(
                 "Until the end, at most {count} nodes may join. Later ones would get a \
                  podCIDR in weft's range."

@@ -85,17 +85,17 @@ impl AddressSpace {
 
     /// The Nodes that can join before Kubernetes gives one a `podCIDR` in this range. `None` if it
     /// never does.
-    pub(super) fn free_pod_cidrs(&self, range: IpNet) -> Option<usize> {
-        let old = self
-            .old
-            .iter()
-            .find(|old| old.contains(&range) && old.addr().is_ipv4())?;
+    pub(super) fn free_pod_cidrs(&self, range: IpNet) -> Option<u128> {
+        self.old.iter().find(|old| old.contains(&range))?;
         let last = of_family(&self.pods, range).max()?;
-        let later = old
-            .subnets(last.prefix_len())
-            .ok()?
-            .skip_while(|subnet| *subnet <= last);
-        Some(later.take_while(|subnet| !overlap(subnet, &range)).count())
+        let number = |network: IpNet| {
+            let bits = match network.network() {
+                IpAddr::V4(v4) => v4.to_bits().into(),
+                IpAddr::V6(v6) => v6.to_bits(),
+            };
+            bits.unbounded_shr((last.max_prefix_len() - last.prefix_len()).into())
+        };
+        Some(number(range).saturating_sub(number(last)).saturating_sub(1))
     }
 
     /// The `clusterCIDR` while both networks run. Empty if one that covers both would also cover nodes

@@ -20,6 +20,12 @@ const ENCRYPTION: [&str; 2] = [
     "updateStrategy.rollingUpdate.maxSurge=1",
 ];
 
+/// For each family, calico-node's variable with its address, and the operator's field.
+const CALICO_ADDRESSES: [(&str, &str); 2] = [
+    ("IP", "nodeAddressAutodetectionV4"),
+    ("IP6", "nodeAddressAutodetectionV6"),
+];
+
 /// Quotes a word for the shell, if it needs that.
 fn quoted(word: &str) -> String {
     match word
@@ -64,7 +70,7 @@ impl Plan<'_> {
                         .to_owned(),
                 );
             }
-            steps.extend(self.proxy_steps(&cidr));
+            steps.extend(self.proxy_steps(&joined(cidr)));
         }
         steps.extend(self.calico_steps());
         let namespace = quoted(&self.options.namespace);
@@ -84,8 +90,7 @@ impl Plan<'_> {
             .cluster_cidr(&Vec::from_iter(self.ranges.networks()))
     }
 
-    fn proxy_steps(&self, cidr: &[IpNet]) -> Vec<String> {
-        let cidr = joined(cidr.iter().copied());
+    fn proxy_steps(&self, cidr: &str) -> Vec<String> {
         if self.objects.proxy().is_none() {
             return vec![format!(
                 "Restart each kube-proxy with --cluster-cidr=\"{cidr}\" (k3s and RKE2: kube-proxy-arg)."
@@ -108,29 +113,39 @@ impl Plan<'_> {
 
     /// By default, Calico takes the address of the newest interface for that of its node.
     fn calico_steps(&self) -> Vec<String> {
-        let guesses = self.network == OldNetwork::Calico
-            && self
+        let guesses = |(variable, _): &(&str, &str)| {
+            let method = self
                 .objects
-                .variable("IP")
-                .is_some_and(|value| value == "autodetect")
-            && self
-                .objects
-                .variable("IP_AUTODETECTION_METHOD")
-                .is_none_or(|value| value == "first-found");
-        let Some((_, set)) = self.objects.daemons().next().filter(|_| guesses) else {
+                .variable(&format!("{variable}_AUTODETECTION_METHOD"));
+            self.network == OldNetwork::Calico
+                && self
+                    .objects
+                    .variable(variable)
+                    .is_some_and(|value| value == "autodetect")
+                && method.is_none_or(|value| value == "first-found")
+        };
+        let guessed = Vec::from_iter(CALICO_ADDRESSES.into_iter().filter(guesses));
+        let Some((_, set)) = self
+            .objects
+            .daemons()
+            .next()
+            .filter(|_| !guessed.is_empty())
+        else {
             return Vec::new();
         };
-        let method = json!({"firstFound": null, "kubernetes": "NodeInternalIP"});
-        let patch = json!({"spec": {"calicoNetwork": {"nodeAddressAutodetectionV4": method}}});
+        let (mut patch, mut set_env) = (Value::Null, vec![kubectl("set env", set)]);
+        for (variable, field) in guessed {
+            patch["spec"]["calicoNetwork"][field] =
+                json!({"firstFound": null, "kubernetes": "NodeInternalIP"});
+            set_env.push(format!(
+                "{variable}_AUTODETECTION_METHOD=kubernetes-internal-ip"
+            ));
+        }
         vec![
             "Calico must not take the address of weft's bridge for that of its node.".to_owned(),
             match has_operator(set) {
                 true => format!("$ kubectl patch installation default --type merge -p '{patch}'"),
-                false => {
-                    kubectl("set env", set)
-                        + " IP_AUTODETECTION_METHOD=kubernetes-internal-ip \
-                            IP6_AUTODETECTION_METHOD=kubernetes-internal-ip"
-                }
+                false => set_env.join(" "),
             },
             kubectl("rollout status", set),
         ]
@@ -263,15 +278,11 @@ impl Plan<'_> {
     pub(super) fn finish(&self) -> Vec<String> {
         let mut steps = vec!["$ kubectl weft migrate finish".to_owned()];
         steps.extend(self.helm(true, &["settings.WEFT_MIGRATE_FROM="]));
-        let cidrs = self.cluster_cidr();
+        let ring = self.ranges.ring();
         // A CIDR of twice weft's size has no other addresses than those of the old network.
-        let is_tight = |range: IpNet| {
-            cidrs
-                .iter()
-                .any(|cidr| *cidr == range || Some(*cidr) == range.supernet())
-        };
-        if !self.ranges.networks().all(is_tight) {
-            steps.extend(self.proxy_steps(&Vec::from_iter(self.ranges.networks())));
+        let is_tight = |cidr| cidr == ring || Some(cidr) == ring.supernet();
+        if !self.cluster_cidr().into_iter().any(is_tight) {
+            steps.extend(self.proxy_steps(&self.ranges.to_string()));
         }
         steps
     }

@@ -239,6 +239,48 @@ fn offered_larger_range_is_accepted() {
 }
 
 #[test]
+fn ipv6_gets_the_same_checks_and_steps() {
+    const DUAL: &str = "10.244.0.0/16,fd00:1::/56";
+    let flannel = |old| cluster("kube-flannel-ds", old);
+    assert_says(&flannel("fd00:1::/58"), &[], &["at most 31 nodes"], &[]);
+    assert_says(
+        &flannel(DUAL),
+        &[],
+        &["at most 127 nodes"],
+        &["clusterCIDR"],
+    );
+    let larger = ["--range", "10.32.0.0/12,fd00:1:0:80::/57"];
+    assert_says(
+        &flannel(DUAL),
+        &larger,
+        &["at most 127 nodes", &format!("clusterCIDR: {}", larger[1])],
+        &[],
+    );
+
+    let mut items = cluster("calico-node", DUAL);
+    items[2] = daemon(
+        "calico-node",
+        json!([{"name": "IP6", "value": "autodetect"}]),
+    );
+    assert_says(&items, &[], &["IP6_AUTODETECTION"], &["IP_AUTODETECTION"]);
+    items[2]["metadata"]["ownerReferences"] = json!([{"kind": "Installation"}]);
+    assert_says(&items, &[], &["AutodetectionV6"], &["AutodetectionV4"]);
+
+    let mut pod = object("v1", "Pod", "web", json!({"containers": []}));
+    pod["status"] = json!({"podIPs": [{"ip": "10.244.0.7"}, {"ip": "fd00:1::7"}]});
+    items.push(pod);
+    assert_says(&items, &["--from", DUAL], &[], &["Obstacles"]);
+    for one in DUAL.split(',') {
+        assert_says(
+            &items,
+            &["--from", one],
+            &["outside of the old range"],
+            &["helm"],
+        );
+    }
+}
+
+#[test]
 fn unfit_ranges_are_refused() {
     let mut items = cluster("kube-flannel-ds", "10.244.0.0/16");
     for (range, error) in [
