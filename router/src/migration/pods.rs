@@ -22,6 +22,12 @@ pub(crate) struct Owner {
     pub(crate) name: String,
 }
 
+impl Owner {
+    fn is_daemon_set(&self) -> bool {
+        self.kind == "DaemonSet"
+    }
+}
+
 /// What a migration needs to know of an unfinished pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PodFacts {
@@ -103,7 +109,7 @@ impl fmt::Display for PodFacts {
 }
 
 /// The move of one node's pods.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct NodeMove {
     pub(crate) node: String,
     pub(crate) ranges: Ranges,
@@ -113,6 +119,8 @@ pub(crate) struct NodeMove {
     pub(crate) replicas: BTreeMap<Owner, usize>,
     /// The UIDs of the pods that need not become ready.
     pub(crate) excused: BTreeSet<String>,
+    /// The nodes that were Ready at the start.
+    pub(crate) ready_nodes: BTreeSet<String>,
 }
 
 /// The next step.
@@ -144,19 +152,33 @@ impl NodeMove {
             .collect();
         local.retain(|pod| pod.why_it_stays().is_none());
         let live = |owner: &Owner| {
-            Vec::from_iter(
+            let mut live = Vec::from_iter(
                 pods.iter()
                     .filter(|pod| pod.owner.as_ref() == Some(owner) && !pod.is_terminating),
-            )
+            );
+            // Its pods come and go with their nodes. Elsewhere, only a failure on a working node counts.
+            if owner.is_daemon_set() {
+                live.retain(|pod| {
+                    pod.node == self.node
+                        || !pod.is_ready
+                            && self.ready_nodes.contains(&pod.node)
+                            && !self.excused.contains(&pod.uid)
+                });
+            }
+            live
         };
         for owner in local
             .iter()
             .filter(|pod| pod.is_ready)
             .flat_map(|pod| &pod.owner)
         {
-            self.replicas
-                .entry(owner.clone())
-                .or_insert_with(|| live(owner).len());
+            self.replicas.entry(owner.clone()).or_insert_with(|| {
+                if owner.is_daemon_set() {
+                    1
+                } else {
+                    live(owner).len()
+                }
+            });
         }
         let ending = local.iter().filter(|pod| pod.is_terminating);
         let mut awaited: BTreeMap<_, _> = ending
@@ -206,6 +228,34 @@ mod tests {
         pod.owner.as_ref().map_or("", |owner| &owner.kind)
     }
 
+    #[test]
+    fn daemon_set_waits_for_failed_pods_but_not_for_lost_nodes() {
+        let pod = |node: &str, is_ready, network| PodFacts {
+            node: node.to_owned(),
+            address: Some([10, network, 0, 2].into()),
+            owner: Some(Owner {
+                kind: "DaemonSet".to_owned(),
+                ..Owner::default()
+            }),
+            is_ready,
+            ..PodFacts::default()
+        };
+        for (node, is_ready, evictions) in [("n2", true, 1), ("n2", false, 0), ("down", false, 1)] {
+            let mut moving = NodeMove {
+                node: "n1".to_owned(),
+                ready_nodes: ["n1", "n2"].map(str::to_owned).into(),
+                ..NodeMove::default()
+            };
+            let other = pod(node, is_ready, 32);
+            let first = moving.next(&[pod("n1", true, 244), other.clone()]);
+            assert_eq!(first.evictions.len(), evictions, "{other:?}");
+            assert!(!moving.next(&[other]).is_done());
+            // The other node is deleted.
+            assert!(!moving.next(&[pod("n1", false, 32)]).is_done());
+            assert!(moving.next(&[pod("n1", true, 32)]).is_done());
+        }
+    }
+
     /// Controllers replace pods at random speed, on the switched node n1 or on n2. The pods of "broken"
     /// never become ready, and those of "refused" are never created.
     #[test]
@@ -240,10 +290,8 @@ mod tests {
             let mut pods = Vec::from_iter(KINDS.repeat(4).into_iter().enumerate().map(pod));
             let mut moving = NodeMove {
                 node: "n1".to_owned(),
-                ranges: Ranges::default(),
                 is_back,
-                replicas: BTreeMap::new(),
-                excused: BTreeSet::new(),
+                ..NodeMove::default()
             };
             for _ in 0..100 {
                 let evictions = moving.next(&pods).evictions;

@@ -1,6 +1,6 @@
 //! `weft migrate node`: switches nodes, and moves their pods.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
@@ -81,7 +81,7 @@ pub(super) fn run(session: &Session, args: &Args) -> anyhow::Result<()> {
             "{node} ({number} of {}): new pods get {network}",
             chosen.len()
         ))?;
-        move_pods(session, node, args)?;
+        move_pods(session, node, &ready, args)?;
         session.say_progress(&format!("{node} is done"))?;
     }
     ensure!(
@@ -152,15 +152,20 @@ fn check_routers(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn move_pods(session: &Session, node: &str, args: &Args) -> anyhow::Result<()> {
+fn move_pods(
+    session: &Session,
+    node: &str,
+    ready_nodes: &[String],
+    args: &Args,
+) -> anyhow::Result<()> {
     let local = || session.pods(&format!("spec.nodeName={node}"));
     let before = local()?;
     let mut moving = NodeMove {
         node: node.to_owned(),
         ranges: session.ranges,
         is_back: args.back,
-        replicas: BTreeMap::new(),
-        excused: BTreeSet::new(),
+        ready_nodes: ready_nodes.iter().cloned().collect(),
+        ..NodeMove::default()
     };
     // kubelet reports a pod's address only after it has pulled the images.
     let may_have_to_move = |moving: &NodeMove, pod: &PodFacts| {
