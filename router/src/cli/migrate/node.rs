@@ -123,7 +123,7 @@ fn check_old_network(session: &Session, nodes: &[String]) -> anyhow::Result<()> 
 
 /// Old pods reach moved ones only through their own node's router.
 fn check_routers(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
-    let reports = session.reports()?;
+    let reports = session.reports_of(nodes)?;
     let is_in_the_way = |fault: &&Fault| {
         matches!(fault.health, Health::Bad | Health::Starting)
             || matches!(
@@ -133,8 +133,8 @@ fn check_routers(session: &Session, nodes: &[String]) -> anyhow::Result<()> {
     };
     for node in nodes {
         let report = reports
-            .iter()
-            .find(|report| report.node == *node && report.migration.is_some());
+            .get(node)
+            .filter(|report| report.migration.is_some());
         let Some(report) = report else {
             bail!(
                 "no router with WEFT_MIGRATE_FROM answers on {node}: wait for weft's rollout, \

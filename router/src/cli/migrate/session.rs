@@ -3,7 +3,7 @@
 //! It reads with the router's token. Only the user may label Nodes and evict pods, so it writes
 //! these requests to standard output. `kubectl-weft` answers each with a line: the error, if any.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
@@ -26,6 +26,8 @@ use crate::migration::pods::{Owner, PodFacts};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for routers to follow their labels.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// A busy router can miss a survey. One that misses this many counts as absent.
+const MAX_SURVEYS: usize = 10;
 /// Objects in a page of a list. This process shares the router's memory limit.
 const PAGE_SIZE: u32 = 100;
 
@@ -135,10 +137,18 @@ impl Session {
     }
 
     /// The reports of the routers that answer now.
-    pub(super) fn reports(&self) -> anyhow::Result<Vec<NodeReport>> {
+    fn reports(&self) -> anyhow::Result<Vec<NodeReport>> {
         let mut reports = self.router.survey(&SurveyRequest::default())?.reports;
         reports.retain(|report| report.age_secs.is_none());
         Ok(reports)
+    }
+
+    /// The reports of these nodes' routers, without those that stay silent.
+    pub(super) fn reports_of(
+        &self,
+        nodes: &[String],
+    ) -> anyhow::Result<BTreeMap<String, NodeReport>> {
+        gather(nodes, || self.reports(), pause)
     }
 
     /// Waits until the router of each node has reported one of these stages. Returns those reports.
@@ -188,6 +198,26 @@ impl Session {
     }
 }
 
+fn gather(
+    nodes: &[String],
+    mut survey: impl FnMut() -> anyhow::Result<Vec<NodeReport>>,
+    pause: impl Fn() -> anyhow::Result<()>,
+) -> anyhow::Result<BTreeMap<String, NodeReport>> {
+    let mut reports = BTreeMap::new();
+    for _ in 0..MAX_SURVEYS {
+        reports.extend(
+            survey()?
+                .into_iter()
+                .map(|report| (report.node.clone(), report)),
+        );
+        if nodes.iter().all(|node| reports.contains_key(node)) {
+            break;
+        }
+        pause()?;
+    }
+    Ok(reports)
+}
+
 /// Returns kubectl's error, if there is one.
 fn request(line: &str) -> anyhow::Result<Option<String>> {
     println!("{}", shown(line));
@@ -221,4 +251,28 @@ pub(super) fn evict(pod: &PodFacts) -> anyhow::Result<Option<String>> {
 pub(super) fn pause() -> anyhow::Result<()> {
     thread::sleep(POLL_INTERVAL);
     request("ping").map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routers_need_not_answer_the_same_survey() {
+        for count in 1..=MAX_SURVEYS + 1 {
+            let nodes = Vec::from_iter((0..count).map(|number| format!("n{number}")));
+            let mut answers = nodes.iter().cloned().map(|node| {
+                vec![NodeReport {
+                    node,
+                    ..NodeReport::default()
+                }]
+            });
+            let reports = gather(
+                &nodes,
+                || answers.next().context("needless survey"),
+                || Ok(()),
+            );
+            assert_eq!(reports.unwrap().len(), count.min(MAX_SURVEYS));
+        }
+    }
 }
