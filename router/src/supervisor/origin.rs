@@ -156,7 +156,8 @@ impl Origin {
         };
         let refusal = format!("this update has failed ({cause}). To force it, delete this pod");
         let mut last = settings::previous(settings).with_context(|| {
-            format!("cannot read the settings of the last start, and {refusal}")
+            let dir = settings.state_dir.display();
+            format!("cannot read the settings of the last start in {dir}, and {refusal}")
         })?;
         // The file may have changed too. The router uses its stored keys.
         last.password_file = None;
