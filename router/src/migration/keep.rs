@@ -106,22 +106,23 @@ impl Reconciler for Migration {
     }
 
     async fn run(&mut self) -> Findings {
+        // Read first: an earlier snapshot could lack the pods of peers.
+        let is_enforcing = self.reporter.enforcement.progress() == Progress::Enforcing;
         let inventory = self.reporter.inventory.snapshot();
+        let knows_pods = is_enforcing && inventory.is_listed();
         let label = inventory.own_node().and_then(|node| node.labels.get(LABEL));
         let is_finishing = label.is_some_and(|label| label == FINISHED)
             && self.reporter.migration_stage() != Some(MigrationStage::Finished);
-        let objection = match is_finishing {
+        let objection = match is_finishing && knows_pods {
             true => self.objection(&inventory).await,
             false => None,
         };
         let Reporter {
-            enforcement,
             settings,
             rules,
             migration,
             ..
         } = &*self.reporter;
-        let knows_pods = inventory.is_listed() && enforcement.progress() == Progress::Enforcing;
         let update = move |node: &mut NodeState| {
             (
                 node.update(&inventory, knows_pods, objection),
