@@ -103,8 +103,9 @@ fn modules_import_only_those_before_them() {
 fn pure_parts_have_no_runtime() {
     for row in table("module") {
         let module = row.names(0).next().expect("a row has a module");
-        for part in row.names(2) {
-            for (file, text) in sources(&src(), &format!("{module}/{part}")) {
+        let parts = row.names(2).map(|part| format!("{module}/{part}"));
+        for part in parts.chain((row.cells[2] == "all").then(|| module.to_owned())) {
+            for (file, text) in sources(&src(), &part) {
                 let found = IMPURE.iter().find(|name| text.contains(*name));
                 assert_eq!(found, None, "{} is not pure", file.display());
             }
