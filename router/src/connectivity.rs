@@ -18,7 +18,6 @@ pub mod checks;
 pub mod endpoint;
 mod fragments;
 pub mod message;
-pub mod offer;
 pub mod packet;
 pub mod patience;
 pub mod tap;
@@ -28,7 +27,7 @@ pub mod watch;
 
 pub(crate) use checks::DNS_PORT;
 pub use endpoint::Endpoint;
-pub use message::{Message, Ready, Target};
+pub use message::{Message, Target};
 pub use tap::{first_port, twin_mac};
 pub use tester::Tester;
 pub use watch::Watch;

@@ -18,25 +18,19 @@
 pub mod device;
 pub(crate) mod direct;
 pub mod fdb;
-pub mod paths;
-mod peer;
 pub mod routes;
-mod schedule;
 #[cfg(test)]
 mod simulation;
-pub mod switch;
 pub(crate) mod vxlan;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hostnet::nft::Counted;
-use wire::{NextHop, PeerId, PeerName};
-
-pub use paths::{Paths, Table};
-pub use switch::Switch;
+use node::kernel_path::direct::{Paths, Table};
+use node::kernel_path::vxlan::Switch;
+use node::kernel_path::{CHECKED, ENCRYPTED, NO_RULES, View};
+use wire::{NextHop, PeerId};
 
 use crate::conditions::Conditions;
 use crate::connectivity::task::CutOff;
@@ -47,53 +41,6 @@ use crate::rules::IpFamily;
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 
-/// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
-/// moment when a router is busy or starts.
-const DOUBT: Duration = Duration::from_secs(10);
-/// Paths of the last run end if the mesh does not know their peer after this time.
-const UNCLAIMED: Duration = Duration::from_secs(600);
-/// First and longest pause before a path is tried again on which pods' packets were lost.
-const RETRY: Duration = Duration::from_secs(30);
-const RETRY_MAX: Duration = Duration::from_secs(600);
-/// Losses count against a kernel path that is this old. Before, they may be those of the last path.
-const CHECKED: Duration = Duration::from_secs(5);
-
-/// The reason against a path that has failed the permanent checks.
-const CHECK_FAILED: &str = "pods' packets were lost on it";
-/// The reason against a path to a peer whose link is encrypted.
-pub const ENCRYPTED: &str = "frames are encrypted";
-/// The reason against all paths if the kernel refuses the packet rules.
-pub const NO_RULES: &str = "the nftables rules are not in place";
-/// The reason against a path to a peer without a link.
-const NO_LINK: &str = "the link is down";
-/// The reason against a path before its probes have a result.
-const UNTESTED: &str = "not tested yet";
-
-/// The pauses of a path that fails again and again.
-#[derive(Debug, Default)]
-struct Backoff {
-    failures: u32,
-}
-
-impl Backoff {
-    /// Returns the pause after a failure of a path that was in use for this time.
-    fn next(&mut self, used_for: Duration) -> Duration {
-        let before = if used_for < RETRY_MAX {
-            self.failures
-        } else {
-            0
-        };
-        self.failures = (before + 1).min(10);
-        (RETRY * (1 << before)).min(RETRY_MAX)
-    }
-
-    /// The path was not the cause. Returns a pause that lasts until the checks report again.
-    const fn reset(&mut self) -> Duration {
-        self.failures = 0;
-        CHECKED
-    }
-}
-
 /// What the tasks of both paths need.
 #[derive(Debug, Clone)]
 pub(crate) struct Handles {
@@ -103,25 +50,6 @@ pub(crate) struct Handles {
     pub(crate) node: NodeHandle,
     pub(crate) rules: PacketRules,
     pub(crate) inventory: Inventory,
-}
-
-/// A path to a peer, for status.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
-    /// The peer's name.
-    pub name: PeerName,
-    /// The next hop that pods' packets take. `None`: the router.
-    pub hop: Option<NextHop>,
-    /// Where they go, if the next hop is the peer's VXLAN device.
-    pub address: Option<SocketAddr>,
-    /// Why not a better one.
-    pub reason: Option<String>,
-    /// Whether the reason is that probes to the VXLAN device's port get no answer.
-    pub unanswered: bool,
-    /// Time since the last change of the next hop.
-    pub since: Duration,
-    /// Round-trip time of the probes.
-    pub rtt: Option<Duration>,
 }
 
 /// What the kernel has sent to each peer, and received from it.

@@ -15,6 +15,7 @@ mod clock;
 mod error;
 mod groups;
 mod joining;
+pub mod kernel_path;
 pub mod links;
 mod node;
 mod revisions;

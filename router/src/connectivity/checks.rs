@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use control::{TestCheck, TestResult};
+use node::kernel_path::offer::{TRANSPORT_HEADER, ip_header};
 use wire::{Mac, PeerName};
 
-use super::packet::{Packet, Segment, Station, TRANSPORT_HEADER, Transport, ip_header, request};
+use super::packet::{Packet, Segment, Station, Transport, request};
 use super::patience::{TRIES, pause};
 
 /// After the bridge has answered a broadcast, it is asked directly for this time. A broadcast costs

@@ -6,12 +6,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use control::{TestCheck, TestResult};
+use node::kernel_path::offer::{self, Offer, Ping, ProbeKind};
 use wire::PeerName;
 
 use super::checks::{Checks, DNS_PORT, ECHO_PORT, Outcome, Probe, source_report};
 use super::fragments::Fragments;
 use super::message::Target;
-use super::offer::{self, Offer, Ping, ProbeKind};
 use super::packet::{Frame, Packet, Segment, Station, Transport, answer, read};
 use super::patience::TRIES;
 use crate::rules::probes::{self, LEAVING_SEQUENCE};

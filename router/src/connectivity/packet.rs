@@ -10,25 +10,16 @@ use etherparse::{
     PacketBuilder, PacketBuilderStep, TcpHeaderSlice, UdpHeaderSlice, ip_number,
 };
 use fastpath::VnetHdr;
+use node::kernel_path::offer::{TRANSPORT_HEADER, ip_header};
 use wire::arp::{self, Arp, Operation};
 use wire::ethernet::{self, HEADER_LEN};
 use wire::{Mac, checksum, ndp};
 
-/// Bytes of a UDP header, and of an ICMP echo header.
-pub const TRANSPORT_HEADER: usize = 8;
 /// Offset of the checksum in a TCP header.
 const TCP_CHECKSUM: u16 = 16;
 const TTL: u8 = 64;
 /// Neighbour discovery is valid only with the full hop limit (RFC 4861 §7.1).
 const NDP_HOP_LIMIT: u8 = 255;
-
-/// Length of an IP header without options, for the family of this address.
-pub const fn ip_header(address: IpAddr) -> usize {
-    match address {
-        IpAddr::V4(_) => 20,
-        IpAddr::V6(_) => 40,
-    }
-}
 
 /// An interface with its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use control::{ApiError, TestReport, TestRequest, TestResult, TestedNode};
+use node::kernel_path::Ready;
 use wire::{PeerId, PeerName};
 
-use super::message::{Message, Ready, Target};
+use super::message::{Message, Target};
 
 /// Time limit for attaching the endpoints, on a fast network and on any.
 pub const GATHERING: Duration = Duration::from_secs(3);

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use control::TestCheck;
 use mesh::links::LinkView;
+use node::kernel_path::Ready;
 use wire::{Mac, PeerId, PeerName};
 
 use super::checks::{Outcome, Probe};
-use super::message::Ready;
 use super::packet::Station;
 use super::patience::{is_lossy, round_trip, works};
 

@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use hostnet::fdb::{FdbChange, FdbEntry};
+use node::kernel_path::vxlan::{Members, Place};
 use wire::kernel_probe::{answer_mac, device_mac};
 use wire::{Mac, PeerId};
 
-use super::switch::{Members, Place};
 use crate::connectivity::twin_mac;
 use crate::rules::IpFamily;
 

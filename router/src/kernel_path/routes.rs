@@ -8,10 +8,10 @@ use control::Ranges;
 use hostnet::neigh::Neighbour;
 use hostnet::{Netlink, Route};
 use ipnet::IpNet;
+use node::kernel_path::direct::{self, Gateway};
 use wire::Mac;
 
 use super::Table;
-use super::paths::{self, Gateway};
 use crate::host::{PROTOCOL, devices, route_copies};
 use crate::rules::{IpFamily, PeerRoutes};
 
@@ -21,7 +21,7 @@ const PRIORITY: u32 = 1000;
 const MOST_KNOWN: usize = 10_000;
 
 /// A route that the kernel has refused, with its destination.
-pub type Refused = (IpNet, paths::Route);
+pub type Refused = (IpNet, direct::Route);
 
 /// The routes of one router.
 #[derive(Debug)]

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh::SplitMix64;
-
 use node::{Message, Node};
 
 const S: fn(u64) -> Duration = Duration::from_secs;

@@ -1,6 +1,6 @@
+use node::kernel_path::Ready;
 use wire::Mac;
 
-use super::super::message::Ready;
 use super::super::packet::request;
 use super::*;
 

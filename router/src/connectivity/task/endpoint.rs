@@ -9,6 +9,8 @@ use control::{ApiError, AttachRequest, AttachmentRef, IpamStatus, TestCheck, Tes
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, NftError};
 use ipnet::IpNet;
+use node::kernel_path::Ready;
+use node::kernel_path::offer::Ping;
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use wire::{Mac, NextHop, PeerName, ethernet};
@@ -16,8 +18,7 @@ use wire::{Mac, NextHop, PeerName, ethernet};
 use super::{Command, Handles};
 use crate::connectivity::Endpoint;
 use crate::connectivity::checks::Outcome;
-use crate::connectivity::message::{Ready, Target};
-use crate::connectivity::offer::Ping;
+use crate::connectivity::message::Target;
 use crate::connectivity::packet::{Packet, Station, Transport};
 use crate::connectivity::patience::{strain, works};
 use crate::connectivity::tap::{EndpointTap, first_port, holder, twin};

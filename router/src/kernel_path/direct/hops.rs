@@ -7,12 +7,12 @@ use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::sysctl;
 use ipnet::IpNet;
+use node::kernel_path::direct::Gateway;
+use node::kernel_path::direct::HopState::{self, Closed};
 use wire::{Link, NextHop, PeerId, PeerName, Trouble};
 
 use crate::kernel_path::Handles;
 use crate::kernel_path::NO_RULES;
-use crate::kernel_path::paths::Gateway;
-use crate::kernel_path::paths::HopState::{self, Closed};
 use crate::kernel_path::routes::KernelRoutes;
 use crate::rules::IpFamily;
 use crate::rules::installed_tables::lacks_bridge_tables;

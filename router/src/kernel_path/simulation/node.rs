@@ -11,14 +11,14 @@ use mesh::links::{
     Activity, Arrived, LinkChange, LinkConfig, LinkInput, LinkOutput, Links, PeerFacts, PeerUpdate,
     Reach,
 };
+use node::kernel_path::Ready;
+use node::kernel_path::direct::{Facts, Gateway, HopState, Output};
+use node::kernel_path::offer::{Offer, ProbeKind};
+use node::kernel_path::vxlan::{Access, Members, Place};
 use wire::kernel_probe::{KernelProbe, device_mac};
 use wire::{Encapsulation, Link, PeerId, PeerName};
 
 use super::S;
-use crate::connectivity::Ready;
-use crate::connectivity::offer::{Offer, ProbeKind};
-use crate::kernel_path::paths::{Facts, Gateway, HopState, Output};
-use crate::kernel_path::switch::{Access, Members, Place};
 use crate::kernel_path::{ENCRYPTED, Paths, Switch, Table, View};
 
 const MTU: u16 = 1450;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh::PeerView;
+use node::kernel_path::vxlan::{Access, Place};
 use wire::{Encapsulation, Link, PeerId, PeerName, Trouble};
 
 use crate::driver::{LinkedPeers, reports};
 use crate::kernel_path::Handles;
-use crate::kernel_path::switch::{Access, Place};
 use crate::kernel_path::{ENCRYPTED, NO_RULES};
 use crate::rules::IpFamily;
 

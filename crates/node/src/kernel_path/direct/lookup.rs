@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::connectivity::Ready;
+use crate::kernel_path::Ready;
 
 /// Pause before a silent peer is asked again, and one whose endpoint cannot be probed.
 const ASK: Duration = Duration::from_secs(5);

@@ -17,6 +17,10 @@
 //! A router that does not answer is no failure while its kernel does: it restarts, and its pods'
 //! packets still arrive.
 
+mod lookup;
+mod path;
+mod round;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,11 +28,12 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::{PeerId, PeerName};
 
-use super::peer::{Fault, Peer};
 use super::schedule::{Batches, idle_interval};
 use super::{UNCLAIMED, View};
-use crate::connectivity::Ready;
-use crate::connectivity::offer::{Offer, PROBES, ProbeKind};
+use crate::kernel_path::Ready;
+use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
+use path::Peer;
+use round::Fault;
 
 /// Where the kernel sends packets for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

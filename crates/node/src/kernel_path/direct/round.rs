@@ -4,11 +4,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::connectivity::Ready;
-use crate::connectivity::offer::{Offer, PROBES, ProbeKind};
-use crate::connectivity::packet::{TRANSPORT_HEADER, ip_header};
 use crate::kernel_path::CHECK_FAILED;
-use crate::kernel_path::paths::Output;
+use crate::kernel_path::Ready;
+use crate::kernel_path::direct::Output;
+use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
+use crate::kernel_path::offer::{TRANSPORT_HEADER, ip_header};
 
 /// Small and full-size pings to the endpoint, the same to the peer's kernel, and new connections.
 const SMALL: u32 = 0;

@@ -1,8 +1,5 @@
 //! The direct route to one peer.
 
-mod lookup;
-mod round;
-
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,14 +7,13 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::{NextHop, PeerId, PeerName};
 
-use super::paths::{Facts, Gateway, HopState, Output, Route, Table};
-use super::schedule::{Pace, Schedule};
-use super::{Backoff, CHECKED, DOUBT, ENCRYPTED, NO_LINK, UNCLAIMED, UNTESTED, View};
-use crate::connectivity::Ready;
-use crate::connectivity::offer::Offer;
-use lookup::Lookup;
-pub(super) use round::Fault;
-use round::{BRIDGED, KERNEL, OFFER, Order, ROUTE, Round};
+use super::lookup::Lookup;
+use super::round::{BRIDGED, Fault, KERNEL, OFFER, Order, ROUTE, Round};
+use super::{Facts, Gateway, HopState, Output, Route, Table};
+use crate::kernel_path::Ready;
+use crate::kernel_path::offer::Offer;
+use crate::kernel_path::schedule::{Pace, Schedule};
+use crate::kernel_path::{Backoff, CHECKED, DOUBT, ENCRYPTED, NO_LINK, UNCLAIMED, UNTESTED, View};
 
 /// How long a route that works stays after this node stopped using it, because the peer may still
 /// use its own.

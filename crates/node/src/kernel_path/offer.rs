@@ -19,6 +19,16 @@ pub const PROBES: u32 = 8;
 /// The source ports of the connections. Connection tracking forgets one before its turn comes again.
 const FIRST_PORT: u16 = 32_768;
 const PORTS: u16 = 16_384;
+/// Bytes of a UDP header, and of an ICMP echo header.
+pub const TRANSPORT_HEADER: usize = 8;
+
+/// Length of an IP header without options, for the family of this address.
+pub const fn ip_header(address: IpAddr) -> usize {
+    match address {
+        IpAddr::V4(_) => 20,
+        IpAddr::V6(_) => 40,
+    }
+}
 
 /// Whether probes use this source port.
 pub fn is_port(port: u16) -> bool {

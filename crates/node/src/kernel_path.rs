@@ -1,0 +1,80 @@
+//! Decides which peers the kernel reaches without the router.
+
+pub mod direct;
+mod endpoint;
+pub mod offer;
+mod schedule;
+pub mod vxlan;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use wire::{NextHop, PeerName};
+
+pub use endpoint::Ready;
+
+/// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
+/// moment when a router is busy or starts.
+const DOUBT: Duration = Duration::from_secs(10);
+/// Paths of the last run end if the mesh does not know their peer after this time.
+const UNCLAIMED: Duration = Duration::from_secs(600);
+/// First and longest pause before a path is tried again on which pods' packets were lost.
+const RETRY: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(600);
+/// Losses count against a kernel path that is this old. Before, they may be those of the last path.
+pub const CHECKED: Duration = Duration::from_secs(5);
+
+/// The reason against a path that has failed the permanent checks.
+const CHECK_FAILED: &str = "pods' packets were lost on it";
+/// The reason against a path to a peer whose link is encrypted.
+pub const ENCRYPTED: &str = "frames are encrypted";
+/// The reason against all paths if the kernel refuses the packet rules.
+pub const NO_RULES: &str = "the nftables rules are not in place";
+/// The reason against a path to a peer without a link.
+const NO_LINK: &str = "the link is down";
+/// The reason against a path before its probes have a result.
+const UNTESTED: &str = "not tested yet";
+
+/// The pauses of a path that fails again and again.
+#[derive(Debug, Default)]
+struct Backoff {
+    failures: u32,
+}
+
+impl Backoff {
+    /// Returns the pause after a failure of a path that was in use for this time.
+    fn next(&mut self, used_for: Duration) -> Duration {
+        let before = if used_for < RETRY_MAX {
+            self.failures
+        } else {
+            0
+        };
+        self.failures = (before + 1).min(10);
+        (RETRY * (1 << before)).min(RETRY_MAX)
+    }
+
+    /// The path was not the cause. Returns a pause that lasts until the checks report again.
+    const fn reset(&mut self) -> Duration {
+        self.failures = 0;
+        CHECKED
+    }
+}
+
+/// A path to a peer, for status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct View {
+    /// The peer's name.
+    pub name: PeerName,
+    /// The next hop that pods' packets take. `None`: the router.
+    pub hop: Option<NextHop>,
+    /// Where they go, if the next hop is the peer's VXLAN device.
+    pub address: Option<SocketAddr>,
+    /// Why not a better one.
+    pub reason: Option<String>,
+    /// Whether the reason is that probes to the VXLAN device's port get no answer.
+    pub unanswered: bool,
+    /// Time since the last change of the next hop.
+    pub since: Duration,
+    /// Round-trip time of the probes.
+    pub rtt: Option<Duration>,
+}

@@ -1,0 +1,47 @@
+//! A node's test endpoint: a port of its bridge that behaves like a pod.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// An attached endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ready {
+    /// Its address.
+    pub address: IpAddr,
+    /// The address of its node's bridge. If that has none, `address` again: weft 0.2 pings it.
+    pub host: IpAddr,
+    /// The MTU of the node's pods.
+    pub mtu: u16,
+    /// Whether the node uses direct routes. Earlier releases do not say, and have other probes.
+    #[serde(default)]
+    pub direct: bool,
+    /// The IPv6 counterparts of `address` and `host`, if the node serves both families.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counterparts: Option<[IpAddr; 2]>,
+}
+
+impl Ready {
+    /// Whether the node itself has an address in the network.
+    pub fn has_host(self) -> bool {
+        self.host != self.address
+    }
+
+    /// One value for each family, without counterparts.
+    pub fn families(self) -> impl Iterator<Item = Self> {
+        let first = [self.address, self.host];
+        let both = [first].into_iter().chain(self.counterparts);
+        both.map(move |[address, host]| Self {
+            address,
+            host,
+            counterparts: None,
+            ..self
+        })
+    }
+
+    /// The one of [`Self::families`] that has the family of this address.
+    pub fn for_family(self, address: IpAddr) -> Option<Self> {
+        let mut families = self.families();
+        families.find(|ready| ready.address.is_ipv4() == address.is_ipv4())
+    }
+}
