@@ -11,7 +11,7 @@
 //!                └─ routes ── with --datapath direct ────────▶ the peer, in one subnet
 //! ```
 //!
-//! Pure: [`Switch`] decides which peers use the device, and [`fdb`] which entries it has. [`Paths`]
+//! Pure: [`VxlanPaths`] decides which peers use the device, and [`fdb`] which entries it has. [`DirectPaths`]
 //! decides which direct routes there are, for each family of the pods. `schedule` times the probes
 //! of both. [`device`] and [`routes`] change the kernel.
 
@@ -27,9 +27,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hostnet::nft::Counted;
-use node::kernel_path::direct::{Paths, Table};
-use node::kernel_path::vxlan::Switch;
-use node::kernel_path::{CHECKED, ENCRYPTED, NO_RULES, View};
+use node::kernel_path::direct::{DirectPaths, Table};
+use node::kernel_path::vxlan::VxlanPaths;
+use node::kernel_path::{ENCRYPTED, HEALTH_CHECK_LAG, KernelPathView, NO_RULES};
 use wire::{NextHop, PeerId};
 
 use crate::conditions::Conditions;
@@ -59,9 +59,9 @@ pub type Carried = BTreeMap<PeerId, [Counted; 2]>;
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     /// The paths by the VXLAN device.
-    pub switched: BTreeMap<PeerId, View>,
+    pub switched: BTreeMap<PeerId, KernelPathView>,
     /// The direct routes, by [`IpFamily`].
-    pub routed: [BTreeMap<PeerId, View>; 2],
+    pub routed: [BTreeMap<PeerId, KernelPathView>; 2],
     /// The traffic, by [`NextHop`].
     pub carried: [Carried; 2],
     /// The counters of the devices' tables.
@@ -70,14 +70,14 @@ pub struct Report {
 
 impl Report {
     /// The path that a family's packets take to a peer.
-    pub fn view(&self, id: PeerId, family: IpFamily) -> Option<View> {
+    pub fn view(&self, id: PeerId, family: IpFamily) -> Option<KernelPathView> {
         let (routed, switched) = (&self.routed[family as usize], &self.switched);
         match (routed.get(&id), switched.get(&id)) {
             (Some(routed), Some(switched)) if routed.hop.is_none() => {
                 let mut reasons: Vec<_> = routed.reason.iter().chain(&switched.reason).collect();
                 reasons.dedup();
                 let reasons: Vec<_> = reasons.into_iter().map(String::as_str).collect();
-                Some(View {
+                Some(KernelPathView {
                     reason: Some(reasons.join("; ")),
                     since: routed.since.min(switched.since),
                     ..switched.clone()
@@ -89,7 +89,9 @@ impl Report {
 
     /// The peers whose packets were lost on this kind of path, or in the router.
     fn failed(&self, lost: &CutOff, hop: NextHop) -> Vec<PeerId> {
-        let is_it = |path: View| path.hop.is_none_or(|used| used == hop) && path.since >= CHECKED;
+        let is_it = |path: KernelPathView| {
+            path.hop.is_none_or(|used| used == hop) && path.since >= HEALTH_CHECK_LAG
+        };
         let peers = lost.peers.iter().copied();
         peers
             .filter(|id| self.view(*id, lost.family).is_some_and(is_it))
@@ -119,10 +121,10 @@ pub fn add_frames(totals: &mut [Counted; 2], counted: &[Counted; 2], extra: i64)
 /// identity.
 pub fn replace_views(
     hop: NextHop,
-    all: &mut BTreeMap<PeerId, View>,
-    new: impl IntoIterator<Item = (PeerId, View)>,
+    all: &mut BTreeMap<PeerId, KernelPathView>,
+    new: impl IntoIterator<Item = (PeerId, KernelPathView)>,
 ) {
-    let log = |before: Option<NextHop>, now: &View| {
+    let log = |before: Option<NextHop>, now: &KernelPathView| {
         let (peer, path) = (&now.name, hop.as_str());
         match (before, now.hop) {
             (None, Some(_)) => tracing::info!(%peer, path, "kernel path up"),

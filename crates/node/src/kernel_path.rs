@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use wire::{NextHop, PeerName};
 
-pub use endpoint::Ready;
+pub use endpoint::{Counterparts, TestEndpoint};
 
 /// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
 /// moment when a router is busy or starts.
-const DOUBT: Duration = Duration::from_secs(10);
+const LINK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Paths of the last run end if the mesh does not know their peer after this time.
-const UNCLAIMED: Duration = Duration::from_secs(600);
+const ADOPTED_PATH_TIMEOUT: Duration = Duration::from_secs(600);
 /// First and longest pause before a path is tried again on which pods' packets were lost.
-const RETRY: Duration = Duration::from_secs(30);
-const RETRY_MAX: Duration = Duration::from_secs(600);
+const MIN_HOLD_DOWN: Duration = Duration::from_secs(30);
+const MAX_HOLD_DOWN: Duration = Duration::from_secs(600);
 /// Losses count against a kernel path that is this old. Before, they may be those of the last path.
-pub const CHECKED: Duration = Duration::from_secs(5);
+pub const HEALTH_CHECK_LAG: Duration = Duration::from_secs(5);
 
 /// The reason against a path that has failed the permanent checks.
 const CHECK_FAILED: &str = "pods' packets were lost on it";
@@ -44,25 +44,25 @@ struct Backoff {
 impl Backoff {
     /// Returns the pause after a failure of a path that was in use for this time.
     fn next(&mut self, used_for: Duration) -> Duration {
-        let before = if used_for < RETRY_MAX {
+        let before = if used_for < MAX_HOLD_DOWN {
             self.failures
         } else {
             0
         };
         self.failures = (before + 1).min(10);
-        (RETRY * (1 << before)).min(RETRY_MAX)
+        (MIN_HOLD_DOWN * (1 << before)).min(MAX_HOLD_DOWN)
     }
 
     /// The path was not the cause. Returns a pause that lasts until the checks report again.
     const fn reset(&mut self) -> Duration {
         self.failures = 0;
-        CHECKED
+        HEALTH_CHECK_LAG
     }
 }
 
 /// A path to a peer, for status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct View {
+pub struct KernelPathView {
     /// The peer's name.
     pub name: PeerName,
     /// The next hop that pods' packets take. `None`: the router.

@@ -1,7 +1,7 @@
 //! Messages between nodes about a test, sent as JSON in the mesh's gossip.
 
 use control::TestResult;
-use node::kernel_path::Ready;
+use node::kernel_path::TestEndpoint;
 use serde::{Deserialize, Serialize};
 use wire::PeerName;
 
@@ -22,7 +22,7 @@ pub enum Message {
         /// The test.
         run: u64,
         /// The endpoint.
-        ready: Ready,
+        ready: TestEndpoint,
     },
     /// The endpoint could not be attached.
     Refused {
@@ -57,7 +57,7 @@ pub enum Message {
     /// The endpoint of the sender.
     Here {
         /// The endpoint.
-        ready: Ready,
+        ready: TestEndpoint,
     },
 }
 
@@ -68,7 +68,7 @@ pub struct Target {
     pub name: PeerName,
     /// Its endpoint.
     #[serde(flatten)]
-    pub ready: Ready,
+    pub ready: TestEndpoint,
 }
 
 impl Message {
@@ -81,5 +81,24 @@ impl Message {
     /// Decodes a message. `None` if it is damaged or from a later version.
     pub fn decode(payload: &[u8]) -> Option<Self> {
         serde_json::from_slice(payload).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dual_stack_endpoint_has_the_json_of_earlier_releases() {
+        let json = concat!(
+            r#"{"kind":"here","ready":{"address":"10.32.0.9","host":"10.32.0.1","mtu":1450,"#,
+            r#""direct":true,"counterparts":["fd00::9","fd00::1"]}}"#
+        );
+        let Some(Message::Here { ready }) = Message::decode(json.as_bytes()) else {
+            panic!("not decoded");
+        };
+        let hosts = ready.families().map(|one| one.host.to_string());
+        assert_eq!(Vec::from_iter(hosts), ["10.32.0.1", "fd00::1"]);
+        assert_eq!(Message::Here { ready }.encode(), json.as_bytes());
     }
 }

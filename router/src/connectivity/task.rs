@@ -17,7 +17,7 @@ use futures::future::join_all;
 use hostnet::errors::ResultExt as _;
 use mesh::PeerView;
 use mesh::links::LinkView;
-use node::kernel_path::Ready;
+use node::kernel_path::TestEndpoint;
 use node::kernel_path::offer::{Offer, Ping, ProbeKind};
 use tokio::sync::{broadcast, mpsc, oneshot, watch as latest};
 use tokio::time::sleep;
@@ -115,7 +115,7 @@ pub(crate) struct EndpointChannels {
 }
 
 /// A peer's endpoint, and when its router told it.
-pub(crate) type Found = (PeerId, Ready, Instant);
+pub(crate) type Found = (PeerId, TestEndpoint, Instant);
 
 /// Returns the task that keeps the endpoint for as long as the router runs, and its channels.
 pub(crate) fn take_part(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use control::{ApiError, TestReport, TestRequest, TestResult, TestedNode};
-use node::kernel_path::Ready;
+use node::kernel_path::TestEndpoint;
 use wire::{PeerId, PeerName};
 
 use super::message::{Message, Target};
@@ -48,7 +48,7 @@ pub enum Input {
         /// The test.
         run: u64,
         /// The endpoint, or why it could not be attached.
-        result: Result<Ready, String>,
+        result: Result<TestEndpoint, String>,
     },
     /// The result of [`Output::Check`].
     Checked {
@@ -116,7 +116,7 @@ struct Lead {
 #[derive(Debug)]
 struct Participant {
     candidate: Candidate,
-    ready: Option<Ready>,
+    ready: Option<TestEndpoint>,
     results: Option<Vec<TestResult>>,
     problem: Option<String>,
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use control::TestCheck;
 use mesh::links::LinkView;
-use node::kernel_path::Ready;
+use node::kernel_path::TestEndpoint;
 use wire::{Mac, PeerId, PeerName};
 
 use super::checks::{Outcome, Probe};
@@ -87,7 +87,7 @@ impl Linked {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Own {
     /// Its address, MTU and gateway.
-    pub ready: Ready,
+    pub ready: TestEndpoint,
     /// The MAC address of its second port, which answers for the same address. Packets between the
     /// two take the path between two pods of this node.
     pub twin: Mac,
@@ -209,7 +209,7 @@ pub struct Watch {
 #[derive(Debug)]
 struct Peer {
     link: Linked,
-    ready: Option<Ready>,
+    ready: Option<TestEndpoint>,
     /// Time of the last question, until it is answered.
     asked: Option<Duration>,
     /// The weight of the lost turns in a row.
@@ -221,7 +221,7 @@ struct Peer {
 
 impl Peer {
     fn probe(&self, check: TestCheck) -> Option<Probe> {
-        let Ready { address, mtu, .. } = self.ready?;
+        let TestEndpoint { address, mtu, .. } = self.ready?;
         Some(Probe {
             mtu,
             rtt: self.link.rtt,
@@ -317,7 +317,7 @@ impl Watch {
             beyond,
             ..Turn::default()
         };
-        let Ready { address, host, .. } = own.ready;
+        let TestEndpoint { address, host, .. } = own.ready;
         turn.probes.extend([false, true].map(|tcp| Probe {
             mac: Some(own.twin),
             tcp,
@@ -358,7 +358,7 @@ impl Watch {
 
     /// Another node's endpoint, and when its router told it. An answer to an earlier question does
     /// not confirm a loss.
-    pub fn found(&mut self, id: PeerId, ready: Ready, told: Duration) {
+    pub fn found(&mut self, id: PeerId, ready: TestEndpoint, told: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             if peer.ready.is_some_and(|old| old.address != ready.address) {
                 peer.lost = 0;

@@ -1,4 +1,4 @@
-//! Keeps the direct routes: carries out what `kernel_path::Paths` decides.
+//! Keeps the direct routes: carries out what `kernel_path::DirectPaths` decides.
 
 mod hops;
 
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Family, Nft};
 use ipnet::IpNet;
-use node::kernel_path::Ready;
-use node::kernel_path::direct::{Facts, HopState, Output};
+use node::kernel_path::TestEndpoint;
+use node::kernel_path::direct::{HopState, Output, RouteFacts};
 use node::kernel_path::offer::{Ping, ProbeKind};
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
@@ -24,7 +24,7 @@ use crate::connectivity::task::{Command, EndpointChannels};
 use crate::connectivity::watch::Own;
 use crate::driver::NodeView;
 use crate::kernel_path::routes::KernelRoutes;
-use crate::kernel_path::{Carried, Paths, Report, Table, add_frames, replace_views};
+use crate::kernel_path::{Carried, DirectPaths, Report, Table, add_frames, replace_views};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::route_counters::Totals;
 use crate::rules::{IpFamily, PeerRoutes, peer_routes};
@@ -57,7 +57,7 @@ pub(crate) struct DirectRoutes {
 /// The paths of one of the overlay's networks.
 struct Network {
     range: IpNet,
-    paths: Paths,
+    paths: DirectPaths,
     /// The next hop to each address on the underlay.
     hops: BTreeMap<IpAddr, HopState>,
     /// Whether the kernel denies the rule that puts frames on a route.
@@ -110,7 +110,7 @@ pub(crate) async fn adopt(
         let own = own.map(|(net, route)| (*net, *route)).collect();
         Network {
             range,
-            paths: Paths::new(me, nonce, own),
+            paths: DirectPaths::new(me, nonce, own),
             hops: BTreeMap::new(),
             is_forbidden,
         }
@@ -184,7 +184,7 @@ pub(crate) async fn keep(
         }
         while let Some(output) = keeper.poll_output() {
             let (to, via, kind, offer) = match output {
-                Output::Ask(id) => {
+                Output::AskEndpoint(id) => {
                     let ask = Message::Where.encode();
                     handles
                         .node
@@ -265,7 +265,7 @@ struct Keeper<'a> {
 
 impl Keeper<'_> {
     /// The paths that lead to this address.
-    fn paths_to(&mut self, address: IpAddr) -> Option<&mut Paths> {
+    fn paths_to(&mut self, address: IpAddr) -> Option<&mut DirectPaths> {
         let mut networks = self.networks.iter_mut();
         let network = networks.find(|one| IpFamily::from(one.range).has(address))?;
         Some(&mut network.paths)
@@ -276,7 +276,7 @@ impl Keeper<'_> {
         networks.find_map(|one| one.paths.poll_output())
     }
 
-    fn found(&mut self, id: PeerId, ready: Ready) {
+    fn found(&mut self, id: PeerId, ready: TestEndpoint) {
         let now = self.started.elapsed();
         for ready in ready.families() {
             if let Some(paths) = self.paths_to(ready.address) {
@@ -547,13 +547,13 @@ impl Network {
         let encrypting: BTreeSet<_> = encrypting.map(|peer| peer.id).collect();
         let known = view.link_table.peers().iter().map(|(id, (name, link))| {
             let found = self.hops.get(&link.endpoint.ip());
-            let facts = Facts {
+            let facts = RouteFacts {
                 name: name.clone(),
                 blocks: blocks_of(Owner::Peer(*id)),
                 hop: match hops::of_peer(handles, self.range, (*id, name, link), found) {
-                    HopState::Doubtful if encrypting.contains(id) => HopState::Sealed,
-                    HopState::Open(_) if self.is_forbidden => {
-                        HopState::Closed(FORBIDDEN.to_owned())
+                    HopState::EncryptedForNow if encrypting.contains(id) => HopState::Encrypted,
+                    HopState::Allowed(_) if self.is_forbidden => {
+                        HopState::Forbidden(FORBIDDEN.to_owned())
                     }
                     hop => hop,
                 },
@@ -599,7 +599,7 @@ mod tests {
             tokio::spawn(async move { keep(&handles, routes.unwrap(), mac, channels).await });
             pass(100_000).await;
             assert_eq!(machine.bench.stuck(), [""; 0]);
-            let ready = Ready {
+            let ready = TestEndpoint {
                 address: [10, 32, 0, 2].into(),
                 host: [10, 32, 0, 1].into(),
                 mtu: 1450,

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use hostnet::fdb::{FdbChange, FdbEntry};
-use node::kernel_path::vxlan::{Members, Place};
+use node::kernel_path::vxlan::{Members, Vtep};
 use wire::kernel_probe::{answer_mac, device_mac};
 use wire::{Mac, PeerId};
 
@@ -243,20 +243,20 @@ impl Mirror {
     }
 
     /// The paths that the last run has left. `recorded` are their peers, by each of their addresses.
-    pub fn left(&self, recorded: &BTreeMap<IpAddr, PeerId>) -> BTreeMap<PeerId, Place> {
+    pub fn left(&self, recorded: &BTreeMap<IpAddr, PeerId>) -> BTreeMap<PeerId, Vtep> {
         let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
         for (address, id) in recorded {
             sources.entry(*id).or_default().insert(*address);
         }
-        let places = self.fixed.iter().filter_map(|entry| {
+        let vteps = self.fixed.iter().filter_map(|entry| {
             let router = SocketAddr::new(entry.remote?, entry.port?);
             let id = *recorded.get(&router.ip())?;
             let [answers, floods] = self.entries_of(id, router)?;
             let is_used = answers == *entry && self.fixed.contains(&floods);
             let sources = sources.get(&id).filter(|_| is_used)?.clone().into();
-            Some((id, Place { router, sources }))
+            Some((id, Vtep { router, sources }))
         });
-        places.collect()
+        vteps.collect()
     }
 
     /// The static entries of a peer: that for answers, and that for floods.
@@ -274,13 +274,13 @@ impl Mirror {
     /// Like [`plan`](Self::plan), if the members have only [grown](Members::growth) by these peers.
     pub fn extend(&mut self, members: &Members, grown: &[PeerId]) -> Plan {
         let mut plan = Plan::default();
-        for (id, place) in grown
+        for (id, vtep) in grown
             .iter()
             .filter_map(|id| members.admitted.get_key_value(id))
         {
             self.peers
-                .extend(place.sources.iter().map(|source| (*source, *id)));
-            let entries = self.entries_of(*id, place.router).into_iter().flatten();
+                .extend(vtep.sources.iter().map(|source| (*source, *id)));
+            let entries = self.entries_of(*id, vtep.router).into_iter().flatten();
             let wanted = entries.take(1 + usize::from(members.used.contains(id)));
             plan.changes.extend(
                 wanted
@@ -294,14 +294,14 @@ impl Mirror {
     /// The steps to the entries of these members. They count as done. `guests` may send, but
     /// get no entries.
     pub fn plan(&mut self, members: &Members, guests: &BTreeSet<IpAddr>) -> Plan {
-        let entries = |id, place: &Place| self.entries_of(id, place.router);
+        let entries = |id, vtep: &Vtep| self.entries_of(id, vtep.router);
         let answers = members
             .admitted
             .iter()
-            .filter_map(|(id, place)| Some(entries(*id, place)?[0]));
+            .filter_map(|(id, vtep)| Some(entries(*id, vtep)?[0]));
         let floods = members
             .in_use()
-            .filter_map(|(id, place)| Some(entries(id, place)?[1]));
+            .filter_map(|(id, vtep)| Some(entries(id, vtep)?[1]));
         let wanted: BTreeSet<_> = floods.chain(answers).collect();
         let surplus = self.fixed.difference(&wanted).copied();
         let has_left = surplus.clone().any(|entry| entry.mac == Mac::ZERO);

@@ -1,4 +1,4 @@
-//! Keeps the kernel's VXLAN devices: carries out what `kernel_path::Switch` decides.
+//! Keeps the kernel's VXLAN devices: carries out what `kernel_path::VxlanPaths` decides.
 
 mod access;
 
@@ -28,7 +28,7 @@ use crate::host::devices;
 use crate::host::preflight::listen_address;
 use crate::kernel_path::device::{Devices, Kept};
 use crate::kernel_path::fdb::{Mirror, Plan, is_probing};
-use crate::kernel_path::{Carried, NO_RULES, Report, Switch, add_frames, replace_views};
+use crate::kernel_path::{Carried, NO_RULES, Report, VxlanPaths, add_frames, replace_views};
 use crate::rules::firewall::Blocked;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, SwitchedPeers};
@@ -63,7 +63,7 @@ pub(crate) struct KernelSwitch {
     /// The changes of all FDBs; `None` if some were lost.
     changes: mpsc::Receiver<Option<Vec<FdbChange>>>,
     mirror: Mirror,
-    switch: Switch,
+    switch: VxlanPaths,
     /// What the kernel and the data path have.
     members: Members,
     by_source: BTreeMap<IpAddr, PeerId>,
@@ -113,7 +113,7 @@ pub(crate) fn adopt(
     let mut recorded = left.used.clone();
     recorded.retain(|address, _| allows(address));
     let port = settings.kernel_vxlan_port();
-    let switch = Switch::new(me, port, mirror.left(&recorded));
+    let switch = VxlanPaths::new(me, port, mirror.left(&recorded));
     let members = switch.members();
     if let Some(devices) = &mut devices {
         devices.apply(&mirror.plan(&members, &routing))?;
@@ -171,8 +171,8 @@ impl KernelSwitch {
 
     /// The links on which the router reaches the devices of peers.
     fn links(&self) -> Vec<Link> {
-        let links = self.members.in_use().map(|(id, place)| {
-            let address = place.router.ip();
+        let links = self.members.in_use().map(|(id, vtep)| {
+            let address = vtep.router.ip();
             Link {
                 protection: Protection::Trusted(address),
                 ..Link::vxlan(Some(id), SocketAddr::new(address, self.port), self.mtu)
@@ -410,7 +410,7 @@ impl Keeper {
         match &mut scope {
             Scope::All => self.has_news = false,
             Scope::Only(ids) => {
-                ids.extend(self.kernel.switch.in_doubt());
+                ids.extend(self.kernel.switch.unconfirmed());
                 if ids.is_empty() {
                     return;
                 }
@@ -458,7 +458,7 @@ impl Keeper {
             self.change_entries().await;
         }
         let kernel = &mut self.kernel;
-        while let Some(round) = kernel.switch.poll_round() {
+        while let Some(round) = kernel.switch.poll_transmit() {
             let send = |to, frame: &[u8]| {
                 kernel
                     .prober
@@ -466,7 +466,7 @@ impl Keeper {
                     .ignore("a frame that the kernel refuses counts as lost");
             };
             send(round.router, &round.offer.frame());
-            if let Some(address) = round.asks {
+            if let Some(address) = round.device {
                 let device = SocketAddr::new(address, kernel.port);
                 send(device, &kernel_probe::request(round.offer.from, kernel.mtu));
             }
@@ -606,9 +606,9 @@ impl Keeper {
                 && peers.contains(&id)
                 && kernel.members.used.contains(&id)
                 && behind_tap.contains(&entry.mac)
-                && let Some(place) = kernel.members.admitted.get(&id)
+                && let Some(vtep) = kernel.members.admitted.get(&id)
             {
-                let changes = kernel.mirror.hand_over(entry.mac, place.router.ip());
+                let changes = kernel.mirror.hand_over(entry.mac, vtep.router.ip());
                 plan.changes.extend(changes);
             }
         }

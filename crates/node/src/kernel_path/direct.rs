@@ -29,10 +29,10 @@ use ipnet::IpNet;
 use wire::{PeerId, PeerName};
 
 use super::schedule::{Batches, idle_interval};
-use super::{UNCLAIMED, View};
-use crate::kernel_path::Ready;
+use super::{ADOPTED_PATH_TIMEOUT, KernelPathView};
+use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
-use path::Peer;
+use path::DirectPath;
 use round::Fault;
 
 /// Where the kernel sends packets for a peer.
@@ -50,18 +50,18 @@ pub enum HopState {
     /// Nothing is known at the moment, as while the peer restarts. What works stays.
     Unknown,
     /// It can be tried.
-    Open(Gateway),
+    Allowed(Gateway),
     /// It cannot be used, for this reason.
-    Closed(String),
+    Forbidden(String),
     /// The link is encrypted, perhaps only because a router is busy. What works stays for a while.
-    Doubtful,
+    EncryptedForNow,
     /// Packets must not leave this node unencrypted. Routes are deleted at once.
-    Sealed,
+    Encrypted,
 }
 
 /// What this node knows of a peer without probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Facts {
+pub struct RouteFacts {
     /// Its name.
     pub name: PeerName,
     /// The blocks of addresses that only this peer uses.
@@ -92,7 +92,7 @@ pub struct Table {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Ask a peer for its endpoint.
-    Ask(PeerId),
+    AskEndpoint(PeerId),
     /// Send a small ping to a peer's endpoint by the bridge, whatever the routes are.
     BridgedPing {
         /// The peer.
@@ -115,33 +115,33 @@ pub enum Output {
 
 /// The direct routes of one node, for one family of the pods.
 #[derive(Debug)]
-pub struct Paths {
+pub struct DirectPaths {
     me: PeerId,
     /// The MTU of this node's endpoint.
     mtu: u16,
     nonce: u32,
-    peers: BTreeMap<PeerId, Peer>,
+    peers: BTreeMap<PeerId, DirectPath>,
     /// The peers by the number of their last probes.
     rounds: BTreeMap<u32, PeerId>,
     /// Blocks with a route of the last run, and whether they were selected.
-    unclaimed: BTreeMap<IpNet, bool>,
+    adopted: BTreeMap<IpNet, bool>,
     /// When the last batch was handled.
     last_batch: Duration,
     batches: Batches,
     outputs: VecDeque<Output>,
 }
 
-impl Paths {
+impl DirectPaths {
     /// The paths of the node `me`, with the routes that the last run has left to blocks. `nonce` is
     /// random.
-    pub fn new(me: PeerId, nonce: u32, left: BTreeMap<IpNet, bool>) -> Self {
+    pub fn new(me: PeerId, nonce: u32, adopted: BTreeMap<IpNet, bool>) -> Self {
         Self {
             me,
             mtu: 0,
             nonce,
             peers: BTreeMap::new(),
             rounds: BTreeMap::new(),
-            unclaimed: left,
+            adopted,
             last_batch: Duration::ZERO,
             batches: Batches::default(),
             outputs: VecDeque::new(),
@@ -156,19 +156,19 @@ impl Paths {
     /// Replaces what is known without probes. A missing peer may be restarting: it keeps its routes
     /// for as long as its kernel answers, unless somebody else has its blocks. `own` are the blocks
     /// of this node.
-    pub fn update(&mut self, known: BTreeMap<PeerId, Facts>, own: &[IpNet], now: Duration) {
+    pub fn update(&mut self, known: BTreeMap<PeerId, RouteFacts>, own: &[IpNet], now: Duration) {
         let of_peers = known.values().flat_map(|facts| &facts.blocks);
         let taken: BTreeSet<IpNet> = of_peers.chain(own).copied().collect();
-        self.unclaimed
-            .retain(|net, _| !own.contains(net) && now < UNCLAIMED);
+        self.adopted
+            .retain(|net, _| !own.contains(net) && now < ADOPTED_PATH_TIMEOUT);
         self.peers
-            .retain(|id, peer| known.contains_key(id) || peer.miss(&taken, now));
+            .retain(|id, peer| known.contains_key(id) || peer.link_lost(&taken, now));
         for (id, facts) in known {
             let peer = self.peers.entry(id);
-            let peer = peer.or_insert_with(|| Peer::new(facts.name.clone(), now));
+            let peer = peer.or_insert_with(|| DirectPath::new(facts.name.clone(), now));
             // The blocks of a peer may be known later than its link.
             for net in &facts.blocks {
-                if let Some(selected) = self.unclaimed.remove(net)
+                if let Some(selected) = self.adopted.remove(net)
                     && !peer.is_routed()
                 {
                     peer.adopt(selected, now);
@@ -183,12 +183,12 @@ impl Paths {
     /// Ends all paths, because this node has left the network.
     pub fn clear(&mut self) {
         self.peers.clear();
-        self.unclaimed.clear();
+        self.adopted.clear();
         self.rounds.clear();
     }
 
     /// The endpoint of a peer.
-    pub fn found(&mut self, id: PeerId, endpoint: Ready, now: Duration) {
+    pub fn found(&mut self, id: PeerId, endpoint: TestEndpoint, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.found(endpoint, now);
         }
@@ -217,12 +217,12 @@ impl Paths {
 
     /// Whether there is no route, and no peer has yet to learn that.
     pub fn is_idle(&self) -> bool {
-        self.unclaimed.is_empty() && self.peers.values().all(Peer::is_idle)
+        self.adopted.is_empty() && self.peers.values().all(DirectPath::is_idle)
     }
 
     /// Whether a path in use gets no answers.
     pub fn is_losing(&self) -> bool {
-        self.peers.values().any(Peer::is_losing)
+        self.peers.values().any(DirectPath::is_losing)
     }
 
     /// Pods on this node and on a peer have talked.
@@ -266,14 +266,14 @@ impl Paths {
                 self.outputs.extend(peer.attempt(self.me, id, now));
             }
             if peer.asks(now) {
-                self.outputs.push_back(Output::Ask(id));
+                self.outputs.push_back(Output::AskEndpoint(id));
             }
         }
     }
 
     fn due(&self) -> Vec<(Duration, PeerId)> {
         let idle = idle_interval(self.peers.len());
-        let due = |(id, peer): (&PeerId, &Peer)| Some((peer.due(idle)?, *id));
+        let due = |(id, peer): (&PeerId, &DirectPath)| Some((peer.due(idle)?, *id));
         self.peers.iter().filter_map(due).collect()
     }
 
@@ -298,7 +298,7 @@ impl Paths {
     /// The routes that the kernel should have.
     pub fn table(&self) -> Table {
         let mut table = Table::default();
-        for (net, selected) in &self.unclaimed {
+        for (net, selected) in &self.adopted {
             table.routes.insert(*net, None);
             table.selected.extend(selected.then_some(*net));
         }
@@ -309,8 +309,8 @@ impl Paths {
     }
 
     /// The path to each peer.
-    pub fn views(&self, now: Duration) -> BTreeMap<PeerId, View> {
-        let view = |(id, peer): (&PeerId, &Peer)| (*id, peer.view(now));
+    pub fn views(&self, now: Duration) -> BTreeMap<PeerId, KernelPathView> {
+        let view = |(id, peer): (&PeerId, &DirectPath)| (*id, peer.view(now));
         self.peers.iter().map(view).collect()
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// An attached endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ready {
+pub struct TestEndpoint {
     /// Its address.
     pub address: IpAddr,
     /// The address of its node's bridge. If that has none, `address` again: weft 0.2 pings it.
@@ -18,10 +18,30 @@ pub struct Ready {
     pub direct: bool,
     /// The IPv6 counterparts of `address` and `host`, if the node serves both families.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub counterparts: Option<[IpAddr; 2]>,
+    pub counterparts: Option<Counterparts>,
 }
 
-impl Ready {
+/// The IPv6 addresses of a [`TestEndpoint`]. In JSON, they are an array.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[IpAddr; 2]", into = "[IpAddr; 2]")]
+pub struct Counterparts {
+    address: IpAddr,
+    host: IpAddr,
+}
+
+impl From<[IpAddr; 2]> for Counterparts {
+    fn from([address, host]: [IpAddr; 2]) -> Self {
+        Self { address, host }
+    }
+}
+
+impl From<Counterparts> for [IpAddr; 2] {
+    fn from(Counterparts { address, host }: Counterparts) -> Self {
+        [address, host]
+    }
+}
+
+impl TestEndpoint {
     /// Whether the node itself has an address in the network.
     pub fn has_host(self) -> bool {
         self.host != self.address
@@ -29,19 +49,21 @@ impl Ready {
 
     /// One value for each family, without counterparts.
     pub fn families(self) -> impl Iterator<Item = Self> {
-        let first = [self.address, self.host];
-        let both = [first].into_iter().chain(self.counterparts);
-        both.map(move |[address, host]| Self {
-            address,
-            host,
+        let first = Self {
             counterparts: None,
             ..self
-        })
+        };
+        let second = |Counterparts { address, host }| Self {
+            address,
+            host,
+            ..first
+        };
+        [first].into_iter().chain(self.counterparts.map(second))
     }
 
     /// The one of [`Self::families`] that has the family of this address.
     pub fn for_family(self, address: IpAddr) -> Option<Self> {
         let mut families = self.families();
-        families.find(|ready| ready.address.is_ipv4() == address.is_ipv4())
+        families.find(|endpoint| endpoint.address.is_ipv4() == address.is_ipv4())
     }
 }

@@ -3,6 +3,12 @@
 //! A *round* repeats its probes until they are answered. An answer to any attempt ends the round,
 //! however late it is. The round is lost after more attempts than random loss explains. A lost
 //! round goes on slowly, so its answer shows the repair.
+//!
+//! | round | event | next state |
+//! | --- | --- | --- |
+//! | `Over` | an attempt is due, by the path's [`Pace`] | `Open` |
+//! | `Open` | [`MAX_ATTEMPTS`] have had time for an answer | `Lost` |
+//! | `Open`, `Lost` | an answer arrives, or the path cancels or restarts the round | `Over` |
 
 use std::time::Duration;
 
@@ -11,28 +17,33 @@ use mesh::links::RoundTrips;
 use wire::PeerId;
 
 /// Attempts after which a round is lost. With 30 % loss each way, that is one round in 180,000.
-const ATTEMPTS: u32 = 18;
+const MAX_ATTEMPTS: u32 = 18;
 /// Attempts after which a round is overdue.
-const OVERDUE: u32 = 3;
+const OVERDUE_ATTEMPTS: u32 = 3;
 /// Round trips from a router's start to a link: for the mesh connection, the session and probes.
 const LINK_ROUND_TRIPS: u32 = 8;
-/// Limits of the wait after the first attempt, and after each further one.
-const PATIENCE: (Duration, Duration) = (Duration::from_millis(300), Duration::from_secs(3));
-const REPEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(200));
-/// Limits of the interval of [`Pace::Waiting`], and the time after which such a path is idle.
-const WAITING: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-pub(super) const WAITING_FOR: Duration = Duration::from_secs(600);
+/// Limits of the wait after the first attempt.
+const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limits of the wait after each further attempt.
+const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
+/// Limits of the interval of [`Pace::Waiting`].
+const MIN_WAITING_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_WAITING_INTERVAL: Duration = Duration::from_secs(4);
+/// A path that has waited for this long counts as idle.
+pub(super) const WAITING_PERIOD: Duration = Duration::from_secs(600);
 /// Interval of rounds with traffic, and how long it outlasts the traffic.
-const BUSY: Duration = Duration::from_secs(1);
-const BUSY_FOR: Duration = Duration::from_secs(3);
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_HOLD_TIME: Duration = Duration::from_secs(3);
 /// Shortest interval of rounds without traffic.
-const IDLE: Duration = Duration::from_secs(10);
+const MIN_IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Mean pause between two such rounds in a large cluster.
-const IDLE_PAUSE: Duration = Duration::from_millis(250);
+const IDLE_ROUND_SPACING: Duration = Duration::from_millis(250);
 /// Peers that are handled at once, and the pause before the next ones.
-pub(super) const BATCH: usize = 100;
-const PAUSE: Duration = Duration::from_millis(50);
+pub(super) const BATCH_SIZE: usize = 100;
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often a path needs a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +69,7 @@ enum Round {
 
 /// The rounds of one path.
 #[derive(Debug, Default)]
-pub(super) struct Schedule {
+pub(super) struct ProbeSchedule {
     round: Round,
     /// The times of the round's first and last attempts.
     began: Duration,
@@ -70,38 +81,40 @@ pub(super) struct Schedule {
     busy_until: Duration,
     /// The time from the start of the last answered round to its last answer. It falls by half at
     /// most, because a quick answer may be that of an earlier round.
-    took: Duration,
+    answer_delay: Duration,
     rtt: RoundTrips,
     /// Until this time, an adopted path expects the longest delay, and collects the answers to its
     /// first round. It is the maximum before the first answer.
     unmeasured_until: Duration,
 }
 
-impl Schedule {
+impl ProbeSchedule {
     /// When the next attempt is due. `idle` is the interval without traffic.
     pub(super) fn due(&self, pace: Pace, idle: Duration) -> Duration {
         let rtt = self.rtt.smoothed().unwrap_or_default();
         let waited = self.waited();
-        let waiting = match waited < WAITING_FOR {
-            true => (waited / 2).clamp(WAITING.0, WAITING.1),
+        let waiting = match waited < WAITING_PERIOD {
+            true => (waited / 2).clamp(MIN_WAITING_INTERVAL, MAX_WAITING_INTERVAL),
             // Its traffic takes the router, so the path may be needed.
-            false => idle.min(IDLE.max(idle / 5)),
+            false => idle.min(MIN_IDLE_INTERVAL.max(idle / 5)),
         };
         // An ARP reply names no request. So a round waits until the last one's replies are in.
-        let drained = (self.took * 3 / 2).min(PATIENCE.1);
+        let drained = (self.answer_delay * 3 / 2).min(MAX_PROBE_TIMEOUT);
         let busy = match self.unmeasured_until {
-            Duration::MAX => BUSY,
-            until => BUSY.max(until.saturating_sub(self.sent)),
+            Duration::MAX => BUSY_INTERVAL,
+            until => BUSY_INTERVAL.max(until.saturating_sub(self.sent)),
         };
         let pause = match (self.round, pace) {
-            (Round::Open { attempts: 1 }, Pace::Once) => PATIENCE.0,
-            (Round::Open { attempts: 1 }, _) => drained.max(rtt * 2).clamp(PATIENCE.0, PATIENCE.1),
-            (Round::Open { .. }, _) => self.repeat(),
+            (Round::Open { attempts: 1 }, Pace::Once) => MIN_PROBE_TIMEOUT,
+            (Round::Open { attempts: 1 }, _) => drained
+                .max(rtt * 2)
+                .clamp(MIN_PROBE_TIMEOUT, MAX_PROBE_TIMEOUT),
+            (Round::Open { .. }, _) => self.retransmit_interval(),
             (Round::Lost, _) => waiting,
             (Round::Over, Pace::Waiting) => waiting.max(drained),
             (Round::Over, Pace::InUse) if self.sent < self.busy_until => busy.max(drained),
             (Round::Over, Pace::InUse) => idle,
-            (Round::Over, Pace::Once) => WAITING_FOR,
+            (Round::Over, Pace::Once) => WAITING_PERIOD,
         };
         self.hurried.unwrap_or(self.sent + pause)
     }
@@ -109,14 +122,14 @@ impl Schedule {
     /// How long an answer may take, by the recent ones.
     fn expected(&self) -> Duration {
         if self.began < self.unmeasured_until {
-            return PATIENCE.1;
+            return MAX_PROBE_TIMEOUT;
         }
         self.measured()
     }
 
     fn measured(&self) -> Duration {
         let rtt = self.rtt.smoothed().unwrap_or_default();
-        rtt.max(self.took).min(PATIENCE.1)
+        rtt.max(self.answer_delay).min(MAX_PROBE_TIMEOUT)
     }
 
     /// How much longer the peer's link needs to settle than on a network without delay.
@@ -124,15 +137,16 @@ impl Schedule {
         self.measured() * LINK_ROUND_TRIPS
     }
 
-    fn repeat(&self) -> Duration {
-        (self.expected() / 4).clamp(REPEAT.0, REPEAT.1)
+    fn retransmit_interval(&self) -> Duration {
+        (self.expected() / 4).clamp(MIN_RETRANSMIT_INTERVAL, MAX_RETRANSMIT_INTERVAL)
     }
 
     /// Called when an attempt is due. Returns true, once, if the round has no attempts left.
     pub(super) fn expire(&mut self, now: Duration) -> bool {
         // Attempts whose answers may be on their way do not count.
         let is_spent = |attempts: u32| {
-            self.repeat() * (attempts + 1).saturating_sub(ATTEMPTS) > self.expected()
+            self.retransmit_interval() * (attempts + 1).saturating_sub(MAX_ATTEMPTS)
+                > self.expected()
         };
         let is_lost = matches!(self.round, Round::Open { attempts } if is_spent(attempts));
         if is_lost {
@@ -163,16 +177,16 @@ impl Schedule {
     /// Ends the round with an answer.
     pub(super) fn answered(&mut self, now: Duration) {
         // The first answers on an adopted path may be those to the last run's probes.
-        self.unmeasured_until = self.unmeasured_until.min(now + PATIENCE.1);
+        self.unmeasured_until = self.unmeasured_until.min(now + MAX_PROBE_TIMEOUT);
         let took = now.saturating_sub(self.began);
         match std::mem::take(&mut self.round) {
             // Only this round trip is certain (Karn's algorithm, RFC 6298 §3).
             Round::Open { attempts: 1 } => self.rtt.add(took),
             // That was an outage, not a delay.
-            Round::Lost if took > PATIENCE.1 * 2 => return,
+            Round::Lost if took > MAX_PROBE_TIMEOUT * 2 => return,
             Round::Over | Round::Open { .. } | Round::Lost => {}
         }
-        self.took = took.min(PATIENCE.1).max(self.took / 2);
+        self.answer_delay = took.min(MAX_PROBE_TIMEOUT).max(self.answer_delay / 2);
     }
 
     /// Expects the longest delay until answers show a shorter one. The last run knew the real one.
@@ -197,7 +211,7 @@ impl Schedule {
     }
 
     /// Starts [`Pace::Waiting`] at its shortest interval.
-    pub(super) const fn wait_anew(&mut self, now: Duration) {
+    pub(super) const fn reset_waiting_interval(&mut self, now: Duration) {
         self.changed = now;
     }
 
@@ -205,7 +219,7 @@ impl Schedule {
     /// Returns whether it did.
     pub(super) fn prompt(&mut self, now: Duration) -> bool {
         let is_open = matches!(self.round, Round::Open { .. });
-        let is_due = !is_open && now >= self.sent + BUSY + self.rtt().unwrap_or_default();
+        let is_due = !is_open && now >= self.sent + BUSY_INTERVAL + self.rtt().unwrap_or_default();
         if is_due {
             self.hurry(now);
         }
@@ -214,7 +228,7 @@ impl Schedule {
 
     /// The path has traffic, or needs watching as if it had.
     pub(super) fn busy(&mut self, now: Duration) {
-        self.busy_until = now + BUSY_FOR;
+        self.busy_until = now + BUSY_HOLD_TIME;
     }
 
     /// The time from the path's last change to the last attempt.
@@ -234,7 +248,7 @@ impl Schedule {
     pub(super) const fn is_overdue(&self) -> bool {
         match self.round {
             Round::Over => false,
-            Round::Open { attempts } => attempts >= OVERDUE,
+            Round::Open { attempts } => attempts >= OVERDUE_ATTEMPTS,
             Round::Lost => true,
         }
     }
@@ -255,9 +269,9 @@ impl Schedule {
 }
 
 /// Interval of rounds without traffic, if there are this many paths. Together they send at most one
-/// round in each [`IDLE_PAUSE`].
+/// round in each [`IDLE_ROUND_SPACING`].
 pub(super) fn idle_interval(paths: usize) -> Duration {
-    (IDLE_PAUSE * u32::try_from(paths).unwrap_or(u32::MAX)).max(IDLE)
+    (IDLE_ROUND_SPACING * u32::try_from(paths).unwrap_or(u32::MAX)).max(MIN_IDLE_INTERVAL)
 }
 
 /// Hands out few peers at once, so that thousands do not cause a burst.
@@ -271,16 +285,20 @@ impl Batches {
     pub(super) fn take(&mut self, mut due: Vec<(Duration, PeerId)>, now: Duration) -> Vec<PeerId> {
         due.retain(|(at, _)| self.paused_until.max(*at) <= now);
         due.sort_unstable();
-        due.truncate(BATCH);
+        due.truncate(BATCH_SIZE);
         if !due.is_empty() {
-            self.paused_until = now + PAUSE.mul_f64(due.len() as f64 / BATCH as f64);
+            self.paused_until = now + BATCH_PAUSE.mul_f64(due.len() as f64 / BATCH_SIZE as f64);
         }
         due.into_iter().map(|(_, id)| id).collect()
     }
 
     /// The same for peers whose due times are kept in order. Cancels their timers.
     pub(super) fn pop(&mut self, timers: &mut Timers<PeerId>, now: Duration) -> Vec<PeerId> {
-        let room = if self.paused_until <= now { BATCH } else { 0 };
+        let room = if self.paused_until <= now {
+            BATCH_SIZE
+        } else {
+            0
+        };
         let due = std::iter::from_fn(|| Some((timers.next()?, timers.pop_due(now)?)));
         self.take(due.take(room).collect(), now)
     }
@@ -302,13 +320,13 @@ mod tests {
 
     #[test]
     fn an_adopted_path_outlasts_any_queue_that_a_known_one_does() {
-        for delay in (0..=30).map(|step| PATIENCE.1 * step / 30) {
-            let mut probes = Schedule::default();
+        for delay in (0..=30).map(|step| MAX_PROBE_TIMEOUT * step / 30) {
+            let mut probes = ProbeSchedule::default();
             probes.adopt();
             probes.restart(Duration::ZERO);
             for _ in 0..10 {
-                let answer = probes.due(Pace::InUse, IDLE) + delay;
-                while let now = probes.due(Pace::InUse, IDLE)
+                let answer = probes.due(Pace::InUse, MIN_IDLE_INTERVAL) + delay;
+                while let now = probes.due(Pace::InUse, MIN_IDLE_INTERVAL)
                     && now <= answer
                 {
                     assert!(!probes.expire(now), "{delay:?}");
@@ -316,25 +334,35 @@ mod tests {
                 }
                 probes.answered(answer);
             }
-            assert!(probes.expected().abs_diff(delay) < REPEAT.0, "{delay:?}");
+            assert!(
+                probes.expected().abs_diff(delay) < MIN_RETRANSMIT_INTERVAL,
+                "{delay:?}"
+            );
         }
     }
 
     /// A direct route's rounds end like this while only the peer's kernel answers.
     #[test]
     fn a_cancelled_round_does_not_slow_an_adopted_path() {
-        let mut probes = Schedule::default();
+        let mut probes = ProbeSchedule::default();
         probes.adopt();
-        probes.attempt(IDLE);
+        probes.attempt(MIN_IDLE_INTERVAL);
         probes.cancel();
-        probes.busy(IDLE);
-        assert_eq!(probes.due(Pace::InUse, IDLE), IDLE + BUSY);
+        probes.busy(MIN_IDLE_INTERVAL);
+        assert_eq!(
+            probes.due(Pace::InUse, MIN_IDLE_INTERVAL),
+            MIN_IDLE_INTERVAL + BUSY_INTERVAL
+        );
     }
 
     #[test]
     fn an_idle_adopted_path_fails_as_fast_as_others_after_one_answer() {
-        for idle in [IDLE, IDLE * 25, IDLE * 125] {
-            let [mut adopted, known] = <[Schedule; 2]>::default();
+        for idle in [
+            MIN_IDLE_INTERVAL,
+            MIN_IDLE_INTERVAL * 25,
+            MIN_IDLE_INTERVAL * 125,
+        ] {
+            let [mut adopted, known] = <[ProbeSchedule; 2]>::default();
             adopted.adopt();
             let [adopted, known] = [adopted, known].map(|mut probes| {
                 probes.attempt(Duration::ZERO);

@@ -13,11 +13,11 @@
 //! Links only start paths. A path in use stays for as long as the peer's kernel answers, so a
 //! router that is silent, stopped or starting changes nothing.
 
+mod members;
 mod path;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use mesh::Timers;
@@ -26,93 +26,35 @@ use wire::kernel_probe::{KernelProbe, Offer, device_mac};
 use wire::{PeerId, PeerName};
 
 use super::schedule::{Batches, idle_interval};
-use super::{NO_LINK, UNCLAIMED, View};
-use path::Path;
+use super::{ADOPTED_PATH_TIMEOUT, KernelPathView, NO_LINK};
+pub use members::{Members, Vtep};
+use path::VxlanPath;
 
-/// Where a peer is on the underlay.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    /// The VXLAN socket of its router.
-    pub router: SocketAddr,
-    /// All addresses from which its frames are accepted.
-    pub sources: Arc<BTreeSet<IpAddr>>,
-}
-
-/// What this node knows of a peer's device without probes.
+/// Whether the settings and the link allow a path to a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Access {
+pub enum Eligibility {
     /// The link allows a path.
-    Open(Place),
+    Allowed(Vtep),
     /// There is no link, as while the peer's router is away.
     #[default]
-    Unknown,
+    NoLink,
     /// There is no link, because this router has not tried one yet.
-    Unprobed,
-    /// The link allows no new path, for this reason.
-    Doubtful(String),
+    LinkUnprobed,
+    /// The link allows no new path. One in use has a grace period.
+    KeepOnly(String),
     /// There must be no path, for this reason.
-    Closed(String),
+    Forbidden(String),
 }
 
-impl Access {
+impl Eligibility {
     const fn has_link(&self) -> bool {
-        !matches!(self, Self::Unknown | Self::Unprobed)
-    }
-}
-
-/// The peers of the device.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Members {
-    /// Those whose frames it accepts.
-    pub admitted: BTreeMap<PeerId, Place>,
-    /// Those of them to which frames are sent.
-    pub used: BTreeSet<PeerId>,
-}
-
-impl Members {
-    /// The places of the peers in use.
-    pub fn in_use(&self) -> impl Iterator<Item = (PeerId, &Place)> {
-        let mut used = self.used.iter().peekable();
-        let admitted = self.admitted.iter().map(|(id, place)| (*id, place));
-        admitted.filter(move |(id, _)| used.next_if(|next| *next == id).is_some())
-    }
-
-    /// The peers that have been admitted or come into use since `before`, and adds them to its
-    /// [`by_source`](Self::by_source). `None` after any other change, or if two peers have one address.
-    /// Then that map has to be built anew.
-    pub fn growth(
-        &self,
-        before: &Self,
-        by_source: &mut BTreeMap<IpAddr, PeerId>,
-    ) -> Option<Vec<PeerId>> {
-        let mut grown: Vec<_> = self.used.difference(&before.used).copied().collect();
-        let mut old = before.admitted.iter().peekable();
-        for (id, place) in &self.admitted {
-            if old.next_if_eq(&(id, place)).is_none() {
-                if place
-                    .sources
-                    .iter()
-                    .any(|at| by_source.insert(*at, *id).is_some())
-                {
-                    return None;
-                }
-                grown.push(*id);
-            }
-        }
-        (old.peek().is_none() && before.used.is_subset(&self.used)).then_some(grown)
-    }
-
-    /// The admitted peers by their addresses.
-    pub fn by_source(&self) -> BTreeMap<IpAddr, PeerId> {
-        let admitted = self.admitted.iter();
-        let sources = admitted.flat_map(|(id, place)| place.sources.iter().map(|at| (*at, *id)));
-        sources.collect()
+        !matches!(self, Self::NoLink | Self::LinkUnprobed)
     }
 }
 
 /// Frames to send to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Round {
+pub struct Transmit {
     /// The peer.
     pub to: PeerId,
     /// The VXLAN socket of its router.
@@ -120,7 +62,7 @@ pub struct Round {
     /// The offer for its router.
     pub offer: Offer,
     /// The address of its device, if that gets a request.
-    pub asks: Option<IpAddr>,
+    pub device: Option<IpAddr>,
 }
 
 /// How the [`Members`] may have changed.
@@ -132,13 +74,13 @@ pub enum Change {
     Urgent,
 }
 
-/// See the module.
+/// The paths between this node's VXLAN device and those of its peers.
 #[derive(Debug)]
-pub struct Switch {
+pub struct VxlanPaths {
     me: PeerId,
     /// The UDP port of the devices.
     port: u16,
-    peers: BTreeMap<PeerId, Path>,
+    peers: BTreeMap<PeerId, VxlanPath>,
     /// The reason against using any path.
     suspended: Option<String>,
     batches: Batches,
@@ -146,16 +88,16 @@ pub struct Switch {
     /// The peers of the last batch.
     polled: Vec<PeerId>,
     change: Option<Change>,
-    rounds: VecDeque<Round>,
+    transmits: VecDeque<Transmit>,
 }
 
-impl Switch {
-    /// The paths of the node `me`. `left` are those that the last run has used.
-    pub fn new(me: PeerId, port: u16, left: BTreeMap<PeerId, Place>) -> Self {
-        let peers = left
+impl VxlanPaths {
+    /// The paths of the node `me`. `adopted` are those that the last run has used.
+    pub fn new(me: PeerId, port: u16, adopted: BTreeMap<PeerId, Vtep>) -> Self {
+        let peers = adopted
             .into_iter()
-            .map(|(id, place)| (id, Path::adopted(place)));
-        let mut switch = Self {
+            .map(|(id, vtep)| (id, VxlanPath::adopted(vtep)));
+        let mut paths = Self {
             me,
             port,
             peers: peers.collect(),
@@ -164,10 +106,10 @@ impl Switch {
             timers: Timers::default(),
             polled: Vec::new(),
             change: None,
-            rounds: VecDeque::new(),
+            transmits: VecDeque::new(),
         };
-        switch.all_changed();
-        switch
+        paths.all_changed();
+        paths
     }
 
     fn all_changed(&mut self) {
@@ -179,10 +121,14 @@ impl Switch {
     }
 
     /// Changes one path, and notes what follows from that.
-    fn change_path<T>(&mut self, id: PeerId, change: impl FnOnce(&mut Path) -> T) -> Option<T> {
+    fn change_path<T>(
+        &mut self,
+        id: PeerId,
+        change: impl FnOnce(&mut VxlanPath) -> T,
+    ) -> Option<T> {
         let idle = idle_interval(self.peers.len());
         let peer = self.peers.get_mut(&id)?;
-        let state = |peer: &Path| (peer.admitted().is_some(), peer.is_used());
+        let state = |peer: &VxlanPath| (peer.admitted().is_some(), peer.is_used());
         let before = state(peer);
         let result = change(peer);
         if state(peer) != before {
@@ -202,13 +148,13 @@ impl Switch {
     }
 
     /// The paths in use that their links do not confirm. Only an [`update`](Self::update) ends them.
-    pub fn in_doubt(&self) -> impl Iterator<Item = PeerId> {
-        let peers = self.peers.iter().filter(|(_, peer)| peer.is_in_doubt());
+    pub fn unconfirmed(&self) -> impl Iterator<Item = PeerId> {
+        let peers = self.peers.iter().filter(|(_, peer)| peer.is_unconfirmed());
         peers.map(|(id, _)| *id)
     }
 
-    /// Replaces what is known without probes. A missing peer counts as [`Access::Unknown`].
-    pub fn update(&mut self, known: BTreeMap<PeerId, (PeerName, Access)>, now: Duration) {
+    /// Replaces what is known without probes. A missing peer counts as [`Eligibility::NoLink`].
+    pub fn update(&mut self, known: BTreeMap<PeerId, (PeerName, Eligibility)>, now: Duration) {
         self.update_only(self.peers.keys().copied().collect(), known, now);
     }
 
@@ -216,19 +162,22 @@ impl Switch {
     pub fn update_only(
         &mut self,
         mut ids: BTreeSet<PeerId>,
-        known: BTreeMap<PeerId, (PeerName, Access)>,
+        known: BTreeMap<PeerId, (PeerName, Eligibility)>,
         now: Duration,
     ) {
         ids.retain(|id| !known.contains_key(id));
-        let mut unlinked: BTreeMap<_, _> = ids.iter().map(|id| (*id, Access::Unknown)).collect();
-        for (id, (name, access)) in known {
-            let new = || Path::new(self.suspended.is_some(), now);
+        let mut unlinked: BTreeMap<_, _> =
+            ids.iter().map(|id| (*id, Eligibility::NoLink)).collect();
+        for (id, (name, eligibility)) in known {
+            let new = || VxlanPath::new(self.suspended.is_some(), now);
             let spread = LinkTiming::greeting_spread(self.peers.len());
             let path = self.peers.entry(id).or_insert_with(new);
             (path.name, path.greeting_spread) = (Some(name), spread);
-            match access {
-                Access::Unknown | Access::Unprobed => _ = unlinked.insert(id, access),
-                access => _ = self.change_path(id, |peer| peer.update(access, now)),
+            match eligibility {
+                Eligibility::NoLink | Eligibility::LinkUnprobed => {
+                    _ = unlinked.insert(id, eligibility)
+                }
+                eligibility => _ = self.change_path(id, |peer| peer.update(eligibility, now)),
             }
         }
         self.update_unlinked(unlinked, now);
@@ -240,7 +189,7 @@ impl Switch {
         self.change = Some(Change::Urgent);
     }
 
-    fn update_unlinked(&mut self, unlinked: BTreeMap<PeerId, Access>, now: Duration) {
+    fn update_unlinked(&mut self, unlinked: BTreeMap<PeerId, Eligibility>, now: Duration) {
         let address = |id| Some(self.peers.get(id)?.admitted()?.router.ip());
         let mut untaken: BTreeSet<_> = unlinked.keys().filter_map(address).collect();
         if !untaken.is_empty() {
@@ -253,13 +202,13 @@ impl Switch {
             }
         }
         // A machine that was installed again has another identity.
-        let is_replaced = |place: &Place| !untaken.contains(&place.router.ip());
-        for (id, access) in unlinked {
+        let is_replaced = |vtep: &Vtep| !untaken.contains(&vtep.router.ip());
+        for (id, eligibility) in unlinked {
             self.change_path(id, |peer| {
-                let is_unclaimed = peer.name.is_none() && now >= UNCLAIMED;
-                match is_unclaimed || peer.admitted().is_some_and(is_replaced) {
-                    true => peer.update(Access::Closed(NO_LINK.to_owned()), now),
-                    false => peer.update(access, now),
+                let has_expired = peer.name.is_none() && now >= ADOPTED_PATH_TIMEOUT;
+                match has_expired || peer.admitted().is_some_and(is_replaced) {
+                    true => peer.update(Eligibility::Forbidden(NO_LINK.to_owned()), now),
+                    false => peer.update(eligibility, now),
                 }
             });
         }
@@ -268,7 +217,7 @@ impl Switch {
     /// Ends all paths until the next [`update`](Self::update).
     pub fn close_all(&mut self, reason: &str, now: Duration) {
         for peer in self.peers.values_mut() {
-            peer.update(Access::Closed(reason.to_owned()), now);
+            peer.update(Eligibility::Forbidden(reason.to_owned()), now);
         }
         self.all_changed();
     }
@@ -304,7 +253,7 @@ impl Switch {
         probe: KernelProbe,
         now: Duration,
     ) -> bool {
-        if self.peers.get(&id).and_then(Path::admitted).is_none() {
+        if self.peers.get(&id).and_then(VxlanPath::admitted).is_none() {
             return false;
         }
         self.change_path(id, |peer| match probe {
@@ -330,8 +279,8 @@ impl Switch {
         let (me, idle) = (self.me, idle_interval(self.peers.len()));
         let batch = self.batches.pop(&mut self.timers, now);
         for id in &batch {
-            let round = self.change_path(*id, |peer| peer.poll(me, *id, idle, now));
-            self.rounds.extend(round.flatten());
+            let transmit = self.change_path(*id, |peer| peer.poll(me, *id, idle, now));
+            self.transmits.extend(transmit.flatten());
         }
         self.polled = batch;
     }
@@ -350,8 +299,8 @@ impl Switch {
     }
 
     /// The next frames to send. The kernel must have the [`members`](Self::members) before.
-    pub fn poll_round(&mut self) -> Option<Round> {
-        self.rounds.pop_front()
+    pub fn poll_transmit(&mut self) -> Option<Transmit> {
+        self.transmits.pop_front()
     }
 
     /// The peers that the device should have.
@@ -374,10 +323,10 @@ impl Switch {
     }
 
     /// The path to each peer, ordered by identity.
-    pub fn views(&self, now: Duration) -> impl Iterator<Item = (PeerId, View)> {
+    pub fn views(&self, now: Duration) -> impl Iterator<Item = (PeerId, KernelPathView)> {
         let (port, suspended) = (self.port, self.suspended.as_deref());
         let view =
-            move |(id, peer): (&PeerId, &Path)| Some((*id, peer.view(port, suspended, now)?));
+            move |(id, peer): (&PeerId, &VxlanPath)| Some((*id, peer.view(port, suspended, now)?));
         self.peers.iter().filter_map(view)
     }
 }

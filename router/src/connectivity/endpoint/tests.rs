@@ -1,4 +1,4 @@
-use node::kernel_path::Ready;
+use node::kernel_path::TestEndpoint;
 use wire::Mac;
 
 use super::super::packet::request;
@@ -28,7 +28,7 @@ fn endpoint(n: u8) -> Endpoint {
 fn target(n: u8) -> Target {
     Target {
         name: name(n),
-        ready: Ready {
+        ready: TestEndpoint {
             address: station(n).ip,
             // Endpoints also play the hosts.
             host: station(n + 100).ip,

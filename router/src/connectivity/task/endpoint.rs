@@ -9,7 +9,7 @@ use control::{ApiError, AttachRequest, AttachmentRef, IpamStatus, TestCheck, Tes
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, NftError};
 use ipnet::IpNet;
-use node::kernel_path::Ready;
+use node::kernel_path::TestEndpoint;
 use node::kernel_path::offer::Ping;
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -71,7 +71,7 @@ struct Stack {
 }
 
 impl Stack {
-    fn new(ready: Ready, macs: [Mac; 2], name: &PeerName) -> Self {
+    fn new(ready: TestEndpoint, macs: [Mac; 2], name: &PeerName) -> Self {
         let ip = ready.address;
         let [main, twin] =
             macs.map(|mac| Endpoint::new(Station { mac, ip }, ready.mtu, name.clone()));
@@ -235,12 +235,12 @@ async fn attach(handles: &Handles, for_test: bool) -> anyhow::Result<Ports> {
     };
     let mut families = [true, false].into_iter().filter_map(of_family);
     let [address, host] = families.next().context("the endpoint has no address")?;
-    let ready = Ready {
+    let ready = TestEndpoint {
         address,
         host,
         mtu: attached.mtu,
         direct: handles.settings.datapath == Some(NextHop::Direct),
-        counterparts: families.next(),
+        counterparts: families.next().map(Into::into),
     };
     let guarded = PodInterface::new(&twin, twin.mac(), &attached.addresses);
     handles.rules.add(twin.clone(), guarded).await;

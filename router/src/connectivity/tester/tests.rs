@@ -12,8 +12,8 @@ fn name(n: u8) -> PeerName {
     format!("node{n}").parse().unwrap()
 }
 
-fn ready(n: u8) -> Ready {
-    Ready {
+fn ready(n: u8) -> TestEndpoint {
+    TestEndpoint {
         address: IpAddr::from([10, 32, 0, n]),
         host: IpAddr::from([10, 32, 1, n]),
         mtu: 1450,

@@ -20,9 +20,9 @@ fn name(n: u16) -> PeerName {
     format!("node{n}").parse().unwrap()
 }
 
-fn ready(n: u16) -> Ready {
+fn ready(n: u16) -> TestEndpoint {
     let [a, b] = n.to_be_bytes();
-    Ready {
+    TestEndpoint {
         address: [10, 32, a, b].into(),
         host: [10, 33, a, b].into(),
         mtu: 1450,

@@ -8,7 +8,7 @@ use hostnet::kernel::Feature;
 use hostnet::sysctl;
 use ipnet::IpNet;
 use node::kernel_path::direct::Gateway;
-use node::kernel_path::direct::HopState::{self, Closed};
+use node::kernel_path::direct::HopState::{self, Forbidden};
 use wire::{Link, NextHop, PeerId, PeerName, Trouble};
 
 use crate::kernel_path::Handles;
@@ -46,19 +46,19 @@ pub(super) fn look_up(
     let is_router = sysctl::read(&forwarding).is_ok_and(|value| value != "0");
     let found = asked.into_iter().map(|(address, candidates)| {
         let hop = match routes.gateway(address) {
-            _ if !is_router => Closed("this machine does not forward packets".to_owned()),
+            _ if !is_router => Forbidden("this machine does not forward packets".to_owned()),
             Ok(Some((_, Some(router)))) => {
-                Closed(format!("it is in another subnet, behind {router}"))
+                Forbidden(format!("it is in another subnet, behind {router}"))
             }
             Ok(Some((gateway, None))) => direct(routes, family, gateway, &candidates),
-            Ok(None) => Closed(format!("there is no route to {address}")),
-            Err(error) => Closed(format!("{error:#}")),
+            Ok(None) => Forbidden(format!("there is no route to {address}")),
+            Err(error) => Forbidden(format!("{error:#}")),
         };
         (address, hop)
     });
     let found: BTreeMap<_, _> = found.collect();
     let neighbours = found.values().filter_map(|hop| match hop {
-        HopState::Open(gateway) => Some((gateway.interface, gateway.address)),
+        HopState::Allowed(gateway) => Some((gateway.interface, gateway.address)),
         _ => None,
     });
     let moved = routes.read_neighbours(&neighbours.collect::<BTreeSet<_>>());
@@ -84,7 +84,7 @@ fn direct(
     candidates: &[IpAddr],
 ) -> HopState {
     if family == IpFamily::V4 || link.address.is_ipv6() {
-        return HopState::Open(link);
+        return HopState::Allowed(link);
     }
     let found = candidates.iter().find_map(|address| {
         let (gateway, router) = routes
@@ -92,8 +92,8 @@ fn direct(
             .or_warn("cannot look up a route")??;
         (router.is_none() && gateway.interface == link.interface).then_some(gateway)
     });
-    let none = || Closed("the nodes have no IPv6 subnet in common".to_owned());
-    found.map_or_else(none, HopState::Open)
+    let none = || Forbidden("the nodes have no IPv6 subnet in common".to_owned());
+    found.map_or_else(none, HopState::Allowed)
 }
 
 /// The state of the next hop to a peer's part of `network`. `found` is what [`look_up`] said of
@@ -107,29 +107,29 @@ pub(super) fn of_peer(
     let settings = &handles.settings;
     if !link.protection.allows_clear(link.endpoint.ip()) {
         return match settings.encryption {
-            Some(false) => HopState::Doubtful,
-            _ => HopState::Sealed,
+            Some(false) => HopState::EncryptedForNow,
+            _ => HopState::Encrypted,
         };
     }
     if settings.datapath != Some(NextHop::Direct) {
-        return Closed("--datapath is not direct".to_owned());
+        return Forbidden("--datapath is not direct".to_owned());
     }
     if link.relay.is_some() {
-        return Closed(format!("{name} is only reached through a relay"));
+        return Forbidden(format!("{name} is only reached through a relay"));
     }
     if lacks_bridge_tables() {
-        return Closed(format!(
+        return Forbidden(format!(
             "the kernel lacks {}",
             Feature::BridgeTables.names()
         ));
     }
     if handles.conditions.has(Trouble::PacketRules, "") {
-        return Closed(NO_RULES.to_owned());
+        return Forbidden(NO_RULES.to_owned());
     }
     if network != settings.ranges.ring() {
         match serves(handles, id, network) {
             Some(true) => {}
-            Some(false) => return Closed(format!("{name} does not have this IPv6 range")),
+            Some(false) => return Forbidden(format!("{name} does not have this IPv6 range")),
             None => return HopState::Unknown,
         }
     }

@@ -80,7 +80,7 @@ fn members(states: [u8; 3]) -> Members {
     for (n, state) in (0..).zip(states).filter(|(_, state)| *state > 0) {
         let (id, router) = (PeerId([n + 1; 8]), SocketAddr::new(address(n), 6784));
         let sources = BTreeSet::from([address(n)]).into();
-        members.admitted.insert(id, Place { router, sources });
+        members.admitted.insert(id, Vtep { router, sources });
         members.used.extend((state == 2).then_some(id));
     }
     members
@@ -111,7 +111,7 @@ proptest! {
     fn paths_are_adopted_from_lists_with_gaps(listed in prop::array::uniform6(0..=REREADS + 1)) {
         let (wanted, mut mirror) = (members([2; 3]), Mirror::default());
         mirror.load(DEVICES, Vec::new());
-        let of_peers = wanted.in_use().map(|(id, place)| mirror.entries_of(id, place.router));
+        let of_peers = wanted.in_use().map(|(id, vtep)| mirror.entries_of(id, vtep.router));
         let entries: Vec<_> = of_peers.flatten().flatten().zip(listed).collect();
         let mut reads = 0;
         let mut read = || {
@@ -155,11 +155,11 @@ proptest! {
                 Event::Restart => {
                     let entries = kernel.entries.iter().filter(|entry| entry.index == DEVICE);
                     mirror.load(DEVICES, entries.copied().collect());
-                    let in_use = wanted.in_use().map(|(id, place)| (id, place.clone()));
+                    let in_use = wanted.in_use().map(|(id, vtep)| (id, vtep.clone()));
                     prop_assert_eq!(mirror.left(&wanted.by_source()), in_use.collect());
                 }
             }
-            let used: BTreeSet<_> = wanted.in_use().map(|(_, place)| place.router.ip()).collect();
+            let used: BTreeSet<_> = wanted.in_use().map(|(_, vtep)| vtep.router.ip()).collect();
             let admitted = wanted.by_source();
             for _ in 0..2 {
                 for change in std::mem::take(&mut kernel.notifications) {

@@ -11,15 +11,15 @@ use mesh::links::{
     Activity, Arrived, LinkChange, LinkConfig, LinkInput, LinkOutput, Links, PeerFacts, PeerUpdate,
     Reach,
 };
-use node::kernel_path::Ready;
-use node::kernel_path::direct::{Facts, Gateway, HopState, Output};
+use node::kernel_path::TestEndpoint;
+use node::kernel_path::direct::{Gateway, HopState, Output, RouteFacts};
 use node::kernel_path::offer::{Offer, ProbeKind};
-use node::kernel_path::vxlan::{Access, Members, Place};
+use node::kernel_path::vxlan::{Eligibility, Members, Vtep};
 use wire::kernel_probe::{KernelProbe, device_mac};
 use wire::{Encapsulation, Link, PeerId, PeerName};
 
 use super::S;
-use crate::kernel_path::{ENCRYPTED, Paths, Switch, Table, View};
+use crate::kernel_path::{DirectPaths, ENCRYPTED, KernelPathView, Table, VxlanPaths};
 
 const MTU: u16 = 1450;
 /// The longest frame that a narrow network passes.
@@ -29,7 +29,7 @@ pub(super) enum Message {
     Link(Arrived),
     /// A request to the VXLAN device.
     Request,
-    Switch(KernelProbe),
+    VxlanPaths(KernelProbe),
     /// The question for the endpoint, and its answer.
     Where,
     Here,
@@ -86,8 +86,8 @@ fn block(n: usize) -> IpNet {
     IpNet::new(overlay(n, 0), 24).unwrap()
 }
 
-fn endpoint(n: usize) -> Ready {
-    Ready {
+fn endpoint(n: usize) -> TestEndpoint {
+    TestEndpoint {
         address: overlay(n, 9),
         host: overlay(n, 1),
         mtu: MTU,
@@ -106,8 +106,8 @@ pub(super) struct Node {
     pub(super) is_encrypted: bool,
     links: Links,
     linked: BTreeMap<PeerId, Link>,
-    switch: Switch,
-    paths: Paths,
+    switch: VxlanPaths,
+    paths: DirectPaths,
     /// The kernel's state.
     members: Members,
     table: Table,
@@ -137,7 +137,7 @@ impl Node {
             let (id, facts) = (id(peer), facts.into());
             links.update_peer(PeerUpdate::Known { id, facts }, Duration::ZERO);
         }
-        let mut paths = Paths::new(id(n), 0, BTreeMap::new());
+        let mut paths = DirectPaths::new(id(n), 0, BTreeMap::new());
         paths.set_mtu(MTU);
         Self {
             n,
@@ -147,7 +147,7 @@ impl Node {
             is_encrypted: false,
             links,
             linked: BTreeMap::new(),
-            switch: Switch::new(id(n), 6786, BTreeMap::new()),
+            switch: VxlanPaths::new(id(n), 6786, BTreeMap::new()),
             paths,
             members: Members::default(),
             table: Table::default(),
@@ -158,16 +158,16 @@ impl Node {
 
     /// Replaces the paths' state machines by new ones that know only the kernel's state.
     pub(super) fn restart(&mut self, now: Duration) {
-        let used = self.members.in_use().map(|(id, place)| (id, place.clone()));
-        self.switch = Switch::new(id(self.n), 6786, used.collect());
+        let used = self.members.in_use().map(|(id, vtep)| (id, vtep.clone()));
+        self.switch = VxlanPaths::new(id(self.n), 6786, used.collect());
         let selected = self.table.selected.iter().map(|net| (*net, true));
-        self.paths = Paths::new(id(self.n), 1 << 24, selected.collect());
+        self.paths = DirectPaths::new(id(self.n), 1 << 24, selected.collect());
         self.paths.set_mtu(MTU);
         self.next_turn = now;
     }
 
     /// The paths by the device, and the direct routes.
-    pub(super) fn views(&self, now: Duration) -> [BTreeMap<PeerId, View>; 2] {
+    pub(super) fn views(&self, now: Duration) -> [BTreeMap<PeerId, KernelPathView>; 2] {
         [self.switch.views(now).collect(), self.paths.views(now)]
     }
 
@@ -210,24 +210,26 @@ impl Node {
 
     fn take_turn(&mut self, is_busy: impl Fn(usize) -> bool, now: Duration) {
         let access = |peer| match self.linked.get(&id(peer)) {
-            Some(_) if self.is_encrypted => Access::Doubtful(ENCRYPTED.to_owned()),
+            Some(_) if self.is_encrypted => Eligibility::KeepOnly(ENCRYPTED.to_owned()),
             Some(link) if (link.encapsulation, link.mtu) == (Encapsulation::Vxlan, MTU) => {
-                Access::Open(Place {
+                Eligibility::Allowed(Vtep {
                     router: link.endpoint,
                     sources: std::sync::Arc::new([underlay(peer)].into()),
                 })
             }
-            Some(link) => Access::Doubtful(format!("{:?}, MTU {}", link.encapsulation, link.mtu)),
-            None => Access::Unknown,
+            Some(link) => {
+                Eligibility::KeepOnly(format!("{:?}, MTU {}", link.encapsulation, link.mtu))
+            }
+            None => Eligibility::NoLink,
         };
         let known = self.peers.clone().map(|n| (id(n), (name(n), access(n))));
         self.switch.update(known.collect(), now);
-        let facts = |peer| Facts {
+        let facts = |peer| RouteFacts {
             name: name(peer),
             blocks: vec![block(peer)],
             hop: match self.is_encrypted {
-                true => HopState::Doubtful,
-                false => HopState::Open(Gateway {
+                true => HopState::EncryptedForNow,
+                false => HopState::Allowed(Gateway {
                     address: underlay(peer),
                     interface: 2,
                 }),
@@ -253,17 +255,17 @@ impl Node {
         if !self.switch.has(&self.members) {
             self.members = self.switch.members();
         }
-        while let Some(round) = self.switch.poll_round() {
+        while let Some(round) = self.switch.poll_transmit() {
             let (to, offer) = (index(round.to), KernelProbe::Offer(round.offer));
-            self.outbox.push((to, Message::Switch(offer)));
+            self.outbox.push((to, Message::VxlanPaths(offer)));
             self.outbox
-                .extend(round.asks.map(|_| (to, Message::Request)));
+                .extend(round.device.map(|_| (to, Message::Request)));
         }
         self.paths.handle_timeout(now);
         self.table = self.paths.table();
         while let Some(output) = self.paths.poll_output() {
             self.outbox.push(match output {
-                Output::Ask(id) => (index(id), Message::Where),
+                Output::AskEndpoint(id) => (index(id), Message::Where),
                 Output::BridgedPing { peer, to, offer } => {
                     let (kind, is_routed) = (ProbeKind::Ping(0), false);
                     (
@@ -309,10 +311,10 @@ impl Node {
             Message::Link(arrived) => return self.tell_links(LinkInput::Probe(arrived), now),
             Message::Request if self.members.admitted.contains_key(&id(from)) => {
                 let answer = KernelProbe::Answer(device_mac(id(self.n)));
-                return self.outbox.push((from, Message::Switch(answer)));
+                return self.outbox.push((from, Message::VxlanPaths(answer)));
             }
             Message::Request => return,
-            Message::Switch(probe) => {
+            Message::VxlanPaths(probe) => {
                 self.switch.received(id(from), underlay(from), probe, now);
             }
             Message::Where => return self.outbox.push((from, Message::Here)),

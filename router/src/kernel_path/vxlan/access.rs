@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mesh::PeerView;
-use node::kernel_path::vxlan::{Access, Place};
+use node::kernel_path::vxlan::{Eligibility, Vtep};
 use wire::{Encapsulation, Link, PeerId, PeerName, Trouble};
 
 use crate::driver::{LinkedPeers, reports};
@@ -12,7 +12,7 @@ use crate::kernel_path::Handles;
 use crate::kernel_path::{ENCRYPTED, NO_RULES};
 use crate::rules::IpFamily;
 
-type Known = BTreeMap<PeerId, (PeerName, Access)>;
+type Known = BTreeMap<PeerId, (PeerName, Eligibility)>;
 /// Why this node's devices cannot be used, by the family of the underlay, and their MTU.
 type Devices<'a> = (&'a [Option<String>; 2], u16);
 
@@ -34,12 +34,12 @@ pub(super) fn of_peers(
     let known = peers.into_iter().map(|(id, (name, peer))| {
         let access = match (device, links.get(&id).map(|(_, link)| link)) {
             (None, _) if handles.settings.datapath.is_none() => {
-                Access::Closed("--datapath is userspace".to_owned())
+                Eligibility::Forbidden("--datapath is userspace".to_owned())
             }
-            (None, _) => Access::Closed(ENCRYPTED.to_owned()),
-            _ if !has_rules => Access::Closed(NO_RULES.to_owned()),
+            (None, _) => Eligibility::Forbidden(ENCRYPTED.to_owned()),
+            _ if !has_rules => Eligibility::Forbidden(NO_RULES.to_owned()),
             (Some(device), link) => match of_peer(handles, name, peer, link, device) {
-                Access::Unknown if view.unprobed.contains(&id) => Access::Unprobed,
+                Eligibility::NoLink if view.unprobed.contains(&id) => Eligibility::LinkUnprobed,
                 access => access,
             },
         };
@@ -54,7 +54,7 @@ fn of_peer(
     peer: Option<&PeerView>,
     link: Option<&Link>,
     (faults, mtu): Devices<'_>,
-) -> Access {
+) -> Eligibility {
     let port = handles.settings.kernel_vxlan_port();
     let is_sealed = link.is_some_and(|link| !link.protection.allows_clear(link.endpoint.ip()));
     // The entry of a peer that is away may be older than its device.
@@ -62,26 +62,26 @@ fn of_peer(
         && peer.kernel_port != port
         && (peer.hops.is_some() || link.is_some())
     {
-        return Access::Closed(match peer.kernel_port {
+        return Eligibility::Forbidden(match peer.kernel_port {
             0 if is_sealed => ENCRYPTED.to_owned(),
             0 => format!("{name} has --datapath userspace, or an earlier release"),
             other => format!("{name} has UDP port {other} for it, and this node {port}"),
         });
     }
     let Some(link) = link else {
-        return Access::Unknown;
+        return Eligibility::NoLink;
     };
     let address = link.endpoint.ip();
     if let Some(fault) = &faults[IpFamily::of(address) as usize] {
-        return Access::Closed(fault.clone());
+        return Eligibility::Forbidden(fault.clone());
     }
     let narrow = || format!("the link's MTU is {}, and that of pods {mtu}", link.mtu);
     // The peer's device answers requests that are too large for its pods.
     let has_smaller_pods = peer.and_then(|peer| peer.mtu).is_some_and(|its| its < mtu);
     if has_smaller_pods && link.mtu < mtu && !is_sealed {
-        return Access::Closed(narrow());
+        return Eligibility::Forbidden(narrow());
     }
-    Access::Doubtful(match link.encapsulation {
+    Eligibility::KeepOnly(match link.encapsulation {
         _ if link.relay.is_some() => format!("{name} is only reached through a relay"),
         _ if is_sealed => ENCRYPTED.to_owned(),
         Encapsulation::Sleeve => format!("VXLAN does not reach the router of {name}"),
@@ -90,7 +90,7 @@ fn of_peer(
         Encapsulation::Vxlan => {
             let sources = link.sources.iter().map(|source| source.to_canonical());
             let sources = sources.filter(|source| link.protection.allows_clear(*source));
-            return Access::Open(Place {
+            return Eligibility::Allowed(Vtep {
                 router: link.endpoint,
                 sources: Arc::new(sources.chain([address]).collect()),
             });
@@ -130,9 +130,9 @@ pub(super) async fn of_unlinked(
         let listed = pool.peers.iter().filter(|peer| peer.name == name);
         // A pool that is not ready may not know all nodes yet.
         let access = match listed.map(|peer| peer.gone).min().unwrap_or(pool.ready) {
-            true => Access::Closed("it is no member of the network".to_owned()),
+            true => Eligibility::Forbidden("it is no member of the network".to_owned()),
             false if known.contains_key(&id) => return None,
-            false => Access::Unknown,
+            false => Eligibility::NoLink,
         };
         Some((id, (name, access)))
     };

@@ -2,39 +2,38 @@
 
 use std::time::Duration;
 
-use crate::kernel_path::Ready;
+use crate::kernel_path::TestEndpoint;
 
 /// Pause before a silent peer is asked again, and one whose endpoint cannot be probed.
-const ASK: Duration = Duration::from_secs(5);
-const ASK_AGAIN: Duration = Duration::from_secs(600);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+const SLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(600);
 /// A peer that starts has no endpoint yet, and is asked this often after a shorter pause. Its trial
 /// fails unless this node begins its own meanwhile, because probes of other nodes are dropped.
-const FIRST_ASKS: u32 = 20;
-const ASK_SOON: Duration = Duration::from_secs(1);
+const QUICK_LOOKUPS: u32 = 20;
+const QUICK_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Lookup {
-    pub(super) endpoint: Option<Ready>,
+pub(super) struct EndpointLookup {
+    pub(super) endpoint: Option<TestEndpoint>,
     /// Whether the peer may have restarted since, with another endpoint or other settings.
     pub(super) is_stale: bool,
     asked: Option<Duration>,
     asks: u32,
 }
 
-impl Lookup {
+impl EndpointLookup {
     /// When to ask next. `is_usable`: the endpoint can be probed.
     pub(super) fn due(&self, is_usable: bool) -> Option<Duration> {
         let pause = match self.endpoint {
-            None if self.asks < FIRST_ASKS => ASK_SOON,
-            None => ASK,
+            None if self.asks < QUICK_LOOKUPS => QUICK_LOOKUP_INTERVAL,
+            None => LOOKUP_INTERVAL,
             // It offers a route, and so it is about to begin a trial.
-            Some(endpoint) if self.is_stale && !endpoint.direct => ASK_SOON,
-            Some(_) if self.is_stale => ASK,
+            Some(endpoint) if self.is_stale && !endpoint.direct => QUICK_LOOKUP_INTERVAL,
+            Some(_) if self.is_stale => LOOKUP_INTERVAL,
             Some(_) if is_usable => return None,
             // Its addresses are about to move into its blocks.
-            Some(endpoint) if endpoint.direct && self.asks < FIRST_ASKS => ASK,
-            Some(_) => ASK_AGAIN,
+            Some(endpoint) if endpoint.direct && self.asks < QUICK_LOOKUPS => LOOKUP_INTERVAL,
+            Some(_) => SLOW_LOOKUP_INTERVAL,
         };
         Some(self.asked.map_or(Duration::ZERO, |asked| asked + pause))
     }

@@ -1,4 +1,21 @@
 //! The direct route to one peer.
+//!
+//! | state | event | next state |
+//! | --- | --- | --- |
+//! | `Idle` | the gateway and the endpoint are known, and both nodes are willing | `Trial` |
+//! | `Trial` | all probes are answered | `Routed` |
+//! | `Trial` | the gateway changes, or a node is unwilling | `Idle` |
+//! | `Routed` | the peer reports its return route | `Used` |
+//! | `Used` | the peer reports no return route | `Routed` |
+//! | `Routed`, `Used` | the gateway changes, or a node is unwilling | `Draining` |
+//! | `Routed`, `Used` | the peer does not confirm an adopted route | `Idle` |
+//! | `Draining` | the peer has no return route, or [`DRAIN_TIMEOUT`] ends | `Idle` |
+//! | `Trial`, `Routed`, `Used` | probes, the kernel or a health check show a [`Fault`] | `Failed` |
+//! | `Failed` | the pause ends, the peer retries, or its link or network card changes | `Idle` |
+//! | any | the link is encrypted | `Idle` |
+//!
+//! A route in use follows a changed link only after [`LINK_GRACE_PERIOD`], unless the settings
+//! demand encryption. An adopted route begins as `Routed` or `Used`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,24 +24,29 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::{NextHop, PeerId, PeerName};
 
-use super::lookup::Lookup;
-use super::round::{BRIDGED, Fault, KERNEL, OFFER, Order, ROUTE, Round};
-use super::{Facts, Gateway, HopState, Output, Route, Table};
-use crate::kernel_path::Ready;
+use super::lookup::EndpointLookup;
+use super::round::{
+    BRIDGED_PING, Fault, KERNEL_PROBES, OFFER_PROBES, ROUTE_PROBES, ReorderFilter, Round,
+};
+use super::{Gateway, HopState, Output, Route, RouteFacts, Table};
+use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::Offer;
-use crate::kernel_path::schedule::{Pace, Schedule};
-use crate::kernel_path::{Backoff, CHECKED, DOUBT, ENCRYPTED, NO_LINK, UNCLAIMED, UNTESTED, View};
+use crate::kernel_path::schedule::{Pace, ProbeSchedule};
+use crate::kernel_path::{
+    ADOPTED_PATH_TIMEOUT, Backoff, ENCRYPTED, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD,
+    NO_LINK, UNTESTED,
+};
 
 /// How long a route that works stays after this node stopped using it, because the peer may still
 /// use its own.
-const LEAVING: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// A route that the peer tries again is tried here too, after this part of a long pause.
-const JOIN: Duration = Duration::from_secs(15);
+const MIN_PAUSE_IF_PEER_RETRIES: Duration = Duration::from_secs(15);
 /// Pause before a quick retry, and their number for a new route and for one that has worked. Later
 /// retries back off, because each trial changes routes and rules.
-const QUICK: Duration = Duration::from_secs(3);
-const QUICK_IF_NEW: u8 = 2;
-const QUICK_IF_PROVEN: u8 = 24;
+const QUICK_RETRY_PAUSE: Duration = Duration::from_secs(3);
+const QUICK_RETRIES_IF_NEW: u8 = 2;
+const QUICK_RETRIES_IF_PROVEN: u8 = 24;
 
 /// A gateway of `None` is that of the last run's route, which is not compared yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +60,7 @@ enum State {
     /// Pods' packets take the route.
     Used(Option<Gateway>),
     /// The route stays until the peer has left its own.
-    Leaving {
+    Draining {
         gateway: Option<Gateway>,
         until: Duration,
     },
@@ -46,24 +68,23 @@ enum State {
     Failed { at: Duration, until: Duration },
 }
 
-/// See the module.
 #[derive(Debug)]
-pub(super) struct Peer {
+pub(super) struct DirectPath {
     state: State,
     /// When pods' packets began or ceased to take the route.
     since: Duration,
-    facts: Facts,
+    facts: RouteFacts,
     /// The MTU of this node's pods.
     pub(super) mtu: u16,
     /// Since when the link would not start the route that is in use.
-    doubted: Option<Duration>,
-    lookup: Lookup,
+    unconfirmed_since: Option<Duration>,
+    lookup: EndpointLookup,
     /// The peer's last offer.
-    offer: Option<Stance>,
-    order: Order,
+    peer_offer: Option<RouteOffer>,
+    reorder_filter: ReorderFilter,
     /// The offer in this node's probes.
-    announced: Option<Stance>,
-    pub(super) probes: Schedule,
+    announced: Option<RouteOffer>,
+    pub(super) probes: ProbeSchedule,
     round: Round,
     /// Why the route failed last, until it passes a trial.
     fault: Option<Fault>,
@@ -73,39 +94,39 @@ pub(super) struct Peer {
 
 /// The content of an [`Offer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stance {
+struct RouteOffer {
     is_willing: bool,
     is_routed: bool,
 }
 
-impl Peer {
+impl DirectPath {
     /// A peer of which nothing is known yet.
     pub(super) fn new(name: PeerName, now: Duration) -> Self {
         Self {
             state: State::Idle,
             since: now,
-            facts: Facts {
+            facts: RouteFacts {
                 name,
                 blocks: Vec::new(),
                 hop: HopState::Unknown,
             },
             mtu: 0,
-            doubted: None,
-            lookup: Lookup::default(),
-            offer: None,
-            order: Order::default(),
+            unconfirmed_since: None,
+            lookup: EndpointLookup::default(),
+            peer_offer: None,
+            reorder_filter: ReorderFilter::default(),
             announced: None,
-            probes: Schedule::default(),
+            probes: ProbeSchedule::default(),
             round: Round::default(),
             fault: None,
-            quick_retries: QUICK_IF_NEW,
+            quick_retries: QUICK_RETRIES_IF_NEW,
             backoff: Backoff::default(),
         }
     }
 
     /// Takes over a route of the last run.
     pub(super) fn adopt(&mut self, selected: bool, now: Duration) {
-        self.quick_retries = QUICK_IF_PROVEN;
+        self.quick_retries = QUICK_RETRIES_IF_PROVEN;
         self.probes.adopt();
         match selected {
             true => self.enter(State::Used(None), now),
@@ -115,66 +136,70 @@ impl Peer {
 
     /// Replaces the facts. Without blocks, the address plan is unknown for a moment, and the peer
     /// keeps those that nobody else has `taken`.
-    pub(super) fn update(&mut self, mut facts: Facts, taken: &BTreeSet<IpNet>, now: Duration) {
+    pub(super) fn update(&mut self, mut facts: RouteFacts, taken: &BTreeSet<IpNet>, now: Duration) {
         if facts.blocks.is_empty() {
             let blocks = self.facts.blocks.iter();
             facts.blocks = blocks.filter(|net| !taken.contains(net)).copied().collect();
         }
-        // A link changes between a peer's addresses of both families. The way stays the same.
-        if let (HopState::Open(new), Some(old)) = (&facts.hop, self.route().flatten())
+        // A link changes between a peer's addresses of both families. The route stays the same.
+        if let (HopState::Allowed(new), Some(old)) = (&facts.hop, self.route().flatten())
             && new.interface == old.interface
             && new.address.is_ipv4() != old.address.is_ipv4()
             && !self.is_losing()
         {
-            facts.hop = HopState::Open(old);
+            facts.hop = HopState::Allowed(old);
         }
         // While the peer's router is silent, its link is encrypted and tries other addresses.
-        let is_doubted = match (&facts.hop, self.state) {
-            (HopState::Doubtful, _) => self.is_routed(),
-            (HopState::Open(_) | HopState::Closed(_), State::Used(Some(old))) => {
-                facts.hop != HopState::Open(old) && !self.is_losing()
+        let is_unconfirmed = match (&facts.hop, self.state) {
+            (HopState::EncryptedForNow, _) => self.is_routed(),
+            (HopState::Allowed(_) | HopState::Forbidden(_), State::Used(Some(old))) => {
+                facts.hop != HopState::Allowed(old) && !self.is_losing()
             }
             _ => false,
         };
-        self.doubted = is_doubted.then(|| self.doubted.unwrap_or(now));
-        let limit = DOUBT + self.probes.link_lag();
-        if self.doubted.is_some_and(|since| now < since + limit) {
+        self.unconfirmed_since = is_unconfirmed.then(|| self.unconfirmed_since.unwrap_or(now));
+        let limit = LINK_GRACE_PERIOD + self.probes.link_lag();
+        if self
+            .unconfirmed_since
+            .is_some_and(|since| now < since + limit)
+        {
             facts.hop = HopState::Unknown;
-        } else if facts.hop == HopState::Doubtful {
-            facts.hop = HopState::Sealed;
+        } else if facts.hop == HopState::EncryptedForNow {
+            facts.hop = HopState::Encrypted;
         }
         if facts.hop != self.facts.hop && !self.is_routed() {
             self.probes.restart(now);
         }
         self.facts = facts;
-        self.review(now);
+        self.advance(now);
     }
 
     /// The peer has no link now. Returns whether there is anything to keep. Its endpoint is kept
     /// for a while, because the link may return before the mesh does.
-    pub(super) fn miss(&mut self, taken: &BTreeSet<IpNet>, now: Duration) -> bool {
+    pub(super) fn link_lost(&mut self, taken: &BTreeSet<IpNet>, now: Duration) -> bool {
         self.facts.blocks.retain(|net| !taken.contains(net));
-        (self.facts.hop, self.doubted) = (HopState::Unknown, None);
+        (self.facts.hop, self.unconfirmed_since) = (HopState::Unknown, None);
         if !self.is_routed() {
-            self.offer = None;
+            self.peer_offer = None;
             self.retry(now);
         }
-        self.review(now);
-        !self.facts.blocks.is_empty() && (self.is_routed() || now < self.since + UNCLAIMED)
+        self.advance(now);
+        !self.facts.blocks.is_empty()
+            && (self.is_routed() || now < self.since + ADOPTED_PATH_TIMEOUT)
     }
 
-    pub(super) fn found(&mut self, endpoint: Ready, now: Duration) {
+    pub(super) fn found(&mut self, endpoint: TestEndpoint, now: Duration) {
         self.lookup.is_stale = false;
         if self.lookup.endpoint.replace(endpoint) != Some(endpoint) {
             self.announced = None;
         }
-        self.review(now);
+        self.advance(now);
     }
 
     pub(super) fn moved(&mut self, address: IpAddr, now: Duration) {
         if self.gateway().is_some_and(|at| at.address == address) {
             self.retry(now);
-            self.review(now);
+            self.advance(now);
         }
     }
 
@@ -186,18 +211,19 @@ impl Peer {
             ..
         } = offer;
         let endpoint = self.lookup.endpoint.filter(|at| at.address == from);
-        self.lookup.is_stale |= endpoint.is_none() || (is_willing && self.is_unfit());
-        if endpoint.is_none() || !self.order.admits(offer.nonce, now) {
+        self.lookup.is_stale |= endpoint.is_none() || (is_willing && self.is_incompatible());
+        if endpoint.is_none() || !self.reorder_filter.admits(offer.nonce, now) {
             return;
         }
-        let offer = Stance {
+        let offer = RouteOffer {
             is_willing,
             is_routed,
         };
-        let has_changed = self.offer.replace(offer) != Some(offer);
+        let has_changed = self.peer_offer.replace(offer) != Some(offer);
         if let State::Failed { at, until } = self.state
             && is_willing
-            && (now >= at + JOIN || (has_changed && until <= at + QUICK))
+            && (now >= at + MIN_PAUSE_IF_PEER_RETRIES
+                || (has_changed && until <= at + QUICK_RETRY_PAUSE))
         {
             self.enter(State::Idle, now);
         }
@@ -205,13 +231,13 @@ impl Peer {
             // The peer may only now accept this node's probes.
             self.probes.restart(now);
         }
-        self.review(now);
+        self.advance(now);
         if has_changed {
             // It may have restarted, and then lacks this node's offer.
             self.probes.hurry(now);
         } else if self.probes.is_lost() && self.probes.prompt(now) && is_willing {
             // A peer in its trial answers the first attempt by a route, and this node drops that.
-            self.probes.wait_anew(now);
+            self.probes.reset_waiting_interval(now);
         }
     }
 
@@ -227,19 +253,20 @@ impl Peer {
         if self.round.has(self.wanted()) {
             self.probes.answered(now);
             if let State::Trial(gateway) = self.state {
-                (self.fault, self.quick_retries) = (None, QUICK_IF_PROVEN);
+                (self.fault, self.quick_retries) = (None, QUICK_RETRIES_IF_PROVEN);
                 self.enter(State::Routed(Some(gateway)), now);
             }
-            self.review(now);
+            self.advance(now);
         }
     }
 
     pub(super) fn check_failed(&mut self, now: Duration) {
         match &mut self.state {
             // If probes are lost too, they decide, and they notice the repair.
-            State::Used(_) if !self.probes.is_overdue() => self.fail(Fault::Check, now),
+            State::Used(_) if !self.probes.is_overdue() => self.fail(Fault::CheckFailed, now),
             State::Failed { until, .. }
-                if self.fault == Some(Fault::Check) && now >= self.since + CHECKED =>
+                if self.fault == Some(Fault::CheckFailed)
+                    && now >= self.since + HEALTH_CHECK_LAG =>
             {
                 *until = now + self.backoff.reset();
             }
@@ -250,26 +277,26 @@ impl Peer {
     pub(super) fn fail(&mut self, fault: Fault, now: Duration) {
         let pause = match self.state {
             State::Failed { .. } => return,
-            _ if fault != Fault::Check && self.quick_retries > 0 => {
+            _ if fault != Fault::CheckFailed && self.quick_retries > 0 => {
                 self.quick_retries -= 1;
-                QUICK
+                QUICK_RETRY_PAUSE
             }
             State::Used(_) => self.backoff.next(now.saturating_sub(self.since)),
             _ => self.backoff.next(Duration::ZERO),
         };
         (self.fault, self.lookup.is_stale) = (Some(fault), true);
-        if let Some(offer) = &mut self.offer {
+        if let Some(offer) = &mut self.peer_offer {
             offer.is_routed = false;
         }
         let until = now + pause;
         self.enter(State::Failed { at: now, until }, now);
-        self.review(now);
+        self.advance(now);
     }
 
     /// Forgets the failures, because they had another cause than the route.
     fn retry(&mut self, now: Duration) {
         (self.fault, self.backoff) = (None, Backoff::default());
-        self.quick_retries = self.quick_retries.max(QUICK_IF_NEW);
+        self.quick_retries = self.quick_retries.max(QUICK_RETRIES_IF_NEW);
         if matches!(self.state, State::Failed { .. }) {
             self.enter(State::Idle, now);
         }
@@ -278,8 +305,8 @@ impl Peer {
     /// When anything is to do. `idle` is the interval of rounds without traffic.
     pub(super) fn due(&self, idle: Duration) -> Option<Duration> {
         let until = match self.state {
-            State::Leaving { until, .. } => Some(until),
-            State::Failed { until, .. } if self.is_told() => Some(until),
+            State::Draining { until, .. } => Some(until),
+            State::Failed { until, .. } if self.is_offer_acknowledged() => Some(until),
             _ => None,
         };
         let times = [until, self.probe_at(idle), self.ask_at()];
@@ -289,7 +316,7 @@ impl Peer {
     fn probe_at(&self, idle: Duration) -> Option<Duration> {
         let pace = match self.state {
             State::Used(_) => Pace::InUse,
-            State::Routed(_) | State::Leaving { .. } => Pace::Waiting,
+            State::Routed(_) | State::Draining { .. } => Pace::Waiting,
             _ if self.facts.hop == HopState::Unknown => return None,
             State::Idle | State::Trial(_) | State::Failed { .. } => Pace::Once,
         };
@@ -298,10 +325,10 @@ impl Peer {
 
     fn ask_at(&self) -> Option<Duration> {
         let has_link = self.facts.hop != HopState::Unknown;
-        let is_leaving = matches!(self.state, State::Leaving { .. });
+        let is_draining = matches!(self.state, State::Draining { .. });
         let is_missed = self.lookup.is_stale && (has_link || self.is_routed());
         let due = self.lookup.due(self.endpoint().is_some());
-        due.filter(|_| self.gateway().is_some() || is_leaving || is_missed)
+        due.filter(|_| self.gateway().is_some() || is_draining || is_missed)
     }
 
     /// Whether to ask for the endpoint, which then counts as done.
@@ -317,23 +344,25 @@ impl Peer {
     pub(super) fn handle_timeout(&mut self, idle: Duration, now: Duration) -> bool {
         let is_due = |peer: &Self| peer.probe_at(idle).is_some_and(|at| at <= now);
         if is_due(self) && !self.probes.is_over() {
-            self.judge(now);
+            self.handle_unanswered(now);
         }
-        self.review(now);
+        self.advance(now);
         is_due(self)
     }
 
     /// Judges a round whose last attempt was not answered in time.
-    fn judge(&mut self, now: Duration) {
+    fn handle_unanswered(&mut self, now: Duration) {
         let is_lost = self.probes.expire(now);
-        let is_router_away = self.round.has(KERNEL) && !self.round.has(OFFER);
+        let is_router_away = self.round.has(KERNEL_PROBES) && !self.round.has(OFFER_PROBES);
         self.lookup.is_stale |= is_lost || is_router_away;
         match (&mut self.state, self.round.fault()) {
             // The bridge fails too, so the route was not the cause.
             (State::Failed { until, .. }, _) if is_lost => *until = now,
-            (State::Idle | State::Failed { .. } | State::Leaving { .. }, _) => {}
+            (State::Idle | State::Failed { .. } | State::Draining { .. }, _) => {}
             // The peer has ended its side of the last run's route, so it knows of no trial.
-            (State::Routed(_) | State::Used(_), Some(_)) if is_lost && self.offer.is_none() => {
+            (State::Routed(_) | State::Used(_), Some(_))
+                if is_lost && self.peer_offer.is_none() =>
+            {
                 self.enter(State::Idle, now);
             }
             (_, Some(fault)) if is_lost => self.fail(fault, now),
@@ -353,15 +382,15 @@ impl Peer {
     /// Returns the probes of the next attempt. `from` is this node.
     pub(super) fn attempt(&mut self, from: PeerId, peer: PeerId, now: Duration) -> Vec<Output> {
         // Only the blocks' route leads to the bridge's address.
-        let Stance {
+        let RouteOffer {
             is_willing,
             is_routed,
-        } = self.stance();
+        } = self.own_offer();
         let asks_kernel = is_routed && !self.probes.is_over();
         // A peer without a route back drops the probes, and so would never hear of the trial.
         let is_unheard = matches!(self.state, State::Trial(_))
             && !self.probes.is_over()
-            && !self.round.has(OFFER);
+            && !self.round.has(OFFER_PROBES);
         self.probes.attempt(now);
         let offer = Offer {
             from,
@@ -372,9 +401,9 @@ impl Peer {
         let numbers = self
             .wanted()
             .iter()
-            .chain(KERNEL.iter().filter(|_| asks_kernel));
+            .chain(KERNEL_PROBES.iter().filter(|_| asks_kernel));
         let probe = |number: &u32| self.round.probe(*number, self.endpoint()?, self.mtu, offer);
-        let nonce = self.round.first + BRIDGED;
+        let nonce = self.round.first + BRIDGED_PING;
         let bridged = self
             .endpoint()
             .filter(|_| is_unheard)
@@ -389,15 +418,15 @@ impl Peer {
     /// The probes that a round needs answers to.
     const fn wanted(&self) -> &'static [u32] {
         match self.state {
-            State::Trial(_) | State::Routed(_) | State::Used(_) => ROUTE,
-            State::Idle | State::Leaving { .. } | State::Failed { .. } => OFFER,
+            State::Trial(_) | State::Routed(_) | State::Used(_) => ROUTE_PROBES,
+            State::Idle | State::Draining { .. } | State::Failed { .. } => OFFER_PROBES,
         }
     }
 
     /// Takes the steps that follow from a change, and tells the peer.
-    fn review(&mut self, now: Duration) {
+    fn advance(&mut self, now: Duration) {
         loop {
-            if self.announced.replace(self.stance()) != Some(self.stance()) {
+            if self.announced.replace(self.own_offer()) != Some(self.own_offer()) {
                 self.probes.restart(now);
             }
             match self.next_state(now) {
@@ -408,33 +437,37 @@ impl Peer {
     }
 
     fn next_state(&self, now: Duration) -> State {
-        let is_agreed = self.stance().is_willing && self.offer.is_none_or(|offer| offer.is_willing);
+        let is_agreed =
+            self.own_offer().is_willing && self.peer_offer.is_none_or(|offer| offer.is_willing);
         let chosen = self.endpoint().and(self.gateway()).filter(|_| is_agreed);
-        let has_way_back = self.offer.map(|offer| offer.is_routed);
+        let has_return_route = self.peer_offer.map(|offer| offer.is_routed);
         match self.state {
-            _ if self.facts.hop == HopState::Sealed => State::Idle,
+            _ if self.facts.hop == HopState::Encrypted => State::Idle,
             // A peer that has begun its trial answers by a route, and this node drops that.
-            State::Idle if self.is_told() || self.probes.is_overdue() => {
+            State::Idle if self.is_offer_acknowledged() || self.probes.is_overdue() => {
                 chosen.map_or(State::Idle, State::Trial)
             }
             State::Trial(gateway) if chosen != Some(gateway) => State::Idle,
             State::Routed(old) | State::Used(old) => {
                 let gateway = old.or(self.gateway());
                 let has_moved = self.gateway().is_some_and(|new| gateway != Some(new));
-                let is_unclaimed = self.lookup.endpoint.is_none() && now >= self.since + UNCLAIMED;
-                let until = now + LEAVING;
+                let has_expired =
+                    self.lookup.endpoint.is_none() && now >= self.since + ADOPTED_PATH_TIMEOUT;
+                let until = now + DRAIN_TIMEOUT;
                 // A route of the last run stays as it was until the peer says something.
-                match has_way_back.unwrap_or(self.is_used()) {
-                    _ if is_unclaimed => State::Idle,
-                    _ if has_moved || !is_agreed => State::Leaving { gateway, until },
+                match has_return_route.unwrap_or(self.is_used()) {
+                    _ if has_expired => State::Idle,
+                    _ if has_moved || !is_agreed => State::Draining { gateway, until },
                     true => State::Used(gateway),
                     false => State::Routed(gateway),
                 }
             }
-            State::Leaving { until, .. } if now >= until || has_way_back == Some(false) => {
+            State::Draining { until, .. } if now >= until || has_return_route == Some(false) => {
                 State::Idle
             }
-            State::Failed { until, .. } if now >= until && self.is_told() => State::Idle,
+            State::Failed { until, .. } if now >= until && self.is_offer_acknowledged() => {
+                State::Idle
+            }
             state => state,
         }
     }
@@ -451,32 +484,33 @@ impl Peer {
     }
 
     /// This node's offer.
-    fn stance(&self) -> Stance {
+    fn own_offer(&self) -> RouteOffer {
         let is_routed = matches!(self.state, State::Routed(_) | State::Used(_));
         let is_open =
             self.gateway().is_some() || (is_routed && self.facts.hop == HopState::Unknown);
-        let is_willing = is_open && !self.is_unfit() && !matches!(self.state, State::Failed { .. });
-        Stance {
+        let is_willing =
+            is_open && !self.is_incompatible() && !matches!(self.state, State::Failed { .. });
+        RouteOffer {
             is_willing,
             is_routed,
         }
     }
 
     /// Whether the peer's settings exclude a route. With two MTUs, packets would depend on ICMP.
-    fn is_unfit(&self) -> bool {
+    fn is_incompatible(&self) -> bool {
         let endpoint = self.lookup.endpoint;
         endpoint.is_some_and(|at| !at.direct || at.mtu != self.mtu)
     }
 
     /// Whether the peer has answered this node's current offer.
-    fn is_told(&self) -> bool {
+    fn is_offer_acknowledged(&self) -> bool {
         self.probes.is_over() && !self.probes.is_hurried()
     }
 
     /// The gateway of the blocks' route, if they have one.
     const fn route(&self) -> Option<Option<Gateway>> {
         match self.state {
-            State::Routed(gateway) | State::Used(gateway) | State::Leaving { gateway, .. } => {
+            State::Routed(gateway) | State::Used(gateway) | State::Draining { gateway, .. } => {
                 Some(gateway)
             }
             State::Idle | State::Trial(_) | State::Failed { .. } => None,
@@ -498,20 +532,20 @@ impl Peer {
 
     /// Whether the route in use gets no answers.
     pub(super) fn is_losing(&self) -> bool {
-        self.is_used() && self.probes.is_overdue() && !self.round.has(OFFER)
+        self.is_used() && self.probes.is_overdue() && !self.round.has(OFFER_PROBES)
     }
 
     /// The next hop that the link allows.
     const fn gateway(&self) -> Option<Gateway> {
         match self.facts.hop {
-            HopState::Open(gateway) => Some(gateway),
+            HopState::Allowed(gateway) => Some(gateway),
             _ => None,
         }
     }
 
     /// The peer's endpoint, if it is in one of its blocks and is to get probes. One without direct
     /// routes, or of an earlier release, only has to learn that the routes end.
-    fn endpoint(&self) -> Option<Ready> {
+    fn endpoint(&self) -> Option<TestEndpoint> {
         let has = |address: IpAddr| self.facts.blocks.iter().any(|net| net.contains(&address));
         let endpoint = self.lookup.endpoint;
         endpoint.filter(|at| (at.direct || self.is_routed()) && has(at.address) && has(at.host))
@@ -531,8 +565,8 @@ impl Peer {
         }
     }
 
-    pub(super) fn view(&self, now: Duration) -> View {
-        View {
+    pub(super) fn view(&self, now: Duration) -> KernelPathView {
+        KernelPathView {
             name: self.facts.name.clone(),
             hop: self.is_used().then_some(NextHop::Direct),
             address: None,
@@ -547,17 +581,17 @@ impl Peer {
     fn why_not(&self) -> String {
         let name = &self.facts.name;
         match &self.facts.hop {
-            HopState::Closed(reason) => return reason.clone(),
-            HopState::Sealed | HopState::Doubtful => return ENCRYPTED.to_owned(),
+            HopState::Forbidden(reason) => return reason.clone(),
+            HopState::Encrypted | HopState::EncryptedForNow => return ENCRYPTED.to_owned(),
             HopState::Unknown => return NO_LINK.to_owned(),
-            HopState::Open(_) => {}
+            HopState::Allowed(_) => {}
         }
-        match (self.lookup.endpoint, self.offer, self.fault) {
+        match (self.lookup.endpoint, self.peer_offer, self.fault) {
             (None, ..) => format!("{name} has not told its endpoint yet"),
             (Some(endpoint), ..) if !endpoint.direct => {
                 format!("{name} does not have --datapath direct")
             }
-            (Some(Ready { mtu, .. }), ..) if mtu != self.mtu => {
+            (Some(TestEndpoint { mtu, .. }), ..) if mtu != self.mtu => {
                 format!("pods have the MTU {mtu} on {name}, and {} here", self.mtu)
             }
             _ if self.endpoint().is_none() => {

@@ -5,7 +5,7 @@ use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::kernel_path::ENCRYPTED;
-use crate::kernel_path::schedule::BATCH;
+use crate::kernel_path::schedule::BATCH_SIZE;
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -32,7 +32,7 @@ const GOOD: Network = Network {
 /// A machine: its kernel stays when the router ends.
 struct Machine {
     /// `None` while no router runs.
-    paths: Option<Paths>,
+    paths: Option<DirectPaths>,
     routes: BTreeSet<IpNet>,
     selected: BTreeSet<IpNet>,
     is_sealed: bool,
@@ -70,8 +70,8 @@ fn address(n: usize, last: u8) -> IpAddr {
     IpAddr::from([10, 40, octet(n), last])
 }
 
-fn endpoint(n: usize) -> Ready {
-    Ready {
+fn endpoint(n: usize) -> TestEndpoint {
+    TestEndpoint {
         address: address(n, 9),
         host: address(n, 1),
         mtu: 1450,
@@ -81,7 +81,7 @@ fn endpoint(n: usize) -> Ready {
 }
 
 fn open(n: usize) -> HopState {
-    HopState::Open(Gateway {
+    HopState::Allowed(Gateway {
         address: IpAddr::from([192, 0, 2, octet(n)]),
         interface: 2,
     })
@@ -118,7 +118,7 @@ impl World {
         let left = left.filter(|net| net.prefix_len() < 32);
         let left = left.map(|net| (*net, machine.selected.contains(net)));
         let nonce = u32::try_from(self.now.as_millis()).unwrap() << 8;
-        let mut paths = Paths::new(id(n), nonce, left.collect());
+        let mut paths = DirectPaths::new(id(n), nonce, left.collect());
         paths.set_mtu(machine.mtu);
         machine.paths = Some(paths);
         machine.started = self.now;
@@ -135,9 +135,9 @@ impl World {
 
     /// Whether a packet gets from one machine to the other.
     fn passes(&self, n: usize, from: IpAddr, len: usize, is_routed: bool) -> bool {
-        let has_way_back = self.is_routed(1 - n, from) || !self.network.strict;
+        let has_return_route = self.is_routed(1 - n, from) || !self.network.strict;
         match is_routed {
-            true => len <= self.network.passes.into() && has_way_back,
+            true => len <= self.network.passes.into() && has_return_route,
             false => self.machines.iter().all(|machine| machine.paths.is_some()),
         }
     }
@@ -170,8 +170,8 @@ impl World {
         }
     }
 
-    fn ready(&self, n: usize) -> Ready {
-        Ready {
+    fn ready(&self, n: usize) -> TestEndpoint {
+        TestEndpoint {
             direct: self.machines[n].is_direct,
             mtu: self.machines[n].mtu,
             ..endpoint(n)
@@ -183,7 +183,7 @@ impl World {
             .machines
             .iter()
             .filter_map(|machine| machine.paths.as_ref());
-        let due = running.filter_map(Paths::poll_timeout).min();
+        let due = running.filter_map(DirectPaths::poll_timeout).min();
         let due = due.unwrap_or_default().saturating_sub(self.now);
         self.now += due.clamp(STEP, STEP * 10);
         for n in 0..2 {
@@ -195,17 +195,17 @@ impl World {
             let Some(paths) = &mut self.machines[n].paths else {
                 continue;
             };
-            let facts = Facts {
+            let facts = RouteFacts {
                 name: format!("node{}", 2 - n).parse().unwrap(),
                 blocks: vec![block(1 - n)],
                 hop: match (is_sealed, is_direct) {
-                    (true, _) => HopState::Sealed,
-                    (false, true) if self.over_ipv6[n] => HopState::Open(Gateway {
+                    (true, _) => HopState::Encrypted,
+                    (false, true) if self.over_ipv6[n] => HopState::Allowed(Gateway {
                         address: IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, octet(1 - n).into()]),
                         interface: 2,
                     }),
                     (false, true) => open(1 - n),
-                    (false, false) => HopState::Closed("not wanted".to_owned()),
+                    (false, false) => HopState::Forbidden("not wanted".to_owned()),
                 },
             };
             let known = is_known.then_some((id(1 - n), facts));
@@ -214,10 +214,10 @@ impl World {
             let (mut probes, mut told) = (Vec::new(), None);
             while let Some(output) = paths.poll_output() {
                 match output {
-                    Output::Ask(_) if both_run && self.now >= self.attached => {
+                    Output::AskEndpoint(_) if both_run && self.now >= self.attached => {
                         paths.found(id(1 - n), ready, self.now);
                     }
-                    Output::Ask(_) => {}
+                    Output::AskEndpoint(_) => {}
                     Output::BridgedPing { offer, .. } => told = Some(offer),
                     Output::Probe { to, kind, offer } => probes.push((to, kind, offer)),
                 }
@@ -296,7 +296,7 @@ fn a_route_is_used_if_it_passes_packets_unchanged_and_nothing_is_lost() {
                     passes: 1000,
                     ..GOOD
                 },
-                Some(Fault::Cut),
+                Some(Fault::MtuTooSmall),
             ),
             (dropping(ProbeKind::Udp), Some(Fault::Blocked)),
             (dropping(ProbeKind::Tcp), Some(Fault::Blocked)),
@@ -341,7 +341,7 @@ fn a_failed_check_ends_the_route_on_both_sides() {
     paths.check_failed(id(1), world.now);
     world.run(S(2));
     assert_eq!(world.used(), NO_ROUTE);
-    assert_eq!(world.reason(0), Some(Fault::Check.to_string()));
+    assert_eq!(world.reason(0), Some(Fault::CheckFailed.to_string()));
 }
 
 #[test]
@@ -377,14 +377,18 @@ fn routes_end_without_loss_if_the_next_run_wants_none() {
 
 #[test]
 fn a_route_outlasts_a_link_that_is_encrypted_for_a_moment() {
-    let facts = |hop| Facts {
+    let facts = |hop| RouteFacts {
         name: "b".parse().unwrap(),
         blocks: vec![block(1)],
         hop,
     };
-    let mut paths = Paths::new(id(0), 0, [(block(1), true)].into());
+    let mut paths = DirectPaths::new(id(0), 0, [(block(1), true)].into());
     for (time, is_selected) in [(0, true), (9, true), (10, false)] {
-        paths.update([(id(1), facts(HopState::Doubtful))].into(), &[], S(time));
+        paths.update(
+            [(id(1), facts(HopState::EncryptedForNow))].into(),
+            &[],
+            S(time),
+        );
         assert_eq!(paths.table().selected.contains(&block(1)), is_selected);
     }
 }
@@ -397,10 +401,10 @@ fn probes_that_leave_late_get_their_time() {
         world.run(S(5));
         let (paths, now) = (world.machines[0].paths.as_mut().unwrap(), world.now + S(60));
         paths.handle_timeout(now);
-        let patience = paths.poll_timeout().unwrap() - now;
+        let timeout = paths.poll_timeout().unwrap() - now;
         paths.sent(now + late);
         paths.sent(now + late + STEP);
-        assert_eq!(paths.poll_timeout(), Some(now + late + patience));
+        assert_eq!(paths.poll_timeout(), Some(now + late + timeout));
     }
 }
 
@@ -510,9 +514,9 @@ fn routes_to_a_machine_that_is_gone_are_deleted() {
     assert!(world.machines[0].routes.is_empty());
     // Nobody claims the routes of the last run.
     let left = [(block(1), true)];
-    let mut paths = Paths::new(id(0), 0, left.into());
+    let mut paths = DirectPaths::new(id(0), 0, left.into());
     assert_eq!(paths.table().routes, [(block(1), None)].into());
-    paths.update(BTreeMap::new(), &[], UNCLAIMED);
+    paths.update(BTreeMap::new(), &[], ADOPTED_PATH_TIMEOUT);
     assert_eq!(paths.table(), Table::default());
 }
 
@@ -520,15 +524,15 @@ fn routes_to_a_machine_that_is_gone_are_deleted() {
 #[test]
 fn i4_a_route_of_the_last_run_ends_with_an_encrypted_link() {
     let left = [(block(1), true)];
-    let facts = |blocks, hop| Facts {
+    let facts = |blocks, hop| RouteFacts {
         name: "b".parse().unwrap(),
         blocks,
         hop,
     };
     for before in [HopState::Unknown, open(1)] {
-        let mut paths = Paths::new(id(0), 0, left.into());
+        let mut paths = DirectPaths::new(id(0), 0, left.into());
         paths.update([(id(1), facts(vec![], before))].into(), &[], S(0));
-        let sealed = facts(vec![block(1)], HopState::Sealed);
+        let sealed = facts(vec![block(1)], HopState::Encrypted);
         paths.update([(id(1), sealed)].into(), &[], S(1));
         assert_eq!(paths.table(), Table::default());
     }
@@ -536,7 +540,7 @@ fn i4_a_route_of_the_last_run_ends_with_an_encrypted_link() {
 
 #[test]
 fn thousands_of_peers_cause_no_burst() {
-    let mut paths = Paths::new(PeerId([0; 8]), 0, BTreeMap::new());
+    let mut paths = DirectPaths::new(PeerId([0; 8]), 0, BTreeMap::new());
     let peers = (1..=5000_u32).map(|n| {
         let [.., a, b] = n.to_be_bytes();
         let block = IpNet::new([10, 32 + a, b, 0].into(), 24).unwrap();
@@ -544,7 +548,7 @@ fn thousands_of_peers_cause_no_burst() {
         let id = PeerId([1, 1, 1, 1, 1, 1, a, b]);
         (
             id,
-            Facts {
+            RouteFacts {
                 name,
                 blocks: vec![block],
                 hop: open(1),
@@ -556,7 +560,7 @@ fn thousands_of_peers_cause_no_burst() {
     for _ in 0..40 {
         paths.handle_timeout(now);
         let outputs = std::iter::from_fn(|| paths.poll_output()).count();
-        assert!(outputs <= BATCH * (PROBES as usize + 1), "{outputs}");
+        assert!(outputs <= BATCH_SIZE * (PROBES as usize + 1), "{outputs}");
         now = paths
             .poll_timeout()
             .unwrap()

@@ -1,4 +1,20 @@
 //! The path to one peer's VXLAN device.
+//!
+//! | state | event | next state |
+//! | --- | --- | --- |
+//! | `Closed` | the link allows a path | `AwaitingOffer` |
+//! | `AwaitingOffer` | the peer's first offer arrives | `Testing` |
+//! | `Testing` | a request is answered | `Passing` |
+//! | `Passing` | the peer's requests are answered too, and the path is not suspended | `Used` |
+//! | `Used` | the peer's requests fail, or the path is suspended | `Passing` |
+//! | `Used` | a health check fails | `HeldDown` |
+//! | `Used` | there is no link, and [`NO_ANSWER_TIMEOUT`] or [`NO_LINK_TIMEOUT`] ends | `Closed` |
+//! | `HeldDown` | the hold-down ends | `Testing` |
+//! | `Passing`, `Used`, `HeldDown` | a round is lost, or the link changes its address | `Testing` |
+//! | any | the link does not allow a path | `Closed` |
+//!
+//! A path in use follows a changed link only after [`LINK_GRACE_PERIOD`], unless it is
+//! [forbidden](Eligibility::Forbidden). An adopted path begins as `Used`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -7,17 +23,19 @@ use std::time::Duration;
 use wire::kernel_probe::Offer;
 use wire::{NextHop, PeerId, PeerName};
 
-use super::{Access, Place, Round};
-use crate::kernel_path::schedule::{Pace, Schedule};
-use crate::kernel_path::{Backoff, CHECK_FAILED, CHECKED, DOUBT, NO_LINK, UNTESTED, View};
+use super::{Eligibility, Transmit, Vtep};
+use crate::kernel_path::schedule::{Pace, ProbeSchedule};
+use crate::kernel_path::{
+    Backoff, CHECK_FAILED, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD, NO_LINK, UNTESTED,
+};
 
 /// Time after which a peer without an offer evidently refuses the path.
-const GREETING: Duration = Duration::from_secs(3);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a path without a link stays without an answer. Nothing else could carry its frames.
-pub(super) const SILENCE: Duration = Duration::from_secs(10);
+pub(super) const NO_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a path stays whose router runs but gets no link. It may have lost its membership.
 /// Counts from the link's first probe, which is late in a large cluster.
-pub(super) const UNLINKED: Duration = Duration::from_secs(30);
+pub(super) const NO_LINK_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum State {
@@ -25,7 +43,7 @@ enum State {
     #[default]
     Closed,
     /// The peer has sent no offer yet, so it would drop a request as a stranger's.
-    Greeting,
+    AwaitingOffer,
     /// This node's requests are not answered.
     Testing,
     /// This node's requests are answered. The peer's are not, or the path is suspended.
@@ -33,37 +51,36 @@ enum State {
     /// Frames take the path.
     Used,
     /// Pods' packets were lost although requests are answered.
-    Held { until: Duration },
+    HeldDown { until: Duration },
 }
 
-/// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Path {
+pub(super) struct VxlanPath {
     /// `None` for a path of the last run, until the mesh knows the peer.
     pub(super) name: Option<PeerName>,
-    pub(super) probes: Schedule,
+    pub(super) probes: ProbeSchedule,
     /// How long an idle link may wait for its first probe after the peer's restart. It is encrypted
     /// until then.
     pub(super) greeting_spread: Duration,
     state: State,
     /// When frames began or ceased to take the path.
     since: Duration,
-    access: Access,
-    /// When a path in use ends on a network without delay, unless `access` confirms it.
+    eligibility: Eligibility,
+    /// When a path in use ends on a network without delay, unless `eligibility` confirms it.
     deadline: Option<Duration>,
     /// Where the peer is admitted, or was last.
-    place: Option<Place>,
+    vtep: Option<Vtep>,
     /// The source of its answers, if that is not its router's address.
     source: Option<IpAddr>,
     /// Whether the peer's requests are answered, by its last offer.
     peer_passes: bool,
     is_suspended: bool,
     /// Since when the peer lacks this node's current offer.
-    news: Option<Duration>,
+    offer_due: Option<Duration>,
     backoff: Backoff,
 }
 
-impl Path {
+impl VxlanPath {
     pub(super) fn new(is_suspended: bool, now: Duration) -> Self {
         Self {
             is_suspended,
@@ -73,10 +90,10 @@ impl Path {
     }
 
     /// A path that the last run has used.
-    pub(super) fn adopted(place: Place) -> Self {
+    pub(super) fn adopted(vtep: Vtep) -> Self {
         let mut path = Self {
             state: State::Used,
-            place: Some(place),
+            vtep: Some(vtep),
             peer_passes: true,
             ..Self::default()
         };
@@ -85,33 +102,33 @@ impl Path {
         path
     }
 
-    pub(super) fn admitted(&self) -> Option<&Place> {
-        self.place.as_ref().filter(|_| self.state != State::Closed)
+    pub(super) fn admitted(&self) -> Option<&Vtep> {
+        self.vtep.as_ref().filter(|_| self.state != State::Closed)
     }
 
     pub(super) fn is_used(&self) -> bool {
         self.state == State::Used
     }
 
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(super) fn is_unconfirmed(&self) -> bool {
         self.is_used() && (self.deadline.is_some() || !self.has_link())
     }
 
     /// The address of its link, if that allows a path.
     pub(super) const fn linked_at(&self) -> Option<IpAddr> {
-        match &self.access {
-            Access::Open(place) => Some(place.router.ip()),
+        match &self.eligibility {
+            Eligibility::Allowed(vtep) => Some(vtep.router.ip()),
             _ => None,
         }
     }
 
     pub(super) const fn has_link(&self) -> bool {
-        self.access.has_link()
+        self.eligibility.has_link()
     }
 
     /// Whether the peer is admitted, or has yet to learn that it is not.
     pub(super) fn is_needed(&self) -> bool {
-        self.state != State::Closed || self.news.is_some()
+        self.state != State::Closed || self.offer_due.is_some()
     }
 
     const fn passes(&self) -> bool {
@@ -123,21 +140,21 @@ impl Path {
     }
 
     fn device(&self) -> Option<IpAddr> {
-        let place = self.admitted()?;
-        let source = self.source.filter(|source| place.sources.contains(source));
-        Some(source.unwrap_or(place.router.ip()))
+        let vtep = self.admitted()?;
+        let source = self.source.filter(|source| vtep.sources.contains(source));
+        Some(source.unwrap_or(vtep.router.ip()))
     }
 
     fn enter(&mut self, state: State, now: Duration) {
         let (passed, was_used) = (self.passes(), self.is_used());
         if std::mem::replace(&mut self.state, state) != state {
-            self.probes.wait_anew(now);
+            self.probes.reset_waiting_interval(now);
         }
         if self.is_used() != was_used {
             self.since = now;
         }
         if self.passes() != passed {
-            self.news.get_or_insert(now);
+            self.offer_due.get_or_insert(now);
         }
     }
 
@@ -152,50 +169,53 @@ impl Path {
     pub(super) fn suspend(&mut self, is_suspended: bool, now: Duration) {
         self.is_suspended = is_suspended;
         if matches!(self.state, State::Passing | State::Used) {
-            self.news.get_or_insert(now);
+            self.offer_due.get_or_insert(now);
             self.pass(now);
         }
     }
 
     /// Follows the link.
-    pub(super) fn update(&mut self, access: Access, now: Duration) {
-        if self.has_link() != access.has_link() {
+    pub(super) fn update(&mut self, eligibility: Eligibility, now: Duration) {
+        if self.has_link() != eligibility.has_link() {
             self.deadline = None;
         }
-        match &access {
-            Access::Open(place) if self.router() == Some(place.router) => {
+        match &eligibility {
+            Eligibility::Allowed(vtep) if self.router() == Some(vtep.router) => {
                 self.deadline = None;
                 // Shared addresses are compared faster.
-                if self.place.as_ref() != Some(place) {
-                    self.place = Some(place.clone());
+                if self.vtep.as_ref() != Some(vtep) {
+                    self.vtep = Some(vtep.clone());
                 }
             }
             // The link tries the peer's other addresses while its router is silent.
-            Access::Open(place) if !self.probes.is_overdue() && self.outlasts_doubt(now) => {
-                if let Some(old) = &mut self.place {
-                    Arc::make_mut(&mut old.sources).extend(place.sources.iter());
+            Eligibility::Allowed(vtep)
+                if !self.probes.is_overdue() && self.is_in_grace_period(now) =>
+            {
+                if let Some(old) = &mut self.vtep {
+                    Arc::make_mut(&mut old.sources).extend(vtep.sources.iter());
                 }
             }
-            Access::Open(place) => {
-                (self.place, self.deadline) = (Some(place.clone()), None);
+            Eligibility::Allowed(vtep) => {
+                (self.vtep, self.deadline) = (Some(vtep.clone()), None);
                 match self.state {
-                    State::Closed | State::Greeting => self.enter(State::Greeting, now),
+                    State::Closed | State::AwaitingOffer => self.enter(State::AwaitingOffer, now),
                     _ => self.enter(State::Testing, now),
                 }
                 self.probes.restart(now);
             }
-            Access::Unprobed if self.is_used() => self.deadline = None,
-            Access::Unknown if self.is_used() => self.probes.busy(now),
-            Access::Doubtful(_) if self.awaits_first_probe(now) || self.outlasts_doubt(now) => {}
+            Eligibility::LinkUnprobed if self.is_used() => self.deadline = None,
+            Eligibility::NoLink if self.is_used() => self.probes.busy(now),
+            Eligibility::KeepOnly(_)
+                if self.awaits_first_probe(now) || self.is_in_grace_period(now) => {}
             _ => self.enter(State::Closed, now),
         }
-        self.access = access;
+        self.eligibility = eligibility;
     }
 
     /// Whether the path stays in use for now, although the link would not start it.
-    fn outlasts_doubt(&mut self, now: Duration) -> bool {
+    fn is_in_grace_period(&mut self, now: Duration) -> bool {
         self.probes.busy(now);
-        self.is_used() && self.awaits_link(DOUBT, now)
+        self.is_used() && self.awaits_link(LINK_GRACE_PERIOD, now)
     }
 
     /// Whether the link still has time to settle. The first call starts `limit`.
@@ -203,8 +223,8 @@ impl Path {
         now < *self.deadline.get_or_insert(now + limit) + self.probes.link_lag()
     }
 
-    /// Whether [`DOUBT`] has passed, but `greeting_spread` has not. The path is not marked busy
-    /// meanwhile, because the whole cluster would probe one starting router.
+    /// Whether [`LINK_GRACE_PERIOD`] has passed, but `greeting_spread` has not. The path is not
+    /// marked busy meanwhile, because the whole cluster would probe one starting router.
     fn awaits_first_probe(&self, now: Duration) -> bool {
         let wait = self.greeting_spread + self.probes.link_lag();
         let is_waiting = |end| (end..end + wait).contains(&now);
@@ -225,18 +245,18 @@ impl Path {
     }
 
     pub(super) fn offered(&mut self, offer: Offer, now: Duration) {
-        if self.access == Access::Unknown && !self.awaits_link(UNLINKED, now) {
+        if self.eligibility == Eligibility::NoLink && !self.awaits_link(NO_LINK_TIMEOUT, now) {
             return self.enter(State::Closed, now);
         }
         let has_changed = std::mem::replace(&mut self.peer_passes, offer.passes) != offer.passes;
         match self.state {
-            State::Greeting => {
+            State::AwaitingOffer => {
                 self.enter(State::Testing, now);
                 self.probes.restart(now);
             }
             State::Testing if has_changed && offer.passes => self.probes.restart(now),
             State::Passing | State::Used => self.pass(now),
-            State::Closed | State::Testing | State::Held { .. } => {}
+            State::Closed | State::Testing | State::HeldDown { .. } => {}
         }
         if !self.is_used() {
             if self.probes.prompt(now) && self.probes.is_lost() {
@@ -244,7 +264,7 @@ impl Path {
             }
         } else if !offer.uses {
             // It may have missed an offer.
-            self.news.get_or_insert(now);
+            self.offer_due.get_or_insert(now);
         }
     }
 
@@ -252,10 +272,10 @@ impl Path {
         let pause = match self.state {
             // If probes are lost too, they decide, and they notice the repair.
             State::Used if !self.probes.is_overdue() => self.backoff.next(now - self.since),
-            State::Held { .. } if now >= self.since + CHECKED => self.backoff.reset(),
+            State::HeldDown { .. } if now >= self.since + HEALTH_CHECK_LAG => self.backoff.reset(),
             _ => return,
         };
-        self.enter(State::Held { until: now + pause }, now);
+        self.enter(State::HeldDown { until: now + pause }, now);
     }
 
     /// When the next attempt is due. `idle` is the interval without traffic.
@@ -263,14 +283,14 @@ impl Path {
         Some(match self.state {
             State::Closed => return None,
             State::Used => self.probes.due(Pace::InUse, idle),
-            State::Held { until } => self.probes.due(Pace::Waiting, idle).min(until),
+            State::HeldDown { until } => self.probes.due(Pace::Waiting, idle).min(until),
             _ => self.probes.due(Pace::Waiting, idle),
         })
     }
 
     /// When [`poll`](Self::poll) is due.
     pub(super) fn due(&self, idle: Duration) -> Option<Duration> {
-        self.news.or_else(|| self.probe_at(idle))
+        self.offer_due.or_else(|| self.probe_at(idle))
     }
 
     /// Returns the frames that are due.
@@ -280,16 +300,16 @@ impl Path {
         to: PeerId,
         idle: Duration,
         now: Duration,
-    ) -> Option<Round> {
+    ) -> Option<Transmit> {
         let is_due = self.probe_at(idle).is_some_and(|at| at <= now);
-        let asks = is_due.then(|| self.attempt(now)).flatten();
-        self.news = None;
+        let device = is_due.then(|| self.attempt(now)).flatten();
+        self.offer_due = None;
         let (passes, uses) = (self.passes(), self.is_used());
-        Some(Round {
+        Some(Transmit {
             to,
-            router: self.place.as_ref()?.router,
+            router: self.vtep.as_ref()?.router,
             offer: Offer { from, passes, uses },
-            asks,
+            device,
         })
     }
 
@@ -298,14 +318,14 @@ impl Path {
         self.probes.expire(now);
         let (is_lost, is_regular) = (self.probes.is_lost(), !self.probes.is_hurried());
         if is_lost && !self.has_link() {
-            if now >= self.probes.began() + SILENCE {
+            if now >= self.probes.began() + NO_ANSWER_TIMEOUT {
                 self.enter(State::Closed, now);
             }
-        } else if is_lost || matches!(self.state, State::Held { until } if now >= until) {
+        } else if is_lost || matches!(self.state, State::HeldDown { until } if now >= until) {
             self.enter(State::Testing, now);
         }
         self.probes.attempt(now);
-        if self.state == State::Greeting {
+        if self.state == State::AwaitingOffer {
             self.probes.cancel();
             return None;
         }
@@ -317,16 +337,23 @@ impl Path {
     }
 
     /// `suspended` is the reason against all paths.
-    pub(super) fn view(&self, port: u16, suspended: Option<&str>, now: Duration) -> Option<View> {
+    pub(super) fn view(
+        &self,
+        port: u16,
+        suspended: Option<&str>,
+        now: Duration,
+    ) -> Option<KernelPathView> {
         let name = self.name.clone()?;
         let mut unanswered = false;
-        let reason = match (self.state, &self.access) {
+        let reason = match (self.state, &self.eligibility) {
             (State::Used, _) => None,
-            (_, Access::Closed(reason) | Access::Doubtful(reason)) => Some(reason.clone()),
-            (_, Access::Unknown) => Some(NO_LINK.to_owned()),
-            (_, Access::Unprobed) => Some(UNTESTED.to_owned()),
+            (_, Eligibility::Forbidden(reason) | Eligibility::KeepOnly(reason)) => {
+                Some(reason.clone())
+            }
+            (_, Eligibility::NoLink) => Some(NO_LINK.to_owned()),
+            (_, Eligibility::LinkUnprobed) => Some(UNTESTED.to_owned()),
             _ if self.is_suspended => suspended.map(str::to_owned),
-            (State::Held { .. }, _) => Some(CHECK_FAILED.to_owned()),
+            (State::HeldDown { .. }, _) => Some(CHECK_FAILED.to_owned()),
             (State::Testing, _) if self.probes.is_lost() => {
                 unanswered = true;
                 Some(format!(
@@ -334,13 +361,13 @@ impl Path {
                 ))
             }
             (State::Testing, _) => Some(UNTESTED.to_owned()),
-            (state, _) if state == State::Passing || self.probes.waited() >= GREETING => {
+            (state, _) if state == State::Passing || self.probes.waited() >= OFFER_TIMEOUT => {
                 Some(format!("{name} cannot use it: see weft status links there"))
             }
             _ => Some(UNTESTED.to_owned()),
         };
         let device = self.device().filter(|_| self.is_used());
-        Some(View {
+        Some(KernelPathView {
             name,
             hop: self.is_used().then_some(NextHop::Vxlan),
             address: device.map(|ip| SocketAddr::new(ip, port)),

@@ -1,11 +1,13 @@
 //! Two nodes with their devices and a network between them, in virtual time.
 
+use std::sync::Arc;
+
 use proptest::prelude::*;
 
-use super::path::{SILENCE, UNLINKED};
+use super::path::{NO_ANSWER_TIMEOUT, NO_LINK_TIMEOUT};
 use super::*;
-use crate::kernel_path::schedule::{BATCH, WAITING_FOR};
-use crate::kernel_path::{CHECK_FAILED, DOUBT};
+use crate::kernel_path::schedule::{BATCH_SIZE, WAITING_PERIOD};
+use crate::kernel_path::{CHECK_FAILED, LINK_GRACE_PERIOD};
 
 const STEP: Duration = Duration::from_millis(50);
 const S: fn(u64) -> Duration = Duration::from_secs;
@@ -23,7 +25,7 @@ enum LinkIs {
 /// A machine: its device stays when the router ends.
 struct Machine {
     /// `None` while no router runs.
-    switch: Option<Switch>,
+    paths: Option<VxlanPaths>,
     started: Duration,
     device: Members,
     /// Whether its settings allow no device.
@@ -57,8 +59,8 @@ fn address(n: usize) -> IpAddr {
 }
 
 /// Each machine has a second address.
-fn place(n: usize) -> Place {
-    Place {
+fn vtep(n: usize) -> Vtep {
+    Vtep {
         router: SocketAddr::new(address(n), 6784),
         sources: Arc::new([address(n), address(n + 100)].into()),
     }
@@ -67,7 +69,7 @@ fn place(n: usize) -> Place {
 impl World {
     fn new() -> Self {
         let machine = |n| Machine {
-            switch: Some(Switch::new(id(n), 6786, BTreeMap::new())),
+            paths: Some(VxlanPaths::new(id(n), 6786, BTreeMap::new())),
             started: Duration::ZERO,
             device: Members::default(),
             is_closed: false,
@@ -94,26 +96,30 @@ impl World {
     fn start(&mut self, n: usize) {
         let machine = &mut self.machines[n];
         let left = machine.device.in_use().filter(|_| !machine.is_closed);
-        let left = left.map(|(id, place)| (id, place.clone())).collect();
-        machine.switch = Some(Switch::new(id(n), 6786, left));
+        let left = left.map(|(id, vtep)| (id, vtep.clone())).collect();
+        machine.paths = Some(VxlanPaths::new(id(n), 6786, left));
         machine.started = self.now;
     }
 
     /// Calls the machine's router with its own clock, and gives the device its members.
-    fn call<R>(&mut self, n: usize, call: impl FnOnce(&mut Switch, Duration) -> R) -> Option<R> {
+    fn call<R>(
+        &mut self,
+        n: usize,
+        call: impl FnOnce(&mut VxlanPaths, Duration) -> R,
+    ) -> Option<R> {
         let machine = &mut self.machines[n];
-        let switch = machine.switch.as_mut()?;
-        let result = call(switch, self.now - machine.started);
+        let paths = machine.paths.as_mut()?;
+        let result = call(paths, self.now - machine.started);
         assert_eq!(
-            switch.has(&machine.device),
-            switch.members() == machine.device
+            paths.has(&machine.device),
+            paths.members() == machine.device
         );
-        machine.device = switch.members();
+        machine.device = paths.members();
         Some(result)
     }
 
     fn has_link(&self) -> bool {
-        let is_up = |machine: &Machine| machine.switch.is_some() && self.now > machine.started;
+        let is_up = |machine: &Machine| machine.paths.is_some() && self.now > machine.started;
         !matches!(self.link, LinkIs::Down | LinkIs::Unprobed) && self.machines.iter().all(is_up)
     }
 
@@ -122,30 +128,32 @@ impl World {
     }
 
     fn step(&mut self, n: usize) {
-        let access = match self.link {
-            LinkIs::Unprobed => Access::Unprobed,
-            _ if !self.has_link() && !self.machines[n].is_closed => Access::Unknown,
-            _ if self.machines.iter().any(|one| one.is_closed) => Access::Closed("no".to_owned()),
-            LinkIs::Clear => Access::Open(place(1 - n)),
-            LinkIs::Encrypted | LinkIs::Down => Access::Doubtful("encrypted".to_owned()),
+        let eligibility = match self.link {
+            LinkIs::Unprobed => Eligibility::LinkUnprobed,
+            _ if !self.has_link() && !self.machines[n].is_closed => Eligibility::NoLink,
+            _ if self.machines.iter().any(|one| one.is_closed) => {
+                Eligibility::Forbidden("no".to_owned())
+            }
+            LinkIs::Clear => Eligibility::Allowed(vtep(1 - n)),
+            LinkIs::Encrypted | LinkIs::Down => Eligibility::KeepOnly("encrypted".to_owned()),
         };
-        let rounds = self.call(n, |switch, now| {
-            switch.update([(id(1 - n), (name(), access))].into(), now);
-            switch.handle_timeout(now);
-            std::iter::from_fn(|| switch.poll_round()).collect::<Vec<_>>()
+        let rounds = self.call(n, |paths, now| {
+            paths.update([(id(1 - n), (name(), eligibility))].into(), now);
+            paths.handle_timeout(now);
+            std::iter::from_fn(|| paths.poll_transmit()).collect::<Vec<_>>()
         });
         for round in rounds.unwrap_or_default() {
             self.rounds += 1;
             let offer = KernelProbe::Offer(round.offer);
-            self.call(1 - n, |switch, now| {
-                switch.received(id(n), address(n), offer, now)
+            self.call(1 - n, |paths, now| {
+                paths.received(id(n), address(n), offer, now)
             });
             let source = self.sources[1 - n];
             let is_open = |asked| asked == address(1 - n) || asked == source && self.second_passes;
-            if round.asks.is_some_and(is_open) && self.reaches_device(n) {
+            if round.device.is_some_and(is_open) && self.reaches_device(n) {
                 let answer = KernelProbe::Answer(device_mac(id(1 - n)));
-                self.call(n, |switch, now| {
-                    switch.received(id(1 - n), source, answer, now)
+                self.call(n, |paths, now| {
+                    paths.received(id(1 - n), source, answer, now)
                 });
             }
         }
@@ -170,8 +178,8 @@ impl World {
     }
 
     fn reason(&mut self, n: usize) -> String {
-        let view = self.call(n, |switch, now| {
-            BTreeMap::from_iter(switch.views(now)).remove(&id(1 - n))
+        let view = self.call(n, |paths, now| {
+            BTreeMap::from_iter(paths.views(now)).remove(&id(1 - n))
         });
         view.flatten().unwrap().reason.unwrap_or_default()
     }
@@ -194,7 +202,7 @@ fn the_path_is_used_only_if_both_directions_pass() {
         };
         assert_eq!(world.reason(0), expected);
         // Whatever the result is, an idle pair becomes quiet.
-        world.run(WAITING_FOR);
+        world.run(WAITING_PERIOD);
         world.rounds = 0;
         world.run(S(100));
         assert!(world.rounds <= 45, "{passes:?}: {}", world.rounds);
@@ -210,7 +218,7 @@ fn i7_nobody_notices_a_restart() {
         for away in [0, 5, 2000] {
             let mut world = World::settled();
             for n in which {
-                world.machines[*n].switch = None;
+                world.machines[*n].paths = None;
             }
             world.run(S(away));
             // With a password, a link begins encrypted.
@@ -230,7 +238,7 @@ fn a_busy_path_that_fails_is_left_soon_and_tried_again() {
         let mut world = World::settled();
         let failed = world.now;
         world.passes[blocked] = false;
-        world.call(blocked, |switch, now| switch.busy(id(1 - blocked), now));
+        world.call(blocked, |paths, now| paths.busy(id(1 - blocked), now));
         world.run(S(20));
         assert_eq!(world.used(), [false; 2]);
         assert!(*world.lost.last().unwrap() < failed + S(3) + STEP);
@@ -256,7 +264,7 @@ fn a_restarted_router_waits_for_late_answers_but_not_for_ever() {
 fn after_a_failed_check_the_pause_doubles() {
     let mut world = World::settled();
     for pause in [30, 60, 120] {
-        world.call(0, |switch, now| switch.check_failed(id(1), now));
+        world.call(0, |paths, now| paths.check_failed(id(1), now));
         world.run(S(pause - 1));
         assert_eq!(
             (world.used(), &*world.reason(0)),
@@ -275,7 +283,7 @@ fn a_pause_ends_soon_if_the_path_was_not_the_cause() {
         world.passes = [!is_outage; 2];
         for second in 0..8 {
             if second == 0 || !is_outage {
-                world.call(0, |switch, now| switch.check_failed(id(1), now));
+                world.call(0, |paths, now| paths.check_failed(id(1), now));
             }
             world.run(S(1));
             assert_eq!(world.used(), [false; 2]);
@@ -289,11 +297,11 @@ fn a_pause_ends_soon_if_the_path_was_not_the_cause() {
 #[test]
 fn a_suspended_path_stays_admitted_and_returns_at_once() {
     for mut world in [World::new(), World::settled()] {
-        world.call(0, |switch, now| switch.suspend(Some("no".to_owned()), now));
+        world.call(0, |paths, now| paths.suspend(Some("no".to_owned()), now));
         world.run(S(20));
         assert_eq!((world.used(), &*world.reason(0)), ([false; 2], "no"));
         assert!(world.reaches_device(0) && world.reaches_device(1));
-        world.call(0, |switch, now| switch.suspend(None, now));
+        world.call(0, |paths, now| paths.suspend(None, now));
         world.run(STEP * 2);
         assert_eq!((world.used(), &world.lost[..]), ([true; 2], NOTHING));
     }
@@ -302,12 +310,15 @@ fn a_suspended_path_stays_admitted_and_returns_at_once() {
 /// The peer may have lost the password, or its trust in the subnet.
 #[test]
 fn i4_a_path_ends_if_a_running_router_has_no_clear_link() {
-    for (link, limit) in [(LinkIs::Encrypted, DOUBT), (LinkIs::Down, UNLINKED)] {
+    for (link, limit) in [
+        (LinkIs::Encrypted, LINK_GRACE_PERIOD),
+        (LinkIs::Down, NO_LINK_TIMEOUT),
+    ] {
         let mut world = World::settled();
         world.link = link;
         world.run(limit - S(1));
         assert_eq!(world.used(), [true; 2]);
-        world.run(S(3) + SILENCE);
+        world.run(S(3) + NO_ANSWER_TIMEOUT);
         assert!(
             world
                 .machines
@@ -331,9 +342,9 @@ fn a_path_is_not_judged_by_a_link_that_waits_for_its_first_probe() {
             world.run(S(wait));
             assert!(world.rounds as u64 <= 10 + wait / 4, "{}", world.rounds);
             world.link = link;
-            world.run(UNLINKED - S(1));
+            world.run(NO_LINK_TIMEOUT - S(1));
             assert_eq!((world.used(), &world.lost[..]), ([true; 2], NOTHING));
-            world.run(S(3) + SILENCE);
+            world.run(S(3) + NO_ANSWER_TIMEOUT);
             assert_eq!(world.used(), [stays; 2], "after {wait} s");
         }
     }
@@ -343,13 +354,13 @@ fn a_path_is_not_judged_by_a_link_that_waits_for_its_first_probe() {
 fn a_path_stays_until_a_large_cluster_has_greeted_the_peer() {
     for count in [1, 100, 1000, 5000] {
         let peer = |n: usize| PeerId((n as u64).to_be_bytes());
-        let left = (0..count).map(|n| (peer(n), place(1))).collect();
-        let mut switch = Switch::new(id(0), 6786, left);
-        let end = DOUBT + LinkTiming::greeting_spread(count);
+        let left = (0..count).map(|n| (peer(n), vtep(1))).collect();
+        let mut paths = VxlanPaths::new(id(0), 6786, left);
+        let end = LINK_GRACE_PERIOD + LinkTiming::greeting_spread(count);
         let is_used = [S(0), end - STEP, end].map(|now| {
-            let known = [(peer(0), (name(), Access::Doubtful(String::new())))];
-            switch.update_only(BTreeSet::new(), known.into(), now);
-            switch.members().in_use().any(|(id, _)| id == peer(0))
+            let known = [(peer(0), (name(), Eligibility::KeepOnly(String::new())))];
+            paths.update_only(BTreeSet::new(), known.into(), now);
+            paths.members().in_use().any(|(id, _)| id == peer(0))
         });
         assert_eq!(is_used, [true, true, false], "{count} peers");
     }
@@ -373,14 +384,14 @@ fn the_address_from_which_a_peer_sends_is_tested() {
 fn a_side_that_closes_the_path_tells_the_other_one() {
     for n in [0, 1] {
         let mut world = World::settled();
-        let round = world.call(n, |switch, now| {
-            switch.close_all("no", now);
-            switch.handle_timeout(now);
-            switch.poll_round()
+        let round = world.call(n, |paths, now| {
+            paths.close_all("no", now);
+            paths.handle_timeout(now);
+            paths.poll_transmit()
         });
         let offer = KernelProbe::Offer(round.flatten().unwrap().offer);
-        world.call(1 - n, |switch, now| {
-            switch.received(id(n), address(n), offer, now)
+        world.call(1 - n, |paths, now| {
+            paths.received(id(n), address(n), offer, now)
         });
         assert_eq!(world.used(), [false; 2]);
     }
@@ -389,27 +400,30 @@ fn a_side_that_closes_the_path_tells_the_other_one() {
 #[test]
 fn a_machine_that_is_gone_or_replaced_is_no_longer_admitted() {
     let mut world = World::settled();
-    world.machines[1].switch = None;
+    world.machines[1].paths = None;
     world.machines[1].device = Members::default();
-    world.run(SILENCE + S(2));
+    world.run(NO_ANSWER_TIMEOUT + S(2));
     assert_eq!(world.machines[0].device, Members::default());
 
-    let left = || Switch::new(id(0), 6786, [(id(1), place(1))].into());
-    let mut unclaimed = left();
-    unclaimed.update(BTreeMap::new(), UNCLAIMED);
-    assert_eq!(unclaimed.members(), Members::default());
+    let left = || VxlanPaths::new(id(0), 6786, [(id(1), vtep(1))].into());
+    let mut adopted = left();
+    adopted.update(BTreeMap::new(), ADOPTED_PATH_TIMEOUT);
+    assert_eq!(adopted.members(), Members::default());
     let mut replaced = left();
-    replaced.update([(id(2), (name(), Access::Open(place(1))))].into(), S(0));
-    assert_eq!(replaced.members().admitted, [(id(2), place(1))].into());
+    replaced.update(
+        [(id(2), (name(), Eligibility::Allowed(vtep(1))))].into(),
+        S(0),
+    );
+    assert_eq!(replaced.members().admitted, [(id(2), vtep(1))].into());
 }
 
 #[test]
 fn a_path_that_is_answered_follows_its_link_to_another_address_later() {
     let mut world = World::settled();
     let moved = |world: &mut World| {
-        let known = [(id(1), (name(), Access::Open(place(9))))];
-        world.call(0, |switch, now| switch.update(known.into(), now));
-        world.machines[0].device.admitted[&id(1)].router == place(9).router
+        let known = [(id(1), (name(), Eligibility::Allowed(vtep(9))))];
+        world.call(0, |paths, now| paths.update(known.into(), now));
+        world.machines[0].device.admitted[&id(1)].router == vtep(9).router
     };
     for _ in 0..20 {
         assert!(!moved(&mut world));
@@ -417,14 +431,17 @@ fn a_path_that_is_answered_follows_its_link_to_another_address_later() {
     }
     assert_eq!((world.used(), &world.lost[..]), ([true; 2], NOTHING));
     assert!(!moved(&mut world));
-    world.now += DOUBT;
+    world.now += LINK_GRACE_PERIOD;
     assert!(moved(&mut world));
 }
 
 #[test]
 fn frames_in_another_name_prove_nothing() {
-    let mut switch = Switch::new(id(0), 6786, BTreeMap::new());
-    switch.update([(id(1), (name(), Access::Open(place(1))))].into(), S(0));
+    let mut paths = VxlanPaths::new(id(0), 6786, BTreeMap::new());
+    paths.update(
+        [(id(1), (name(), Eligibility::Allowed(vtep(1))))].into(),
+        S(0),
+    );
     let offer = |from| {
         KernelProbe::Offer(Offer {
             from,
@@ -433,30 +450,35 @@ fn frames_in_another_name_prove_nothing() {
         })
     };
     for (offered, answered, is_used) in [(2, 2, false), (1, 2, false), (1, 1, true)] {
-        switch.received(id(1), address(1), offer(id(offered)), S(1));
-        switch.received(
+        paths.received(id(1), address(1), offer(id(offered)), S(1));
+        paths.received(
             id(1),
             address(1),
             KernelProbe::Answer(device_mac(id(answered))),
             S(1),
         );
-        assert_eq!(switch.members().used.contains(&id(1)), is_used);
+        assert_eq!(paths.members().used.contains(&id(1)), is_used);
     }
-    assert!(!switch.received(id(2), address(2), offer(id(2)), S(1)));
+    assert!(!paths.received(id(2), address(2), offer(id(2)), S(1)));
 }
 
 #[test]
 fn thousands_of_peers_cause_no_burst() {
-    let mut switch = Switch::new(id(0), 6786, BTreeMap::new());
-    let peer = |n: u64| (PeerId(n.to_be_bytes()), (name(), Access::Open(place(1))));
-    switch.update((1..=2000).map(peer).collect(), S(1));
+    let mut paths = VxlanPaths::new(id(0), 6786, BTreeMap::new());
+    let peer = |n: u64| {
+        (
+            PeerId(n.to_be_bytes()),
+            (name(), Eligibility::Allowed(vtep(1))),
+        )
+    };
+    paths.update((1..=2000).map(peer).collect(), S(1));
     let (mut now, mut rounds) = (S(1), 0);
     while now < S(3) {
-        switch.handle_timeout(now);
-        rounds += std::iter::from_fn(|| switch.poll_round()).count();
-        now = switch.poll_timeout().unwrap();
+        paths.handle_timeout(now);
+        rounds += std::iter::from_fn(|| paths.poll_transmit()).count();
+        now = paths.poll_timeout().unwrap();
     }
-    assert_eq!(rounds, 40 * BATCH);
+    assert_eq!(rounds, 40 * BATCH_SIZE);
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -495,7 +517,7 @@ proptest! {
                 Event::Network(passes) => world.passes = passes,
                 Event::Link(link) => world.link = link,
                 Event::Restart(n, away, is_closed) => {
-                    world.machines[n].switch = None;
+                    world.machines[n].paths = None;
                     world.run(S(away));
                     world.machines[n].is_closed = is_closed;
                     world.start(n);
@@ -504,7 +526,7 @@ proptest! {
                     world.machines[n].device = Members::default();
                     world.start(n);
                 }
-                Event::Check(n) => drop(world.call(n, |switch, now| switch.check_failed(id(1 - n), now))),
+                Event::Check(n) => drop(world.call(n, |paths, now| paths.check_failed(id(1 - n), now))),
             }
             world.run(STEP * steps);
         }
@@ -524,22 +546,22 @@ proptest! {
     fn updating_changed_peers_equals_updating_all(
         events in prop::collection::vec((0..4_usize, 0..8_usize, 0..20_u64), 1..40),
     ) {
-        let adopted = || Switch::new(id(9), 6786, (0..4).map(|n| (id(n), place(n))).collect());
+        let adopted = || VxlanPaths::new(id(9), 6786, (0..4).map(|n| (id(n), vtep(n))).collect());
         let (mut whole, mut partial) = (adopted(), adopted());
         let (mut known, mut now) = (BTreeMap::new(), Duration::ZERO);
         for (peer, event, seconds) in events {
             now += S(seconds);
             known.remove(&id(peer));
-            let access = match event {
-                0..4 => Some(Access::Open(place(event))),
-                4 => Some(Access::Unknown),
-                5 => Some(Access::Doubtful("encrypted".to_owned())),
-                6 => Some(Access::Closed("no".to_owned())),
+            let eligibility = match event {
+                0..4 => Some(Eligibility::Allowed(vtep(event))),
+                4 => Some(Eligibility::NoLink),
+                5 => Some(Eligibility::KeepOnly("encrypted".to_owned())),
+                6 => Some(Eligibility::Forbidden("no".to_owned())),
                 _ => None,
             };
-            known.extend(access.map(|access| (id(peer), (name(), access))));
+            known.extend(eligibility.map(|eligibility| (id(peer), (name(), eligibility))));
             whole.update(known.clone(), now);
-            let ids: BTreeSet<_> = partial.in_doubt().chain([id(peer)]).collect();
+            let ids: BTreeSet<_> = partial.unconfirmed().chain([id(peer)]).collect();
             let mut changed = known.clone();
             changed.retain(|id, _| ids.contains(id));
             partial.update_only(ids, changed, now);
