@@ -160,7 +160,7 @@ pub(super) fn log_link(change: &LinkChange) {
                 endpoint = %link.endpoint,
                 hops,
                 mtu = link.mtu,
-                reason,
+                reason = reason.as_ref().map(ToString::to_string),
                 plain = plain.map(tracing::field::display),
                 "link up"
             );

@@ -1,6 +1,8 @@
 //! Link changes for the data path.
 
-use wire::{Link, PeerId, PeerName};
+use std::fmt;
+
+use wire::{Encapsulation, Link, PeerId, PeerName};
 
 /// A change of a data link. Each one describes the peer's link completely, so unprocessed earlier
 /// ones can be dropped.
@@ -17,7 +19,7 @@ pub enum LinkChange {
         /// Links on the path: 1 if direct.
         hops: u8,
         /// Why no better path is used; None for the best kind.
-        reason: Option<String>,
+        reason: Option<LinkReason>,
     },
     /// No path to the peer answers probes.
     Down {
@@ -37,13 +39,41 @@ pub enum LinkChange {
     },
 }
 
-/// Ends the reason of a link whose better path has neither passed nor failed its probes.
-pub(super) const UNTESTED: &str = "is not tested yet";
+/// Why a link takes no better path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkReason {
+    /// The direct path with this encapsulation has neither passed nor failed its probes.
+    BetterPathUntested(Encapsulation),
+    /// It has failed, and has not answered often enough since.
+    BetterPathRecovering(Encapsulation),
+    /// It is down or not allowed, with the cause for people.
+    BetterPathUnusable(String),
+}
+
+impl fmt::Display for LinkReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = |encapsulation: &Encapsulation| match encapsulation {
+            Encapsulation::Vxlan => "VXLAN",
+            Encapsulation::Sleeve => "sleeve",
+        };
+        match self {
+            Self::BetterPathUntested(path) => write!(f, "{} is not tested yet", name(path)),
+            Self::BetterPathRecovering(path) => write!(f, "{} recovered recently", name(path)),
+            Self::BetterPathUnusable(cause) => f.write_str(cause),
+        }
+    }
+}
 
 impl LinkChange {
     /// Whether the link is up, and the test of a better path has no result yet.
-    pub fn awaits_test(&self) -> bool {
-        matches!(self, Self::Up { reason: Some(reason), .. } if reason.ends_with(UNTESTED))
+    pub const fn awaits_test(&self) -> bool {
+        matches!(
+            self,
+            Self::Up {
+                reason: Some(LinkReason::BetterPathUntested(_)),
+                ..
+            }
+        )
     }
 
     /// The peer's identity.

@@ -237,7 +237,10 @@ impl Links {
         let why = chosen.and_then(ProbedPath::reason).map(str::to_owned);
         let (hops, reason) = match &peer.reported {
             Reported::Nothing => (None, why),
-            Reported::Up { hops, reason, .. } => (Some(*hops), why.or_else(|| reason.clone())),
+            Reported::Up { hops, reason, .. } => (
+                Some(*hops),
+                why.or_else(|| reason.as_ref().map(ToString::to_string)),
+            ),
             Reported::Down(reason) => (None, Some(reason.clone())),
         };
         Some(LinkView {

@@ -22,7 +22,7 @@ mod probed_path;
 mod route;
 mod view;
 
-pub use change::LinkChange;
+pub use change::{LinkChange, LinkReason};
 pub use config::{LinkConfig, LinkLimits, LinkTiming};
 pub use counters::LinkCounters;
 pub use facts::{Activity, Gone, PeerFacts, PeerUpdate};

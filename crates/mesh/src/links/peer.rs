@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use wire::{Encapsulation, Link, PeerId};
 
+use super::change::LinkReason;
 use super::config::{LinkLimits, LinkTiming};
 use super::facts::PeerFacts;
 use super::machine::Agreement;
@@ -67,7 +68,7 @@ pub(super) enum Reported {
     Up {
         link: Link,
         hops: u8,
-        reason: Option<String>,
+        reason: Option<LinkReason>,
     },
     Down(String),
 }

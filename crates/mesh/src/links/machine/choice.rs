@@ -3,13 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use wire::{Encapsulation, Link, PeerId, Protection};
+use wire::{Link, PeerId, Protection};
 
 use super::agreement::{UNTRUSTED, why_sealed};
 use super::confinement::why_confined;
 use super::waiting::lost;
 use super::{Agreement, Links, Timer};
-use crate::links::change::{LinkChange, UNTESTED};
+use crate::links::change::{LinkChange, LinkReason};
 use crate::links::peer::{AddressConflict, PathKind, Peer, Reported};
 use crate::links::probed_path::ProbedPath;
 use crate::links::view::LinkState;
@@ -139,13 +139,14 @@ impl Links {
     }
 
     /// Why a better path is not used.
-    fn why_not_better(&self, peer: &Peer, kind: PathKind) -> Option<String> {
+    fn why_not_better(&self, peer: &Peer, kind: PathKind) -> Option<LinkReason> {
+        let unusable = LinkReason::BetterPathUnusable;
         match kind {
             PathKind::Vxlan => None,
             PathKind::Sleeve => Some(match (&peer.conflict, peer.agreement) {
-                (_, Agreement::None) if self.config.sealed => why_sealed(peer),
-                (_, Agreement::Refused) => UNTRUSTED.to_owned(),
-                (Some(conflict), _) => conflict.why.clone(),
+                (_, Agreement::None) if self.config.sealed => unusable(why_sealed(peer)),
+                (_, Agreement::Refused) => unusable(UNTRUSTED.to_owned()),
+                (Some(conflict), _) => unusable(conflict.why.clone()),
                 (None, _) => why_not(peer, PathKind::Vxlan),
             }),
             PathKind::Relay | PathKind::Trial => Some(why_not(peer, PathKind::Sleeve)),
@@ -174,11 +175,11 @@ impl Links {
 
     fn why_down(&self, peer: &Peer) -> String {
         let vxlan_disabled = self.is_vxlan_disabled(peer);
-        let sleeve = why_not(peer, PathKind::Sleeve);
+        let sleeve = why_not(peer, PathKind::Sleeve).to_string();
         if vxlan_disabled {
             return sleeve;
         }
-        let vxlan = why_not(peer, PathKind::Vxlan);
+        let vxlan = why_not(peer, PathKind::Vxlan).to_string();
         let is_silent = |path: &ProbedPath| {
             let is_new = path.state() == LinkState::Connecting;
             !path.candidates.is_empty() && (is_new || path.is_unanswered())
@@ -259,27 +260,23 @@ fn sources(peer: &Peer) -> Vec<IpAddr> {
 }
 
 /// Why a direct path is not used.
-fn why_not(peer: &Peer, kind: PathKind) -> String {
+fn why_not(peer: &Peer, kind: PathKind) -> LinkReason {
+    let unusable = LinkReason::BetterPathUnusable;
     let Some(path) = peer.path(kind) else {
-        return String::new();
+        return unusable(String::new());
     };
     if path.candidates.is_empty() {
-        return "no known address".to_owned();
+        return unusable("no known address".to_owned());
     }
     if let Some(address) = peer.refused_address.filter(|_| !path.is_alive()) {
-        return why_confined(address);
+        return unusable(why_confined(address));
     }
-    let name = match kind.encapsulation() {
-        Encapsulation::Vxlan => "VXLAN",
-        Encapsulation::Sleeve => "sleeve",
-    };
+    let untested = LinkReason::BetterPathUntested(kind.encapsulation());
     match path.reason() {
-        _ if path.is_usable() => format!("{name} recovered recently"),
-        _ if path.is_alive() => format!("{name} {UNTESTED}"),
-        Some(reason) => reason.to_owned(),
-        None if path.state() == LinkState::Connecting && path.misses() == 0 => {
-            format!("{name} {UNTESTED}")
-        }
-        None => lost(peer, kind),
+        _ if path.is_usable() => LinkReason::BetterPathRecovering(kind.encapsulation()),
+        _ if path.is_alive() => untested,
+        Some(reason) => unusable(reason.to_owned()),
+        None if path.state() == LinkState::Connecting && path.misses() == 0 => untested,
+        None => unusable(lost(peer, kind)),
     }
 }

@@ -490,7 +490,11 @@ impl Net {
                             let clear = link.encapsulation == Encapsulation::Vxlan;
                             assert!(!clear || link.protection.allows_clear(address), "{link:?}");
                             entry.sources.insert(*id, link.sources.clone());
-                            let reported = (link.clone(), *hops, reason.clone());
+                            let reported = (
+                                link.clone(),
+                                *hops,
+                                reason.as_ref().map(ToString::to_string),
+                            );
                             entry.table.insert(*id, reported);
                         }
                         LinkChange::Down { id, .. } | LinkChange::Left { id, .. } => {
