@@ -29,8 +29,8 @@ use std::sync::Arc;
 use hostnet::nft::Counted;
 use node::kernel_path::direct::{DirectPaths, Table};
 use node::kernel_path::vxlan::VxlanPaths;
-use node::kernel_path::{ENCRYPTED, HEALTH_CHECK_LAG, KernelPathView, NO_RULES};
-use wire::{NextHop, PeerId};
+use node::kernel_path::{KernelPathView, Reason};
+use wire::{NextHop, PeerId, Trouble};
 
 use crate::conditions::Conditions;
 use crate::connectivity::task::CutOff;
@@ -52,6 +52,12 @@ pub(crate) struct Handles {
     pub(crate) inventory: Inventory,
 }
 
+impl Handles {
+    fn has_rules(&self) -> bool {
+        !self.conditions.has(Trouble::PacketRules, "")
+    }
+}
+
 /// What the kernel has sent to each peer, and received from it.
 pub type Carried = BTreeMap<PeerId, [Counted; 2]>;
 
@@ -71,27 +77,30 @@ pub struct Report {
 impl Report {
     /// The path that a family's packets take to a peer.
     pub fn view(&self, id: PeerId, family: IpFamily) -> Option<KernelPathView> {
-        let (routed, switched) = (&self.routed[family as usize], &self.switched);
-        match (routed.get(&id), switched.get(&id)) {
-            (Some(routed), Some(switched)) if routed.hop.is_none() => {
-                let mut reasons: Vec<_> = routed.reason.iter().chain(&switched.reason).collect();
-                reasons.dedup();
-                let reasons: Vec<_> = reasons.into_iter().map(String::as_str).collect();
-                Some(KernelPathView {
-                    reason: Some(reasons.join("; ")),
-                    since: routed.since.min(switched.since),
-                    ..switched.clone()
-                })
-            }
+        match (
+            self.routed[family as usize].get(&id),
+            self.switched.get(&id),
+        ) {
+            (Some(routed), Some(switched)) if routed.hop.is_none() => Some(KernelPathView {
+                since: routed.since.min(switched.since),
+                ..switched.clone()
+            }),
             (routed, switched) => routed.or(switched).cloned(),
         }
     }
 
+    /// Why they take no better path, for people.
+    pub fn explain(&self, id: PeerId, family: IpFamily) -> Option<String> {
+        let best_first = [&self.routed[family as usize], &self.switched];
+        let views = best_first.into_iter().filter_map(|views| views.get(&id));
+        let mut reasons: Vec<_> = views.map_while(KernelPathView::explain).collect();
+        reasons.dedup();
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+
     /// The peers whose packets were lost on this kind of path, or in the router.
     fn failed(&self, lost: &CutOff, hop: NextHop) -> Vec<PeerId> {
-        let is_it = |path: KernelPathView| {
-            path.hop.is_none_or(|used| used == hop) && path.since >= HEALTH_CHECK_LAG
-        };
+        let is_it = |path: KernelPathView| path.was_checked(hop);
         let peers = lost.peers.iter().copied();
         peers
             .filter(|id| self.view(*id, lost.family).is_some_and(is_it))
@@ -128,7 +137,9 @@ pub fn replace_views(
         let (peer, path) = (&now.name, hop.as_str());
         match (before, now.hop) {
             (None, Some(_)) => tracing::info!(%peer, path, "kernel path up"),
-            (Some(_), None) => tracing::info!(%peer, path, reason = now.reason, "kernel path down"),
+            (Some(_), None) => {
+                tracing::info!(%peer, path, reason = now.explain(), "kernel path down")
+            }
             (None, None) | (Some(_), Some(_)) => {}
         }
     };

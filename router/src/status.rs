@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use node::kernel_path::Reason;
+
 use crate::kernel_path;
 use control::{
     Condition, IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NodeStatus, NotReady,
@@ -290,11 +292,14 @@ fn add_kernel_path(
     peer.rx_frames += received.packets;
     peer.rx_bytes += received.bytes;
     [peer.kernel, peer.kernel_ipv6] = [Some(ranges.ring()), ranges.embedded()].map(|range| {
-        report.view(id, range?.into()).map(|view| KernelPathStatus {
+        let family = range?.into();
+        let (view, reason) = (report.view(id, family)?, report.explain(id, family));
+        let is_unanswered = matches!(view.reason, Some(Reason::NoAnswer(_)));
+        Some(KernelPathStatus {
             next_hop: view.hop,
             address: view.address,
-            cause: view.reason.as_ref().map(|_| cause(view.unanswered)),
-            reason: view.reason,
+            cause: reason.as_ref().map(|_| cause(is_unanswered)),
+            reason,
             since_secs: view.since.as_secs(),
             rtt_us: view.rtt.map(micros),
         })

@@ -3,15 +3,17 @@
 pub mod direct;
 mod endpoint;
 pub mod offer;
+mod reason;
 mod schedule;
 pub mod vxlan;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use wire::{NextHop, PeerName};
+use wire::{Link, NextHop, PeerName};
 
 pub use endpoint::{Counterparts, TestEndpoint};
+pub use reason::{Fault, Mismatch, Reason};
 
 /// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
 /// moment when a router is busy or starts.
@@ -22,18 +24,11 @@ const ADOPTED_PATH_TIMEOUT: Duration = Duration::from_secs(600);
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(30);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(600);
 /// Losses count against a kernel path that is this old. Before, they may be those of the last path.
-pub const HEALTH_CHECK_LAG: Duration = Duration::from_secs(5);
+const HEALTH_CHECK_LAG: Duration = Duration::from_secs(5);
 
-/// The reason against a path that has failed the permanent checks.
-const CHECK_FAILED: &str = "pods' packets were lost on it";
-/// The reason against a path to a peer whose link is encrypted.
-pub const ENCRYPTED: &str = "frames are encrypted";
-/// The reason against all paths if the kernel refuses the packet rules.
-pub const NO_RULES: &str = "the nftables rules are not in place";
-/// The reason against a path to a peer without a link.
-const NO_LINK: &str = "the link is down";
-/// The reason against a path before its probes have a result.
-const UNTESTED: &str = "not tested yet";
+fn is_encrypted(link: &Link) -> bool {
+    !link.protection.allows_clear(link.endpoint.ip())
+}
 
 /// The pauses of a path that fails again and again.
 #[derive(Debug, Default)]
@@ -70,11 +65,22 @@ pub struct KernelPathView {
     /// Where they go, if the next hop is the peer's VXLAN device.
     pub address: Option<SocketAddr>,
     /// Why not a better one.
-    pub reason: Option<String>,
-    /// Whether the reason is that probes to the VXLAN device's port get no answer.
-    pub unanswered: bool,
+    pub reason: Option<Reason>,
     /// Time since the last change of the next hop.
     pub since: Duration,
     /// Round-trip time of the probes.
     pub rtt: Option<Duration>,
+}
+
+impl KernelPathView {
+    /// Returns the reason as a sentence.
+    pub fn explain(&self) -> Option<String> {
+        Some(self.reason.as_ref()?.describe(&self.name))
+    }
+
+    /// Whether a failed health check has sent its packets by this next hop, or by the router in its
+    /// place.
+    pub fn was_checked(&self, hop: NextHop) -> bool {
+        self.hop.is_none_or(|used| used == hop) && self.since >= HEALTH_CHECK_LAG
+    }
 }

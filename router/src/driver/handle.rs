@@ -15,12 +15,11 @@ use mesh::noise::{Psk, SessionCounters, SessionView};
 use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
 use node::addresses::{AddressView, Addresses};
 use node::links::LinkTable;
-use node::{JoinRequest, Node};
+use node::{JoinRequest, LinkedPeers, Node, Scope};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use wire::{Link, Owner, PeerId, PeerName};
+use wire::{Owner, PeerId, PeerName};
 
-use super::Scope;
 use super::connections::ConnectionCounters;
 use super::pool_status::{count, pool_status};
 use super::requests::{Content, Dialled, Reply, api_error};
@@ -98,19 +97,6 @@ pub(super) enum Request {
     Close(oneshot::Sender<()>),
 }
 
-/// The peers and their links, without the details of [`NodeView`].
-#[derive(Debug, Clone)]
-pub struct LinkedPeers {
-    /// The peers, ordered by ID.
-    pub peers: Vec<PeerView>,
-    /// The links that frames take.
-    pub links: BTreeMap<PeerId, (PeerName, Link)>,
-    /// The peers whose links wait for their first probe.
-    pub unprobed: BTreeSet<PeerId>,
-    /// Whether this node has left the network.
-    pub left: bool,
-}
-
 /// The state of mesh and sessions at one moment.
 #[derive(Debug, Clone)]
 pub struct NodeView {
@@ -186,35 +172,8 @@ impl NodeHandle {
 
     /// The peers and their links; `None` if the node has stopped.
     pub async fn linked_peers(&self, scope: Scope) -> Option<LinkedPeers> {
-        self.read(move |node, now| {
-            let (mesh, links) = (node.mesh(), node.links().peers());
-            let (peers, links) = match scope {
-                Scope::All => (mesh.peers(now), links.clone()),
-                Scope::Only(ids) => (
-                    ids.iter().filter_map(|id| mesh.peer(*id, now)).collect(),
-                    ids.iter()
-                        .filter_map(|id| Some((*id, links.get(id)?.clone())))
-                        .collect(),
-                ),
-            };
-            let is_unprobed = |id: &PeerId| {
-                node.probed_links()
-                    .is_some_and(|all| all.is_best_path_unprobed(*id))
-            };
-            let unprobed = peers
-                .iter()
-                .map(|peer| peer.id)
-                .filter(is_unprobed)
-                .collect();
-            let left = mesh.has_left();
-            LinkedPeers {
-                peers,
-                links,
-                unprobed,
-                left,
-            }
-        })
-        .await
+        self.read(move |node, now| node.linked_peers(&scope, now))
+            .await
     }
 
     /// All peers, ordered by ID; none if the node has stopped.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use node::Scope;
 use wire::PeerId;
 
 use super::NodeHandle;
@@ -13,15 +14,6 @@ const PAUSES_AT_REST: u32 = 60;
 
 /// The pauses for which a task gathers changes before it stores all peers.
 pub(super) const PAUSES_FOR_RECORDS: u32 = 20;
-
-/// The peers to read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Scope {
-    /// All of them.
-    All,
-    /// Only these.
-    Only(BTreeSet<PeerId>),
-}
 
 /// What a task has seen of the peers.
 #[derive(Debug, Default)]

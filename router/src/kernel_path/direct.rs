@@ -2,7 +2,7 @@
 
 mod hops;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Family, Nft};
 use ipnet::IpNet;
+use node::kernel_path::Reason;
 use node::kernel_path::TestEndpoint;
-use node::kernel_path::direct::{HopState, Output, RouteFacts};
+use node::kernel_path::direct::{Gateways, HostState, Output};
 use node::kernel_path::offer::{Ping, ProbeKind};
+use node::{LinkedPeers, Scope};
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 use wire::{Mac, NextHop, Owner, PeerId};
@@ -22,7 +24,6 @@ use crate::connectivity::first_port;
 use crate::connectivity::message::{CHANNEL, Message};
 use crate::connectivity::task::{Command, EndpointChannels};
 use crate::connectivity::watch::Own;
-use crate::driver::NodeView;
 use crate::kernel_path::routes::KernelRoutes;
 use crate::kernel_path::{Carried, DirectPaths, Report, Table, add_frames, replace_views};
 use crate::rules::packet_rules::SLOW_COMMIT;
@@ -59,7 +60,7 @@ struct Network {
     range: IpNet,
     paths: DirectPaths,
     /// The next hop to each address on the underlay.
-    hops: BTreeMap<IpAddr, HopState>,
+    hops: Gateways,
     /// Whether the kernel denies the rule that puts frames on a route.
     is_forbidden: bool,
 }
@@ -319,15 +320,15 @@ impl Keeper<'_> {
         // Neighbours may have new network cards, and somebody may have deleted a route.
         let is_losing = self.networks.iter().any(|one| one.paths.is_losing());
         let is_check = self.turn.is_multiple_of(CHECK) || is_losing;
-        let Some(view) = self.handles.node.view().await else {
+        let Some(view) = self.handles.node.linked_peers(Scope::All).await else {
             return;
         };
         let now = self.started.elapsed();
-        let blocks = self.blocks();
-        self.own = blocks.of(Owner::Me).collect();
+        let host = hops::host_state(self.handles);
+        self.own = host.blocks.get(&Owner::Me).cloned().unwrap_or_default();
         for network in &mut self.networks {
             network.paths.set_mtu(own.ready.mtu);
-            if view.left {
+            if view.has_left {
                 network.paths.clear();
                 continue;
             }
@@ -335,9 +336,12 @@ impl Keeper<'_> {
             for address in look_up.await {
                 network.paths.moved(address, self.started.elapsed());
             }
-            network.update(self.handles, &view, &blocks, now);
+            let known = host.facts(network.range, &view, &network.hops);
+            network
+                .paths
+                .update(known, &host.blocks_of(Owner::Me, network.range), now);
         }
-        let carried = self.count(&blocks, now).await;
+        let carried = self.count(&host, now).await;
         // The report must not name a route before the kernel has it.
         self.apply(own).await;
         let now = self.started.elapsed();
@@ -358,12 +362,12 @@ impl Keeper<'_> {
     }
 
     /// What the routes to each peer have carried. Tells the paths which are busy.
-    async fn count(&mut self, blocks: &Blocks, now: Duration) -> Carried {
+    async fn count(&mut self, host: &HostState, now: Duration) -> Carried {
         let carried = self.handles.rules.carried(NextHop::Direct).await;
         // A peer whose router is down has traffic too, but owns nothing in the address plan.
         self.owners
             .retain(|network, _| carried.contains_key(network));
-        for (owner, blocks) in &blocks.0 {
+        for (owner, blocks) in &host.blocks {
             if let Owner::Peer(id) = owner {
                 self.owners.extend(blocks.iter().map(|block| (*block, *id)));
             }
@@ -384,15 +388,6 @@ impl Keeper<'_> {
         }
         self.carried = carried;
         peers
-    }
-
-    fn blocks(&self) -> Blocks {
-        let mut blocks = Blocks::default();
-        for (owner, block) in self.handles.node.owned_blocks().borrow().iter() {
-            let both = self.handles.settings.ranges.counterparts(*block);
-            blocks.0.entry(*owner).or_default().extend(both);
-        }
-        blocks
     }
 
     /// Gives the kernel the routes and the packet rules that fit. The rules pass packets before
@@ -491,16 +486,6 @@ impl Keeper<'_> {
     }
 }
 
-/// The blocks of all nodes, with their counterparts.
-#[derive(Default)]
-struct Blocks(HashMap<Owner, Vec<IpNet>>);
-
-impl Blocks {
-    fn of(&self, owner: Owner) -> impl Iterator<Item = IpNet> {
-        self.0.get(&owner).into_iter().flatten().copied()
-    }
-}
-
 impl Network {
     /// Asks the kernel how it reaches the peers. `again`: also those that are known. Returns the
     /// gateways that have another network card.
@@ -508,10 +493,10 @@ impl Network {
         &mut self,
         handles: &Handles,
         routes: &Shared<KernelRoutes>,
-        view: &NodeView,
+        view: &LinkedPeers,
         again: bool,
     ) -> Vec<IpAddr> {
-        let links = view.link_table.peers().iter();
+        let links = view.links.iter();
         let links = links.map(|(id, (_, link))| (link.endpoint.ip(), *id));
         let links: BTreeMap<_, _> = links.collect();
         self.hops.retain(|address, _| links.contains_key(address));
@@ -531,37 +516,14 @@ impl Network {
             }
             hops::look_up(routes, &bridge, family, asked)
         };
-        let (found, moved) = routes.blocking(look).await.unwrap_or_default();
+        let (mut found, moved) = routes.blocking(look).await.unwrap_or_default();
+        for gateway in found.values_mut().filter(|_| self.is_forbidden) {
+            if gateway.is_ok() {
+                *gateway = Err(Reason::Host(FORBIDDEN.to_owned()));
+            }
+        }
         self.hops.extend(found);
         moved
-    }
-
-    /// Tells the paths what is known without probes.
-    fn update(&mut self, handles: &Handles, view: &NodeView, blocks: &Blocks, now: Duration) {
-        let family = IpFamily::from(self.range);
-        let blocks_of = |owner| -> Vec<_> {
-            let blocks = blocks.of(owner);
-            blocks.filter(|block| family.has(block.addr())).collect()
-        };
-        let encrypting = view.peers.iter().filter(|peer| peer.kernel_port == 0);
-        let encrypting: BTreeSet<_> = encrypting.map(|peer| peer.id).collect();
-        let known = view.link_table.peers().iter().map(|(id, (name, link))| {
-            let found = self.hops.get(&link.endpoint.ip());
-            let facts = RouteFacts {
-                name: name.clone(),
-                blocks: blocks_of(Owner::Peer(*id)),
-                hop: match hops::of_peer(handles, self.range, (*id, name, link), found) {
-                    HopState::EncryptedForNow if encrypting.contains(id) => HopState::Encrypted,
-                    HopState::Allowed(_) if self.is_forbidden => {
-                        HopState::Forbidden(FORBIDDEN.to_owned())
-                    }
-                    hop => hop,
-                },
-            };
-            (*id, facts)
-        });
-        let known = known.collect();
-        self.paths.update(known, &blocks_of(Owner::Me), now);
     }
 }
 

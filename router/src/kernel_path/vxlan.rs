@@ -1,7 +1,5 @@
 //! Keeps the kernel's VXLAN devices: carries out what `kernel_path::VxlanPaths` decides.
 
-mod access;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,22 +11,24 @@ use hostnet::errors::ResultExt as _;
 use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
 use hostnet::{LinkEvents, Netlink};
-use node::kernel_path::vxlan::{Change, Members};
+use ipam::Family;
+use node::Scope;
+use node::kernel_path::vxlan::{Change, HostState, Members};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep_until;
 use wire::kernel_probe::{self, KernelProbe};
-use wire::{Encapsulation, Link, LinkKey, Mac, NextHop, PeerId, Protection, Trouble};
+use wire::{Encapsulation, Link, LinkKey, Mac, NextHop, PeerId, PeerName, Protection, Trouble};
 
 use super::Handles;
 use crate::connectivity::task::CutOff;
+use crate::driver::PeerChanges;
 use crate::driver::forwarder::Forwarder;
-use crate::driver::{PeerChanges, Scope};
 use crate::host::Host;
 use crate::host::devices;
 use crate::host::preflight::listen_address;
 use crate::kernel_path::device::{Devices, Kept};
 use crate::kernel_path::fdb::{Mirror, Plan, is_probing};
-use crate::kernel_path::{Carried, NO_RULES, Report, VxlanPaths, add_frames, replace_views};
+use crate::kernel_path::{Carried, Reason, Report, VxlanPaths, add_frames, replace_views};
 use crate::rules::firewall::Blocked;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, SwitchedPeers};
@@ -416,30 +416,50 @@ impl Keeper {
                 }
             }
         }
-        let Some(view) = self.handles.node.linked_peers(scope.clone()).await else {
+        let unlinked = self.kernel.switch.unlinked().filter(|_| is_refresh);
+        let unlinked = self.named(unlinked.map(|(id, name)| (id, name.cloned())).collect());
+        let asked = scope.clone();
+        let read = self
+            .handles
+            .node
+            .read(move |node, now| (node.linked_peers(&asked, now), node.memberships(unlinked)));
+        let Some((view, unlinked)) = read.await else {
             return;
         };
-        let kernel = &self.kernel;
-        let faults = IpFamily::ALL.map(|underlay| {
-            let blocked = self.blocked[underlay as usize].as_ref().map(|Blocked { by, command, .. }| {
-                format!("a firewall of this machine ({by}) drops the device's frames, run: {command}")
-            });
-            kernel.kept.faults[underlay as usize].clone().or(blocked)
-        });
-        let device = kernel.devices.is_some().then_some((&faults, kernel.mtu));
-        let mut known = access::of_peers(&self.handles, &view, device);
-        if is_refresh {
-            let unlinked = access::named(&self.handles, kernel.switch.unlinked());
-            known.extend(access::of_unlinked(&self.handles, unlinked, &known).await);
-        }
+        let known = self.host_state().eligibilities(&view, unlinked);
         let now = self.kernel.now();
         match scope {
             Scope::All => self.kernel.switch.update(known, now),
             Scope::Only(ids) => self.kernel.switch.update_only(ids, known, now),
         }
-        if view.left {
-            self.kernel.switch.close_all("this node has left", now);
+        if view.has_left {
+            self.kernel.switch.close_all(&Reason::Departed, now);
         }
+    }
+
+    fn host_state(&self) -> HostState {
+        let kernel = &self.kernel;
+        let fault = |(family, underlay): (Family, IpFamily)| {
+            let blocked = self.blocked[underlay as usize].as_ref();
+            let fault = kernel.kept.faults[underlay as usize].clone();
+            Some((family, fault.or(blocked.map(describe_firewall))?))
+        };
+        let families = [(Family::V4, IpFamily::V4), (Family::V6, IpFamily::V6)];
+        HostState {
+            datapath: self.handles.settings.datapath,
+            has_devices: kernel.devices.is_some(),
+            port: kernel.port,
+            mtu: kernel.mtu,
+            has_rules: self.handles.has_rules(),
+            faults: families.into_iter().filter_map(fault).collect(),
+        }
+    }
+
+    /// Names the peers. After a start, the mesh does not know those whose router is stopped.
+    fn named(&self, peers: BTreeMap<PeerId, Option<PeerName>>) -> Vec<(PeerId, PeerName)> {
+        let announced = |id| Some(self.handles.inventory.snapshot().peer(id)?.name.clone());
+        let named = |(id, name): (_, Option<_>)| Some((id, name.or_else(|| announced(id))?));
+        peers.into_iter().filter_map(named).collect()
     }
 
     /// Does what is due, and gives the kernel and the data path what follows from it.
@@ -488,7 +508,7 @@ impl Keeper {
             self.former.append(&mut kernel.by_source);
             self.is_dirty = true;
             kernel.routing.clear();
-            kernel.switch.close_all(NO_RULES, kernel.now());
+            kernel.switch.close_all(&Reason::NoRules, kernel.now());
         }
         self.keep_devices(true).await;
         if !self.kernel.members.in_use().eq(before.in_use()) || self.kernel.mtu != self.links_mtu {
@@ -517,7 +537,7 @@ impl Keeper {
         let Some(devices) = &kernel.devices else {
             return;
         };
-        let has_rules = !self.handles.conditions.has(Trouble::PacketRules, "");
+        let has_rules = self.handles.has_rules();
         let admitted = || kernel.by_source.keys().chain(&kernel.routing);
         // A fault admits nobody, and only another attempt shows that it is over.
         let has_fault = |underlay| kernel.kept.faults[underlay as usize].is_some();
@@ -654,4 +674,8 @@ impl Keeper {
             report.counters = self.kernel.mirror.counters;
         });
     }
+}
+
+fn describe_firewall(Blocked { by, command, .. }: &Blocked) -> String {
+    format!("a firewall of this machine ({by}) drops the device's frames, run: {command}")
 }

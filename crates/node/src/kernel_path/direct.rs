@@ -17,6 +17,7 @@
 //! A router that does not answer is no failure while its kernel does: it restarts, and its pods'
 //! packets still arrive.
 
+mod eligibility;
 mod lookup;
 mod path;
 mod round;
@@ -26,14 +27,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use wire::{PeerId, PeerName};
+use wire::PeerId;
 
 use super::schedule::{Batches, idle_interval};
-use super::{ADOPTED_PATH_TIMEOUT, KernelPathView};
+use super::{ADOPTED_PATH_TIMEOUT, Fault, KernelPathView};
 use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
+pub use eligibility::{Gateways, HopState, HostState, RouteFacts};
 use path::DirectPath;
-use round::Fault;
 
 /// Where the kernel sends packets for a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,32 +43,6 @@ pub struct Gateway {
     pub address: IpAddr,
     /// Index of the interface that leads there.
     pub interface: u32,
-}
-
-/// What this node knows of a direct route without probes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HopState {
-    /// Nothing is known at the moment, as while the peer restarts. What works stays.
-    Unknown,
-    /// It can be tried.
-    Allowed(Gateway),
-    /// It cannot be used, for this reason.
-    Forbidden(String),
-    /// The link is encrypted, perhaps only because a router is busy. What works stays for a while.
-    EncryptedForNow,
-    /// Packets must not leave this node unencrypted. Routes are deleted at once.
-    Encrypted,
-}
-
-/// What this node knows of a peer without probes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RouteFacts {
-    /// Its name.
-    pub name: PeerName,
-    /// The blocks of addresses that only this peer uses.
-    pub blocks: Vec<IpNet>,
-    /// The state of the next hop.
-    pub hop: HopState,
 }
 
 /// A route to pods of a peer.

@@ -13,6 +13,7 @@
 //! Links only start paths. A path in use stays for as long as the peer's kernel answers, so a
 //! router that is silent, stopped or starting changes nothing.
 
+mod eligibility;
 mod members;
 mod path;
 
@@ -26,31 +27,10 @@ use wire::kernel_probe::{KernelProbe, Offer, device_mac};
 use wire::{PeerId, PeerName};
 
 use super::schedule::{Batches, idle_interval};
-use super::{ADOPTED_PATH_TIMEOUT, KernelPathView, NO_LINK};
+use super::{ADOPTED_PATH_TIMEOUT, KernelPathView, Reason};
+pub use eligibility::{Eligibility, HostState};
 pub use members::{Members, Vtep};
 use path::VxlanPath;
-
-/// Whether the settings and the link allow a path to a peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Eligibility {
-    /// The link allows a path.
-    Allowed(Vtep),
-    /// There is no link, as while the peer's router is away.
-    #[default]
-    NoLink,
-    /// There is no link, because this router has not tried one yet.
-    LinkUnprobed,
-    /// The link allows no new path. One in use has a grace period.
-    KeepOnly(String),
-    /// There must be no path, for this reason.
-    Forbidden(String),
-}
-
-impl Eligibility {
-    const fn has_link(&self) -> bool {
-        !matches!(self, Self::NoLink | Self::LinkUnprobed)
-    }
-}
 
 /// Frames to send to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,7 +187,7 @@ impl VxlanPaths {
             self.change_path(id, |peer| {
                 let has_expired = peer.name.is_none() && now >= ADOPTED_PATH_TIMEOUT;
                 match has_expired || peer.admitted().is_some_and(is_replaced) {
-                    true => peer.update(Eligibility::Forbidden(NO_LINK.to_owned()), now),
+                    true => peer.update(Eligibility::Forbidden(Reason::NoLink), now),
                     false => peer.update(eligibility, now),
                 }
             });
@@ -215,9 +195,9 @@ impl VxlanPaths {
     }
 
     /// Ends all paths until the next [`update`](Self::update).
-    pub fn close_all(&mut self, reason: &str, now: Duration) {
+    pub fn close_all(&mut self, reason: &Reason, now: Duration) {
         for peer in self.peers.values_mut() {
-            peer.update(Eligibility::Forbidden(reason.to_owned()), now);
+            peer.update(Eligibility::Forbidden(reason.clone()), now);
         }
         self.all_changed();
     }

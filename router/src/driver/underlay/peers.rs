@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use node::{LinkedPeers, Scope};
 use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 
 use super::automatic_mtu;
 use crate::conditions::Conditions;
-use crate::driver::{LinkedPeers, NodeHandle, PeerChanges, Scope};
+use crate::driver::{NodeHandle, PeerChanges};
 use crate::host::Host;
 use crate::reconcile::{Ended, Findings, Reconciler, found};
 use crate::settings::Settings;

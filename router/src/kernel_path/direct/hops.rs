@@ -6,13 +6,11 @@ use std::net::IpAddr;
 use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::sysctl;
-use ipnet::IpNet;
-use node::kernel_path::direct::Gateway;
-use node::kernel_path::direct::HopState::{self, Forbidden};
-use wire::{Link, NextHop, PeerId, PeerName, Trouble};
+use node::kernel_path::Reason;
+use node::kernel_path::direct::{Gateway, Gateways, HostState};
+use wire::{NextHop, PeerId};
 
 use crate::kernel_path::Handles;
-use crate::kernel_path::NO_RULES;
 use crate::kernel_path::routes::KernelRoutes;
 use crate::rules::IpFamily;
 use crate::rules::installed_tables::lacks_bridge_tables;
@@ -38,7 +36,7 @@ pub(super) fn look_up(
     bridge: &str,
     family: IpFamily,
     asked: Underlays,
-) -> (BTreeMap<IpAddr, HopState>, Vec<IpAddr>) {
+) -> (Gateways, Vec<IpAddr>) {
     let forwarding = match family {
         IpFamily::V4 => sysctl::interface(sysctl::Family::V4, bridge, "forwarding"),
         IpFamily::V6 => sysctl::interface(sysctl::Family::V6, "all", "forwarding"),
@@ -46,21 +44,17 @@ pub(super) fn look_up(
     let is_router = sysctl::read(&forwarding).is_ok_and(|value| value != "0");
     let found = asked.into_iter().map(|(address, candidates)| {
         let hop = match routes.gateway(address) {
-            _ if !is_router => Forbidden("this machine does not forward packets".to_owned()),
-            Ok(Some((_, Some(router)))) => {
-                Forbidden(format!("it is in another subnet, behind {router}"))
-            }
+            _ if !is_router => Err(Reason::Host("this machine does not forward packets".into())),
+            Ok(Some((_, Some(router)))) => Err(Reason::OtherSubnet(router)),
             Ok(Some((gateway, None))) => direct(routes, family, gateway, &candidates),
-            Ok(None) => Forbidden(format!("there is no route to {address}")),
-            Err(error) => Forbidden(format!("{error:#}")),
+            Ok(None) => Err(Reason::NoRoute(address)),
+            Err(error) => Err(Reason::Host(format!("{error:#}"))),
         };
         (address, hop)
     });
     let found: BTreeMap<_, _> = found.collect();
-    let neighbours = found.values().filter_map(|hop| match hop {
-        HopState::Allowed(gateway) => Some((gateway.interface, gateway.address)),
-        _ => None,
-    });
+    let gateways = found.values().flatten();
+    let neighbours = gateways.map(|gateway| (gateway.interface, gateway.address));
     let moved = routes.read_neighbours(&neighbours.collect::<BTreeSet<_>>());
     (found, moved.unwrap_or_default())
 }
@@ -82,9 +76,9 @@ fn direct(
     family: IpFamily,
     link: Gateway,
     candidates: &[IpAddr],
-) -> HopState {
+) -> Result<Gateway, Reason> {
     if family == IpFamily::V4 || link.address.is_ipv6() {
-        return HopState::Allowed(link);
+        return Ok(link);
     }
     let found = candidates.iter().find_map(|address| {
         let (gateway, router) = routes
@@ -92,54 +86,33 @@ fn direct(
             .or_warn("cannot look up a route")??;
         (router.is_none() && gateway.interface == link.interface).then_some(gateway)
     });
-    let none = || Forbidden("the nodes have no IPv6 subnet in common".to_owned());
-    found.map_or_else(none, HopState::Allowed)
+    found.ok_or(Reason::NoCommonIpv6Subnet)
 }
 
-/// The state of the next hop to a peer's part of `network`. `found` is what [`look_up`] said of
-/// the link's address.
-pub(super) fn of_peer(
-    handles: &Handles,
-    network: IpNet,
-    (id, name, link): (PeerId, &PeerName, &Link),
-    found: Option<&HopState>,
-) -> HopState {
+/// Collects the settings, and what the address plan and the inventory say.
+pub(super) fn host_state(handles: &Handles) -> HostState {
     let settings = &handles.settings;
-    if !link.protection.allows_clear(link.endpoint.ip()) {
-        return match settings.encryption {
-            Some(false) => HopState::EncryptedForNow,
-            _ => HopState::Encrypted,
-        };
+    let lacks = || format!("the kernel lacks {}", Feature::BridgeTables.names());
+    let mut host = HostState {
+        is_direct: settings.datapath == Some(NextHop::Direct),
+        is_encryption_off: settings.encryption == Some(false),
+        has_rules: handles.has_rules(),
+        unsupported: lacks_bridge_tables().then(lacks),
+        ipv6_range: settings.ranges.embedded(),
+        ..HostState::default()
+    };
+    for (owner, block) in handles.node.owned_blocks().borrow().iter() {
+        let both = settings.ranges.counterparts(*block);
+        host.blocks.entry(*owner).or_default().extend(both);
     }
-    if settings.datapath != Some(NextHop::Direct) {
-        return Forbidden("--datapath is not direct".to_owned());
-    }
-    if link.relay.is_some() {
-        return Forbidden(format!("{name} is only reached through a relay"));
-    }
-    if lacks_bridge_tables() {
-        return Forbidden(format!(
-            "the kernel lacks {}",
-            Feature::BridgeTables.names()
-        ));
-    }
-    if handles.conditions.has(Trouble::PacketRules, "") {
-        return Forbidden(NO_RULES.to_owned());
-    }
-    if network != settings.ranges.ring() {
-        match serves(handles, id, network) {
-            Some(true) => {}
-            Some(false) => return Forbidden(format!("{name} does not have this IPv6 range")),
-            None => return HopState::Unknown,
+    if let Some(range) = host.ipv6_range {
+        for (id, peer) in handles.inventory.snapshot().peers() {
+            let [_, of_bridge] = &peer.addresses;
+            if !of_bridge.is_empty() {
+                let has_range = of_bridge.iter().any(|address| range.contains(address));
+                host.has_ipv6_range.insert(id, has_range);
+            }
         }
     }
-    found.cloned().unwrap_or(HopState::Unknown)
-}
-
-/// Whether a peer's bridge has an address of the network. `None` until it has announced one.
-fn serves(handles: &Handles, id: PeerId, network: IpNet) -> Option<bool> {
-    let inventory = handles.inventory.snapshot();
-    let [_, gateways] = &inventory.peer(id)?.addresses;
-    gateways.first()?;
-    Some(gateways.iter().any(|gateway| network.contains(gateway)))
+    host
 }

@@ -19,7 +19,7 @@ use wire::kernel_probe::{KernelProbe, device_mac};
 use wire::{Encapsulation, Link, PeerId, PeerName};
 
 use super::S;
-use crate::kernel_path::{DirectPaths, ENCRYPTED, KernelPathView, Table, VxlanPaths};
+use crate::kernel_path::{DirectPaths, KernelPathView, Reason, Table, VxlanPaths};
 
 const MTU: u16 = 1450;
 /// The longest frame that a narrow network passes.
@@ -210,16 +210,14 @@ impl Node {
 
     fn take_turn(&mut self, is_busy: impl Fn(usize) -> bool, now: Duration) {
         let access = |peer| match self.linked.get(&id(peer)) {
-            Some(_) if self.is_encrypted => Eligibility::KeepOnly(ENCRYPTED.to_owned()),
+            Some(_) if self.is_encrypted => Eligibility::KeepOnly(Reason::Encrypted),
             Some(link) if (link.encapsulation, link.mtu) == (Encapsulation::Vxlan, MTU) => {
                 Eligibility::Allowed(Vtep {
                     router: link.endpoint,
                     sources: std::sync::Arc::new([underlay(peer)].into()),
                 })
             }
-            Some(link) => {
-                Eligibility::KeepOnly(format!("{:?}, MTU {}", link.encapsulation, link.mtu))
-            }
+            Some(_) => Eligibility::KeepOnly(Reason::Sleeve),
             None => Eligibility::NoLink,
         };
         let known = self.peers.clone().map(|n| (id(n), (name(n), access(n))));

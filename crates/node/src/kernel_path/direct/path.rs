@@ -25,16 +25,14 @@ use ipnet::IpNet;
 use wire::{NextHop, PeerId, PeerName};
 
 use super::lookup::EndpointLookup;
-use super::round::{
-    BRIDGED_PING, Fault, KERNEL_PROBES, OFFER_PROBES, ROUTE_PROBES, ReorderFilter, Round,
-};
+use super::round::{BRIDGED_PING, KERNEL_PROBES, OFFER_PROBES, ROUTE_PROBES, ReorderFilter, Round};
 use super::{Gateway, HopState, Output, Route, RouteFacts, Table};
 use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::Offer;
 use crate::kernel_path::schedule::{Pace, ProbeSchedule};
 use crate::kernel_path::{
-    ADOPTED_PATH_TIMEOUT, Backoff, ENCRYPTED, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD,
-    NO_LINK, UNTESTED,
+    ADOPTED_PATH_TIMEOUT, Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD,
+    Mismatch, Reason,
 };
 
 /// How long a route that works stays after this node stopped using it, because the peer may still
@@ -571,37 +569,30 @@ impl DirectPath {
             hop: self.is_used().then_some(NextHop::Direct),
             address: None,
             reason: (!self.is_used()).then(|| self.why_not()),
-            unanswered: false,
             since: now.saturating_sub(self.since),
             rtt: self.probes.rtt().filter(|_| self.is_used()),
         }
     }
 
     /// Why pods' packets do not take the route.
-    fn why_not(&self) -> String {
-        let name = &self.facts.name;
+    fn why_not(&self) -> Reason {
         match &self.facts.hop {
             HopState::Forbidden(reason) => return reason.clone(),
-            HopState::Encrypted | HopState::EncryptedForNow => return ENCRYPTED.to_owned(),
-            HopState::Unknown => return NO_LINK.to_owned(),
+            HopState::Encrypted | HopState::EncryptedForNow => return Reason::Encrypted,
+            HopState::Unknown => return Reason::NoLink,
             HopState::Allowed(_) => {}
         }
         match (self.lookup.endpoint, self.peer_offer, self.fault) {
-            (None, ..) => format!("{name} has not told its endpoint yet"),
-            (Some(endpoint), ..) if !endpoint.direct => {
-                format!("{name} does not have --datapath direct")
-            }
-            (Some(TestEndpoint { mtu, .. }), ..) if mtu != self.mtu => {
-                format!("pods have the MTU {mtu} on {name}, and {} here", self.mtu)
-            }
-            _ if self.endpoint().is_none() => {
-                format!("the address of {name}'s endpoint is outside of its blocks")
-            }
-            (_, _, Some(fault)) => fault.to_string(),
-            (_, Some(offer), _) if !offer.is_willing => {
-                format!("{name} cannot use it: see weft status links there")
-            }
-            _ => UNTESTED.to_owned(),
+            (None, ..) => Reason::NoEndpoint,
+            (Some(endpoint), ..) if !endpoint.direct => Reason::PeerNotDirect,
+            (Some(endpoint), ..) if endpoint.mtu != self.mtu => Reason::MtuMismatch(Mismatch {
+                local: self.mtu,
+                remote: endpoint.mtu,
+            }),
+            _ if self.endpoint().is_none() => Reason::EndpointOutsideBlocks,
+            (_, _, Some(fault)) => Reason::Failed(fault),
+            (_, Some(offer), _) if !offer.is_willing => Reason::PeerDeclines,
+            _ => Reason::Untested,
         }
     }
 }

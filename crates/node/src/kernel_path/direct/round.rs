@@ -1,10 +1,8 @@
 //! The probes of one round on a direct route, and the fault that their answers show.
 
-use std::fmt;
-use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::kernel_path::CHECK_FAILED;
+use crate::kernel_path::Fault;
 use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::direct::Output;
 use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
@@ -28,34 +26,6 @@ const MIN_CONTROL_ANSWERS: u8 = 6;
 /// How far a reordered probe lags at most, in numbers and in time. A new run starts at random.
 const MAX_REORDER_DISTANCE: u32 = 1 << 17;
 const MAX_REORDER_DELAY: Duration = Duration::from_secs(3);
-
-/// Why a route does not work.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::kernel_path) enum Fault {
-    Filtered,
-    MtuTooSmall,
-    Blocked,
-    Translated(IpAddr),
-    Refused,
-    CheckFailed,
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Filtered => {
-                "packets with pods' addresses do not arrive: the network may filter them"
-            }
-            Self::MtuTooSmall => "only small packets pass",
-            Self::Blocked => "pings pass, but new connections do not: a firewall may drop them",
-            Self::Translated(source) => {
-                return write!(f, "pods' packets arrive with the source address {source}");
-            }
-            Self::Refused => "the kernel refuses the route",
-            Self::CheckFailed => CHECK_FAILED,
-        })
-    }
-}
 
 /// All attempts use the same numbers, so a late answer counts.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
-use crate::kernel_path::ENCRYPTED;
+use crate::kernel_path::Reason;
 use crate::kernel_path::schedule::BATCH_SIZE;
 
 const STEP: Duration = Duration::from_millis(50);
@@ -205,7 +205,7 @@ impl World {
                         interface: 2,
                     }),
                     (false, true) => open(1 - n),
-                    (false, false) => HopState::Forbidden("not wanted".to_owned()),
+                    (false, false) => HopState::Forbidden(Reason::NotDirect),
                 },
             };
             let known = is_known.then_some((id(1 - n), facts));
@@ -269,7 +269,7 @@ impl World {
         })
     }
 
-    fn reason(&self, n: usize) -> Option<String> {
+    fn reason(&self, n: usize) -> Option<Reason> {
         let paths = self.machines[n].paths.as_ref()?;
         paths.views(self.now)[&id(1 - n)].reason.clone()
     }
@@ -316,7 +316,7 @@ fn a_route_is_used_if_it_passes_packets_unchanged_and_nothing_is_lost() {
             }
             assert_eq!(world.used(), [fault.is_none(); 2], "{network:?}");
             assert_eq!(world.lost, NOTHING, "{network:?}");
-            assert_eq!(world.reason(0), fault.map(|fault| fault.to_string()));
+            assert_eq!(world.reason(0), fault.map(Reason::Failed));
         }
     }
 }
@@ -341,7 +341,7 @@ fn a_failed_check_ends_the_route_on_both_sides() {
     paths.check_failed(id(1), world.now);
     world.run(S(2));
     assert_eq!(world.used(), NO_ROUTE);
-    assert_eq!(world.reason(0), Some(Fault::CheckFailed.to_string()));
+    assert_eq!(world.reason(0), Some(Reason::Failed(Fault::CheckFailed)));
 }
 
 #[test]
@@ -501,7 +501,7 @@ fn i4_routes_end_at_once_when_frames_are_encrypted() {
             .iter()
             .all(|machine| machine.routes.is_empty())
     );
-    assert_eq!(world.reason(0).unwrap(), ENCRYPTED);
+    assert_eq!(world.reason(0).unwrap(), Reason::Encrypted);
 }
 
 #[test]

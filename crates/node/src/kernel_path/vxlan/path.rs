@@ -26,7 +26,7 @@ use wire::{NextHop, PeerId, PeerName};
 use super::{Eligibility, Transmit, Vtep};
 use crate::kernel_path::schedule::{Pace, ProbeSchedule};
 use crate::kernel_path::{
-    Backoff, CHECK_FAILED, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD, NO_LINK, UNTESTED,
+    Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD, Reason,
 };
 
 /// Time after which a peer without an offer evidently refuses the path.
@@ -344,27 +344,20 @@ impl VxlanPath {
         now: Duration,
     ) -> Option<KernelPathView> {
         let name = self.name.clone()?;
-        let mut unanswered = false;
         let reason = match (self.state, &self.eligibility) {
             (State::Used, _) => None,
             (_, Eligibility::Forbidden(reason) | Eligibility::KeepOnly(reason)) => {
                 Some(reason.clone())
             }
-            (_, Eligibility::NoLink) => Some(NO_LINK.to_owned()),
-            (_, Eligibility::LinkUnprobed) => Some(UNTESTED.to_owned()),
-            _ if self.is_suspended => suspended.map(str::to_owned),
-            (State::HeldDown { .. }, _) => Some(CHECK_FAILED.to_owned()),
-            (State::Testing, _) if self.probes.is_lost() => {
-                unanswered = true;
-                Some(format!(
-                    "no answer to full-size frames on UDP {port}: a firewall may close that port"
-                ))
-            }
-            (State::Testing, _) => Some(UNTESTED.to_owned()),
-            (state, _) if state == State::Passing || self.probes.waited() >= OFFER_TIMEOUT => {
-                Some(format!("{name} cannot use it: see weft status links there"))
-            }
-            _ => Some(UNTESTED.to_owned()),
+            (_, Eligibility::NoLink) => Some(Reason::NoLink),
+            (_, Eligibility::LinkUnprobed) => Some(Reason::Untested),
+            _ if self.is_suspended => suspended.map(|cause| Reason::Host(cause.to_owned())),
+            (State::HeldDown { .. }, _) => Some(Reason::Failed(Fault::CheckFailed)),
+            (State::Testing, _) if self.probes.is_lost() => Some(Reason::NoAnswer(port)),
+            (State::Testing, _) => Some(Reason::Untested),
+            (State::Passing, _) => Some(Reason::PeerDeclines),
+            _ if self.probes.waited() >= OFFER_TIMEOUT => Some(Reason::PeerDeclines),
+            _ => Some(Reason::Untested),
         };
         let device = self.device().filter(|_| self.is_used());
         Some(KernelPathView {
@@ -372,7 +365,6 @@ impl VxlanPath {
             hop: self.is_used().then_some(NextHop::Vxlan),
             address: device.map(|ip| SocketAddr::new(ip, port)),
             reason,
-            unanswered,
             since: now.saturating_sub(self.since),
             rtt: self.probes.rtt().filter(|_| self.is_used()),
         })

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::path::{NO_ANSWER_TIMEOUT, NO_LINK_TIMEOUT};
 use super::*;
+use crate::kernel_path::LINK_GRACE_PERIOD;
 use crate::kernel_path::schedule::{BATCH_SIZE, WAITING_PERIOD};
-use crate::kernel_path::{CHECK_FAILED, LINK_GRACE_PERIOD};
 
 const STEP: Duration = Duration::from_millis(50);
 const S: fn(u64) -> Duration = Duration::from_secs;
@@ -132,10 +132,10 @@ impl World {
             LinkIs::Unprobed => Eligibility::LinkUnprobed,
             _ if !self.has_link() && !self.machines[n].is_closed => Eligibility::NoLink,
             _ if self.machines.iter().any(|one| one.is_closed) => {
-                Eligibility::Forbidden("no".to_owned())
+                Eligibility::Forbidden(Reason::Userspace)
             }
             LinkIs::Clear => Eligibility::Allowed(vtep(1 - n)),
-            LinkIs::Encrypted | LinkIs::Down => Eligibility::KeepOnly("encrypted".to_owned()),
+            LinkIs::Encrypted | LinkIs::Down => Eligibility::KeepOnly(Reason::Encrypted),
         };
         let rounds = self.call(n, |paths, now| {
             paths.update([(id(1 - n), (name(), eligibility))].into(), now);
@@ -181,7 +181,8 @@ impl World {
         let view = self.call(n, |paths, now| {
             BTreeMap::from_iter(paths.views(now)).remove(&id(1 - n))
         });
-        view.flatten().unwrap().reason.unwrap_or_default()
+        let reason = view.flatten().unwrap().reason;
+        reason.map_or_else(String::new, |reason| reason.describe(&name()))
     }
 }
 
@@ -268,7 +269,7 @@ fn after_a_failed_check_the_pause_doubles() {
         world.run(S(pause - 1));
         assert_eq!(
             (world.used(), &*world.reason(0)),
-            ([false; 2], CHECK_FAILED)
+            ([false; 2], "pods' packets were lost on it")
         );
         world.run(S(2));
         assert_eq!(world.used(), [true; 2]);
@@ -358,7 +359,7 @@ fn a_path_stays_until_a_large_cluster_has_greeted_the_peer() {
         let mut paths = VxlanPaths::new(id(0), 6786, left);
         let end = LINK_GRACE_PERIOD + LinkTiming::greeting_spread(count);
         let is_used = [S(0), end - STEP, end].map(|now| {
-            let known = [(peer(0), (name(), Eligibility::KeepOnly(String::new())))];
+            let known = [(peer(0), (name(), Eligibility::KeepOnly(Reason::Encrypted)))];
             paths.update_only(BTreeSet::new(), known.into(), now);
             paths.members().in_use().any(|(id, _)| id == peer(0))
         });
@@ -385,7 +386,7 @@ fn a_side_that_closes_the_path_tells_the_other_one() {
     for n in [0, 1] {
         let mut world = World::settled();
         let round = world.call(n, |paths, now| {
-            paths.close_all("no", now);
+            paths.close_all(&Reason::Departed, now);
             paths.handle_timeout(now);
             paths.poll_transmit()
         });
@@ -555,8 +556,8 @@ proptest! {
             let eligibility = match event {
                 0..4 => Some(Eligibility::Allowed(vtep(event))),
                 4 => Some(Eligibility::NoLink),
-                5 => Some(Eligibility::KeepOnly("encrypted".to_owned())),
-                6 => Some(Eligibility::Forbidden("no".to_owned())),
+                5 => Some(Eligibility::KeepOnly(Reason::Encrypted)),
+                6 => Some(Eligibility::Forbidden(Reason::Userspace)),
                 _ => None,
             };
             known.extend(eligibility.map(|eligibility| (id(peer), (name(), eligibility))));
