@@ -27,9 +27,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hostnet::nft::Counted;
+use node::kernel_path::KernelPathView;
 use node::kernel_path::direct::{DirectPaths, Table};
-use node::kernel_path::vxlan::VxlanPaths;
-use node::kernel_path::{KernelPathView, Reason};
 use wire::{NextHop, PeerId, Trouble};
 
 use crate::conditions::Conditions;

@@ -15,6 +15,8 @@ use wire::{Link, NextHop, PeerName};
 pub use endpoint::{Counterparts, TestEndpoint};
 pub use reason::{Fault, Mismatch, Reason};
 
+/// Interval at which the controllers follow the links, the host and the traffic.
+pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
 /// moment when a router is busy or starts.
 const LINK_GRACE_PERIOD: Duration = Duration::from_secs(10);

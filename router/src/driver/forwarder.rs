@@ -6,13 +6,13 @@ use std::time::Duration;
 use std::{io, thread};
 
 use hostnet::memory::Heaps;
+use node::PAUSES_FOR_RECORDS;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use wire::Link;
 use wire::kernel_probe::KernelProbe;
 
 use super::Keys;
-use super::peer_changes::PAUSES_FOR_RECORDS;
 use crate::handover::{Kit, MOST_QUEUES, NoteFile, Notes, Owner, Supervisor};
 use crate::host::preflight::listen_address;
 use crate::reconcile::{Findings, RARELY, Reconciler};

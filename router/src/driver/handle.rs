@@ -15,7 +15,7 @@ use mesh::noise::{Psk, SessionCounters, SessionView};
 use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
 use node::addresses::{AddressView, Addresses};
 use node::links::LinkTable;
-use node::{JoinRequest, LinkedPeers, Node, Scope};
+use node::{JoinRequest, LinkedPeers, Node, PAUSES_FOR_RECORDS, PeerReader, Scope};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use wire::{Owner, PeerId, PeerName};
@@ -174,6 +174,22 @@ impl NodeHandle {
     pub async fn linked_peers(&self, scope: Scope) -> Option<LinkedPeers> {
         self.read(move |node, now| node.linked_peers(&scope, now))
             .await
+    }
+
+    /// See [`PeerReader::are_due`]. False if the node has stopped.
+    pub(crate) async fn are_peers_due(&self, reader: &mut PeerReader, is_urgent: bool) -> bool {
+        let revision = reader.revision();
+        let changed = self.read(move |node, _| node.changed_peers(revision)).await;
+        changed.is_some_and(|changed| reader.are_due(&changed, is_urgent, self.started.elapsed()))
+    }
+
+    /// Waits for a change of a peer, then for [`PAUSES_FOR_RECORDS`].
+    pub(crate) async fn gather_peer_changes(&self, reader: &PeerReader) {
+        let mut latest = self.revision.clone();
+        if latest.wait_for(|at| *at > reader.revision()).await.is_err() {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(reader.pace() * PAUSES_FOR_RECORDS).await;
     }
 
     /// All peers, ordered by ID; none if the node has stopped.

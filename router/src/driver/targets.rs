@@ -9,10 +9,11 @@ use std::sync::Arc;
 use control::{ApiError, ConnectRequest, ForgetRequest, Left};
 use mesh::Target;
 use node::JoinRequest;
+use node::PeerReader;
 
 use wire::Trouble;
 
-use super::{NodeHandle, PeerChanges};
+use super::NodeHandle;
 use crate::conditions::Conditions;
 use crate::reconcile::{Findings, Reconciler};
 use crate::settings::Endpoint;
@@ -29,7 +30,7 @@ pub struct Targets {
 }
 
 /// Saves what is known of other nodes.
-pub(super) struct PeerRecord(pub(super) Arc<Targets>, pub(super) PeerChanges);
+pub(super) struct PeerRecord(pub(super) Arc<Targets>, pub(super) PeerReader);
 
 impl Reconciler for PeerRecord {
     const NAME: &str = "the record of peers";
@@ -37,12 +38,12 @@ impl Reconciler for PeerRecord {
     /// A crash loses the members that are not stored yet.
     async fn woken(&mut self) {
         let Self(targets, changes) = self;
-        changes.gathered(&targets.node).await;
+        targets.node.gather_peer_changes(changes).await;
     }
 
     async fn run(&mut self) -> Findings {
         let Self(targets, changes) = self;
-        if changes.are_due(&targets.node, false).await {
+        if targets.node.are_peers_due(changes, false).await {
             targets.remember_peers().await;
         }
         Ok(Vec::new())

@@ -1,4 +1,4 @@
-//! Keeps the kernel's VXLAN devices: carries out what `kernel_path::VxlanPaths` decides.
+//! Keeps the kernel's VXLAN devices: carries out what [`VxlanController`] decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,8 +12,11 @@ use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
 use hostnet::{LinkEvents, Netlink};
 use ipam::Family;
-use node::Scope;
-use node::kernel_path::vxlan::{Change, HostState, Members};
+use node::Node;
+use node::kernel_path::TICK_INTERVAL;
+use node::kernel_path::vxlan::{
+    Action, Event, HostState, Members, Transmit, VxlanController, VxlanPaths,
+};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep_until;
 use wire::kernel_probe::{self, KernelProbe};
@@ -21,14 +24,13 @@ use wire::{Encapsulation, Link, LinkKey, Mac, NextHop, PeerId, PeerName, Protect
 
 use super::Handles;
 use crate::connectivity::task::CutOff;
-use crate::driver::PeerChanges;
 use crate::driver::forwarder::Forwarder;
 use crate::host::Host;
 use crate::host::devices;
 use crate::host::preflight::listen_address;
 use crate::kernel_path::device::{Devices, Kept};
 use crate::kernel_path::fdb::{Mirror, Plan, is_probing};
-use crate::kernel_path::{Carried, Reason, Report, VxlanPaths, add_frames, replace_views};
+use crate::kernel_path::{Carried, Report, add_frames, replace_views};
 use crate::rules::firewall::Blocked;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, SwitchedPeers};
@@ -36,38 +38,27 @@ use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shared::readable::Readable;
 
-/// Shortest interval between changes of the kernel. Many peers change at once when nodes start.
-const STEP: Duration = Duration::from_millis(20);
-/// Interval for comparing links, devices and traffic, and the shortest one.
-const TURN: Duration = Duration::from_secs(1);
-const QUICK_TURN: Duration = Duration::from_millis(200);
-/// Turns after which firewalls are read, and the router's table is told again what the kernel knows,
-/// so that it does not expire.
-const REFRESH: u32 = 5;
-/// Interval between reads of the counters of all peers, in [pauses](node::pace).
-const COUNT: u32 = 5;
-
 /// Shortest interval between two complete reads of the devices' tables.
-const RELOAD: Duration = Duration::from_secs(15);
+const MIN_FDB_RELOAD_INTERVAL: Duration = Duration::from_secs(15);
 /// Batches of notifications that wait for the task. Further ones wait in the kernel.
 const NOTIFICATIONS: usize = 8;
 /// How long routers of earlier releases may send to the device after an update. They stop when
 /// `direct` has told them.
-const UPDATE: Duration = Duration::from_secs(15);
+const UPDATE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// The devices and their peers.
 pub(crate) struct KernelSwitch {
+    me: PeerId,
     /// `None` if the settings allow no device.
     devices: Option<Shared<Devices>>,
     kept: Kept,
     /// The changes of all FDBs; `None` if some were lost.
     changes: mpsc::Receiver<Option<Vec<FdbChange>>>,
     mirror: Mirror,
-    switch: VxlanPaths,
     /// What the kernel and the data path have.
-    members: Members,
+    members: Arc<Members>,
     by_source: BTreeMap<IpAddr, PeerId>,
-    /// The addresses of routers that route to the device, until [`UPDATE`] is over.
+    /// The addresses of routers that route to the device, until [`UPDATE_GRACE_PERIOD`] is over.
     routing: BTreeSet<IpAddr>,
     /// The MTU and the UDP port of the devices.
     mtu: u16,
@@ -113,8 +104,9 @@ pub(crate) fn adopt(
     let mut recorded = left.used.clone();
     recorded.retain(|address, _| allows(address));
     let port = settings.kernel_vxlan_port();
-    let switch = VxlanPaths::new(me, port, mirror.left(&recorded));
-    let members = switch.members();
+    let admitted = mirror.left(&recorded);
+    let used = admitted.keys().copied().collect();
+    let members = Arc::new(Members { admitted, used });
     if let Some(devices) = &mut devices {
         devices.apply(&mirror.plan(&members, &routing))?;
     }
@@ -126,7 +118,7 @@ pub(crate) fn adopt(
         kept,
         changes,
         mirror,
-        switch,
+        me,
         by_source: members.by_source(),
         members,
         routing,
@@ -159,7 +151,7 @@ fn monitor(changes: mpsc::Sender<Option<Vec<FdbChange>>>) -> std::io::Result<()>
 impl KernelSwitch {
     /// What the packet rules have to know.
     pub(crate) fn for_rules(&self) -> SwitchedPeers {
-        let Members { admitted, used } = &self.members;
+        let Members { admitted, used } = &*self.members;
         // Few peers are unused, so lookups in this set are cheaper than in `used`.
         let unused = &admitted.keys().copied().collect::<BTreeSet<_>>() - used;
         let mut used = self.by_source.clone();
@@ -187,6 +179,19 @@ impl KernelSwitch {
         (mac, peer.filter(|id| !is_probing(*id, mac)))
     }
 
+    fn send(&self, transmit: &Transmit) {
+        let send = |to, frame: &[u8]| {
+            self.prober
+                .send(Encapsulation::Vxlan, transmit.to, to, frame)
+                .ignore("a frame that the kernel refuses counts as lost");
+        };
+        send(transmit.router, &transmit.offer.frame());
+        if let Some(address) = transmit.device {
+            let device = SocketAddr::new(address, self.port);
+            send(device, &kernel_probe::request(self.me, self.mtu));
+        }
+    }
+
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -208,7 +213,7 @@ pub(crate) async fn keep(
     channels: Channels,
 ) -> &'static str {
     let Channels {
-        mut probes,
+        probes,
         mut failed,
         report,
         forwarder,
@@ -223,12 +228,16 @@ pub(crate) async fn keep(
     };
     let loops = handles.loops.clone();
     let ticker = loops.register_slow("the kernel path", SLOW_COMMIT);
-    let now = Instant::now();
+    let started = kernel.started;
+    let paths = VxlanPaths::new(kernel.me, kernel.port, kernel.members.admitted.clone());
+    let aligned_to = loops.next(TICK_INTERVAL).into_std() - started;
     let mut keeper = Keeper {
+        controller: VxlanController::new(paths, aligned_to, started.elapsed()),
         handles,
         forwarder,
         host,
         kernel,
+        probes,
         report,
         blocked: [None, None],
         former: BTreeMap::new(),
@@ -236,68 +245,41 @@ pub(crate) async fn keep(
         joined: BTreeSet::new(),
         is_dirty: true,
         is_stale: false,
-        loaded: now,
-        turn: 0,
-        peers: PeerChanges::default(),
-        has_news: false,
-        change: None,
-        changed: now,
-        counted: now,
+        loaded: Instant::now(),
         links_mtu: 0,
     };
-    let (mut last_turn, mut next_turn, mut next_step) = (now, now, now);
-    // `None`: something has happened since the last step.
-    let mut due = None;
     loop {
-        if Instant::now() >= next_turn {
-            ticker.tick();
-            last_turn = Instant::now();
-            next_turn = loops.next(TURN).into_std();
-            keeper.take_turn().await;
-            due = None;
+        ticker.tick();
+        keeper.expire_routing().await;
+        while let Some(action) = keeper.controller.poll_action(started.elapsed()) {
+            keeper.perform(action).await;
         }
-        if Instant::now() >= due.unwrap_or(next_step) {
-            // Answers that wait count, however busy this machine is.
-            while let Ok(probe) = probes.try_recv() {
-                keeper.received(probe);
-            }
-            keeper.step().await;
-            next_step = Instant::now() + STEP;
-            let timeout = keeper.kernel.switch.poll_timeout();
-            let timeout = timeout.map_or(next_turn, |at| keeper.kernel.started + at);
-            due = Some(timeout.max(next_step));
-        }
+        let due = started + keeper.controller.poll_timeout();
         tokio::select! {
-            () = sleep_until(next_turn.min(due.unwrap_or(next_step)).into()) => {}
-            Some(probe) = probes.recv() => {
-                if !keeper.received(probe) {
-                    // The peer has its link already.
-                    next_turn = next_turn.min(last_turn + QUICK_TURN);
-                }
-                due = None;
-            }
+            () = sleep_until(due.into()) => {}
+            Some((source, probe)) = keeper.probes.recv() => keeper.received(source, probe),
             () = routes.wait() => {
-                // The devices use copies of the host's routes.
                 while routes.get_mut().take() {
-                    next_turn = next_turn.min(last_turn + QUICK_TURN);
+                    keeper.handle(Event::RoutesChanged);
                 }
             }
             Ok(lost) = failed.recv() => {
-                let now = keeper.kernel.now();
-                for peer in keeper.report.borrow().failed(&lost, NextHop::Vxlan) {
-                    keeper.kernel.switch.check_failed(peer, now);
-                }
-                due = None;
+                let peers = keeper.report.borrow().failed(&lost, NextHop::Vxlan);
+                keeper.handle(Event::ChecksFailed(peers));
             }
             Some(changes) = keeper.kernel.changes.recv() => {
                 keeper.follow(changes);
-                due = due.filter(|_| !keeper.is_dirty);
+                if keeper.is_dirty {
+                    keeper.handle(Event::FdbDrifted);
+                }
             }
         }
     }
 }
 
 struct Keeper {
+    controller: VxlanController,
+    probes: mpsc::Receiver<(IpAddr, KernelProbe)>,
     handles: Handles,
     forwarder: Forwarder,
     host: Shared<Host>,
@@ -308,35 +290,66 @@ struct Keeper {
     /// The peers that addresses have had since the counters were last read.
     former: BTreeMap<IpAddr, PeerId>,
     carried: Carried,
-    /// The peers that have come into use since the last turn.
+    /// The peers that have come into use since the last tick.
     joined: BTreeSet<PeerId>,
     /// Whether the devices may have entries that they should not have, or lack some.
     is_dirty: bool,
     /// Whether the mirror may differ from the kernel, and when it was last read.
     is_stale: bool,
     loaded: Instant,
-    turn: u32,
-    peers: PeerChanges,
-    /// Whether a device or a firewall has changed since the peers were read.
-    has_news: bool,
-    /// A change of the members that the kernel lacks, and when it got the last one.
-    change: Option<Change>,
-    changed: Instant,
-    counted: Instant,
     /// The MTU of the data path's links to the devices.
     links_mtu: u16,
 }
 
 impl Keeper {
-    /// Returns false if the sender is not admitted.
-    fn received(&mut self, (source, probe): (IpAddr, KernelProbe)) -> bool {
-        let (kernel, now) = (&mut self.kernel, Instant::now());
-        let id = kernel.by_source.get(&source);
-        id.is_some_and(|id| {
-            kernel
-                .switch
-                .received(*id, source, probe, now - kernel.started)
-        })
+    fn handle(&mut self, event: Event) {
+        self.controller.handle(event, self.kernel.now());
+    }
+
+    async fn perform(&mut self, action: Action) {
+        match action {
+            Action::ReadHost { with_firewalls } => self.read_host(with_firewalls).await,
+            Action::ReadChanges(revision) => {
+                self.read_node(move |node, _| Event::Changes(node.changed_peers(revision)))
+                    .await;
+            }
+            Action::ReadPeers { scope, unlinked } => {
+                let unlinked = self.named(unlinked);
+                self.read_node(move |node, now| {
+                    Event::Peers(node.linked_peers(&scope, now), node.memberships(unlinked))
+                })
+                .await;
+            }
+            Action::RepairDevices { with_routes } => self.keep_devices(with_routes).await,
+            Action::SyncMacs { both_ways } => {
+                if both_ways {
+                    self.refresh();
+                }
+                // The peer's last frames through the router may have moved addresses back.
+                let joined = std::mem::take(&mut self.joined);
+                self.hand_over(&joined).await;
+            }
+            Action::ReadCounters => self.count().await,
+            Action::ReadProbes => {
+                while let Ok((source, probe)) = self.probes.try_recv() {
+                    self.received(source, probe);
+                }
+            }
+            Action::Install(members) => self.install(members).await,
+            Action::RepairFdb if self.is_dirty => self.change_entries().await,
+            Action::RepairFdb => {}
+            Action::Publish => self.publish(),
+            Action::Send(transmit) => self.kernel.send(&transmit),
+        }
+    }
+
+    fn received(&mut self, source: IpAddr, probe: KernelProbe) {
+        let peer = self.kernel.by_source.get(&source).copied();
+        self.handle(Event::Probe {
+            peer,
+            source,
+            probe,
+        });
     }
 
     /// Follows the kernel's tables. The router does not see the frames that teach them.
@@ -361,79 +374,27 @@ impl Keeper {
         self.forwarder.with(|datapath| datapath.learn(seen));
     }
 
-    /// Follows links, devices and traffic.
-    async fn take_turn(&mut self) {
-        self.turn = self.turn.wrapping_add(1);
-        let is_refresh = self.turn % REFRESH == 1;
-        if is_refresh && self.kernel.devices.is_some() {
-            let blocked = self.handles.rules.blocking_devices().await;
-            self.has_news |= blocked != self.blocked;
-            self.blocked = blocked;
-        }
-        let suspended = self.handles.conditions.message(Trouble::TunnelOffload);
-        self.kernel.switch.suspend(suspended, self.kernel.now());
-        let scope = self.peers.scope(&self.handles.node, self.has_news).await;
-        let has_read = scope == Some(Scope::All);
-        if let Some(scope) = scope {
-            self.read_peers(scope, is_refresh).await;
-        }
-        let now = self.kernel.now();
-        if now >= UPDATE && !self.kernel.routing.is_empty() {
-            self.kernel.routing.clear();
-            self.handles
-                .rules
-                .set_switched(self.kernel.for_rules())
-                .await;
-        }
-        if is_refresh || !self.kernel.members.admitted.is_empty() {
-            self.keep_devices(is_refresh || has_read).await;
-        }
-        if is_refresh {
-            self.refresh();
-        }
-        // The peer's last frames through the router may have moved addresses back.
-        let joined = std::mem::take(&mut self.joined);
-        self.hand_over(&joined).await;
-        let interval = self.peers.pace * COUNT;
-        if self.counted.elapsed() >= interval {
-            self.counted = Instant::now();
-            self.count(now + interval).await;
-            // Otherwise a step publishes, when the kernel has the change.
-            if self.kernel.switch.has(&self.kernel.members) {
-                self.publish();
-            }
+    async fn read_node(&mut self, read: impl FnOnce(&Node, Duration) -> Event + Send + 'static) {
+        if let Some(event) = self.handles.node.read(read).await {
+            self.handle(event);
         }
     }
 
-    /// Tells the paths what the mesh and the links know.
-    async fn read_peers(&mut self, mut scope: Scope, is_refresh: bool) {
-        match &mut scope {
-            Scope::All => self.has_news = false,
-            Scope::Only(ids) => {
-                ids.extend(self.kernel.switch.unconfirmed());
-                if ids.is_empty() {
-                    return;
-                }
-            }
+    async fn read_host(&mut self, with_firewalls: bool) {
+        if with_firewalls && self.kernel.devices.is_some() {
+            self.blocked = self.handles.rules.blocking_devices().await;
         }
-        let unlinked = self.kernel.switch.unlinked().filter(|_| is_refresh);
-        let unlinked = self.named(unlinked.map(|(id, name)| (id, name.cloned())).collect());
-        let asked = scope.clone();
-        let read = self
-            .handles
-            .node
-            .read(move |node, now| (node.linked_peers(&asked, now), node.memberships(unlinked)));
-        let Some((view, unlinked)) = read.await else {
-            return;
-        };
-        let known = self.host_state().eligibilities(&view, unlinked);
-        let now = self.kernel.now();
-        match scope {
-            Scope::All => self.kernel.switch.update(known, now),
-            Scope::Only(ids) => self.kernel.switch.update_only(ids, known, now),
-        }
-        if view.has_left {
-            self.kernel.switch.close_all(&Reason::Departed, now);
+        let offload = self.handles.conditions.message(Trouble::TunnelOffload);
+        self.handle(Event::Suspended(offload));
+        self.handle(Event::Host(self.host_state()));
+    }
+
+    /// Stops admitting the routers of earlier releases when their time is over.
+    async fn expire_routing(&mut self) {
+        let kernel = &mut self.kernel;
+        if !kernel.routing.is_empty() && kernel.now() >= UPDATE_GRACE_PERIOD {
+            kernel.routing.clear();
+            self.handles.rules.set_switched(kernel.for_rules()).await;
         }
     }
 
@@ -462,53 +423,21 @@ impl Keeper {
         peers.into_iter().filter_map(named).collect()
     }
 
-    /// Does what is due, and gives the kernel and the data path what follows from it.
-    async fn step(&mut self) {
-        let now = self.kernel.now();
-        self.kernel.switch.handle_timeout(now);
-        self.change = self.change.max(self.kernel.switch.take_change());
-        let is_paused = self.changed.elapsed() < self.peers.pace;
-        let change = self
-            .change
-            .take_if(|change| *change == Change::Urgent || !is_paused);
-        if change.is_some() && !self.kernel.switch.has(&self.kernel.members) {
-            self.change_members().await;
-            self.changed = Instant::now();
-        } else if self.is_dirty {
-            self.change_entries().await;
-        }
-        let kernel = &mut self.kernel;
-        while let Some(round) = kernel.switch.poll_transmit() {
-            let send = |to, frame: &[u8]| {
-                kernel
-                    .prober
-                    .send(Encapsulation::Vxlan, round.to, to, frame)
-                    .ignore("a frame that the kernel refuses counts as lost");
-            };
-            send(round.router, &round.offer.frame());
-            if let Some(address) = round.device {
-                let device = SocketAddr::new(address, kernel.port);
-                send(device, &kernel_probe::request(round.offer.from, kernel.mtu));
-            }
-        }
-        kernel.switch.sent(now, kernel.now());
-    }
-
     /// The rules come first, because a device must not be up without them.
-    async fn change_members(&mut self) {
+    async fn install(&mut self, members: Arc<Members>) {
         let kernel = &mut self.kernel;
-        let before = std::mem::replace(&mut kernel.members, kernel.switch.members());
+        let before = std::mem::replace(&mut kernel.members, members);
         let grown = kernel.members.growth(&before, &mut kernel.by_source);
         if grown.is_none() {
             self.former.append(&mut kernel.by_source);
             kernel.by_source = kernel.members.by_source();
         }
         if !self.handles.rules.set_switched(kernel.for_rules()).await {
-            kernel.members = Members::default();
+            kernel.members = Arc::default();
             self.former.append(&mut kernel.by_source);
             self.is_dirty = true;
             kernel.routing.clear();
-            kernel.switch.close_all(&Reason::NoRules, kernel.now());
+            self.handle(Event::RulesRefused);
         }
         self.keep_devices(true).await;
         if !self.kernel.members.in_use().eq(before.in_use()) || self.kernel.mtu != self.links_mtu {
@@ -528,7 +457,6 @@ impl Keeper {
         let joined: BTreeSet<_> = joined.copied().collect();
         self.hand_over(&joined).await;
         self.joined.extend(joined);
-        self.publish();
     }
 
     /// Repairs the devices, and reads their tables if the mirror may differ.
@@ -556,7 +484,6 @@ impl Keeper {
         // It falls when the last pod with a former MTU ends.
         let mtu = self.host.blocking(|host| host.port_mtu()).await;
         let mtu = mtu.unwrap_or(kernel.mtu);
-        self.has_news |= mtu != kernel.mtu || !has_rules;
         let peers = (with_routes || mtu != kernel.mtu).then(|| admitted().copied().collect());
         kernel.mtu = mtu;
         let keep = move |all: &mut Devices| {
@@ -576,7 +503,7 @@ impl Keeper {
                 .ignore("if that fails, the upkeep reports it");
         }
         let indices = kept.indices;
-        let is_due = self.is_stale && self.loaded.elapsed() >= RELOAD;
+        let is_due = self.is_stale && self.loaded.elapsed() >= MIN_FDB_RELOAD_INTERVAL;
         if is_due || indices != kernel.mirror.devices() {
             match devices.blocking(move |all| all.entries(indices)).await {
                 Ok(Ok(entries)) => {
@@ -586,7 +513,6 @@ impl Keeper {
                 _ => self.is_stale = true,
             }
         }
-        self.has_news |= kept.faults != kernel.kept.faults;
         kernel.kept = kept;
     }
 
@@ -641,14 +567,15 @@ impl Keeper {
         self.forwarder.with(|datapath| datapath.learn(seen));
     }
 
-    /// Reads what the devices have carried. Tells the paths which are busy until the next reading.
-    async fn count(&mut self, next: Duration) {
-        let kernel = &mut self.kernel;
-        self.carried.retain(|id, _| kernel.switch.knows(*id));
+    /// Reads what the devices have carried.
+    async fn count(&mut self) {
+        let (kernel, paths) = (&self.kernel, self.controller.paths());
+        self.carried.retain(|id, _| paths.knows(*id));
         let former = std::mem::take(&mut self.former);
         if kernel.members.used.is_empty() {
             return;
         }
+        let mut busy = Vec::new();
         for (network, counted) in self.handles.rules.carried(NextHop::Vxlan).await {
             let address = network.addr();
             let owner = kernel.by_source.get(&address).or(former.get(&address));
@@ -659,14 +586,15 @@ impl Keeper {
                 // Only this counter leaves out floods, which would make all paths busy.
                 let [sent, _] = counted;
                 if sent.packets > 0 {
-                    kernel.switch.busy(*id, next);
+                    busy.push(*id);
                 }
             }
         }
+        self.handle(Event::Traffic(busy));
     }
 
     fn publish(&self) {
-        let views = self.kernel.switch.views(self.kernel.now());
+        let views = self.controller.paths().views(self.kernel.now());
         self.report.send_modify(|report| {
             let report = Arc::make_mut(report);
             replace_views(NextHop::Vxlan, &mut report.switched, views);

@@ -13,6 +13,7 @@
 //! Links only start paths. A path in use stays for as long as the peer's kernel answers, so a
 //! router that is silent, stopped or starting changes nothing.
 
+mod controller;
 mod eligibility;
 mod members;
 mod path;
@@ -28,6 +29,7 @@ use wire::{PeerId, PeerName};
 
 use super::schedule::{Batches, idle_interval};
 use super::{ADOPTED_PATH_TIMEOUT, KernelPathView, Reason};
+pub use controller::{Action, Event, VxlanController};
 pub use eligibility::{Eligibility, HostState};
 pub use members::{Members, Vtep};
 use path::VxlanPath;

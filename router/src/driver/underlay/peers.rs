@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use node::{LinkedPeers, Scope};
+use node::{LinkedPeers, PeerReader, Scope};
 use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 
 use super::automatic_mtu;
 use crate::conditions::Conditions;
-use crate::driver::{NodeHandle, PeerChanges};
+use crate::driver::NodeHandle;
 use crate::host::Host;
 use crate::reconcile::{Ended, Findings, Reconciler, found};
 use crate::settings::Settings;
@@ -32,7 +32,7 @@ pub(crate) struct PeerMonitor {
     pub(crate) state: StateDir,
     pub(crate) host: Shared<Host>,
     pub(crate) node: NodeHandle,
-    pub(crate) changes: PeerChanges,
+    pub(crate) changes: PeerReader,
     /// The addresses in the settings.
     pub(crate) peers: Vec<IpAddr>,
     pub(crate) linked: BTreeMap<PeerId, IpAddr>,
@@ -55,8 +55,9 @@ impl Reconciler for PeerMonitor {
     }
 
     async fn run(&mut self) -> Findings {
-        let is_urgent = !self.changes.pace.is_zero() && self.can_change_mtu().await?;
-        if self.suspected.is_empty() && !self.changes.are_due(&self.node, is_urgent).await {
+        let is_urgent = !self.changes.pace().is_zero() && self.can_change_mtu().await?;
+        if self.suspected.is_empty() && !self.node.are_peers_due(&mut self.changes, is_urgent).await
+        {
             return Ok(Vec::new());
         }
         let Some(view) = self.node.linked_peers(Scope::All).await else {

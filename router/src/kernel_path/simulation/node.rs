@@ -12,14 +12,16 @@ use mesh::links::{
     Reach,
 };
 use node::kernel_path::TestEndpoint;
+use node::kernel_path::direct::{DirectPaths, Table};
 use node::kernel_path::direct::{Gateway, HopState, Output, RouteFacts};
 use node::kernel_path::offer::{Offer, ProbeKind};
+use node::kernel_path::vxlan::VxlanPaths;
 use node::kernel_path::vxlan::{Eligibility, Members, Vtep};
+use node::kernel_path::{KernelPathView, Reason};
 use wire::kernel_probe::{KernelProbe, device_mac};
 use wire::{Encapsulation, Link, PeerId, PeerName};
 
 use super::S;
-use crate::kernel_path::{DirectPaths, KernelPathView, Reason, Table, VxlanPaths};
 
 const MTU: u16 = 1450;
 /// The longest frame that a narrow network passes.

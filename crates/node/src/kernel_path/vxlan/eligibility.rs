@@ -53,7 +53,7 @@ pub struct HostState {
 impl HostState {
     /// Judges each peer of the mesh, those whose link has outlasted a reload, and the `unlinked`
     /// ones.
-    pub fn eligibilities(
+    pub(super) fn eligibilities(
         &self,
         view: &LinkedPeers,
         unlinked: Vec<Membership>,
