@@ -11,9 +11,8 @@
 //!                └─ routes ── with --datapath direct ────────▶ the peer, in one subnet
 //! ```
 //!
-//! Pure: [`VxlanPaths`] decides which peers use the device, and [`fdb`] which entries it has. [`DirectPaths`]
-//! decides which direct routes there are, for each family of the pods. `schedule` times the probes
-//! of both. [`device`] and [`routes`] change the kernel.
+//! [`node::kernel_path`] makes the decisions, and the tasks `vxlan` and `direct` carry them out.
+//! [`fdb`] is pure, and plans the devices' entries. [`device`] and [`routes`] change the kernel.
 
 pub mod device;
 pub(crate) mod direct;
@@ -28,7 +27,6 @@ use std::sync::Arc;
 
 use hostnet::nft::Counted;
 use node::kernel_path::KernelPathView;
-use node::kernel_path::direct::{DirectPaths, Table};
 use wire::{NextHop, PeerId, Trouble};
 
 use crate::conditions::Conditions;

@@ -1,4 +1,15 @@
 //! Decides which peers the kernel reaches without the router.
+//!
+//! There are two kernel paths: the [`vxlan`] device, and [`direct`] routes. Each has the same parts:
+//!
+//! | module | decides |
+//! | --- | --- |
+//! | `eligibility` | whether the settings and a peer's link allow a path |
+//! | `path` | whether the path to one peer is used, by probes that `schedule` times |
+//! | `controller` | when the caller reads its inputs, changes the kernel and sends probes |
+//!
+//! The controllers are no part of [`Node`](crate::Node). Each has its own task, because a slow
+//! nftables commit must not stop the links.
 
 pub mod direct;
 mod endpoint;
@@ -17,6 +28,8 @@ pub use reason::{Fault, Mismatch, Reason};
 
 /// Interval at which the controllers follow the links, the host and the traffic.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// One of this many ticks is a *refresh*, which also does the expensive checks.
+const TICKS_PER_REFRESH: u32 = 5;
 /// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
 /// moment when a router is busy or starts.
 const LINK_GRACE_PERIOD: Duration = Duration::from_secs(10);

@@ -8,10 +8,9 @@ use control::Ranges;
 use hostnet::neigh::Neighbour;
 use hostnet::{Netlink, Route};
 use ipnet::IpNet;
-use node::kernel_path::direct::{self, Gateway};
+use node::kernel_path::direct::{self, Gateway, Table};
 use wire::Mac;
 
-use super::Table;
 use crate::host::{PROTOCOL, devices, route_copies};
 use crate::rules::{IpFamily, PeerRoutes};
 

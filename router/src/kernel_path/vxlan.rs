@@ -11,7 +11,6 @@ use hostnet::errors::ResultExt as _;
 use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
 use hostnet::{LinkEvents, Netlink};
-use ipam::Family;
 use node::Node;
 use node::kernel_path::TICK_INTERVAL;
 use node::kernel_path::vxlan::{
@@ -400,19 +399,18 @@ impl Keeper {
 
     fn host_state(&self) -> HostState {
         let kernel = &self.kernel;
-        let fault = |(family, underlay): (Family, IpFamily)| {
+        let fault = |underlay: IpFamily| {
             let blocked = self.blocked[underlay as usize].as_ref();
             let fault = kernel.kept.faults[underlay as usize].clone();
-            Some((family, fault.or(blocked.map(describe_firewall))?))
+            Some((underlay.into(), fault.or(blocked.map(describe_firewall))?))
         };
-        let families = [(Family::V4, IpFamily::V4), (Family::V6, IpFamily::V6)];
         HostState {
             datapath: self.handles.settings.datapath,
             has_devices: kernel.devices.is_some(),
             port: kernel.port,
             mtu: kernel.mtu,
             has_rules: self.handles.has_rules(),
-            faults: families.into_iter().filter_map(fault).collect(),
+            faults: IpFamily::ALL.into_iter().filter_map(fault).collect(),
         }
     }
 

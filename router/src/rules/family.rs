@@ -98,6 +98,15 @@ impl IpFamily {
     }
 }
 
+impl From<IpFamily> for ipam::Family {
+    fn from(family: IpFamily) -> Self {
+        match family {
+            IpFamily::V4 => Self::V4,
+            IpFamily::V6 => Self::V6,
+        }
+    }
+}
+
 impl From<IpNet> for IpFamily {
     fn from(network: IpNet) -> Self {
         Self::of(network.addr())

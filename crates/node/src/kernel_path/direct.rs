@@ -17,6 +17,7 @@
 //! A router that does not answer is no failure while its kernel does: it restarts, and its pods'
 //! packets still arrive.
 
+mod controller;
 mod eligibility;
 mod lookup;
 mod path;
@@ -33,6 +34,7 @@ use super::schedule::{Batches, idle_interval};
 use super::{ADOPTED_PATH_TIMEOUT, Fault, KernelPathView};
 use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
+pub use controller::{Action, DirectController, Event};
 pub use eligibility::{Gateways, HopState, HostState, RouteFacts};
 use path::DirectPath;
 

@@ -61,14 +61,14 @@ pub struct HostState {
 
 impl HostState {
     /// Returns a node's blocks in the family of `range`.
-    pub fn blocks_of(&self, owner: Owner, range: IpNet) -> Vec<IpNet> {
+    pub(super) fn blocks_of(&self, owner: Owner, range: IpNet) -> Vec<IpNet> {
         let family = |net: &IpNet| Family::of(net.addr());
         let blocks = self.blocks.get(&owner).into_iter().flatten().copied();
         blocks.filter(|net| family(net) == family(&range)).collect()
     }
 
     /// Judges the route to each linked peer's part of `range`.
-    pub fn facts(
+    pub(super) fn facts(
         &self,
         range: IpNet,
         view: &LinkedPeers,

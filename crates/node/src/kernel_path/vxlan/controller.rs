@@ -27,15 +27,13 @@ use wire::kernel_probe::KernelProbe;
 use wire::{PeerId, PeerName};
 
 use super::{Change, HostState, Members, Transmit, VxlanPaths};
-use crate::kernel_path::{Reason, TICK_INTERVAL};
+use crate::kernel_path::{Reason, TICK_INTERVAL, TICKS_PER_REFRESH};
 use crate::{ChangedPeers, LinkedPeers, Membership, PeerReader, Scope};
 
 /// Shortest pause between two flushes. Many peers change at once when nodes start.
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(20);
 /// Shortest interval between two ticks, if an event calls for one.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// One of this many ticks is a *refresh*, which also does the expensive checks.
-const TICKS_PER_REFRESH: u32 = 5;
 /// Interval between reads of the counters of all peers, in [pauses](crate::pace).
 const PAUSES_PER_COUNT: u32 = 5;
 
