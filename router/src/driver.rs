@@ -40,6 +40,7 @@ use ipam::{NodeBlock, Notice, Universe};
 use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use mesh::ConnId;
 use mesh::links::LinkInput;
+use node::timing::TICK_INTERVAL;
 use node::{Node, Output, RequestError, SessionEvent, TargetChanges};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -100,8 +101,6 @@ const DATAGRAMS: usize = 64;
 const ACCEPT_QUEUE: usize = 16;
 /// Time limit for notifying the peers when this node stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between reports of the clock and of the sessions in use.
-const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends and receives datagrams of the control plane on the underlay.
 #[derive(Debug)]
@@ -292,7 +291,7 @@ struct Driver {
 impl Driver {
     async fn run(mut self, mut inboxes: Inboxes) {
         let ticker = self.outlets.loops.register("the node");
-        let mut turns = interval_at(self.outlets.loops.next(INTERVAL), INTERVAL);
+        let mut turns = interval_at(self.outlets.loops.next(TICK_INTERVAL), TICK_INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut has_backlog = false;
         loop {
@@ -312,7 +311,7 @@ impl Driver {
             .into_iter()
             .flatten()
             .min();
-            let wait = due.map_or(INTERVAL, |due| due.saturating_sub(self.now()));
+            let wait = due.map_or(TICK_INTERVAL, |due| due.saturating_sub(self.now()));
             tokio::select! {
                 request = inboxes.requests.recv() => match request {
                     Some(request) => self.answer(request),

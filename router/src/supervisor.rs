@@ -27,6 +27,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
+use node::timing::TRIAL_PERIOD;
 use zeroize::Zeroizing;
 
 use crate::conditions::unix_now;
@@ -47,9 +48,6 @@ const COLD: u32 = 2;
 const MOST: u32 = 5;
 /// A router that has not handed over after this time is killed.
 const HANDOVER: Duration = Duration::from_secs(5);
-/// Time for a successor's router to do all that the replaced one did ([`trial`]). After a reload, the
-/// router only has to start in this time.
-const TRIAL: Duration = Duration::from_secs(20);
 /// A router on trial hangs if it is silent for this long.
 const SILENCE: Duration = Duration::from_secs(8);
 /// Time for a successor to say that it is one.
@@ -115,7 +113,7 @@ struct Held {
     /// The queue of the DNS sockets.
     sockets: Option<OwnedFd>,
     listener: Option<UnixListener>,
-    /// The executable before a reload, until a router of this one has run for [`TRIAL`].
+    /// The executable before a reload, until a router of this one has run for [`TRIAL_PERIOD`].
     fallback: Vec<OwnedFd>,
     has_started: bool,
     has_failed: bool,
@@ -507,13 +505,13 @@ impl Parent {
     fn watch(&mut self, child: &mut Child) -> anyhow::Result<()> {
         loop {
             let now = Instant::now();
-            if self.held.has_started && now >= child.started + TRIAL {
+            if self.held.has_started && now >= child.started + TRIAL_PERIOD {
                 self.held.fallback.clear();
             }
             let is_tried =
                 !self.held.has_passed && self.has_predecessor() || !self.held.fallback.is_empty();
             let silent = self.held.alive.map_or(child.started, |at| at + SILENCE);
-            let trial = is_tried.then(|| silent.max(child.started + TRIAL));
+            let trial = is_tried.then(|| silent.max(child.started + TRIAL_PERIOD));
             let end = child.asked.map(|at| at + HANDOVER).or(trial);
             let mut left = end.map(|end| end.saturating_duration_since(now));
             if left.take_if(|left| left.is_zero()).is_some() {

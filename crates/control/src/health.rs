@@ -3,14 +3,11 @@
 use serde::{Deserialize, Serialize};
 use wire::Trouble;
 
+use crate::timing::{CONNECT_TIMEOUT_SECS, FIRST_PROBES_PER_SECOND};
 use crate::{Condition, NotReady, PeerState, PeerStatus, Status, TargetSource, first_few};
 
 /// A router that started less than this many seconds ago may still be connecting to its peers.
 const STARTING: u64 = 15;
-/// The rate of first probes, `LinkTiming::urgent_rate` in `mesh`. Their time adds to [`STARTING`].
-const PEERS_PER_SECOND: u64 = 200;
-/// A peer is unreachable after this many seconds without an answer.
-pub(crate) const CONNECTING: u64 = 10;
 /// Most nodes that a text names.
 pub(crate) const NAMED: usize = 3;
 
@@ -67,7 +64,7 @@ impl Status {
     /// UTC.
     pub fn faults(&self, now: u64) -> Vec<Fault> {
         let uptime = now.saturating_sub(self.node.started_unix);
-        let starting = uptime < STARTING + self.peers.len() as u64 / PEERS_PER_SECOND;
+        let starting = uptime < STARTING + self.peers.len() as u64 / FIRST_PROBES_PER_SECOND;
         let conditions = self.causes().into_iter().map(|one| {
             let mut fault = condition(&one, now);
             // The reason says more than the condition: what the node cannot do because of it.
@@ -217,8 +214,9 @@ fn unreachable(
     starting: bool,
     unanswered: bool,
 ) -> Option<Fault> {
-    let tried =
-        peer.state == PeerState::Down || peer.reason.is_some() || peer.since_secs >= CONNECTING;
+    let tried = peer.state == PeerState::Down
+        || peer.reason.is_some()
+        || peer.since_secs >= CONNECT_TIMEOUT_SECS;
     let kernel = peer.kernel.as_ref();
     let by_kernel = kernel.is_some_and(|kernel| kernel.next_hop.is_some());
     let (health, what) = match (peer.state, tried) {

@@ -56,6 +56,7 @@ mod survey;
 mod targets;
 mod test;
 mod text;
+pub mod timing;
 
 pub use attach::{
     ANNOTATIONS, AttachRequest, Attachment, AttachmentRef, Collected, DetachRequest, Detached,

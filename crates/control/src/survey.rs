@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use wire::{Encapsulation, NextHop, PeerName};
 
-use crate::health::CONNECTING;
+use crate::timing::CONNECT_TIMEOUT_SECS;
 use crate::{
     ApiError, DeniedConnection, FailedFlow, Failure, Fault, PathStatus, PeerState, Span,
     SteadyLoss, legacy,
@@ -309,7 +309,7 @@ impl LinkReport {
     pub fn is_down(&self) -> bool {
         match self.state {
             PeerState::Down => true,
-            PeerState::Connecting => self.since_secs >= CONNECTING,
+            PeerState::Connecting => self.since_secs >= CONNECT_TIMEOUT_SECS,
             PeerState::Up | PeerState::Degraded => false,
         }
     }

@@ -34,8 +34,6 @@ const FIRST: Duration = Duration::from_millis(500);
 const AGAIN: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Shortest interval between two answers to a peer.
 const ANSWER: Duration = Duration::from_millis(200);
-/// How long the records of a peer stay valid while it is away. The mesh lists it for as long.
-const FORGET: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Most peers, more than the mesh has. A new one replaces the one that has been away longest.
 const MAX_PEERS: usize = mesh::MAX_PEERS + 1000;
 /// Most stopped peers in one [`Output::Inquire`].
@@ -270,7 +268,8 @@ impl Announcements {
                 .extend(peer.is_held.then_some(Output::Away(id)));
         }
         self.timers.cancel(&Timer::Ask(id));
-        self.timers.bring_forward(Timer::Forget(id), now + FORGET);
+        self.timers
+            .bring_forward(Timer::Forget(id), now + retention());
     }
 
     /// A peer's router has stopped. Its records stay, too.
@@ -335,7 +334,7 @@ impl Announcements {
         if !self.peers.contains_key(&id) {
             self.make_room();
             self.named.insert((name.clone(), id));
-            self.timers.set(Timer::Forget(id), now + FORGET);
+            self.timers.set(Timer::Forget(id), now + retention());
         }
         let peer = self.peers.entry(id);
         let peer = peer.or_insert_with(|| Peer::new(name.clone()));
@@ -586,6 +585,11 @@ impl Peer {
         self.is_complete = message.upto >= message.last;
         Update::Done { changed }
     }
+}
+
+/// How long the records of a peer stay valid while it is away: as long as the mesh lists it.
+fn retention() -> Duration {
+    mesh::Timing::default().forget
 }
 
 #[cfg(test)]

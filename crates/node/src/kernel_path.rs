@@ -26,13 +26,8 @@ use wire::{Link, NextHop, PeerName};
 pub use endpoint::{Counterparts, TestEndpoint};
 pub use reason::{Fault, Mismatch, Reason};
 
-/// Interval at which the controllers follow the links, the host and the traffic.
-pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// One of this many ticks is a *refresh*, which also does the expensive checks.
 const TICKS_PER_REFRESH: u32 = 5;
-/// How long a path outlasts a link that would not start it. A link is encrypted or relayed for a
-/// moment when a router is busy or starts.
-const LINK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Paths of the last run end if the mesh does not know their peer after this time.
 const ADOPTED_PATH_TIMEOUT: Duration = Duration::from_secs(600);
 /// First and longest pause before a path is tried again on which pods' packets were lost.

@@ -23,6 +23,7 @@ mod peers;
 mod revisions;
 mod sessions;
 mod targets;
+pub mod timing;
 
 pub use addresses::{AddressConfig, Addresses, Answer, RangeStart, Request, Ticket};
 pub use announcements::{Record, left_out, repeats_announcement};
@@ -34,9 +35,4 @@ pub use peers::{LinkedPeers, Membership, Scope};
 pub use revisions::Revisions;
 pub use sessions::{ActiveSession, PeerSessions, SessionEvent};
 pub use targets::{TargetChanges, Targets};
-
-/// The pause between two passes over the state of all peers, which gathers their changes. So such
-/// passes take the same share of a CPU in a cluster of any size. Small clusters need no pause.
-pub fn pace(peers: usize) -> std::time::Duration {
-    std::time::Duration::from_micros(300 * peers.saturating_sub(64) as u64)
-}
+pub use timing::pace;

@@ -7,6 +7,7 @@ use std::{io, thread};
 
 use hostnet::memory::Heaps;
 use node::PAUSES_FOR_RECORDS;
+use node::timing::{INHERITED_AGREEMENT_TIMEOUT, INHERITED_LINK_TIMEOUT};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use wire::Link;
@@ -23,10 +24,6 @@ use datapath::{
     SEAL_QUEUE, SealEvent,
 };
 
-/// How long links and keys of the last router may stand in.
-pub(crate) const INHERITED: Duration = Duration::from_secs(30);
-/// The same for agreements not to encrypt. Then such links encrypt.
-const AGREED: Duration = Duration::from_secs(2);
 /// Limit on data path workers unless `--queues` is set. Beyond it, the underlay is the bottleneck.
 const MAX_AUTO_QUEUES: usize = 8;
 
@@ -122,9 +119,9 @@ impl Forwarder {
         // It runs by itself, because the start may hang.
         let (own, timer) = (self.clone(), thread::Builder::new());
         timer.spawn(move || {
-            thread::sleep(AGREED);
+            thread::sleep(INHERITED_AGREEMENT_TIMEOUT);
             own.with(|datapath| datapath.change_inherited(Link::without_agreement));
-            thread::sleep(INHERITED - AGREED);
+            thread::sleep(INHERITED_LINK_TIMEOUT - INHERITED_AGREEMENT_TIMEOUT);
             own.with(|datapath| datapath.change_inherited(|_| None));
         })?;
         let inherit = |datapath: &Datapath| datapath.inherit(notes.links, &notes.macs);

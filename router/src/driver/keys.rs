@@ -2,20 +2,17 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use fastpath::{Cipher, KeyEvent, OPEN_KEYS, OpenKey, SealKey};
 use mesh::noise::{CipherChoice, DirectionKey, SessionKeys};
+use node::timing::{INHERITED_LINK_TIMEOUT, session_report_interval};
 use node::{ActiveSession, SessionEvent};
 use wire::PeerId;
 
-use super::forwarder::INHERITED;
 use crate::handover::vault::{Record, Use};
 use crate::handover::{Signs, Vault};
 use datapath::{SealEvent, SealHandle};
-
-/// Between two readings of all keys. A session counts its peer as unheard after 5 s.
-const LONGEST_PAUSE: Duration = Duration::from_millis(2500);
 
 /// A key as the workers have it. Its counter or replay window lasts as long as the key.
 #[derive(Debug)]
@@ -214,12 +211,12 @@ impl Keys {
     pub(super) fn active(&mut self) -> Vec<ActiveSession> {
         if self
             .inherited
-            .is_some_and(|since| since.elapsed() >= INHERITED)
+            .is_some_and(|since| since.elapsed() >= INHERITED_LINK_TIMEOUT)
         {
             self.end_inherited();
         }
         let mut active = Vec::new();
-        if self.read.elapsed() < LONGEST_PAUSE.min(node::pace(self.peers.len()) * 2) {
+        if self.read.elapsed() < session_report_interval(self.peers.len()) {
             return active;
         }
         self.read = Instant::now();

@@ -28,7 +28,7 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
     const NAME: &str = "the traffic monitor";
 
     fn interval(&self) -> Duration {
-        Duration::from_secs(1).max(node::pace(self.traffic.seen.len()) * 2)
+        node::timing::traffic_report_interval(self.traffic.seen.len())
     }
 
     async fn run(&mut self) -> Findings {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use fastpath::{KeyState, OpenKey, SealKey};
 use hostnet::sharing::Words;
-use mesh::noise::{CipherChoice, DirectionKey};
+use mesh::noise::{CipherChoice, DirectionKey, SessionTiming};
 use wire::PeerId;
 
 use super::{Signs, vmclock};
@@ -24,8 +24,6 @@ use crate::shared::clock::since_boot;
 
 /// Four keys for each of 8,192 peers. Only records that were used take memory.
 const RECORDS: usize = 4 * 8192;
-/// No session lasts longer.
-const OLDEST: Duration = Duration::from_secs(190);
 
 /// Words before the records: how many were ever used, and the [`Signs`].
 const HEADER: usize = 8;
@@ -116,7 +114,7 @@ impl Vault {
 
     /// The keys that the last router has left, newest first. Call it once, before any is stored.
     pub(crate) fn take_all(&self) -> Vec<Found> {
-        let oldest = nanos(since_boot().saturating_sub(OLDEST));
+        let oldest = nanos(since_boot().saturating_sub(SessionTiming::default().open));
         let records = (0..self.used()).map(|index| self.record(index));
         let mut found: Vec<_> = records.filter_map(|record| record.found(oldest)).collect();
         found.sort_by_key(|found| std::cmp::Reverse(found.record.words()[MADE].load(SeqCst)));

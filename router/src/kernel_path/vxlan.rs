@@ -12,10 +12,10 @@ use hostnet::fdb::{FdbChange, FdbMonitor};
 use hostnet::nft::Counted;
 use hostnet::{LinkEvents, Netlink};
 use node::Node;
-use node::kernel_path::TICK_INTERVAL;
 use node::kernel_path::vxlan::{
     Action, Event, HostState, Members, Transmit, VxlanController, VxlanPaths,
 };
+use node::timing::TICK_INTERVAL;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep_until;
 use wire::kernel_probe::{self, KernelProbe};

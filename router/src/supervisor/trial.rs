@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use control::{PeerStatus, Status};
+use node::timing::TRIAL_PERIOD;
 use wire::Trouble;
 
-use super::TRIAL;
 use crate::settings::Settings;
 
 /// How long a new router is watched. `minReadySeconds` in deploy/surge.yaml is longer.
@@ -172,7 +172,7 @@ impl Trial {
         };
         self.best.take_if(|(fewest, _)| losses.len() < *fewest);
         let (_, since) = *self.best.get_or_insert((losses.len(), now));
-        let lasting = (now >= TRIAL.max(since + PATIENCE)).then_some(first);
+        let lasting = (now >= TRIAL_PERIOD.max(since + PATIENCE)).then_some(first);
         losses
             .iter()
             .find(|loss| loss.is_final)

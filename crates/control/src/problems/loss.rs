@@ -6,12 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::timing::IDLE_PROBE_INTERVAL_SECS;
 use crate::{LinkReport, Survey};
 
 /// Fewest and most probes behind [`LinkReport::loss_percent`], as in `mesh::links::meter`.
 const WINDOW: (u64, u64) = (8, 32);
-/// Seconds between the probes of an idle link. A busy one has a probe each second.
-const IDLE: u64 = 10;
 /// Fewest lost probes that count as steady loss: more than two in each direction of a link.
 const ENOUGH: u64 = 5;
 
@@ -39,7 +38,11 @@ impl Lost {
 
 /// Estimates the number of lost probes. A new link has sent few, so one of them is up to 12 %.
 fn lost_probes(link: &LinkReport) -> u64 {
-    let interval = if link.sent > 0 { 1 } else { IDLE };
+    let interval = if link.sent > 0 {
+        1
+    } else {
+        IDLE_PROBE_INTERVAL_SECS
+    };
     let probes = (link.since_secs / interval).clamp(WINDOW.0, WINDOW.1);
     (u64::from(link.loss_percent.unwrap_or(0)) * probes).div_ceil(100)
 }

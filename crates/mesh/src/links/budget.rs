@@ -8,8 +8,6 @@ use wire::PeerId;
 use super::config::LinkTiming;
 use crate::bucket::Bucket;
 
-/// Interval between new idle links during a backlog, so that a lasting one does not stop them.
-const SLOWED: Duration = Duration::from_millis(100);
 /// How much of a backlog is made up for. A larger burst would cause the next one.
 const CATCH_UP: Duration = Duration::from_millis(200);
 
@@ -46,7 +44,10 @@ struct Class {
 impl Class {
     fn free_at(&self) -> Duration {
         match self.is_slowed {
-            true => self.bucket.free_at().max(self.admitted + SLOWED),
+            true => self
+                .bucket
+                .free_at()
+                .max(self.admitted + LinkTiming::BACKLOG_PROBE_SPACING),
             false => self.bucket.free_at(),
         }
     }
@@ -176,8 +177,14 @@ mod tests {
             for urgency in [Idle, Busy, Urgent, Repair, Absent] {
                 assert!(budget.admit(urgency, ids[0], 1, MS(0)));
             }
-            assert_eq!(budget.poll_timeout(), Some(SLOWED));
-            assert_eq!(budget.next_turn(SLOWED - MS(1)), None);
+            assert_eq!(
+                budget.poll_timeout(),
+                Some(LinkTiming::BACKLOG_PROBE_SPACING)
+            );
+            assert_eq!(
+                budget.next_turn(LinkTiming::BACKLOG_PROBE_SPACING - MS(1)),
+                None
+            );
 
             budget.set_backlog(false, MS(pause));
             for (place, id) in (0u64..).zip(ids) {

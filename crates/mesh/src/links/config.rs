@@ -136,6 +136,13 @@ const GREETED_AT_ONCE: usize = 32;
 const GREETING: Duration = Duration::from_millis(10);
 
 impl LinkTiming {
+    /// How long a report of received frames keeps a path up.
+    pub const RX_HOLD_TIME: Duration = Duration::from_millis(2500);
+    /// How long a link counts as busy after a report of sent frames.
+    pub const BUSY_HOLD_TIME: Duration = Duration::from_secs(3);
+    /// Interval between new idle links during a backlog, so that a lasting one does not stop them.
+    pub const BACKLOG_PROBE_SPACING: Duration = Duration::from_millis(100);
+
     /// The time over which the nodes of a cluster spread their first probes to a router that has just
     /// started. `links` is the number of a node's working links.
     pub fn greeting_spread(links: usize) -> Duration {

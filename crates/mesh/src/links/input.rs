@@ -22,7 +22,7 @@ pub enum LinkInput {
         /// The error.
         error: SendError,
     },
-    /// Traffic since the last report. Expected every second; links without traffic may be omitted.
+    /// Traffic since the last report. Links without traffic may be omitted.
     Activity(Vec<Activity>),
     /// The peers whose routers have sent frames since the last report. Frames between two kernels
     /// do not count, because they go on without a router.

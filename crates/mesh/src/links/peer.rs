@@ -17,8 +17,6 @@ use crate::links::route::Route;
 
 /// Failed relays remembered per peer. The one that expires first is evicted.
 const AVOIDED: usize = 8;
-/// How long traffic counts as current. Reports come every second.
-const RECENT: Duration = Duration::from_secs(3);
 /// How long a link counts as two-way after frames were received.
 const CONVERSATION: Duration = Duration::from_secs(10);
 
@@ -217,7 +215,7 @@ impl Peer {
 
     pub(super) fn traffic(&self, now: Duration) -> Traffic {
         let within = |at: Option<Duration>, span| at.is_some_and(|at| at + span > now);
-        if !within(self.sent, RECENT) {
+        if !within(self.sent, LinkTiming::BUSY_HOLD_TIME) {
             Traffic::None
         } else if within(self.heard, CONVERSATION) {
             Traffic::BothWays

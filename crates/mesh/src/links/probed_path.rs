@@ -21,8 +21,6 @@ const MISSES: u32 = 3;
 const FAILING: u32 = 5;
 /// The same on a path that has lost probes by chance.
 const FAILING_LOSSY: u32 = 15;
-/// How long frames that arrive keep a path up. They are reported every second.
-const HEARD: Duration = Duration::from_millis(2500);
 /// Loss in percent from which a path is degraded. TCP slows down at much lower loss (RFC 3649 §1),
 /// but a few percent can be chance.
 const LOSSY: u8 = 20;
@@ -412,7 +410,10 @@ impl ProbedPath {
         if !self.is_silent() || silent < timing.dead {
             return Change::None;
         }
-        self.held = self.is_alive() && self.heard.is_some_and(|at| at + HEARD > now);
+        self.held = self.is_alive()
+            && self
+                .heard
+                .is_some_and(|at| at + LinkTiming::RX_HOLD_TIME > now);
         if self.held {
             return Change::None;
         }

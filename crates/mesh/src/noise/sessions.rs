@@ -79,9 +79,6 @@ struct Pending {
     until: Duration,
 }
 
-/// A peer counts as heard for this long after a report. Reports come every 1 to 3 s.
-const HEARD: Duration = Duration::from_secs(5);
-
 /// Repeated initiations per second that lead to no session.
 const REPEATS: u32 = 100;
 
@@ -222,7 +219,10 @@ impl Sessions {
         let within = |at: Option<Duration>, span| at.is_some_and(|at| at + span > now);
         // Forged datagrams cause the same report, but a peer that is still heard has not lost its
         // session.
-        if peer.pending.is_some() || within(peer.mended, mend) || within(peer.heard, HEARD) {
+        if peer.pending.is_some()
+            || within(peer.mended, mend)
+            || within(peer.heard, SessionTiming::RX_HOLD_TIME)
+        {
             return;
         }
         peer.mended = Some(now);

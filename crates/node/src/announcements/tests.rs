@@ -252,7 +252,7 @@ fn i6_peers_that_are_away_are_limited_in_number_and_time() {
     }
     assert_eq!(ended(&mut node), [1, 2].map(numbered));
     assert_eq!((node.evicted(), node.peers.len()), (2, MAX_PEERS));
-    node.timeout(FORGET + S(4));
+    node.timeout(retention() + S(4));
     assert_eq!(ended(&mut node), [3, 4].map(numbered));
 }
 

@@ -20,8 +20,6 @@ use wire::PeerId;
 const MAX_ATTEMPTS: u32 = 18;
 /// Attempts after which a round is overdue.
 const OVERDUE_ATTEMPTS: u32 = 3;
-/// Round trips from a router's start to a link: for the mesh connection, the session and probes.
-const LINK_ROUND_TRIPS: u32 = 8;
 /// Limits of the wait after the first attempt.
 const MIN_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -134,7 +132,7 @@ impl ProbeSchedule {
 
     /// How much longer the peer's link needs to settle than on a network without delay.
     pub(super) fn link_lag(&self) -> Duration {
-        self.measured() * LINK_ROUND_TRIPS
+        crate::timing::link_lag(self.measured())
     }
 
     fn retransmit_interval(&self) -> Duration {

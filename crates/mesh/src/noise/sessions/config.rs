@@ -60,6 +60,9 @@ pub struct SessionTiming {
 }
 
 impl SessionTiming {
+    /// How long a peer counts as heard after a report of opened datagrams.
+    pub const RX_HOLD_TIME: Duration = Duration::from_secs(5);
+
     /// The wait for an answer after this many earlier attempts.
     pub(super) fn backoff(&self, attempt: u32) -> Duration {
         (self.retry * 2_u32.pow(attempt.min(10))).min(self.retry_max)

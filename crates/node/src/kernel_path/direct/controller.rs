@@ -25,7 +25,8 @@ use wire::{Owner, PeerId};
 use super::{DirectPaths, Gateways, HostState, Output, Table};
 use crate::LinkedPeers;
 use crate::kernel_path::offer::Ping;
-use crate::kernel_path::{KernelPathView, TICK_INTERVAL, TICKS_PER_REFRESH, TestEndpoint};
+use crate::kernel_path::{KernelPathView, TICKS_PER_REFRESH, TestEndpoint};
+use crate::timing::TICK_INTERVAL;
 
 /// Shortest interval between two flushes. Many routes change at once when nodes start.
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(50);

@@ -31,9 +31,9 @@ use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::Offer;
 use crate::kernel_path::schedule::{Pace, ProbeSchedule};
 use crate::kernel_path::{
-    ADOPTED_PATH_TIMEOUT, Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD,
-    Mismatch, Reason,
+    ADOPTED_PATH_TIMEOUT, Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, Mismatch, Reason,
 };
+use crate::timing::LINK_GRACE_PERIOD;
 
 /// How long a route that works stays after this node stopped using it, because the peer may still
 /// use its own.

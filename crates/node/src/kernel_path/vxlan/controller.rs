@@ -27,15 +27,14 @@ use wire::kernel_probe::KernelProbe;
 use wire::{PeerId, PeerName};
 
 use super::{Change, HostState, Members, Transmit, VxlanPaths};
-use crate::kernel_path::{Reason, TICK_INTERVAL, TICKS_PER_REFRESH};
+use crate::kernel_path::{Reason, TICKS_PER_REFRESH};
+use crate::timing::{self, TICK_INTERVAL};
 use crate::{ChangedPeers, LinkedPeers, Membership, PeerReader, Scope};
 
 /// Shortest pause between two flushes. Many peers change at once when nodes start.
 const MIN_FLUSH_INTERVAL: Duration = Duration::from_millis(20);
 /// Shortest interval between two ticks, if an event calls for one.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between reads of the counters of all peers, in [pauses](crate::pace).
-const PAUSES_PER_COUNT: u32 = 5;
 
 /// Work for the caller. It reports the result, if there is one, before it polls again.
 #[derive(Debug)]
@@ -311,7 +310,7 @@ impl VxlanController {
     }
 
     fn counter_interval(&self) -> Duration {
-        self.reader.pace() * PAUSES_PER_COUNT
+        timing::counter_interval(self.reader.pace())
     }
 
     fn tick_soon(&mut self) {

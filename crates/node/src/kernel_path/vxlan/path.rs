@@ -25,9 +25,8 @@ use wire::{NextHop, PeerId, PeerName};
 
 use super::{Eligibility, Transmit, Vtep};
 use crate::kernel_path::schedule::{Pace, ProbeSchedule};
-use crate::kernel_path::{
-    Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, LINK_GRACE_PERIOD, Reason,
-};
+use crate::kernel_path::{Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, Reason};
+use crate::timing::LINK_GRACE_PERIOD;
 
 /// Time after which a peer without an offer evidently refuses the path.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,8 +6,8 @@ use proptest::prelude::*;
 
 use super::path::{NO_ANSWER_TIMEOUT, NO_LINK_TIMEOUT};
 use super::*;
-use crate::kernel_path::LINK_GRACE_PERIOD;
 use crate::kernel_path::schedule::{BATCH_SIZE, WAITING_PERIOD};
+use crate::timing::LINK_GRACE_PERIOD;
 
 const STEP: Duration = Duration::from_millis(50);
 const S: fn(u64) -> Duration = Duration::from_secs;
