@@ -6,17 +6,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipam::RangeId;
 use ipnet::IpNet;
-use mesh::links::{LinkChange, LinkConfig, LinkInput};
+use mesh::links::{LinkChange, LinkInput};
 use mesh::{ConnId, EntryCache, SplitMix64, Target};
-use node::{AddressConfig, Config, Input, Node, Output, RangeStart, Request, Targets};
+use node::{Config, Input, Node, Output};
 use wire::{PeerId, PeerName};
 
 use crate::agenda::Agenda;
 use crate::data::Datagrams;
 use crate::frames::Frames;
-use crate::keys::{Keys, session_config, signer};
 use crate::machine::{Machine, hello};
 use crate::network::{Arrival, Network, Pipe, Side};
 use crate::trace::Trace;
@@ -27,10 +25,6 @@ use crate::underlay::{Rule, Underlay};
 const RETRANSMIT: Duration = Duration::from_secs(2);
 /// Limit for the outputs after one input, to detect endless loops.
 const MAX_OUTPUTS: usize = 100_000;
-/// How long a released address stays unused.
-const HOLD_DOWN: Duration = Duration::from_secs(5);
-/// The wall clock of a machine whose own clock is at zero, in milliseconds since 1970.
-const FIRST_CLOCK: u64 = 1_800_000_000_000;
 
 /// Limits for a scenario, to detect endless ones.
 #[derive(Debug, Clone, Copy)]
@@ -55,7 +49,7 @@ impl Default for Budget {
 /// A simulated cluster.
 #[derive(Debug)]
 pub struct Cluster {
-    now: Duration,
+    pub(crate) now: Duration,
     /// Limits for the simulation. It panics beyond them.
     pub budget: Budget,
     steps: u64,
@@ -65,7 +59,7 @@ pub struct Cluster {
     pub(crate) network: Network,
     pub(crate) underlay: Underlay,
     pub(crate) datagrams: Datagrams,
-    nodes: Vec<Machine>,
+    pub(crate) nodes: Vec<Machine>,
     /// The machine that currently has an identity.
     pub(crate) identities: BTreeMap<PeerId, usize>,
     /// Frames of pods.
@@ -73,7 +67,7 @@ pub struct Cluster {
     /// Maximum traffic in a second.
     pub peak: Peak,
     /// Number of identities and run IDs assigned so far.
-    given: u64,
+    pub(crate) given: u64,
     pub(crate) trace: Trace,
     /// Entries shared by all nodes to save memory. With None, each node has its own.
     pub entry_cache: Option<Arc<EntryCache>>,
@@ -90,7 +84,7 @@ pub struct Cluster {
     /// decide. Without one, nodes have no address pool: in large clusters, a ring for each would
     /// take too much memory.
     pub range: Option<IpNet>,
-    range_started: bool,
+    pub(crate) range_started: bool,
 }
 
 #[derive(Debug)]
@@ -230,136 +224,6 @@ impl Cluster {
     pub fn target(&mut self, number: usize, at: usize) {
         let target = Target::from(self.nodes[at].control());
         self.nodes[number].targets.push(target);
-    }
-
-    /// Starts a router.
-    pub fn start(&mut self, number: usize) {
-        // Grows with each start, as in the router.
-        let millis = u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
-        let run = (millis << 20) | (self.fresh() & 0xf_ffff);
-        let seed = self.rng.next_u64();
-        let node = &mut self.nodes[number];
-        node.powered = true;
-        node.hello.run = run;
-        let mut config = mesh::Config::new(node.hello.clone(), seed);
-        config.remembered.clone_from(&node.remembered);
-        config.first_version = node.clock + u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
-        config.signer = Some(signer(node.key, run));
-        config.entry_cache.clone_from(&self.entry_cache);
-        node.probes_links = (self.probes_links)(number);
-        let peer_links = node.probes_links.then(|| {
-            let me = &node.hello;
-            let mut links = LinkConfig::new(me.id, me.run, seed ^ 1);
-            links.addresses = vec![node.address.into()];
-            links.sealed = self.password.is_some();
-            links
-        });
-        // `given` only grows, so it exceeds the values of earlier starts.
-        let (id, key, start) = (node.hello.id, node.key, self.given);
-        let sessions = self.password;
-        let sessions = sessions.map(|password| session_config(id, key, password, start));
-        node.keys = sessions.is_some().then(Keys::new);
-        let addresses = self.range.map(|range| AddressConfig {
-            hold_down: HOLD_DOWN,
-            seed,
-            ..AddressConfig::new(node.hello.name.clone(), range)
-        });
-        let mut config = Config {
-            unix_ms: FIRST_CLOCK + config.first_version,
-            addresses,
-            sessions,
-            targets: Targets::new(
-                node.targets.iter().cloned().collect(),
-                node.disk.targets.clone(),
-            ),
-            peer_links,
-            ..config.into()
-        };
-        config.links.set_own([node.address.into()]);
-        (self.configure)(&mut config);
-        let waits = |pool: &AddressConfig| pool.start == RangeStart::Never;
-        let starts = number == 0 && config.addresses.as_ref().is_some_and(waits);
-        let id = RangeId::new(config.unix_ms, 0);
-        let router = Node::start(config, self.now).expect("a valid range");
-        node.router = Some(router);
-        self.trace
-            .note(self.now, || format!("{number} starts, run {run}"));
-        self.act(number);
-        self.recall(number);
-        if starts && !std::mem::replace(&mut self.range_started, true) {
-            self.request(number, Request::StartRange(id));
-        }
-    }
-
-    /// Kills a router. Its machine closes the connections.
-    pub fn crash(&mut self, number: usize) {
-        self.trace.note(self.now, || format!("{number} crashes"));
-        let conns = self.drop_process(number);
-        for (pipe, side) in conns {
-            self.post(pipe, side.other(), Arrival::End("reset by peer"));
-        }
-    }
-
-    /// Powers a machine off. Its connections are not closed.
-    pub fn power_off(&mut self, number: usize) {
-        self.trace
-            .note(self.now, || format!("{number} loses power"));
-        self.drop_process(number);
-        self.nodes[number].powered = false;
-    }
-
-    /// Deletes the state directory: the next start has a new identity.
-    pub fn lose_state(&mut self, number: usize) {
-        let key = self.fresh();
-        let name = self.nodes[number].hello.name.clone();
-        let hello = hello(number, key);
-        self.identities.insert(hello.id, number);
-        self.nodes[number].hello = hello;
-        self.nodes[number].key = key;
-        self.nodes[number].hello.name = name;
-    }
-
-    /// Changes the node's name from its next start.
-    pub fn rename(&mut self, number: usize, name: &str) {
-        self.nodes[number].hello.name = name.parse().expect("a node's name");
-    }
-
-    /// Leaves the network.
-    pub fn leave(&mut self, number: usize) {
-        self.trace.note(self.now, || format!("{number} leaves"));
-        self.input(number, mesh::Input::Leave);
-    }
-
-    /// Stops a process like SIGSTOP. Its machine keeps the connections open.
-    pub fn stop(&mut self, number: usize) {
-        self.trace.note(self.now, || format!("{number} is stopped"));
-        self.nodes[number].stopped = true;
-    }
-
-    /// Continues a stopped process.
-    pub fn go_on(&mut self, number: usize) {
-        self.trace.note(self.now, || format!("{number} goes on"));
-        if !std::mem::take(&mut self.nodes[number].stopped) {
-            return;
-        }
-        self.node_input(number, Input::Timeout);
-        while let Some(input) = self.nodes[number].inbox.pop_front() {
-            self.node_input(number, input);
-        }
-        while let Some(datagram) = self.nodes[number].buffer.pop_front() {
-            self.received(number, datagram);
-        }
-        let conns: Vec<(u64, Side)> = self.nodes[number].conns.values().copied().collect();
-        for (pipe, side) in conns {
-            self.read_on(pipe, side, self.now);
-        }
-    }
-
-    /// Limits how fast a router reads each connection, in bytes per second.
-    pub fn slow_down(&mut self, number: usize, rate: Option<u32>) {
-        self.trace
-            .note(self.now, || format!("{number} reads {rate:?} bytes/s"));
-        self.nodes[number].reads = rate;
     }
 
     /// Changes the rule for packets from one machine to another.
@@ -631,7 +495,7 @@ impl Cluster {
     }
 
     /// Handles a router's outputs and schedules its next timer.
-    fn act(&mut self, number: usize) {
+    pub(crate) fn act(&mut self, number: usize) {
         for _ in 0..MAX_OUTPUTS {
             let router = self.nodes[number].router.as_mut();
             let Some(output) = router.and_then(Node::poll_output) else {
@@ -736,22 +600,6 @@ impl Cluster {
 
     pub(crate) fn schedule(&mut self, at: Duration, event: Event) {
         self.agenda.put(at, event);
-    }
-
-    /// Removes a process and returns its connections.
-    fn drop_process(&mut self, number: usize) -> Vec<(u64, Side)> {
-        self.interrupt_disk(number);
-        let node = &mut self.nodes[number];
-        node.router = None;
-        node.keys = None;
-        node.answers.clear();
-        node.stopped = false;
-        node.inbox.clear();
-        node.buffer.clear();
-        node.crossed.clear();
-        node.reachable.clear();
-        node.wake = None;
-        std::mem::take(&mut node.conns).into_values().collect()
     }
 
     /// Returns a new unique number.

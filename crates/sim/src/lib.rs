@@ -20,6 +20,7 @@ mod data;
 mod disk;
 mod frames;
 mod keys;
+mod lifecycle;
 mod machine;
 mod network;
 mod play;
