@@ -16,7 +16,7 @@ use crate::agenda::Agenda;
 use crate::data::Datagrams;
 use crate::frames::Frames;
 use crate::machine::{Machine, hello};
-use crate::network::{Arrival, Network, Pipe, Side};
+use crate::network::{Arrival, Network, Pipe, Side, latency};
 use crate::trace::Trace;
 use crate::traffic::Peak;
 use crate::underlay::{Rule, Underlay};
@@ -250,6 +250,16 @@ impl Cluster {
         self.underlay.rule(from, to)
     }
 
+    /// Lets a queue build up or drain, until it delays all packets of a machine by this time.
+    pub fn congest(&mut self, number: usize, delay: Duration) {
+        self.underlay.congest(number, delay, self.now);
+    }
+
+    /// Draws the time that a packet takes.
+    pub(crate) fn latency(&mut self, from: usize, to: usize) -> Duration {
+        latency(&mut self.rng) + self.underlay.delay(from, to, self.now)
+    }
+
     /// Cuts the network between two machines.
     pub fn cut(&mut self, a: usize, b: usize) {
         self.rule(a, b, cut);
@@ -323,7 +333,7 @@ impl Cluster {
     /// Removes all network faults.
     pub fn heal(&mut self) {
         self.trace.note(self.now, || "the network heals".to_owned());
-        self.underlay.clear();
+        self.underlay.clear(self.now);
         self.underlay.default = Rule::OPEN;
         let pipes: Vec<u64> = self.network.pipes.keys().copied().collect();
         for number in pipes {

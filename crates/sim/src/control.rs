@@ -36,7 +36,7 @@ impl Cluster {
         // An address without a machine does not answer.
         let to = address.and_then(|address| self.underlay.dial(number, address));
         let to = to.unwrap_or(usize::MAX);
-        let at = now + latency(&mut self.rng);
+        let at = now + self.latency(number, to);
         let node = number;
         self.schedule(
             at,
@@ -62,7 +62,7 @@ impl Cluster {
             let outcome = Err("no answer in time".to_owned());
             return self.schedule(now + DIAL_DEADLINE, answer(outcome));
         }
-        let back = now + latency(&mut self.rng);
+        let back = now + self.latency(to, number);
         if self.nodes()[to].router.is_none() {
             let outcome = Err("connection refused".to_owned());
             return self.schedule(back, answer(outcome));
@@ -153,7 +153,9 @@ impl Cluster {
         let Some(open) = self.network.pipes.get(&pipe) else {
             return;
         };
-        let rate = self.nodes()[open.end(to).node].reads;
+        let (sender, receiver) = (open.end(to.other()).node, open.end(to).node);
+        let latency = latency + self.underlay.delay(sender, receiver, now);
+        let rate = self.nodes()[receiver].reads;
         let Some(open) = self.network.pipes.get_mut(&pipe) else {
             return;
         };

@@ -12,7 +12,6 @@ use wire::{Encapsulation, PeerId, ethernet, sleeve};
 
 use crate::Cluster;
 use crate::cluster::Event;
-use crate::network::latency;
 use crate::underlay::VXLAN_PORT;
 
 /// MTU of the machines' interfaces.
@@ -166,13 +165,13 @@ impl Cluster {
         if rule.twice > 0 && self.rng.below(1000) < rule.twice {
             let mut double = datagram.clone();
             double.double = true;
-            self.on_its_way(to, rule.jitter, double);
+            self.on_its_way(from, to, rule.jitter, double);
         }
-        self.on_its_way(to, rule.jitter, datagram);
+        self.on_its_way(from, to, rule.jitter, datagram);
     }
 
-    fn on_its_way(&mut self, to: usize, jitter: Duration, datagram: Datagram) {
-        let mut at = self.now() + latency(&mut self.rng);
+    fn on_its_way(&mut self, from: usize, to: usize, jitter: Duration, datagram: Datagram) {
+        let mut at = self.now() + self.latency(from, to);
         if !jitter.is_zero() {
             at += self.rng.up_to(jitter);
         }

@@ -30,6 +30,8 @@ pub struct Rule {
     pub lost: u64,
     /// Duplicated datagrams in per mille.
     pub twice: u64,
+    /// Additional delay, also of TCP.
+    pub delay: Duration,
     /// Random additional delay, which reorders datagrams.
     pub jitter: Duration,
     /// Larger IP packets are dropped. TCP adapts by itself.
@@ -44,6 +46,7 @@ impl Rule {
         sleeve: true,
         lost: 0,
         twice: 0,
+        delay: Duration::ZERO,
         jitter: Duration::ZERO,
         mtu: 1500,
     };
@@ -61,6 +64,23 @@ impl Rule {
             Encapsulation::Vxlan => self.vxlan,
             Encapsulation::Sleeve => self.sleeve,
         }
+    }
+}
+
+/// The queue of a machine's uplink. It fills and drains by one second per second.
+#[derive(Debug)]
+struct Queue {
+    changed: Duration,
+    /// The delay at that time, and the one that it approaches.
+    initial: Duration,
+    target: Duration,
+}
+
+impl Queue {
+    fn delay(&self, now: Duration) -> Duration {
+        let passed = now - self.changed;
+        self.target
+            .clamp(self.initial.saturating_sub(passed), self.initial + passed)
     }
 }
 
@@ -90,6 +110,7 @@ pub(crate) struct Underlay {
     rules: BTreeMap<(usize, usize), Rule>,
     /// Machines that are separated from all others.
     half: BTreeSet<usize>,
+    queues: BTreeMap<usize, Queue>,
     nats: Vec<Nat>,
     /// The NAT of each machine behind one.
     behind: BTreeMap<usize, usize>,
@@ -103,6 +124,7 @@ impl Underlay {
             default: Rule::OPEN,
             rules: BTreeMap::new(),
             half: BTreeSet::new(),
+            queues: BTreeMap::new(),
             nats: Vec::new(),
             behind: BTreeMap::new(),
             moved: BTreeMap::new(),
@@ -144,12 +166,34 @@ impl Underlay {
         }
     }
 
+    pub(crate) fn congest(&mut self, machine: usize, target: Duration, now: Duration) {
+        let queue = Queue {
+            changed: now,
+            initial: self.queued(machine, now),
+            target,
+        };
+        self.queues.insert(machine, queue);
+    }
+
+    fn queued(&self, machine: usize, now: Duration) -> Duration {
+        let queue = self.queues.get(&machine);
+        queue.map_or(Duration::ZERO, |queue| queue.delay(now))
+    }
+
+    /// The delay that the rule and the sender's queue add to a packet.
+    pub(crate) fn delay(&self, from: usize, to: usize, now: Duration) -> Duration {
+        self.rule(from, to).delay + self.queued(from, now)
+    }
+
     pub(crate) fn halve(&mut self, half: BTreeSet<usize>) {
         self.half = half;
     }
 
-    /// Resets all rules. NATs stay.
-    pub(crate) fn clear(&mut self) {
+    /// Resets all rules, and lets the queues drain. NATs stay.
+    pub(crate) fn clear(&mut self, now: Duration) {
+        for machine in Vec::from_iter(self.queues.keys().copied()) {
+            self.congest(machine, Duration::ZERO, now);
+        }
         self.rules.clear();
         self.half.clear();
     }
