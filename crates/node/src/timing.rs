@@ -10,6 +10,8 @@ pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
 pub const INHERITED_LINK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long its clear-text agreements last. Then those links encrypt.
 pub const INHERITED_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a probe waits for a session. Then the links have sent a new one.
+pub const DEFERRED_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for an updated router to regain the links of the one that it replaces. After a reload, the
 /// router only has to start in this time.
 pub const TRIAL_PERIOD: Duration = Duration::from_secs(20);

@@ -10,13 +10,17 @@ use ipnet::IpNet;
 use mesh::links::{LinkChange, LinkInput};
 use mesh::{ConnId, EntryCache, SplitMix64, Target};
 use node::{Config, Input, Node, Output};
-use wire::{PeerId, PeerName};
+use wire::{NextHop, PeerId, PeerName};
 
 use crate::agenda::Agenda;
 use crate::data::Datagrams;
 use crate::frames::Frames;
+use crate::kernel::Packet;
 use crate::machine::{Machine, hello};
 use crate::network::{Arrival, Network, Pipe, Side, latency};
+use crate::path_log::PathLog;
+use crate::star::{Delivery, Star};
+use crate::tasks::ENDPOINT_CHANNEL;
 use crate::trace::Trace;
 use crate::traffic::Peak;
 use crate::underlay::{Rule, Underlay};
@@ -78,6 +82,13 @@ pub struct Cluster {
     pub thorough: bool,
     /// The password of routers started from now on. None disables encryption.
     pub password: Option<u8>,
+    /// Whether those with a password have `--encryption off`.
+    pub is_encryption_off: bool,
+    /// Their best kernel path. None is `--datapath userspace`.
+    pub datapath: Option<NextHop>,
+    /// What has happened to kernel paths.
+    pub path_log: PathLog,
+    pub(crate) star: Option<Star>,
     /// Changes the configuration of routers started from now on.
     pub configure: fn(&mut Config),
     /// The range of addresses, which machine 0 starts unless [`Cluster::configure`] lets the nodes
@@ -115,6 +126,18 @@ pub(crate) enum Event {
     TargetsWritten { node: usize, run: u64 },
     /// A data path reports traffic.
     Report { node: usize },
+    /// A packet arrives at a machine's kernel.
+    Packet { to: usize, packet: Box<Packet> },
+    /// The task of a kernel path runs.
+    Task { node: usize, hop: NextHop },
+    /// Agreements, links or keys of the last router end.
+    InheritanceEnds { node: usize },
+    /// The mesh of a star delivers something.
+    Star {
+        node: usize,
+        run: u64,
+        delivery: Delivery,
+    },
 }
 
 impl Cluster {
@@ -139,6 +162,10 @@ impl Cluster {
             probes_links: |_| true,
             thorough: true,
             password: None,
+            is_encryption_off: false,
+            datapath: None,
+            path_log: PathLog::default(),
+            star: None,
             configure: |_| (),
             range: None,
             range_started: false,
@@ -148,6 +175,11 @@ impl Cluster {
     /// Virtual time since the start.
     pub const fn now(&self) -> Duration {
         self.now
+    }
+
+    /// Adds a line to the trace of a failed scenario.
+    pub fn note(&mut self, text: impl FnOnce() -> String) {
+        self.trace.note(self.now, text);
     }
 
     /// All machines.
@@ -475,6 +507,14 @@ impl Cluster {
                 }
             }
             Event::Datagram { to, slot } => self.datagram(to, slot),
+            Event::Packet { to, packet } => self.packet_arrived(to, *packet),
+            Event::Task { node, hop } => self.run_task(node, hop),
+            Event::InheritanceEnds { node } => self.expire_inheritance(node),
+            Event::Star {
+                node,
+                run,
+                delivery,
+            } => self.star_delivers(node, run, delivery),
             Event::Report { node } => self.report(node),
             Event::Disk { node, run } => self.disk_ready(node, run),
             Event::TargetsWritten { node, run } => self.targets_written(node, run),
@@ -542,6 +582,9 @@ impl Cluster {
                     .note(self.now, || format!("{number}: {}", describe(&change)));
                 let now = self.now;
                 let node = &mut self.nodes[number];
+                if let LinkChange::Up { id, .. } = &change {
+                    node.inherited.remove(id);
+                }
                 if self.thorough {
                     node.changes.push((now, change));
                 }
@@ -558,6 +601,9 @@ impl Cluster {
                 target,
                 avoid,
             } => self.dial(number, conn, &target, &avoid),
+            mesh::Output::Send { bytes, .. } if self.star.is_some() => {
+                self.star_receives(number, &bytes)
+            }
             mesh::Output::Send { conn, bytes, cargo } => self.send(number, conn, &bytes, cargo),
             mesh::Output::Close { conn, reason } => self.close(number, conn, &reason),
             mesh::Output::Reachable { id, name } => {
@@ -574,6 +620,12 @@ impl Cluster {
                     "{id} was not reported to {number}"
                 );
             }
+            mesh::Output::Gossip {
+                from,
+                channel: ENDPOINT_CHANNEL,
+                payload,
+                ..
+            } => self.endpoint_gossip(number, from, &payload),
             mesh::Output::Gossip {
                 name,
                 channel,
@@ -630,6 +682,7 @@ fn hash(name: &PeerName) -> u64 {
 /// Drops everything.
 const fn cut(rule: &mut Rule) {
     (rule.tcp, rule.vxlan, rule.sleeve) = (false, false, false);
+    (rule.kernel_vxlan, rule.routed) = (false, false);
 }
 
 fn describe(change: &LinkChange) -> String {

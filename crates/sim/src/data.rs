@@ -7,19 +7,30 @@ use std::time::Duration;
 use mesh::links::{Activity, Arrived, LinkInput, ProbeToSend, SendError};
 use mesh::noise::DirectionKey;
 use node::Input;
+use node::timing::traffic_report_interval;
+use wire::kernel_probe::KernelProbe;
 use wire::probe::{self, Probe, ProbeKind};
-use wire::{Encapsulation, PeerId, ethernet, sleeve};
+use wire::{Encapsulation, NextHop, PeerId, ethernet, sleeve};
 
 use crate::Cluster;
 use crate::cluster::Event;
+use crate::machine::POD_MTU;
+use crate::pods::{Content, Payload};
 use crate::underlay::VXLAN_PORT;
 
 /// MTU of the machines' interfaces.
 const INTERFACE_MTU: u16 = 1500;
 /// Socket buffer of a stopped process, in datagrams. Further ones are lost.
 const BUFFER: usize = 256;
-/// Interval between traffic reports to the mesh.
-const REPORT: Duration = Duration::from_secs(1);
+
+/// The traffic of a link since the last report.
+#[derive(Debug, Default)]
+pub(crate) struct Crossed {
+    pub(crate) sent: u64,
+    pub(crate) received: u64,
+    /// Whether frames have arrived at the router, and not only at the kernel.
+    is_heard: bool,
+}
 
 /// A datagram on the underlay.
 #[derive(Debug, Clone)]
@@ -40,8 +51,9 @@ pub(crate) struct Datagram {
 #[derive(Debug, Clone)]
 pub(crate) enum Body {
     Probe(Vec<u8>),
-    /// The number of a frame and the length of its packet.
-    Frame(u64, u16),
+    /// An offer or an answer about the kernel's VXLAN devices.
+    KernelProbe(KernelProbe),
+    Frame(Payload),
     /// A handshake message of the sessions.
     Handshake(Vec<u8>),
     /// Confirms a key.
@@ -54,9 +66,9 @@ impl Datagram {
         let overhead = self.encapsulation.overhead(self.from.ip(), sealed);
         let inner = match &self.body {
             Body::Probe(frame) => frame.len() - ethernet::HEADER_LEN,
-            Body::Frame(_, len) => usize::from(*len),
+            Body::Frame(payload) => payload.len.into(),
             Body::Handshake(message) => message.len(),
-            Body::Empty => 0,
+            Body::KernelProbe(_) | Body::Empty => 0,
         };
         u16::try_from(inner)
             .unwrap_or(u16::MAX)
@@ -71,7 +83,7 @@ impl Cluster {
         self.send_frame(from, &to)
     }
 
-    /// Sends a frame from a pod to a pod on another node, as large as the link allows.
+    /// Sends a frame from a pod to a pod on another node, as large as its path allows.
     pub fn unicast(&mut self, from: usize, to: usize) -> u64 {
         let id = self.nodes()[to].hello.id;
         self.send_frame(from, &[id])
@@ -82,29 +94,48 @@ impl Cluster {
         let numbers = to.iter().filter_map(|id| self.owner(*id));
         let numbers: Vec<usize> = numbers.collect();
         let number = self.frames.send(from, numbers.into_iter(), now);
+        let payload = Payload {
+            content: Content::Frame(number),
+            len: POD_MTU,
+        };
         for id in to {
-            let Some((_, link)) = self.nodes()[from].links().get(id) else {
-                continue;
-            };
-            let (endpoint, source) = (link.endpoint, self.nodes()[from].hello.id);
-            let datagram = Datagram {
-                encapsulation: link.encapsulation,
-                from: endpoint,
-                source,
-                destination: *id,
-                hop_limit: sleeve::HOP_LIMIT,
-                double: false,
-                sealed: None,
-                body: Body::Frame(number, link.mtu),
-            };
-            self.crossed(from, *id, 1, 0);
-            self.transmit_sealed(from, endpoint, datagram);
+            self.send_from_pod(from, *id, payload);
         }
         number
     }
 
+    /// Sends a frame through the router, which splits it to the link's MTU.
+    pub(crate) fn forward(&mut self, from: usize, id: PeerId, payload: Payload) {
+        let node = &self.nodes[from];
+        let Some(link) = node.link(id).filter(|_| node.router.is_some()) else {
+            return;
+        };
+        let (endpoint, len) = (link.endpoint, payload.len.min(link.mtu));
+        let datagram = Datagram {
+            encapsulation: link.encapsulation,
+            ..self.datagram_for(from, id, Body::Frame(Payload { len, ..payload }))
+        };
+        self.crossed(from, id).sent += 1;
+        self.transmit_sealed(from, endpoint, datagram);
+    }
+
+    /// Sends an offer or an answer to the VXLAN socket of a peer's router.
+    pub(crate) fn send_kernel_probe(
+        &mut self,
+        from: usize,
+        id: PeerId,
+        router: SocketAddr,
+        probe: KernelProbe,
+    ) {
+        let datagram = Datagram {
+            encapsulation: Encapsulation::Vxlan,
+            ..self.datagram_for(from, id, Body::KernelProbe(probe))
+        };
+        self.transmit(from, router, datagram);
+    }
+
     /// The machine that currently has an identity.
-    fn owner(&self, id: PeerId) -> Option<usize> {
+    pub(crate) fn owner(&self, id: PeerId) -> Option<usize> {
         self.identities.get(&id).copied()
     }
 
@@ -114,29 +145,29 @@ impl Cluster {
             to,
             endpoint,
             nonce,
-            frame,
+            ..
         } = probe;
-        let seals = self.seals(from);
-        let datagram = Datagram {
-            encapsulation,
-            from: endpoint,
-            source: self.nodes()[from].hello.id,
-            destination: to,
-            hop_limit: sleeve::HOP_LIMIT,
-            double: false,
-            sealed: None,
-            body: Body::Probe(frame),
-        };
-        let len = datagram.packet_len(seals);
-        let error = if seals && encapsulation == Encapsulation::Vxlan {
-            SendError::Other("VXLAN is not encrypted".to_owned())
-        } else if seals && self.key_for(from, to).is_none() {
+        let node = &mut self.nodes[from];
+        node.tasks.note_link_probe(to);
+        let is_vxlan = encapsulation == Encapsulation::Vxlan;
+        if is_vxlan && !node.allows_vxlan(to, endpoint.ip()) {
+            return;
+        }
+        let lacks_key = !is_vxlan && self.key_for(from, to).is_none();
+        let error = if lacks_key && let Some(keys) = &mut self.nodes[from].keys {
+            keys.entry(to).or_default().defer(probe, self.now);
             SendError::Other("no session with the peer yet".to_owned())
-        } else if len > INTERFACE_MTU {
-            SendError::TooBig(Some(INTERFACE_MTU))
         } else {
-            self.node(from).traffic.probe(len);
-            return self.transmit_sealed(from, endpoint, datagram);
+            let datagram = Datagram {
+                encapsulation,
+                ..self.datagram_for(from, to, Body::Probe(probe.frame))
+            };
+            let len = datagram.packet_len(self.seals(from));
+            if len <= INTERFACE_MTU {
+                self.node(from).traffic.probe(len);
+                return self.transmit_sealed(from, endpoint, datagram);
+            }
+            SendError::TooBig(Some(INTERFACE_MTU))
         };
         let failed = LinkInput::SendFailed {
             id: to,
@@ -159,6 +190,9 @@ impl Cluster {
             || datagram.packet_len(datagram.sealed.is_some()) > rule.mtu
             || lost
         {
+            if matches!(datagram.body, Body::KernelProbe(_)) {
+                self.path_log.note_loss(NextHop::Vxlan, from, to);
+            }
             return;
         }
         datagram.from = source;
@@ -184,16 +218,13 @@ impl Cluster {
             return;
         };
         let node = self.node(to);
-        if node.router.is_none() || !node.powered {
-            return;
-        }
-        if node.stopped {
+        if node.stopped || node.awaits_successor {
             if node.buffer.len() < BUFFER {
                 node.buffer.push_back(datagram);
             }
-            return;
+        } else if node.router.is_some() {
+            self.received(to, datagram);
         }
-        self.received(to, datagram);
     }
 
     pub(crate) fn received(&mut self, at: usize, datagram: Datagram) {
@@ -208,7 +239,6 @@ impl Cluster {
         } else {
             datagram
         };
-        let now = self.now();
         match datagram.body {
             Body::Probe(frame) if self.nodes()[at].probes_links => self.node_input(
                 at,
@@ -220,13 +250,15 @@ impl Cluster {
                 })),
             ),
             Body::Probe(frame) => self.answer(at, datagram.encapsulation, datagram.from, &frame),
-            Body::Frame(number, _) => {
-                // The data path drops datagrams from unknown peers.
-                if self.nodes()[at].links().contains_key(&datagram.source) {
-                    self.crossed(at, datagram.source, 0, 1);
-                    if !datagram.double {
-                        self.frames.arrive(number, at, now);
-                    }
+            // The data path drops other datagrams of unknown peers.
+            _ if !self.nodes[at].has_link(datagram.source) => {}
+            Body::KernelProbe(probe) => self.kernel_probe_arrived(at, datagram.from.ip(), probe),
+            Body::Frame(payload) => {
+                let crossed = self.crossed(at, datagram.source);
+                crossed.received += 1;
+                crossed.is_heard = true;
+                if !datagram.double {
+                    self.deliver(at, datagram.source, payload);
                 }
             }
             Body::Handshake(_) | Body::Empty => {}
@@ -271,7 +303,7 @@ impl Cluster {
         if datagram.encapsulation == Encapsulation::Vxlan {
             return;
         }
-        let Some((_, link)) = self.nodes()[at].links().get(&datagram.destination) else {
+        let Some(link) = self.nodes()[at].link(datagram.destination) else {
             return;
         };
         let further = link.relay.map(|_| link.endpoint);
@@ -286,18 +318,18 @@ impl Cluster {
         self.transmit(at, to, datagram);
     }
 
-    fn crossed(&mut self, at: usize, peer: PeerId, sent: u64, received: u64) {
-        let node = self.node(at);
-        let crossed = node.crossed.entry(peer).or_default();
-        *crossed = (crossed.0 + sent, crossed.1 + received);
+    /// The counters for the next report.
+    pub(crate) fn crossed(&mut self, at: usize, peer: PeerId) -> &mut Crossed {
         self.report_soon(at);
+        self.node(at).crossed.entry(peer).or_default()
     }
 
     pub(crate) fn report_soon(&mut self, at: usize) {
         let now = self.now();
         let node = self.node(at);
         if !std::mem::replace(&mut node.reports, true) {
-            self.schedule(now + REPORT, Event::Report { node: at });
+            let interval = traffic_report_interval(node.links().len());
+            self.schedule(now + interval, Event::Report { node: at });
         }
     }
 
@@ -307,11 +339,15 @@ impl Cluster {
         node.reports = false;
         let crossed = std::mem::take(&mut node.crossed);
         self.report_sessions(at);
-        let list =
-            crossed
-                .into_iter()
-                .map(|(id, (sent, received))| Activity { id, sent, received });
+        let list = crossed.iter().map(|(id, crossed)| Activity {
+            id: *id,
+            sent: crossed.sent,
+            received: crossed.received,
+        });
         self.node_input(at, Input::Link(LinkInput::Activity(list.collect())));
+        let heard = crossed.iter().filter(|(_, crossed)| crossed.is_heard);
+        let heard = LinkInput::Heard(heard.map(|(id, _)| *id).collect());
+        self.node_input(at, Input::Link(heard));
     }
 }
 

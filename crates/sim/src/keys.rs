@@ -6,11 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use mesh::links::ProbeToSend;
 use mesh::noise::{
     DirectionKey, Psk, Secrets, SessionConfig, SessionCounters, SessionKeys, SessionTiming,
 };
 use mesh::{Signer, SplitMix64};
+use node::timing::DEFERRED_PROBE_TIMEOUT;
 use node::{ActiveSession, Input, SessionEvent};
 use wire::{Encapsulation, PeerId, sleeve};
 
@@ -27,6 +30,8 @@ pub(crate) type Keys = BTreeMap<PeerId, PeerKeys>;
 #[derive(Debug, Default)]
 pub(crate) struct PeerKeys {
     keys: SessionKeys,
+    /// The last router's keys.
+    inherited: SessionKeys,
     /// Datagrams encrypted with the current key.
     sealed: u64,
     /// Whether there was traffic since the last report, and whether any datagram was decrypted.
@@ -35,6 +40,43 @@ pub(crate) struct PeerKeys {
     /// Keys that were used before.
     used: BTreeSet<[u8; 32]>,
     waiting: VecDeque<(SocketAddr, Datagram)>,
+    /// Probes that wait for a session, and since when.
+    probes: Vec<(Duration, ProbeToSend)>,
+}
+
+impl PeerKeys {
+    fn sealing(&self) -> Option<Arc<DirectionKey>> {
+        self.keys
+            .sealing
+            .as_ref()
+            .or(self.inherited.sealing.as_ref())
+            .cloned()
+    }
+
+    fn opening(&self) -> impl Iterator<Item = &Arc<DirectionKey>> {
+        self.keys.opening.iter().chain(&self.inherited.opening)
+    }
+
+    /// Keeps only what the next router gets.
+    pub(crate) fn hand_over(&mut self) {
+        *self = Self {
+            inherited: SessionKeys {
+                sealing: self.sealing(),
+                opening: self.opening().cloned().collect(),
+            },
+            ..Self::default()
+        };
+    }
+
+    pub(crate) fn end_inherited(&mut self) {
+        self.inherited = SessionKeys::default();
+    }
+
+    pub(crate) fn defer(&mut self, probe: ProbeToSend, now: Duration) {
+        self.probes
+            .retain(|(since, _)| now < *since + DEFERRED_PROBE_TIMEOUT);
+        self.probes.push((now, probe));
+    }
 }
 
 /// The signer for the key pair `number`. `seed` changes with each start.
@@ -72,7 +114,7 @@ pub(crate) fn session_config(id: PeerId, number: u64, password: u8, start: u64) 
         allowed: None,
         seed: bytes(start),
         timing: SessionTiming::default(),
-        peers: 64,
+        peers: mesh::MAX_PEERS,
     }
 }
 
@@ -116,13 +158,20 @@ impl Cluster {
         peer.used.retain(in_use);
         peer.keys = new;
         if peer.keys.sealing.is_some() {
+            peer.inherited.sealing = None;
+            let probes = std::mem::take(&mut peer.probes);
             for (at, datagram) in std::mem::take(&mut peer.waiting) {
                 self.transmit_sealed(number, at, datagram);
+            }
+            for (since, probe) in probes {
+                if self.now < since + DEFERRED_PROBE_TIMEOUT {
+                    self.send_probe(number, probe);
+                }
             }
         }
     }
 
-    fn datagram_for(&self, number: usize, to: PeerId, body: Body) -> Datagram {
+    pub(crate) fn datagram_for(&self, number: usize, to: PeerId, body: Body) -> Datagram {
         Datagram {
             encapsulation: Encapsulation::Sleeve,
             from: self.nodes()[number].control(),
@@ -138,18 +187,23 @@ impl Cluster {
     /// The key that a node uses for a peer.
     pub(crate) fn key_for(&self, number: usize, to: PeerId) -> Option<Arc<DirectionKey>> {
         let keys = self.nodes()[number].keys.as_ref()?;
-        keys.get(&to)?.keys.sealing.clone()
+        keys.get(&to)?.sealing()
     }
 
-    /// Encrypts and sends a datagram, or queues it until there is a session.
+    /// Sends a datagram. One that needs encryption waits until there is a session.
     pub(crate) fn transmit_sealed(&mut self, from: usize, to: SocketAddr, mut datagram: Datagram) {
         let id = datagram.destination;
+        if datagram.encapsulation == Encapsulation::Vxlan
+            && self.nodes[from].allows_vxlan(id, to.ip())
+        {
+            return self.transmit(from, to, datagram);
+        }
         let Some(keys) = &mut self.node(from).keys else {
             return self.transmit(from, to, datagram);
         };
         let peer = keys.entry(id).or_default();
-        if let Some(key) = &peer.keys.sealing {
-            datagram.sealed = Some(Arc::clone(key));
+        if let Some(key) = peer.sealing() {
+            datagram.sealed = Some(key);
             peer.sealed += 1;
             peer.crossed = true;
             self.report_soon(from);
@@ -161,7 +215,7 @@ impl Cluster {
         self.session(from, SessionEvent::Wanted(id));
     }
 
-    /// Handles a datagram at a node that encrypts. Returns it if it was decrypted.
+    /// Handles a datagram at a node that encrypts. Returns it if it is decrypted or trusted.
     pub(crate) fn open(&mut self, at: usize, datagram: Datagram) -> Option<Datagram> {
         let source = datagram.source;
         if let Body::Handshake(message) = datagram.body {
@@ -173,13 +227,17 @@ impl Cluster {
             self.session(at, handshake);
             return None;
         }
+        if self.is_encryption_off && datagram.encapsulation == Encapsulation::Vxlan {
+            let is_trusted = self.nodes[at].allows_vxlan(source, datagram.from.ip());
+            return is_trusted.then_some(datagram);
+        }
         let Some(key) = &datagram.sealed else {
             let now = self.now();
             self.frames.record_unencrypted(now, at);
             return None;
         };
         let peer = self.node(at).keys.as_mut()?.entry(source).or_default();
-        if !peer.keys.opening.iter().any(|open| **open == **key) {
+        if !peer.opening().any(|open| **open == **key) {
             self.session(at, SessionEvent::Lost(source));
             return None;
         }

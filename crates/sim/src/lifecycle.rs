@@ -3,13 +3,17 @@
 use std::time::Duration;
 
 use ipam::RangeId;
-use mesh::links::LinkConfig;
+use ipnet::IpNet;
+use mesh::links::{LinkConfig, LinkInput};
 use node::{AddressConfig, Config, Input, Node, RangeStart, Request, Targets};
 
-use crate::Cluster;
-use crate::keys::{Keys, session_config, signer};
+use crate::kernel::Kernel;
+use crate::keys::{session_config, signer};
 use crate::machine::hello;
 use crate::network::{Arrival, Side};
+use crate::tasks::Tasks;
+use crate::underlay::KERNEL_PORT;
+use crate::{Cluster, star};
 
 /// How long a released address stays unused.
 const HOLD_DOWN: Duration = Duration::from_secs(5);
@@ -23,11 +27,16 @@ impl Cluster {
         let millis = u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
         let run = (millis << 20) | (self.fresh() & 0xf_ffff);
         let seed = self.rng.next_u64();
+        let machines = self.nodes.len();
         let node = &mut self.nodes[number];
         node.powered = true;
+        node.started = self.now;
+        let is_successor = std::mem::take(&mut node.awaits_successor);
         node.hello.run = run;
         let mut config = mesh::Config::new(node.hello.clone(), seed);
         config.remembered.clone_from(&node.remembered);
+        config.known = std::mem::take(&mut node.known);
+        config.kernel_port = self.datapath.map_or(0, |_| KERNEL_PORT);
         config.first_version = node.clock + u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
         config.signer = Some(signer(node.key, run));
         config.entry_cache.clone_from(&self.entry_cache);
@@ -38,12 +47,17 @@ impl Cluster {
             links.addresses = vec![node.address.into()];
             links.sealed = self.password.is_some();
             links
+                .trusted
+                .extend(self.is_encryption_off.then(IpNet::default));
+            links
         });
         // `given` only grows, so it exceeds the values of earlier starts.
         let (id, key, start) = (node.hello.id, node.key, self.given);
         let sessions = self.password;
         let sessions = sessions.map(|password| session_config(id, key, password, start));
-        node.keys = sessions.is_some().then(Keys::new);
+        node.keys = sessions
+            .is_some()
+            .then(|| node.keys.take().unwrap_or_default());
         let addresses = self.range.map(|range| AddressConfig {
             hold_down: HOLD_DOWN,
             seed,
@@ -61,6 +75,9 @@ impl Cluster {
             ..config.into()
         };
         config.links.set_own([node.address.into()]);
+        if self.star.is_some() {
+            star::configure(&mut config, machines);
+        }
         (self.configure)(&mut config);
         let waits = |pool: &AddressConfig| pool.start == RangeStart::Never;
         let starts = number == 0 && config.addresses.as_ref().is_some_and(waits);
@@ -71,6 +88,11 @@ impl Cluster {
             .note(self.now, || format!("{number} starts, run {run}"));
         self.act(number);
         self.recall(number);
+        self.start_tasks(number);
+        self.join_star(number);
+        if is_successor {
+            self.take_over(number);
+        }
         if starts && !std::mem::replace(&mut self.range_started, true) {
             self.request(number, Request::StartRange(id));
         }
@@ -91,6 +113,7 @@ impl Cluster {
             .note(self.now, || format!("{number} loses power"));
         self.drop_process(number);
         self.nodes[number].powered = false;
+        self.nodes[number].kernel = Kernel::default();
     }
 
     /// Deletes the state directory: the next start has a new identity.
@@ -140,6 +163,12 @@ impl Cluster {
         }
     }
 
+    /// Lets a router fall behind with its input, as one that is short of CPU does.
+    pub fn set_backlog(&mut self, number: usize, has_backlog: bool) {
+        self.note(|| format!("{number} has a backlog: {has_backlog}"));
+        self.node_input(number, Input::Link(LinkInput::Backlog(has_backlog)));
+    }
+
     /// Limits how fast a router reads each connection, in bytes per second.
     pub fn slow_down(&mut self, number: usize, rate: Option<u32>) {
         self.trace
@@ -153,6 +182,9 @@ impl Cluster {
         let node = &mut self.nodes[number];
         node.router = None;
         node.keys = None;
+        node.awaits_successor = false;
+        node.inherited.clear();
+        node.tasks = Tasks::default();
         node.answers.clear();
         node.stopped = false;
         node.inbox.clear();

@@ -7,20 +7,24 @@ use std::time::Duration;
 use ipam::Agent;
 use mesh::links::LinkChange;
 use mesh::noise::Fingerprint;
-use mesh::{ConditionChange, ConnId, Hello, Mesh, Target};
+use mesh::{ConditionChange, ConnId, Hello, KnownNode, Mesh, Target};
 use node::{Answer, Input, Node, RequestError, Ticket};
 use wire::{Link, PeerId, PeerName, Vni};
 
 use crate::announcements::Announced;
-use crate::data::Datagram;
+use crate::data::{Crossed, Datagram};
 use crate::disk::Disk;
+use crate::kernel::Kernel;
 use crate::keys::{Keys, signer};
 use crate::network::Side;
+use crate::tasks::Tasks;
 use crate::traffic::Traffic;
 use crate::underlay::{SLEEVE_PORT, VXLAN_PORT};
 
 /// TCP port of the simulated control connections.
 const CONTROL_PORT: u16 = 6783;
+/// MTU of all pods.
+pub(crate) const POD_MTU: u16 = 1450;
 
 /// A machine.
 #[derive(Debug)]
@@ -68,13 +72,23 @@ pub struct Machine {
     /// Time of the next scheduled timer event.
     pub(crate) wake: Option<Duration>,
     /// Frames sent to and received from each peer since the last report.
-    pub(crate) crossed: BTreeMap<PeerId, (u64, u64)>,
+    pub(crate) crossed: BTreeMap<PeerId, Crossed>,
     /// Whether a report is scheduled.
     pub(crate) reports: bool,
     /// The number of its key pair.
     pub(crate) key: u64,
     /// The keys of its data path, if it encrypts.
     pub(crate) keys: Option<Keys>,
+    /// When the router started.
+    pub(crate) started: Duration,
+    /// The nodes that the last router has stored.
+    pub(crate) known: Vec<KnownNode>,
+    /// Whether the supervisor holds the sockets, links and keys for the next router.
+    pub(crate) awaits_successor: bool,
+    /// The last router's links that no new one has replaced.
+    pub(crate) inherited: BTreeMap<PeerId, Link>,
+    pub(crate) kernel: Kernel,
+    pub(crate) tasks: Tasks,
 }
 
 impl Machine {
@@ -107,6 +121,12 @@ impl Machine {
             reports: false,
             key: 0,
             keys: None,
+            started: Duration::ZERO,
+            known: Vec::new(),
+            awaits_successor: false,
+            inherited: BTreeMap::new(),
+            kernel: Kernel::default(),
+            tasks: Tasks::default(),
         }
     }
 
@@ -142,6 +162,25 @@ impl Machine {
             .as_ref()
             .map_or(&NONE, |router| router.links().peers())
     }
+
+    /// The link on which the router sends frames to a peer.
+    pub(crate) fn link(&self, id: PeerId) -> Option<&Link> {
+        let chosen = self.links().get(&id).map(|(_, link)| link);
+        chosen.or_else(|| self.inherited.get(&id))
+    }
+
+    /// Whether the data path knows a peer, by any kind of link.
+    pub(crate) fn has_link(&self, id: PeerId) -> bool {
+        self.link(id).is_some() || self.kernel.members.used.contains(&id)
+    }
+
+    /// Whether the data path exchanges VXLAN, which is unencrypted, with a peer at this address.
+    pub(crate) fn allows_vxlan(&self, id: PeerId, address: IpAddr) -> bool {
+        let is_trusted = |link: &Link| link.protection.allows_clear(address);
+        self.keys.is_none()
+            || self.kernel.device_of(id) == Some(address)
+            || self.link(id).is_some_and(is_trusted)
+    }
 }
 
 /// The Hello of machine `number` with the key `key`.
@@ -157,7 +196,7 @@ pub fn hello(number: usize, key: u64) -> Hello {
         control_port: CONTROL_PORT,
         vxlan_port: VXLAN_PORT,
         vni: Vni::DEFAULT,
-        mtu: 1450,
+        mtu: POD_MTU,
         version: "sim".to_owned(),
         sleeve_port: SLEEVE_PORT,
         seen: None,

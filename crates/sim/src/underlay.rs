@@ -12,6 +12,8 @@ use crate::machine::{address, machine_at};
 pub(crate) const VXLAN_PORT: u16 = 6784;
 /// UDP port for sleeve on every machine, also the source port.
 pub(crate) const SLEEVE_PORT: u16 = 6783;
+/// UDP port of the kernel's VXLAN device on every machine.
+pub(crate) const KERNEL_PORT: u16 = 6786;
 /// Example of a source port for VXLAN, which depends on the flow.
 const FLOW_PORT: u16 = 50_000;
 /// Lifetime of an unused NAT mapping. RFC 4787 §4.3 requires more, but some NATs use this.
@@ -26,6 +28,10 @@ pub struct Rule {
     pub vxlan: bool,
     /// Whether sleeve passes.
     pub sleeve: bool,
+    /// Whether the port of the kernel's VXLAN devices is open.
+    pub kernel_vxlan: bool,
+    /// Whether packets with pods' addresses pass.
+    pub routed: bool,
     /// Loss of datagrams in per mille.
     pub lost: u64,
     /// Duplicated datagrams in per mille.
@@ -44,6 +50,8 @@ impl Rule {
         tcp: true,
         vxlan: true,
         sleeve: true,
+        kernel_vxlan: true,
+        routed: true,
         lost: 0,
         twice: 0,
         delay: Duration::ZERO,
@@ -56,6 +64,8 @@ impl Rule {
         tcp: false,
         vxlan: false,
         sleeve: false,
+        kernel_vxlan: false,
+        routed: false,
         ..Self::OPEN
     };
 
@@ -146,7 +156,7 @@ impl Underlay {
     }
 
     /// The machine with an address.
-    fn machine_at(&self, ip: IpAddr) -> Option<usize> {
+    pub(crate) fn machine_at(&self, ip: IpAddr) -> Option<usize> {
         let first = machine_at(ip)?;
         let moved = self.moved.iter().find(|(_, place)| **place == first);
         Some(moved.map_or(first, |(machine, _)| *machine))
@@ -219,7 +229,7 @@ impl Underlay {
     }
 
     /// Whether two machines reach each other's own addresses.
-    fn is_plain(&self, a: usize, b: usize) -> bool {
+    pub(crate) fn is_plain(&self, a: usize, b: usize) -> bool {
         self.behind.get(&a) == self.behind.get(&b)
     }
 

@@ -4,14 +4,13 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use mesh::links::{Arrived, LinkInput, ProbeToSend, SendError};
+use node::timing::DEFERRED_PROBE_TIMEOUT;
 use wire::PeerId;
 
 use datapath::{ProbeArrival, ProbeSendError, Prober};
 
 /// Probes that wait for a session. Further ones are dropped.
 const CAPACITY: usize = 512;
-/// How long they wait. Then the mesh has sent new ones.
-const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sender of probes.
 pub(super) struct Probes {
@@ -38,7 +37,8 @@ impl Probes {
             // than the mesh.
             ProbeSendError::Plain => return None,
             error => {
-                self.waiting.retain(|(since, _)| *since + TIMEOUT > now);
+                self.waiting
+                    .retain(|(since, _)| *since + DEFERRED_PROBE_TIMEOUT > now);
                 if matches!(error, ProbeSendError::NoSession) && self.waiting.len() < CAPACITY {
                     self.waiting.push((now, probe));
                 }
@@ -55,7 +55,7 @@ impl Probes {
         };
         self.waiting.retain(|(since, probe)| {
             // After any other failure, the probe counts as lost.
-            *since + TIMEOUT > now
+            *since + DEFERRED_PROBE_TIMEOUT > now
                 && (probe.to != id
                     || matches!(try_send(prober, probe), Err(ProbeSendError::NoSession)))
         });
