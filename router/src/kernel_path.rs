@@ -18,8 +18,6 @@ pub mod device;
 pub(crate) mod direct;
 pub mod fdb;
 pub mod routes;
-#[cfg(test)]
-mod simulation;
 pub(crate) mod vxlan;
 
 use std::collections::BTreeMap;

@@ -3,6 +3,7 @@
 mod announcements;
 mod data;
 mod first_start;
+mod kernel_paths;
 mod mesh;
 mod plan;
 mod restart;

@@ -1,0 +1,239 @@
+//! Links, kernel paths and restarts together.
+
+mod generator;
+mod world;
+
+use sim::{Cluster, run};
+use wire::NextHop;
+
+use generator::{history, outage, setup};
+use world::{MS, Network, S, Setup, World};
+
+/// Starts a node with direct routes to this many others, which know only it.
+fn star(cluster: &mut Cluster, leaves: usize) -> World<'_> {
+    let setup = Setup {
+        nodes: leaves + 1,
+        hubs: Some(1),
+        datapath: NextHop::Direct,
+        has_password: false,
+    };
+    World::start(cluster, setup)
+}
+
+const fn large(nodes: usize, has_password: bool) -> Setup {
+    Setup {
+        nodes,
+        hubs: Some(2),
+        datapath: NextHop::Vxlan,
+        has_password,
+    }
+}
+
+fn recovers(cluster: &mut Cluster, leaves: usize) -> Result<(), String> {
+    let mut world = star(cluster, leaves);
+    world.add_defects();
+    world.run_for(S(20));
+    world.check_paths()?;
+    outage(&mut world)?;
+    outage(&mut world)
+}
+
+#[test]
+fn paths_are_back_within_10_s_of_a_repair() {
+    run(0..12, |cluster| recovers(cluster, 2));
+    run(12..15, |cluster| recovers(cluster, 16));
+}
+
+#[test]
+fn paths_are_back_within_10_s_for_many_seeds() {
+    run(100..400, |cluster| recovers(cluster, 4));
+}
+
+#[test]
+#[ignore = "slow: .ci/full"]
+fn paths_are_back_within_10_s_in_large_clusters() {
+    run(0..4, |cluster| recovers(cluster, 100));
+    run(4..5, |cluster| recovers(cluster, 1000));
+}
+
+#[test]
+#[ignore = "slow: .ci/full"]
+fn a_thousand_paths_that_fail_at_once_are_back_within_10_s() {
+    run(0..1, |cluster| {
+        let (mut world, good) = (star(cluster, 1000), Network::default());
+        world.run_for(S(20));
+        for (loss, is_filtered) in [(0, true), (100, false)] {
+            world.run(
+                Network {
+                    loss,
+                    is_filtered,
+                    is_flooded: true,
+                    ..good
+                },
+                S(30),
+            );
+            world.check_no_paths()?;
+            world.run(good, S(10));
+            world.check_paths()?;
+        }
+        Ok(())
+    });
+}
+
+/// The outage loses the offer with which one end begins its trial.
+#[test]
+fn trial_that_begins_during_an_outage_passes_after_it() {
+    for seconds in 6..12 {
+        run(0..1, |cluster| {
+            let (mut world, good) = (star(cluster, 12), Network::default());
+            world.run_for(S(5));
+            let slow = Network {
+                delay: MS(300),
+                loss: 10,
+                is_flooded: true,
+                ..good
+            };
+            world.run(slow, S(3));
+            world.run(
+                Network {
+                    is_filtered: true,
+                    ..slow
+                },
+                S(seconds),
+            );
+            world.run(Network { loss: 100, ..slow }, MS(1500));
+            world.run(good, S(6));
+            world.check_paths()
+        });
+    }
+}
+
+#[test]
+fn loss_and_delay_end_no_path() {
+    let cases = [
+        (10, 0, 0),
+        (30, 0, 0),
+        (0, 300, 0),
+        (30, 300, 0),
+        (0, 0, 2000),
+        (0, 0, 2500),
+        (10, 0, 1500),
+    ];
+    for (loss, delay, queue) in cases {
+        run(0..1, |cluster| {
+            let (mut world, delay, queue) = (star(cluster, 4), MS(delay), MS(queue));
+            world.run(
+                Network {
+                    is_flooded: true,
+                    ..Network::default()
+                },
+                S(10),
+            );
+            // A queue that grows faster can hide behind the late answers to earlier rounds.
+            let steps = (1..=5).map(|step| (queue * step / 5, true, S(10)));
+            for (queue, is_flooded, time) in
+                steps.chain([(queue, true, S(60)), (queue, false, S(60))])
+            {
+                world.set(Network {
+                    loss,
+                    delay,
+                    queue,
+                    is_flooded,
+                    is_filtered: false,
+                });
+                world.keep_paths(S(0), time)?;
+            }
+            for path in world.paths().filter(|_| loss == 0) {
+                let view = world.cluster.path_view(path.hop, path.from, path.to);
+                let rtt = view.and_then(|view| view.rtt).unwrap_or_default();
+                assert!(
+                    rtt.abs_diff(delay * 2 + queue) < MS(60),
+                    "{path:?}: {rtt:?}"
+                );
+            }
+            world.check_paths()
+        });
+    }
+}
+
+#[test]
+fn a_restart_behind_a_queue_ends_no_path_but_encryption_does() {
+    for queue in (0..=2500).step_by(500).map(MS) {
+        run(0..20, |cluster| {
+            let setup = Setup {
+                nodes: 2,
+                hubs: None,
+                datapath: NextHop::Direct,
+                has_password: true,
+            };
+            let mut world = World::start(cluster, setup);
+            world.await_paths(S(10))?;
+            let time = S(10) + world.cluster.rng.up_to(S(5));
+            world.run(
+                Network {
+                    queue,
+                    is_flooded: true,
+                    ..Network::default()
+                },
+                time,
+            );
+            let number = world.cluster.below(2);
+            world.cluster.reload(number);
+            world.keep_paths(S(0), S(40))?;
+            world.cluster.configure = |config| {
+                config.peer_links.as_mut().expect("links").trusted.clear();
+            };
+            world.cluster.reload(number);
+            world.run_for(S(50));
+            world.check_no_paths()
+        });
+    }
+}
+
+#[test]
+fn paths_come_up_on_a_bad_network() {
+    for (loss, delay) in [(10, 0), (0, 300), (10, 300), (0, 1000)] {
+        run(0..1, |cluster| {
+            let (mut world, delay) = (star(cluster, 4), MS(delay));
+            world.run(
+                Network {
+                    loss,
+                    delay,
+                    ..Network::default()
+                },
+                S(40),
+            );
+            world.check_paths()
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/run"]
+fn generated_histories_of_small_clusters() {
+    run(0..1000, |cluster| {
+        let setup = setup(cluster, &[2, 3, 5]);
+        history(cluster, setup)
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/full"]
+fn generated_histories_of_medium_clusters() {
+    run(0..8, |cluster| {
+        let setup = setup(cluster, &[30, 300, 1000]);
+        history(cluster, setup)
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/full"]
+fn generated_histories_of_2500_nodes_with_a_password() {
+    run(0..4, |cluster| history(cluster, large(2500, true)));
+}
+
+#[test]
+#[ignore = "slow: .ci/full"]
+fn generated_histories_of_5000_nodes() {
+    run(0..1, |cluster| history(cluster, large(5000, false)));
+}
