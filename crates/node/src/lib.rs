@@ -6,6 +6,8 @@
 //! the data path, changes to write to disk. There are no sockets, files, clocks or threads here, so
 //! the router and the simulator run the same code.
 //!
+//! [`kernel_path`] has two further state machines, which read the node.
+//!
 //! Answers and messages about addresses leave only after the state that they rest on is on disk.
 //! The mesh, its links and the sessions never wait for the disk.
 
