@@ -35,7 +35,8 @@ use super::{ADOPTED_PATH_TIMEOUT, Fault, KernelPathView};
 use crate::kernel_path::TestEndpoint;
 use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
 pub use controller::{Action, DirectController, Event};
-pub use eligibility::{Gateways, HopState, HostState, RouteFacts};
+pub use eligibility::{Gateways, HostState};
+use eligibility::{HopState, RouteFacts};
 use path::DirectPath;
 
 /// Where the kernel sends packets for a peer.
@@ -92,7 +93,7 @@ pub enum Output {
 
 /// The direct routes of one node, for one family of the pods.
 #[derive(Debug)]
-pub struct DirectPaths {
+struct DirectPaths {
     me: PeerId,
     /// The MTU of this node's endpoint.
     mtu: u16,
@@ -111,7 +112,7 @@ pub struct DirectPaths {
 impl DirectPaths {
     /// The paths of the node `me`, with the routes that the last run has left to blocks. `nonce` is
     /// random.
-    pub fn new(me: PeerId, nonce: u32, adopted: BTreeMap<IpNet, bool>) -> Self {
+    fn new(me: PeerId, nonce: u32, adopted: BTreeMap<IpNet, bool>) -> Self {
         Self {
             me,
             mtu: 0,
@@ -126,14 +127,14 @@ impl DirectPaths {
     }
 
     /// Sets the MTU of this node's endpoint.
-    pub const fn set_mtu(&mut self, mtu: u16) {
+    const fn set_mtu(&mut self, mtu: u16) {
         self.mtu = mtu;
     }
 
     /// Replaces what is known without probes. A missing peer may be restarting: it keeps its routes
     /// for as long as its kernel answers, unless somebody else has its blocks. `own` are the blocks
     /// of this node.
-    pub fn update(&mut self, known: BTreeMap<PeerId, RouteFacts>, own: &[IpNet], now: Duration) {
+    fn update(&mut self, known: BTreeMap<PeerId, RouteFacts>, own: &[IpNet], now: Duration) {
         let of_peers = known.values().flat_map(|facts| &facts.blocks);
         let taken: BTreeSet<IpNet> = of_peers.chain(own).copied().collect();
         self.adopted
@@ -158,66 +159,66 @@ impl DirectPaths {
     }
 
     /// Ends all paths, because this node has left the network.
-    pub fn clear(&mut self) {
+    fn clear(&mut self) {
         self.peers.clear();
         self.adopted.clear();
         self.rounds.clear();
     }
 
     /// The endpoint of a peer.
-    pub fn found(&mut self, id: PeerId, endpoint: TestEndpoint, now: Duration) {
+    fn found(&mut self, id: PeerId, endpoint: TestEndpoint, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.found(endpoint, now);
         }
     }
 
     /// The peer at this underlay address has another network card. What failed may work now.
-    pub fn moved(&mut self, address: IpAddr, now: Duration) {
+    fn moved(&mut self, address: IpAddr, now: Duration) {
         for peer in self.peers.values_mut() {
             peer.moved(address, now);
         }
     }
 
     /// The kernel refuses a route to a peer.
-    pub fn refused(&mut self, id: PeerId, now: Duration) {
+    fn refused(&mut self, id: PeerId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.fail(Fault::Refused, now);
         }
     }
 
     /// Pods' packets to a peer are lost, although the probes may pass.
-    pub fn check_failed(&mut self, id: PeerId, now: Duration) {
+    fn check_failed(&mut self, id: PeerId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.check_failed(now);
         }
     }
 
     /// Whether there is no route, and no peer has yet to learn that.
-    pub fn is_idle(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.adopted.is_empty() && self.peers.values().all(DirectPath::is_idle)
     }
 
     /// Whether a path in use gets no answers.
-    pub fn is_losing(&self) -> bool {
+    fn is_losing(&self) -> bool {
         self.peers.values().any(DirectPath::is_losing)
     }
 
     /// Pods on this node and on a peer have talked.
-    pub fn busy(&mut self, id: PeerId, now: Duration) {
+    fn busy(&mut self, id: PeerId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.probes.busy(now);
         }
     }
 
     /// A ping from the endpoint of another node.
-    pub fn received(&mut self, from: IpAddr, offer: Offer, now: Duration) {
+    fn received(&mut self, from: IpAddr, offer: Offer, now: Duration) {
         if let Some(peer) = self.peers.get_mut(&offer.from) {
             peer.received(from, offer, now);
         }
     }
 
     /// An answer to a probe of this node, which arrived with another source address if `translated`.
-    pub fn answered(&mut self, nonce: u32, translated: Option<IpAddr>, now: Duration) {
+    fn answered(&mut self, nonce: u32, translated: Option<IpAddr>, now: Duration) {
         let first = nonce - nonce % PROBES;
         if let Some(id) = self.rounds.get(&first)
             && let Some(peer) = self.peers.get_mut(id)
@@ -227,7 +228,7 @@ impl DirectPaths {
     }
 
     /// Does what is due.
-    pub fn handle_timeout(&mut self, now: Duration) {
+    fn handle_timeout(&mut self, now: Duration) {
         self.last_batch = now;
         let idle = idle_interval(self.peers.len());
         for id in self.batches.take(self.due(), now) {
@@ -256,24 +257,24 @@ impl DirectPaths {
 
     /// The probes of the last [`handle_timeout`](Self::handle_timeout) have left. They waited for
     /// the kernel's routes, and that time does not count against the path.
-    pub fn sent(&mut self, now: Duration) {
+    fn sent(&mut self, now: Duration) {
         for peer in self.peers.values_mut() {
             peer.probes.delay(self.last_batch, now);
         }
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
-    pub fn poll_timeout(&self) -> Option<Duration> {
+    fn poll_timeout(&self) -> Option<Duration> {
         self.batches.next(&self.due())
     }
 
     /// The next action.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
     /// The routes that the kernel should have.
-    pub fn table(&self) -> Table {
+    fn table(&self) -> Table {
         let mut table = Table::default();
         for (net, selected) in &self.adopted {
             table.routes.insert(*net, None);
@@ -286,7 +287,7 @@ impl DirectPaths {
     }
 
     /// The path to each peer.
-    pub fn views(&self, now: Duration) -> BTreeMap<PeerId, KernelPathView> {
+    fn views(&self, now: Duration) -> BTreeMap<PeerId, KernelPathView> {
         let view = |(id, peer): (&PeerId, &DirectPath)| (*id, peer.view(now));
         self.peers.iter().map(view).collect()
     }

@@ -30,7 +30,8 @@ use wire::{PeerId, PeerName};
 use super::schedule::{Batches, idle_interval};
 use super::{ADOPTED_PATH_TIMEOUT, KernelPathView, Reason};
 pub use controller::{Action, Event, VxlanController};
-pub use eligibility::{Eligibility, HostState};
+use eligibility::Eligibility;
+pub use eligibility::HostState;
 pub use members::{Members, Vtep};
 use path::VxlanPath;
 
@@ -49,7 +50,7 @@ pub struct Transmit {
 
 /// How the [`Members`] may have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Change {
+enum Change {
     /// Paths have come into use. The router carries their frames until the kernel knows.
     Started,
     /// In any other way. Frames or probes may be lost until the kernel knows.
@@ -125,23 +126,23 @@ impl VxlanPaths {
     }
 
     /// How the members may have changed since the last call.
-    pub const fn take_change(&mut self) -> Option<Change> {
+    const fn take_change(&mut self) -> Option<Change> {
         self.change.take()
     }
 
     /// The paths in use that their links do not confirm. Only an [`update`](Self::update) ends them.
-    pub fn unconfirmed(&self) -> impl Iterator<Item = PeerId> {
+    fn unconfirmed(&self) -> impl Iterator<Item = PeerId> {
         let peers = self.peers.iter().filter(|(_, peer)| peer.is_unconfirmed());
         peers.map(|(id, _)| *id)
     }
 
     /// Replaces what is known without probes. A missing peer counts as [`Eligibility::NoLink`].
-    pub fn update(&mut self, known: BTreeMap<PeerId, (PeerName, Eligibility)>, now: Duration) {
+    fn update(&mut self, known: BTreeMap<PeerId, (PeerName, Eligibility)>, now: Duration) {
         self.update_only(self.peers.keys().copied().collect(), known, now);
     }
 
     /// Like [`update`](Self::update), but of the missing peers only those in `ids` change.
-    pub fn update_only(
+    fn update_only(
         &mut self,
         mut ids: BTreeSet<PeerId>,
         known: BTreeMap<PeerId, (PeerName, Eligibility)>,
@@ -197,7 +198,7 @@ impl VxlanPaths {
     }
 
     /// Ends all paths until the next [`update`](Self::update).
-    pub fn close_all(&mut self, reason: &Reason, now: Duration) {
+    fn close_all(&mut self, reason: &Reason, now: Duration) {
         for peer in self.peers.values_mut() {
             peer.update(Eligibility::Forbidden(reason.clone()), now);
         }
@@ -205,7 +206,7 @@ impl VxlanPaths {
     }
 
     /// With a reason, no path is used. The peers stay admitted and probed.
-    pub fn suspend(&mut self, reason: Option<String>, now: Duration) {
+    fn suspend(&mut self, reason: Option<String>, now: Duration) {
         if reason.is_some() != self.suspended.is_some() {
             for peer in self.peers.values_mut() {
                 peer.suspend(reason.is_some(), now);
@@ -221,20 +222,14 @@ impl VxlanPaths {
     }
 
     /// The peers whose path is in use without a link, with their names if these are known.
-    pub fn unlinked(&self) -> impl Iterator<Item = (PeerId, Option<&PeerName>)> {
+    fn unlinked(&self) -> impl Iterator<Item = (PeerId, Option<&PeerName>)> {
         let peers = self.peers.iter();
         let unlinked = peers.filter(|(_, peer)| peer.is_used() && !peer.has_link());
         unlinked.map(|(id, peer)| (*id, peer.name.as_ref()))
     }
 
     /// Handles a frame of the peer `id`. Returns false if that peer is not admitted.
-    pub fn received(
-        &mut self,
-        id: PeerId,
-        source: IpAddr,
-        probe: KernelProbe,
-        now: Duration,
-    ) -> bool {
+    fn received(&mut self, id: PeerId, source: IpAddr, probe: KernelProbe, now: Duration) -> bool {
         if self.peers.get(&id).and_then(VxlanPath::admitted).is_none() {
             return false;
         }
@@ -247,17 +242,17 @@ impl VxlanPaths {
     }
 
     /// This node has sent unicast frames to a peer.
-    pub fn busy(&mut self, id: PeerId, now: Duration) {
+    fn busy(&mut self, id: PeerId, now: Duration) {
         self.change_path(id, |peer| peer.probes.busy(now));
     }
 
     /// Pods' packets to a peer are lost, although the probes may pass.
-    pub fn check_failed(&mut self, id: PeerId, now: Duration) {
+    fn check_failed(&mut self, id: PeerId, now: Duration) {
         self.change_path(id, |peer| peer.check_failed(now));
     }
 
     /// Does what is due.
-    pub fn handle_timeout(&mut self, now: Duration) {
+    fn handle_timeout(&mut self, now: Duration) {
         let (me, idle) = (self.me, idle_interval(self.peers.len()));
         let batch = self.batches.pop(&mut self.timers, now);
         for id in &batch {
@@ -269,19 +264,19 @@ impl VxlanPaths {
 
     /// The rounds that [`handle_timeout`](Self::handle_timeout) has begun at `began` have left. They
     /// waited for the kernel's rules, and that time does not count against the path.
-    pub fn sent(&mut self, began: Duration, now: Duration) {
+    fn sent(&mut self, began: Duration, now: Duration) {
         for id in std::mem::take(&mut self.polled) {
             self.change_path(id, |peer| peer.probes.delay(began, now));
         }
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
-    pub fn poll_timeout(&self) -> Option<Duration> {
+    fn poll_timeout(&self) -> Option<Duration> {
         self.timers.next().map(|due| self.batches.earliest(due))
     }
 
     /// The next frames to send. The kernel must have the [`members`](Self::members) before.
-    pub fn poll_transmit(&mut self) -> Option<Transmit> {
+    fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
@@ -297,7 +292,7 @@ impl VxlanPaths {
     }
 
     /// Whether the device has these peers. Cheaper than [`members`](Self::members).
-    pub fn has(&self, members: &Members) -> bool {
+    fn has(&self, members: &Members) -> bool {
         let peers = || self.peers.iter();
         let admitted = peers().filter_map(|(id, peer)| Some((id, peer.admitted()?)));
         let used = peers().filter(|(_, peer)| peer.is_used());

@@ -114,7 +114,7 @@ struct Network {
     gateways: Gateways,
 }
 
-/// Runs the [`DirectPaths`] of all ranges. Its clock begins with its task.
+/// Runs the paths of all ranges. Its clock begins with its task.
 #[derive(Debug)]
 pub struct DirectController {
     networks: Vec<Network>,

@@ -13,7 +13,7 @@ use crate::kernel_path::{Reason, is_encrypted};
 
 /// What this node knows of a direct route without probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HopState {
+pub(super) enum HopState {
     /// Nothing is known at the moment, as while the peer restarts. What works stays.
     Unknown,
     /// It can be tried.
@@ -28,13 +28,13 @@ pub enum HopState {
 
 /// What this node knows of a peer without probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RouteFacts {
+pub(super) struct RouteFacts {
     /// Its name.
-    pub name: PeerName,
+    pub(super) name: PeerName,
     /// The blocks of addresses that only this peer uses.
-    pub blocks: Vec<IpNet>,
+    pub(super) blocks: Vec<IpNet>,
     /// The state of the next hop.
-    pub hop: HopState,
+    pub(super) hop: HopState,
 }
 
 /// How the kernel reaches the links' addresses.

@@ -13,7 +13,7 @@ use crate::{LinkedPeers, Membership};
 
 /// Whether the settings and the link allow a path to a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Eligibility {
+pub(super) enum Eligibility {
     /// The link allows a path.
     Allowed(Vtep),
     /// There is no link, as while the peer's router is away.
