@@ -15,7 +15,7 @@ const PAUSES_AT_REST: u32 = 60;
 pub const PAUSES_FOR_RECORDS: u32 = 20;
 
 /// The changes of peers after a revision.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ChangedPeers {
     cluster_size: usize,
     latest: u64,

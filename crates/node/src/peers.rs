@@ -18,7 +18,7 @@ pub enum Scope {
 }
 
 /// The peers and their links.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct LinkedPeers {
     /// The peers, ordered by ID.
     pub peers: Vec<PeerView>,

@@ -122,6 +122,9 @@ pub(crate) async fn keep(
     keeper.read_endpoint();
     loop {
         ticker.tick();
+        if keeper.channels.own.has_changed().is_ok_and(|has| has) {
+            keeper.read_endpoint();
+        }
         while let Some(action) = keeper.controller.poll_action(started.elapsed()) {
             keeper.perform(action).await;
         }
@@ -130,17 +133,18 @@ pub(crate) async fn keep(
         }
         let due = keeper.controller.poll_timeout();
         let channels = &mut keeper.channels;
+        let has_endpoint = channels.own.borrow().is_some();
         tokio::select! {
             () = sleep_until((started + due.unwrap_or_default()).into()), if due.is_some() => {}
-            Some((id, endpoint, _)) = channels.found.recv() => {
+            Some((id, endpoint, _)) = channels.found.recv(), if has_endpoint => {
                 keeper.handle(Event::PeerEndpoint(id, endpoint));
             }
-            Some(ping) = channels.pings.recv() => {
+            Some(ping) = channels.pings.recv(), if has_endpoint => {
                 keeper.handle(Event::Ping(ping));
                 // Each pass of the loop visits all peers.
                 keeper.read_pings();
             }
-            Ok(lost) = channels.failed.recv() => {
+            Ok(lost) = channels.failed.recv(), if has_endpoint => {
                 let peers = keeper.report.borrow().failed(&lost, NextHop::Direct);
                 keeper.handle(Event::ChecksFailed(lost.family.into(), peers));
             }

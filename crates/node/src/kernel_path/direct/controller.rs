@@ -156,7 +156,11 @@ impl DirectController {
             stage: Stage::Idle,
             endpoint: None,
             deselect_at: None,
-            host: HostState::default(),
+            // Until the first tick, nothing says that the routes are unwanted.
+            host: HostState {
+                is_direct: true,
+                ..HostState::default()
+            },
             peers: None,
             ticks: 0,
             is_refresh: false,
@@ -185,7 +189,7 @@ impl DirectController {
 
     /// Whether this run wants no routes, and has none left.
     pub fn is_done(&self) -> bool {
-        self.ticks > 0 && !self.host.is_direct && self.paths().all(DirectPaths::is_idle)
+        !self.host.is_direct && self.paths().all(DirectPaths::is_idle)
     }
 
     /// When an idle controller has work again.
@@ -268,6 +272,8 @@ impl DirectController {
                 self.begin_tick(now);
                 (Some(Action::ReadPeers), Stage::LookUp)
             }
+            // The node has stopped.
+            Stage::LookUp if self.peers.is_none() => (None, Stage::Idle),
             Stage::LookUp => (self.look_up(), Stage::ReadCounters),
             Stage::ReadCounters => {
                 self.update_paths(endpoint.mtu, now);
@@ -378,3 +384,6 @@ impl DirectController {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

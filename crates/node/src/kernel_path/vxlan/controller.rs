@@ -202,7 +202,7 @@ impl VxlanController {
     pub fn handle(&mut self, event: Event, now: Duration) {
         match event {
             Event::Host(host) => {
-                self.has_host_changed |= host != self.host;
+                self.has_host_changed |= host != self.host || !host.has_rules;
                 self.host = host;
             }
             Event::Suspended(cause) => self.paths.suspend(cause, now),
@@ -226,7 +226,9 @@ impl VxlanController {
                 source,
                 probe,
             } => {
-                if !peer.is_some_and(|id| self.paths.received(id, source, probe, now)) {
+                let is_admitted =
+                    peer.is_some_and(|id| self.paths.received(id, source, probe, now));
+                if !is_admitted && self.stage == Stage::Idle {
                     // The peer has its link already.
                     self.tick_soon();
                 }
@@ -379,3 +381,6 @@ impl VxlanController {
         self.next_flush = due.max(self.earliest_flush);
     }
 }
+
+#[cfg(test)]
+mod tests;
