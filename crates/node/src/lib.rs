@@ -32,7 +32,7 @@ pub use announcements::{Record, left_out, repeats_announcement};
 pub use error::RequestError;
 pub use joining::JoinRequest;
 pub use node::{ADDRESS_CHANNEL, ANNOUNCEMENT_CHANNEL, Config, Input, Node, Output};
-pub use peer_reader::{ChangedPeers, PAUSES_FOR_RECORDS, PeerReader};
+pub use peer_reader::{ChangedPeers, PeerReader, STORE_DELAY_PAUSES};
 pub use peers::{LinkedPeers, Membership, Scope};
 pub use revisions::Revisions;
 pub use sessions::{ActiveSession, PeerSessions, SessionEvent};

@@ -9,10 +9,10 @@ use crate::{Node, Scope, pace};
 
 /// Without a change, a task reads all peers after this many [pauses](pace). That shows what has
 /// only aged, or changed outside the node.
-const PAUSES_AT_REST: u32 = 60;
+const IDLE_READ_PAUSES: u32 = 60;
 
 /// The pauses for which a task gathers changes before it stores all peers.
-pub const PAUSES_FOR_RECORDS: u32 = 20;
+pub const STORE_DELAY_PAUSES: u32 = 20;
 
 /// The changes of peers after a revision.
 #[derive(Debug, Clone, Default)]
@@ -67,7 +67,7 @@ impl PeerReader {
         let pauses = if needs_all || changed.ids.is_none() {
             1
         } else {
-            PAUSES_AT_REST
+            IDLE_READ_PAUSES
         };
         let scope = if self.begin_reading_all(pauses, now) {
             Scope::All
@@ -88,11 +88,11 @@ impl PeerReader {
     pub fn are_due(&mut self, changed: &ChangedPeers, is_urgent: bool, now: Duration) -> bool {
         self.pace = pace(changed.cluster_size);
         let pauses = if changed.latest == self.revision {
-            PAUSES_AT_REST
+            IDLE_READ_PAUSES
         } else if is_urgent {
             1
         } else {
-            PAUSES_FOR_RECORDS
+            STORE_DELAY_PAUSES
         };
         let is_due = self.begin_reading_all(pauses, now);
         if is_due {

@@ -1,6 +1,7 @@
 //! The timers on which two modules must agree. All others are beside their code.
 //!
-//! The tests say how they depend on each other, and up to which size or delay that holds.
+//! The tests say how they depend on each other, and up to which size or delay that holds. Several
+//! of those sizes are below [`mesh::MAX_PEERS`].
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use hostnet::memory::Heaps;
-use node::PAUSES_FOR_RECORDS;
+use node::STORE_DELAY_PAUSES;
 use node::timing::{INHERITED_AGREEMENT_TIMEOUT, INHERITED_LINK_TIMEOUT};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -269,7 +269,7 @@ impl Reconciler for LinkNotes {
                     .forwarder
                     .with(Datapath::link_count)
                     .unwrap_or_default();
-                tokio::time::sleep(node::pace(links) * PAUSES_FOR_RECORDS).await;
+                tokio::time::sleep(node::pace(links) * STORE_DELAY_PAUSES).await;
             }
             None => std::future::pending().await,
         }

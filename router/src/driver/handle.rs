@@ -15,7 +15,7 @@ use mesh::noise::{Psk, SessionCounters, SessionView};
 use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
 use node::addresses::{AddressView, Addresses};
 use node::links::LinkTable;
-use node::{JoinRequest, LinkedPeers, Node, PAUSES_FOR_RECORDS, PeerReader, Scope};
+use node::{JoinRequest, LinkedPeers, Node, PeerReader, STORE_DELAY_PAUSES, Scope};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use wire::{Owner, PeerId, PeerName};
@@ -183,13 +183,13 @@ impl NodeHandle {
         changed.is_some_and(|changed| reader.are_due(&changed, is_urgent, self.started.elapsed()))
     }
 
-    /// Waits for a change of a peer, then for [`PAUSES_FOR_RECORDS`].
+    /// Waits for a change of a peer, then for [`STORE_DELAY_PAUSES`].
     pub(crate) async fn gather_peer_changes(&self, reader: &PeerReader) {
         let mut latest = self.revision.clone();
         if latest.wait_for(|at| *at > reader.revision()).await.is_err() {
             return std::future::pending().await;
         }
-        tokio::time::sleep(reader.pace() * PAUSES_FOR_RECORDS).await;
+        tokio::time::sleep(reader.pace() * STORE_DELAY_PAUSES).await;
     }
 
     /// All peers, ordered by ID; none if the node has stopped.

@@ -12,7 +12,7 @@ use hostnet::nft::{Family, Nft};
 use ipnet::IpNet;
 use node::Scope;
 use node::kernel_path::Reason;
-use node::kernel_path::direct::{Action, DirectController, Event, Output, Table};
+use node::kernel_path::direct::{Action, DirectController, Event, Table, Transmit};
 use node::kernel_path::offer::ProbeKind;
 use tokio::sync::watch;
 use tokio::time::sleep_until;
@@ -213,7 +213,7 @@ impl Keeper<'_> {
             }
             Action::Deselect => self.deselect().await,
             Action::Publish => self.publish(),
-            Action::Send(output) => self.send(output).await,
+            Action::Send(transmit) => self.send(transmit).await,
         }
     }
 
@@ -228,19 +228,19 @@ impl Keeper<'_> {
         }
     }
 
-    async fn send(&self, output: Output) {
-        let (to, via, kind, offer) = match output {
-            Output::AskEndpoint(id) => {
+    async fn send(&self, transmit: Transmit) {
+        let (to, via, kind, offer) = match transmit {
+            Transmit::AskEndpoint(id) => {
                 let ask = Message::Where.encode();
                 let sent = self.handles.node.gossip(Some(id), CHANNEL, ask).await;
                 sent.or_warn("cannot ask for a peer's test endpoint");
                 return;
             }
-            Output::BridgedPing { peer, to, offer } => {
+            Transmit::BridgedPing { peer, to, offer } => {
                 let port = first_port(peer, &self.handles.settings.bridge);
                 (to, port.mac(), ProbeKind::Ping(0), offer)
             }
-            Output::Probe { to, kind, offer } => (to, self.via, kind, offer),
+            Transmit::Probe { to, kind, offer } => (to, self.via, kind, offer),
         };
         let probe = Command::Probe {
             to,

@@ -30,13 +30,12 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::PeerId;
 
-use super::schedule::{Batches, idle_interval};
-use super::{ADOPTED_PATH_TIMEOUT, Fault, KernelPathView};
-use crate::kernel_path::TestEndpoint;
-use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
+use super::offer::{Offer, PROBES_PER_ROUND, ProbeKind};
+use super::schedule::{Batches, DuePeer, idle_interval};
+use super::{ADOPTED_PATH_TIMEOUT, Fault, KernelPathView, TestEndpoint};
 pub use controller::{Action, DirectController, Event};
+use eligibility::{Eligibility, RouteFacts};
 pub use eligibility::{Gateways, HostState};
-use eligibility::{HopState, RouteFacts};
 use path::DirectPath;
 
 /// Where the kernel sends packets for a peer.
@@ -66,9 +65,9 @@ pub struct Table {
     pub selected: BTreeSet<IpNet>,
 }
 
-/// An action for the caller.
+/// A message to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub enum Transmit {
     /// Ask a peer for its endpoint.
     AskEndpoint(PeerId),
     /// Send a small ping to a peer's endpoint by the bridge, whatever the routes are.
@@ -106,7 +105,7 @@ struct DirectPaths {
     /// When the last batch was handled.
     last_batch: Duration,
     batches: Batches,
-    outputs: VecDeque<Output>,
+    transmits: VecDeque<Transmit>,
 }
 
 impl DirectPaths {
@@ -122,7 +121,7 @@ impl DirectPaths {
             adopted,
             last_batch: Duration::ZERO,
             batches: Batches::default(),
-            outputs: VecDeque::new(),
+            transmits: VecDeque::new(),
         }
     }
 
@@ -219,7 +218,7 @@ impl DirectPaths {
 
     /// An answer to a probe of this node, which arrived with another source address if `translated`.
     fn answered(&mut self, nonce: u32, translated: Option<IpAddr>, now: Duration) {
-        let first = nonce - nonce % PROBES;
+        let first = nonce - nonce % PROBES_PER_ROUND;
         if let Some(id) = self.rounds.get(&first)
             && let Some(peer) = self.peers.get_mut(id)
         {
@@ -237,21 +236,22 @@ impl DirectPaths {
             };
             if peer.handle_timeout(idle, now) {
                 if peer.probes.is_over() {
-                    self.nonce = (self.nonce - self.nonce % PROBES).wrapping_add(PROBES);
+                    self.nonce =
+                        (self.nonce - self.nonce % PROBES_PER_ROUND).wrapping_add(PROBES_PER_ROUND);
                     self.rounds.remove(&peer.renumber(self.nonce));
                     self.rounds.insert(self.nonce, id);
                 }
-                self.outputs.extend(peer.attempt(self.me, id, now));
+                self.transmits.extend(peer.attempt(self.me, id, now));
             }
             if peer.asks(now) {
-                self.outputs.push_back(Output::AskEndpoint(id));
+                self.transmits.push_back(Transmit::AskEndpoint(id));
             }
         }
     }
 
-    fn due(&self) -> Vec<(Duration, PeerId)> {
+    fn due(&self) -> Vec<DuePeer> {
         let idle = idle_interval(self.peers.len());
-        let due = |(id, peer): (&PeerId, &DirectPath)| Some((peer.due(idle)?, *id));
+        let due = |(&id, peer): (_, &DirectPath)| peer.due(idle).map(|at| DuePeer { at, id });
         self.peers.iter().filter_map(due).collect()
     }
 
@@ -268,9 +268,9 @@ impl DirectPaths {
         self.batches.next(&self.due())
     }
 
-    /// The next action.
-    fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+    /// The next message.
+    fn poll_transmit(&mut self) -> Option<Transmit> {
+        self.transmits.pop_front()
     }
 
     /// The routes that the kernel should have.

@@ -10,15 +10,15 @@ use wire::PeerId;
 /// The first bytes, with the version.
 const MAGIC: [u8; 4] = *b"wfp\x01";
 /// Length of the data. The rest is padding.
-pub const LEN: usize = 18;
+pub const OFFER_LEN: usize = 18;
 /// The numbers of next hops. Earlier releases also route over VXLAN, which is 1.
-const DIRECT: u8 = 0;
-const NONE: u8 = 0xff;
+const DIRECT_HOP: u8 = 0;
+const NO_HOP: u8 = 0xff;
 /// Numbers for the probes of a round, which follow each other. A power of two, because they wrap.
-pub const PROBES: u32 = 8;
+pub const PROBES_PER_ROUND: u32 = 8;
 /// The source ports of the connections. Connection tracking forgets one before its turn comes again.
-const FIRST_PORT: u16 = 32_768;
-const PORTS: u16 = 16_384;
+const FIRST_SOURCE_PORT: u16 = 32_768;
+const SOURCE_PORTS: u16 = 16_384;
 /// Bytes of a UDP header, and of an ICMP echo header.
 pub const TRANSPORT_HEADER: usize = 8;
 
@@ -32,7 +32,7 @@ pub const fn ip_header(address: IpAddr) -> usize {
 
 /// Whether probes use this source port.
 pub fn is_port(port: u16) -> bool {
-    (FIRST_PORT..FIRST_PORT + PORTS).contains(&port)
+    (FIRST_SOURCE_PORT..FIRST_SOURCE_PORT + SOURCE_PORTS).contains(&port)
 }
 
 /// The kinds of probes.
@@ -78,13 +78,13 @@ pub struct Offer {
 impl Offer {
     /// Encodes the data of a probe, with padding up to `len`.
     pub fn encode(&self, len: usize) -> Vec<u8> {
-        let hop = |is_direct| if is_direct { DIRECT } else { NONE };
-        let mut data = Vec::with_capacity(len.max(LEN));
+        let hop = |is_direct| if is_direct { DIRECT_HOP } else { NO_HOP };
+        let mut data = Vec::with_capacity(len.max(OFFER_LEN));
         data.extend(MAGIC);
         data.extend([self.is_willing, self.is_routed].map(hop));
         data.extend(self.from.0);
         data.extend(self.nonce.to_be_bytes());
-        data.resize(len.max(LEN), 0);
+        data.resize(len.max(OFFER_LEN), 0);
         data
     }
 
@@ -96,16 +96,16 @@ impl Offer {
         let (from, rest) = rest.split_first_chunk()?;
         Some(Self {
             from: PeerId(*from),
-            is_willing: *best == DIRECT,
-            is_routed: *routed != NONE,
+            is_willing: *best == DIRECT_HOP,
+            is_routed: *routed != NO_HOP,
             nonce: u32::from_be_bytes(*rest.first_chunk()?),
         })
     }
 
     /// The source port of the connection that carries this probe.
     pub fn port(&self) -> u16 {
-        let round = (self.nonce / PROBES) % u32::from(PORTS);
-        FIRST_PORT + u16::try_from(round).unwrap_or_default()
+        let round = (self.nonce / PROBES_PER_ROUND) % u32::from(SOURCE_PORTS);
+        FIRST_SOURCE_PORT + u16::try_from(round).unwrap_or_default()
     }
 
     /// The answer to a datagram that arrived with this source address.
@@ -114,13 +114,13 @@ impl Offer {
             IpAddr::V4(v4) => v4.to_ipv6_mapped(),
             IpAddr::V6(v6) => v6,
         };
-        [&self.encode(LEN)[..], &source.octets()].concat()
+        [&self.encode(OFFER_LEN)[..], &source.octets()].concat()
     }
 }
 
 /// The source address in an [`Offer::answer`].
 pub fn observed(answer: &[u8]) -> Option<IpAddr> {
-    let octets = answer.get(LEN..)?.first_chunk::<16>()?;
+    let octets = answer.get(OFFER_LEN..)?.first_chunk::<16>()?;
     Some(Ipv6Addr::from(*octets).to_canonical())
 }
 
@@ -151,7 +151,7 @@ mod tests {
             prop_assert_eq!(observed(&offer.answer(source)), Some(source.to_canonical()));
             prop_assert!(is_port(offer.port()));
             let data = offer.encode(len);
-            prop_assert_eq!(data.len(), len.max(LEN));
+            prop_assert_eq!(data.len(), len.max(OFFER_LEN));
             prop_assert_eq!(Offer::decode(&data), Some(offer));
         }
 

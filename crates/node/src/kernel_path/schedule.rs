@@ -6,7 +6,7 @@
 //!
 //! | round | event | next state |
 //! | --- | --- | --- |
-//! | `Over` | an attempt is due, by the path's [`Pace`] | `Open` |
+//! | `Over` | an attempt is due, by the path's [`Cadence`] | `Open` |
 //! | `Open` | [`MAX_ATTEMPTS`] have had time for an answer | `Lost` |
 //! | `Open`, `Lost` | an answer arrives, or the path cancels or restarts the round | `Over` |
 
@@ -26,7 +26,7 @@ const MAX_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Limits of the wait after each further attempt.
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
-/// Limits of the interval of [`Pace::Waiting`].
+/// Limits of the interval of [`Cadence::Waiting`].
 const MIN_WAITING_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_WAITING_INTERVAL: Duration = Duration::from_secs(4);
 /// A path that has waited for this long counts as idle.
@@ -45,7 +45,7 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often a path needs a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum Cadence {
     /// It waits for the peer or for a repair. The interval grows with the wait.
     Waiting,
     /// It is in use. The interval depends on the traffic.
@@ -74,7 +74,7 @@ pub(super) struct ProbeSchedule {
     sent: Duration,
     /// Since when an attempt is due out of turn.
     hurried: Option<Duration>,
-    /// The start of [`Pace::Waiting`].
+    /// The start of [`Cadence::Waiting`].
     changed: Duration,
     busy_until: Duration,
     /// The time from the start of the last answered round to its last answer. It falls by half at
@@ -88,7 +88,7 @@ pub(super) struct ProbeSchedule {
 
 impl ProbeSchedule {
     /// When the next attempt is due. `idle` is the interval without traffic.
-    pub(super) fn due(&self, pace: Pace, idle: Duration) -> Duration {
+    pub(super) fn due(&self, cadence: Cadence, idle: Duration) -> Duration {
         let rtt = self.rtt.smoothed().unwrap_or_default();
         let waited = self.waited();
         let waiting = match waited < WAITING_PERIOD {
@@ -102,17 +102,17 @@ impl ProbeSchedule {
             Duration::MAX => BUSY_INTERVAL,
             until => BUSY_INTERVAL.max(until.saturating_sub(self.sent)),
         };
-        let pause = match (self.round, pace) {
-            (Round::Open { attempts: 1 }, Pace::Once) => MIN_PROBE_TIMEOUT,
+        let pause = match (self.round, cadence) {
+            (Round::Open { attempts: 1 }, Cadence::Once) => MIN_PROBE_TIMEOUT,
             (Round::Open { attempts: 1 }, _) => drained
                 .max(rtt * 2)
                 .clamp(MIN_PROBE_TIMEOUT, MAX_PROBE_TIMEOUT),
             (Round::Open { .. }, _) => self.retransmit_interval(),
             (Round::Lost, _) => waiting,
-            (Round::Over, Pace::Waiting) => waiting.max(drained),
-            (Round::Over, Pace::InUse) if self.sent < self.busy_until => busy.max(drained),
-            (Round::Over, Pace::InUse) => idle,
-            (Round::Over, Pace::Once) => WAITING_PERIOD,
+            (Round::Over, Cadence::Waiting) => waiting.max(drained),
+            (Round::Over, Cadence::InUse) if self.sent < self.busy_until => busy.max(drained),
+            (Round::Over, Cadence::InUse) => idle,
+            (Round::Over, Cadence::Once) => WAITING_PERIOD,
         };
         self.hurried.unwrap_or(self.sent + pause)
     }
@@ -208,7 +208,7 @@ impl ProbeSchedule {
         self.hurried.get_or_insert(now);
     }
 
-    /// Starts [`Pace::Waiting`] at its shortest interval.
+    /// Starts [`Cadence::Waiting`] at its shortest interval.
     pub(super) const fn reset_waiting_interval(&mut self, now: Duration) {
         self.changed = now;
     }
@@ -272,6 +272,13 @@ pub(super) fn idle_interval(paths: usize) -> Duration {
     (IDLE_ROUND_SPACING * u32::try_from(paths).unwrap_or(u32::MAX)).max(MIN_IDLE_INTERVAL)
 }
 
+/// When a peer needs attention. Ordered by that time.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DuePeer {
+    pub(super) at: Duration,
+    pub(super) id: PeerId,
+}
+
 /// Hands out few peers at once, so that thousands do not cause a burst.
 #[derive(Debug, Default)]
 pub(super) struct Batches {
@@ -280,14 +287,14 @@ pub(super) struct Batches {
 
 impl Batches {
     /// The peers to handle now, out of all with their due times. The longest wait comes first.
-    pub(super) fn take(&mut self, mut due: Vec<(Duration, PeerId)>, now: Duration) -> Vec<PeerId> {
-        due.retain(|(at, _)| self.paused_until.max(*at) <= now);
+    pub(super) fn take(&mut self, mut due: Vec<DuePeer>, now: Duration) -> Vec<PeerId> {
+        due.retain(|peer| self.paused_until.max(peer.at) <= now);
         due.sort_unstable();
         due.truncate(BATCH_SIZE);
         if !due.is_empty() {
             self.paused_until = now + BATCH_PAUSE.mul_f64(due.len() as f64 / BATCH_SIZE as f64);
         }
-        due.into_iter().map(|(_, id)| id).collect()
+        due.into_iter().map(|peer| peer.id).collect()
     }
 
     /// The same for peers whose due times are kept in order. Cancels their timers.
@@ -297,7 +304,12 @@ impl Batches {
         } else {
             0
         };
-        let due = std::iter::from_fn(|| Some((timers.next()?, timers.pop_due(now)?)));
+        let due = std::iter::from_fn(|| {
+            Some(DuePeer {
+                at: timers.next()?,
+                id: timers.pop_due(now)?,
+            })
+        });
         self.take(due.take(room).collect(), now)
     }
 
@@ -307,8 +319,8 @@ impl Batches {
     }
 
     /// When the next batch is due.
-    pub(super) fn next(&self, due: &[(Duration, PeerId)]) -> Option<Duration> {
-        due.iter().min().map(|(at, _)| self.paused_until.max(*at))
+    pub(super) fn next(&self, due: &[DuePeer]) -> Option<Duration> {
+        due.iter().min().map(|peer| self.paused_until.max(peer.at))
     }
 }
 
@@ -323,8 +335,8 @@ mod tests {
             probes.adopt();
             probes.restart(Duration::ZERO);
             for _ in 0..10 {
-                let answer = probes.due(Pace::InUse, MIN_IDLE_INTERVAL) + delay;
-                while let now = probes.due(Pace::InUse, MIN_IDLE_INTERVAL)
+                let answer = probes.due(Cadence::InUse, MIN_IDLE_INTERVAL) + delay;
+                while let now = probes.due(Cadence::InUse, MIN_IDLE_INTERVAL)
                     && now <= answer
                 {
                     assert!(!probes.expire(now), "{delay:?}");
@@ -348,7 +360,7 @@ mod tests {
         probes.cancel();
         probes.busy(MIN_IDLE_INTERVAL);
         assert_eq!(
-            probes.due(Pace::InUse, MIN_IDLE_INTERVAL),
+            probes.due(Cadence::InUse, MIN_IDLE_INTERVAL),
             MIN_IDLE_INTERVAL + BUSY_INTERVAL
         );
     }
@@ -366,7 +378,7 @@ mod tests {
                 probes.attempt(Duration::ZERO);
                 probes.answered(Duration::from_millis(1));
                 loop {
-                    let now = probes.due(Pace::InUse, idle);
+                    let now = probes.due(Cadence::InUse, idle);
                     if probes.expire(now) {
                         break now;
                     }

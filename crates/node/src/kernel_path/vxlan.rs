@@ -30,8 +30,8 @@ use wire::{PeerId, PeerName};
 use super::schedule::{Batches, idle_interval};
 use super::{ADOPTED_PATH_TIMEOUT, KernelPathView, Reason};
 pub use controller::{Action, Event, VxlanController};
-use eligibility::Eligibility;
 pub use eligibility::HostState;
+use eligibility::{Eligibility, PeerFacts};
 pub use members::{Members, Vtep};
 use path::VxlanPath;
 
@@ -111,10 +111,10 @@ impl VxlanPaths {
     ) -> Option<T> {
         let idle = idle_interval(self.peers.len());
         let peer = self.peers.get_mut(&id)?;
-        let state = |peer: &VxlanPath| (peer.admitted().is_some(), peer.is_used());
-        let before = state(peer);
+        let was_admitted = peer.admitted().is_some();
+        let was_used = peer.is_used();
         let result = change(peer);
-        if state(peer) != before {
+        if peer.admitted().is_some() != was_admitted || peer.is_used() != was_used {
             self.change = self.change.max(Some(if peer.is_used() {
                 Change::Started
             } else {
@@ -137,7 +137,7 @@ impl VxlanPaths {
     }
 
     /// Replaces what is known without probes. A missing peer counts as [`Eligibility::NoLink`].
-    fn update(&mut self, known: BTreeMap<PeerId, (PeerName, Eligibility)>, now: Duration) {
+    fn update(&mut self, known: BTreeMap<PeerId, PeerFacts>, now: Duration) {
         self.update_only(self.peers.keys().copied().collect(), known, now);
     }
 
@@ -145,13 +145,13 @@ impl VxlanPaths {
     fn update_only(
         &mut self,
         mut ids: BTreeSet<PeerId>,
-        known: BTreeMap<PeerId, (PeerName, Eligibility)>,
+        known: BTreeMap<PeerId, PeerFacts>,
         now: Duration,
     ) {
         ids.retain(|id| !known.contains_key(id));
         let mut unlinked: BTreeMap<_, _> =
             ids.iter().map(|id| (*id, Eligibility::NoLink)).collect();
-        for (id, (name, eligibility)) in known {
+        for (id, PeerFacts { name, eligibility }) in known {
             let new = || VxlanPath::new(self.suspended.is_some(), now);
             let spread = LinkTiming::greeting_spread(self.peers.len());
             let path = self.peers.entry(id).or_insert_with(new);
@@ -241,9 +241,9 @@ impl VxlanPaths {
         true
     }
 
-    /// This node has sent unicast frames to a peer.
-    fn busy(&mut self, id: PeerId, now: Duration) {
-        self.change_path(id, |peer| peer.probes.busy(now));
+    /// This node has sent unicast frames to a peer. That counts until the next reading of the counters.
+    fn busy(&mut self, id: PeerId, until: Duration) {
+        self.change_path(id, |peer| peer.probes.busy(until));
     }
 
     /// Pods' packets to a peer are lost, although the probes may pass.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use node::Scope;
 use node::kernel_path::Reason;
 use node::kernel_path::direct::{
-    Action, DirectController, Event, Gateway, HostState, Output, Table,
+    Action, DirectController, Event, Gateway, HostState, Table, Transmit,
 };
 use node::kernel_path::offer::ProbeKind;
 use wire::{NextHop, Owner, PeerId};
@@ -144,13 +144,13 @@ impl Cluster {
                     self.publish(number, NextHop::Direct, views);
                 }
             }
-            Action::Send(Output::AskEndpoint(id)) => {
+            Action::Send(Transmit::AskEndpoint(id)) => {
                 self.send_endpoint_gossip(number, id, QUESTION)
             }
-            Action::Send(Output::BridgedPing { peer, to, offer }) => {
+            Action::Send(Transmit::BridgedPing { peer, to, offer }) => {
                 self.bridge(number, peer, Payload::probe(to, ProbeKind::Ping(0), offer));
             }
-            Action::Send(Output::Probe { to, kind, offer }) => {
+            Action::Send(Transmit::Probe { to, kind, offer }) => {
                 let peer = block_owner(to);
                 let pause = now - task.probed_at.insert(peer, now).unwrap_or(now);
                 let longest = self

@@ -1,7 +1,7 @@
 //! Decides when the direct routes' task reads the node and the host, and changes the kernel.
 //!
-//! A *tick* follows the links, the underlay and the traffic. A *flush* runs the paths' timers. Each
-//! stage yields at most one [`Action`], then the next one follows.
+//! A *tick* follows the links, the underlay and the traffic. A *flush* runs the paths' timers. The
+//! stages yield their [`Action`]s in this order.
 //!
 //! | stage | acts if |
 //! | --- | --- |
@@ -22,7 +22,7 @@ use ipam::Family;
 use ipnet::IpNet;
 use wire::{Owner, PeerId};
 
-use super::{DirectPaths, Gateways, HostState, Output, Table};
+use super::{DirectPaths, Gateways, HostState, Table, Transmit};
 use crate::LinkedPeers;
 use crate::kernel_path::offer::Ping;
 use crate::kernel_path::{KernelPathView, TICKS_PER_REFRESH, TestEndpoint};
@@ -62,7 +62,7 @@ pub enum Action {
     /// Show the [views](DirectController::views) and the counters to status and links.
     Publish,
     /// Send a message.
-    Send(Output),
+    Send(Transmit),
 }
 
 /// The result of an [`Action`], or something that has happened while the controller was idle.
@@ -296,8 +296,8 @@ impl DirectController {
                 (Some(self.install(endpoint)), Stage::Send)
             }
             Stage::Send => {
-                if let Some(output) = self.paths_mut().find_map(DirectPaths::poll_output) {
-                    return (Some(Action::Send(output)), Stage::Send);
+                if let Some(transmit) = self.paths_mut().find_map(DirectPaths::poll_transmit) {
+                    return (Some(Action::Send(transmit)), Stage::Send);
                 }
                 self.paths_mut().for_each(|paths| paths.sent(now));
                 (None, Stage::Idle)

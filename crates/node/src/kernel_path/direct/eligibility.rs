@@ -13,7 +13,7 @@ use crate::kernel_path::{Reason, is_encrypted};
 
 /// What this node knows of a direct route without probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum HopState {
+pub(super) enum Eligibility {
     /// Nothing is known at the moment, as while the peer restarts. What works stays.
     Unknown,
     /// It can be tried.
@@ -33,8 +33,8 @@ pub(super) struct RouteFacts {
     pub(super) name: PeerName,
     /// The blocks of addresses that only this peer uses.
     pub(super) blocks: Vec<IpNet>,
-    /// The state of the next hop.
-    pub(super) hop: HopState,
+    /// Whether a route is allowed.
+    pub(super) eligibility: Eligibility,
 }
 
 /// How the kernel reaches the links' addresses.
@@ -77,49 +77,56 @@ impl HostState {
         let encrypting = view.peers.iter().filter(|peer| peer.kernel_port == 0);
         let encrypting: BTreeSet<_> = encrypting.map(|peer| peer.id).collect();
         let known = view.links.iter().map(|(id, (name, link))| {
-            let hop = if !is_encrypted(link) {
-                self.unencrypted_hop(range, *id, link, gateways)
+            let eligibility = if !is_encrypted(link) {
+                self.eligibility(range, *id, link, gateways)
             } else if self.is_encryption_off && !encrypting.contains(id) {
-                HopState::EncryptedForNow
+                Eligibility::EncryptedForNow
             } else {
-                HopState::Encrypted
+                Eligibility::Encrypted
             };
             let (name, blocks) = (name.clone(), self.blocks_of(Owner::Peer(*id), range));
-            (*id, RouteFacts { name, blocks, hop })
+            (
+                *id,
+                RouteFacts {
+                    name,
+                    blocks,
+                    eligibility,
+                },
+            )
         });
         known.collect()
     }
 
-    fn unencrypted_hop(
+    fn eligibility(
         &self,
         range: IpNet,
         id: PeerId,
         link: &Link,
         gateways: &Gateways,
-    ) -> HopState {
+    ) -> Eligibility {
         if !self.is_direct {
-            return HopState::Forbidden(Reason::NotDirect);
+            return Eligibility::Forbidden(Reason::NotDirect);
         }
         if link.relay.is_some() {
-            return HopState::Forbidden(Reason::Relayed);
+            return Eligibility::Forbidden(Reason::Relayed);
         }
         if let Some(cause) = &self.unsupported {
-            return HopState::Forbidden(Reason::Host(cause.clone()));
+            return Eligibility::Forbidden(Reason::Host(cause.clone()));
         }
         if !self.has_rules {
-            return HopState::Forbidden(Reason::NoRules);
+            return Eligibility::Forbidden(Reason::NoRules);
         }
         if self.ipv6_range == Some(range) {
             match self.has_ipv6_range.get(&id) {
                 Some(true) => {}
-                Some(false) => return HopState::Forbidden(Reason::PeerLacksRange),
-                None => return HopState::Unknown,
+                Some(false) => return Eligibility::Forbidden(Reason::PeerLacksRange),
+                None => return Eligibility::Unknown,
             }
         }
         match gateways.get(&link.endpoint.ip()) {
-            Some(Ok(gateway)) => HopState::Allowed(*gateway),
-            Some(Err(reason)) => HopState::Forbidden(reason.clone()),
-            None => HopState::Unknown,
+            Some(Ok(gateway)) => Eligibility::Allowed(*gateway),
+            Some(Err(reason)) => Eligibility::Forbidden(reason.clone()),
+            None => Eligibility::Unknown,
         }
     }
 }

@@ -10,12 +10,13 @@
 //! | `Routed`, `Used` | the gateway changes, or a node is unwilling | `Draining` |
 //! | `Routed`, `Used` | the peer does not confirm an adopted route | `Idle` |
 //! | `Draining` | the peer has no return route, or [`DRAIN_TIMEOUT`] ends | `Idle` |
-//! | `Trial`, `Routed`, `Used` | probes, the kernel or a health check show a [`Fault`] | `Failed` |
-//! | `Failed` | the pause ends, the peer retries, or its link or network card changes | `Idle` |
+//! | any | probes, the kernel or a health check show a [`Fault`] | `Failed` |
+//! | `Failed` | the pause ends, and the peer knows of the failure | `Idle` |
+//! | `Failed` | the peer retries, its link is lost, or its network card changes | `Idle` |
 //! | any | the link is encrypted | `Idle` |
 //!
 //! A route in use follows a changed link only after [`LINK_GRACE_PERIOD`], unless the settings
-//! demand encryption. An adopted route begins as `Routed` or `Used`.
+//! demand encryption or its probes are lost. An adopted route begins as `Routed` or `Used`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -26,12 +27,12 @@ use wire::{NextHop, PeerId, PeerName};
 
 use super::lookup::EndpointLookup;
 use super::round::{BRIDGED_PING, KERNEL_PROBES, OFFER_PROBES, ROUTE_PROBES, ReorderFilter, Round};
-use super::{Gateway, HopState, Output, Route, RouteFacts, Table};
-use crate::kernel_path::TestEndpoint;
+use super::{Eligibility, Gateway, Route, RouteFacts, Table, Transmit};
 use crate::kernel_path::offer::Offer;
-use crate::kernel_path::schedule::{Pace, ProbeSchedule};
+use crate::kernel_path::schedule::{Cadence, ProbeSchedule};
 use crate::kernel_path::{
     ADOPTED_PATH_TIMEOUT, Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, Mismatch, Reason,
+    TestEndpoint,
 };
 use crate::timing::LINK_GRACE_PERIOD;
 
@@ -106,7 +107,7 @@ impl DirectPath {
             facts: RouteFacts {
                 name,
                 blocks: Vec::new(),
-                hop: HopState::Unknown,
+                eligibility: Eligibility::Unknown,
             },
             mtu: 0,
             unconfirmed_since: None,
@@ -140,18 +141,18 @@ impl DirectPath {
             facts.blocks = blocks.filter(|net| !taken.contains(net)).copied().collect();
         }
         // A link changes between a peer's addresses of both families. The route stays the same.
-        if let (HopState::Allowed(new), Some(old)) = (&facts.hop, self.route().flatten())
+        if let (Eligibility::Allowed(new), Some(old)) = (&facts.eligibility, self.route().flatten())
             && new.interface == old.interface
             && new.address.is_ipv4() != old.address.is_ipv4()
             && !self.is_losing()
         {
-            facts.hop = HopState::Allowed(old);
+            facts.eligibility = Eligibility::Allowed(old);
         }
         // While the peer's router is silent, its link is encrypted and tries other addresses.
-        let is_unconfirmed = match (&facts.hop, self.state) {
-            (HopState::EncryptedForNow, _) => self.is_routed(),
-            (HopState::Allowed(_) | HopState::Forbidden(_), State::Used(Some(old))) => {
-                facts.hop != HopState::Allowed(old) && !self.is_losing()
+        let is_unconfirmed = match (&facts.eligibility, self.state) {
+            (Eligibility::EncryptedForNow, _) => self.is_routed(),
+            (Eligibility::Allowed(_) | Eligibility::Forbidden(_), State::Used(Some(old))) => {
+                facts.eligibility != Eligibility::Allowed(old) && !self.is_losing()
             }
             _ => false,
         };
@@ -161,11 +162,11 @@ impl DirectPath {
             .unconfirmed_since
             .is_some_and(|since| now < since + limit)
         {
-            facts.hop = HopState::Unknown;
-        } else if facts.hop == HopState::EncryptedForNow {
-            facts.hop = HopState::Encrypted;
+            facts.eligibility = Eligibility::Unknown;
+        } else if facts.eligibility == Eligibility::EncryptedForNow {
+            facts.eligibility = Eligibility::Encrypted;
         }
-        if facts.hop != self.facts.hop && !self.is_routed() {
+        if facts.eligibility != self.facts.eligibility && !self.is_routed() {
             self.probes.restart(now);
         }
         self.facts = facts;
@@ -176,7 +177,7 @@ impl DirectPath {
     /// for a while, because the link may return before the mesh does.
     pub(super) fn link_lost(&mut self, taken: &BTreeSet<IpNet>, now: Duration) -> bool {
         self.facts.blocks.retain(|net| !taken.contains(net));
-        (self.facts.hop, self.unconfirmed_since) = (HopState::Unknown, None);
+        (self.facts.eligibility, self.unconfirmed_since) = (Eligibility::Unknown, None);
         if !self.is_routed() {
             self.peer_offer = None;
             self.retry(now);
@@ -312,17 +313,17 @@ impl DirectPath {
     }
 
     fn probe_at(&self, idle: Duration) -> Option<Duration> {
-        let pace = match self.state {
-            State::Used(_) => Pace::InUse,
-            State::Routed(_) | State::Draining { .. } => Pace::Waiting,
-            _ if self.facts.hop == HopState::Unknown => return None,
-            State::Idle | State::Trial(_) | State::Failed { .. } => Pace::Once,
+        let cadence = match self.state {
+            State::Used(_) => Cadence::InUse,
+            State::Routed(_) | State::Draining { .. } => Cadence::Waiting,
+            _ if self.facts.eligibility == Eligibility::Unknown => return None,
+            State::Idle | State::Trial(_) | State::Failed { .. } => Cadence::Once,
         };
-        self.endpoint().map(|_| self.probes.due(pace, idle))
+        self.endpoint().map(|_| self.probes.due(cadence, idle))
     }
 
     fn ask_at(&self) -> Option<Duration> {
-        let has_link = self.facts.hop != HopState::Unknown;
+        let has_link = self.facts.eligibility != Eligibility::Unknown;
         let is_draining = matches!(self.state, State::Draining { .. });
         let is_missed = self.lookup.is_stale && (has_link || self.is_routed());
         let due = self.lookup.due(self.endpoint().is_some());
@@ -378,7 +379,7 @@ impl DirectPath {
     }
 
     /// Returns the probes of the next attempt. `from` is this node.
-    pub(super) fn attempt(&mut self, from: PeerId, peer: PeerId, now: Duration) -> Vec<Output> {
+    pub(super) fn attempt(&mut self, from: PeerId, peer: PeerId, now: Duration) -> Vec<Transmit> {
         // Only the blocks' route leads to the bridge's address.
         let RouteOffer {
             is_willing,
@@ -405,7 +406,7 @@ impl DirectPath {
         let bridged = self
             .endpoint()
             .filter(|_| is_unheard)
-            .map(|at| Output::BridgedPing {
+            .map(|at| Transmit::BridgedPing {
                 peer,
                 to: at.address,
                 offer: Offer { nonce, ..offer },
@@ -440,7 +441,7 @@ impl DirectPath {
         let chosen = self.endpoint().and(self.gateway()).filter(|_| is_agreed);
         let has_return_route = self.peer_offer.map(|offer| offer.is_routed);
         match self.state {
-            _ if self.facts.hop == HopState::Encrypted => State::Idle,
+            _ if self.facts.eligibility == Eligibility::Encrypted => State::Idle,
             // A peer that has begun its trial answers by a route, and this node drops that.
             State::Idle if self.is_offer_acknowledged() || self.probes.is_overdue() => {
                 chosen.map_or(State::Idle, State::Trial)
@@ -484,8 +485,8 @@ impl DirectPath {
     /// This node's offer.
     fn own_offer(&self) -> RouteOffer {
         let is_routed = matches!(self.state, State::Routed(_) | State::Used(_));
-        let is_open =
-            self.gateway().is_some() || (is_routed && self.facts.hop == HopState::Unknown);
+        let is_open = self.gateway().is_some()
+            || (is_routed && self.facts.eligibility == Eligibility::Unknown);
         let is_willing =
             is_open && !self.is_incompatible() && !matches!(self.state, State::Failed { .. });
         RouteOffer {
@@ -535,8 +536,8 @@ impl DirectPath {
 
     /// The next hop that the link allows.
     const fn gateway(&self) -> Option<Gateway> {
-        match self.facts.hop {
-            HopState::Allowed(gateway) => Some(gateway),
+        match self.facts.eligibility {
+            Eligibility::Allowed(gateway) => Some(gateway),
             _ => None,
         }
     }
@@ -576,11 +577,11 @@ impl DirectPath {
 
     /// Why pods' packets do not take the route.
     fn why_not(&self) -> Reason {
-        match &self.facts.hop {
-            HopState::Forbidden(reason) => return reason.clone(),
-            HopState::Encrypted | HopState::EncryptedForNow => return Reason::Encrypted,
-            HopState::Unknown => return Reason::NoLink,
-            HopState::Allowed(_) => {}
+        match &self.facts.eligibility {
+            Eligibility::Forbidden(reason) => return reason.clone(),
+            Eligibility::Encrypted | Eligibility::EncryptedForNow => return Reason::Encrypted,
+            Eligibility::Unknown => return Reason::NoLink,
+            Eligibility::Allowed(_) => {}
         }
         match (self.lookup.endpoint, self.peer_offer, self.fault) {
             (None, ..) => Reason::NoEndpoint,

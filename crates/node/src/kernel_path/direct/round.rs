@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use crate::kernel_path::Fault;
-use crate::kernel_path::TestEndpoint;
-use crate::kernel_path::direct::Output;
-use crate::kernel_path::offer::{Offer, PROBES, ProbeKind};
-use crate::kernel_path::offer::{TRANSPORT_HEADER, ip_header};
+use super::Transmit;
+use crate::kernel_path::offer::{Offer, PROBES_PER_ROUND, ProbeKind, TRANSPORT_HEADER, ip_header};
+use crate::kernel_path::{Fault, TestEndpoint};
 
 /// Small and full-size pings to the endpoint, the same to the peer's kernel, and new connections.
 const SMALL_PING: u32 = 0;
@@ -32,7 +30,7 @@ const MAX_REORDER_DELAY: Duration = Duration::from_secs(3);
 pub(super) struct Round {
     /// The number of its first probe.
     pub(super) first: u32,
-    answers: [u8; PROBES as usize],
+    answers: [u8; PROBES_PER_ROUND as usize],
 }
 
 impl Round {
@@ -44,7 +42,7 @@ impl Round {
     }
 
     pub(super) const fn answered(&mut self, nonce: u32) {
-        let answers = &mut self.answers[(nonce % PROBES) as usize];
+        let answers = &mut self.answers[(nonce % PROBES_PER_ROUND) as usize];
         *answers = answers.saturating_add(1);
     }
 
@@ -60,7 +58,7 @@ impl Round {
         to: TestEndpoint,
         mtu: u16,
         offer: Offer,
-    ) -> Option<Output> {
+    ) -> Option<Transmit> {
         let header = ip_header(to.address) + TRANSPORT_HEADER;
         let full = usize::from(mtu.min(to.mtu)).saturating_sub(header);
         let (to, kind) = match number {
@@ -74,7 +72,7 @@ impl Round {
         };
         let nonce = self.first + number;
         let offer = Offer { nonce, ..offer };
-        Some(Output::Probe { to, kind, offer })
+        Some(Transmit::Probe { to, kind, offer })
     }
 
     /// Why the round is lost. `None`: only the peer's router has stopped answering.
@@ -100,7 +98,7 @@ pub(super) struct ReorderFilter {
 
 impl ReorderFilter {
     pub(super) fn admits(&mut self, nonce: u32, now: Duration) -> bool {
-        let first = nonce - nonce % PROBES;
+        let first = nonce - nonce % PROBES_PER_ROUND;
         let lags = now < self.until
             && (1..MAX_REORDER_DISTANCE).contains(&self.latest.wrapping_sub(first));
         if !lags {

@@ -80,8 +80,8 @@ fn endpoint(n: usize) -> TestEndpoint {
     }
 }
 
-fn open(n: usize) -> HopState {
-    HopState::Allowed(Gateway {
+fn open(n: usize) -> Eligibility {
+    Eligibility::Allowed(Gateway {
         address: IpAddr::from([192, 0, 2, octet(n)]),
         interface: 2,
     })
@@ -198,28 +198,28 @@ impl World {
             let facts = RouteFacts {
                 name: format!("node{}", 2 - n).parse().unwrap(),
                 blocks: vec![block(1 - n)],
-                hop: match (is_sealed, is_direct) {
-                    (true, _) => HopState::Encrypted,
-                    (false, true) if self.over_ipv6[n] => HopState::Allowed(Gateway {
+                eligibility: match (is_sealed, is_direct) {
+                    (true, _) => Eligibility::Encrypted,
+                    (false, true) if self.over_ipv6[n] => Eligibility::Allowed(Gateway {
                         address: IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, octet(1 - n).into()]),
                         interface: 2,
                     }),
                     (false, true) => open(1 - n),
-                    (false, false) => HopState::Forbidden(Reason::NotDirect),
+                    (false, false) => Eligibility::Forbidden(Reason::NotDirect),
                 },
             };
             let known = is_known.then_some((id(1 - n), facts));
             paths.update(known.into_iter().collect(), &[block(n)], self.now);
             paths.handle_timeout(self.now);
             let (mut probes, mut told) = (Vec::new(), None);
-            while let Some(output) = paths.poll_output() {
-                match output {
-                    Output::AskEndpoint(_) if both_run && self.now >= self.attached => {
+            while let Some(transmit) = paths.poll_transmit() {
+                match transmit {
+                    Transmit::AskEndpoint(_) if both_run && self.now >= self.attached => {
                         paths.found(id(1 - n), ready, self.now);
                     }
-                    Output::AskEndpoint(_) => {}
-                    Output::BridgedPing { offer, .. } => told = Some(offer),
-                    Output::Probe { to, kind, offer } => probes.push((to, kind, offer)),
+                    Transmit::AskEndpoint(_) => {}
+                    Transmit::BridgedPing { offer, .. } => told = Some(offer),
+                    Transmit::Probe { to, kind, offer } => probes.push((to, kind, offer)),
                 }
             }
             self.apply(n);
@@ -377,15 +377,15 @@ fn routes_end_without_loss_if_the_next_run_wants_none() {
 
 #[test]
 fn a_route_outlasts_a_link_that_is_encrypted_for_a_moment() {
-    let facts = |hop| RouteFacts {
+    let facts = |eligibility| RouteFacts {
         name: "b".parse().unwrap(),
         blocks: vec![block(1)],
-        hop,
+        eligibility,
     };
     let mut paths = DirectPaths::new(id(0), 0, [(block(1), true)].into());
     for (time, is_selected) in [(0, true), (9, true), (10, false)] {
         paths.update(
-            [(id(1), facts(HopState::EncryptedForNow))].into(),
+            [(id(1), facts(Eligibility::EncryptedForNow))].into(),
             &[],
             S(time),
         );
@@ -524,15 +524,15 @@ fn routes_to_a_machine_that_is_gone_are_deleted() {
 #[test]
 fn i4_a_route_of_the_last_run_ends_with_an_encrypted_link() {
     let left = [(block(1), true)];
-    let facts = |blocks, hop| RouteFacts {
+    let facts = |blocks, eligibility| RouteFacts {
         name: "b".parse().unwrap(),
         blocks,
-        hop,
+        eligibility,
     };
-    for before in [HopState::Unknown, open(1)] {
+    for before in [Eligibility::Unknown, open(1)] {
         let mut paths = DirectPaths::new(id(0), 0, left.into());
         paths.update([(id(1), facts(vec![], before))].into(), &[], S(0));
-        let sealed = facts(vec![block(1)], HopState::Encrypted);
+        let sealed = facts(vec![block(1)], Eligibility::Encrypted);
         paths.update([(id(1), sealed)].into(), &[], S(1));
         assert_eq!(paths.table(), Table::default());
     }
@@ -551,7 +551,7 @@ fn thousands_of_peers_cause_no_burst() {
             RouteFacts {
                 name,
                 blocks: vec![block],
-                hop: open(1),
+                eligibility: open(1),
             },
         )
     });
@@ -559,8 +559,11 @@ fn thousands_of_peers_cause_no_burst() {
     let mut now = S(1);
     for _ in 0..40 {
         paths.handle_timeout(now);
-        let outputs = std::iter::from_fn(|| paths.poll_output()).count();
-        assert!(outputs <= BATCH_SIZE * (PROBES as usize + 1), "{outputs}");
+        let transmits = std::iter::from_fn(|| paths.poll_transmit()).count();
+        assert!(
+            transmits <= BATCH_SIZE * (PROBES_PER_ROUND as usize + 1),
+            "{transmits}"
+        );
         now = paths
             .poll_timeout()
             .unwrap()

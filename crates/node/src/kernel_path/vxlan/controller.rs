@@ -1,7 +1,7 @@
 //! Decides when the VXLAN devices' task reads the node and the host, and changes the kernel.
 //!
 //! A *tick* follows the links, the host and the traffic. A *flush* gives the kernel the members, and
-//! sends the probes that are due. Each stage yields at most one [`Action`], then the next one follows.
+//! sends the probes that are due. The stages yield their [`Action`]s in this order.
 //!
 //! | stage | acts if |
 //! | --- | --- |

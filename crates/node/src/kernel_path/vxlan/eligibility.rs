@@ -33,6 +33,13 @@ impl Eligibility {
     }
 }
 
+/// What this node knows of a peer without probes.
+#[derive(Debug, Clone)]
+pub(super) struct PeerFacts {
+    pub(super) name: PeerName,
+    pub(super) eligibility: Eligibility,
+}
+
 /// The settings and the state of this node's VXLAN devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostState {
@@ -57,7 +64,7 @@ impl HostState {
         &self,
         view: &LinkedPeers,
         unlinked: Vec<Membership>,
-    ) -> BTreeMap<PeerId, (PeerName, Eligibility)> {
+    ) -> BTreeMap<PeerId, PeerFacts> {
         let linked = view.links.iter().map(|(id, (name, _))| (*id, (name, None)));
         let mut peers: BTreeMap<_, _> = linked.collect();
         for peer in &view.peers {
@@ -71,18 +78,18 @@ impl HostState {
                 (None, None) if view.unprobed.contains(&id) => Eligibility::LinkUnprobed,
                 (None, None) => Eligibility::NoLink,
             };
-            (id, (name.clone(), eligibility))
+            let name = name.clone();
+            (id, PeerFacts { name, eligibility })
         });
         let mut known: BTreeMap<_, _> = known.collect();
         for peer in unlinked {
-            if peer.has_departed {
-                let forbidden = Eligibility::Forbidden(Reason::PeerDeparted);
-                known.insert(peer.id, (peer.name, forbidden));
-            } else {
-                known
-                    .entry(peer.id)
-                    .or_insert((peer.name, Eligibility::NoLink));
-            }
+            let eligibility = match peer.has_departed {
+                true => Eligibility::Forbidden(Reason::PeerDeparted),
+                false if known.contains_key(&peer.id) => continue,
+                false => Eligibility::NoLink,
+            };
+            let name = peer.name;
+            known.insert(peer.id, PeerFacts { name, eligibility });
         }
         known
     }

@@ -11,7 +11,7 @@
 //! | `Used` | there is no link, and [`NO_ANSWER_TIMEOUT`] or [`NO_LINK_TIMEOUT`] ends | `Closed` |
 //! | `HeldDown` | the hold-down ends | `Testing` |
 //! | `Passing`, `Used`, `HeldDown` | a round is lost, or the link changes its address | `Testing` |
-//! | any | the link does not allow a path | `Closed` |
+//! | any | the link does not allow a path, or an unused path has no link | `Closed` |
 //!
 //! A path in use follows a changed link only after [`LINK_GRACE_PERIOD`], unless it is
 //! [forbidden](Eligibility::Forbidden). An adopted path begins as `Used`.
@@ -24,7 +24,7 @@ use wire::kernel_probe::Offer;
 use wire::{NextHop, PeerId, PeerName};
 
 use super::{Eligibility, Transmit, Vtep};
-use crate::kernel_path::schedule::{Pace, ProbeSchedule};
+use crate::kernel_path::schedule::{Cadence, ProbeSchedule};
 use crate::kernel_path::{Backoff, Fault, HEALTH_CHECK_LAG, KernelPathView, Reason};
 use crate::timing::LINK_GRACE_PERIOD;
 
@@ -281,9 +281,9 @@ impl VxlanPath {
     fn probe_at(&self, idle: Duration) -> Option<Duration> {
         Some(match self.state {
             State::Closed => return None,
-            State::Used => self.probes.due(Pace::InUse, idle),
-            State::HeldDown { until } => self.probes.due(Pace::Waiting, idle).min(until),
-            _ => self.probes.due(Pace::Waiting, idle),
+            State::Used => self.probes.due(Cadence::InUse, idle),
+            State::HeldDown { until } => self.probes.due(Cadence::Waiting, idle).min(until),
+            _ => self.probes.due(Cadence::Waiting, idle),
         })
     }
 

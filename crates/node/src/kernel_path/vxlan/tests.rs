@@ -54,6 +54,11 @@ fn name() -> PeerName {
     "peer".parse().unwrap()
 }
 
+fn facts(eligibility: Eligibility) -> PeerFacts {
+    let name = name();
+    PeerFacts { name, eligibility }
+}
+
 fn address(n: usize) -> IpAddr {
     IpAddr::from([192, 0, 2, u8::try_from(n).unwrap()])
 }
@@ -138,7 +143,7 @@ impl World {
             LinkIs::Encrypted | LinkIs::Down => Eligibility::KeepOnly(Reason::Encrypted),
         };
         let rounds = self.call(n, |paths, now| {
-            paths.update([(id(1 - n), (name(), eligibility))].into(), now);
+            paths.update([(id(1 - n), facts(eligibility))].into(), now);
             paths.handle_timeout(now);
             std::iter::from_fn(|| paths.poll_transmit()).collect::<Vec<_>>()
         });
@@ -359,7 +364,7 @@ fn a_path_stays_until_a_large_cluster_has_greeted_the_peer() {
         let mut paths = VxlanPaths::new(id(0), 6786, left);
         let end = LINK_GRACE_PERIOD + LinkTiming::greeting_spread(count);
         let is_used = [S(0), end - STEP, end].map(|now| {
-            let known = [(peer(0), (name(), Eligibility::KeepOnly(Reason::Encrypted)))];
+            let known = [(peer(0), facts(Eligibility::KeepOnly(Reason::Encrypted)))];
             paths.update_only(BTreeSet::new(), known.into(), now);
             paths.members().in_use().any(|(id, _)| id == peer(0))
         });
@@ -411,10 +416,7 @@ fn a_machine_that_is_gone_or_replaced_is_no_longer_admitted() {
     adopted.update(BTreeMap::new(), ADOPTED_PATH_TIMEOUT);
     assert_eq!(adopted.members(), Members::default());
     let mut replaced = left();
-    replaced.update(
-        [(id(2), (name(), Eligibility::Allowed(vtep(1))))].into(),
-        S(0),
-    );
+    replaced.update([(id(2), facts(Eligibility::Allowed(vtep(1))))].into(), S(0));
     assert_eq!(replaced.members().admitted, [(id(2), vtep(1))].into());
 }
 
@@ -422,7 +424,7 @@ fn a_machine_that_is_gone_or_replaced_is_no_longer_admitted() {
 fn a_path_that_is_answered_follows_its_link_to_another_address_later() {
     let mut world = World::settled();
     let moved = |world: &mut World| {
-        let known = [(id(1), (name(), Eligibility::Allowed(vtep(9))))];
+        let known = [(id(1), facts(Eligibility::Allowed(vtep(9))))];
         world.call(0, |paths, now| paths.update(known.into(), now));
         world.machines[0].device.admitted[&id(1)].router == vtep(9).router
     };
@@ -439,10 +441,7 @@ fn a_path_that_is_answered_follows_its_link_to_another_address_later() {
 #[test]
 fn frames_in_another_name_prove_nothing() {
     let mut paths = VxlanPaths::new(id(0), 6786, BTreeMap::new());
-    paths.update(
-        [(id(1), (name(), Eligibility::Allowed(vtep(1))))].into(),
-        S(0),
-    );
+    paths.update([(id(1), facts(Eligibility::Allowed(vtep(1))))].into(), S(0));
     let offer = |from| {
         KernelProbe::Offer(Offer {
             from,
@@ -469,7 +468,7 @@ fn thousands_of_peers_cause_no_burst() {
     let peer = |n: u64| {
         (
             PeerId(n.to_be_bytes()),
-            (name(), Eligibility::Allowed(vtep(1))),
+            facts(Eligibility::Allowed(vtep(1))),
         )
     };
     paths.update((1..=2000).map(peer).collect(), S(1));
@@ -560,7 +559,7 @@ proptest! {
                 6 => Some(Eligibility::Forbidden(Reason::Userspace)),
                 _ => None,
             };
-            known.extend(eligibility.map(|eligibility| (id(peer), (name(), eligibility))));
+            known.extend(eligibility.map(|eligibility| (id(peer), facts(eligibility))));
             whole.update(known.clone(), now);
             let ids: BTreeSet<_> = partial.unconfirmed().chain([id(peer)]).collect();
             let mut changed = known.clone();
