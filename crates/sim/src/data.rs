@@ -191,7 +191,7 @@ impl Cluster {
             || lost
         {
             if matches!(datagram.body, Body::KernelProbe(_)) {
-                self.path_log.note_loss(NextHop::Vxlan, from, to);
+                self.path_log.note_loss(NextHop::Vxlan, from, to, self.now);
             }
             return;
         }

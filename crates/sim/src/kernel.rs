@@ -157,11 +157,11 @@ impl Cluster {
         };
         let len = payload.map_or(POD_MTU, |payload| payload.len) + overhead;
         if !is_open || len > rule.mtu || self.rng.below(1000) < rule.lost {
-            return self.path_log.note_loss(hop, from, to);
+            return self.path_log.note_loss(hop, from, to, self.now);
         }
         let delay = |from, to| self.underlay.delay(from, to, self.now);
         if delay(from, to) + delay(to, from) > MAX_TIMELY_ROUND_TRIP {
-            self.path_log.note_loss(hop, from, to);
+            self.path_log.note_loss(hop, from, to, self.now);
         }
         let at = self.now + self.latency(from, to) + self.rng.up_to(rule.jitter);
         let packet = Box::new(packet);
@@ -179,7 +179,9 @@ impl Cluster {
                 .is_some(),
         };
         if !is_admitted {
-            return self.path_log.note_loss(packet.hop, packet.from, at);
+            return self
+                .path_log
+                .note_loss(packet.hop, packet.from, at, self.now);
         }
         if packet.is_counted() {
             node.kernel.counter(packet.hop, packet.from).received += 1;

@@ -42,7 +42,7 @@ pub use announcements::Announced;
 pub use cluster::{Budget, Cluster};
 pub use frames::{Frame, Frames};
 pub use machine::{Machine, hello};
-pub use path_log::{EndedPath, PathLog};
+pub use path_log::{Path, PathLog, ProbeTimes};
 pub use play::run;
 pub use traffic::{Peak, Traffic};
 pub use underlay::Rule;

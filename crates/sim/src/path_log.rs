@@ -1,6 +1,6 @@
 //! Records what happens to kernel paths, and compares the routers' reasons with it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use node::kernel_path::{KernelPathView, Reason};
@@ -8,24 +8,34 @@ use wire::{NextHop, PeerId};
 
 use crate::Cluster;
 
+/// A path that comes into use forgets older losses. Newer ones may be of its current round.
+const MAX_ROUND_TIME: Duration = Duration::from_secs(10);
+
 /// The history of all kernel paths.
 #[derive(Debug, Default)]
 pub struct PathLog {
-    /// The paths that kernels have stopped using, oldest first.
-    pub ended: Vec<EndedPath>,
+    /// When a kernel has last stopped using each path.
+    pub ended: BTreeMap<Path, Duration>,
     /// The first reason that a router has published without evidence.
     pub false_blame: Option<String>,
-    /// The longest pause between one router's probes of each direct route, by sender and receiver.
-    pub probe_pauses: BTreeMap<(usize, usize), Duration>,
-    /// The paths that have lost a packet in either direction.
-    lossy: BTreeSet<(NextHop, usize, usize)>,
+    /// The probes of each direct route.
+    pub probes: BTreeMap<Path, ProbeTimes>,
+    /// When each path has last lost a packet, in either direction.
+    losses: BTreeMap<Path, Duration>,
 }
 
-/// A path that a kernel has stopped using.
-#[derive(Debug, Clone, Copy)]
-pub struct EndedPath {
-    /// The time.
-    pub at: Duration,
+/// When a path was probed.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ProbeTimes {
+    /// The time of the last probe.
+    pub last: Duration,
+    /// The longest pause between two probes of one router.
+    pub longest_pause: Duration,
+}
+
+/// One direction of a kernel path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Path {
     /// The kind of path.
     pub hop: NextHop,
     /// The kernel's machine.
@@ -35,8 +45,19 @@ pub struct EndedPath {
 }
 
 impl PathLog {
-    pub(crate) fn note_loss(&mut self, hop: NextHop, a: usize, b: usize) {
-        self.lossy.extend([(hop, a, b), (hop, b, a)]);
+    pub(crate) fn note_loss(&mut self, hop: NextHop, a: usize, b: usize, now: Duration) {
+        for (from, to) in [(a, b), (b, a)] {
+            self.losses.insert(Path { hop, from, to }, now);
+        }
+    }
+
+    /// `started` is the start of the sender's router.
+    pub(crate) fn note_probe(&mut self, path: Path, started: Duration, now: Duration) {
+        let times = self.probes.entry(path).or_default();
+        if times.last > started {
+            times.longest_pause = times.longest_pause.max(now - times.last);
+        }
+        times.last = now;
     }
 }
 
@@ -50,9 +71,16 @@ impl Cluster {
     pub(crate) fn path_changed(&mut self, hop: NextHop, from: usize, to: usize) {
         let is_used = self.uses(hop, from, to);
         self.note(|| format!("{from}: {hop:?} path to {to} is used: {is_used}"));
+        let path = Path { hop, from, to };
+        let (log, now) = (&mut self.path_log, self.now);
         if !is_used {
-            let at = self.now;
-            self.path_log.ended.push(EndedPath { at, hop, from, to });
+            log.ended.insert(path, now);
+        } else if log
+            .losses
+            .get(&path)
+            .is_some_and(|at| *at + MAX_ROUND_TIME < now)
+        {
+            log.losses.remove(&path);
         }
     }
 
@@ -81,7 +109,7 @@ impl Cluster {
                     node.tasks.probed.contains(id) || !node.reachable.contains_key(id)
                 }
                 Reason::NoAnswer(_) | Reason::Failed(_) => {
-                    self.path_log.lossy.contains(&(hop, from, to))
+                    self.path_log.losses.contains_key(&Path { hop, from, to })
                 }
                 _ => true,
             };

@@ -1,6 +1,5 @@
 //! The counterpart of `router::kernel_path::direct`.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use wire::{NextHop, Owner, PeerId};
 
 use super::Timer;
 use crate::pods::{Payload, RANGE, block, block_owner, endpoint};
-use crate::{Cluster, Machine};
+use crate::{Cluster, Machine, Path};
 
 /// The gossip channel on which nodes ask for each other's test endpoints, and its two messages.
 pub(crate) const ENDPOINT_CHANNEL: u8 = u8::MAX;
@@ -28,8 +27,6 @@ pub(super) struct Task {
     started: Duration,
     events: Vec<Event>,
     installing: Option<Table>,
-    /// When each machine was last probed.
-    probed_at: BTreeMap<usize, Duration>,
 }
 
 impl Task {
@@ -45,7 +42,6 @@ impl Task {
             started,
             events: vec![Event::OwnEndpoint(Some(endpoint(number)))],
             installing: None,
-            probed_at: BTreeMap::new(),
         }
     }
 
@@ -151,14 +147,12 @@ impl Cluster {
                 self.bridge(number, peer, Payload::probe(to, ProbeKind::Ping(0), offer));
             }
             Action::Send(Transmit::Probe { to, kind, offer }) => {
-                let peer = block_owner(to);
-                let pause = now - task.probed_at.insert(peer, now).unwrap_or(now);
-                let longest = self
-                    .path_log
-                    .probe_pauses
-                    .entry((number, peer))
-                    .or_default();
-                *longest = pause.max(*longest);
+                let path = Path {
+                    hop: NextHop::Direct,
+                    from: number,
+                    to: block_owner(to),
+                };
+                self.path_log.note_probe(path, task.started, now);
                 self.send_from_host(number, to, Payload::probe(to, kind, offer));
             }
         }

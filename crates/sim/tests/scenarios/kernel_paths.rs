@@ -84,7 +84,7 @@ fn a_thousand_paths_that_fail_at_once_are_back_within_10_s() {
 #[test]
 fn trial_that_begins_during_an_outage_passes_after_it() {
     for seconds in 6..12 {
-        run(0..1, |cluster| {
+        run(seconds..seconds + 1, |cluster| {
             let (mut world, good) = (star(cluster, 12), Network::default());
             world.run_for(S(5));
             let slow = Network {

@@ -58,9 +58,10 @@ fn restarts(world: &mut World<'_>) -> Result<(), String> {
         network.loss = one_of(world.cluster, &[0, 0, 0, 5]);
         network.is_flooded = one_of(world.cluster, &[false, true]);
         world.run(network, S(30));
+        world.await_paths(S(60))?;
     }
     let start = world.cluster.now();
-    world.cluster.path_log.probe_pauses.clear();
+    world.cluster.path_log.probes.clear();
     for _ in 0..=world.cluster.below(3) {
         if hubs.is_none() && one_of(world.cluster, &[false, true]) {
             let first = world.cluster.below(nodes);
@@ -77,6 +78,7 @@ fn restarts(world: &mut World<'_>) -> Result<(), String> {
             world.keep_paths(start, time)?;
         }
     }
+    world.check_status()?;
     // A restarted router collects answers for 3 s, and notices traffic within another second.
     world.check_probe_pauses(S(5) + network.delay * 2 + network.queue)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sim::{Cluster, Rule};
+use sim::{Cluster, Path, Rule};
 use wire::NextHop;
 
 pub(super) const S: fn(u64) -> Duration = Duration::from_secs;
@@ -33,7 +33,7 @@ pub(super) struct Network {
     pub(super) queue: Duration,
     /// Whether a firewall drops what kernels send, and passes what routers send.
     pub(super) is_filtered: bool,
-    /// Whether node 0 talks to all nodes, and not only to a few.
+    /// Whether node 0 talks to all its peers. One node in twenty always does.
     pub(super) is_flooded: bool,
 }
 
@@ -44,14 +44,6 @@ pub(super) enum Defect {
     SmallMtu,
     /// The packets of one kernel path are dropped.
     Blocks(NextHop),
-}
-
-/// One direction of a kernel path.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Path {
-    pub(super) hop: NextHop,
-    pub(super) from: usize,
-    pub(super) to: usize,
 }
 
 pub(super) struct World<'a> {
@@ -133,16 +125,17 @@ impl<'a> World<'a> {
     }
 
     fn is_busy(&self, a: usize, b: usize) -> bool {
-        a.min(b) == 0 && (self.network.is_flooded || a.max(b) % 20 == 2)
+        (self.network.is_flooded && a.min(b) == 0) || a.max(b) % 20 == 2
     }
 
     fn send_frames(&mut self) {
         let expired = self.cluster.now().saturating_sub(S(10));
         self.cluster.frames.forget_before(expired);
-        for peer in self.cluster.peers_of(0) {
-            if self.is_busy(0, peer) {
-                self.cluster.unicast(0, peer);
-                self.cluster.unicast(peer, 0);
+        for from in 0..self.setup.nodes {
+            for to in self.cluster.peers_of(from) {
+                if self.is_busy(from, to) {
+                    self.cluster.unicast(from, to);
+                }
             }
         }
     }
@@ -211,8 +204,8 @@ impl<'a> World<'a> {
         {
             self.run_for(S(1).min(end - now));
             let mut ended = self.cluster.path_log.ended.iter();
-            if let Some(&sim::EndedPath { hop, from, to, .. }) = ended.find(|it| it.at >= start) {
-                return Err(self.complaint("has ended", Path { hop, from, to }));
+            if let Some((path, _)) = ended.find(|(_, at)| **at >= start) {
+                return Err(self.complaint("has ended", *path));
             }
         }
         self.check_invariants()
@@ -220,14 +213,33 @@ impl<'a> World<'a> {
 
     /// Checks that no direct route with traffic has gone without a probe for this long.
     pub(super) fn check_probe_pauses(&self, limit: Duration) -> Result<(), String> {
-        for (&(from, to), pause) in &self.cluster.path_log.probe_pauses {
-            let hop = NextHop::Direct;
-            let path = Path { hop, from, to };
-            if *pause > limit && self.is_busy(from, to) && self.uses(path) {
+        let routes = self.paths().filter(|path| path.hop == NextHop::Direct);
+        for path in routes.filter(|path| self.uses(*path) && self.is_busy(path.from, path.to)) {
+            let times = self
+                .cluster
+                .path_log
+                .probes
+                .get(&path)
+                .copied()
+                .unwrap_or_default();
+            let pause = times.longest_pause.max(self.cluster.now() - times.last);
+            if pause > limit {
                 return Err(self.complaint(&format!("had no probe for {pause:?}"), path));
             }
         }
         Ok(())
+    }
+
+    /// I8: status names the paths that the kernels use, once they are steady.
+    pub(super) fn check_status(&self) -> Result<(), String> {
+        let shown = |path: &Path| self.cluster.path_view(path.hop, path.from, path.to)?.hop;
+        match self
+            .paths()
+            .find(|path| shown(path).is_some() != self.uses(*path))
+        {
+            Some(path) => Err(self.complaint("is not as status says", path)),
+            None => Ok(()),
+        }
     }
 
     fn check_invariants(&self) -> Result<(), String> {
