@@ -119,41 +119,45 @@ fn loss_and_delay_end_no_path() {
         (0, 0, 2500),
         (10, 0, 1500),
     ];
-    for (loss, delay, queue) in cases {
-        run(0..1, |cluster| {
-            let (mut world, delay, queue) = (star(cluster, 4), MS(delay), MS(queue));
-            world.run(
-                Network {
-                    is_flooded: true,
-                    ..Network::default()
-                },
-                S(10),
-            );
-            // A queue that grows faster can hide behind the late answers to earlier rounds.
-            let steps = (1..=5).map(|step| (queue * step / 5, true, S(10)));
-            for (queue, is_flooded, time) in
-                steps.chain([(queue, true, S(60)), (queue, false, S(60))])
-            {
-                world.set(Network {
-                    loss,
-                    delay,
-                    queue,
-                    is_flooded,
-                    is_filtered: false,
-                });
-                world.keep_paths(S(0), time)?;
-            }
-            for path in world.paths().filter(|_| loss == 0) {
-                let view = world.cluster.path_view(path.hop, path.from, path.to);
-                let rtt = view.and_then(|view| view.rtt).unwrap_or_default();
-                assert!(
-                    rtt.abs_diff(delay * 2 + queue) < MS(60),
-                    "{path:?}: {rtt:?}"
-                );
-            }
-            world.check_paths()
-        });
+    for (seed, (loss, delay, queue)) in (0..).zip(cases) {
+        let network = Network {
+            loss,
+            delay: MS(delay),
+            queue: MS(queue),
+            ..Network::default()
+        };
+        for hop in [NextHop::Vxlan, NextHop::Direct] {
+            run(seed..seed + 1, |cluster| outlasts(cluster, hop, network));
+        }
     }
+}
+
+/// Checks only the paths that have the traffic. An idle one cannot follow a growing queue.
+fn outlasts(cluster: &mut Cluster, datapath: NextHop, network: Network) -> Result<(), String> {
+    let setup = Setup {
+        nodes: 5,
+        hubs: Some(1),
+        datapath,
+        has_password: false,
+    };
+    let mut world = World::start(cluster, setup);
+    let flooded = |network| Network {
+        is_flooded: true,
+        ..network
+    };
+    world.run(flooded(Network::default()), S(10));
+    world.run(flooded(network), S(60));
+    world.run(network, S(60));
+    for path in world.paths().filter(|path| path.hop == datapath) {
+        if world.cluster.path_log.ended.contains_key(&path) {
+            return Err(world.complaint("has ended", path));
+        }
+        let view = world.cluster.path_view(path.hop, path.from, path.to);
+        let rtt = view.and_then(|view| view.rtt).unwrap_or_default();
+        let error = rtt.abs_diff(network.delay * 2 + network.queue);
+        assert!(network.loss > 0 || error < MS(60), "{path:?}: {rtt:?}");
+    }
+    world.check_paths()
 }
 
 #[test]
