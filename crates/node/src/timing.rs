@@ -1,4 +1,4 @@
-//! The timers on which two modules must agree. All others are beside their code.
+//! The timers on which two modules must agree. `control::timing` has those of status.
 //!
 //! The tests say how they depend on each other, and up to which size or delay that holds. Several
 //! of those sizes are below [`mesh::MAX_PEERS`].

@@ -8,7 +8,7 @@
 //! | `Idle` | never. A tick begins at `ReadPeers`, and a flush alone at `ReadProbes` |
 //! | `Idle` without an endpoint | [`NO_ENDPOINT_TIMEOUT`] ends. No other stage follows |
 //! | `ReadPeers` | always |
-//! | `LookUp` | a link has a new address, or the tick is a refresh |
+//! | `LookUp` | a link has a new address, or the tick is a [refresh](TICKS_PER_REFRESH) |
 //! | `ReadCounters`, `Install`, `Publish` | always |
 //! | `ReadProbes` | a flush is allowed. Otherwise `Send` follows |
 //! | `Flush` | always |

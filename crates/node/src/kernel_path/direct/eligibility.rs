@@ -18,7 +18,7 @@ pub(super) enum Eligibility {
     Unknown,
     /// It can be tried.
     Allowed(Gateway),
-    /// It cannot be used, for this reason.
+    /// It cannot be tried, for this reason. A route in use has a grace period.
     Forbidden(Reason),
     /// The link is encrypted, perhaps only because a router is busy. What works stays for a while.
     EncryptedForNow,

@@ -15,8 +15,10 @@
 //! | `Failed` | the peer retries, its link is lost, or its network card changes | `Idle` |
 //! | any | the link is encrypted | `Idle` |
 //!
-//! A route in use follows a changed link only after [`LINK_GRACE_PERIOD`], unless the settings
-//! demand encryption or its probes are lost. An adopted route begins as `Routed` or `Used`.
+//! A trial waits until the peer has acknowledged the offer, or that is overdue. A route in use
+//! follows a changed link only after [`LINK_GRACE_PERIOD`] and the
+//! [link's lag](crate::timing::link_lag), unless the settings demand encryption or its probes are
+//! lost. An adopted route begins as `Routed` or `Used`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -8,7 +8,7 @@
 //! | `Idle` | never. A tick begins at `ReadHost`, and a flush alone at `ReadProbes` |
 //! | `ReadHost`, `ReadChanges` | always |
 //! | `ReadPeers` | peers have changed, a path is unconfirmed, or all peers are due |
-//! | `RepairDevices` | a peer is admitted, or the tick is a refresh |
+//! | `RepairDevices` | a peer is admitted, or the tick is a [refresh](TICKS_PER_REFRESH) |
 //! | `SyncMacs` | always |
 //! | `ReadCounters` | its interval is over |
 //! | `PublishCounters` | it has read them, and the kernel has the members |

@@ -13,8 +13,10 @@
 //! | `Passing`, `Used`, `HeldDown` | a round is lost, or the link changes its address | `Testing` |
 //! | any | the link does not allow a path, or an unused path has no link | `Closed` |
 //!
-//! A path in use follows a changed link only after [`LINK_GRACE_PERIOD`], unless it is
-//! [forbidden](Eligibility::Forbidden). An adopted path begins as `Used`.
+//! A path in use follows a changed link only after a grace period: [`LINK_GRACE_PERIOD`], the
+//! [link's lag](crate::timing::link_lag), and in a large cluster the wait for its first probe. There
+//! is none if the path is [forbidden](Eligibility::Forbidden), or if the address changes while
+//! probes are overdue. An adopted path begins as `Used`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
