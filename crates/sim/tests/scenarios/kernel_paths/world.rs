@@ -252,7 +252,7 @@ impl<'a> World<'a> {
     pub(super) fn complaint(&self, text: &str, path: Path) -> String {
         let reason = |from, to| self.cluster.path_view(path.hop, from, to)?.reason.clone();
         format!(
-            "{path:?} {text}, for {:?} here and {:?} there, at {:?} in {:?} and {:?}",
+            "{path:?} {text}. The two ends report the reasons {:?} and {:?}, at {:?} in {:?} and {:?}",
             reason(path.from, path.to),
             reason(path.to, path.from),
             self.cluster.now(),
