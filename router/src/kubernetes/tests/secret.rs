@@ -5,6 +5,7 @@ use tokio::task::yield_now;
 use tokio::time::advance;
 use wire::Trouble;
 
+use super::password::search;
 use super::*;
 use crate::driver::tests::lone_node;
 use crate::host::tests::machine::on_machine;
