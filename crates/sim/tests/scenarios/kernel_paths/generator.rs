@@ -4,6 +4,9 @@
 //! 2. Each possible path is back within 10 s of a repair.
 //! 3. Status blames no link before it was probed, and no port or route before it lost a packet.
 //! 4. A restart does not slow the probes of a direct route with traffic.
+//!
+//! The third has two exceptions. A link may be called down while the mesh does not reach its peer,
+//! and a round trip of nearly 2 s counts as a loss.
 
 use std::time::Duration;
 
@@ -15,7 +18,8 @@ use super::world::{MS, Network, S, Setup, World};
 
 /// Larger clusters only restart, on a good network. Outages would take too long to simulate.
 const MAX_MEDIUM_SIZE: usize = 1000;
-/// How long a starting router is short of CPU.
+/// How long a starting router is short of CPU. With a password and thousands of nodes, a lasting
+/// backlog breaks the first promise.
 const BACKLOG_TIME: Duration = Duration::from_secs(12);
 
 fn one_of<T: Copy>(cluster: &mut Cluster, values: &[T]) -> T {
