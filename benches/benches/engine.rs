@@ -234,6 +234,7 @@ fn receive(
                 }
             }
             let received = Datagram {
+                local: wire::LocalEnd::default(),
                 bytes: &mut kept.bytes,
                 segment_len: kept.segment_len,
                 source: endpoint(),

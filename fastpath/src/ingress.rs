@@ -7,7 +7,7 @@ use wire::ethernet::{HEADER_LEN, VLAN_TAG_LEN};
 use wire::kernel_probe::{self, KernelProbe};
 use wire::probe::Probe;
 use wire::vxlan::{self, VxlanError};
-use wire::{Encapsulation, PeerId, aggregate, probe, sleeve};
+use wire::{Encapsulation, LocalEnd, PathEnds, PeerId, aggregate, probe, sleeve};
 
 use crate::batch::{BatchContext, FrameSink};
 use crate::coalesce::Coalescer;
@@ -27,6 +27,8 @@ pub struct Datagram<'a> {
     pub segment_len: usize,
     /// Address of the sender.
     pub source: SocketAddr,
+    /// Where it has arrived.
+    pub local: LocalEnd,
     /// The encapsulation of the receiving socket.
     pub encapsulation: Encapsulation,
 }
@@ -40,7 +42,7 @@ pub trait ControlSink {
     fn kernel_probe(&mut self, _source: IpAddr, _probe: KernelProbe) {}
     /// Takes a handshake message, or drops and counts it. The message and its sender are not
     /// authenticated. The default implementation ignores it.
-    fn handshake(&mut self, _from: PeerId, _origin: SocketAddr, _message: &[u8]) {}
+    fn handshake(&mut self, _from: PeerId, _origin: PathEnds, _message: &[u8]) {}
     /// Takes an event about the keys of a peer.
     fn keys(&mut self, _peer: PeerId, _news: KeyEvent) {}
     /// The keys for a peer without a link. They are needed for its probes, which precede the link.
@@ -65,6 +67,8 @@ pub struct Arrival<'a> {
     pub encapsulation: Encapsulation,
     /// Address that it was received from: its origin, or the last relay.
     pub source: SocketAddr,
+    /// Where it has arrived.
+    pub local: LocalEnd,
     /// Whether it was relayed.
     pub relayed: bool,
     /// The inner frame.
@@ -207,6 +211,7 @@ impl<'a> Batch<'_, 'a> {
             bytes,
             segment_len,
             source,
+            local,
             ..
         }: Datagram<'a>,
         out: &mut BatchOutputs<'_, impl FrameSink, impl TrainSink, impl ControlSink>,
@@ -243,6 +248,7 @@ impl<'a> Batch<'_, 'a> {
             let arrival = |frame| Arrival {
                 encapsulation: Encapsulation::Vxlan,
                 source,
+                local,
                 relayed: false,
                 frame,
             };
@@ -258,6 +264,7 @@ impl<'a> Batch<'_, 'a> {
             bytes,
             segment_len,
             source,
+            local,
             ..
         }: Datagram<'a>,
         out: &mut BatchOutputs<'_, impl FrameSink, impl TrainSink, impl ControlSink>,
@@ -305,7 +312,11 @@ impl<'a> Batch<'_, 'a> {
                 }
                 sleeve::Kind::HANDSHAKE => {
                     let message = &datagram[sleeve::HEADER_LEN..];
-                    out.control.handshake(header.source, source, message);
+                    let origin = PathEnds {
+                        local,
+                        remote: source,
+                    };
+                    out.control.handshake(header.source, origin, message);
                     continue;
                 }
                 _ => self.open_plain(&header, &datagram[sleeve::HEADER_LEN..], known),
@@ -313,6 +324,7 @@ impl<'a> Batch<'_, 'a> {
             let arrival = |frame| Arrival {
                 encapsulation: Encapsulation::Sleeve,
                 source,
+                local,
                 relayed,
                 frame,
             };

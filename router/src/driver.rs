@@ -563,18 +563,14 @@ impl Driver {
                     self.unsent.push(failed);
                 }
             }
-            Output::Handshake {
-                to,
-                endpoint,
-                message,
-            } => {
+            Output::Handshake { to, ends, message } => {
                 if let Some(keys) = &self.keys {
-                    keys.handle().send_handshake(to, endpoint, &message);
+                    keys.handle().send_handshake(to, ends, &message);
                 }
             }
-            Output::ConfirmKey { to, endpoint } => {
+            Output::ConfirmKey { to, ends } => {
                 if let Some(keys) = &self.keys {
-                    keys.handle().confirm(to, endpoint);
+                    keys.handle().confirm(to, ends);
                 }
             }
             Output::Keys { id, keys: new } => {

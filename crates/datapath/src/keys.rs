@@ -2,14 +2,13 @@
 //! and get the keys of each peer from a shared table.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fastpath::{KeyEvent, Sealer};
 use hostnet::poll::Waker;
-use wire::PeerId;
 use wire::sleeve::{Header, Kind};
+use wire::{PathEnds, PeerId};
 
 use super::Shared;
 use super::probes::Prober;
@@ -29,8 +28,8 @@ pub enum SealEvent {
     Handshake {
         /// The sender according to the header.
         from: PeerId,
-        /// The source address on the underlay.
-        origin: SocketAddr,
+        /// Its path on the underlay.
+        origin: PathEnds,
         /// The bytes after the header.
         message: Vec<u8>,
     },
@@ -119,7 +118,7 @@ impl SealHandle {
     }
 
     /// Sends a handshake message to an address of the peer or a relay.
-    pub fn send_handshake(&self, to: PeerId, at: SocketAddr, message: &[u8]) {
+    pub fn send_handshake(&self, to: PeerId, at: PathEnds, message: &[u8]) {
         let header = Header {
             kind: Kind::HANDSHAKE,
             ..Header::plain(self.prober.me, to)
@@ -128,15 +127,15 @@ impl SealHandle {
     }
 
     /// Sends an empty sealed datagram, which proves to the peer that this node has the key.
-    pub fn confirm(&self, to: PeerId, at: SocketAddr) {
+    pub fn confirm(&self, to: PeerId, at: PathEnds) {
         if let Some(datagram) = self.sealer(to).datagram(self.prober.me, to, &[]) {
             self.send(to, at, &datagram);
         }
     }
 
-    fn send(&self, to: PeerId, at: SocketAddr, datagram: &[u8]) {
+    fn send(&self, to: PeerId, at: PathEnds, datagram: &[u8]) {
         if let Err(error) = self.prober.send_sleeve(at, datagram) {
-            tracing::debug!(%to, %at, %error, "sending a handshake failed");
+            tracing::debug!(%to, at = %at.remote, %error, "sending a handshake failed");
         }
     }
 }

@@ -19,6 +19,7 @@ mod moderation;
 mod probes;
 mod schedule;
 mod sinks;
+mod spare_ports;
 mod spin;
 mod steering;
 mod worker;
@@ -58,6 +59,7 @@ use links::Links;
 pub use probes::{ProbeArrival, ProbeSendError, Prober, QUEUE as PROBE_QUEUE};
 pub use schedule::WORKER_NICE;
 use sinks::Sockets;
+use spare_ports::SparePorts;
 use spin::FreeCore;
 use worker::Worker;
 
@@ -106,6 +108,8 @@ const SOCKETS: usize = 4;
 /// Largest receive buffer in bytes: 50 ms at 10 Gbit/s, longer than a worker loses its CPU on a busy
 /// node.
 const MAX_RECEIVE_BUFFER: usize = 64 << 20;
+/// Receive buffer of a spare port in bytes. Few links use one, and only for a while.
+const SPARE_RECEIVE_BUFFER: usize = 1 << 20;
 /// Send buffer in bytes. Datagrams count until they leave the card, so it has to be larger than a
 /// card's queue: otherwise one slow card would stop the traffic to all peers.
 const SEND_BUFFER: usize = 64 << 20;
@@ -137,6 +141,7 @@ pub struct Datapath {
 struct Shared {
     forwarding: ArcSwap<Forwarding>,
     macs: MacTable,
+    spare_ports: SparePorts,
     stop: AtomicBool,
     /// Whether `UDP_SEGMENT` is used. Cleared by the first worker for which it fails.
     use_segmentation: AtomicBool,
@@ -210,6 +215,7 @@ impl Datapath {
         let shared = Arc::new(Shared {
             forwarding: ArcSwap::from_pointee(forwarding),
             macs: MacTable::new(MAC_CAPACITY),
+            spare_ports: spare_ports(config)?,
             stop: AtomicBool::new(false),
             use_segmentation: AtomicBool::new(config.offloads),
             resume: AtomicBool::new(false),
@@ -611,7 +617,7 @@ fn open_sockets(
         Some(socket) => UdpSocket::adopt(socket, &options).map(Arc::new),
         None => UdpSocket::bind(&options).map(Arc::new),
     };
-    Ok(Sockets {
+    let sockets = Sockets {
         vxlan: open(receives(config.listen))?,
         spread: spread.collect::<anyhow::Result<_>>()?,
         sleeve: open(UdpOptions {
@@ -620,7 +626,23 @@ fn open_sockets(
         })?,
         // No lane, because an inherited socket has the last router's TTL.
         ttl_of: u8::MAX.into(),
-    })
+    };
+    sockets
+        .sleeve
+        .report_destinations()
+        .context("enable IP_PKTINFO")?;
+    Ok(sockets)
+}
+
+fn spare_ports(config: &DatapathConfig) -> anyhow::Result<SparePorts> {
+    let options = UdpOptions {
+        recv_buffer: SPARE_RECEIVE_BUFFER,
+        send_buffer: SEND_BUFFER,
+        gro: config.offloads,
+        dont_fragment: true,
+        ..UdpOptions::new(SocketAddr::new(config.sleeve.ip(), 0))
+    };
+    SparePorts::new(options).context("create an epoll descriptor")
 }
 
 /// Names of the TAP features that the kernel supports.

@@ -355,6 +355,7 @@ fn redirected(link: &Link, kernel: &Link) -> Link {
             Protection::Clear => Protection::Clear,
             Protection::Sealed | Protection::Trusted(_) => kernel.protection,
         },
+        local: link.local,
         sleeve: link.sleeve.or(is_sleeve.then_some(link.endpoint)),
         sources: link.sources.iter().copied().chain(direct).collect(),
         ..kernel.clone()

@@ -11,7 +11,7 @@ use mesh::noise::{HandshakeFilter, Screened};
 use nix::errno::Errno;
 use tokio::sync::mpsc;
 use wire::kernel_probe::KernelProbe;
-use wire::{Encapsulation, PeerId, Vni, sleeve, vxlan};
+use wire::{Encapsulation, LocalEnd, PathEnds, PeerId, Vni, sleeve, vxlan};
 
 use super::Shared;
 use super::keys::{QUEUE as SEAL_QUEUE, SealEvent, Sealers};
@@ -27,6 +27,8 @@ pub struct ProbeArrival {
     pub encapsulation: Encapsulation,
     /// Address that it was received from: its origin, or the last relay.
     pub source: SocketAddr,
+    /// Where it has arrived.
+    pub local: LocalEnd,
     /// Whether it was relayed.
     pub relayed: bool,
     /// The inner frame. `wire::probe::is_probe` is true for it.
@@ -49,6 +51,7 @@ impl ControlSink for ProbeQueue<'_> {
         let arrival = ProbeArrival {
             encapsulation: probe.encapsulation,
             source: probe.source,
+            local: probe.local,
             relayed: probe.relayed,
             frame: probe.frame.to_vec(),
         };
@@ -63,7 +66,7 @@ impl ControlSink for ProbeQueue<'_> {
         }
     }
 
-    fn handshake(&mut self, from: PeerId, origin: SocketAddr, message: &[u8]) {
+    fn handshake(&mut self, from: PeerId, origin: PathEnds, message: &[u8]) {
         // Anyone can send handshakes. The last quarter of the queue is reserved for key events, and
         // messages that cannot be verified get at most one quarter.
         let left = match self.filter.screen(message) {
@@ -133,10 +136,11 @@ impl Prober {
         &self,
         encapsulation: Encapsulation,
         to: PeerId,
-        endpoint: SocketAddr,
+        ends: PathEnds,
         frame: &[u8],
     ) -> Result<(), ProbeSendError> {
-        let (socket, datagram) = match (encapsulation, &self.sealers) {
+        let endpoint = ends.remote;
+        let sent = match (encapsulation, &self.sealers) {
             (Encapsulation::Vxlan, Some(_)) if !self.allows_vxlan(to, endpoint) => {
                 return Err(ProbeSendError::Plain);
             }
@@ -146,14 +150,16 @@ impl Prober {
                     return Err(ProbeSendError::NoSession);
                 }
                 let datagram = sealed.unwrap_or_else(|| self.plain_datagram(to, frame));
-                (&self.sleeve, datagram)
+                self.send_sleeve(ends, &datagram)
             }
             (Encapsulation::Vxlan, _) => {
-                (&self.vxlan, [&vxlan::header(self.vni)[..], frame].concat())
+                let datagram = [&vxlan::header(self.vni)[..], frame].concat();
+                self.vxlan.send_train_retrying(None, endpoint, &datagram, 0)
             }
-            (Encapsulation::Sleeve, None) => (&self.sleeve, self.plain_datagram(to, frame)),
+            (Encapsulation::Sleeve, None) => {
+                self.send_sleeve(ends, &self.plain_datagram(to, frame))
+            }
         };
-        let sent = socket.send_train_retrying(endpoint, &datagram, 0);
         sent.map_err(|error| {
             if error.raw_os_error() == Some(Errno::EMSGSIZE as i32) {
                 let mtu = hostnet::udp::path_mtu(endpoint).ok();
@@ -178,8 +184,12 @@ impl Prober {
     }
 
     /// Sends a complete sleeve datagram.
-    pub(super) fn send_sleeve(&self, endpoint: SocketAddr, datagram: &[u8]) -> io::Result<()> {
-        self.sleeve.send_train_retrying(endpoint, datagram, 0)
+    pub(super) fn send_sleeve(&self, ends: PathEnds, datagram: &[u8]) -> io::Result<()> {
+        let socket = match ends.local.spare_port {
+            Some(number) => self.shared.spare_ports.socket_to(number, ends.remote)?,
+            None => &self.sleeve,
+        };
+        socket.send_train_retrying(ends.local.address, ends.remote, datagram, 0)
     }
 }
 
@@ -204,6 +214,7 @@ mod tests {
         };
         let mut arrive = |number: usize| {
             probes.probe(Arrival {
+                local: LocalEnd::default(),
                 encapsulation: Encapsulation::Vxlan,
                 source: ([192, 0, 2, 1], 6784).into(),
                 relayed: false,
@@ -237,7 +248,10 @@ mod tests {
             filter: &HandshakeFilter::new(&[1; 32]),
             counters: &counters,
         };
-        let (from, origin) = (PeerId([2; 8]), ([192, 0, 2, 1], 6783).into());
+        let (from, origin) = (
+            PeerId([2; 8]),
+            SocketAddr::from(([192, 0, 2, 1], 6783)).into(),
+        );
         // An initiation and a cookie message, by type and length (docs/internals/wire-format.md).
         for (kind, len, queued) in [(1, 155, 0), (3, 52, SEAL_QUEUE / 4)] {
             let mut message = vec![0; len];

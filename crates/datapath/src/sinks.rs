@@ -1,6 +1,7 @@
 //! The engine's outputs: sends trains through UDP sockets and writes frames to the TAP.
 
 use std::io::{self, ErrorKind, IoSlice};
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::Relaxed};
@@ -17,11 +18,12 @@ use hostnet::udp::UdpSocket;
 use nix::errno::Errno;
 use tokio::sync::mpsc;
 use wire::sleeve::Lane;
-use wire::{Encapsulation, PeerId, flow};
+use wire::{Encapsulation, LocalEnd, PeerId, flow};
 
 use super::Shared;
 use super::conversations::{Conversations, Window};
 use super::keys::SealEvent;
+use super::spare_ports::SparePorts;
 
 /// A worker's sockets.
 #[derive(Debug)]
@@ -58,6 +60,7 @@ impl Sockets {
 #[derive(Debug)]
 pub(super) struct Underlay<'a> {
     sockets: &'a Sockets,
+    spare_ports: &'a SparePorts,
     forwarding: &'a Forwarding,
     counters: &'a Counters,
     seals: &'a mpsc::Sender<SealEvent>,
@@ -85,14 +88,23 @@ impl<'a> Underlay<'a> {
             forwarding,
             counters,
             seals,
+            spare_ports: &shared.spare_ports,
             use_segmentation: &shared.use_segmentation,
             patience: PATIENCE,
             now: shared.now(),
         }
     }
 
-    /// The socket for a train.
-    fn socket(&self, train: &Train<'_>) -> &'a UdpSocket {
+    /// This node's end of a train's path.
+    fn local_end(&self, train: &Train<'_>) -> LocalEnd {
+        match (train.encapsulation, self.forwarding.link(train.slot)) {
+            (Encapsulation::Sleeve, Some(entry)) => entry.link.local,
+            _ => LocalEnd::default(),
+        }
+    }
+
+    /// The socket for a train from this address, unless it needs a spare port.
+    fn socket(&self, train: &Train<'_>, source: Option<IpAddr>) -> &'a UdpSocket {
         let (sockets, spread) = (self.sockets, &self.sockets.spread);
         if train.encapsulation == Encapsulation::Vxlan {
             return &spread[train.socket % spread.len()];
@@ -100,7 +112,7 @@ impl<'a> Underlay<'a> {
         let SourcePort { own, check } = SourcePort::of(train, self.forwarding, self.now);
         if let Some(check) = check {
             spread[0]
-                .send_train_retrying(train.endpoint, &check, 0)
+                .send_train_retrying(source, train.endpoint, &check, 0)
                 .ignore("an error is a check that fails");
         }
         match own {
@@ -183,15 +195,20 @@ impl Underlay<'_> {
         bytes: &[u8],
         segment_len: usize,
     ) -> io::Result<()> {
-        let socket = self.socket(train);
+        let local = self.local_end(train);
+        let socket = match local.spare_port {
+            Some(number) => self.spare_ports.socket_to(number, train.endpoint)?,
+            None => self.socket(train, local.address),
+        };
         let segment_len = u16::try_from(segment_len).unwrap_or(0);
-        match socket.send_train_retrying(train.endpoint, bytes, segment_len) {
+        let send = || socket.send_train_retrying(local.address, train.endpoint, bytes, segment_len);
+        match send() {
             Err(error) if error.kind() == ErrorKind::WouldBlock && !self.patience.is_zero() => {
                 let began = Instant::now();
                 let mut room = [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)];
                 hostnet::poll::poll(&mut room, Some(self.patience))?;
                 self.patience = self.patience.saturating_sub(began.elapsed());
-                socket.send_train(train.endpoint, bytes, segment_len)
+                send()
             }
             result => result,
         }

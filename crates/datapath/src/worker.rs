@@ -17,9 +17,9 @@ use hostnet::tap::{TapCapabilities, TapQueue};
 use hostnet::udp::RecvBatch;
 use mesh::noise::HandshakeFilter;
 use tokio::sync::mpsc;
-use wire::Encapsulation;
 use wire::kernel_probe::KernelProbe;
 use wire::sleeve::Lane;
+use wire::{Encapsulation, LocalEnd};
 
 use super::Shared;
 use super::conversations::{EXPRESS, Saturation};
@@ -117,11 +117,21 @@ struct Ready {
     tap: bool,
     vxlan: bool,
     sleeve: bool,
+    spare: bool,
+}
+
+/// The sockets from which a worker receives.
+#[derive(Debug, Clone, Copy)]
+enum Receiver {
+    Vxlan,
+    Sleeve,
+    /// Only the first worker reads these, which keeps the datagrams in order.
+    SparePorts,
 }
 
 impl Ready {
     fn any(self) -> bool {
-        self.tap || self.vxlan || self.sleeve
+        self.tap || self.vxlan || self.sleeve || self.spare
     }
 }
 
@@ -188,6 +198,7 @@ impl Worker {
             tap: true,
             vxlan: true,
             sleeve: true,
+            spare: false,
         };
         let mut saturation = (self.parts.lane() == Lane::EXPRESS).then(Saturation::default);
         let mut waited = Duration::ZERO;
@@ -205,8 +216,9 @@ impl Worker {
                 self.resume();
             }
             ready.tap = ready.tap && self.drain_tap();
-            ready.vxlan = ready.vxlan && self.drain_underlay(Encapsulation::Vxlan);
-            ready.sleeve = ready.sleeve && self.drain_underlay(Encapsulation::Sleeve);
+            ready.vxlan = ready.vxlan && self.drain_underlay(Receiver::Vxlan);
+            ready.sleeve = ready.sleeve && self.drain_underlay(Receiver::Sleeve);
+            ready.spare = ready.spare && self.drain_underlay(Receiver::SparePorts);
             if ready.any() {
                 // One direction has reached its limit. Without a `poll`, a flood there would starve
                 // the others.
@@ -291,12 +303,14 @@ impl Worker {
             sockets.vxlan.as_fd(),
             sockets.sleeve.as_fd(),
             waker.as_fd(),
+            self.shared.spare_ports.as_fd(),
         ]
         .map(|descriptor| PollFd::new(descriptor, PollFlags::POLLIN));
-        if let Err(error) = poll(&mut polled, Some(longest)) {
+        let count = polled.len() - usize::from(*own > 0);
+        if let Err(error) = poll(&mut polled[..count], Some(longest)) {
             tracing::error!(%error, "poll failed");
         }
-        let [tap, vxlan, sleeve, woken] =
+        let [tap, vxlan, sleeve, woken, spare] =
             polled.map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
         // An existing TAP that is down reports no error here.
         if tap.intersects(PollFlags::POLLERR | PollFlags::POLLNVAL) {
@@ -309,6 +323,7 @@ impl Worker {
             tap: !tap.is_empty(),
             vxlan: !vxlan.is_empty(),
             sleeve: !sleeve.is_empty(),
+            spare: !spare.is_empty(),
         })
     }
 
@@ -392,7 +407,7 @@ impl Worker {
 
     /// Forwards datagrams from the underlay to the TAP or to other peers. Returns whether there may
     /// be more.
-    fn drain_underlay(&mut self, encapsulation: Encapsulation) -> bool {
+    fn drain_underlay(&mut self, receiver: Receiver) -> bool {
         let Self {
             parts,
             shared,
@@ -413,9 +428,13 @@ impl Worker {
             filter: &parts.filter,
             counters,
         };
-        let socket = match encapsulation {
-            Encapsulation::Vxlan => &parts.sockets.vxlan,
-            Encapsulation::Sleeve => &parts.sockets.sleeve,
+        let (socket, encapsulation, spare) = match receiver {
+            Receiver::Vxlan => (&*parts.sockets.vxlan, Encapsulation::Vxlan, None),
+            Receiver::Sleeve => (&*parts.sockets.sleeve, Encapsulation::Sleeve, None),
+            Receiver::SparePorts => match shared.spare_ports.next_readable() {
+                Some(port) => (&port.socket, Encapsulation::Sleeve, Some(port)),
+                None => return false,
+            },
         };
         let mut more = true;
         for _ in 0..UDP_BUDGET {
@@ -435,10 +454,21 @@ impl Worker {
                     break;
                 }
             }
-            let received = batch.iter_mut().map(|item| Datagram {
+            let accepted = batch.iter_mut().filter(|item| {
+                let is_accepted = spare.is_none_or(|port| port.accepts(item.source));
+                if !is_accepted {
+                    Counters::drop(counters, DropReason::UnknownSource, 1);
+                }
+                is_accepted
+            });
+            let received = accepted.map(|item| Datagram {
                 bytes: item.bytes,
                 segment_len: item.segment.map_or(0, usize::from),
                 source: item.source,
+                local: LocalEnd {
+                    address: item.destination,
+                    spare_port: spare.map(|port| port.number),
+                },
                 encapsulation,
             });
             ingress.batch(

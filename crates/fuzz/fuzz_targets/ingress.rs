@@ -49,6 +49,7 @@ fuzz_target!(|bytes: &[u8]| {
         segment_len = 0;
     }
     let datagram = Datagram {
+        local: wire::LocalEnd::default(),
         bytes: &mut run,
         segment_len,
         source: endpoint(how >> 3 & 7, if in_sleeve { 6783 } else { 40_000 }),

@@ -53,6 +53,7 @@ fuzz_target!(|bytes: &[u8]| {
         Encapsulation::Vxlan
     };
     let arrived = Arrived {
+        local: wire::LocalEnd::default(),
         encapsulation,
         from: SocketAddr::from(([192, 0, 2, 1 + (how >> 6)], 6783)),
         relayed: how & 4 != 0,

@@ -136,16 +136,39 @@ impl Control {
         len: 0,
     };
 
-    /// A control message with a 16-bit value, as for `UDP_SEGMENT`.
-    pub(crate) fn of_u16(level: libc::c_int, kind: libc::c_int, value: u16) -> Self {
-        let mut this = Self::EMPTY;
-        let end = HEADER_LEN + size_of::<u16>();
-        this.bytes[..WORD].copy_from_slice(&end.to_ne_bytes());
-        this.bytes[WORD..WORD + 4].copy_from_slice(&level.to_ne_bytes());
-        this.bytes[WORD + 4..HEADER_LEN].copy_from_slice(&kind.to_ne_bytes());
-        this.bytes[HEADER_LEN..end].copy_from_slice(&value.to_ne_bytes());
-        this.len = end.next_multiple_of(WORD);
+    /// Appends a message. There is room for `UDP_SEGMENT` and a source address.
+    pub(crate) fn push(&mut self, level: libc::c_int, kind: libc::c_int, data: &[u8]) {
+        let (message, end) = (&mut self.bytes[self.len..], HEADER_LEN + data.len());
+        message[..WORD].copy_from_slice(&end.to_ne_bytes());
+        message[WORD..WORD + 4].copy_from_slice(&level.to_ne_bytes());
+        message[WORD + 4..HEADER_LEN].copy_from_slice(&kind.to_ne_bytes());
+        message[HEADER_LEN..end].copy_from_slice(data);
+        self.len += end.next_multiple_of(WORD);
+    }
+
+    /// The message that sets a datagram's source address (`in_pktinfo` or `in6_pktinfo`).
+    pub(crate) fn of_source(source: Option<IpAddr>) -> Self {
+        let (mut this, mut info) = (Self::EMPTY, [0; 20]);
+        match source {
+            Some(IpAddr::V4(address)) => {
+                info[4..8].copy_from_slice(&address.octets());
+                this.push(libc::IPPROTO_IP, libc::IP_PKTINFO, &info[..12]);
+            }
+            Some(IpAddr::V6(address)) => {
+                info[..16].copy_from_slice(&address.octets());
+                this.push(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, &info);
+            }
+            None => {}
+        }
         this
+    }
+
+    /// The address to which a received datagram was sent, if the socket reports that.
+    pub(crate) fn destination(&self) -> Option<IpAddr> {
+        match self.find(libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) {
+            Some(info) => Some(IpAddr::from(field::<16>(info, 0)?).to_canonical()),
+            None => field::<4>(self.find(libc::IPPROTO_IP, libc::IP_PKTINFO)?, 8).map(IpAddr::from),
+        }
     }
 
     /// The data of the first message with this level and type.
@@ -219,7 +242,8 @@ mod tests {
 
     #[test]
     fn a_control_message_is_found_by_level_and_kind() {
-        let control = Control::of_u16(libc::SOL_UDP, libc::UDP_SEGMENT, 1400);
+        let mut control = Control::EMPTY;
+        control.push(libc::SOL_UDP, libc::UDP_SEGMENT, &1400_u16.to_ne_bytes());
         assert_eq!(
             control.find(libc::SOL_UDP, libc::UDP_SEGMENT),
             Some(&1400u16.to_ne_bytes()[..])

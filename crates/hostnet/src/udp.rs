@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -235,6 +235,16 @@ impl UdpSocket {
     /// Without GSO the datagrams are sent individually in as few calls as possible. If an error
     /// occurs after the first ones, the rest is dropped and counted in [`Self::lost`].
     pub fn send_train(&self, dest: SocketAddr, train: &[u8], segment: u16) -> io::Result<()> {
+        self.send_train_from(None, dest, train, segment)
+    }
+
+    fn send_train_from(
+        &self,
+        source: Option<IpAddr>,
+        dest: SocketAddr,
+        train: &[u8],
+        segment: u16,
+    ) -> io::Result<()> {
         let datagram = Datagram {
             dest,
             bytes: train,
@@ -242,7 +252,7 @@ impl UdpSocket {
         };
         if datagram.is_single() || self.gso.load(Ordering::Relaxed) {
             let address = self.encode(dest);
-            let control = datagram.control();
+            let control = datagram.control(source);
             let outgoing = Outgoing {
                 address: &address,
                 control: &control,
@@ -250,18 +260,19 @@ impl UdpSocket {
             };
             return message::send(self.socket.as_fd(), &outgoing);
         }
-        self.send_pieces(&datagram)
+        self.send_pieces(source, &datagram)
     }
 
     /// Like [`Self::send_train`], but if the error may be due to an earlier datagram, discards all
-    /// pending errors and sends the train again.
+    /// pending errors and sends the train again. `source` replaces the address that the routes select.
     pub fn send_train_retrying(
         &self,
+        source: Option<IpAddr>,
         dest: SocketAddr,
         train: &[u8],
         segment: u16,
     ) -> io::Result<()> {
-        let sent = self.send_train(dest, train, segment);
+        let sent = self.send_train_from(source, dest, train, segment);
         let own = |error: &io::Error| {
             let own = [libc::EAGAIN, libc::ENOBUFS, libc::ENOMEM];
             own.map(Some).contains(&error.raw_os_error())
@@ -269,7 +280,7 @@ impl UdpSocket {
         match sent {
             Err(error) if !own(&error) => {
                 self.clear_errors();
-                self.send_train(dest, train, segment)
+                self.send_train_from(source, dest, train, segment)
             }
             sent => sent,
         }
@@ -291,7 +302,7 @@ impl UdpSocket {
             };
             let chunk = &rest[..plain.min(MAX_MESSAGES)];
             let result = match chunk {
-                [] => self.send_pieces(&rest[0]).map(|()| 1),
+                [] => self.send_pieces(None, &rest[0]).map(|()| 1),
                 chunk => self.send_chunk(chunk),
             };
             match result {
@@ -328,6 +339,20 @@ impl UdpSocket {
             sockopt::AttachReusePortCbpf,
             &program,
         )?)
+    }
+
+    /// Enables [`ReceivedMut::destination`].
+    pub fn report_destinations(&self) -> io::Result<()> {
+        // The option of IPv6 also covers the socket's IPv4 datagrams.
+        match self.v6 {
+            true => set_option(
+                self.socket.as_fd(),
+                libc::IPPROTO_IPV6,
+                libc::IPV6_RECVPKTINFO,
+                1,
+            ),
+            false => set_option(self.socket.as_fd(), libc::IPPROTO_IP, libc::IP_PKTINFO, 1),
+        }
     }
 
     /// Sets the TTL and the IPv6 hop limit. `None`: the system's default.
@@ -405,7 +430,7 @@ impl UdpSocket {
         let mut controls = [Control::EMPTY; MAX_MESSAGES];
         for ((datagram, address), control) in chunk.iter().zip(&mut addresses).zip(&mut controls) {
             *address = self.encode(datagram.dest);
-            *control = datagram.control();
+            *control = datagram.control(None);
         }
         let mut messages = [Outgoing {
             address: &SockAddr::EMPTY,
@@ -425,7 +450,8 @@ impl UdpSocket {
 
     /// Sends a train without GSO. After the first datagrams, errors are not returned, because the
     /// caller would send these again.
-    fn send_pieces(&self, train: &Datagram<'_>) -> io::Result<()> {
+    fn send_pieces(&self, source: Option<IpAddr>, train: &Datagram<'_>) -> io::Result<()> {
+        let control = Control::of_source(source);
         let address = self.encode(train.dest);
         let segment = usize::from(train.segment);
         let total = train.bytes.len().div_ceil(segment);
@@ -433,7 +459,7 @@ impl UdpSocket {
         while sent < total {
             let mut messages = [Outgoing {
                 address: &address,
-                control: &Control::EMPTY,
+                control: &control,
                 bytes: &[],
             }; MAX_MESSAGES];
             let mut count = 0;
@@ -476,12 +502,16 @@ impl Datagram<'_> {
         self.segment == 0 || usize::from(self.segment) >= self.bytes.len()
     }
 
-    fn control(&self) -> Control {
-        if self.is_single() {
-            Control::EMPTY
-        } else {
-            Control::of_u16(libc::SOL_UDP, libc::UDP_SEGMENT, self.segment)
+    fn control(&self, source: Option<IpAddr>) -> Control {
+        let mut control = Control::of_source(source);
+        if !self.is_single() {
+            control.push(
+                libc::SOL_UDP,
+                libc::UDP_SEGMENT,
+                &self.segment.to_ne_bytes(),
+            );
         }
+        control
     }
 }
 

@@ -250,6 +250,7 @@ mod tests {
             encapsulation: Encapsulation::Sleeve,
             relay: (!is_direct).then_some(PeerId([relay; 8])),
             sleeve: is_direct.then_some(endpoint),
+            local: wire::LocalEnd::default(),
             sources: is_direct.then_some(endpoint.ip()).into_iter().collect(),
             ..Link::vxlan(Some(id), endpoint, 1438)
         };

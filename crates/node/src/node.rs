@@ -11,7 +11,7 @@ use mesh::links::{
 use mesh::noise::{SessionConfig, SessionKeys};
 use mesh::{Entry, Mesh};
 use wire::membership::Groups;
-use wire::{Encapsulation, Link, Mac, OwnedRange, PeerId, PeerName};
+use wire::{Encapsulation, Link, Mac, OwnedRange, PathEnds, PeerId, PeerName};
 
 use crate::addresses::{self, AddressConfig, Addresses, Answer, Batch, Request, Stored, Ticket};
 use crate::announcements::{self, Announcements, Record};
@@ -139,8 +139,8 @@ pub enum Output {
     Handshake {
         /// The receiver.
         to: PeerId,
-        /// Where to send it: the peer or a relay.
-        endpoint: SocketAddr,
+        /// Its path, to the peer or a relay.
+        ends: PathEnds,
         /// The message without the sleeve header.
         message: Vec<u8>,
     },
@@ -148,8 +148,8 @@ pub enum Output {
     ConfirmKey {
         /// The receiver.
         to: PeerId,
-        /// Where to send it: the peer or a relay.
-        endpoint: SocketAddr,
+        /// Its path, to the peer or a relay.
+        ends: PathEnds,
     },
     /// The keys for frames of a peer have changed.
     Keys {
@@ -658,7 +658,7 @@ impl Node {
                 if let Some(sessions) = &mut self.sessions
                     && probe.encapsulation == Encapsulation::Sleeve
                 {
-                    sessions.probing(probe.to, probe.endpoint, now);
+                    sessions.probing(probe.to, probe.ends(), now);
                 }
                 Output::Probe(probe)
             }

@@ -1,13 +1,12 @@
 //! Encryption sessions with all peers, and the addresses to which their handshakes go.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh::noise::{
     ProbedAddresses, Psk, Route, SessionConfig, SessionCounters, SessionInput, SessionOutput,
     SessionView, Sessions,
 };
-use wire::{Encapsulation, PeerId};
+use wire::{Encapsulation, LocalEnd, PathEnds, PeerId};
 
 use crate::Output;
 use crate::links::LinkTable;
@@ -32,8 +31,8 @@ pub enum SessionEvent {
     Handshake {
         /// The sender according to the sleeve header, not authenticated.
         from: PeerId,
-        /// The source address on the underlay: the peer or the last relay.
-        origin: SocketAddr,
+        /// Its path on the underlay, from the peer or the last relay.
+        origin: PathEnds,
         /// The message without the sleeve header.
         message: Vec<u8>,
     },
@@ -64,6 +63,8 @@ pub struct ActiveSession {
 pub struct PeerSessions {
     sessions: Sessions,
     probed_addresses: ProbedAddresses,
+    /// Where the last handshake message has arrived. Its answer is drained before the next one.
+    arrived_at: LocalEnd,
 }
 
 impl PeerSessions {
@@ -71,6 +72,7 @@ impl PeerSessions {
         Self {
             sessions: Sessions::new(config, now),
             probed_addresses: ProbedAddresses::default(),
+            arrived_at: LocalEnd::default(),
         }
     }
 
@@ -104,9 +106,10 @@ impl PeerSessions {
                 message,
             } => {
                 let message = &message;
+                self.arrived_at = origin.local;
                 let received = SessionInput::Received {
                     from,
-                    origin,
+                    origin: origin.remote,
                     message,
                 };
                 self.sessions.handle(received, now);
@@ -140,7 +143,7 @@ impl PeerSessions {
     }
 
     /// Requests a session if a probe has none. The handshake goes to the same address.
-    pub(crate) fn probing(&mut self, id: PeerId, at: SocketAddr, now: Duration) {
+    pub(crate) fn probing(&mut self, id: PeerId, at: PathEnds, now: Duration) {
         if self.sessions.view(id, now).is_none() {
             self.probed_addresses.note(id, at, now);
             self.sessions.handle(SessionInput::Want(id), now);
@@ -167,17 +170,17 @@ impl PeerSessions {
         while let Some(output) = self.sessions.poll_output() {
             match output {
                 SessionOutput::Send { to, route, message } => {
-                    let endpoints = self.addresses(to, route, links, now);
-                    outputs.extend(endpoints.into_iter().map(|endpoint| Output::Handshake {
+                    let paths = self.addresses(to, route, links, now);
+                    outputs.extend(paths.into_iter().map(|ends| Output::Handshake {
                         to,
-                        endpoint,
+                        ends,
                         message: message.clone(),
                     }));
                 }
                 SessionOutput::Keys { id, keys } => outputs.extend([Output::Keys { id, keys }]),
                 SessionOutput::Confirm(to) => {
-                    let endpoints = self.addresses(to, Route::Link, links, now).into_iter();
-                    outputs.extend(endpoints.map(|endpoint| Output::ConfirmKey { to, endpoint }));
+                    let paths = self.addresses(to, Route::Link, links, now).into_iter();
+                    outputs.extend(paths.map(|ends| Output::ConfirmKey { to, ends }));
                 }
             }
         }
@@ -191,18 +194,24 @@ impl PeerSessions {
         route: Route,
         links: &LinkTable,
         now: Duration,
-    ) -> Vec<SocketAddr> {
+    ) -> Vec<PathEnds> {
         match route {
-            Route::Back(origin) => vec![origin],
+            Route::Back(remote) => vec![PathEnds {
+                local: self.arrived_at,
+                remote,
+            }],
             Route::Link => {
                 let mut addresses = self.probed_addresses.of(to, now);
-                let link = links
-                    .peers()
-                    .get(&to)
-                    .and_then(|(_, link)| match link.encapsulation {
-                        Encapsulation::Sleeve => Some(link.endpoint),
-                        Encapsulation::Vxlan => link.sleeve,
-                    });
+                let link = links.peers().get(&to).and_then(|(_, link)| {
+                    let remote = match link.encapsulation {
+                        Encapsulation::Sleeve => link.endpoint,
+                        Encapsulation::Vxlan => link.sleeve?,
+                    };
+                    Some(PathEnds {
+                        local: link.local,
+                        remote,
+                    })
+                });
                 addresses.extend(link.filter(|link| !addresses.contains(link)));
                 addresses
             }

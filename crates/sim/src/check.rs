@@ -88,6 +88,7 @@ fn best(cluster: &Cluster, from: usize, to: usize, link: &Link) -> Link {
     let room = room.unwrap_or(0).min(node.hello.mtu).min(link.mtu);
     Link {
         sleeve: link.sleeve,
+        local: link.local,
         sources: link.sources.clone(),
         ..Link::vxlan(Some(node.hello.id), endpoint, room)
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use mesh::links::{LinkChange, LinkInput};
+use mesh::links::LinkChange;
 use mesh::{ConnId, EntryCache, SplitMix64, Target};
 use node::{Config, Input, Node, Output};
 use wire::{NextHop, PeerId, PeerName};
@@ -297,27 +297,6 @@ impl Cluster {
         self.rule(a, b, cut);
     }
 
-    /// Gives each of these machines the address of the next one, and the last that of the first.
-    /// Their connections end without notice.
-    pub fn rotate_addresses(&mut self, machines: &[usize]) {
-        self.trace.note(self.now, || {
-            format!("{machines:?} have the address of the next")
-        });
-        self.underlay.rotate(machines);
-        for number in machines {
-            let address = self.underlay.address(*number);
-            self.nodes[*number].address = address;
-            let conns: Vec<_> = self.nodes[*number].conns.values().copied().collect();
-            for (pipe, _) in conns {
-                self.post(pipe, Side::Dialler, Arrival::Lost);
-                self.post(pipe, Side::Acceptor, Arrival::Lost);
-            }
-            let own = vec![address.into()];
-            self.node_input(*number, Input::OwnAddresses(own.clone()));
-            self.node_input(*number, Input::Link(LinkInput::Addresses(own)));
-        }
-    }
-
     /// Puts machines behind one NAT. A symmetric NAT uses another port for each destination.
     pub fn translate(&mut self, nodes: &[usize], symmetric: bool) {
         self.trace
@@ -325,10 +304,10 @@ impl Cluster {
         self.underlay.translate(nodes, symmetric);
     }
 
-    /// Restarts all NATs, which drops their mappings.
-    pub fn restart_nats(&mut self) {
+    /// Restarts all NATs, which drops their mappings. They forward untranslated for `boot_time`.
+    pub fn restart_nats(&mut self, boot_time: Duration) {
         self.trace.note(self.now, || "NATs restart".to_owned());
-        self.underlay.forget_mappings();
+        self.underlay.forget_mappings(self.now + boot_time);
     }
 
     /// Whether a machine is behind a NAT.
@@ -367,6 +346,11 @@ impl Cluster {
         self.trace.note(self.now, || "the network heals".to_owned());
         self.underlay.clear(self.now);
         self.underlay.default = Rule::OPEN;
+        self.retransmit();
+    }
+
+    /// Delivers what has waited for the network.
+    pub fn retransmit(&mut self) {
         let pipes: Vec<u64> = self.network.pipes.keys().copied().collect();
         for number in pipes {
             let at = self.now + self.rng.up_to(RETRANSMIT);
@@ -564,12 +548,10 @@ impl Cluster {
             Output::PodGroups(_) | Output::ToPods(_) => {}
             // Nobody reads these here.
             Output::Links | Output::Owners(_) | Output::Blocks(_) | Output::Started(_) => {}
-            Output::Handshake {
-                to,
-                endpoint,
-                message,
-            } => self.send_handshake(number, to, endpoint, message),
-            Output::ConfirmKey { to, endpoint } => self.confirm_key(number, to, endpoint),
+            Output::Handshake { to, ends, message } => {
+                self.send_handshake(number, to, ends, message)
+            }
+            Output::ConfirmKey { to, ends } => self.confirm_key(number, to, ends),
             Output::Keys { id, keys } => self.set_keys(number, id, keys),
             Output::Load => self.access_disk(number, None),
             Output::Store(batch) => self.access_disk(number, Some(batch)),

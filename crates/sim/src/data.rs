@@ -10,7 +10,7 @@ use node::Input;
 use node::timing::traffic_report_interval;
 use wire::kernel_probe::KernelProbe;
 use wire::probe::{self, Probe, ProbeKind};
-use wire::{Encapsulation, NextHop, PeerId, ethernet, sleeve};
+use wire::{Encapsulation, LocalEnd, NextHop, PathEnds, PeerId, ethernet, sleeve};
 
 use crate::Cluster;
 use crate::cluster::Event;
@@ -38,6 +38,8 @@ pub(crate) struct Datagram {
     pub(crate) encapsulation: Encapsulation,
     /// Source address after NAT.
     pub(crate) from: SocketAddr,
+    /// Where it arrives.
+    pub(crate) local: LocalEnd,
     pub(crate) source: PeerId,
     pub(crate) destination: PeerId,
     pub(crate) hop_limit: u8,
@@ -110,13 +112,13 @@ impl Cluster {
         let Some(link) = node.link(id).filter(|_| node.router.is_some()) else {
             return;
         };
-        let (endpoint, len) = (link.endpoint, payload.len.min(link.mtu));
+        let (ends, len) = (link.ends(), payload.len.min(link.mtu));
         let datagram = Datagram {
             encapsulation: link.encapsulation,
             ..self.datagram_for(from, id, Body::Frame(Payload { len, ..payload }))
         };
         self.crossed(from, id).sent += 1;
-        self.transmit_sealed(from, endpoint, datagram);
+        self.transmit_sealed(from, ends, datagram);
     }
 
     /// Sends an offer or an answer to the VXLAN socket of a peer's router.
@@ -131,7 +133,7 @@ impl Cluster {
             encapsulation: Encapsulation::Vxlan,
             ..self.datagram_for(from, id, Body::KernelProbe(probe))
         };
-        self.transmit(from, router, datagram);
+        self.transmit(from, router.into(), datagram);
     }
 
     /// The machine that currently has an identity.
@@ -147,6 +149,7 @@ impl Cluster {
             nonce,
             ..
         } = probe;
+        let ends = probe.ends();
         let node = &mut self.nodes[from];
         node.tasks.note_link_probe(to);
         let is_vxlan = encapsulation == Encapsulation::Vxlan;
@@ -165,7 +168,7 @@ impl Cluster {
             let len = datagram.packet_len(self.seals(from));
             if len <= INTERFACE_MTU {
                 self.node(from).traffic.probe(len);
-                return self.transmit_sealed(from, endpoint, datagram);
+                return self.transmit_sealed(from, ends, datagram);
             }
             SendError::TooBig(Some(INTERFACE_MTU))
         };
@@ -178,12 +181,15 @@ impl Cluster {
     }
 
     /// Sends a datagram through NATs and the underlay.
-    pub(crate) fn transmit(&mut self, from: usize, to: SocketAddr, mut datagram: Datagram) {
+    pub(crate) fn transmit(&mut self, from: usize, to: PathEnds, mut datagram: Datagram) {
         let now = self.now();
         let encapsulation = datagram.encapsulation;
-        let Some((to, source)) = self.underlay.route(from, encapsulation, to, now) else {
+        let Some((to, ends)) = self.underlay.route(from, encapsulation, to, now) else {
             return;
         };
+        if to >= self.nodes.len() {
+            return;
+        }
         let rule = self.underlay.rule(from, to);
         let lost = rule.lost > 0 && self.rng.below(1000) < rule.lost;
         if !rule.lets(encapsulation)
@@ -195,7 +201,7 @@ impl Cluster {
             }
             return;
         }
-        datagram.from = source;
+        (datagram.from, datagram.local) = (ends.remote, ends.local);
         if rule.twice > 0 && self.rng.below(1000) < rule.twice {
             let mut double = datagram.clone();
             double.double = true;
@@ -245,6 +251,7 @@ impl Cluster {
                 Input::Link(LinkInput::Probe(Arrived {
                     encapsulation: datagram.encapsulation,
                     from: datagram.from,
+                    local: datagram.local,
                     relayed: datagram.hop_limit < sleeve::HOP_LIMIT,
                     frame,
                 })),
@@ -291,6 +298,7 @@ impl Cluster {
             ProbeToSend {
                 encapsulation,
                 to: request.source,
+                local: LocalEnd::default(),
                 endpoint,
                 nonce: request.nonce,
                 frame: reply.frame(),
@@ -309,6 +317,10 @@ impl Cluster {
         let further = link.relay.map(|_| link.endpoint);
         let Some(to) = link.sleeve.or(further).filter(|to| *to != datagram.from) else {
             return;
+        };
+        let to = PathEnds {
+            local: link.local,
+            remote: to,
         };
         if datagram.hop_limit <= 1 {
             let now = self.now();

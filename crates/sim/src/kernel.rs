@@ -138,13 +138,16 @@ impl Cluster {
     ) {
         // A NAT treats it like the routers' VXLAN.
         let (vxlan, socket) = (Encapsulation::Vxlan, SocketAddr::new(address, VXLAN_PORT));
-        let Some((to, source)) = self.underlay.route(from, vxlan, socket, self.now) else {
+        let Some((to, ends)) = self.underlay.route(from, vxlan, socket.into(), self.now) else {
             return;
         };
+        if to >= self.nodes.len() {
+            return;
+        }
         let packet = Packet {
             hop,
             from,
-            source: source.ip(),
+            source: ends.remote.ip(),
             payload,
         };
         if packet.is_counted() {

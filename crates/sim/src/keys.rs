@@ -4,7 +4,6 @@
 //! receiver with the same key may read it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use mesh::noise::{
 use mesh::{Signer, SplitMix64};
 use node::timing::DEFERRED_PROBE_TIMEOUT;
 use node::{ActiveSession, Input, SessionEvent};
-use wire::{Encapsulation, PeerId, sleeve};
+use wire::{Encapsulation, LocalEnd, PathEnds, PeerId, sleeve};
 
 use crate::Cluster;
 use crate::data::{Body, Datagram};
@@ -39,7 +38,7 @@ pub(crate) struct PeerKeys {
     opened: bool,
     /// Keys that were used before.
     used: BTreeSet<[u8; 32]>,
-    waiting: VecDeque<(SocketAddr, Datagram)>,
+    waiting: VecDeque<(PathEnds, Datagram)>,
     /// Probes that wait for a session, and since when.
     probes: Vec<(Duration, ProbeToSend)>,
 }
@@ -133,17 +132,17 @@ impl Cluster {
         &mut self,
         number: usize,
         to: PeerId,
-        endpoint: SocketAddr,
+        ends: PathEnds,
         message: Vec<u8>,
     ) {
         let datagram = self.datagram_for(number, to, Body::Handshake(message));
-        self.transmit(number, endpoint, datagram);
+        self.transmit(number, ends, datagram);
     }
 
-    pub(crate) fn confirm_key(&mut self, number: usize, to: PeerId, endpoint: SocketAddr) {
+    pub(crate) fn confirm_key(&mut self, number: usize, to: PeerId, ends: PathEnds) {
         let mut empty = self.datagram_for(number, to, Body::Empty);
         empty.sealed = self.key_for(number, to);
-        self.transmit(number, endpoint, empty);
+        self.transmit(number, ends, empty);
     }
 
     pub(crate) fn set_keys(&mut self, number: usize, id: PeerId, new: SessionKeys) {
@@ -175,6 +174,7 @@ impl Cluster {
         Datagram {
             encapsulation: Encapsulation::Sleeve,
             from: self.nodes()[number].control(),
+            local: LocalEnd::default(),
             source: self.nodes()[number].hello.id,
             destination: to,
             hop_limit: sleeve::HOP_LIMIT,
@@ -191,10 +191,10 @@ impl Cluster {
     }
 
     /// Sends a datagram. One that needs encryption waits until there is a session.
-    pub(crate) fn transmit_sealed(&mut self, from: usize, to: SocketAddr, mut datagram: Datagram) {
+    pub(crate) fn transmit_sealed(&mut self, from: usize, to: PathEnds, mut datagram: Datagram) {
         let id = datagram.destination;
         if datagram.encapsulation == Encapsulation::Vxlan
-            && self.nodes[from].allows_vxlan(id, to.ip())
+            && self.nodes[from].allows_vxlan(id, to.remote.ip())
         {
             return self.transmit(from, to, datagram);
         }
@@ -221,7 +221,10 @@ impl Cluster {
         if let Body::Handshake(message) = datagram.body {
             let handshake = SessionEvent::Handshake {
                 from: source,
-                origin: datagram.from,
+                origin: PathEnds {
+                    local: datagram.local,
+                    remote: datagram.from,
+                },
                 message,
             };
             self.session(at, handshake);

@@ -14,6 +14,7 @@
 //! [`run`] plays a scenario for many seeds. A failed seed is repeated with a trace, whose end is
 //! printed. A scenario that exceeds its [`Budget`] has failed.
 
+mod addresses;
 mod agenda;
 mod announcements;
 pub mod check;

@@ -44,7 +44,7 @@ impl Cluster {
         let peer_links = node.probes_links.then(|| {
             let me = &node.hello;
             let mut links = LinkConfig::new(me.id, me.run, seed ^ 1);
-            links.addresses = vec![node.address.into()];
+            links.addresses = self.underlay.addresses(number);
             links.sealed = self.password.is_some();
             links
                 .trusted

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use wire::Encapsulation;
+use wire::{Encapsulation, LocalEnd, PathEnds};
 
 use crate::machine::{address, machine_at};
 
@@ -16,6 +16,10 @@ pub(crate) const SLEEVE_PORT: u16 = 6783;
 pub(crate) const KERNEL_PORT: u16 = 6786;
 /// Example of a source port for VXLAN, which depends on the flow.
 const FLOW_PORT: u16 = 50_000;
+/// The first of the spare ports.
+const SPARE_PORT: u16 = 40_000;
+/// The bit that tells the address of a second uplink from that of the first.
+const SECOND_UPLINK: u32 = 1 << 23;
 /// Lifetime of an unused NAT mapping. RFC 4787 §4.3 requires more, but some NATs use this.
 const MAPPING: Duration = Duration::from_secs(30);
 
@@ -103,6 +107,10 @@ struct Nat {
     symmetric: bool,
     mappings: BTreeMap<(SocketAddr, Option<SocketAddr>), Mapping>,
     next: u16,
+    /// Until this time, new flows get an entry without a translation.
+    booting_until: Duration,
+    /// Those flows, with their time of expiry. The provider drops their datagrams.
+    untranslated: BTreeMap<(SocketAddr, SocketAddr), Duration>,
 }
 
 #[derive(Debug)]
@@ -126,6 +134,10 @@ pub(crate) struct Underlay {
     behind: BTreeMap<usize, usize>,
     /// Machines with the first address of another one, and which.
     moved: BTreeMap<usize, usize>,
+    /// Machines that have no address at the moment.
+    pub(crate) unaddressed: BTreeSet<usize>,
+    /// Machines with two uplinks, and whether the first one, which has the default route, passes UDP.
+    pub(crate) first_uplinks: BTreeMap<usize, bool>,
 }
 
 impl Underlay {
@@ -138,6 +150,8 @@ impl Underlay {
             nats: Vec::new(),
             behind: BTreeMap::new(),
             moved: BTreeMap::new(),
+            unaddressed: BTreeSet::new(),
+            first_uplinks: BTreeMap::new(),
         }
     }
 
@@ -150,6 +164,29 @@ impl Underlay {
             .extend(machines.iter().copied().zip(next.copied()));
     }
 
+    /// Gives a machine an address that none of the `count` machines has had.
+    pub(crate) fn renumber(&mut self, machine: usize, count: usize) {
+        let last = self.moved.values().copied().fold(count, usize::max);
+        self.moved.insert(machine, last + 1);
+    }
+
+    /// The addresses of a machine's interfaces.
+    pub(crate) fn addresses(&self, machine: usize) -> Vec<IpAddr> {
+        if self.unaddressed.contains(&machine) {
+            return Vec::new();
+        }
+        let first = self.address(machine);
+        let second = self
+            .first_uplinks
+            .get(&machine)
+            .map(|_| first | Ipv4Addr::from(SECOND_UPLINK));
+        [first]
+            .into_iter()
+            .chain(second)
+            .map(IpAddr::from)
+            .collect()
+    }
+
     /// The address of a machine.
     pub(crate) fn address(&self, machine: usize) -> Ipv4Addr {
         address(*self.moved.get(&machine).unwrap_or(&machine))
@@ -157,13 +194,15 @@ impl Underlay {
 
     /// The machine with an address.
     pub(crate) fn machine_at(&self, ip: IpAddr) -> Option<usize> {
-        let first = machine_at(ip)?;
+        let first = machine_at(ip)? % SECOND_UPLINK as usize;
         let moved = self.moved.iter().find(|(_, place)| **place == first);
-        Some(moved.map_or(first, |(machine, _)| *machine))
+        let unmoved = (!self.moved.contains_key(&first)).then_some(first);
+        moved.map(|(machine, _)| *machine).or(unmoved)
     }
 
     pub(crate) fn rule(&self, from: usize, to: usize) -> Rule {
-        if self.half.contains(&from) != self.half.contains(&to) {
+        let lacks_address = [from, to].iter().any(|end| self.unaddressed.contains(end));
+        if lacks_address || self.half.contains(&from) != self.half.contains(&to) {
             return Rule::SHUT;
         }
         let own = self.rules.get(&(from, to)).copied();
@@ -217,14 +256,18 @@ impl Underlay {
             symmetric,
             mappings: BTreeMap::new(),
             next: 20_000,
+            booting_until: Duration::ZERO,
+            untranslated: BTreeMap::new(),
         });
         self.behind.extend(nodes.iter().map(|node| (*node, number)));
     }
 
     /// Drops all mappings, as in a restart. New ones get other ports.
-    pub(crate) fn forget_mappings(&mut self) {
+    pub(crate) fn forget_mappings(&mut self, booting_until: Duration) {
         for nat in &mut self.nats {
             nat.mappings.clear();
+            nat.untranslated.clear();
+            nat.booting_until = booting_until;
         }
     }
 
@@ -261,36 +304,63 @@ impl Underlay {
         }
     }
 
-    /// The receiver of a datagram and its observed source address, if it arrives.
+    /// The receiver of a datagram, and the path as it sees that, if the datagram arrives.
     pub(crate) fn route(
         &mut self,
         from: usize,
         encapsulation: Encapsulation,
-        to: SocketAddr,
+        ends: PathEnds,
         now: Duration,
-    ) -> Option<(usize, SocketAddr)> {
-        let (port, wanted) = match encapsulation {
-            Encapsulation::Vxlan => (FLOW_PORT, VXLAN_PORT),
-            Encapsulation::Sleeve => (SLEEVE_PORT, SLEEVE_PORT),
+    ) -> Option<(usize, PathEnds)> {
+        let PathEnds { local, remote: to } = ends;
+        let port = match (encapsulation, local.spare_port) {
+            (Encapsulation::Vxlan, _) => FLOW_PORT,
+            (Encapsulation::Sleeve, None) => SLEEVE_PORT,
+            (Encapsulation::Sleeve, Some(number)) => SPARE_PORT + u16::from(number),
         };
-        let mut source = SocketAddr::from((self.address(from), port));
+        let mut source = SocketAddr::new(local.address.unwrap_or(self.address(from).into()), port);
+        if !self.passes_udp(from, source.ip()) {
+            return None;
+        }
         let inside = self.machine_at(to.ip());
         let inside = inside.filter(|to| self.sees(from, *to));
         let near = inside.is_some_and(|to| self.is_plain(from, to));
         if let Some(nat) = self.behind.get(&from).filter(|_| !near) {
-            source = self.nats[*nat].send(from, source, to, now);
+            source = self.nats[*nat].send(from, source, to, now)?;
         }
-        let reached = match inside {
-            Some(number) => (to.port() == wanted).then_some(number),
+        let (number, to) = match inside {
+            Some(number) => (number, to),
             None => self
                 .nats
                 .iter()
-                .find_map(|nat| nat.receive(source, to, now))
-                .filter(|_| encapsulation == Encapsulation::Sleeve),
+                .find_map(|nat| nat.receive(source, to, now))?,
         };
-        reached
-            .filter(|number| *number != from)
-            .map(|number| (number, source))
+        let local = match (encapsulation, to.port()) {
+            (Encapsulation::Vxlan, VXLAN_PORT) => LocalEnd::default(),
+            (Encapsulation::Vxlan, _) => return None,
+            (Encapsulation::Sleeve, SLEEVE_PORT) => LocalEnd {
+                address: Some(to.ip()),
+                spare_port: None,
+            },
+            (Encapsulation::Sleeve, port) => LocalEnd {
+                address: None,
+                spare_port: Some(u8::try_from(port.checked_sub(SPARE_PORT)?).ok()?),
+            },
+        };
+        (number != from && self.passes_udp(number, to.ip())).then_some((
+            number,
+            PathEnds {
+                local,
+                remote: source,
+            },
+        ))
+    }
+
+    /// Whether a machine has this address, on an uplink that works.
+    fn passes_udp(&self, machine: usize, address: IpAddr) -> bool {
+        let has_failed =
+            self.first_uplinks.get(&machine) == Some(&false) && address == self.address(machine);
+        !has_failed && self.machine_at(address) == Some(machine)
     }
 
     /// Whether the own address of `to` is reachable from `from`.
@@ -301,7 +371,18 @@ impl Underlay {
 
 impl Nat {
     /// The outer source address of a datagram.
-    fn send(&mut self, node: usize, from: SocketAddr, to: SocketAddr, now: Duration) -> SocketAddr {
+    fn send(
+        &mut self,
+        node: usize,
+        from: SocketAddr,
+        to: SocketAddr,
+        now: Duration,
+    ) -> Option<SocketAddr> {
+        self.untranslated.retain(|_, until| *until > now);
+        if now < self.booting_until || self.untranslated.contains_key(&(from, to)) {
+            self.untranslated.insert((from, to), now + MAPPING);
+            return None;
+        }
         let key = (from, self.symmetric.then_some(to));
         let next = &mut self.next;
         let mapping = self.mappings.entry(key).or_insert_with(|| {
@@ -314,21 +395,24 @@ impl Nat {
         });
         mapping.open.retain(|_, until| *until > now);
         mapping.open.insert(to, now + MAPPING);
-        SocketAddr::from((self.outside, mapping.port))
+        Some(SocketAddr::from((self.outside, mapping.port)))
     }
 
-    /// The machine that a datagram to the outer address is forwarded to.
-    fn receive(&self, from: SocketAddr, to: SocketAddr, now: Duration) -> Option<usize> {
+    /// The machine and address that a datagram to the outer address is forwarded to.
+    fn receive(
+        &self,
+        from: SocketAddr,
+        to: SocketAddr,
+        now: Duration,
+    ) -> Option<(usize, SocketAddr)> {
         if to.ip() != IpAddr::V4(self.outside) {
             return None;
         }
-        let open = |mapping: &&Mapping| {
+        let open = |mapping: &Mapping| {
             mapping.port == to.port() && mapping.open.get(&from).is_some_and(|until| *until > now)
         };
-        self.mappings
-            .values()
-            .find(open)
-            .map(|mapping| mapping.node)
+        let ((inner, _), mapping) = self.mappings.iter().find(|(_, mapping)| open(mapping))?;
+        Some((mapping.node, *inner))
     }
 }
 
@@ -336,24 +420,44 @@ impl Nat {
 mod tests {
     use super::*;
 
+    fn route(
+        underlay: &mut Underlay,
+        from: usize,
+        to: SocketAddr,
+        now: Duration,
+    ) -> Option<(usize, SocketAddr)> {
+        let (number, ends) = underlay.route(from, Encapsulation::Sleeve, to.into(), now)?;
+        Some((number, ends.remote))
+    }
+
+    #[test]
+    fn datagrams_keep_an_untranslated_flow_alive() {
+        let mut underlay = Underlay::new();
+        underlay.translate(&[1], false);
+        underlay.forget_mappings(Duration::from_secs(3));
+        let to = SocketAddr::from((address(0), SLEEVE_PORT));
+        let arrives = [0, 20, 40, 71]
+            .map(|at| route(&mut underlay, 1, to, Duration::from_secs(at)).is_some());
+        assert_eq!(arrives, [false, false, false, true]);
+    }
+
     #[test]
     fn a_nat_accepts_answers_until_its_mapping_expires() {
         let mut underlay = Underlay::new();
         underlay.translate(&[1], false);
         let now = Duration::ZERO;
-        let sleeve = Encapsulation::Sleeve;
         let to = |number| SocketAddr::from((address(number), SLEEVE_PORT));
-        assert_eq!(underlay.route(0, sleeve, to(1), now), None);
-        let (reached, outer) = underlay.route(1, sleeve, to(0), now).expect("goes out");
+        assert_eq!(route(&mut underlay, 0, to(1), now), None);
+        let (reached, outer) = route(&mut underlay, 1, to(0), now).expect("goes out");
         assert_eq!((reached, outer.ip()), (0, IpAddr::from([203, 0, 113, 1])));
         assert_eq!(
-            underlay.route(0, sleeve, outer, now),
+            route(&mut underlay, 0, outer, now),
             Some((1, to(0))),
             "the answer comes in"
         );
-        assert_eq!(underlay.route(2, sleeve, outer, now), None, "from another");
-        assert_eq!(underlay.route(0, sleeve, outer, now + MAPPING), None);
-        let (_, again) = underlay.route(1, sleeve, to(2), now).expect("goes out");
+        assert_eq!(route(&mut underlay, 2, outer, now), None, "from another");
+        assert_eq!(route(&mut underlay, 0, outer, now + MAPPING), None);
+        let (_, again) = route(&mut underlay, 1, to(2), now).expect("goes out");
         assert_eq!(again, outer, "one outer port for all destinations");
         assert_eq!(underlay.dial(0, to(1)), None);
         assert_eq!(underlay.dial(1, to(0)), Some(0));
@@ -363,11 +467,11 @@ mod tests {
     fn a_symmetric_nat_uses_a_port_per_destination() {
         let mut underlay = Underlay::new();
         underlay.translate(&[1, 3], true);
-        let (now, sleeve) = (Duration::ZERO, Encapsulation::Sleeve);
+        let now = Duration::ZERO;
         let to = |number| SocketAddr::from((address(number), SLEEVE_PORT));
-        let (_, first) = underlay.route(1, sleeve, to(0), now).expect("goes out");
-        let (_, second) = underlay.route(1, sleeve, to(2), now).expect("goes out");
+        let (_, first) = route(&mut underlay, 1, to(0), now).expect("goes out");
+        let (_, second) = route(&mut underlay, 1, to(2), now).expect("goes out");
         assert_ne!(first, second);
-        assert_eq!(underlay.route(1, sleeve, to(3), now), Some((3, to(1))));
+        assert_eq!(route(&mut underlay, 1, to(3), now), Some((3, to(1))));
     }
 }

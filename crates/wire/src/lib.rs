@@ -20,7 +20,7 @@ pub mod sleeve;
 pub mod trouble;
 pub mod vxlan;
 
-pub use link::{Encapsulation, Link, LinkKey, NextHop, Protection};
+pub use link::{Encapsulation, Link, LinkKey, LocalEnd, NextHop, PathEnds, Protection};
 pub use mac::Mac;
 pub use owner::{OwnedRange, Owner};
 pub use peer::{PeerId, PeerName};

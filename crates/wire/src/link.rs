@@ -97,6 +97,43 @@ impl Protection {
     }
 }
 
+/// This node's end of a sleeve path. The default is the sleeve port, and the source address that the
+/// host's routes select.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalEnd {
+    /// An address of this node.
+    pub address: Option<IpAddr>,
+    /// The number of a spare port, below [`Self::SPARE_PORTS`]. The kernel chooses the port itself.
+    pub spare_port: Option<u8>,
+}
+
+impl LocalEnd {
+    /// The number of ports that can replace the sleeve port.
+    pub const SPARE_PORTS: u8 = 16;
+
+    /// Whether it names neither an address nor a port.
+    pub const fn is_default(&self) -> bool {
+        self.address.is_none() && self.spare_port.is_none()
+    }
+}
+
+/// Both ends of a path on the underlay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathEnds {
+    /// This node's end.
+    pub local: LocalEnd,
+    /// The peer or a relay.
+    pub remote: SocketAddr,
+}
+
+impl From<SocketAddr> for PathEnds {
+    /// The path from the default end to this address.
+    fn from(remote: SocketAddr) -> Self {
+        let local = LocalEnd::default();
+        Self { local, remote }
+    }
+}
+
 /// A link to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
@@ -104,6 +141,9 @@ pub struct Link {
     pub peer: Option<PeerId>,
     /// Destination address of its datagrams: the peer, or the next relay.
     pub endpoint: SocketAddr,
+    /// The source of its sleeve datagrams.
+    #[serde(default, skip_serializing_if = "LocalEnd::is_default")]
+    pub local: LocalEnd,
     /// The next relay. None for a direct link.
     pub relay: Option<PeerId>,
     /// Encapsulation of outgoing frames. Frames are accepted in any.
@@ -121,16 +161,28 @@ pub struct Link {
 
 impl Link {
     /// A direct VXLAN link in the clear.
-    pub const fn vxlan(peer: Option<PeerId>, endpoint: SocketAddr, mtu: u16) -> Self {
+    pub fn vxlan(peer: Option<PeerId>, endpoint: SocketAddr, mtu: u16) -> Self {
         Self {
             peer,
             endpoint,
+            local: LocalEnd::default(),
             relay: None,
             encapsulation: Encapsulation::Vxlan,
             protection: Protection::Clear,
             mtu,
             sleeve: None,
             sources: Vec::new(),
+        }
+    }
+
+    /// The path of its frames.
+    pub fn ends(&self) -> PathEnds {
+        match self.encapsulation {
+            Encapsulation::Vxlan => self.endpoint.into(),
+            Encapsulation::Sleeve => PathEnds {
+                local: self.local,
+                remote: self.endpoint,
+            },
         }
     }
 

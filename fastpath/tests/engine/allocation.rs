@@ -75,6 +75,7 @@ fn receive(
     tap: &mut Nowhere,
 ) -> usize {
     let received = Datagram {
+        local: wire::LocalEnd::default(),
         bytes,
         segment_len,
         source,

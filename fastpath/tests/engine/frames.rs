@@ -209,6 +209,7 @@ impl Node {
             .map(|run| (run[0].len(), run.concat()))
             .collect();
         let received = runs.iter_mut().map(|(segment_len, bytes)| Datagram {
+            local: wire::LocalEnd::default(),
             bytes,
             segment_len: *segment_len,
             source,

@@ -30,7 +30,8 @@ impl ControlSink for Told {
         self.probes.push(probe.frame.to_vec());
     }
 
-    fn handshake(&mut self, from: PeerId, origin: SocketAddr, message: &[u8]) {
+    fn handshake(&mut self, from: PeerId, origin: wire::PathEnds, message: &[u8]) {
+        let origin = origin.remote;
         self.handshakes.push((from, origin, message.to_vec()));
     }
 
@@ -89,6 +90,7 @@ fn receive_with(node: &mut Node, from: u8, sent: &[Sent], told: &mut Told) -> Ca
         .map(|sent| (sent.datagrams[0].len(), sent.datagrams.concat()))
         .collect();
     let received = runs.iter_mut().map(|(segment_len, bytes)| Datagram {
+        local: wire::LocalEnd::default(),
         bytes,
         segment_len: *segment_len,
         source: sleeve(from),

@@ -63,7 +63,7 @@ impl Probes {
 }
 
 fn try_send(prober: &Prober, probe: &ProbeToSend) -> Result<(), ProbeSendError> {
-    prober.send(probe.encapsulation, probe.to, probe.endpoint, &probe.frame)
+    prober.send(probe.encapsulation, probe.to, probe.ends(), &probe.frame)
 }
 
 /// The input for a probe that has arrived.
@@ -71,6 +71,7 @@ pub(super) fn arrived(probe: ProbeArrival) -> LinkInput {
     LinkInput::Probe(Arrived {
         encapsulation: probe.encapsulation,
         from: probe.source,
+        local: probe.local,
         relayed: probe.relayed,
         frame: probe.frame,
     })

@@ -179,9 +179,9 @@ impl KernelSwitch {
     }
 
     fn send(&self, transmit: &Transmit) {
-        let send = |to, frame: &[u8]| {
+        let send = |to: SocketAddr, frame: &[u8]| {
             self.prober
-                .send(Encapsulation::Vxlan, transmit.to, to, frame)
+                .send(Encapsulation::Vxlan, transmit.to, to.into(), frame)
                 .ignore("a frame that the kernel refuses counts as lost");
         };
         send(transmit.router, &transmit.offer.frame());

@@ -146,6 +146,7 @@ impl Peers {
         let send = |port, frame: &[u8]| self.underlay.send_vxlan(peer.address, port, frame);
         if wire::probe::is_probe(frame) {
             let arrived = Arrived {
+                local: wire::LocalEnd::default(),
                 encapsulation: match port {
                     Port::Sleeve => Encapsulation::Sleeve,
                     Port::Vxlan | Port::Kernel => Encapsulation::Vxlan,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use nix::libc;
 
@@ -31,6 +31,8 @@ pub struct Received<'a> {
 pub struct ReceivedMut<'a> {
     /// The concatenated payloads.
     pub bytes: &'a mut [u8],
+    /// This machine's address, if the socket reports it.
+    pub destination: Option<IpAddr>,
     /// The sender. IPv4 addresses are not shown as mapped.
     pub source: SocketAddr,
     /// Length of each datagram except the last, which may be shorter. `None`: there is only one.
@@ -89,6 +91,7 @@ impl RecvBatch {
         self.slots[..self.filled].iter_mut().filter_map(|slot| {
             let (source, segment) = described(slot)?;
             Some(ReceivedMut {
+                destination: slot.control.destination(),
                 bytes: &mut slot.buffer[..slot.len],
                 source,
                 segment,

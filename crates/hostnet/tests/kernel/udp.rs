@@ -252,7 +252,7 @@ fn an_icmp_error_is_reported_and_cleared() {
         socket.send_train(dest, &[2], 0).unwrap();
         wait_for_error();
         let receiver = b.run(|| UdpSocket::bind(&UdpOptions::new(dest)).unwrap());
-        socket.send_train_retrying(dest, &[3], 0).unwrap();
+        socket.send_train_retrying(None, dest, &[3], 0).unwrap();
         assert_eq!(socket.clear_errors(), 0);
         assert_eq!(receive(&receiver, 1).datagrams, [[3]]);
     }

@@ -163,6 +163,14 @@ impl Candidates {
         if let Some(candidate) = known {
             candidate.streak = 0;
         }
+        // A peer that tries its spare ports must not slow down the probes of its other addresses.
+        let is_sibling =
+            |known: &Candidate| known.address != address && known.address.ip() == address.ip();
+        if self.list.iter().any(is_sibling) {
+            self.list.retain(|known| {
+                known.address != address || known.reported || known.answered.is_some()
+            });
+        }
     }
 
     /// Records that the address in use failed. Failures are forgotten after `settled`.

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use wire::{Encapsulation, PeerId};
+use wire::{Encapsulation, LocalEnd, PeerId};
 
 use super::facts::Activity;
 
@@ -55,6 +55,8 @@ pub struct Arrived {
     pub encapsulation: Encapsulation,
     /// Source address and port on the underlay: those of the last relay, if any.
     pub from: SocketAddr,
+    /// Where sleeve has arrived.
+    pub local: LocalEnd,
     /// Whether it was relayed, which its hop limit shows.
     pub relayed: bool,
     /// The inner frame, for which `wire::probe::is_probe` holds.

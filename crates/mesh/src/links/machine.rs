@@ -3,14 +3,16 @@
 //! The rules are in the submodules: `arrival` (received probes), `rhythm` (when a path is probed),
 //! `probing` (sending probes), `waiting` (unanswered probes), `relaying` (paths through other
 //! nodes), `choice` (which path frames take), `agreement` (unencrypted frames in trusted subnets),
-//! `confinement` (unencrypted frames in private networks), `inheritance` (the last router's links)
-//! and `published` (what this node's entry says about its links).
+//! `confinement` (unencrypted frames in private networks), `inheritance` (the last router's links),
+//! `local_end` (other source addresses and ports) and `published` (what this node's entry says about
+//! its links).
 
 mod agreement;
 mod arrival;
 mod choice;
 mod confinement;
 mod inheritance;
+mod local_end;
 mod probing;
 mod published;
 mod relaying;
@@ -22,7 +24,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::{Encapsulation, PeerId, vxlan};
+use wire::{Encapsulation, LocalEnd, PeerId, vxlan};
 
 pub(crate) use self::agreement::Agreement;
 use self::agreement::{UNTRUSTED, why_sealed};
@@ -97,6 +99,8 @@ pub struct Links {
     /// The limit for the further probes of [`LinkInput::Examine`], and their end.
     examining: Bucket,
     examined_until: Duration,
+    /// The limit for probes from spare ports.
+    spare_probes: Bucket,
     observed: Observed,
     /// This node's sleeve address as peers observe it, in the last output.
     translated: Option<SocketAddr>,
@@ -126,6 +130,7 @@ impl Links {
             answers: Bucket::new(config.limits.answers, config.limits.answers),
             examining: Bucket::new(timing.busy_rate, timing.busy_rate),
             examined_until: Duration::ZERO,
+            spare_probes: Bucket::new(timing.idle_rate, timing.idle_rate),
             observed: Observed::default(),
             translated: None,
             reach: Reach::default(),
@@ -506,6 +511,15 @@ impl Links {
             PathKind::Sleeve => peer.sleeve.candidates.current(),
             PathKind::Relay | PathKind::Trial => self.sleeve_of(peer.via(kind)?),
         }
+    }
+
+    /// From where datagrams for a working path leave.
+    fn local_end(&self, peer: &Peer, kind: PathKind) -> LocalEnd {
+        let path = match peer.via(kind) {
+            Some(relay) => self.peers.get(&relay).map(|relay| &relay.sleeve),
+            None => peer.path(kind),
+        };
+        path.map(|path| path.local).unwrap_or_default()
     }
 
     /// Where sleeve reaches a peer directly.

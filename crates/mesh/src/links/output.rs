@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use wire::{Encapsulation, PeerId};
+use wire::{Encapsulation, LocalEnd, PathEnds, PeerId};
 
 use super::change::LinkChange;
 use crate::links::Reach;
@@ -30,8 +30,20 @@ pub struct ProbeToSend {
     pub to: PeerId,
     /// Where to send the datagram: the address of the peer or a relay.
     pub endpoint: SocketAddr,
+    /// From where to send sleeve.
+    pub local: LocalEnd,
     /// Identifies the probe in [`LinkInput::SendFailed`](crate::links::LinkInput::SendFailed).
     pub nonce: u64,
     /// The inner Ethernet frame.
     pub frame: Vec<u8>,
+}
+
+impl ProbeToSend {
+    /// Both ends of its path.
+    pub const fn ends(&self) -> PathEnds {
+        PathEnds {
+            local: self.local,
+            remote: self.endpoint,
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::{Encapsulation, Link, PeerId};
+use wire::{Encapsulation, Link, PathEnds, PeerId};
 
 use super::change::LinkReason;
 use super::config::{LinkLimits, LinkTiming};
@@ -113,6 +113,8 @@ pub(super) struct Peer {
     pub(super) inherited: bool,
     /// A public address at which the peer answers, but to which frames may not move.
     pub(super) refused_address: Option<IpAddr>,
+    /// The ends to try when sleeve fails: those of the peer's last request, or of an inherited link.
+    pub(super) fallback: Option<PathEnds>,
     pub(super) answers: Bucket,
     /// Addresses under which the peer is in `Links::at`.
     pub(super) at: Vec<IpAddr>,
@@ -149,6 +151,7 @@ impl Peer {
             spared_until: Duration::ZERO,
             inherited: false,
             refused_address: None,
+            fallback: None,
             answers: Bucket::new(rate, rate),
             at: Vec::new(),
         }

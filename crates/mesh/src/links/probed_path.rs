@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use wire::LocalEnd;
+
 use super::budget::Urgency;
 use super::candidates::Candidates;
 use super::config::LinkTiming;
@@ -37,7 +39,7 @@ pub(super) enum Purpose {
     Alive,
     /// Whether an inner packet of this size fits.
     Size(u16),
-    /// Whether the peer has this address.
+    /// Whether the peer answers at this address, or from another local end.
     Address,
     /// Whether the path loses small packets. A lost one changes no state.
     Loss,
@@ -54,12 +56,17 @@ pub(super) struct Sent {
     /// Whether a small probe that left with it was answered.
     pub(super) small_answered: bool,
     pub(super) endpoint: SocketAddr,
+    pub(super) local: LocalEnd,
     pub(super) purpose: Purpose,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct ProbedPath {
     pub(super) candidates: Candidates,
+    /// The local end in use. Only direct sleeve has another one than the default.
+    pub(super) local: LocalEnd,
+    /// When either end has last changed.
+    pub(super) moved_at: Duration,
     pub(super) pmtu: Pmtu,
     pub(super) meter: Meter,
     state: LinkState,
@@ -123,6 +130,8 @@ impl ProbedPath {
     pub(super) fn new(ceiling: u16, overhead: u16, now: Duration) -> Self {
         Self {
             candidates: Candidates::default(),
+            local: LocalEnd::default(),
+            moved_at: now,
             pmtu: Pmtu::new(ceiling, overhead),
             meter: Meter::default(),
             state: LinkState::Connecting,
@@ -440,6 +449,7 @@ impl ProbedPath {
         self.meter.forget_loss();
         self.pmtu.begin();
         self.candidates.deselect();
+        self.local = LocalEnd::default();
     }
 
     /// Records a failure. The path has to answer reliably before it replaces another one again.
@@ -462,19 +472,21 @@ impl ProbedPath {
     }
 
     /// Leaves a failing address for another one.
-    pub(super) fn fail_over_to(
-        &mut self,
-        endpoint: SocketAddr,
-        timing: &LinkTiming,
-        now: Duration,
-    ) {
+    pub(super) fn fail_over_to(&mut self, answered: &Sent, timing: &LinkTiming, now: Duration) {
         self.candidates.failed(timing.settled, now);
-        self.move_to(endpoint);
+        self.move_to(answered, now);
     }
 
-    /// Switches to another address of the peer.
-    pub(super) fn move_to(&mut self, endpoint: SocketAddr) {
-        self.candidates.select(endpoint);
+    /// Whether a probe of a direct path has other ends than those in use.
+    pub(super) fn is_elsewhere(&self, sent: &Sent) -> bool {
+        let current = self.candidates.current();
+        current.is_some_and(|current| current != sent.endpoint) || self.local != sent.local
+    }
+
+    /// Switches to the ends of a probe.
+    pub(super) fn move_to(&mut self, answered: &Sent, now: Duration) {
+        self.candidates.select(answered.endpoint);
+        (self.local, self.moved_at) = (answered.local, now);
         self.meter.forget();
         // Those that are still pending were lost before, and would count against the new path.
         self.outstanding

@@ -118,7 +118,7 @@ fn schedule(cluster: &mut Cluster, nat: bool) -> Result<(), String> {
                 let rate = 100 + u32::try_from(cluster.rng.below(10_000)).unwrap_or(0);
                 cluster.slow_down(node, Some(rate));
             }
-            12 => cluster.restart_nats(),
+            12 => cluster.restart_nats(Duration::ZERO),
             _ if !running => cluster.start(node),
             _ => trouble(cluster, node, other),
         }

@@ -102,7 +102,7 @@ impl Links {
         plain: bool,
         now: Duration,
     ) {
-        let elsewhere = peer.sleeve.candidates.current() != Some(sent.endpoint);
+        let elsewhere = peer.sleeve.is_elsewhere(sent);
         // A later answer overtook this one.
         if !self.config.sealed || elsewhere || sent.at < peer.agreement_asked {
             return;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use wire::probe::{self, Probe, ProbeKind};
-use wire::{Encapsulation, PeerId};
+use wire::{Encapsulation, PathEnds, PeerId};
 
 use super::Links;
 use super::Timer;
@@ -65,7 +65,13 @@ impl Links {
         if is_outside && !arrived.relayed {
             peer.refused_address = Some(from.ip());
         }
-        if (is_outside && !self.config.sealed)
+        // Otherwise the peer would stay at a port that no next router has.
+        let is_abandoned = arrived.local.spare_port.is_some()
+            && !arrived.relayed
+            && peer.sleeve.is_alive()
+            && peer.sleeve.local != arrived.local;
+        if is_abandoned
+            || (is_outside && !self.config.sealed)
             || (vxlan && (self.is_vxlan_disabled(peer) || elsewhere))
         {
             self.counters.answers_barred += 1;
@@ -97,6 +103,7 @@ impl Links {
             encapsulation,
             to: probe.source,
             endpoint,
+            local: arrived.local,
             nonce: probe.nonce,
             frame: answer.frame(),
         }));
@@ -106,6 +113,15 @@ impl Links {
             } else {
                 PathKind::Sleeve
             };
+            if !vxlan {
+                self.note_arrival(
+                    peer,
+                    PathEnds {
+                        local: arrived.local,
+                        remote: from,
+                    },
+                );
+            }
             self.learn(probe.source, peer, kind, endpoint, now);
         } else if peer.chosen.is_none() {
             // The peer has found a relay.
@@ -176,11 +192,14 @@ impl Links {
             return;
         };
         self.counters.answers_received += 1;
-        if !self.check_confinement(probe.source, peer, kind, sent.endpoint, observed) {
+        if !self.check_confinement(probe.source, peer, kind, &sent, observed) {
             // The probe expires like a lost one.
             return;
         }
-        if kind == PathKind::Sleeve && self.observed.note(probe.source, observed) {
+        if kind == PathKind::Sleeve
+            && sent.local.is_default()
+            && self.observed.note(probe.source, observed)
+        {
             self.publish_observed();
         }
         self.path_answered(probe.source, peer, kind, &sent, now);
@@ -207,18 +226,21 @@ impl Links {
         path.take(sent.nonce);
         if direct {
             path.candidates.answered(sent.endpoint, now);
+            let is_preferred = sent.local.is_default()
+                && (!path.local.is_default()
+                    || path.candidates.may_return(sent.endpoint, &facts.interfaces));
             match path.candidates.current() {
-                None => path.move_to(sent.endpoint),
-                Some(current) if current == sent.endpoint => {}
+                None => path.move_to(sent, now),
+                Some(_) if !path.is_elsewhere(sent) => {}
                 // The address in use fails and this one works.
                 Some(_) if path.yields_to(sent.at) => {
-                    path.fail_over_to(sent.endpoint, &self.config.timing, now);
+                    path.fail_over_to(sent, &self.config.timing, now);
                     self.counters.moved += 1;
                     moved = true;
                 }
-                // The preferred address works again, or was slower at first contact.
-                Some(_) if path.candidates.may_return(sent.endpoint, &facts.interfaces) => {
-                    path.move_to(sent.endpoint);
+                // The preferred ends work again, or were slower at first contact.
+                Some(_) if is_preferred => {
+                    path.move_to(sent, now);
                     self.counters.moved += 1;
                     moved = true;
                 }
@@ -264,6 +286,8 @@ impl Links {
             match (sent.purpose, error) {
                 (Purpose::Size(size), SendError::TooBig(mtu)) => path.pmtu.refused(size, mtu, now),
                 (_, SendError::TooBig(_)) => {}
+                // This node may have lost the address, which says nothing about the path.
+                (Purpose::Address, _) if !sent.local.is_default() => {}
                 (purpose, SendError::Other(text)) => {
                     path.failed_to_send(text);
                     // ENOBUFS can also mean that the packet is too large for a nearby device.

@@ -120,6 +120,8 @@ impl Links {
         let link = Link {
             peer: Some(id),
             endpoint: self.endpoint(peer, kind)?,
+            // A VXLAN link has sleeve too, for the datagrams that it relays.
+            local: self.local_end(peer, kind.max(PathKind::Sleeve)),
             relay: relay.map(|relay| relay.route.via),
             encapsulation: kind.encapsulation(),
             protection: match self.plain_at(peer) {

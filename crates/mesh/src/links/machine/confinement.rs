@@ -13,6 +13,7 @@ use wire::PeerId;
 
 use super::Links;
 use crate::links::peer::{PathKind, Peer};
+use crate::links::probed_path::Sent;
 use crate::links::view::LinkState;
 use crate::links::{LinkConfig, PeerFacts};
 
@@ -69,19 +70,19 @@ impl Links {
         self.confined.insert(id, address);
     }
 
-    /// Applies the rule to an answer from `there`, to a probe that came from `here`. Returns whether
-    /// the answer counts.
+    /// Applies the rule to the answer to a probe that came from `here`. Returns whether it counts.
     pub(super) fn check_confinement(
         &mut self,
         id: PeerId,
         peer: &mut Peer,
         kind: PathKind,
-        there: SocketAddr,
+        sent: &Sent,
         here: SocketAddr,
     ) -> bool {
         let Some(path) = peer.path(kind) else {
             return false;
         };
+        let there = sent.endpoint;
         let (address, is_direct) = (there.ip(), kind <= PathKind::Sleeve);
         let is_used = is_direct && path.candidates.current().is_none_or(|used| used == there);
         // The first address is that of the control connection, or where others reach the peer.
@@ -90,11 +91,13 @@ impl Links {
             .addresses
             .first()
             .is_some_and(|first| self.config.is_private(*first));
-        let is_tunnelled = self
-            .config
-            .tunnels
-            .iter()
-            .any(|net| net.addr() == here.ip());
+        // Only a source address that the routes have selected shows the interface.
+        let is_tunnelled = sent.local.address.is_none()
+            && self
+                .config
+                .tunnels
+                .iter()
+                .any(|net| net.addr() == here.ip());
         if is_tunnelled || self.config.is_private(address) {
             // A link that is only passing through on its way to the preferred address stays free.
             let stays = path.is_alive() && !path.candidates.has_better(&peer.facts.interfaces);

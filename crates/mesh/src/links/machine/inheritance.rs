@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::{Link, PeerId};
+use wire::{Link, PathEnds, PeerId};
 
 use super::Links;
 use crate::links::peer::Reported;
@@ -32,6 +32,13 @@ impl Links {
         self.set_facts(id, Arc::new(facts), now);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.inherited = true;
+            let unusual = link.filter(|link| !link.local.is_default());
+            peer.fallback = unusual.and_then(|link| {
+                Some(PathEnds {
+                    local: link.local,
+                    remote: link.sleeve?,
+                })
+            });
         }
     }
 

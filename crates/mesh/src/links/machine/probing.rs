@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::PeerId;
 use wire::probe::{self, Probe, ProbeKind};
+use wire::{PathEnds, PeerId};
 
 use super::Links;
 use super::rhythm::{EXAMINE, TRUST};
@@ -57,7 +57,10 @@ impl Links {
             self.wait_or_send(id, peer, kind, due, urgency, now)
         };
         let size = self.test_size(id, peer, kind, now);
-        let better = self.ask_better(id, peer, kind, now);
+        let better = match kind == PathKind::Sleeve && !peer.sleeve.local.is_default() {
+            true => self.ask_from_default(id, peer, now),
+            false => self.ask_better(id, peer, kind, now),
+        };
         let loss = self.test_loss(id, peer, kind, now);
         [wait, size, better, loss].into_iter().flatten().min()
     }
@@ -118,12 +121,19 @@ impl Links {
         // next, and a repair takes about as long with any number of peers.
         let is_doubted = path.state() == LinkState::Down || path.is_suspect() || path.is_hurried();
         path.refundable = (is_doubted || urgency == Urgency::Repair).then_some((urgency, count));
-        for target in endpoint.into_iter().chain(path.candidates.next(others)) {
-            let purpose = match endpoint {
-                Some(current) if current != target => Purpose::Address,
-                _ => Purpose::Alive,
-            };
-            self.ask(id, peer, kind, target, purpose, now);
+        let targets = Vec::from_iter(endpoint.into_iter().chain(path.candidates.next(others)));
+        for &target in &targets {
+            match endpoint {
+                Some(current) if current != target => {
+                    self.ask_between(id, peer, kind, target.into(), Purpose::Address, now)
+                }
+                _ => self.ask(id, peer, kind, target, Purpose::Alive, now),
+            }
+        }
+        if kind == PathKind::Sleeve {
+            for ends in self.other_ends(peer, &targets, now) {
+                self.ask_between(id, peer, kind, ends, Purpose::Address, now);
+            }
         }
         // The answer or its timeout decides what comes next.
         let (due, _) = self.rhythm(peer, kind, peer.path(kind)?, now);
@@ -211,7 +221,7 @@ impl Links {
         due
     }
 
-    /// Sends one request.
+    /// Sends one request from the path's local end.
     pub(super) fn ask(
         &mut self,
         id: PeerId,
@@ -221,6 +231,27 @@ impl Links {
         purpose: Purpose,
         now: Duration,
     ) {
+        let ends = PathEnds {
+            local: self.local_end(peer, kind),
+            remote: endpoint,
+        };
+        self.ask_between(id, peer, kind, ends, purpose, now);
+    }
+
+    /// Sends one request.
+    pub(super) fn ask_between(
+        &mut self,
+        id: PeerId,
+        peer: &mut Peer,
+        kind: PathKind,
+        ends: PathEnds,
+        purpose: Purpose,
+        now: Duration,
+    ) {
+        let PathEnds {
+            local,
+            remote: endpoint,
+        } = ends;
         if peer.is_unprobed() {
             peer.since = now;
         }
@@ -242,6 +273,7 @@ impl Links {
             expired: false,
             small_answered: false,
             endpoint,
+            local,
             purpose,
         });
         let request = Probe {
@@ -257,6 +289,7 @@ impl Links {
             encapsulation: kind.encapsulation(),
             to: id,
             endpoint,
+            local,
             nonce,
             frame: request.frame(),
         }));

@@ -86,7 +86,11 @@ impl Links {
             }
             _ => (self.idle_interval() * SPARE, Urgency::Idle),
         };
-        (last + self.jitter(last, interval), urgency)
+        let due = last + self.jitter(last, interval);
+        match (kind, path.state()) {
+            (PathKind::Sleeve, LinkState::Down) => (self.after_rest(peer, due), urgency),
+            _ => (due, urgency),
+        }
     }
 
     /// The interval and class for the path that frames take, while it answers.
@@ -148,7 +152,10 @@ impl Links {
 
     /// Whether the path crosses a NAT whose mapping has to be kept alive.
     fn is_translated(&self, kind: PathKind, path: &ProbedPath) -> bool {
-        kind == PathKind::Sleeve && (self.translated.is_some() || path.candidates.is_learned())
+        kind == PathKind::Sleeve
+            && (self.translated.is_some()
+                || path.candidates.is_learned()
+                || !path.local.is_default())
     }
 
     /// An interval with 10 % jitter, or 50 % if it is long, so that nodes that started together

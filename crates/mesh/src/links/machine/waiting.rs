@@ -36,10 +36,11 @@ impl Links {
         let Some(path) = peer.path_mut(kind) else {
             return;
         };
-        path.candidates.missed(sent.endpoint);
+        if sent.local == path.local {
+            path.candidates.missed(sent.endpoint);
+        }
         // A probe to a spare address says nothing about the one in use.
-        let current = path.candidates.current();
-        if kind <= PathKind::Sleeve && current.is_some_and(|current| current != sent.endpoint) {
+        if kind <= PathKind::Sleeve && path.is_elsewhere(sent) {
             return;
         }
         match sent.purpose {

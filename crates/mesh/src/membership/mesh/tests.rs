@@ -177,6 +177,7 @@ impl Bench {
             mtu: 1450,
             sleeve: None,
             sources: vec![endpoint.ip()],
+            local: wire::LocalEnd::default(),
         };
         self.input(Input::Link(LinkChange::Up {
             id: id(number),

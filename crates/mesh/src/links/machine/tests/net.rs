@@ -671,6 +671,7 @@ impl Net {
     /// Delivers a forged datagram.
     pub(super) fn forge(&mut self, node: usize, from: SocketAddr, frame: Vec<u8>) {
         let arrived = Arrived {
+            local: wire::LocalEnd::default(),
             encapsulation: Encapsulation::Sleeve,
             from,
             relayed: false,

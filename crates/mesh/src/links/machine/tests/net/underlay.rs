@@ -139,6 +139,7 @@ impl Net {
         match datagram.body {
             Body::Probe(frame) => {
                 let arrived = Arrived {
+                    local: wire::LocalEnd::default(),
                     encapsulation: datagram.encapsulation,
                     from: datagram.from,
                     relayed: datagram.hop_limit < sleeve::HOP_LIMIT,

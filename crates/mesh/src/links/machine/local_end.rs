@@ -1,0 +1,118 @@
+//! Varies this node's end of a sleeve path that fails.
+//!
+//! | local end | tried while | helps if |
+//! | --- | --- | --- |
+//! | the default | the path is probed | |
+//! | the address at which the peer was heard | probes are lost | the default route has failed, or the peer's NAT accepts no other address |
+//! | a spare port | the path is down, and the peer is not absent | a NAT or firewall has a wrong entry for the sleeve port |
+//!
+//! Each datagram keeps a wrong entry alive. So every port rests for [`NAT_ENTRY_TIMEOUT`] at times.
+//! A path returns to the default when that is answered again.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use wire::{LocalEnd, PathEnds, PeerId};
+
+use super::Links;
+use super::rhythm::TRUST;
+use crate::links::budget::Urgency;
+use crate::links::peer::{PathKind, Peer};
+use crate::links::probed_path::Purpose;
+use crate::links::view::LinkState;
+
+/// Longer than NATs keep an unanswered UDP flow: 30 s in Linux, and 60 s in OpenWrt.
+const NAT_ENTRY_TIMEOUT: Duration = Duration::from_secs(80);
+
+impl Links {
+    /// Remembers where a direct request has arrived, if the routes may select another address.
+    pub(super) fn note_arrival(&self, peer: &mut Peer, ends: PathEnds) {
+        let has_choice = |reached: IpAddr| {
+            let mut own = self.config.addresses.iter();
+            own.any(|own| *own != reached && own.is_ipv4() == reached.is_ipv4())
+        };
+        peer.fallback = ends.local.address.is_some_and(has_choice).then_some(ends);
+    }
+
+    /// The further probes for a sleeve path that has just probed `remotes`.
+    pub(super) fn other_ends(
+        &mut self,
+        peer: &Peer,
+        remotes: &[SocketAddr],
+        now: Duration,
+    ) -> Vec<PathEnds> {
+        let path = &peer.sleeve;
+        if !path.is_suspect() {
+            return Vec::new();
+        }
+        let mut ends = Vec::from_iter(peer.fallback);
+        if !path.local.is_default() {
+            ends.extend(path.candidates.current().map(PathEnds::from));
+        }
+        let is_needed = peer.chosen != Some(PathKind::Vxlan) && !peer.is_absent();
+        if path.state() == LinkState::Down && is_needed {
+            let local = spare_port(now);
+            let admitted = remotes.iter().filter(|_| self.spare_probes.take(now));
+            ends.extend(admitted.map(|&remote| PathEnds { local, remote }));
+        }
+        ends
+    }
+
+    /// Probes from the default end while sleeve has another one. Returns when that is due again.
+    pub(super) fn ask_from_default(
+        &mut self,
+        id: PeerId,
+        peer: &mut Peer,
+        now: Duration,
+    ) -> Option<Duration> {
+        let path = &mut peer.sleeve;
+        let remote = path.candidates.current().filter(|_| !path.is_suspect())?;
+        // At first, chance may have lost the answer at the default end.
+        let due = match path.better_asked < path.moved_at + self.config.timing.retry {
+            true => path.better_asked + TRUST,
+            false => path.better_asked + NAT_ENTRY_TIMEOUT,
+        };
+        if due > now {
+            return Some(due);
+        }
+        if !self.budget.admit(Urgency::Busy, id, 2, now) {
+            return None;
+        }
+        path.better_asked = now;
+        let remotes = [remote].into_iter().chain(path.candidates.next(1));
+        for remote in remotes {
+            self.ask_between(
+                id,
+                peer,
+                PathKind::Sleeve,
+                remote.into(),
+                Purpose::Address,
+                now,
+            );
+        }
+        Some(now + TRUST)
+    }
+
+    /// Postpones a probe of a sleeve path that is down, if the sleeve port rests at that time.
+    ///
+    /// A peer's NAT drops the probes from spare ports, so only the sleeve port ends a relayed link.
+    pub(super) fn after_rest(&self, peer: &Peer, due: Duration) -> Duration {
+        let since = peer.sleeve.since();
+        let period = due.saturating_sub(since).as_secs() / NAT_ENTRY_TIMEOUT.as_secs();
+        let rests = self.translated.is_some() && peer.chosen == Some(PathKind::Relay);
+        match rests && period % 3 == 1 {
+            true => since + Duration::from_secs(NAT_ENTRY_TIMEOUT.as_secs() * (period + 1)),
+            false => due,
+        }
+    }
+}
+
+/// The spare port whose turn it is. The others rest.
+fn spare_port(now: Duration) -> LocalEnd {
+    let cycle = NAT_ENTRY_TIMEOUT.as_secs();
+    let number = now.as_secs() % cycle * u64::from(LocalEnd::SPARE_PORTS) / cycle;
+    LocalEnd {
+        address: None,
+        spare_port: u8::try_from(number).ok(),
+    }
+}
