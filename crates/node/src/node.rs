@@ -658,7 +658,9 @@ impl Node {
                 if let Some(sessions) = &mut self.sessions
                     && probe.encapsulation == Encapsulation::Sleeve
                 {
-                    sessions.probing(probe.to, probe.ends(), now);
+                    let links = self.peer_links.as_ref();
+                    let is_unanswered = links.is_some_and(|links| links.is_sleeve_silent(probe.to));
+                    sessions.probing(probe.to, probe.ends(), is_unanswered, now);
                 }
                 Output::Probe(probe)
             }
@@ -772,6 +774,7 @@ impl Node {
                 // The key comes before any probe to the peer.
                 PeerUpdate::Known { id, facts } => {
                     sessions.set_peer(*id, Some(facts.public_key), now);
+                    sessions.set_run(*id, facts.run, now);
                 }
                 PeerUpdate::Gone { id, .. } => sessions.set_peer(*id, None, now),
                 PeerUpdate::Doubted(_) => {}

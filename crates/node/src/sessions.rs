@@ -1,5 +1,6 @@
 //! Encryption sessions with all peers, and the addresses to which their handshakes go.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh::noise::{
@@ -65,6 +66,15 @@ pub struct PeerSessions {
     probed_addresses: ProbedAddresses,
     /// Where the last handshake message has arrived. Its answer is drained before the next one.
     arrived_at: LocalEnd,
+    runs: BTreeMap<PeerId, Run>,
+}
+
+/// A peer's current router.
+#[derive(Debug)]
+struct Run {
+    id: u64,
+    /// When the mesh has reported it, if it has replaced another. It may lack older sessions.
+    restarted_at: Option<Duration>,
 }
 
 impl PeerSessions {
@@ -73,6 +83,7 @@ impl PeerSessions {
             sessions: Sessions::new(config, now),
             probed_addresses: ProbedAddresses::default(),
             arrived_at: LocalEnd::default(),
+            runs: BTreeMap::new(),
         }
     }
 
@@ -137,17 +148,42 @@ impl PeerSessions {
             }
             None => {
                 self.probed_addresses.forget(id);
+                self.runs.remove(&id);
                 self.sessions.handle(SessionInput::Gone(id), now);
             }
         }
     }
 
-    /// Requests a session if a probe has none. The handshake goes to the same address.
-    pub(crate) fn probing(&mut self, id: PeerId, at: PathEnds, now: Duration) {
-        if self.sessions.view(id, now).is_none() {
-            self.probed_addresses.note(id, at, now);
-            self.sessions.handle(SessionInput::Want(id), now);
+    /// Notes a peer's run ID.
+    pub(crate) fn set_run(&mut self, peer: PeerId, id: u64, now: Duration) {
+        let run = self.runs.entry(peer).or_insert(Run {
+            id,
+            restarted_at: None,
+        });
+        if std::mem::replace(&mut run.id, id) != id {
+            run.restarted_at = Some(now);
         }
+    }
+
+    /// Requests a session if a probe has none, or one that the peer has lost. The handshake takes the
+    /// probe's path. A restarted peer may know no path to this node, so it cannot begin one itself.
+    pub(crate) fn probing(
+        &mut self,
+        id: PeerId,
+        ends: PathEnds,
+        is_unanswered: bool,
+        now: Duration,
+    ) {
+        let restarted_at = self.runs.get(&id).and_then(|run| run.restarted_at);
+        let input = match (self.sessions.view(id, now), restarted_at) {
+            (None, _) => SessionInput::Want(id),
+            (Some(session), Some(at)) if is_unanswered && at + session.age > now => {
+                SessionInput::Lost(id)
+            }
+            (Some(_), _) => return,
+        };
+        self.probed_addresses.note(id, ends, now);
+        self.sessions.handle(input, now);
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Duration> {

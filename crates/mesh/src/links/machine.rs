@@ -296,6 +296,13 @@ impl Links {
         })
     }
 
+    /// Whether direct sleeve to a peer has lost more probes in a row than chance explains.
+    pub fn is_sleeve_silent(&self, id: PeerId) -> bool {
+        self.peers
+            .get(&id)
+            .is_some_and(|peer| peer.sleeve.is_failing())
+    }
+
     /// Counts since the start.
     pub const fn counters(&self) -> LinkCounters {
         self.counters
