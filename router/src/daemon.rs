@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use hostnet::Netlink;
 use hostnet::errors::ResultExt as _;
-use node::timing::INHERITED_LINK_TIMEOUT;
+use node::timing::INHERITED_KEY_TIMEOUT;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use zeroize::Zeroizing;
@@ -132,7 +132,7 @@ pub fn run(
 /// Workers seal with inherited keys before the task that checks for snapshots runs. The next router
 /// refuses these keys.
 fn end_at_restore(kit: &Kit) {
-    if let Some(sign) = kit.await_restore(INHERITED_LINK_TIMEOUT) {
+    if let Some(sign) = kit.await_restore(INHERITED_KEY_TIMEOUT) {
         tracing::warn!(
             sign,
             "this machine may have been restored from a snapshot: starting again"

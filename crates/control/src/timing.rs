@@ -6,5 +6,3 @@
 pub const FIRST_PROBES_PER_SECOND: u64 = 200;
 /// A peer is unreachable after this time without a first answer.
 pub const CONNECT_TIMEOUT_SECS: u64 = 10;
-/// Interval between the probes of an idle link, with up to ten nodes.
-pub const IDLE_PROBE_INTERVAL_SECS: u64 = 10;

@@ -1,14 +1,15 @@
 //! The timers on which two modules must agree. `control::timing` has those of status.
 //!
-//! The tests say how they depend on each other, and up to which size or delay that holds. Several
-//! of those sizes are below [`mesh::MAX_PEERS`].
+//! The tests say how they depend on each other, with up to [`mesh::MAX_PEERS`] peers.
 
 use std::time::Duration;
 
+use mesh::links::LinkTiming;
+
 /// Interval at which the node and the kernel paths follow the host and the traffic.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the links and keys of the last router stand in for new ones.
-pub const INHERITED_LINK_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the keys of the last router stand in for new ones. Links with traffic renew them at once.
+pub const INHERITED_KEY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long its clear-text agreements last. Then those links encrypt.
 pub const INHERITED_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a probe waits for a session. Then the links have sent a new one.
@@ -32,6 +33,13 @@ pub fn link_lag(round_trip: Duration) -> Duration {
     round_trip * 8
 }
 
+/// How long the links of the last router stand in for new ones: until a router with a backlog has
+/// probed them all.
+pub fn inherited_link_timeout(links: usize) -> Duration {
+    let links = u32::try_from(links).unwrap_or(u32::MAX);
+    INHERITED_KEY_TIMEOUT + LinkTiming::BACKLOG_PROBE_SPACING * links
+}
+
 /// Interval at which the links learn of their traffic.
 pub fn traffic_report_interval(links: usize) -> Duration {
     TICK_INTERVAL.max(pace(links) * 2)
@@ -50,45 +58,32 @@ pub fn session_report_interval(peers: usize) -> Duration {
 #[cfg(test)]
 mod tests {
     use mesh::MAX_PEERS;
-    use mesh::links::LinkTiming;
     use mesh::noise::SessionTiming;
 
     use super::*;
 
     #[track_caller]
-    fn assert_up_to(size: usize, holds: impl Fn(usize) -> bool) {
-        assert_eq!((1..=size).find(|size| !holds(*size)), None);
+    fn assert_at_each_size(holds: impl Fn(usize) -> bool) {
+        assert_eq!((1..=MAX_PEERS).find(|size| !holds(*size)), None);
     }
 
     #[test]
     fn arriving_frames_hold_a_link_until_the_next_report() {
-        assert_up_to(4230, |links| {
-            traffic_report_interval(links) < LinkTiming::RX_HOLD_TIME
+        assert_at_each_size(|links| {
+            traffic_report_interval(links) < LinkTiming::rx_hold_time(links)
         });
     }
 
     #[test]
     fn a_link_stays_busy_until_the_next_report() {
-        assert_up_to(2064, |nodes| {
-            let interval = traffic_report_interval(nodes).max(counter_interval(pace(nodes)));
-            interval <= LinkTiming::BUSY_HOLD_TIME
+        assert_at_each_size(|nodes| {
+            // The kernel's counters are read at a tick, and wait for the next report.
+            let reading = counter_interval(pace(nodes))
+                .as_millis()
+                .next_multiple_of(TICK_INTERVAL.as_millis());
+            let interval = reading.next_multiple_of(traffic_report_interval(nodes).as_millis());
+            interval <= LinkTiming::busy_hold_time(nodes).as_millis()
         });
-    }
-
-    /// A VXLAN path adds the spread to its grace period.
-    #[test]
-    fn a_direct_route_outlasts_the_wait_for_a_first_probe() {
-        assert_up_to(1032, |links| {
-            LinkTiming::greeting_spread(links) <= LINK_GRACE_PERIOD
-        });
-    }
-
-    #[test]
-    fn inherited_links_last_until_their_first_probe() {
-        let usual = Duration::from_secs(1) / LinkTiming::default().urgent_rate;
-        for (links, spacing) in [(6000, usual), (300, LinkTiming::BACKLOG_PROBE_SPACING)] {
-            assert!(spacing * links <= INHERITED_LINK_TIMEOUT, "{links} links");
-        }
     }
 
     #[test]
@@ -98,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_session_counts_as_heard_until_the_next_report() {
-        assert_up_to(MAX_PEERS, |peers| {
+        assert_at_each_size(|peers| {
             session_report_interval(peers) + TICK_INTERVAL < SessionTiming::RX_HOLD_TIME
         });
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use node::Input;
-use node::timing::{INHERITED_AGREEMENT_TIMEOUT, INHERITED_LINK_TIMEOUT};
+use node::timing::{INHERITED_AGREEMENT_TIMEOUT, INHERITED_KEY_TIMEOUT, inherited_link_timeout};
 
 use crate::Cluster;
 use crate::cluster::Event;
@@ -55,7 +55,11 @@ impl Cluster {
     pub(crate) fn take_over(&mut self, number: usize) {
         let links = self.nodes[number].inherited.values().cloned().collect();
         self.node_input(number, Input::Inherit(links));
-        for timeout in [INHERITED_AGREEMENT_TIMEOUT, INHERITED_LINK_TIMEOUT] {
+        for timeout in [
+            INHERITED_AGREEMENT_TIMEOUT,
+            INHERITED_KEY_TIMEOUT,
+            self.link_timeout(number),
+        ] {
             self.schedule(self.now + timeout, Event::InheritanceEnds { node: number });
         }
         while let Some(datagram) = self.nodes[number].buffer.pop_front() {
@@ -63,14 +67,21 @@ impl Cluster {
         }
     }
 
+    fn link_timeout(&self, number: usize) -> Duration {
+        inherited_link_timeout(self.peers_of(number).count())
+    }
+
     pub(crate) fn expire_inheritance(&mut self, number: usize) {
+        let link_timeout = self.link_timeout(number);
         let node = &mut self.nodes[number];
         let uptime = self.now - node.started;
         if node.awaits_successor {
             return;
         }
-        if uptime >= INHERITED_LINK_TIMEOUT {
+        if uptime >= link_timeout {
             node.inherited.clear();
+        }
+        if uptime >= INHERITED_KEY_TIMEOUT {
             let keys = node.keys.iter_mut().flat_map(|all| all.values_mut());
             keys.for_each(PeerKeys::end_inherited);
         } else if uptime >= INHERITED_AGREEMENT_TIMEOUT {

@@ -27,6 +27,7 @@
 //! reserved for local experiments (IEEE 802 §9.2).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use crate::ethernet::{self, HEADER_LEN};
 use crate::{Mac, PeerId};
@@ -45,6 +46,25 @@ const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 /// Byte after the body of a reply: plain frames are allowed.
 const PLAIN: u8 = 1;
+
+/// Factor by which the unused paths of an idle link are probed less often than the one in use.
+pub const UNUSED_PATH_FACTOR: u32 = 6;
+/// The interval of up to ten nodes.
+const MIN_IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// In this time, all idle links of a node together send log2(nodes) probes.
+const IDLE_BUDGET_PERIOD: Duration = Duration::from_millis(3250);
+
+/// Interval between the probes on each idle link of a node with this many links.
+pub fn idle_interval(links: usize) -> Duration {
+    let links = u32::try_from(links).unwrap_or(u32::MAX / 2).max(1);
+    // Hundredths, interpolated between two powers of two.
+    let nodes = links + 1;
+    let whole = nodes.ilog2();
+    let beyond = (u64::from(nodes - (1 << whole)) * 100) >> whole;
+    let doublings = whole * 100 + u32::try_from(beyond).unwrap_or(0);
+    let probes = links + links / UNUSED_PATH_FACTOR;
+    MIN_IDLE_INTERVAL.max(IDLE_BUDGET_PERIOD * 100 / doublings * probes)
+}
 
 /// A probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

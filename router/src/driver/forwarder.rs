@@ -7,7 +7,7 @@ use std::{io, thread};
 
 use hostnet::memory::Heaps;
 use node::STORE_DELAY_PAUSES;
-use node::timing::{INHERITED_AGREEMENT_TIMEOUT, INHERITED_LINK_TIMEOUT};
+use node::timing::{INHERITED_AGREEMENT_TIMEOUT, inherited_link_timeout};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use wire::Link;
@@ -116,12 +116,13 @@ impl Forwarder {
             descriptors,
             tap_flags: notes.tap_flags,
         };
+        let timeout = inherited_link_timeout(notes.links.len());
         // It runs by itself, because the start may hang.
         let (own, timer) = (self.clone(), thread::Builder::new());
         timer.spawn(move || {
             thread::sleep(INHERITED_AGREEMENT_TIMEOUT);
             own.with(|datapath| datapath.change_inherited(Link::without_agreement));
-            thread::sleep(INHERITED_LINK_TIMEOUT - INHERITED_AGREEMENT_TIMEOUT);
+            thread::sleep(timeout - INHERITED_AGREEMENT_TIMEOUT);
             own.with(|datapath| datapath.change_inherited(|_| None));
         })?;
         let inherit = |datapath: &Datapath| datapath.inherit(notes.links, &notes.macs);

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use fastpath::{Cipher, KeyEvent, OPEN_KEYS, OpenKey, SealKey};
 use mesh::noise::{CipherChoice, DirectionKey, SessionKeys};
-use node::timing::{INHERITED_LINK_TIMEOUT, session_report_interval};
+use node::timing::{INHERITED_KEY_TIMEOUT, session_report_interval};
 use node::{ActiveSession, SessionEvent};
 use wire::PeerId;
 
@@ -211,7 +211,7 @@ impl Keys {
     pub(super) fn active(&mut self) -> Vec<ActiveSession> {
         if self
             .inherited
-            .is_some_and(|since| since.elapsed() >= INHERITED_LINK_TIMEOUT)
+            .is_some_and(|since| since.elapsed() >= INHERITED_KEY_TIMEOUT)
         {
             self.end_inherited();
         }

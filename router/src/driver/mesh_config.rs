@@ -67,9 +67,7 @@ pub(crate) fn link_config(
 mod tests {
     use std::time::Duration;
 
-    use control::timing::{
-        CONNECT_TIMEOUT_SECS, FIRST_PROBES_PER_SECOND, IDLE_PROBE_INTERVAL_SECS,
-    };
+    use control::timing::{CONNECT_TIMEOUT_SECS, FIRST_PROBES_PER_SECOND};
     use mesh::links::LinkTiming;
 
     #[test]
@@ -82,13 +80,5 @@ mod tests {
     fn health_waits_for_the_start_of_a_slow_link() {
         let lag = node::timing::link_lag(Duration::from_millis(1250));
         assert!(lag <= Duration::from_secs(CONNECT_TIMEOUT_SECS));
-    }
-
-    #[test]
-    fn problems_know_the_idle_interval_of_up_to_ten_nodes() {
-        for links in 1..10 {
-            let interval = LinkTiming::default().idle_interval(links);
-            assert_eq!(interval.as_secs(), IDLE_PROBE_INTERVAL_SECS);
-        }
     }
 }

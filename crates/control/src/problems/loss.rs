@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::timing::IDLE_PROBE_INTERVAL_SECS;
 use crate::{LinkReport, Survey};
 
 /// Fewest and most probes behind [`LinkReport::loss_percent`], as in `mesh::links::meter`.
@@ -37,11 +36,11 @@ impl Lost {
 }
 
 /// Estimates the number of lost probes. A new link has sent few, so one of them is up to 12 %.
-fn lost_probes(link: &LinkReport) -> u64 {
+fn lost_probes(link: &LinkReport, peers: usize) -> u64 {
     let interval = if link.sent > 0 {
         1
     } else {
-        IDLE_PROBE_INTERVAL_SECS
+        wire::probe::idle_interval(peers).as_secs()
     };
     let probes = (link.since_secs / interval).clamp(WINDOW.0, WINDOW.1);
     (u64::from(link.loss_percent.unwrap_or(0)) * probes).div_ceil(100)
@@ -53,14 +52,15 @@ impl Survey {
     pub fn lossy_links(&self) -> BTreeMap<(&str, &str), &LinkReport> {
         let mut links: BTreeMap<_, (Lost, &LinkReport)> = BTreeMap::new();
         for report in &self.reports {
+            let count = report.links.len().max(self.reports.len() - 1);
             let open = report.links.iter().filter(|link| link.state.is_open());
             for link in open.filter(|link| link.loss() > Some(0)) {
                 let (node, peer) = (&report.node[..], &link.peer[..]);
                 let entry = links.entry((node.min(peer), node.max(peer)));
                 let (lost, worse) = entry.or_insert((Lost::default(), link));
                 match node < peer {
-                    true => lost.own = lost_probes(link),
-                    false => lost.peers = lost_probes(link),
+                    true => lost.own = lost_probes(link, count),
+                    false => lost.peers = lost_probes(link, count),
                 }
                 let weight = |link: &LinkReport| (link.steady_loss.is_some(), link.loss());
                 if weight(link) > weight(worse) {

@@ -78,8 +78,6 @@ pub struct LinkTiming {
     pub busy: Duration,
     /// Shortest interval between probes on an idle link. It grows with the number of nodes.
     pub idle: Duration,
-    /// In this time, all idle links of a node together send log2(nodes) probes.
-    pub idle_share: Duration,
     /// Interval between probes that keep a NAT mapping alive: below the 30 s that some NATs use,
     /// although RFC 4787 §4.3 requires two minutes.
     pub keep_alive: Duration,
@@ -110,9 +108,7 @@ impl Default for LinkTiming {
     fn default() -> Self {
         Self {
             busy: Duration::from_secs(1),
-            idle: Duration::from_secs(10),
-            // Keeps `idle` at 10 s for up to ten nodes.
-            idle_share: Duration::from_millis(3250),
+            idle: wire::probe::idle_interval(1),
             keep_alive: Duration::from_secs(20),
             retry: Duration::from_secs(2),
             answer: Duration::from_millis(1000),
@@ -128,20 +124,23 @@ impl Default for LinkTiming {
     }
 }
 
-/// Factor by which spare paths of an idle link are probed less often than the one in use.
-pub(super) const SPARE: u32 = 6;
-
 /// Peers that may greet a starting router at once, and its time for each further one.
 const GREETED_AT_ONCE: usize = 32;
 const GREETING: Duration = Duration::from_millis(10);
 
 impl LinkTiming {
-    /// How long a report of received frames keeps a path up.
-    pub const RX_HOLD_TIME: Duration = Duration::from_millis(2500);
-    /// How long a link counts as busy after a report of sent frames.
-    pub const BUSY_HOLD_TIME: Duration = Duration::from_secs(3);
     /// Interval between new idle links during a backlog, so that a lasting one does not stop them.
     pub const BACKLOG_PROBE_SPACING: Duration = Duration::from_millis(100);
+
+    /// How long a report of received frames keeps a path up. Reports are rarer with more links.
+    pub fn rx_hold_time(links: usize) -> Duration {
+        Duration::from_millis(links.max(2500) as u64)
+    }
+
+    /// How long a link counts as busy after a report of sent frames.
+    pub fn busy_hold_time(links: usize) -> Duration {
+        Duration::from_millis(3 * links.max(1000) as u64)
+    }
 
     /// The time over which the nodes of a cluster spread their first probes to a router that has just
     /// started. `links` is the number of a node's working links.
@@ -150,19 +149,8 @@ impl LinkTiming {
     }
 
     /// Interval between probes on each idle link of a node with `links` links.
-    ///
-    /// The node's total probe rate grows with the logarithm of the number of nodes: one probe per
-    /// [`Self::idle_share`] for each doubling.
     pub fn idle_interval(&self, links: usize) -> Duration {
-        let links = u32::try_from(links).unwrap_or(u32::MAX / 2).max(1);
-        // Hundredths, interpolated between two powers of two.
-        let nodes = links + 1;
-        let whole = nodes.ilog2();
-        let beyond = (u64::from(nodes - (1 << whole)) * 100) >> whole;
-        let doublings = whole * 100 + u32::try_from(beyond).unwrap_or(0);
-        // The path in use and the spare one.
-        let probes = links + links / SPARE;
-        self.idle.max(self.idle_share * 100 / doublings * probes)
+        self.idle.max(wire::probe::idle_interval(links))
     }
 }
 

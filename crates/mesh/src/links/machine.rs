@@ -420,9 +420,10 @@ impl Links {
     }
 
     fn activity(&mut self, list: &[Activity], now: Duration) {
+        let hold_time = LinkTiming::busy_hold_time(self.peers.len());
         for activity in list {
             if let Some(peer) = self.peers.get_mut(&activity.id) {
-                peer.note_traffic(activity.sent, activity.received, now);
+                peer.note_traffic(activity.sent, activity.received, hold_time, now);
                 self.timers.set(Timer::Peer(activity.id), now);
             }
         }
@@ -430,14 +431,15 @@ impl Links {
 
     /// Frames keep a direct path up. A relay must answer, or no other one would be tried.
     fn heard(&mut self, ids: &[PeerId], now: Duration) {
+        let until = now + LinkTiming::rx_hold_time(self.peers.len());
         for id in ids {
             if let Some(peer) = self.peers.get_mut(id)
                 && let Some(kind @ (PathKind::Vxlan | PathKind::Sleeve)) = peer.chosen
                 && let Some(path) = peer.path_mut(kind)
             {
-                path.heard = Some(now);
+                path.heard_until = until;
                 if matches!(peer.agreement, Agreement::Agreed { .. }) {
-                    peer.sleeve.heard = Some(now);
+                    peer.sleeve.heard_until = until;
                 }
             }
         }

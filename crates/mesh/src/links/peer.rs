@@ -102,8 +102,9 @@ pub(super) struct Peer {
     pub(super) reported: Reported,
     pub(super) state: LinkState,
     pub(super) since: Duration,
-    /// When frames were last reported as sent, and as received.
-    sent: Option<Duration>,
+    /// Until when the last report of sent frames holds.
+    busy_until: Duration,
+    /// When frames were last reported as received.
     heard: Option<Duration>,
     /// Whether the peer became unreachable over control connections.
     pub(super) doubted: bool,
@@ -145,7 +146,7 @@ impl Peer {
             reported: Reported::Nothing,
             state: LinkState::Connecting,
             since: now,
-            sent: None,
+            busy_until: Duration::ZERO,
             heard: None,
             doubted: false,
             spared_until: Duration::ZERO,
@@ -217,10 +218,9 @@ impl Peer {
     }
 
     pub(super) fn traffic(&self, now: Duration) -> Traffic {
-        let within = |at: Option<Duration>, span| at.is_some_and(|at| at + span > now);
-        if !within(self.sent, LinkTiming::BUSY_HOLD_TIME) {
+        if self.busy_until <= now {
             Traffic::None
-        } else if within(self.heard, CONVERSATION) {
+        } else if self.heard.is_some_and(|at| at + CONVERSATION > now) {
             Traffic::BothWays
         } else {
             Traffic::OneWay
@@ -228,10 +228,16 @@ impl Peer {
     }
 
     /// Records traffic. Probes the link at once if traffic starts or is no longer answered.
-    pub(super) fn note_traffic(&mut self, sent: u64, received: u64, now: Duration) {
+    pub(super) fn note_traffic(
+        &mut self,
+        sent: u64,
+        received: u64,
+        hold_time: Duration,
+        now: Duration,
+    ) {
         let before = self.traffic(now);
         if sent > 0 {
-            self.sent = Some(now);
+            self.busy_until = now + hold_time;
         }
         if received > 0 {
             self.heard = Some(now);

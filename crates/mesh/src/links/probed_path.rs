@@ -86,8 +86,8 @@ pub(super) struct ProbedPath {
     last_answer: Option<Duration>,
     /// When the last answered probe was sent.
     last_answered: Option<Duration>,
-    /// When frames last arrived while it was in use, and whether only they keep it up.
-    pub(super) heard: Option<Duration>,
+    /// Until when the frames that have arrived keep it up, and whether only they do.
+    pub(super) heard_until: Duration,
     held: bool,
     last_sent: Option<Duration>,
     /// Recent failures, and the time of the last one.
@@ -145,7 +145,7 @@ impl ProbedPath {
             streak: 0,
             last_answer: None,
             last_answered: None,
-            heard: None,
+            heard_until: Duration::ZERO,
             held: false,
             last_sent: None,
             failures: 0,
@@ -419,10 +419,7 @@ impl ProbedPath {
         if !self.is_silent() || silent < timing.dead {
             return Change::None;
         }
-        self.held = self.is_alive()
-            && self
-                .heard
-                .is_some_and(|at| at + LinkTiming::RX_HOLD_TIME > now);
+        self.held = self.is_alive() && self.heard_until > now;
         if self.held {
             return Change::None;
         }

@@ -140,6 +140,7 @@ impl DirectPaths {
             .retain(|net, _| !own.contains(net) && now < ADOPTED_PATH_TIMEOUT);
         self.peers
             .retain(|id, peer| known.contains_key(id) || peer.link_lost(&taken, now));
+        let spread = mesh::links::LinkTiming::greeting_spread(known.len());
         for (id, facts) in known {
             let peer = self.peers.entry(id);
             let peer = peer.or_insert_with(|| DirectPath::new(facts.name.clone(), now));
@@ -151,7 +152,7 @@ impl DirectPaths {
                     peer.adopt(selected, now);
                 }
             }
-            peer.mtu = self.mtu;
+            (peer.mtu, peer.greeting_spread) = (self.mtu, spread);
             peer.update(facts, &taken, now);
         }
         self.rounds.retain(|_, id| self.peers.contains_key(id));

@@ -4,13 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::probe::{self, Probe, ProbeKind};
+use wire::probe::{self, Probe, ProbeKind, UNUSED_PATH_FACTOR};
 use wire::{PathEnds, PeerId};
 
 use super::Links;
 use super::rhythm::{EXAMINE, TRUST};
 use crate::links::budget::Urgency;
-use crate::links::config::SPARE;
 use crate::links::output::{LinkOutput, ProbeToSend};
 use crate::links::peer::{PathKind, Peer, Traffic};
 use crate::links::pmtu::VERIFY;
@@ -151,7 +150,7 @@ impl Links {
     ) -> Option<Duration> {
         let facts = Arc::clone(&peer.facts);
         let busy = peer.chosen == Some(kind) && peer.traffic(now) != Traffic::None;
-        let rarely = self.idle_interval() * SPARE;
+        let rarely = self.idle_interval() * UNUSED_PATH_FACTOR;
         let path = peer
             .path(kind)
             .filter(|path| kind <= PathKind::Sleeve && path.is_alive())?;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use wire::probe::UNUSED_PATH_FACTOR;
+
 use super::{Agreement, Links, Timer};
 use crate::links::budget::Urgency;
-use crate::links::config::SPARE;
 use crate::links::peer::{PathKind, Peer, Traffic};
 use crate::links::probed_path::ProbedPath;
 use crate::links::view::LinkState;
@@ -70,7 +71,7 @@ impl Links {
             _ if peer.chosen_path().is_some_and(may_fail) => return (now, trouble),
             LinkState::Down => {
                 let longest = match (trouble, peer.chosen) {
-                    _ if !better => self.idle_interval() * SPARE,
+                    _ if !better => self.idle_interval() * UNUSED_PATH_FACTOR,
                     (Urgency::Urgent, _) => timing.retry,
                     (Urgency::Repair, None) => DOWN,
                     _ => self.idle_interval() / 2,
@@ -84,7 +85,7 @@ impl Links {
                 };
                 (backoff.min(longest).max(timing.retry), urgency)
             }
-            _ => (self.idle_interval() * SPARE, Urgency::Idle),
+            _ => (self.idle_interval() * UNUSED_PATH_FACTOR, Urgency::Idle),
         };
         let due = last + self.jitter(last, interval);
         match (kind, path.state()) {
@@ -111,7 +112,7 @@ impl Links {
             }
             // Only an agreement needs this path, and new traffic checks it at once.
             Traffic::None if peer.chosen != Some(kind) && idle > SESSION => {
-                (idle * SPARE, Urgency::Idle)
+                (idle * UNUSED_PATH_FACTOR, Urgency::Idle)
             }
             Traffic::None => (idle, Urgency::Idle),
         };
@@ -163,7 +164,7 @@ impl Links {
     pub(super) fn jitter(&self, last: Duration, interval: Duration) -> Duration {
         let seed = self.config.seed ^ u64::try_from(last.as_nanos()).unwrap_or(u64::MAX);
         let mut rng = crate::rng::SplitMix64::new(seed);
-        if interval <= self.config.timing.idle * SPARE {
+        if interval <= self.config.timing.idle * UNUSED_PATH_FACTOR {
             interval * 9 / 10 + rng.up_to(interval / 5)
         } else {
             // Long intervals are for many links, which may have come up together.

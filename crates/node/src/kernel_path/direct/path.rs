@@ -16,7 +16,7 @@
 //! | any | the link is encrypted | `Idle` |
 //!
 //! A trial waits until the peer has acknowledged the offer, or that is overdue. A route in use
-//! follows a changed link only after [`LINK_GRACE_PERIOD`] and the
+//! follows a changed link only after [`LINK_GRACE_PERIOD`], the wait for its first probe, and the
 //! [link's lag](crate::timing::link_lag), unless the settings demand encryption or its probes are
 //! lost. An adopted route begins as `Routed` or `Used`.
 
@@ -77,6 +77,8 @@ pub(super) struct DirectPath {
     facts: RouteFacts,
     /// The MTU of this node's pods.
     pub(super) mtu: u16,
+    /// How long an idle link may wait for its first probe after the peer's restart.
+    pub(super) greeting_spread: Duration,
     /// Since when the link would not start the route that is in use.
     unconfirmed_since: Option<Duration>,
     lookup: EndpointLookup,
@@ -112,6 +114,7 @@ impl DirectPath {
                 eligibility: Eligibility::Unknown,
             },
             mtu: 0,
+            greeting_spread: Duration::ZERO,
             unconfirmed_since: None,
             lookup: EndpointLookup::default(),
             peer_offer: None,
@@ -159,7 +162,7 @@ impl DirectPath {
             _ => false,
         };
         self.unconfirmed_since = is_unconfirmed.then(|| self.unconfirmed_since.unwrap_or(now));
-        let limit = LINK_GRACE_PERIOD + self.probes.link_lag();
+        let limit = LINK_GRACE_PERIOD + self.greeting_spread + self.probes.link_lag();
         if self
             .unconfirmed_since
             .is_some_and(|since| now < since + limit)
