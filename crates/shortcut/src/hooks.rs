@@ -82,7 +82,8 @@ impl Hooks {
         })
     }
 
-    /// Attaches the program to new ports, and to these interfaces of direct routes.
+    /// Attaches the program to new ports, and to these interfaces of direct routes. Removes it
+    /// from former ones.
     pub fn keep(&mut self, underlay: BTreeSet<String>) -> Result<Attached, Error> {
         let is_due = self.checked.is_none_or(|at| at.elapsed() >= CHECK);
         let mut states = self.interfaces.values();
@@ -115,6 +116,13 @@ impl Hooks {
             let is_tunnel =
                 is_port && (link.kind == Some(LinkKind::Vxlan) || link.name == self.tap);
             if !is_pod && !is_tunnel && !self.underlay.contains(&link.name) {
+                // The qdisc stays, because deleting it drops packets.
+                if before.get(&link.index) == Some(&State::Attached)
+                    && qdiscs.contains_key(&link.index)
+                {
+                    self.netlink
+                        .del_filters(link.index, filter_of(&self.bridge))?;
+                }
                 continue;
             }
             let qdisc = qdiscs.get(&link.index).copied();
