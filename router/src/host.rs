@@ -47,7 +47,7 @@ pub use mtu::MtuInUse;
 pub use network::network;
 pub use ports::Ports;
 pub use routes::{PROTOCOL, forget_exceptions};
-pub use underlay::{Interface, Route, Underlay, find};
+pub use underlay::{Interface, Route, SettledUnderlay, Underlay, Uplink, find};
 
 /// Addresses outside, for looking up the default route. They are reserved for documentation, so no
 /// machine has them (RFC 5737 §3, RFC 3849 §2).
@@ -86,6 +86,7 @@ pub struct Host {
     port_mtu: u16,
     /// The addresses of peers, besides those in the settings.
     learned: Vec<IpAddr>,
+    history: underlay::History,
     /// Whether the bridge may have the kernel's VXLAN devices as ports.
     has_devices: bool,
     /// The bridge's alternative names that contain this node's blocks, once they are known.
@@ -131,6 +132,7 @@ impl Host {
             pod_mtu: 0,
             port_mtu: 0,
             learned: Vec::new(),
+            history: underlay::History::default(),
             has_devices: settings.datapath.is_some(),
             block_names: Vec::new(),
             created: false,
@@ -160,8 +162,23 @@ impl Host {
                     .filter_map(|own| Route::of_own(*own, &interfaces)),
             );
         }
-        let underlay = find(&interfaces, &to_peers, &to_world);
-        Ok(underlay.with_learned(&interfaces, &to_peers, &to_learned))
+        let underlay =
+            find(&interfaces, &to_peers, &to_world).expecting(&[peers, &learned].concat());
+        let underlay = underlay.with_learned(&interfaces, &to_peers, &to_learned);
+        Ok(underlay.with_history(&self.history, &interfaces, &to_peers, &to_learned))
+    }
+
+    /// Sets the underlay of the last run.
+    pub fn recall_underlay(&mut self, settled: SettledUnderlay) {
+        self.history = underlay::History {
+            at_start: settled.clone(),
+            settled,
+        };
+    }
+
+    /// Sets the underlay to expect from now on. Returns whether it differs.
+    pub fn settle_underlay(&mut self, settled: SettledUnderlay) -> bool {
+        std::mem::replace(&mut self.history.settled, settled) != self.history.settled
     }
 
     /// Sets the addresses of the peers that the node has learned of. They count for the MTU.

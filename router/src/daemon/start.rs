@@ -320,6 +320,8 @@ impl Base {
         checked?;
         range::displaced::record(settings, is_new, &self.state, &self.conditions);
         host.lock().learn_peers(learned?);
+        host.lock()
+            .recall_underlay(StateFile::Underlay.load(self.state.path()));
         let pool = addresses::config(settings, host)?;
         if resumed.is_none() {
             wait_for_tap(settings, host).await?;

@@ -53,6 +53,7 @@ pub(crate) async fn follow(
         interfaces: handles.interfaces,
         peers: handles.peers,
         mtu: handles.mtu,
+        preferred: Vec::new(),
         underlay: handles.underlay,
     };
     tasks.keep_now(underlay).await;

@@ -223,6 +223,11 @@ impl NodeHandle {
         self.tell_links(LinkInput::Addresses(addresses)).await;
     }
 
+    /// Says which of this node's addresses peers should use.
+    pub async fn prefer_addresses(&self, addresses: Vec<IpAddr>) {
+        self.tell(Input::PreferredAddresses(addresses)).await;
+    }
+
     /// Measures the loss of links with traffic more closely for this time.
     pub async fn examine_links(&self, span: Duration) {
         self.tell_links(LinkInput::Examine(span)).await;

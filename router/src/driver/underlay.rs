@@ -52,6 +52,11 @@ fn sealing(settings: &Settings, has_password: bool) -> u16 {
     }
 }
 
+/// Whether the overhead includes encryption.
+const fn is_sealed(underlay: &Underlay) -> bool {
+    underlay.overhead > vxlan::OVERHEAD_IPV6
+}
+
 /// The MTU for a node without pods. With both families it leaves room for an underlay of IPv6, if
 /// the links may move there.
 fn automatic_mtu(settings: &Settings, underlay: &Underlay, has_password: bool) -> u16 {
@@ -93,6 +98,8 @@ pub(super) struct UnderlayMonitor {
     pub(super) peers: Vec<IpAddr>,
     /// The pods' MTU.
     pub(super) mtu: u16,
+    /// The preferred addresses that the mesh has.
+    pub(super) preferred: Vec<IpAddr>,
     pub(super) underlay: watch::Sender<Underlay>,
 }
 
@@ -123,12 +130,19 @@ impl Reconciler for UnderlayMonitor {
 }
 
 impl UnderlayMonitor {
-    async fn publish(&self, mut now: Underlay) -> anyhow::Result<()> {
+    async fn publish(&mut self, mut now: Underlay) -> anyhow::Result<()> {
         let before = self.underlay.borrow().clone();
-        // The overhead depends on the settings, which do not change.
-        now.overhead = before.overhead;
-        if (before.mtu, before.narrowest, &before.addresses)
-            == (now.mtu, now.narrowest, &now.addresses)
+        now.overhead += sealing(&self.settings, is_sealed(&before));
+        if now.preferred != self.preferred {
+            self.preferred.clone_from(&now.preferred);
+            self.node.prefer_addresses(now.preferred.clone()).await;
+        }
+        if (
+            before.mtu,
+            before.narrowest,
+            before.overhead,
+            &before.addresses,
+        ) == (now.mtu, now.narrowest, now.overhead, &now.addresses)
         {
             return Ok(());
         }
@@ -152,8 +166,7 @@ impl UnderlayMonitor {
 fn too_large(settings: &Settings, underlay: &Underlay, mtu: u16) -> Option<String> {
     let fits = at_least(settings.ranges, underlay.overlay_mtu());
     // The MTU from before encryption costs little, because the router carries all frames anyway.
-    let is_sealed = underlay.overhead > vxlan::OVERHEAD_IPV6;
-    let tolerated = sealing(settings, is_sealed && settings.mtu.is_none());
+    let tolerated = sealing(settings, is_sealed(underlay) && settings.mtu.is_none());
     if mtu <= fits.saturating_add(tolerated) {
         return None;
     }

@@ -1,8 +1,10 @@
 //! Selects the interfaces that carry the overlay, and determines their MTU. Pure.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 use wire::vxlan;
 
 use crate::rules::LOOPBACK_INDEX;
@@ -58,6 +60,61 @@ impl Route {
     }
 }
 
+/// One family on an interface that leads to peers.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Uplink {
+    interface: String,
+    is_ipv6: bool,
+}
+
+impl Uplink {
+    /// The uplinks of these routes. Those without an address show no sign of being ready.
+    fn of<'a>(
+        routes: impl IntoIterator<Item = &'a Route>,
+        interfaces: &[Interface],
+    ) -> BTreeSet<Self> {
+        let used = routes
+            .into_iter()
+            .map(|route| (route.oif, route.to.is_ipv6()));
+        let uplinks = BTreeSet::from_iter(used)
+            .into_iter()
+            .filter_map(|(index, is_ipv6)| {
+                let interface = interfaces
+                    .iter()
+                    .find(|one| one.index == index)?
+                    .name
+                    .clone();
+                Some(Self { interface, is_ipv6 })
+            });
+        uplinks
+            .filter(|uplink| uplink.addresses(interfaces).next().is_some())
+            .collect()
+    }
+
+    fn addresses(&self, interfaces: &[Interface]) -> impl Iterator<Item = IpAddr> {
+        let named = interfaces.iter().filter(|one| one.name == self.interface);
+        let addresses = named.flat_map(|one| &one.addresses).map(IpNet::addr);
+        addresses.filter(|address| address.is_ipv6() == self.is_ipv6)
+    }
+}
+
+/// The underlay as it was while it was complete. After a reboot, it decides the pods' MTU until DHCP
+/// or a VPN has brought all uplinks back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettledUnderlay {
+    uplinks: BTreeSet<Uplink>,
+    narrowest: u16,
+    uses_ipv6: bool,
+}
+
+/// What the host knows of the underlay besides its current state.
+#[derive(Debug, Clone, Default)]
+pub(super) struct History {
+    pub(super) settled: SettledUnderlay,
+    /// The same at the router's start. It stays, or a failover would confirm itself.
+    pub(super) at_start: SettledUnderlay,
+}
+
 /// The detected underlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
@@ -71,6 +128,10 @@ pub struct Underlay {
     pub overhead: u16,
     /// This node's addresses for other nodes, best first.
     pub addresses: Vec<IpAddr>,
+    /// Those on the uplinks to the peers in the settings, or else on those of the last run.
+    pub preferred: Vec<IpAddr>,
+    /// The uplinks to all peers. `None` while a former one is missing.
+    pub uplinks: Option<BTreeSet<Uplink>>,
     /// The addresses of tunnel interfaces, with their prefixes.
     pub tunnels: Vec<IpNet>,
     /// How the underlay was selected, for the log.
@@ -81,6 +142,56 @@ impl Underlay {
     /// The largest MTU for pods.
     pub fn overlay_mtu(&self) -> u16 {
         self.mtu.saturating_sub(self.overhead)
+    }
+
+    /// What the next start should expect. `None` while an uplink is missing.
+    pub fn settled(&self) -> Option<SettledUnderlay> {
+        Some(SettledUnderlay {
+            uplinks: self.uplinks.clone()?,
+            narrowest: self.narrowest,
+            uses_ipv6: self.uses_ipv6,
+        })
+    }
+
+    /// Expects IPv4 if the node lacks it so far, but knows its peers only by such addresses.
+    pub(super) fn expecting(mut self, peers: &[IpAddr]) -> Self {
+        if !peers.is_empty() && peers.iter().all(IpAddr::is_ipv4) {
+            (self.uses_ipv6, self.overhead) = (false, vxlan::OVERHEAD_IPV4);
+        }
+        self
+    }
+
+    /// Takes from the past what would depend on the order in which the uplinks come up.
+    pub(super) fn with_history(
+        mut self,
+        history: &History,
+        interfaces: &[Interface],
+        to_peers: &[Route],
+        to_learned: &[Route],
+    ) -> Self {
+        let configured = Uplink::of(to_peers, interfaces);
+        let chosen = if configured.is_empty() {
+            &history.at_start.uplinks
+        } else {
+            &configured
+        };
+        self.preferred = chosen
+            .iter()
+            .flat_map(|uplink| uplink.addresses(interfaces))
+            .collect();
+        let settled = &history.settled;
+        match settled
+            .uplinks
+            .iter()
+            .find(|uplink| uplink.addresses(interfaces).next().is_none())
+        {
+            Some(missing) => {
+                (self.narrowest, self.uses_ipv6) = (settled.narrowest, settled.uses_ipv6);
+                self.reason += &format!(", and the former state of {}", missing.interface);
+            }
+            None => self.uplinks = Some(Uplink::of(to_peers.iter().chain(to_learned), interfaces)),
+        }
+        self
     }
 
     /// Adds the routes to peers that are not in the settings. A narrow one does not limit the links
@@ -151,6 +262,8 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
             uses_ipv6: false,
             overhead: vxlan::OVERHEAD_IPV4,
             addresses,
+            preferred: Vec::new(),
+            uplinks: None,
             tunnels,
             reason: "assumed, because only loopback has an address".to_owned(),
         };
@@ -173,6 +286,8 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
             vxlan::OVERHEAD_IPV4
         },
         addresses,
+        preferred: Vec::new(),
+        uplinks: None,
         tunnels,
         reason: format!("{why}: {}", names.join(", ")),
     }
@@ -349,5 +464,61 @@ mod tests {
         assert_eq!(find(&six_only, &[], &[]).overlay_mtu(), 1430);
         let huge = [interface(2, "eth0", 65536, &["192.0.2.1/24"])];
         assert_eq!(find(&huge, &[], &[]).overlay_mtu(), 65485);
+    }
+
+    #[test]
+    fn a_reboot_gives_the_same_mtu_whichever_addresses_are_late() {
+        let all = [
+            (2, 9000, "192.0.2.1/24"),
+            (2, 9000, "fd00::1/64"),
+            (3, 1420, "10.8.0.1/24"),
+            (3, 1420, "fd08::1/64"),
+        ];
+        let all = all.map(|(index, mtu, net)| (index, mtu, net.parse::<IpNet>().unwrap()));
+        let detect = |ready: u8, peer: IpAddr, history: &History| {
+            let ready = || {
+                (0..)
+                    .zip(all)
+                    .filter(|(bit, _)| ready >> bit & 1_u8 == 1)
+                    .map(|(_, one)| one)
+            };
+            let interfaces = Vec::from_iter(ready().map(|(index, mtu, net)| Interface {
+                index,
+                name: format!("if{index}"),
+                mtu,
+                addresses: vec![net],
+                inner: false,
+                tunnel: index == 3,
+            }));
+            // Without its own subnet, the peer is behind a default route.
+            let usable = ready().filter(|(.., net)| net.addr().is_ipv4() == peer.is_ipv4());
+            let best = usable.max_by_key(|(.., net)| net.contains(&peer));
+            let routes = Vec::from_iter(best.map(|(oif, ..)| Route {
+                to: peer,
+                oif,
+                mtu: None,
+            }));
+            find(&interfaces, &[], &[])
+                .expecting(&[peer])
+                .with_learned(&interfaces, &[], &routes)
+                .with_history(history, &interfaces, &[], &routes)
+        };
+        for (.., net) in all {
+            let before = detect(0b1111, net.network(), &History::default());
+            let settled = before.settled().unwrap();
+            let history = History {
+                at_start: settled.clone(),
+                settled,
+            };
+            for ready in 0..16 {
+                let after = detect(ready, net.network(), &history);
+                assert_eq!(
+                    (after.narrowest, after.uses_ipv6),
+                    (before.narrowest, before.uses_ipv6),
+                    "{net}, {ready:b}"
+                );
+                assert_eq!(after.preferred == [net.addr()], after.settled().is_some());
+            }
+        }
     }
 }

@@ -38,6 +38,8 @@ pub enum StateFile {
     Nodes,
     /// The addresses at which links have reached other nodes.
     Links,
+    /// The interfaces and the MTU of the routes to them.
+    Underlay,
     /// The router's changes in Docker.
     Docker,
     /// The services that Compose projects have had.
@@ -50,7 +52,7 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -66,6 +68,7 @@ impl StateFile {
         Self::Peers,
         Self::Nodes,
         Self::Links,
+        Self::Underlay,
         Self::Docker,
         Self::Services,
         Self::Offload,
@@ -90,6 +93,7 @@ impl StateFile {
             Self::Peers => "peers.json",
             Self::Nodes => "nodes",
             Self::Links => "links.json",
+            Self::Underlay => "underlay.json",
             Self::Docker => "docker.json",
             Self::Services => "services.json",
             Self::Offload => "offload.json",

@@ -350,6 +350,9 @@ impl Links {
                 path.hurry();
             }
         }
+        if peer.facts.interfaces != facts.interfaces {
+            peer.addresses_changed(now);
+        }
         if peer.facts.name != facts.name {
             // Report the link again, with the new name.
             peer.reported = Reported::Nothing;

@@ -258,6 +258,11 @@ impl Peer {
         }
     }
 
+    /// Soon probes the addresses that the peer prefers, because either node has a new one.
+    pub(super) const fn addresses_changed(&mut self, now: Duration) {
+        (self.vxlan.moved_at, self.sleeve.moved_at) = (now, now);
+    }
+
     /// Probes the encrypted path that an agreement depends on.
     pub(super) const fn hurry_agreement(&mut self) {
         if matches!(self.agreement, Agreement::Agreed { .. }) {

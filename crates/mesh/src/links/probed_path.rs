@@ -65,7 +65,7 @@ pub(super) struct ProbedPath {
     pub(super) candidates: Candidates,
     /// The local end in use. Only direct sleeve has another one than the default.
     pub(super) local: LocalEnd,
-    /// When either end has last changed.
+    /// When either end, or the addresses of either node, have last changed.
     pub(super) moved_at: Duration,
     pub(super) pmtu: Pmtu,
     pub(super) meter: Meter,

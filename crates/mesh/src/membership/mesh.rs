@@ -110,6 +110,8 @@ pub enum Input {
     Blocks(Vec<u8>),
     /// Addresses of this node's interfaces, best first.
     Addresses(Vec<IpAddr>),
+    /// Those of them that peers should use, whichever they have reached first.
+    PreferredAddresses(Vec<IpAddr>),
     /// A data link changed.
     Link(LinkChange),
     /// The peers that this node reaches over sleeve, to be published in its entry.
@@ -329,6 +331,10 @@ impl Mesh {
                     self.own.changed(&mut self.core, now);
                     self.addresses_changed(now);
                 }
+            }
+            Input::PreferredAddresses(preferred) => {
+                self.core.observed.preferred = preferred;
+                self.own.changed(&mut self.core, now);
             }
             Input::Link(change) => self.link_changed(&change, now),
             Input::Reach(reach) => {

@@ -16,6 +16,8 @@ pub(crate) struct ObservedAddresses {
     seen: Vec<Observation>,
     /// Addresses of this node's interfaces, best first.
     own: Vec<IpAddr>,
+    /// Those in the network that the operator has chosen, if that is known.
+    pub(crate) preferred: Vec<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -44,9 +46,9 @@ impl ObservedAddresses {
         self.own.contains(&ip)
     }
 
-    /// Interface addresses for control connections on `port`. Observed ones come first in the order
-    /// of their first observation, because the operator's choice of a network counts more than the
-    /// default route. Empty until an address was observed, and if the only address was observed.
+    /// Interface addresses for control connections on `port`, with the preferred ones first. Otherwise
+    /// the first observations stand for the operator's choice, which counts more than the default
+    /// route. Empty until an address was observed, and if the only address was observed.
     pub(crate) fn interfaces(&self, port: u16) -> Vec<SocketAddr> {
         if self.seen.is_empty() || port == 0 {
             return Vec::new();
@@ -62,6 +64,14 @@ impl ObservedAddresses {
         if all.len() == 1 && known == 1 {
             return Vec::new();
         }
+        let has_first_family =
+            |address: &SocketAddr| address.is_ipv4() == self.seen[0].address.is_ipv4();
+        all.sort_by_key(|address| {
+            (
+                !self.preferred.contains(&address.ip()),
+                !has_first_family(address),
+            )
+        });
         all.truncate(MAX_ADDRESSES);
         all
     }
@@ -174,5 +184,18 @@ mod tests {
         let list = observed.list();
         assert_eq!((list.len(), list[0]), (MAX_ADDRESSES, at(0)));
         assert!(list.contains(&at(99)));
+    }
+
+    #[test]
+    fn the_preferred_address_comes_first_in_any_order_of_events() {
+        let own: [IpAddr; 3] = ["192.0.2.1", "fd00::1", "10.8.0.1"].map(|ip| ip.parse().unwrap());
+        for (preferred, first) in own.iter().flat_map(|a| own.map(|b| (*a, b))) {
+            let mut observed = ObservedAddresses::default();
+            observed.set_own(vec![first]);
+            observed.note(SocketAddr::new(first, 6783), true, Duration::ZERO);
+            observed.set_own(own.to_vec());
+            observed.preferred = vec![preferred];
+            assert_eq!(observed.interfaces(6783)[0].ip(), preferred);
+        }
     }
 }

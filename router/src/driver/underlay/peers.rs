@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use node::{LinkedPeers, PeerReader, Scope};
 use wire::ethernet::IPV6_MIN_MTU;
@@ -12,11 +12,22 @@ use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 use super::automatic_mtu;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
-use crate::host::Host;
+use crate::host::{Host, SettledUnderlay, Underlay};
 use crate::reconcile::{Ended, Findings, Reconciler, found};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::state::{PATIENCE, StateDir, StateFile};
+
+/// A change for the worse counts for the pods' MTU after this time. DHCP and VPNs come up sooner.
+const SETTLING_TIME: Duration = Duration::from_secs(300);
+
+/// A change that may be over soon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Passing {
+    LinkMovedToIpv6(PeerId),
+    UplinkMissing,
+    MtuLowered,
+}
 
 /// The address of each peer's last direct link.
 pub(crate) fn linked(state: &StateDir) -> BTreeMap<PeerId, IpAddr> {
@@ -43,6 +54,8 @@ pub(crate) struct PeerMonitor {
     pub(crate) can_hand_over: bool,
     /// The findings of the last run. A link is narrow for a moment while its MTU is searched.
     pub(crate) suspected: BTreeSet<(Trouble, PeerId)>,
+    /// Since when each of these has lasted.
+    pub(crate) passing: BTreeMap<Passing, Instant>,
 }
 
 impl Reconciler for PeerMonitor {
@@ -63,11 +76,19 @@ impl Reconciler for PeerMonitor {
         let Some(view) = self.node.linked_peers(Scope::All).await else {
             return Ok(Vec::new());
         };
-        // The next router knows the peer, and a link that moves only raises the MTU. So a
+        let has_new_peer = self.record(&view).await?;
+        let underlay = self.record_underlay().await?;
+        let mtu = automatic_mtu(&self.settings, &underlay, self.has_password);
+        // The next router knows the peer, and anything else lowers the MTU only if it lasts. So a
         // flapping link causes no series of restarts.
-        if let Some(before) = self.record(&view).await?
-            && let Some(mtu) = self.better_mtu().await?
-            && (mtu > self.mtu || self.linked.keys().any(|id| !before.contains_key(id)))
+        let stays_lower = self.has_settled(Passing::MtuLowered, mtu < self.mtu);
+        if (mtu > self.mtu || stays_lower || mtu < self.mtu && has_new_peer)
+            && self.can_change_mtu().await?
+            && self
+                .state
+                .saved(StateFile::Underlay, PATIENCE)
+                .await
+                .is_ok()
             && self.state.saved(StateFile::Links, PATIENCE).await.is_ok()
         {
             tracing::info!(
@@ -82,28 +103,45 @@ impl Reconciler for PeerMonitor {
 }
 
 impl PeerMonitor {
-    /// Returns the former addresses, if they have changed.
-    async fn record(
-        &mut self,
-        view: &LinkedPeers,
-    ) -> anyhow::Result<Option<BTreeMap<PeerId, IpAddr>>> {
+    /// Notes whether a change holds now. Returns whether it has lasted for [`SETTLING_TIME`].
+    fn has_settled(&mut self, change: Passing, holds: bool) -> bool {
+        if !holds {
+            self.passing.remove(&change);
+        }
+        holds
+            && self
+                .passing
+                .entry(change)
+                .or_insert_with(Instant::now)
+                .elapsed()
+                >= SETTLING_TIME
+    }
+
+    /// Stores the links' addresses. Returns whether a peer is new.
+    async fn record(&mut self, view: &LinkedPeers) -> anyhow::Result<bool> {
         let Some(known) = self.node.read(|node, now| node.mesh().known(now)).await else {
-            return Ok(None);
+            return Ok(false);
         };
         let known: BTreeSet<_> = known.iter().map(|node| node.entry.id).collect();
         let mut linked = self.linked.clone();
         linked.retain(|id, _| known.contains(id));
+        self.passing.retain(
+            |change, _| !matches!(change, Passing::LinkMovedToIpv6(id) if !known.contains(id)),
+        );
         for (id, (_, link)) in &view.links {
             // Such a link may have left its private network, which the next router must know.
             let is_outside = self.settings.encryption == Some(false)
                 && link.protection == Protection::Sealed
                 && linked.contains_key(id);
-            if link.relay.is_none() && !is_outside {
+            let has_moved = link.endpoint.is_ipv6() && linked.get(id).is_some_and(IpAddr::is_ipv4);
+            let may_return =
+                !self.has_settled(Passing::LinkMovedToIpv6(*id), has_moved) && has_moved;
+            if link.relay.is_none() && !is_outside && !may_return {
                 linked.insert(*id, link.endpoint.ip().to_canonical());
             }
         }
         if linked == self.linked {
-            return Ok(None);
+            return Ok(false);
         }
         let addresses = linked.values().copied().collect();
         self.host
@@ -111,7 +149,8 @@ impl PeerMonitor {
             .await?;
         let text = serde_json::to_vec(&Vec::from_iter(&linked))?;
         self.state.store(StateFile::Links, text);
-        Ok(Some(std::mem::replace(&mut self.linked, linked)))
+        let before = std::mem::replace(&mut self.linked, linked);
+        Ok(self.linked.keys().any(|id| !before.contains_key(id)))
     }
 
     /// The first pod fixes the MTU.
@@ -120,15 +159,28 @@ impl PeerMonitor {
         Ok(is_free && self.host.blocking(Host::mtu_in_use).await??.is_none())
     }
 
-    /// The MTU that the next router would choose, if it differs.
-    async fn better_mtu(&self) -> anyhow::Result<Option<u16>> {
-        if !self.can_change_mtu().await? {
-            return Ok(None);
-        }
+    /// Reads the underlay, and stores it unless an uplink may still come back.
+    async fn record_underlay(&mut self) -> anyhow::Result<Underlay> {
         let peers = self.peers.clone();
-        let underlay = self.host.blocking(move |host| host.underlay(&peers));
-        let mtu = automatic_mtu(&self.settings, &underlay.await??, self.has_password);
-        Ok((mtu != self.mtu).then_some(mtu))
+        let underlay = self
+            .host
+            .blocking(move |host| host.underlay(&peers))
+            .await??;
+        let is_gone = self.has_settled(Passing::UplinkMissing, underlay.uplinks.is_none());
+        if let Some(settled) = underlay
+            .settled()
+            .or(is_gone.then(SettledUnderlay::default))
+        {
+            let text = serde_json::to_vec(&settled)?;
+            if self
+                .host
+                .blocking(|host| host.settle_underlay(settled))
+                .await?
+            {
+                self.state.store(StateFile::Underlay, text);
+            }
+        }
+        Ok(underlay)
     }
 
     fn compare(&mut self, view: &LinkedPeers) -> [(Trouble, Option<String>); 2] {

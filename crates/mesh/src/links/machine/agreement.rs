@@ -161,6 +161,12 @@ impl Links {
     pub(super) fn addresses(&mut self, addresses: Vec<IpAddr>, now: Duration) {
         let old = std::mem::replace(&mut self.config.addresses, addresses);
         self.publish_observed();
+        if self.config.addresses.iter().any(|new| !old.contains(new)) {
+            for (id, peer) in &mut self.peers {
+                peer.addresses_changed(now);
+                self.timers.set(Timer::Peer(*id), now);
+            }
+        }
         let mut lost = old.iter().map(IpAddr::to_canonical).collect::<Vec<_>>();
         lost.retain(|old| {
             !self

@@ -164,6 +164,9 @@ impl Links {
         } else {
             (rarely, Urgency::Idle)
         };
+        // What has made the link take another address is often over soon.
+        let interval =
+            interval.min(TRUST * 2 + path.better_asked.saturating_sub(path.moved_at) / 2);
         let due = path.better_asked + self.jitter(path.better_asked, interval);
         if due > now {
             return Some(due);
