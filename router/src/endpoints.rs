@@ -161,7 +161,9 @@ impl Endpoints {
             self.forget_former(&attachment, address.addr()).await;
             ranges.counterparts(address).collect()
         };
-        self.attachments.lock().insert(&request, &addresses);
+        self.attachments
+            .lock()
+            .insert(&request, &addresses, self.mtu);
         // Only Podman gives names. Before 5.3, it finds a port in use after the attachment.
         if request.names.is_empty() {
             self.take_ports(&attachment, &request.ports).await;

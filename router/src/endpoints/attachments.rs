@@ -56,6 +56,9 @@ pub struct Entry {
     /// The port of a container of Docker; empty while that starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub docker_port: Option<String>,
+    /// The MTU of new pods at that time. The plugin's configuration may have set a smaller one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) node_mtu: Option<u16>,
 }
 
 impl Entry {
@@ -215,7 +218,7 @@ impl Attachments {
     }
 
     /// Adds an attachment with its addresses.
-    pub fn insert(&mut self, request: &AttachRequest, addresses: &[IpNet]) {
+    pub fn insert(&mut self, request: &AttachRequest, addresses: &[IpNet], node_mtu: u16) {
         let attachment = AttachmentRef {
             container_id: request.container_id.clone(),
             ifname: request.ifname.clone(),
@@ -231,6 +234,7 @@ impl Attachments {
             names: valid_names(&request.names),
             ports: request.ports.clone(),
             docker_port: None,
+            node_mtu: Some(node_mtu),
         };
         if self.entries.get(&attachment) != Some(&entry) {
             self.entries.insert(attachment, entry);
@@ -367,9 +371,9 @@ mod tests {
             mac: Some(mac),
             ..request("a", Some("weft"))
         };
-        attachments.insert(&with_mac, &[]);
-        attachments.insert(&request("b", Some("other")), &[]);
-        attachments.insert(&request("c", None), &[]);
+        attachments.insert(&with_mac, &[], 1450);
+        attachments.insert(&request("b", Some("other")), &[], 1450);
+        attachments.insert(&request("c", None), &[], 1450);
         attachments.remove([&of("b"), &of("unknown")]);
         let attachments = load(&state);
         assert!(attachments.is_of(&of("a"), "weft"));
@@ -390,7 +394,7 @@ mod tests {
             addresses: vec![net],
             ..request("a", Some("weft"))
         };
-        load(&state).insert(&request, &[net]);
+        load(&state).insert(&request, &[net], 1450);
         let attachments = load(&state);
         let entry = attachments.get(&of("a")).unwrap();
         assert_eq!(entry.mac, Some(Mac([2, 0, 0, 0, 0, 9])));
@@ -429,7 +433,7 @@ mod tests {
                     labels: [("app".to_owned(), number.to_string())].into(),
                     ..request(&pod.attachment.container_id, Some("weft"))
                 };
-                attachments.insert(&request, &pod.addresses);
+                attachments.insert(&request, &pod.addresses, 1450);
             }
             state.settle();
             let mut text = fs::read(&file).unwrap_or_default();
@@ -466,7 +470,7 @@ mod tests {
         let state = StateDir::new(dir.path());
         fs::write(StateFile::Attachments.path(dir.path()), "[{").unwrap();
         let mut attachments = load(&state);
-        attachments.insert(&request("a", Some("weft")), &[]);
+        attachments.insert(&request("a", Some("weft")), &[], 1450);
         assert!(load(&state).is_of(&of("a"), "weft"));
     }
 }

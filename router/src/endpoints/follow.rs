@@ -100,6 +100,7 @@ pub(crate) async fn after_store(tasks: &mut Tasks, endpoints: &Arc<Endpoints>, h
     };
     tasks.keep_now(ipv6).await;
     tasks.keep(MtuCheck {
+        is_uniform: false,
         endpoints: Arc::clone(endpoints),
         host: host.clone(),
     });

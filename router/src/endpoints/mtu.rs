@@ -1,4 +1,4 @@
-//! Lists the pods that keep the bridge at a former MTU.
+//! Lists the pods that have a former MTU.
 
 use std::sync::Arc;
 
@@ -12,12 +12,14 @@ use crate::shared::Shared;
 /// Most pods that the condition names.
 const NAMED: usize = 10;
 
-/// Finds pods with a larger MTU than new ones get. The bridge drops a packet that exceeds the MTU
+/// Finds pods with another MTU than new ones get. The bridge drops a packet that exceeds the MTU
 /// of its recipient, and no router sees it.
 #[derive(Debug)]
 pub(super) struct MtuCheck {
     pub(super) endpoints: Arc<Endpoints>,
     pub(super) host: Shared<Host>,
+    /// Whether the last run has found none. Only a start changes the MTU of new pods.
+    pub(super) is_uniform: bool,
 }
 
 impl Reconciler for MtuCheck {
@@ -25,13 +27,18 @@ impl Reconciler for MtuCheck {
 
     async fn run(&mut self) -> Findings {
         let mtu = self.endpoints.mtu;
-        if self.host.blocking(|host| host.port_mtu()).await? == mtu {
+        if self.is_uniform && self.host.blocking(|host| host.port_mtu()).await? == mtu {
             return Ok(Vec::new());
         }
         let bridge = self.endpoints.settings.bridge.clone();
         let pods = tokio::task::spawn_blocking(move || find_pods(&bridge)).await??;
         let attachments = self.endpoints.attachments.lock();
-        let old = pods.iter().filter(|pod| pod.mtu > mtu.into());
+        let old = pods.iter().filter(|pod| {
+            let entry = attachments.get(&pod.attachment);
+            let is_configured =
+                entry.is_some_and(|entry| entry.node_mtu.is_some_and(|then| pod.mtu < then.into()));
+            pod.mtu > mtu.into() || pod.mtu < mtu.into() && !is_configured
+        });
         let names = old.map(|pod| {
             let entry = attachments.iter().find(|(of, _)| **of == pod.attachment);
             let named = entry.and_then(|(of, entry)| entry.pod_of(of));
@@ -42,11 +49,12 @@ impl Reconciler for MtuCheck {
         });
         let mut names: Vec<_> = names.collect();
         let count = names.len();
+        self.is_uniform = count == 0;
         names.sort();
         names.truncate(NAMED);
         let message = format!(
-            "new pods get an MTU of {mtu}, and lose larger datagrams from this node and its older \
-             pods: recreate {} ({count} in all)",
+            "new pods get an MTU of {mtu}, and large datagrams between them and older pods are \
+             lost: recreate {} ({count} in all)",
             names.join(", ")
         );
         Ok(found([(Trouble::PodMtu, (count > 0).then_some(message))]))
