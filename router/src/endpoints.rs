@@ -4,6 +4,7 @@
 mod absent;
 pub(crate) mod addresses;
 mod annotations;
+mod announce;
 mod attachments;
 mod cleanup;
 mod docker;

@@ -170,6 +170,18 @@ impl Prober {
         })
     }
 
+    /// Sends a small frame to a peer's pods. Does nothing without a link.
+    ///
+    /// # Errors
+    /// If the frame cannot be sent.
+    pub fn send_on_link(&self, to: PeerId, frame: &[u8]) -> Result<(), ProbeSendError> {
+        let forwarding = self.shared.forwarding.load();
+        match forwarding.peer(to).and_then(|slot| forwarding.link(slot)) {
+            Some(entry) => self.send(entry.link.encapsulation, to, entry.link.ends(), frame),
+            None => Ok(()),
+        }
+    }
+
     fn plain_datagram(&self, to: PeerId, frame: &[u8]) -> Vec<u8> {
         let header = sleeve::Header::plain(self.me, to).bytes();
         [&header[..], frame].concat()

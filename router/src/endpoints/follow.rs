@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::addresses::{BlockNames, OwnAddresses, release_ended};
 use super::annotations::{AnnotationCheck, SubnetSpread};
+use super::announce::Announcer;
 use super::cleanup::Cleanup;
 use super::gateway::GatewayUpkeep;
 use super::ipv6::Ipv6Check;
@@ -57,6 +58,7 @@ pub(crate) async fn after_rules(
         endpoints: Arc::clone(endpoints),
         failure: None,
     });
+    tasks.keep(Announcer::new(Arc::clone(endpoints)));
     tasks.keep(NodeRoutes::new(&endpoints.settings, &endpoints.inventory));
     tasks.keep(BlockNames {
         blocks: endpoints.node.blocks(),

@@ -56,7 +56,10 @@ pub fn find(bridge: &str) -> Result<Vec<FoundPod>, NetlinkError> {
 }
 
 /// The interface and the addresses inside a pod.
-fn read(netlink: &mut Netlink, link: &Link) -> Result<Option<(Link, Vec<IpNet>)>, NetlinkError> {
+pub(super) fn read(
+    netlink: &mut Netlink,
+    link: &Link,
+) -> Result<Option<(Link, Vec<IpNet>)>, NetlinkError> {
     let Some(inner) = netlink.peer(link)? else {
         return Ok(None);
     };

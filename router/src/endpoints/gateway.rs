@@ -44,7 +44,7 @@ pub struct Gateway {
     mac: Mac,
     host: Shared<Host>,
     node: NodeHandle,
-    forwarder: Forwarder,
+    pub(super) forwarder: Forwarder,
     /// Empty until the bridge has an address. Changed under `changing`.
     addresses: watch::Sender<Vec<IpNet>>,
     changing: Mutex<()>,
