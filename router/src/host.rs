@@ -32,7 +32,7 @@ use std::time::Instant;
 use anyhow::Context as _;
 use control::{AttachmentRef, BRIDGE_HOLDER};
 use hostnet::link::{Ipv4Setting, Link, LinkKind};
-use hostnet::netlink::Netlink;
+use hostnet::netlink::{Netlink, NetlinkError};
 use hostnet::plan::{self, ApplyError, BridgeSpec, Plan, Step, TapSpec};
 use hostnet::sysctl;
 use ipam::{AllocationKey, Family, NodeBlock, Range};
@@ -87,6 +87,7 @@ pub struct Host {
     /// The addresses of peers, besides those in the settings.
     learned: Vec<IpAddr>,
     history: underlay::History,
+    has_had_tunnel: bool,
     /// Whether the bridge may have the kernel's VXLAN devices as ports.
     has_devices: bool,
     /// The bridge's alternative names that contain this node's blocks, once they are known.
@@ -132,6 +133,7 @@ impl Host {
             pod_mtu: 0,
             port_mtu: 0,
             learned: Vec::new(),
+            has_had_tunnel: false,
             history: underlay::History::default(),
             has_devices: settings.datapath.is_some(),
             block_names: Vec::new(),
@@ -608,7 +610,7 @@ impl Host {
 
     /// Interfaces that may belong to the underlay: all that are up, except loopback and the
     /// overlay's own.
-    fn interfaces(&mut self) -> anyhow::Result<Vec<Interface>> {
+    fn interfaces(&mut self) -> Result<Vec<Interface>, NetlinkError> {
         let links = self.links()?;
         let bridge = links
             .iter()
@@ -642,6 +644,16 @@ impl Host {
             });
         }
         Ok(interfaces)
+    }
+
+    /// See [`OuterInterfaces::tunnels`](crate::rules::OuterInterfaces::tunnels).
+    fn tunnels(&mut self) -> Result<Option<BTreeSet<String>>, NetlinkError> {
+        let mut tunnels = self.interfaces()?;
+        tunnels.retain(|one| one.tunnel && !one.addresses.is_empty());
+        self.has_had_tunnel |= !tunnels.is_empty();
+        Ok(self
+            .has_had_tunnel
+            .then(|| tunnels.into_iter().map(|one| one.name).collect()))
     }
 
     fn routes(&mut self, to: &[IpAddr]) -> Vec<Route> {

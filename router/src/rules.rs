@@ -26,6 +26,7 @@ mod sources;
 pub mod switch;
 mod table_kind;
 pub mod table_watch;
+mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -94,6 +95,8 @@ pub struct OuterInterfaces {
     pub no_networks: BTreeSet<String>,
     /// Whether frames that stay on a bridge pass no hooks of IP.
     pub lacks_bridge_netfilter: bool,
+    /// The tunnels that have an address. `None` until this run has seen one.
+    pub tunnels: Option<BTreeSet<String>>,
 }
 
 /// The interfaces outside of the overlay that forward packets because of weft alone.
@@ -147,6 +150,11 @@ impl RuleSettings {
         knows_way_back: bool,
     ) -> [Table; 4] {
         let mut packets = self.forwarding(outer, routes, knows_way_back);
+        if let Some(tunnels) = &outer.tunnels
+            && self.uses_vxlan(&routes.switched)
+        {
+            self.keep_in_tunnels(&mut packets, tunnels);
+        }
         if self.edge != Edge::Closed {
             self.keep_sources(&mut packets, pods.clone(), outer, &routes.old_ranges);
         }

@@ -124,6 +124,7 @@ impl Host {
             .iter()
             .map(|range| (*range, for_pods(&links, *range)));
         Ok(OuterInterfaces {
+            tunnels: self.tunnels()?,
             for_pods: for_pods.collect(),
             no_networks: no_networks.map(|link| link.name.clone()).collect(),
             lacks_bridge_netfilter: matches!(Feature::BridgeNetfilter.is_missing(), Ok(true)),

@@ -381,7 +381,7 @@ impl RuleSettings {
     }
 }
 
-fn interfaces<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Set {
+pub(super) fn interfaces<'a>(name: &str, names: impl Iterator<Item = &'a String>) -> Set {
     let elements = names.map(|name| padded(name).into());
     set(name, &[Field::Interface], elements.collect())
 }

@@ -156,6 +156,9 @@ impl Sample {
         OuterInterfaces {
             for_pods: self.some(networks.map(|range| (range, for_pods.clone()))),
             lacks_bridge_netfilter: self.pick(&[false, true]),
+            tunnels: self
+                .pick(&[false, true])
+                .then(|| self.some(["wg0".to_owned()])),
             no_networks: self.some(["weft0".to_owned()]),
         }
     }

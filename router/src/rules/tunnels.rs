@@ -1,0 +1,124 @@
+//! Keeps unencrypted frames in a VPN whose interface is deleted.
+//!
+//! The default route applies at once, and links need seconds to fail. So the kernel remembers the
+//! peers that it has reached through a tunnel, and drops their frames on other interfaces. Probes
+//! pass. If the peer answers outside of the tunnels, the route has moved, and frames pass too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hostnet::nft::{Base, Expr, HookPoint, Meta, Set, Table};
+use wire::{probe, sleeve, vxlan};
+
+use super::Side::{Destination, Source};
+use super::forwarding::interfaces;
+use super::{
+    IpFamily, RuleSettings, STALE_ROUTE, UDP, accept, chain, drop_as, filter, goto, is, is_not,
+    load, lookup, rule, set,
+};
+
+/// The set of the tunnels' names.
+const TUNNELS: &str = "tunnels";
+/// The sets of the peers behind them, and of those that have answered elsewhere since.
+const TUNNELLED: &str = "tunnelled";
+const REROUTED: &str = "rerouted";
+/// Longer than a link or a kernel path lasts without an answer.
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The chain for datagrams to routers and VXLAN devices.
+const TO_PEERS: &str = "to_tunnelled";
+const UDP_HEADER_LEN: usize = 8;
+
+impl RuleSettings {
+    /// Adds the rules to the `inet` table.
+    pub(super) fn keep_in_tunnels(&self, table: &mut Table, tunnels: &BTreeSet<String>) {
+        let to_port = |port: u16| {
+            vec![
+                load(Base::Transport, 2, 2),
+                is(&port.to_be_bytes()),
+                Expr::Meta(Meta::L4Proto),
+                is(&[UDP]),
+            ]
+        };
+        let ports = [self.kernel_vxlan_port(), self.vxlan_port, self.sleeve_port];
+        let leaving = ports.map(|port| rule([to_port(port), vec![goto(TO_PEERS)]].concat()));
+        let harmless = [
+            [
+                to_port(self.vxlan_port),
+                payload(vxlan::HEADER_LEN, &probe::GROUP.0, is),
+            ],
+            [
+                to_port(self.sleeve_port),
+                payload(sleeve::HEADER_LEN, &probe::GROUP.0, is),
+            ],
+            [
+                to_port(self.sleeve_port),
+                payload(0, &[sleeve::Kind::PLAIN.0], is_not),
+            ],
+        ];
+        let harmless = harmless.map(|parts| rule([parts.concat(), vec![accept()]].concat()));
+
+        let (mut inside, mut outside, mut arriving) = (Vec::new(), Vec::new(), Vec::new());
+        for family in IpFamily::ALL {
+            let remember =
+                |side, name| vec![family.load(side), Expr::Remember(family.name(name), None)];
+            let is_in =
+                |side, name, absent| vec![family.load(side), lookup(&family.name(name), absent)];
+            let by_tunnel = |side, absent| {
+                [
+                    vec![Expr::Meta(side), lookup(TUNNELS, absent)],
+                    family.packets(),
+                ]
+                .concat()
+            };
+            inside.push(rule(
+                [
+                    by_tunnel(Meta::OutName, false),
+                    remember(Destination, TUNNELLED),
+                    vec![accept()],
+                ]
+                .concat(),
+            ));
+            outside.push(rule(
+                [
+                    family.packets(),
+                    is_in(Destination, TUNNELLED, false),
+                    is_in(Destination, REROUTED, true),
+                    drop_as(STALE_ROUTE),
+                ]
+                .concat(),
+            ));
+            arriving.extend([self.vxlan_port, self.sleeve_port].map(|port| {
+                rule(
+                    [
+                        to_port(port),
+                        by_tunnel(Meta::InName, true),
+                        is_in(Source, TUNNELLED, false),
+                        remember(Source, REROUTED),
+                    ]
+                    .concat(),
+                )
+            }));
+            table.sets.extend([TUNNELLED, REROUTED].map(|name| Set {
+                timeout: Some(PEER_TIMEOUT),
+                ..set(&family.name(name), &[family.field()], BTreeSet::new())
+            }));
+        }
+        table.sets.push(interfaces(TUNNELS, tunnels.iter()));
+        table.chains.extend([
+            chain(TO_PEERS, None, [&inside[..], &harmless, &outside].concat()),
+            chain(
+                "tunnels_output",
+                filter(HookPoint::Output, 0),
+                leaving.into(),
+            ),
+            chain("tunnels_input", filter(HookPoint::Input, 1), arriving),
+        ]);
+    }
+}
+
+/// Compares the bytes at an offset in the UDP payload.
+fn payload(offset: usize, bytes: &[u8], compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
+    let [offset, len] = [UDP_HEADER_LEN + offset, bytes.len()]
+        .map(|value| u32::try_from(value).unwrap_or(u32::MAX));
+    vec![load(Base::Transport, offset, len), compare(bytes)]
+}
