@@ -220,6 +220,11 @@ fn oracle(settings: &Settings) -> Result<&'static [Outcome]> {
         .map_err(|error| anyhow!("the oracle is wrong: {error:#}"))
 }
 
+/// Sends all traffic, and checks that it arrives as in the oracle.
+pub(crate) fn compare_with_oracle(cluster: &Cluster) -> Result<()> {
+    judge(Probe::new(cluster)?, oracle(cluster.case.settings)?)
+}
+
 /// Compares the traffic with the oracle's. If some is lost, the status has to say so.
 fn judge(probe: Probe<'_>, oracle: &[Outcome]) -> Result<()> {
     let cluster = probe.cluster;

@@ -45,7 +45,7 @@ spec:
 ";
 
 /// A new namespace inherits these from the machine, or has br_netfilter on.
-const CLEAN: &str = "sysctl -qe net.ipv4.ip_forward=0 \
+pub(crate) const CLEAN: &str = "sysctl -qe net.ipv4.ip_forward=0 \
     net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0 \
     net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0";
 
@@ -64,6 +64,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn build(case: Case) -> Result<Self> {
+        Self::build_with(case, arguments(case, case.begins_encrypted()))
+    }
+
+    /// Like [`Self::build`], with other arguments for the routers' first start.
+    pub(crate) fn build_with(case: Case, router_args: Vec<OsString>) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let weft = env::var_os("WEFT_TEST_EXECUTABLE");
         let tested = PathBuf::from(weft.unwrap_or_else(|| env!("CARGO_BIN_EXE_weft").into()));
@@ -88,7 +93,7 @@ impl Cluster {
             supervised: case.is_supervised(),
             policies: case.settings.guarded.then(policy).transpose()?,
             encrypted: case.has_password(),
-            router_args: arguments(case, case.begins_encrypted()),
+            router_args,
         };
         let mut line = None;
         let prepare = |world: &World| {

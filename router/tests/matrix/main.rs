@@ -8,6 +8,7 @@ mod datagrams;
 #[path = "../common/dns.rs"]
 mod dns;
 mod flow;
+mod history;
 mod line;
 mod probe;
 mod sample;
@@ -19,12 +20,14 @@ mod underlay;
 mod values;
 
 use std::collections::BTreeSet;
-use std::env;
+use std::panic::{UnwindSafe, catch_unwind};
+use std::path::Path;
 use std::process::ExitCode;
 use std::thread::available_parallelism;
+use std::{env, fs};
 
 use anyhow::{Context as _, ensure};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 
 use case::Case;
 use underlay::{Shape, UNDERLAYS};
@@ -58,7 +61,15 @@ fn main() -> anyhow::Result<ExitCode> {
     let threads = (available_parallelism()?.get() * PER_CPU).min(MOST_AT_ONCE);
     arguments.test_threads.get_or_insert(threads);
 
-    let mut trials: Vec<_> = cases(&arguments)?.into_iter().map(trial).collect();
+    let mut trials = Vec::new();
+    for case in cases(&arguments)? {
+        trials.push(trial(case.to_string(), move || case.run()));
+    }
+    for number in histories(&arguments) {
+        trials.push(trial(format!("history::{number}"), move || {
+            history::run(number)
+        }));
+    }
     trials.extend([
         Trial::test("sample_covers_every_pair", || {
             sample::covers_every_pair(&Case::SIZES);
@@ -72,9 +83,8 @@ fn main() -> anyhow::Result<ExitCode> {
             line::delays_and_loses();
             Ok(())
         }),
-        Trial::test("lost_traffic_is_noticed", || {
-            case::lost_traffic_is_noticed().map_err(failed)
-        }),
+        trial("lost_traffic_is_noticed", case::lost_traffic_is_noticed),
+        trial("sabotage_is_noticed", history::sabotage_is_noticed),
     ]);
     ensure!(
         trials.iter().any(|trial| !arguments.is_filtered_out(trial)),
@@ -89,7 +99,7 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
     if let Some(case) = arguments.filter.as_deref().and_then(Case::named) {
         return Ok(vec![case]);
     }
-    let rows = match env::var("WEFT_MATRIX_SEED").as_deref().unwrap_or("1") {
+    let rows = match seed().as_str() {
         "all" => sample::all(&Case::SIZES),
         "short" => return Ok(short_form()),
         seed => {
@@ -100,6 +110,23 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
     };
     let sample = rows.iter().map(|row| Case::of(row));
     Ok(updates_and_handovers().chain(sample).collect())
+}
+
+/// The history that the filter names in full, or else those of a numeric seed.
+fn histories(arguments: &Arguments) -> Vec<u64> {
+    let filter = arguments.filter.as_deref().unwrap_or_default();
+    match filter.strip_prefix("history::").map(str::parse) {
+        Some(Ok(number)) => vec![number],
+        _ => seed()
+            .parse()
+            .into_iter()
+            .flat_map(history::numbers)
+            .collect(),
+    }
+}
+
+fn seed() -> String {
+    env::var("WEFT_MATRIX_SEED").unwrap_or_else(|_| "1".to_owned())
 }
 
 fn short_form() -> Vec<Case> {
@@ -181,11 +208,29 @@ fn updates_and_handovers() -> impl Iterator<Item = Case> {
     updates.chain(handovers).chain(reloads).chain(surges)
 }
 
-fn trial(case: Case) -> Trial {
-    Trial::test(case.to_string(), move || case.run().map_err(failed))
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn failed(error: anyhow::Error) -> Failed {
-    format!("{error:#}").into()
+/// A trial that saves its failure at once. The runner prints failures only if all trials end.
+fn trial(
+    name: impl Into<String>,
+    run: impl FnOnce() -> anyhow::Result<()> + Send + UnwindSafe + 'static,
+) -> Trial {
+    let name = name.into();
+    let file = format!("{}.log", name.replace("::", "-"));
+    Trial::test(name, move || {
+        let mut output = match catch_unwind(run) {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => format!("{error:#}\n"),
+            Err(panic) => {
+                let text = panic.downcast_ref::<String>().map(String::as_str);
+                let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+                format!("panicked: {}\n", text.unwrap_or_default())
+            }
+        };
+        if let Some(dir) = env::var_os("WEFT_MATRIX_FAILURES") {
+            let path = Path::new(&dir).join(file);
+            if let Err(error) = fs::create_dir_all(&dir).and_then(|()| fs::write(&path, &output)) {
+                output += &format!("cannot write {}: {error}\n", path.display());
+            }
+        }
+        Err(output.into())
+    })
 }

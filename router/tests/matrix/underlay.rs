@@ -197,7 +197,7 @@ fn add_public_network(world: &World) -> Result<()> {
 }
 
 /// The lab removes namespaces that are named like pods.
-fn gateway_name(world: &World, node: usize) -> String {
+pub(crate) fn gateway_name(world: &World, node: usize) -> String {
     world.layout().pod(world.nodes[node].layout.number, 0).netns
 }
 
@@ -220,7 +220,7 @@ fn inner_address(node: usize, family: usize, host: u8) -> IpAddr {
     both[family].parse().expect("it is an address")
 }
 
-fn assign(address: IpAddr, interface: &str) -> String {
+pub(crate) fn assign(address: IpAddr, interface: &str) -> String {
     let length = if address.is_ipv4() { "24" } else { "64 nodad" };
     format!("ip address replace {address}/{length} dev {interface}")
 }

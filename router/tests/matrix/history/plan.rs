@@ -1,0 +1,76 @@
+//! Draws the cluster and the events of a history from its number.
+
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
+
+use super::events::{Event, KINDS};
+use crate::case::Case;
+use crate::underlay::{Shape, UNDERLAYS};
+use crate::values::{Carrier, HANDOVERS, HOSTS, PATHS, Path, SETTINGS};
+
+const HISTORIES_PER_SEED: u64 = 6;
+/// Durations of events in milliseconds. The longest outlasts a link.
+const SPANS: [u64; 7] = [500, 2000, 2000, 5000, 5000, 8000, 12_000];
+const MAX_START_GAP: Duration = Duration::from_secs(4);
+
+pub(super) struct Plan {
+    pub(super) case: Case,
+    pub(super) events: Vec<Event>,
+}
+
+/// The histories that a seed selects.
+pub(crate) fn numbers(seed: u64) -> impl Iterator<Item = u64> {
+    let first = seed.wrapping_mul(HISTORIES_PER_SEED);
+    (0..HISTORIES_PER_SEED).map(move |index| first.wrapping_add(index))
+}
+
+impl Plan {
+    pub(super) fn draw(number: u64) -> Self {
+        let random = &mut ChaCha8Rng::seed_from_u64(number);
+        let settings = pick(random, SETTINGS);
+        let is_possible = |path: &&Path| settings.password || path.carrier != Carrier::Encrypted;
+        let paths = PATHS.iter().filter(is_possible);
+        let underlays = UNDERLAYS
+            .iter()
+            .filter(|one| ["flat", "gateway", "nat"].contains(&one.name));
+        let case = Case {
+            path: pick(random, paths.clone()),
+            settings,
+            host: &HOSTS[0],
+            underlay: pick(random, underlays),
+            // It gives each router a supervisor.
+            event: &HANDOVERS[0],
+        };
+        let has_nat = case.underlay.shape == Shape::Nat;
+        let kinds = KINDS
+            .iter()
+            .filter(|kind| has_nat || !kind.name.starts_with("nat_"));
+        let kinds = kinds.flat_map(|kind| std::iter::repeat_n(kind, kind.weight));
+        // No setting turns a relay on or off.
+        let paths = paths.filter(|path| path.network == case.path.network);
+        let (mut events, mut start) = (Vec::new(), Duration::ZERO);
+        for index in 0..pick(random, 5..=10) {
+            let kind = pick(random, kinds.clone());
+            let span = Duration::from_millis(if kind.lasts { pick(random, SPANS) } else { 0 });
+            events.push(Event {
+                index,
+                kind,
+                start,
+                span,
+                node: *pick(random, kind.nodes),
+                path: pick(random, paths.clone()),
+                variant: pick(random, [false, true]),
+            });
+            // The next event starts before this one ends.
+            start += span.min(MAX_START_GAP) * pick(random, 0..10) / 10;
+        }
+        Self { case, events }
+    }
+}
+
+fn pick<T>(random: &mut ChaCha8Rng, values: impl IntoIterator<Item = T>) -> T {
+    let mut values: Vec<_> = values.into_iter().collect();
+    values.swap_remove(random.next_u32() as usize % values.len())
+}
