@@ -74,6 +74,23 @@ impl State {
         link
     }
 
+    /// Ends and returns the inherited links at whose address another peer has answered since. That
+    /// machine would get every broadcast twice.
+    fn end_superseded(&mut self, changed: &BTreeSet<LinkKey>) -> Vec<LinkKey> {
+        let addresses = |link: &Link| {
+            let direct = link.relay.is_none().then_some(link.endpoint);
+            direct.into_iter().chain(direct.and(link.sleeve))
+        };
+        let new = changed.iter().filter_map(|key| self.chosen.get(key));
+        let owners: BTreeMap<_, _> = new
+            .flat_map(|link| addresses(link).map(|address| (address, link.key())))
+            .collect();
+        let superseded = self.inherited.extract_if(.., |key, link| {
+            addresses(link).any(|address| owners.get(&address).is_some_and(|owner| owner != key))
+        });
+        superseded.map(|(key, _)| key).collect()
+    }
+
     /// Adds or changes a link. Returns `None` if no slot is free.
     fn insert(&mut self, link: Link, macs: &MacTable) -> Option<&Known> {
         let key = link.key();
@@ -151,7 +168,8 @@ impl Links {
         publish: impl FnOnce(Forwarding),
     ) {
         let mut state = self.lock();
-        let changed = replace_links(&mut state.chosen, links);
+        let mut changed = replace_links(&mut state.chosen, links);
+        changed.extend(state.end_superseded(&changed));
         for key in &changed {
             if !state.chosen.contains_key(key) {
                 state.inherited.remove(key);
@@ -455,6 +473,28 @@ mod tests {
         assert_eq!(links.in_use(), [link(2)]);
         links.inherit(BTreeMap::clear, &macs, |_| ());
         assert_eq!(links.in_use(), []);
+    }
+
+    proptest::proptest! {
+        /// Four machines are reinstalled or swap addresses while the router restarts.
+        #[test]
+        fn no_machine_is_flooded_twice(answers: [Option<u8>; 4]) {
+            let links = Links::new(Vni::DEFAULT, PeerId([0xee; 8]), None, false);
+            let macs = MacTable::new(16);
+            let old = [1, 2, 3, 4].map(|n| (link(n).key(), link(n)));
+            links.inherit(|all| all.extend(old), &macs, drop);
+            let mut chosen = Vec::new();
+            for (machine, id) in (1..).zip(answers) {
+                let peer = id.map(|id| PeerId([id % 8; 8]));
+                if peer.is_some() && chosen.iter().all(|link: &Link| link.peer != peer) {
+                    chosen.push(Link { peer, ..link(machine) });
+                }
+                links.replace(&chosen, &macs, drop);
+                let in_use = links.in_use();
+                let machines = BTreeSet::from_iter(in_use.iter().map(|link| link.endpoint));
+                assert_eq!(machines.len(), in_use.len());
+            }
+        }
     }
 
     #[test]
