@@ -168,23 +168,14 @@ impl Netlink {
         self.request(operation, message, NLM_F_CREATE | NLM_F_REPLACE, ignore)
     }
 
-    /// Makes an address local without assigning it to an interface. The route ends when the interface
-    /// goes down. Succeeds if it exists.
+    /// Makes an address local without assigning it to an interface. Succeeds if it exists.
     pub fn add_local_route(
         &mut self,
         oif: u32,
         address: IpAddr,
         protocol: u8,
     ) -> Result<(), NetlinkError> {
-        let mut message = message(&Route {
-            oif: Some(oif),
-            table: LOCAL,
-            protocol,
-            scope: Some(libc::RT_SCOPE_HOST),
-            ..Route::to(address.into())
-        });
-        message.header.kind = RouteType::Local;
-        let message = RouteNetlinkMessage::NewRoute(message);
+        let message = RouteNetlinkMessage::NewRoute(local_message(oif, address, protocol));
         let operation = format_args!("add a local route to {address}");
         match self.request(operation, message, NLM_F_CREATE, ignore) {
             Err(e) if e.is_exists() => Ok(()),
@@ -192,10 +183,23 @@ impl Netlink {
         }
     }
 
+    /// Undoes [`Self::add_local_route`]. Succeeds if the route does not exist.
+    pub fn del_local_route(
+        &mut self,
+        oif: u32,
+        address: IpAddr,
+        protocol: u8,
+    ) -> Result<(), NetlinkError> {
+        self.delete_route(address.into(), local_message(oif, address, protocol))
+    }
+
     /// Deletes a route. Succeeds if it does not exist.
     pub fn del_route(&mut self, route: &Route) -> Result<(), NetlinkError> {
-        let dst = route.dst;
-        let message = RouteNetlinkMessage::DelRoute(message(route));
+        self.delete_route(route.dst, message(route))
+    }
+
+    fn delete_route(&mut self, dst: IpNet, message: RouteMessage) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::DelRoute(message);
         match self.request(format_args!("delete route to {dst}"), message, 0, ignore) {
             Err(e) if e.errno() == Some(Errno::ESRCH) => Ok(()),
             result => result,
@@ -451,6 +455,18 @@ fn matching(destination: IpAddr) -> RouteFlags {
         // Always has the table. The kernel refuses the other flag.
         IpAddr::V6(_) => RouteFlags::FibMatch,
     }
+}
+
+fn local_message(oif: u32, address: IpAddr, protocol: u8) -> RouteMessage {
+    let mut message = message(&Route {
+        oif: Some(oif),
+        table: LOCAL,
+        protocol,
+        scope: Some(libc::RT_SCOPE_HOST),
+        ..Route::to(address.into())
+    });
+    message.header.kind = RouteType::Local;
+    message
 }
 
 fn message(route: &Route) -> RouteMessage {

@@ -293,6 +293,8 @@ fn answer_probes(netlink: &mut Netlink, device: &Link, is_up: bool) -> anyhow::R
     }
     if is_up {
         netlink.add_local_route(index, address, PROTOCOL)?;
+    } else {
+        netlink.del_local_route(index, address, PROTOCOL)?;
     }
     Ok(())
 }
