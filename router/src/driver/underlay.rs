@@ -60,8 +60,8 @@ const fn is_sealed(underlay: &Underlay) -> bool {
 /// The MTU for a node without pods. With both families it leaves room for an underlay of IPv6, if
 /// the links may move there.
 fn automatic_mtu(settings: &Settings, underlay: &Underlay, has_password: bool) -> u16 {
-    let may_move = underlay.addresses.iter().any(IpAddr::is_ipv6);
-    let header = match underlay.uses_ipv6 || may_move && settings.ranges.embedded().is_some() {
+    let may_move = underlay.has_ipv6 && settings.ranges.embedded().is_some();
+    let header = match underlay.uses_ipv6 || may_move {
         true => vxlan::OVERHEAD_IPV6,
         false => vxlan::OVERHEAD_IPV4,
     };

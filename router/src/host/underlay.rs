@@ -105,6 +105,7 @@ pub struct SettledUnderlay {
     uplinks: BTreeSet<Uplink>,
     narrowest: u16,
     uses_ipv6: bool,
+    has_ipv6: bool,
 }
 
 /// What the host knows of the underlay besides its current state.
@@ -124,6 +125,8 @@ pub struct Underlay {
     pub narrowest: u16,
     /// Whether any peer is reached by IPv6.
     pub uses_ipv6: bool,
+    /// Whether the node has an IPv6 address, or waits for one to return.
+    pub has_ipv6: bool,
     /// Overhead of the encapsulation, in bytes.
     pub overhead: u16,
     /// This node's addresses for other nodes, best first.
@@ -150,6 +153,7 @@ impl Underlay {
             uplinks: self.uplinks.clone()?,
             narrowest: self.narrowest,
             uses_ipv6: self.uses_ipv6,
+            has_ipv6: self.has_ipv6,
         })
     }
 
@@ -190,6 +194,9 @@ impl Underlay {
                 self.reason += &format!(", and the former state of {}", missing.interface);
             }
             None => self.uplinks = Some(Uplink::of(to_peers.iter().chain(to_learned), interfaces)),
+        }
+        if settled.has_ipv6 && !self.has_ipv6 {
+            (self.has_ipv6, self.uplinks) = (true, None);
         }
         self
     }
@@ -260,6 +267,7 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
             mtu: ASSUMED_MTU,
             narrowest: ASSUMED_MTU,
             uses_ipv6: false,
+            has_ipv6: false,
             overhead: vxlan::OVERHEAD_IPV4,
             addresses,
             preferred: Vec::new(),
@@ -280,6 +288,7 @@ pub fn find(interfaces: &[Interface], to_peers: &[Route], to_world: &[Route]) ->
         mtu,
         narrowest: mtu,
         uses_ipv6: six,
+        has_ipv6: addresses.iter().any(IpAddr::is_ipv6),
         overhead: if six {
             vxlan::OVERHEAD_IPV6
         } else {
@@ -513,8 +522,8 @@ mod tests {
             for ready in 0..16 {
                 let after = detect(ready, net.network(), &history);
                 assert_eq!(
-                    (after.narrowest, after.uses_ipv6),
-                    (before.narrowest, before.uses_ipv6),
+                    (after.narrowest, after.uses_ipv6, after.has_ipv6),
+                    (before.narrowest, before.uses_ipv6, before.has_ipv6),
                     "{net}, {ready:b}"
                 );
                 assert_eq!(after.preferred == [net.addr()], after.settled().is_some());
