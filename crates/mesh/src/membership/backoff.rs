@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::config::Timing;
 use crate::rng::SplitMix64;
 
-/// Grows by half with each failure, from [`Timing::retry`] up to a ceiling. A jitter of 50 % keeps
-/// nodes that lost a peer together from dialling it together.
+/// Grows by an eighth with each failure, from [`Timing::retry`] up to a ceiling. So it prolongs an
+/// outage by about that share. A jitter of 50 % keeps nodes that lost a peer together from dialling
+/// it together.
 #[derive(Debug, Clone, Default)]
 pub struct Backoff {
     failures: u32,
@@ -17,7 +18,7 @@ impl Backoff {
     pub fn next(&mut self, timing: &Timing, ceiling: Duration, rng: &mut SplitMix64) -> Duration {
         let mut wait = timing.retry;
         for _ in 0..self.failures {
-            wait = wait * 3 / 2;
+            wait = wait * 9 / 8;
             if wait >= ceiling {
                 break;
             }
@@ -42,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grows_by_half_up_to_the_ceiling() {
+    fn grows_by_an_eighth_up_to_the_ceiling() {
         let timing = Timing::default();
         let mut rng = SplitMix64::new(7);
         let mut backoff = Backoff::default();
@@ -53,7 +54,7 @@ mod tests {
                 wait >= expected / 2 && wait <= expected * 3 / 2,
                 "{wait:?} of {expected:?}"
             );
-            expected = (expected * 3 / 2).min(timing.retry_max);
+            expected = (expected * 9 / 8).min(timing.retry_max);
         }
         assert_eq!(backoff.failures(), 40);
         backoff.reset();
