@@ -162,7 +162,8 @@ impl Links {
             None => (Purpose::Alive, Urgency::Urgent),
         };
         if self.budget.admit(urgency, id, 1, now) {
-            return self.ask(id, peer, kind, address, purpose, now);
+            self.ask(id, peer, kind, address, purpose, now);
+            return self.ask_from_other_ends(id, peer, kind, &[address], now);
         }
         path.candidates.try_next(address);
         if purpose == Purpose::Alive {

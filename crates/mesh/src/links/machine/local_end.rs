@@ -25,25 +25,29 @@ use crate::links::view::LinkState;
 const NAT_ENTRY_TIMEOUT: Duration = Duration::from_secs(80);
 
 impl Links {
-    /// Remembers where a direct request has arrived, if the routes may select another address.
+    /// Remembers where a direct request has arrived, if the default end may be another one.
     pub(super) fn note_arrival(&self, peer: &mut Peer, ends: PathEnds) {
         let has_choice = |reached: IpAddr| {
             let mut own = self.config.addresses.iter();
             own.any(|own| *own != reached && own.is_ipv4() == reached.is_ipv4())
         };
-        peer.fallback = ends.local.address.is_some_and(has_choice).then_some(ends);
+        let may_differ =
+            ends.local.spare_port.is_some() || ends.local.address.is_some_and(has_choice);
+        peer.fallback = may_differ.then_some(ends);
     }
 
-    /// The further probes for a sleeve path that has just probed `remotes`.
-    pub(super) fn other_ends(
+    /// Sends the further probes of a failing sleeve path that has just probed `remotes`.
+    pub(super) fn ask_from_other_ends(
         &mut self,
-        peer: &Peer,
+        id: PeerId,
+        peer: &mut Peer,
+        kind: PathKind,
         remotes: &[SocketAddr],
         now: Duration,
-    ) -> Vec<PathEnds> {
+    ) {
         let path = &peer.sleeve;
-        if !path.is_suspect() {
-            return Vec::new();
+        if kind != PathKind::Sleeve || !path.is_suspect() {
+            return;
         }
         let mut ends = Vec::from_iter(peer.fallback);
         if !path.local.is_default() {
@@ -55,7 +59,9 @@ impl Links {
             let admitted = remotes.iter().filter(|_| self.spare_probes.take(now));
             ends.extend(admitted.map(|&remote| PathEnds { local, remote }));
         }
-        ends
+        for ends in ends {
+            self.ask_between(id, peer, kind, ends, Purpose::Address, now);
+        }
     }
 
     /// Probes from the default end while sleeve has another one. Returns when that is due again.

@@ -129,11 +129,7 @@ impl Links {
                 _ => self.ask(id, peer, kind, target, Purpose::Alive, now),
             }
         }
-        if kind == PathKind::Sleeve {
-            for ends in self.other_ends(peer, &targets, now) {
-                self.ask_between(id, peer, kind, ends, Purpose::Address, now);
-            }
-        }
+        self.ask_from_other_ends(id, peer, kind, &targets, now);
         // The answer or its timeout decides what comes next.
         let (due, _) = self.rhythm(peer, kind, peer.path(kind)?, now);
         Some(due)
