@@ -108,6 +108,8 @@ pub(crate) enum Event {
         run: u64,
         conn: ConnId,
         to: usize,
+        /// Earlier SYNs of this dial.
+        lost: usize,
     },
     /// The result of a dial arrives at the dialling machine.
     Dialled {
@@ -479,7 +481,8 @@ impl Cluster {
                 run,
                 conn,
                 to,
-            } => self.knock(node, run, conn, to),
+                lost,
+            } => self.knock(node, run, conn, to, lost),
             Event::Dialled {
                 node,
                 run,

@@ -9,8 +9,8 @@ use crate::Cluster;
 use crate::cluster::Event;
 use crate::network::{Arrival, End, Pipe, Side, latency};
 
-/// Time limit for a dial.
-const DIAL_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a dial waits after each SYN. The kernel doubles that, and the driver gives up after 8 s.
+const SYN_TIMEOUTS_SECS: [u64; 4] = [1, 2, 4, 1];
 /// Limit for unsent data on a connection, as in the driver. Beyond it the connection is closed.
 /// Gossip is already dropped at half of it.
 const QUEUE: usize = 4 * MAX_MESSAGE;
@@ -45,11 +45,12 @@ impl Cluster {
                 run,
                 conn,
                 to,
+                lost: 0,
             },
         );
     }
 
-    pub(crate) fn knock(&mut self, number: usize, run: u64, conn: ConnId, to: usize) {
+    pub(crate) fn knock(&mut self, number: usize, run: u64, conn: ConnId, to: usize, lost: usize) {
         let now = self.now();
         let answer = |outcome| Event::Dialled {
             node: number,
@@ -57,10 +58,24 @@ impl Cluster {
             conn,
             outcome,
         };
+        let dialler = &self.nodes()[number];
+        if lost > 0 && (dialler.router.is_none() || dialler.hello.run != run) {
+            return;
+        }
         let alive = self.nodes().get(to).is_some_and(|node| node.powered);
         if !alive || !self.underlay.carries_tcp(number, to) {
-            let outcome = Err("no answer in time".to_owned());
-            return self.schedule(now + DIAL_DEADLINE, answer(outcome));
+            let next = if lost + 1 < SYN_TIMEOUTS_SECS.len() {
+                Event::Knock {
+                    node: number,
+                    run,
+                    conn,
+                    to,
+                    lost: lost + 1,
+                }
+            } else {
+                answer(Err("no answer in time".to_owned()))
+            };
+            return self.schedule(now + Duration::from_secs(SYN_TIMEOUTS_SECS[lost]), next);
         }
         let back = now + self.latency(to, number);
         if self.nodes()[to].router.is_none() {

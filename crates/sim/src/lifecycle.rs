@@ -124,6 +124,7 @@ impl Cluster {
         self.identities.insert(hello.id, number);
         self.nodes[number].hello = hello;
         self.nodes[number].key = key;
+        self.nodes[number].known.clear();
         self.nodes[number].hello.name = name;
     }
 

@@ -1,6 +1,7 @@
 //! Links, kernel paths and restarts together.
 
 mod generator;
+mod incidents;
 mod world;
 
 use sim::{Cluster, run};
@@ -240,4 +241,20 @@ fn generated_histories_of_2500_nodes_with_a_password() {
 #[ignore = "slow: .ci/full"]
 fn generated_histories_of_5000_nodes() {
     run(0..1, |cluster| history(cluster, large(5000, false)));
+}
+
+#[test]
+#[ignore = "slow: .ci/run"]
+fn overlapping_incidents_end_in_the_same_network() {
+    run(0..1000, incidents::incidents);
+}
+
+#[test]
+fn a_link_outlives_the_uplink_of_the_default_route() {
+    run(0..100, incidents::failed_uplink);
+}
+
+#[test]
+fn a_direct_link_returns_after_two_nats_reboot() {
+    run(0..100, incidents::two_nats_reboot);
 }

@@ -22,7 +22,7 @@ const MAX_MEDIUM_SIZE: usize = 1000;
 /// backlog breaks the first promise.
 const BACKLOG_TIME: Duration = Duration::from_secs(12);
 
-fn one_of<T: Copy>(cluster: &mut Cluster, values: &[T]) -> T {
+pub(super) fn one_of<T: Copy>(cluster: &mut Cluster, values: &[T]) -> T {
     cluster.pick(values).expect("there are values")
 }
 

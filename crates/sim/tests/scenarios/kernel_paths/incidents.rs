@@ -1,0 +1,226 @@
+//! Lets incidents of machines overlap, and checks that the network ends as a new one would.
+//!
+//! 1. Frames pass between all nodes within [`HEAL_TIME`] of the last repair.
+//! 2. Within [`SETTLE_TIME`], each link has the ends, encapsulation and kernel paths of a new one.
+
+use std::time::Duration;
+
+use sim::Cluster;
+use wire::{Encapsulation, NextHop};
+
+use super::generator::{one_of, setup};
+use super::world::{MS, S, Setup, World};
+
+const HEAL_TIME: Duration = Duration::from_secs(15);
+/// A port that a NAT has mistranslated rests for 80 s. Without a NAT, it is [`HEAL_TIME`] again.
+const SETTLE_TIME: Duration = Duration::from_secs(200);
+
+#[derive(Debug, Clone, Copy)]
+enum Incident {
+    Reload,
+    Crash,
+    Pause,
+    Reboot,
+    LostState,
+    Reinstallation,
+    LateAddress,
+    NewAddress,
+    Partition,
+    NatReboot,
+}
+
+impl Incident {
+    const ALL: [Self; 10] = [
+        Self::Reload,
+        Self::Crash,
+        Self::Pause,
+        Self::Reboot,
+        Self::LostState,
+        Self::Reinstallation,
+        Self::LateAddress,
+        Self::NewAddress,
+        Self::Partition,
+        Self::NatReboot,
+    ];
+
+    fn begin(self, cluster: &mut Cluster, node: usize, span: Duration) {
+        match self {
+            Self::Reload => cluster.reload(node),
+            Self::Crash => cluster.crash(node),
+            Self::Pause => cluster.stop(node),
+            Self::Reboot => cluster.power_off(node),
+            Self::LostState => {
+                cluster.shut_down(node);
+                cluster.lose_state(node);
+            }
+            Self::Reinstallation => {
+                cluster.power_off(node);
+                cluster.lose_state(node);
+            }
+            Self::LateAddress => {
+                cluster.power_off(node);
+                cluster.set_addressed(node, false);
+                cluster.start(node);
+            }
+            // All nodes have the first one's address in their settings.
+            Self::NewAddress if node == 0 => {}
+            Self::NewAddress => cluster.renumber(node),
+            Self::Partition => cluster.partition(&[node]),
+            Self::NatReboot => cluster.restart_nats(span),
+        }
+    }
+
+    fn end(self, cluster: &mut Cluster, node: usize) {
+        match self {
+            Self::Crash | Self::Reboot | Self::LostState | Self::Reinstallation => {
+                cluster.start(node)
+            }
+            Self::Pause => cluster.go_on(node),
+            Self::LateAddress => cluster.set_addressed(node, true),
+            Self::Partition => cluster.heal(),
+            Self::Reload | Self::NewAddress | Self::NatReboot => {}
+        }
+    }
+}
+
+/// Draws and plays one history.
+pub(super) fn incidents(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = setup(cluster, &[2, 3, 4]);
+    if let Some(is_symmetric) = one_of(cluster, &[None, None, Some(false), Some(true)]) {
+        cluster.translate(&[1], is_symmetric);
+    }
+    let mut world = World::start(cluster, setup);
+    world.run_for(S(10));
+    let mut open: Vec<Option<(Incident, Duration)>> = vec![None; setup.nodes];
+    let mut remaining = 2 + world.cluster.below(6);
+    while remaining > 0 || open.iter().any(Option::is_some) {
+        world.run_for(MS(300));
+        let cluster = &mut *world.cluster;
+        for (node, slot) in open.iter_mut().enumerate() {
+            if let Some((incident, _)) = slot.take_if(|(_, end)| *end <= cluster.now()) {
+                incident.end(cluster, node);
+            } else if slot.is_none() && remaining > 0 && cluster.below(8) == 0 {
+                let incident = one_of(cluster, &Incident::ALL);
+                let span = MS(one_of(cluster, &[500, 2000, 5000, 12_000, 35_000]));
+                cluster.note(|| format!("{incident:?} of {node} for {span:?}"));
+                incident.begin(cluster, node, span);
+                *slot = Some((incident, cluster.now() + span));
+                remaining -= 1;
+            }
+        }
+    }
+    world
+        .cluster
+        .note(|| format!("all is repaired in {setup:?}"));
+    within(&mut world, HEAL_TIME, check_frames)?;
+    let limit = if world.cluster.has_nat() {
+        SETTLE_TIME
+    } else {
+        HEAL_TIME
+    };
+    within(&mut world, limit, |world| {
+        check_frames(world)?;
+        check_links(world)
+    })?;
+    world.cluster.frames.check()
+}
+
+/// The default route of a node fails, whose peer is behind a NAT. Then either router restarts.
+pub(super) fn failed_uplink(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = Setup {
+        datapath: NextHop::Vxlan,
+        ..setup(cluster, &[2])
+    };
+    let is_symmetric = one_of(cluster, &[false, true]);
+    cluster.translate(&[1], is_symmetric);
+    let mut world = World::start(cluster, setup);
+    world.cluster.set_first_uplink(0, true);
+    world.run_for(S(10));
+    world.cluster.set_first_uplink(0, false);
+    within(&mut world, HEAL_TIME, check_frames)?;
+    // Sessions are renewed meanwhile.
+    (0..400).try_for_each(|_| check_frames(&mut world))?;
+    let incident = one_of(world.cluster, &[Incident::Reload, Incident::Crash]);
+    let node = world.cluster.below(2);
+    incident.begin(world.cluster, node, S(0));
+    incident.end(world.cluster, node);
+    world.run_for(S(5));
+    within(&mut world, HEAL_TIME, check_frames)?;
+    world.cluster.set_first_uplink(0, true);
+    within(&mut world, SETTLE_TIME, |world| {
+        check_frames(world)?;
+        check_links(world)
+    })
+}
+
+/// Two nodes behind NATs that reboot get their direct link back.
+pub(super) fn two_nats_reboot(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = setup(cluster, &[3]);
+    cluster.translate(&[1], false);
+    cluster.translate(&[2], false);
+    let mut world = World::start(cluster, setup);
+    world.run_for(S(20));
+    let boot_time = world.cluster.rng.up_to(S(30));
+    world.cluster.restart_nats(boot_time);
+    world.run_for(boot_time);
+    within(&mut world, HEAL_TIME * 2, check_frames)?;
+    within(&mut world, SETTLE_TIME * 3, |world| {
+        check_frames(world)?;
+        check_links(world)
+    })
+}
+
+/// Repeats a check that lets time pass.
+fn within(
+    world: &mut World<'_>,
+    limit: Duration,
+    check: impl Fn(&mut World<'_>) -> Result<(), String>,
+) -> Result<(), String> {
+    let end = world.cluster.now() + limit;
+    loop {
+        match check(world) {
+            Err(_) if world.cluster.now() <= end => {}
+            result => return result.map_err(|error| format!("after {limit:?}: {error}")),
+        }
+    }
+}
+
+/// Sends a frame between all nodes, and waits for it.
+fn check_frames(world: &mut World<'_>) -> Result<(), String> {
+    let pairs = Vec::from_iter(world.paths().filter(|path| path.hop == NextHop::Vxlan));
+    let sent = Vec::from_iter(
+        pairs
+            .iter()
+            .map(|pair| world.cluster.unicast(pair.from, pair.to)),
+    );
+    world.run_for(MS(500));
+    for (pair, number) in pairs.iter().zip(sent) {
+        let frame = world.cluster.frames.get(number).expect("it is recent");
+        if frame.copies[&pair.to].is_none() {
+            return Err(format!("no frame passes from {} to {}", pair.from, pair.to));
+        }
+    }
+    Ok(())
+}
+
+fn check_links(world: &World<'_>) -> Result<(), String> {
+    let cluster = &*world.cluster;
+    for path in world.paths() {
+        let is_plain = !cluster.is_translated(path.from) && !cluster.is_translated(path.to);
+        let links = cluster.nodes()[path.from].links();
+        let is_usual = links
+            .get(&cluster.nodes()[path.to].hello.id)
+            .is_some_and(|(_, link)| {
+                link.local.is_default()
+                    && link.relay.is_none()
+                    && (link.encapsulation == Encapsulation::Vxlan) == is_plain
+            });
+        if !is_usual || links.len() >= world.setup.nodes {
+            return Err(format!("{} has the links {links:?}", path.from));
+        }
+        if world.uses(path) != is_plain {
+            return Err(world.complaint("is not as the network allows", path));
+        }
+    }
+    Ok(())
+}
