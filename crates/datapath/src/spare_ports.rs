@@ -1,18 +1,22 @@
 //! The sockets for sleeve paths that fail from the sleeve port.
 //!
 //! Each opens with its first datagram. No nftables rule keeps pods from these ports, so a socket
-//! accepts datagrams only from the addresses and ports to which it has sent.
+//! accepts datagrams only from the addresses and ports to which it has sent recently.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use hostnet::errors::ResultExt as _;
 use hostnet::udp::{UdpOptions, UdpSocket};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use wire::LocalEnd;
+
+/// Conntrack's timeout for a UDP stream. Afterwards, the peer's masquerading may give its port to a pod.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// All spare ports. The descriptor is readable while one of their sockets is.
 #[derive(Debug)]
@@ -26,8 +30,8 @@ pub(super) struct SparePorts {
 pub(super) struct SparePort {
     pub(super) number: u8,
     pub(super) socket: UdpSocket,
-    /// A full set is emptied. Each path in use returns with its next datagram.
-    remotes: Mutex<HashSet<SocketAddr>>,
+    /// When each was last sent to. A full map is emptied, and a path in use returns with its next datagram.
+    remotes: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl SparePorts {
@@ -56,7 +60,7 @@ impl SparePorts {
         if remotes.len() > mesh::MAX_PEERS {
             remotes.clear();
         }
-        remotes.insert(remote);
+        remotes.insert(remote, Instant::now());
         Ok(&port.socket)
     }
 
@@ -88,18 +92,18 @@ impl AsFd for SparePorts {
 
 impl SparePort {
     pub(super) fn accepts(&self, source: SocketAddr) -> bool {
-        self.remotes().contains(&source)
+        self.remotes()
+            .get(&source)
+            .is_some_and(|sent| sent.elapsed() < ANSWER_TIMEOUT)
     }
 
-    fn remotes(&self) -> MutexGuard<'_, HashSet<SocketAddr>> {
+    fn remotes(&self) -> MutexGuard<'_, HashMap<SocketAddr, Instant>> {
         self.remotes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use hostnet::poll::{PollFd, PollFlags, poll};
 
     use super::*;
