@@ -110,9 +110,11 @@ impl Links {
         peer.agreement_asked = sent.at;
         let there = sent.endpoint.ip().to_canonical();
         let here = observed.ip().to_canonical();
+        // Only a source address that the routes have selected shows the network that frames take.
+        let is_route_known = sent.local.address.is_none() || self.trusts_all(there);
         let agreement = match (
             self.trusts(there)
-                .filter(|_| peer.refused_address != Some(there)),
+                .filter(|_| is_route_known && peer.refused_address != Some(there)),
             plain,
         ) {
             (None, _) => Agreement::None,
