@@ -31,31 +31,32 @@ const UDP_HEADER_LEN: usize = 8;
 impl RuleSettings {
     /// Adds the rules to the `inet` table.
     pub(super) fn keep_in_tunnels(&self, table: &mut Table, tunnels: &BTreeSet<String>) {
-        let to_port = |port: u16| {
+        let port_at = |offset, port: u16| {
             vec![
-                load(Base::Transport, 2, 2),
+                load(Base::Transport, offset, 2),
                 is(&port.to_be_bytes()),
                 Expr::Meta(Meta::L4Proto),
                 is(&[UDP]),
             ]
         };
-        let ports = [self.kernel_vxlan_port(), self.vxlan_port, self.sleeve_port];
-        let leaving = ports.map(|port| rule([to_port(port), vec![goto(TO_PEERS)]].concat()));
-        let harmless = [
-            [
-                to_port(self.vxlan_port),
-                payload(vxlan::HEADER_LEN, &probe::GROUP.0, is),
-            ],
-            [
-                to_port(self.sleeve_port),
-                payload(sleeve::HEADER_LEN, &probe::GROUP.0, is),
-            ],
-            [
-                to_port(self.sleeve_port),
-                payload(0, &[sleeve::Kind::PLAIN.0], is_not),
-            ],
-        ];
-        let harmless = harmless.map(|parts| rule([parts.concat(), vec![accept()]].concat()));
+        let to_port = |port| port_at(2, port);
+        // Either end of sleeve may have a spare port, or that of a NAT.
+        let is_sleeve = [to_port(self.sleeve_port), port_at(0, self.sleeve_port)];
+        let is_vxlan = [self.kernel_vxlan_port(), self.vxlan_port].map(to_port);
+        let leaving = is_vxlan.iter().chain(&is_sleeve);
+        let leaving = leaving.map(|port| rule([&port[..], &[goto(TO_PEERS)]].concat()));
+
+        let is_probe = |header_len| payload(header_len, &probe::GROUP.0, is);
+        let mut harmless = vec![[to_port(self.vxlan_port), is_probe(vxlan::HEADER_LEN)]];
+        for port in &is_sleeve {
+            harmless.push([port.clone(), is_probe(sleeve::HEADER_LEN)]);
+            harmless.push([port.clone(), payload(0, &[sleeve::Kind::PLAIN.0], is_not)]);
+        }
+        let harmless = Vec::from_iter(
+            harmless
+                .iter()
+                .map(|parts| rule([parts.concat(), vec![accept()]].concat())),
+        );
 
         let (mut inside, mut outside, mut arriving) = (Vec::new(), Vec::new(), Vec::new());
         for family in IpFamily::ALL {
@@ -109,7 +110,7 @@ impl RuleSettings {
             chain(
                 "tunnels_output",
                 filter(HookPoint::Output, 0),
-                leaving.into(),
+                leaving.collect(),
             ),
             chain("tunnels_input", filter(HookPoint::Input, 1), arriving),
         ]);
