@@ -165,7 +165,7 @@ impl Host {
             );
         }
         let underlay =
-            find(&interfaces, &to_peers, &to_world).expecting(&[peers, &learned].concat());
+            find(&interfaces, &to_peers, &to_world).assume_ipv4_for(&[peers, &learned].concat());
         let underlay = underlay.with_learned(&interfaces, &to_peers, &to_learned);
         Ok(underlay.with_history(&self.history, &interfaces, &to_peers, &to_learned))
     }

@@ -230,7 +230,7 @@ async fn keep_paths(
         has_password: router.facts.has_password,
         can_hand_over: router.notes.is_some(),
         suspected: Default::default(),
-        passing: Default::default(),
+        pending: Default::default(),
     });
     if router.facts.has_password {
         let vault = router.vault.clone();

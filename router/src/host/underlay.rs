@@ -158,14 +158,14 @@ impl Underlay {
     }
 
     /// Expects IPv4 if the node lacks it so far, but knows its peers only by such addresses.
-    pub(super) fn expecting(mut self, peers: &[IpAddr]) -> Self {
+    pub(super) fn assume_ipv4_for(mut self, peers: &[IpAddr]) -> Self {
         if !peers.is_empty() && peers.iter().all(IpAddr::is_ipv4) {
             (self.uses_ipv6, self.overhead) = (false, vxlan::OVERHEAD_IPV4);
         }
         self
     }
 
-    /// Takes from the past what would depend on the order in which the uplinks come up.
+    /// Uses the stored MTU and address family while a stored uplink is missing.
     pub(super) fn with_history(
         mut self,
         history: &History,
@@ -184,16 +184,17 @@ impl Underlay {
             .flat_map(|uplink| uplink.addresses(interfaces))
             .collect();
         let settled = &history.settled;
-        match settled
-            .uplinks
-            .iter()
-            .find(|uplink| uplink.addresses(interfaces).next().is_none())
-        {
-            Some(missing) => {
-                (self.narrowest, self.uses_ipv6) = (settled.narrowest, settled.uses_ipv6);
-                self.reason += &format!(", and the former state of {}", missing.interface);
-            }
-            None => self.uplinks = Some(Uplink::of(to_peers.iter().chain(to_learned), interfaces)),
+        let uplinks = Uplink::of(to_peers.iter().chain(to_learned), interfaces);
+        let lacks_address = |uplink: &&Uplink| uplink.addresses(interfaces).next().is_none();
+        if let Some(missing) = settled.uplinks.iter().find(lacks_address) {
+            (self.narrowest, self.uses_ipv6) = (settled.narrowest, settled.uses_ipv6);
+            self.reason += &format!(", and the former state of {}", missing.interface);
+        } else if let Some(unused) = settled.uplinks.difference(&uplinks).next() {
+            // Its routes may be late, or the peers may have moved for good.
+            self.narrowest = self.narrowest.min(settled.narrowest);
+            self.reason += &format!(", and the former routes over {}", unused.interface);
+        } else {
+            self.uplinks = Some(uplinks);
         }
         if settled.has_ipv6 && !self.has_ipv6 {
             (self.has_ipv6, self.uplinks) = (true, None);
@@ -508,7 +509,7 @@ mod tests {
                 mtu: None,
             }));
             find(&interfaces, &[], &[])
-                .expecting(&[peer])
+                .assume_ipv4_for(&[peer])
                 .with_learned(&interfaces, &[], &routes)
                 .with_history(history, &interfaces, &[], &routes)
         };
@@ -526,7 +527,9 @@ mod tests {
                     (before.narrowest, before.uses_ipv6, before.has_ipv6),
                     "{net}, {ready:b}"
                 );
-                assert_eq!(after.preferred == [net.addr()], after.settled().is_some());
+                let is_complete =
+                    after.preferred == [net.addr()] && after.addresses.iter().any(IpAddr::is_ipv6);
+                assert_eq!(is_complete, after.settled().is_some());
             }
         }
     }

@@ -23,7 +23,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(300);
 
 /// A change that may be over soon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Passing {
+pub(crate) enum PendingChange {
     LinkMovedToIpv6(PeerId),
     UplinkMissing,
     MtuLowered,
@@ -55,7 +55,7 @@ pub(crate) struct PeerMonitor {
     /// The findings of the last run. A link is narrow for a moment while its MTU is searched.
     pub(crate) suspected: BTreeSet<(Trouble, PeerId)>,
     /// Since when each of these has lasted.
-    pub(crate) passing: BTreeMap<Passing, Instant>,
+    pub(crate) pending: BTreeMap<PendingChange, Instant>,
 }
 
 impl Reconciler for PeerMonitor {
@@ -81,7 +81,7 @@ impl Reconciler for PeerMonitor {
         let mtu = automatic_mtu(&self.settings, &underlay, self.has_password);
         // The next router knows the peer, and anything else lowers the MTU only if it lasts. So a
         // flapping link causes no series of restarts.
-        let stays_lower = self.has_settled(Passing::MtuLowered, mtu < self.mtu);
+        let stays_lower = self.debounce(PendingChange::MtuLowered, mtu < self.mtu);
         if (mtu > self.mtu || stays_lower || mtu < self.mtu && has_new_peer)
             && self.can_change_mtu().await?
             && self
@@ -104,13 +104,13 @@ impl Reconciler for PeerMonitor {
 
 impl PeerMonitor {
     /// Notes whether a change holds now. Returns whether it has lasted for [`SETTLING_TIME`].
-    fn has_settled(&mut self, change: Passing, holds: bool) -> bool {
+    fn debounce(&mut self, change: PendingChange, holds: bool) -> bool {
         if !holds {
-            self.passing.remove(&change);
+            self.pending.remove(&change);
         }
         holds
             && self
-                .passing
+                .pending
                 .entry(change)
                 .or_insert_with(Instant::now)
                 .elapsed()
@@ -125,8 +125,8 @@ impl PeerMonitor {
         let known: BTreeSet<_> = known.iter().map(|node| node.entry.id).collect();
         let mut linked = self.linked.clone();
         linked.retain(|id, _| known.contains(id));
-        self.passing.retain(
-            |change, _| !matches!(change, Passing::LinkMovedToIpv6(id) if !known.contains(id)),
+        self.pending.retain(
+            |change, _| !matches!(change, PendingChange::LinkMovedToIpv6(id) if !known.contains(id)),
         );
         for (id, (_, link)) in &view.links {
             // Such a link may have left its private network, which the next router must know.
@@ -135,7 +135,7 @@ impl PeerMonitor {
                 && linked.contains_key(id);
             let has_moved = link.endpoint.is_ipv6() && linked.get(id).is_some_and(IpAddr::is_ipv4);
             let may_return =
-                !self.has_settled(Passing::LinkMovedToIpv6(*id), has_moved) && has_moved;
+                !self.debounce(PendingChange::LinkMovedToIpv6(*id), has_moved) && has_moved;
             if link.relay.is_none() && !is_outside && !may_return {
                 linked.insert(*id, link.endpoint.ip().to_canonical());
             }
@@ -166,7 +166,7 @@ impl PeerMonitor {
             .host
             .blocking(move |host| host.underlay(&peers))
             .await??;
-        let is_gone = self.has_settled(Passing::UplinkMissing, underlay.uplinks.is_none());
+        let is_gone = self.debounce(PendingChange::UplinkMissing, underlay.uplinks.is_none());
         if let Some(settled) = underlay
             .settled()
             .or(is_gone.then(SettledUnderlay::default))
