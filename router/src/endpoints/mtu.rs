@@ -36,7 +36,7 @@ impl Reconciler for MtuCheck {
         let old = pods.iter().filter(|pod| {
             let entry = attachments.get(&pod.attachment);
             let is_configured =
-                entry.is_some_and(|entry| entry.node_mtu.is_some_and(|then| pod.mtu < then.into()));
+                entry.is_some_and(|entry| entry.node_mtu.is_none_or(|then| pod.mtu < then.into()));
             pod.mtu > mtu.into() || pod.mtu < mtu.into() && !is_configured
         });
         let names = old.map(|pod| {
