@@ -105,6 +105,10 @@ pub(super) struct ProbedPath {
     pub(super) learned: Option<Duration>,
     /// When an address preferred to the one in use was last probed.
     pub(super) better_asked: Duration,
+    /// While the path has another local end: since when the default one has answered each probe.
+    pub(super) default_works_since: Duration,
+    /// Whether it has answered the last one.
+    pub(super) default_answered: bool,
     /// When the last probe for [`Purpose::Loss`] was due.
     pub(super) examined: Duration,
 }
@@ -156,6 +160,8 @@ impl ProbedPath {
             hurried: false,
             learned: None,
             better_asked: now,
+            default_works_since: now,
+            default_answered: false,
             examined: now,
         }
     }
@@ -484,6 +490,7 @@ impl ProbedPath {
     pub(super) fn move_to(&mut self, answered: &Sent, now: Duration) {
         self.candidates.select(answered.endpoint);
         (self.local, self.moved_at) = (answered.local, now);
+        (self.default_works_since, self.default_answered) = (now, false);
         self.meter.forget();
         // Those that are still pending were lost before, and would count against the new path.
         self.outstanding

@@ -9,6 +9,7 @@ use wire::{Encapsulation, PathEnds, PeerId};
 
 use super::Links;
 use super::Timer;
+use super::local_end::RETURN_HOLD_DOWN;
 use crate::links::budget::Urgency;
 use crate::links::input::{Arrived, SendError};
 use crate::links::output::{LinkOutput, ProbeToSend};
@@ -228,8 +229,12 @@ impl Links {
         if direct {
             path.candidates.answered(sent.endpoint, now);
             let is_preferred = sent.local.is_default()
-                && (!path.local.is_default()
-                    || path.candidates.may_return(sent.endpoint, &facts.interfaces));
+                && if path.local.is_default() {
+                    path.candidates.may_return(sent.endpoint, &facts.interfaces)
+                } else {
+                    sent.at >= path.default_works_since + RETURN_HOLD_DOWN
+                };
+            path.default_answered |= sent.local.is_default();
             match path.candidates.current() {
                 None => path.move_to(sent, now),
                 Some(_) if !path.is_elsewhere(sent) => {}

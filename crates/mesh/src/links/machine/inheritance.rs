@@ -32,8 +32,8 @@ impl Links {
         self.set_facts(id, Arc::new(facts), now);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.inherited = true;
-            let unusual = link.filter(|link| !link.local.is_default());
-            peer.fallback = unusual.and_then(|link| {
+            let non_default = link.filter(|link| !link.local.is_default());
+            peer.fallback = non_default.and_then(|link| {
                 Some(PathEnds {
                     local: link.local,
                     remote: link.sleeve?,

@@ -7,7 +7,7 @@
 //! | a spare port | the path is down, and the peer is not absent | a NAT or firewall has a wrong entry for the sleeve port |
 //!
 //! Each datagram keeps a wrong entry alive. So every port rests for [`NAT_ENTRY_TIMEOUT`] at times.
-//! A path returns to the default when that is answered again.
+//! A path returns to the default when that has answered for [`RETURN_HOLD_DOWN`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -23,6 +23,8 @@ use crate::links::view::LinkState;
 
 /// Longer than NATs keep an unanswered UDP flow: 30 s in Linux, and 60 s in OpenWrt.
 const NAT_ENTRY_TIMEOUT: Duration = Duration::from_secs(80);
+/// Keeps a path from flapping back to a lossy uplink.
+pub(super) const RETURN_HOLD_DOWN: Duration = TRUST.saturating_mul(3);
 
 impl Links {
     /// Remembers where a direct request has arrived, if the default end may be another one.
@@ -74,10 +76,13 @@ impl Links {
         let path = &mut peer.sleeve;
         let remote = path.candidates.current().filter(|_| !path.is_suspect())?;
         // At first, chance may have lost the answer at the default end.
-        let due = match path.better_asked < path.moved_at + self.config.timing.retry {
-            true => path.better_asked + TRUST,
-            false => path.better_asked + NAT_ENTRY_TIMEOUT,
+        let is_new = path.better_asked < path.moved_at + self.config.timing.retry;
+        let interval = if is_new || path.default_answered {
+            TRUST
+        } else {
+            NAT_ENTRY_TIMEOUT
         };
+        let due = path.better_asked + interval;
         if due > now {
             return Some(due);
         }
@@ -85,6 +90,9 @@ impl Links {
             return None;
         }
         path.better_asked = now;
+        if !std::mem::take(&mut path.default_answered) {
+            path.default_works_since = now;
+        }
         let remotes = [remote].into_iter().chain(path.candidates.next(1));
         for remote in remotes {
             self.ask_between(
@@ -106,6 +114,7 @@ impl Links {
         let since = peer.sleeve.since();
         let period = due.saturating_sub(since).as_secs() / NAT_ENTRY_TIMEOUT.as_secs();
         let rests = self.translated.is_some() && peer.chosen == Some(PathKind::Relay);
+        // One period in three, so that two nodes that rest still probe together at times.
         match rests && period % 3 == 1 {
             true => since + Duration::from_secs(NAT_ENTRY_TIMEOUT.as_secs() * (period + 1)),
             false => due,
