@@ -161,8 +161,12 @@ impl Links {
             (rarely, Urgency::Idle)
         };
         // What has made the link take another address is often over soon.
-        let interval =
-            interval.min(TRUST * 2 + path.better_asked.saturating_sub(path.moved_at) / 2);
+        let shortest = if busy {
+            TRUST * 2
+        } else {
+            self.idle_interval() / 10
+        };
+        let interval = interval.min(shortest + path.better_asked.saturating_sub(path.moved_at) / 2);
         let due = path.better_asked + self.jitter(path.better_asked, interval);
         if due > now {
             return Some(due);
