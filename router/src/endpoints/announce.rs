@@ -21,7 +21,7 @@ use crate::reconcile::{Findings, Reconciler};
 use crate::rules::PodInterface;
 use schedule::Schedule;
 
-/// Sends what the [`Schedule`] says.
+/// Sends the announcements that are due.
 #[derive(Debug)]
 pub(super) struct Announcer {
     endpoints: Arc<Endpoints>,

@@ -34,6 +34,8 @@ pub(super) struct Schedule {
     repeated_at: Duration,
     /// The index of the next peer to get a repetition.
     turn: usize,
+    /// Announcements so far. A tick goes on where the budget of the last one has ended.
+    served: usize,
 }
 
 impl Schedule {
@@ -85,11 +87,14 @@ impl Schedule {
                 } else {
                     (rank < share).then_some(&changed)?
                 };
-                let peers = Vec::from_iter(peers.iter().copied().take(budget));
+                let in_turn = peers.iter().cycle().skip(self.served % peers.len().max(1));
+                let peers = Vec::from_iter(in_turn.copied().take(budget.min(peers.len())));
                 budget -= peers.len();
                 (!peers.is_empty()).then_some((*mac, peers))
             });
-        due.collect()
+        let due = due.collect();
+        self.served = self.served.wrapping_add(TICK_BUDGET - budget);
+        due
     }
 
     fn next_in_turn(&mut self, now: Duration) -> BTreeSet<PeerId> {
