@@ -579,7 +579,10 @@ impl Driver {
                 }
                 self.probes.send_waiting(id, self.started.elapsed());
             }
-            Output::Link(change) => log_link(&change),
+            Output::Link(change) => {
+                log_link(&change);
+                self.unpublished.note(&change);
+            }
             Output::ToPods(frames) => self.outlets.send_to_pods(&frames),
             Output::Owners(owners) => {
                 self.owned_blocks.send_replace(owned_blocks(&owners));

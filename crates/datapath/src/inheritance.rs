@@ -1,5 +1,6 @@
 //! What one router's data path leaves to the next: its TAP and sockets, links and MAC addresses.
 
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use anyhow::ensure;
 use fastpath::Port;
 use hostnet::tap::Tap;
 use tokio::sync::Notify;
-use wire::{Link, LinkKey, Mac};
+use wire::{Link, LinkKey, Mac, PeerId};
 
 use super::Datapath;
 
@@ -81,6 +82,14 @@ impl Datapath {
     /// The last router's links that have not ended.
     pub fn inherited(&self) -> Vec<Link> {
         self.links.inherited()
+    }
+
+    /// Ends the last router's links to these peers.
+    pub fn end_inherited(&self, peers: &BTreeSet<PeerId>) {
+        let ends = |link: &Link| link.peer.is_some_and(|id| peers.contains(&id));
+        if self.inherited().iter().any(ends) {
+            self.change_inherited(|link| (!ends(link)).then(|| link.clone()));
+        }
     }
 
     /// Replaces or ends each of the last router's links.

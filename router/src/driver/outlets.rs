@@ -1,5 +1,6 @@
 //! The parts of the router that the node's decisions go to.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use mesh::ConditionChange;
 use mesh::links::LinkChange;
 
 use node::Node;
+use node::timing::INHERITED_KEY_TIMEOUT;
 use wire::membership::Groups;
 use wire::{OwnedRange, PeerId, PeerName, Protection};
 
@@ -108,12 +110,25 @@ impl Outlets {
 pub(super) struct Unpublished {
     pub(super) links: bool,
     pub(super) groups: Vec<(Option<PeerId>, Groups)>,
+    /// The peers whose inherited links are to end.
+    failed: BTreeSet<PeerId>,
     paused_until: Duration,
 }
 
 impl Unpublished {
     pub(super) fn due(&self) -> Option<Duration> {
-        (self.links || !self.groups.is_empty()).then_some(self.paused_until)
+        // Until then, an inherited link may work although the new one has no session.
+        let ending =
+            (!self.failed.is_empty()).then(|| self.paused_until.max(INHERITED_KEY_TIMEOUT));
+        (self.links || !self.groups.is_empty())
+            .then_some(self.paused_until)
+            .or(ending)
+    }
+
+    pub(super) fn note(&mut self, change: &LinkChange) {
+        if let LinkChange::Down { id, .. } | LinkChange::Left { id, .. } = change {
+            self.failed.insert(*id);
+        }
     }
 
     pub(super) fn publish(&mut self, node: &Node, forwarder: &Forwarder, now: Duration) {
@@ -121,15 +136,13 @@ impl Unpublished {
             return;
         }
         // Pods may be waiting for a link.
-        let paused_until = now + node::pace(node.links().peers().len()) / 2;
-        let Self { links, groups, .. } = std::mem::replace(
-            self,
-            Self {
-                paused_until,
-                ..Self::default()
-            },
-        );
-        if links {
+        self.paused_until = now + node::pace(node.links().peers().len()) / 2;
+        if now >= INHERITED_KEY_TIMEOUT && !self.failed.is_empty() {
+            let failed = std::mem::take(&mut self.failed);
+            forwarder.with(|datapath| datapath.end_inherited(&failed));
+        }
+        let groups = std::mem::take(&mut self.groups);
+        if std::mem::take(&mut self.links) {
             let vteps = node.links().vtep_links();
             forwarder.with(|datapath| datapath.set_links(node.links().peer_links().chain(&vteps)));
         }
