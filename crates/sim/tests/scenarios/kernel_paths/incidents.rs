@@ -12,8 +12,10 @@ use super::generator::{one_of, setup};
 use super::world::{MS, S, Setup, World};
 
 const HEAL_TIME: Duration = Duration::from_secs(15);
-/// A port that a NAT has mistranslated rests for 80 s. Without a NAT, it is [`HEAL_TIME`] again.
-const SETTLE_TIME: Duration = Duration::from_secs(200);
+/// The link to a machine's former identity ends first, which takes 25 s after late answers.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+/// A port that a NAT has mistranslated rests for 80 s.
+const NAT_SETTLE_TIME: Duration = Duration::from_secs(200);
 
 #[derive(Debug, Clone, Copy)]
 enum Incident {
@@ -114,9 +116,9 @@ pub(super) fn incidents(cluster: &mut Cluster) -> Result<(), String> {
         .note(|| format!("all is repaired in {setup:?}"));
     within(&mut world, HEAL_TIME, check_frames)?;
     let limit = if world.cluster.has_nat() {
-        SETTLE_TIME
+        NAT_SETTLE_TIME
     } else {
-        HEAL_TIME
+        SETTLE_TIME
     };
     within(&mut world, limit, |world| {
         check_frames(world)?;
@@ -147,7 +149,7 @@ pub(super) fn failed_uplink(cluster: &mut Cluster) -> Result<(), String> {
     world.run_for(S(5));
     within(&mut world, HEAL_TIME, check_frames)?;
     world.cluster.set_first_uplink(0, true);
-    within(&mut world, SETTLE_TIME, |world| {
+    within(&mut world, NAT_SETTLE_TIME, |world| {
         check_frames(world)?;
         check_links(world)
     })
@@ -164,7 +166,7 @@ pub(super) fn two_nats_reboot(cluster: &mut Cluster) -> Result<(), String> {
     world.cluster.restart_nats(boot_time);
     world.run_for(boot_time);
     within(&mut world, HEAL_TIME * 2, check_frames)?;
-    within(&mut world, SETTLE_TIME * 3, |world| {
+    within(&mut world, NAT_SETTLE_TIME * 3, |world| {
         check_frames(world)?;
         check_links(world)
     })
