@@ -475,3 +475,23 @@ fn pods_cannot_take_the_ipv6_addresses_of_others() {
         leaks.assert_none();
     }
 }
+
+/// The client has missed that the addresses have another MAC address, and would not ask for an hour.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn a_returning_link_corrects_the_neighbours_of_pods() {
+    let mut world = cluster_over(Families::Ipv4, (2, 1), 1500, &DUAL);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    let addresses = Vec::from_iter(world.pods[1].addresses());
+    for (address, family) in addresses.iter().zip(["ipv4", "ipv6"]) {
+        let script = format!(
+            "echo 3600 >/proc/sys/net/{family}/neigh/eth0/delay_first_probe_time
+             ip neighbour replace {address} dev eth0 lladdr 2:0:0:0:0:9 nud stale"
+        );
+        sh(&world.pods[0].netns, &script);
+    }
+    world.start_router_again(0, &[]).unwrap();
+    for address in addresses {
+        assert!(pings(&world.pods[0].netns, address, 56), "{address}");
+    }
+}

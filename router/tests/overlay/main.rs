@@ -41,6 +41,7 @@ mod foreign_nat;
 mod forwarding;
 mod frames;
 mod handover;
+mod healing;
 mod hostile;
 mod impostor;
 mod in_cluster;

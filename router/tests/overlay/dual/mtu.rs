@@ -202,3 +202,18 @@ fn a_node_without_pods_takes_the_mtu_of_the_route_to_a_new_peer() {
         });
     }
 }
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn a_higher_setting_names_the_old_pods_until_they_end() {
+    let mut world = cluster_over(Families::Ipv4, (1, 0), 1500, &DUAL);
+    restart(&mut world, 0, &["--mtu", "1300"]);
+    let old = NewPod::attach(&world, 0);
+    restart(&mut world, 0, &["--mtu", "1400"]);
+    let _new = NewPod::attach(&world, 0);
+    eventually("the old pod is named", || {
+        condition(&world, 0, "pod_mtu").is_some_and(|told| told.contains("(1 in all)"))
+    });
+    old.call(&world, "DEL");
+    eventually("it is over", || condition(&world, 0, "pod_mtu").is_none());
+}

@@ -166,3 +166,19 @@ fn needs_only_cap_bpf_and_says_so() {
         "{status}"
     );
 }
+
+#[test]
+#[ignore = "needs root: .ci/full"]
+fn leaves_a_card_with_its_last_direct_route() {
+    let mut world = fast_cluster(2, "direct", &[]);
+    let has_program = |world: &World| {
+        sh(&world.nodes[0].netns, "tc filter show dev eth0 ingress").contains("weft-shortcut")
+    };
+    eventually("the card has the program", || has_program(&world));
+    world.end_router(1, Signal::SIGTERM).unwrap();
+    let args = ["--range", "dual", "--datapath", "vxlan"].map(Into::into);
+    world
+        .start_router_as(1, WEFT.as_ref(), args.to_vec())
+        .unwrap();
+    eventually("the program is gone", || !has_program(&world));
+}
