@@ -162,7 +162,7 @@ troubles! {
     MtuMismatch, "mtu_mismatch", "",
         "a peer has another pod MTU, which prevents the kernel path";
     PodMtu, "pod_mtu", "some pods lose large packets",
-        "`WEFT_MTU` was lowered. Recreate the older pods";
+        "`WEFT_MTU` has changed. Recreate the older pods";
     TunnelOffload, "tunnel_offload", "",
         "the network card does not complete checksums inside VXLAN";
     SettingsInvalid, "settings_invalid", "",

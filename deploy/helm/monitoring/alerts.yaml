@@ -579,7 +579,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: some pods lose large packets'
-            description: '`WEFT_MTU` was lowered. Recreate the older pods. `weft status` on the node has the details.'
+            description: '`WEFT_MTU` has changed. Recreate the older pods. `weft status` on the node has the details.'
         - alert: WeftTunnelOffload
           expr: weft_conditions{condition="tunnel_offload"} > 0
           for: 5m

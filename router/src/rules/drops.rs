@@ -121,8 +121,8 @@ const RULES: &[(&str, &str, &str)] = &[
     (
         STALE_ROUTE,
         "Route that is not weft's",
-        "A foreign or outdated route would bypass the overlay. `ip route show proto 67` lists \
-        weft's.",
+        "A foreign or outdated route would bypass the overlay or a VPN. `ip route show proto 67` \
+        lists weft's.",
     ),
     (
         DENIED_EGRESS,
