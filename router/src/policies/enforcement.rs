@@ -229,6 +229,14 @@ impl Enforcement {
                 .await
                 .ignore("the pod is isolated until its labels are known");
         }
+        // Later, `policies_waiting` is raised instead, because an old node never announces its pods.
+        let is_early = self.progress() == Progress::Meeting && self.started.elapsed() < STARTING;
+        if is_early && self.read(|policies| policies.manifests().policies() > 0) {
+            return Err(ApiError::not_ready(
+                "network policies wait for other nodes to announce their pods",
+                "try again in a few seconds",
+            ));
+        }
         self.enforce().await.map_err(|error| {
             ApiError::not_ready(
                 format!("the network policies for the pod cannot be enforced: {error}"),

@@ -5,12 +5,15 @@ use std::fs;
 use std::net::UdpSocket;
 
 use hostnet::netlink::Netlink;
+use ipnet::IpNet;
 use lab::world::World;
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cluster::{assert_blocked, cluster, counter, eventually, pings_soon, v4};
 use crate::forbidden::Forbidden;
+use crate::relay::{part, reunite};
+use crate::runtime::{Call, PodNs};
 
 /// An address that a pod gives to itself.
 const FORGED: &str = "10.40.1.2";
@@ -96,4 +99,50 @@ fn assert_is_guarded(world: &World) {
         socket.send_to(b"forged", (v4(&world.pods[1]), 9)).unwrap();
         dropped() > before
     });
+}
+
+/// The router waits for the pods of a node that hangs.
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn no_pod_starts_open_while_policies_wait_for_a_peer() {
+    const CLOSED: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+        metadata: {name: all, namespace: closed}, spec: {podSelector: {}}}";
+    let policies = tempfile::tempdir().unwrap();
+    fs::write(policies.path().join("closed.yaml"), CLOSED).unwrap();
+    let mut world = cluster(3, 1, &["--policies", policies.path().to_str().unwrap()]);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    for name in ["policies.json", "policies.journal"] {
+        let _ = fs::remove_file(world.nodes[0].layout.state_dir.join(name));
+    }
+    for other in [0, 1] {
+        part(&world, other, 2, "");
+    }
+    world.start_router_again(0, &[]).unwrap();
+
+    let (node, pod) = (&world.nodes[0], PodNs::new());
+    let call = Call {
+        verb: "ADD",
+        container_id: &pod.name,
+        config: json!({
+            "cniVersion": "1.0.0", "name": "weft", "type": "weft-cni", "socket": node.layout.socket,
+        }),
+    };
+    let add = || {
+        pod.execute_with(
+            &node.netns,
+            &call,
+            "IgnoreUnknown=1;K8S_POD_NAMESPACE=closed;K8S_POD_NAME=new",
+        )
+    };
+    let mut added = add();
+    if added.code().is_some() {
+        reunite(&world, [1, 2]);
+        eventually("the pod starts", || {
+            added = add();
+            added.code().is_none()
+        });
+    }
+    let address = &added.expect_json()["ips"][0]["address"];
+    let address: IpNet = address.as_str().unwrap().parse().unwrap();
+    assert!(!pings_soon(&world.pods[0].netns, address.addr(), 56));
 }
