@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use super::probed_path::required_answers;
 
+/// Requests in a row from which a peer behind NATs counts as having moved.
+const REQUESTS_TO_FOLLOW: u32 = 5;
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Candidates {
     list: Vec<Candidate>,
@@ -17,6 +20,8 @@ pub(super) struct Candidates {
     current: Option<SocketAddr>,
     /// Index of the next address to try.
     turn: usize,
+    /// The source of the peer's last request, and how many in a row had it.
+    source: Option<(SocketAddr, u32)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -238,6 +243,21 @@ impl Candidates {
         })
     }
 
+    /// Records the source of a request.
+    pub(super) fn note_request(&mut self, from: SocketAddr) {
+        let same = self.source.filter(|(last, _)| *last == from);
+        self.source = Some((from, same.map_or(1, |(_, count)| count.saturating_add(1))));
+    }
+
+    /// Whether the peer has moved from one NAT to this other one. `preferred` ranks neither.
+    pub(super) fn may_follow(&self, address: SocketAddr, preferred: &[IpAddr]) -> bool {
+        let is_translated = |address: SocketAddr| !preferred.contains(&address.ip());
+        let is_source = |(source, count)| source == address && count >= REQUESTS_TO_FOLLOW;
+        self.source.is_some_and(is_source)
+            && is_translated(address)
+            && self.current.is_some_and(is_translated)
+    }
+
     /// Starts using an address.
     pub(super) const fn select(&mut self, address: SocketAddr) {
         self.current = Some(address);
@@ -353,5 +373,26 @@ mod tests {
         }
         assert_eq!(candidates.list.len(), 4);
         assert!(candidates.answered_since(address(10), Duration::ZERO));
+    }
+
+    #[test]
+    fn a_peer_is_followed_between_nats_unless_it_uses_both() {
+        let [backup, primary] = [1, 2].map(|host| SocketAddr::from(([203, 0, 113, host], 6783)));
+        for requests in 0..=u8::MAX {
+            let mut candidates = Candidates::default();
+            candidates.select(backup);
+            for bit in 0..8 {
+                candidates.note_request(if requests >> bit & 1 == 1 {
+                    primary
+                } else {
+                    backup
+                });
+            }
+            assert_eq!(
+                candidates.may_follow(primary, &[]),
+                requests.leading_ones() >= 5
+            );
+            assert!(!candidates.may_follow(primary, &[backup.ip()]));
+        }
     }
 }

@@ -143,6 +143,7 @@ impl Links {
         let Some(path) = peer.path_mut(kind) else {
             return;
         };
+        path.candidates.note_request(address);
         if path.candidates.current() == Some(address) {
             return;
         }
@@ -231,6 +232,7 @@ impl Links {
             let is_preferred = sent.local.is_default()
                 && if path.local.is_default() {
                     path.candidates.may_return(sent.endpoint, &facts.interfaces)
+                        || path.candidates.may_follow(sent.endpoint, &facts.interfaces)
                 } else {
                     sent.at >= path.default_works_since + RETURN_HOLD_DOWN
                 };
