@@ -84,6 +84,8 @@ impl RuleSettings {
                     family.packets(),
                     is_in(Destination, TUNNELLED, false),
                     is_in(Destination, REROUTED, true),
+                    // Without a router, nothing ends the kernel path.
+                    remember(Destination, TUNNELLED),
                     drop_as(STALE_ROUTE),
                 ]
                 .concat(),
