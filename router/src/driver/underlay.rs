@@ -170,6 +170,11 @@ fn too_large(settings: &Settings, underlay: &Underlay, mtu: u16) -> Option<Strin
     if mtu <= fits.saturating_add(tolerated) {
         return None;
     }
+    // A peer that is not in the settings may be behind a narrower route.
+    let fits = fits.min(at_least(
+        settings.ranges,
+        underlay.narrowest.saturating_sub(underlay.overhead),
+    ));
     let remedy = match settings.mtu {
         Some(_) => format!("set --mtu to {fits} or less, or leave it out"),
         None => format!(
@@ -180,7 +185,8 @@ fn too_large(settings: &Settings, underlay: &Underlay, mtu: u16) -> Option<Strin
     Some(format!(
         "the pods' MTU of {mtu} does not fit the underlay's MTU of {} minus {} for the \
         encapsulation, so the router splits packets: {remedy}",
-        underlay.mtu, underlay.overhead
+        underlay.mtu.min(underlay.narrowest),
+        underlay.overhead
     ))
 }
 
