@@ -60,6 +60,9 @@ const OUTSIDE: [IpAddr; 2] = [
 /// that is set down, for example, loses its IPv6 addresses.
 const MOST_ROUNDS: usize = 4;
 
+/// With more deleted tunnels, their names are forgotten.
+const MAX_FORMER_TUNNELS: usize = 64;
+
 /// Kinds of tunnel interfaces, besides VXLAN and TUN.
 const TUNNELS: [&str; 8] = [
     "wireguard",
@@ -87,7 +90,8 @@ pub struct Host {
     /// The addresses of peers, besides those in the settings.
     learned: Vec<IpAddr>,
     history: underlay::History,
-    has_had_tunnel: bool,
+    /// The names of present and former tunnels. A VPN comes back sooner than the rules follow.
+    tunnels: BTreeSet<String>,
     /// Whether the bridge may have the kernel's VXLAN devices as ports.
     has_devices: bool,
     /// The bridge's alternative names that contain this node's blocks, once they are known.
@@ -133,7 +137,7 @@ impl Host {
             pod_mtu: 0,
             port_mtu: 0,
             learned: Vec::new(),
-            has_had_tunnel: false,
+            tunnels: BTreeSet::new(),
             history: underlay::History::default(),
             has_devices: settings.datapath.is_some(),
             block_names: Vec::new(),
@@ -172,6 +176,7 @@ impl Host {
 
     /// Sets the underlay of the last run.
     pub fn recall_underlay(&mut self, settled: SettledUnderlay) {
+        self.tunnels.extend(settled.tunnels());
         self.history = underlay::History {
             at_start: settled.clone(),
             settled,
@@ -650,10 +655,11 @@ impl Host {
     fn tunnels(&mut self) -> Result<Option<BTreeSet<String>>, NetlinkError> {
         let mut tunnels = self.interfaces()?;
         tunnels.retain(|one| one.tunnel && !one.addresses.is_empty());
-        self.has_had_tunnel |= !tunnels.is_empty();
-        Ok(self
-            .has_had_tunnel
-            .then(|| tunnels.into_iter().map(|one| one.name).collect()))
+        if self.tunnels.len() > tunnels.len() + MAX_FORMER_TUNNELS {
+            self.tunnels.clear();
+        }
+        self.tunnels.extend(tunnels.into_iter().map(|one| one.name));
+        Ok((!self.tunnels.is_empty()).then(|| self.tunnels.clone()))
     }
 
     fn routes(&mut self, to: &[IpAddr]) -> Vec<Route> {

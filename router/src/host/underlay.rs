@@ -65,6 +65,7 @@ impl Route {
 pub struct Uplink {
     interface: String,
     is_ipv6: bool,
+    is_tunnel: bool,
 }
 
 impl Uplink {
@@ -79,12 +80,12 @@ impl Uplink {
         let uplinks = BTreeSet::from_iter(used)
             .into_iter()
             .filter_map(|(index, is_ipv6)| {
-                let interface = interfaces
-                    .iter()
-                    .find(|one| one.index == index)?
-                    .name
-                    .clone();
-                Some(Self { interface, is_ipv6 })
+                let found = interfaces.iter().find(|one| one.index == index)?;
+                Some(Self {
+                    interface: found.name.clone(),
+                    is_ipv6,
+                    is_tunnel: found.tunnel,
+                })
             });
         uplinks
             .filter(|uplink| uplink.addresses(interfaces).next().is_some())
@@ -106,6 +107,16 @@ pub struct SettledUnderlay {
     narrowest: u16,
     uses_ipv6: bool,
     has_ipv6: bool,
+}
+
+impl SettledUnderlay {
+    /// The names of the tunnels that lead to peers.
+    pub(super) fn tunnels(&self) -> impl Iterator<Item = String> {
+        self.uplinks
+            .iter()
+            .filter(|uplink| uplink.is_tunnel)
+            .map(|uplink| uplink.interface.clone())
+    }
 }
 
 /// What the host knows of the underlay besides its current state.

@@ -30,6 +30,7 @@ fn underlay_follows_addresses_mtu_and_routes() {
             node: lone_node(),
             interfaces: machine.interfaces,
             peers: Vec::new(),
+            preferred: Vec::new(),
             mtu: 1450,
             underlay,
         });
