@@ -39,10 +39,11 @@ use control::{
 use hostnet::errors::ResultExt as _;
 use ipam::AllocationKey;
 use ipnet::IpNet;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, MutexGuard, watch};
 use wire::Mac;
 
 use crate::driver::NodeHandle;
+use crate::driver::underlay::peers::MtuChoice;
 use crate::inventory::{Inventory, OwnPod};
 use crate::policies::enforcement::Enforcement;
 use crate::rules::packet_rules::PacketRules;
@@ -68,6 +69,7 @@ const SHARDS: usize = 64;
 pub struct Endpoints {
     settings: Arc<Settings>,
     mtu: u16,
+    pub(crate) mtu_choice: watch::Sender<MtuChoice>,
     node: NodeHandle,
     rules: PacketRules,
     inventory: Inventory,
@@ -103,6 +105,7 @@ impl Endpoints {
         Self {
             settings: handles.settings,
             mtu,
+            mtu_choice: watch::Sender::default(),
             node: handles.node,
             rules: handles.rules,
             inventory: handles.inventory,
@@ -152,6 +155,7 @@ impl Endpoints {
             request.addresses.clone()
         } else {
             self.gateway.ensure(left(end)).await?;
+            self.confirm_mtu(left(end)).await?;
             let ranges = match is_of_router(&request.container_id) {
                 true => self.settings.ranges,
                 false => self.settings.ranges.of_new_pods(),

@@ -226,6 +226,7 @@ async fn keep_paths(
         node: node.clone(),
         peers: router.peer_addresses.clone(),
         linked: paths.linked,
+        choice: router.endpoints.mtu_choice.clone(),
         mtu: router.facts.mtu,
         has_password: router.facts.has_password,
         can_hand_over: router.notes.is_some(),

@@ -1,16 +1,45 @@
-//! Lists the pods that have a former MTU.
+//! Keeps the pods of a node at one MTU.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use control::ApiError;
+use hostnet::errors::ResultExt as _;
+use tokio::time::timeout;
 use wire::Trouble;
 
 use super::{Endpoints, find_pods};
+use crate::driver::underlay::peers::MtuChoice;
 use crate::host::Host;
 use crate::reconcile::{Findings, Reconciler, found};
 use crate::shared::Shared;
 
 /// Most pods that the condition names.
 const NAMED: usize = 10;
+
+/// How long a pod waits for the first link of a node that has just joined.
+const FIRST_LINK_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Endpoints {
+    /// Waits until the first link's route is known. Fails if the MTU is about to change.
+    pub(super) async fn confirm_mtu(&self, limit: Duration) -> Result<(), ApiError> {
+        let mut choice = self.mtu_choice.subscribe();
+        let is_tentative = *choice.borrow() == MtuChoice::Tentative;
+        if is_tentative && self.node.read(|node, _| node.mesh().size()).await > Some(1) {
+            let decided = choice.wait_for(|choice| *choice != MtuChoice::Tentative);
+            timeout(FIRST_LINK_TIMEOUT.min(limit / 2), decided)
+                .await
+                .ignore("pods start without links too");
+        }
+        if *choice.borrow() == MtuChoice::Outdated {
+            return Err(ApiError::not_ready(
+                "the router restarts with the MTU of the routes to its peers",
+                "try again in a few seconds",
+            ));
+        }
+        Ok(())
+    }
+}
 
 /// Finds pods with another MTU than new ones get. The bridge drops a packet that exceeds the MTU
 /// of its recipient, and no router sees it.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use node::{LinkedPeers, PeerReader, Scope};
+use tokio::sync::watch;
 use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
 
@@ -29,6 +30,17 @@ pub(crate) enum PendingChange {
     MtuLowered,
 }
 
+/// Whether a first pod may fix the MTU.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum MtuChoice {
+    #[default]
+    Valid,
+    /// The node has had no link, and the route of the first one may be narrower.
+    Tentative,
+    /// The router restarts with another MTU.
+    Outdated,
+}
+
 /// The address of each peer's last direct link.
 pub(crate) fn linked(state: &StateDir) -> BTreeMap<PeerId, IpAddr> {
     let stored: Vec<_> = StateFile::Links.load(state.path());
@@ -49,6 +61,7 @@ pub(crate) struct PeerMonitor {
     pub(crate) linked: BTreeMap<PeerId, IpAddr>,
     /// The pods' MTU.
     pub(crate) mtu: u16,
+    pub(crate) choice: watch::Sender<MtuChoice>,
     pub(crate) has_password: bool,
     /// Whether a next router would take over.
     pub(crate) can_hand_over: bool,
@@ -96,8 +109,15 @@ impl Reconciler for PeerMonitor {
                 mtu,
                 "restarting with the MTU of the routes to the peers"
             );
+            self.choice.send_replace(MtuChoice::Outdated);
             return Err(Ended::Mtu.into());
         }
+        let is_tentative = self.linked.is_empty() && self.can_change_mtu().await?;
+        self.choice.send_replace(if is_tentative {
+            MtuChoice::Tentative
+        } else {
+            MtuChoice::Valid
+        });
         Ok(found(self.compare(&view)))
     }
 }
