@@ -242,6 +242,8 @@ struct Parent {
     refusal: Option<String>,
     /// Whether a reload waits for the next router.
     is_reload_due: bool,
+    /// Whether the check of the settings replaces one that was killed.
+    is_check_repeated: bool,
     predecessor: Option<Predecessor>,
     /// Set in a Kubernetes pod.
     attempts: Option<Attempts>,
@@ -286,6 +288,7 @@ pub fn supervise(
         held: Held::default(),
         reload: Reload::new(&origin.0, password, settings),
         check: None,
+        is_check_repeated: false,
         refusal: None,
         is_reload_due: false,
         predecessor: None,
@@ -612,6 +615,7 @@ impl Parent {
 
     /// A check that still runs does not count, because it may be of the executable before.
     fn check_reload(&mut self) {
+        self.is_check_repeated = false;
         match self.reload.check() {
             Ok(check) => self.check = Some(check),
             Err(error) => self.refuse_reload(&error.to_string()),
@@ -626,6 +630,13 @@ impl Parent {
         match child {
             Some(child) if status.pid() == Some(child.pid) => child.status = Some(status),
             _ if check.is_none() || self.is_stopped => {}
+            // That says nothing about the settings: the machine may have run out of memory.
+            _ if matches!(status, WaitStatus::Signaled(_, Signal::SIGKILL, _))
+                && !self.is_check_repeated =>
+            {
+                self.check_reload();
+                self.is_check_repeated = true;
+            }
             child if !matches!(status, WaitStatus::Exited(_, 0)) => {
                 let cause = match ending(status) {
                     Ending::Crash(cause) => cause,
