@@ -236,7 +236,10 @@ impl Links {
                 } else {
                     sent.at >= path.default_works_since + RETURN_HOLD_DOWN
                 };
-            path.default_answered |= sent.local.is_default();
+            if sent.local.is_default() && !path.local.is_default() {
+                path.default_answered = true;
+                path.candidates.try_next(sent.endpoint);
+            }
             match path.candidates.current() {
                 None => path.move_to(sent, now),
                 Some(_) if !path.is_elsewhere(sent) => {}
