@@ -449,6 +449,8 @@ fn measured(size: usize, loss: impl Fn(usize, usize) -> u8) -> Survey {
         let peers = (0..size).filter(|peer| *peer != node);
         for (peer, link) in peers.zip(&mut report.links) {
             link.loss_percent = Some(loss(node, peer));
+            // Idle links of a hundred nodes have a probe a minute.
+            link.since_secs = 3600;
         }
     }
     survey

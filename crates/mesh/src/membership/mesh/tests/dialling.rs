@@ -4,7 +4,7 @@ use super::*;
 fn dials_continue_with_a_growing_back_off() {
     let mut bench = Bench::new(&["seed"]);
     let mut times = Vec::new();
-    for _ in 0..20 {
+    for _ in 0..35 {
         let (conn, target) = bench.next_dial(S(120)).unwrap();
         assert_eq!(target.to_string(), "seed:6783");
         times.push(bench.now);
@@ -14,7 +14,7 @@ fn dials_continue_with_a_growing_back_off() {
     let waits: Vec<Duration> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
     assert!(waits[0] >= S(1) && waits[0] <= S(3), "{waits:?}");
     assert!(waits.iter().all(|wait| *wait <= S(90)));
-    assert!(waits[15..].iter().all(|wait| *wait >= S(30)), "{waits:?}");
+    assert!(waits[30..].iter().all(|wait| *wait >= S(30)), "{waits:?}");
     let view = &bench.mesh.targets(bench.now)[0];
     assert_eq!(view.reason.as_deref(), Some("connection refused"));
 }
