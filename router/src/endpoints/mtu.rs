@@ -7,6 +7,7 @@ use control::ApiError;
 use hostnet::errors::ResultExt as _;
 use tokio::time::timeout;
 use wire::Trouble;
+use wire::ethernet::IPV6_MIN_MTU;
 
 use super::{Endpoints, find_pods};
 use crate::driver::underlay::peers::MtuChoice;
@@ -66,7 +67,10 @@ impl Reconciler for MtuCheck {
             let entry = attachments.get(&pod.attachment);
             let is_configured =
                 entry.is_some_and(|entry| entry.node_mtu.is_none_or(|then| pod.mtu < then.into()));
-            pod.mtu > mtu.into() || pod.mtu < mtu.into() && !is_configured
+            // `ipv6_mtu` names these.
+            let lacks_ipv6 =
+                self.endpoints.settings.ranges.has_ipv6() && pod.mtu < IPV6_MIN_MTU.into();
+            pod.mtu > mtu.into() || pod.mtu < mtu.into() && !is_configured && !lacks_ipv6
         });
         let names = old.map(|pod| {
             let entry = attachments.iter().find(|(of, _)| **of == pod.attachment);
