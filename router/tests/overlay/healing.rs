@@ -7,7 +7,7 @@ use lab::world::World;
 use nix::sys::signal::Signal;
 
 use crate::cluster::{
-    assert_all_reach, cluster, eventually, nft, packets, pings, receive, sh, udp, v4,
+    assert_all_reach, cluster, counter, eventually, nft, packets, pings, receive, sh, udp, v4,
 };
 use crate::encrypted::{Password, holding};
 use crate::flow::Flow;
@@ -67,14 +67,15 @@ fn a_node_sends_from_the_address_at_which_it_is_reached() {
     assert_heals(&world);
 }
 
-/// Two nodes whose addresses are on a tunnel, with a default route beneath it.
+/// Two nodes whose addresses are on a tunnel, and whose packets to the default gateway are flooded.
 fn cluster_in_a_vpn(datapath: &str) -> World {
     let mut world = cluster(2, 1, &["--datapath", datapath, "--mtu", "1400"]);
     for (node, own, other) in [(0, 1, 2), (1, 2, 1)] {
         world.end_router(node, Signal::SIGTERM).unwrap();
         let script = format!(
             "set -e; ip address flush dev eth0; ip address add 198.51.100.{own}/24 dev eth0
-             ip route add default via 198.51.100.{other}
+             ip route add default via 198.51.100.9
+             ip neighbour add 198.51.100.9 dev eth0 lladdr 2:0:0:0:0:9
              ip link add vpn up type vxlan id 9 remote 198.51.100.{other} dstport 4789 dev eth0
              ip address add {}/16 dev vpn",
             world.nodes[node].layout.address
@@ -108,6 +109,9 @@ fn frames_do_not_leave_a_deleted_vpn() {
                 "{datapath}"
             );
             way(&world, 0, 1).is_none()
+        });
+        eventually("the frames are counted", || {
+            counter(&world.nodes[0].status().unwrap(), "drop_stale_route") > 0
         });
     }
 }

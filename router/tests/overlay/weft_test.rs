@@ -193,7 +193,7 @@ fn i8_broken_link_is_found_with_its_reason() {
         &world.nodes[1].netns,
         "add table inet mute
          add chain inet mute in { type filter hook input priority 0; }
-         add rule inet mute in udp dport { 6783, 6784 } drop",
+         add rule inet mute in iifname eth0 meta l4proto udp drop",
     );
     eventually("both see that the link is down", || {
         world.nodes.iter().all(|node| {
