@@ -11,6 +11,7 @@ use crate::cluster::{
 };
 use crate::encrypted::{Password, holding};
 use crate::flow::Flow;
+use crate::handover::log;
 use crate::kernel_path::{VXLAN, settle};
 use crate::relay::{move_behind_nat, peer, way};
 
@@ -113,5 +114,42 @@ fn frames_do_not_leave_a_deleted_vpn() {
         eventually("the frames are counted", || {
             counter(&world.nodes[0].status().unwrap(), "drop_stale_route") > 0
         });
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn a_former_mac_of_a_test_endpoint_raises_no_alarm() {
+    const FORMER: &str = "02:00:00:00:00:09";
+    for (range, family) in [("10.32.0.0/12", "ipv4"), ("fd32::/108", "ipv6")] {
+        let world = cluster(2, 0, &["--range", range]);
+        let netns = &world.nodes[0].netns;
+        let entry = |address| sh(netns, &format!("ip neighbour show {address} dev weft"));
+        let mut endpoint = None;
+        eventually("the node has checked the other one's endpoint", || {
+            let mut held = world.nodes[1]
+                .status()
+                .unwrap()
+                .ipam
+                .allocations
+                .into_iter();
+            let held = held.find(|held| held.container_id.starts_with("weft:test:"));
+            endpoint = held.map(|held| held.address.addr());
+            endpoint.is_some_and(|address| entry(address).contains("lladdr"))
+        });
+        let endpoint = endpoint.unwrap();
+        let script = format!(
+            "set -e; echo 3600000 > /proc/sys/net/{family}/neigh/weft/base_reachable_time_ms
+             ip neighbour replace {endpoint} dev weft lladdr {FORMER} nud reachable"
+        );
+        sh(netns, &script);
+        eventually("the entry is replaced", || {
+            !entry(endpoint).contains(FORMER)
+        });
+        assert!(
+            !log(&world, 0).contains("node_cut_off"),
+            "{}",
+            world.log_tails()
+        );
     }
 }

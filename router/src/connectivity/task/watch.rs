@@ -239,8 +239,14 @@ async fn look(
         .filter(|(name, _)| seen.lost(name).is_none());
     let reached = passed.map(async |(name, address)| {
         let (endpoint, rtt) = (SocketAddr::new(address, ECHO_PORT), seen.rtt(&name));
-        // Twice, to outlast the trial of a direct route, or three lost ARP requests of the kernel.
-        (answers(endpoint, rtt).await || answers(endpoint, rtt).await).then_some(name)
+        if answers(endpoint, rtt).await {
+            return Some(name);
+        }
+        // The second attempt also outlasts the trial of a direct route, or three lost ARP requests.
+        forget_neighbour(handles, address)
+            .await
+            .or_warn("cannot delete a neighbour entry");
+        answers(endpoint, rtt).await.then_some(name)
     });
     let me = &handles.settings.name;
     let lost = |Outcome { result, .. }: &Outcome| {
@@ -265,6 +271,20 @@ async fn look(
         left: left.zip(left_now).map(|(before, now)| now != before),
         ..seen
     })
+}
+
+/// Makes the kernel resolve another node's endpoint again. It has a new MAC address if that node has
+/// lost its state, and unlike a pod it announces nothing.
+async fn forget_neighbour(handles: &Handles, address: IpAddr) -> anyhow::Result<()> {
+    let bridge = handles.settings.bridge.clone();
+    let forget = move || {
+        let mut netlink = Netlink::open()?;
+        if let Some(bridge) = netlink.link(&bridge)? {
+            netlink.del_neighbour(bridge.index, address)?;
+        }
+        Ok(())
+    };
+    tokio::task::spawn_blocking(forget).await?
 }
 
 /// A host in another network to which this node has a route. Packets of pods take it by way of the
