@@ -138,6 +138,8 @@ struct Peer {
     run: u64,
     /// The last change that this node knows.
     last: u64,
+    /// The latest change that a message has named, if it has overtaken another.
+    missed: Option<Change>,
     records: Packed,
     /// Whether these are all records.
     is_complete: bool,
@@ -149,6 +151,12 @@ struct Peer {
     pause: Duration,
     /// When this node last answered it.
     answered: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Change {
+    run: u64,
+    number: u64,
 }
 
 /// The message.
@@ -249,12 +257,22 @@ impl Announcements {
 
     /// Gossip reaches a peer from now on.
     pub(crate) fn reachable(&mut self, id: PeerId, name: PeerName, now: Duration) {
+        // If a namesake has silenced this node, no peer knows that it has missed something.
+        if self.last > 0 && self.is_isolated() {
+            self.send(None, self.last);
+        }
         let wait = FIRST + SHARE * u32::try_from(self.peers.len()).unwrap_or(u32::MAX) / 20;
         let at = now + FIRST / 2 + self.random.up_to(wait);
         let peer = self.peer(id, name, now);
         (peer.presence, peer.pause) = (Presence::Reachable, AGAIN[0]);
         self.timers.cancel(&Timer::Forget(id));
         self.timers.bring_forward(Timer::Ask(id), at);
+    }
+
+    /// Whether gossip has reached peers before, and reaches none now.
+    fn is_isolated(&self) -> bool {
+        let has = |presence| self.peers.values().any(|peer| peer.presence == presence);
+        !has(Presence::Reachable) && has(Presence::Unreachable)
     }
 
     /// Gossip does not reach a peer any more. Its records stay, because its pods may be reachable.
@@ -377,6 +395,7 @@ impl Announcements {
             // The next part is on its way.
             return self.timers.set(Timer::Ask(from), now + AGAIN[0]);
         }
+        let is_behind = peer.is_behind();
         if !peer.is_current {
             let is_reachable = peer.presence == Presence::Reachable;
             (peer.is_current, peer.is_held) = (is_reachable, !peer.records.is_empty());
@@ -394,7 +413,9 @@ impl Announcements {
                 self.end_replaced(&name);
             }
         }
-        self.timers.cancel(&Timer::Ask(from));
+        if !is_behind {
+            self.timers.cancel(&Timer::Ask(from));
+        }
     }
 
     fn answer(&mut self, to: PeerId, question: &Message, now: Duration) {
@@ -408,7 +429,8 @@ impl Announcements {
         peer.answered = Some(now);
         let knows = question.run == self.run && question.since <= self.last;
         // A router that restarts quickly stays reachable, and its first message may reach nobody.
-        if !knows && peer.is_current {
+        // One that has not answered may have ignored this node for a namesake until now.
+        if !knows && (peer.is_current || peer.pause > AGAIN[0]) {
             self.ask_soon(to, now);
         }
         self.send(Some(to), if knows { question.since } else { 0 });
@@ -543,6 +565,7 @@ impl Peer {
             presence: Presence::Stopped,
             run: 0,
             last: 0,
+            missed: None,
             records: Packed::default(),
             is_complete: false,
             is_held: false,
@@ -552,9 +575,20 @@ impl Peer {
         }
     }
 
+    fn is_behind(&self) -> bool {
+        self.missed
+            .is_some_and(|missed| missed.run == self.run && missed.number > self.last)
+    }
+
     fn update(&mut self, message: Message) -> Update {
         let restarted = message.run != self.run;
         if message.since > if restarted { 0 } else { self.last } {
+            let of_run = self.missed.filter(|missed| missed.run == message.run);
+            let number = message.last.max(of_run.map_or(0, |missed| missed.number));
+            self.missed = Some(Change {
+                run: message.run,
+                number,
+            });
             return Update::Missed;
         }
         if !restarted && message.upto < self.last {

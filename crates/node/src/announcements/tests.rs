@@ -151,6 +151,26 @@ fn changes_that_a_dead_connection_has_lost_arrive_with_the_next_one() {
 }
 
 #[test]
+fn changes_arrive_soon_in_any_order() {
+    for seed in 0..50 {
+        let (mut pair, mut random) = (Pair::new(), SplitMix64::new(seed));
+        let mut messages = Vec::new();
+        for text in ["a", "b", "c", "d"] {
+            pair.nodes[0].set_own(records(&[text]));
+            if let Some(Output::Gossip { payload, .. }) = pair.nodes[0].poll_output() {
+                messages.push((random.next_u64(), payload));
+            }
+        }
+        messages.sort();
+        for (_, payload) in messages {
+            pair.nodes[1].gossip(id(0), name(0), &payload, S(0));
+        }
+        pair.run(S(5), || false);
+        assert_eq!(pair.known[1], records(&["d"]), "seed {seed}");
+    }
+}
+
+#[test]
 fn lost_messages_are_repaired() {
     for seed in 0..50 {
         let mut random = SplitMix64::new(seed);

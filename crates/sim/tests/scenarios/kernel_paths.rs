@@ -258,3 +258,8 @@ fn a_link_outlives_the_uplink_of_the_default_route() {
 fn a_direct_link_returns_after_two_nats_reboot() {
     run(0..100, incidents::two_nats_reboot);
 }
+
+#[test]
+fn a_former_identity_suppresses_no_announcement() {
+    run(0..300, incidents::former_identity_returns);
+}

@@ -1,6 +1,7 @@
 //! Lets incidents of machines overlap, and checks that the network ends as a new one would.
 //!
-//! 1. Frames pass between all nodes within [`HEAL_TIME`] of the last repair.
+//! 1. Within [`HEAL_TIME`] of the last repair, frames pass between all nodes, and each knows what
+//!    the others have announced meanwhile.
 //! 2. Within [`SETTLE_TIME`], each link has the ends, encapsulation and kernel paths of a new one.
 
 use std::time::Duration;
@@ -88,10 +89,12 @@ impl Incident {
 /// Draws and plays one history.
 pub(super) fn incidents(cluster: &mut Cluster) -> Result<(), String> {
     let setup = setup(cluster, &[2, 3, 4]);
+    cluster.configure = |config| config.announces = true;
     if let Some(is_symmetric) = one_of(cluster, &[None, None, Some(false), Some(true)]) {
         cluster.translate(&[1], is_symmetric);
     }
     let mut world = World::start(cluster, setup);
+    announce_all(&mut world, b"before");
     world.run_for(S(10));
     let mut open: Vec<Option<(Incident, Duration)>> = vec![None; setup.nodes];
     let mut remaining = 2 + world.cluster.below(6);
@@ -101,6 +104,7 @@ pub(super) fn incidents(cluster: &mut Cluster) -> Result<(), String> {
         for (node, slot) in open.iter_mut().enumerate() {
             if let Some((incident, _)) = slot.take_if(|(_, end)| *end <= cluster.now()) {
                 incident.end(cluster, node);
+                cluster.announce(node, b"repaired".to_vec());
             } else if slot.is_none() && remaining > 0 && cluster.below(8) == 0 {
                 let incident = one_of(cluster, &Incident::ALL);
                 let span = MS(one_of(cluster, &[500, 2000, 5000, 12_000, 35_000]));
@@ -114,8 +118,20 @@ pub(super) fn incidents(cluster: &mut Cluster) -> Result<(), String> {
     world
         .cluster
         .note(|| format!("all is repaired in {setup:?}"));
-    within(&mut world, HEAL_TIME, check_frames)?;
-    let limit = if world.cluster.has_nat() {
+    let pause = world.cluster.rng.up_to(S(6));
+    world.run_for(pause);
+    announce_all(&mut world, b"after");
+    within(&mut world, HEAL_TIME - pause, |world| {
+        check_frames(world)?;
+        check_announced(world, b"after")
+    })?;
+    // A node that has lost its probes in an outage cannot tell that from a NAT's mistake.
+    let has_spare_port = world.cluster.nodes().iter().any(|node| {
+        node.links()
+            .values()
+            .any(|(_, link)| link.local.spare_port.is_some())
+    });
+    let limit = if world.cluster.has_nat() || has_spare_port {
         NAT_SETTLE_TIME
     } else {
         SETTLE_TIME
@@ -172,6 +188,36 @@ pub(super) fn two_nats_reboot(cluster: &mut Cluster) -> Result<(), String> {
     })
 }
 
+/// Two machines lose power, and one is reinstalled. The other returns later, and its last entry
+/// makes the former identity look alive.
+pub(super) fn former_identity_returns(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = Setup {
+        hubs: None,
+        ..setup(cluster, &[3, 4])
+    };
+    cluster.configure = |config| config.announces = true;
+    let mut world = World::start(cluster, setup);
+    announce_all(&mut world, b"before");
+    world.run_for(S(20));
+    let incidents = [(1, Incident::Reinstallation), (2, Incident::Reboot)];
+    for (node, incident) in incidents {
+        incident.begin(world.cluster, node, S(0));
+    }
+    let pause = world.cluster.rng.up_to(S(20));
+    world.run_for(pause);
+    for (node, incident) in incidents {
+        incident.end(world.cluster, node);
+        world.cluster.announce(node, b"repaired".to_vec());
+        let pause = world.cluster.rng.up_to(S(6));
+        world.run_for(pause);
+    }
+    announce_all(&mut world, b"after");
+    within(&mut world, HEAL_TIME, |world| {
+        check_frames(world)?;
+        check_announced(world, b"after")
+    })
+}
+
 /// Repeats a check that lets time pass.
 fn within(
     world: &mut World<'_>,
@@ -200,6 +246,21 @@ fn check_frames(world: &mut World<'_>) -> Result<(), String> {
         let frame = world.cluster.frames.get(number).expect("it is recent");
         if frame.copies[&pair.to].is_none() {
             return Err(format!("no frame passes from {} to {}", pair.from, pair.to));
+        }
+    }
+    Ok(())
+}
+
+fn announce_all(world: &mut World<'_>, record: &[u8]) {
+    (0..world.setup.nodes).for_each(|node| world.cluster.announce(node, record.to_vec()));
+}
+
+fn check_announced(world: &World<'_>, record: &[u8]) -> Result<(), String> {
+    let nodes = world.cluster.nodes();
+    for path in world.paths() {
+        let known = nodes[path.to].announced.get(&nodes[path.from].hello.id);
+        if !known.is_some_and(|known| known.records == [record.into()]) {
+            return Err(format!("{} has {known:?} of {}", path.to, path.from));
         }
     }
     Ok(())
