@@ -264,7 +264,9 @@ impl Mesh {
         // This node has no newer connection with the peer, so another one has its identity.
         let peer = connection.hello.as_ref().map(|hello| hello.id);
         let current = peer.filter(|id| self.core.neighbours.of(*id) == Some(conn));
-        let pushed_out_by = current.filter(|_| refusal.code == RefusalCode::Replaced);
+        let pushed_out_by = current.filter(|id| {
+            refusal.code == RefusalCode::Replaced && !self.core.neighbours.is_pending(*id)
+        });
         let candidate = connection.candidate.clone();
         let from = connection.remote;
         let is_copied = pushed_out_by.is_some_and(|by| self.own.pushed_out(by, now));

@@ -363,6 +363,22 @@ fn node_whose_connections_are_taken_over_names_the_cause() {
     assert_eq!(bench.mesh.conditions(bench.now), []);
 }
 
+/// Two connections keep no order between them.
+#[test]
+fn a_refusal_that_overtakes_the_next_welcome_is_no_sign_of_a_copy() {
+    let mut bench = Bench::new(&[]);
+    let mut old = bench.peer(&node(1, 1));
+    for _ in 0..9 {
+        let new = bench.accept(1);
+        bench.greet(new, &node(1, 1));
+        let refusal = Refusal::new(RefusalCode::Replaced, "replaced by a newer connection");
+        bench.say(old, &Message::Refuse(refusal));
+        bench.say(new, &Message::Welcome);
+        old = new;
+    }
+    assert_eq!(bench.mesh.conditions(bench.now), []);
+}
+
 #[test]
 fn observed_addresses_are_published() {
     let mut bench = Bench::new(&[]);
