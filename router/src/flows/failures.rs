@@ -18,6 +18,7 @@ use super::names::{End, Names};
 use super::replies::Replies;
 use super::window::{LASTING, SHARE, Secs, WINDOW, Window, secs};
 use super::{Key, SEARCH};
+use crate::connectivity::checks::ECHO_PORT;
 
 /// Most windows. Those with failures may be [`MOST`] more. Outside addresses fill only half, because
 /// one client can ask any number of them.
@@ -80,7 +81,7 @@ pub(super) enum Role {
     Counts,
     /// The client's node counts it.
     Witness,
-    /// It may be a probe, which kubelet reports itself.
+    /// It may be a probe, which kubelet or a router reports itself.
     Probe,
 }
 
@@ -472,8 +473,11 @@ impl Flow {
             client.name.clear();
         }
         let is_probe = client.kind == EndKind::Node && client.node == server.node;
+        // A pod may have got the address of a test endpoint that other nodes still check.
+        let is_check = key.port == ECHO_PORT && names.is_vacant(key.client);
         Self {
             role: match names.reports(key, asked) {
+                _ if is_check => Role::Probe,
                 true if is_probe && asked == key.server && names.has_kubelet() => Role::Probe,
                 true => Role::Counts,
                 false => Role::Witness,

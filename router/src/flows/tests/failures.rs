@@ -330,6 +330,18 @@ fn probes_of_kubelet_are_no_problem_and_its_node_can_have_one() {
 }
 
 #[test]
+fn checks_of_test_endpoints_are_no_problem() {
+    let mut lab = Lab::new(10);
+    let (pod, server) = (lab.start("web", 1), lab.start("db", 1));
+    for (client, problems) in [(ip("10.32.2.2"), 0), (pod, 1)] {
+        lab.run(30, |lab| {
+            lab.send([client, server, server], (TCP, 7), Fate::Refused)
+        });
+        assert_eq!(lab.texts().len(), problems, "{client}");
+    }
+}
+
+#[test]
 fn evidence_follows_the_failure() {
     let mut lab = Lab::new(2);
     let ends = [lab.start("web", 1), ip(SERVICE), lab.start("db", 2)];
