@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::UdpSocket;
-use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lab::world::World;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use tempfile::TempDir;
 use wire::sleeve::{self, Kind};
 
 use crate::cluster::{Stranger, WEFT, assert_all_reach, counter, eventually, supervised};
@@ -259,27 +260,55 @@ fn reload_with_another_decisive_setting_stops_the_router_first() {
     assert_all_reach(&world);
 }
 
+/// Two nodes, and the path of the first one's executable, which a test may replace.
+fn replaceable(args: &[&str]) -> (World, PathBuf, TempDir) {
+    // A hard link needs the same file system.
+    let dir = tempfile::tempdir_in(Path::new(WEFT).parent().unwrap()).unwrap();
+    let weft = dir.path().join("weft");
+    fs::hard_link(WEFT, &weft).unwrap();
+    let mut world = supervised(2, args);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    let args = args.iter().map(Into::into).collect();
+    world.start_router_as(0, &weft, args).unwrap();
+    eventually("the link is up", || {
+        is_up(&world, 0, 1) && is_up(&world, 1, 0)
+    });
+    (world, weft, dir)
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn a_killed_check_of_the_settings_is_repeated_once() {
+    let password = Password::new(PASSWORD);
+    let (world, weft, _dir) = replaceable(&password.args());
+    let kill_check_after = |command: &str| {
+        fs::remove_file(&weft).unwrap();
+        fs::write(&weft, format!("#!/bin/sh\n{command}\nkill -9 $$\n")).unwrap();
+        fs::set_permissions(&weft, fs::Permissions::from_mode(0o755)).unwrap();
+    };
+    kill_check_after(r#"echo started >> "$0.log""#);
+    signal(world.nodes[0].router_pid(), Signal::SIGUSR2);
+    eventually("the reload is refused", || {
+        log(&world, 0).contains("no reload")
+    });
+    let starts = fs::read_to_string(weft.with_extension("log")).unwrap();
+    assert_eq!(starts.lines().count(), 2);
+
+    kill_check_after(&format!(r#"ln -sf '{WEFT}' "$0""#));
+    reload(&world, 0);
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn old_executable_returns_if_a_reload_fails() {
-    // A hard link needs the same file system.
-    let dir = tempfile::tempdir_in(Path::new(WEFT).parent().unwrap()).unwrap();
-    let (weft, config) = (dir.path().join("weft"), dir.path().join("weft.toml"));
-    fs::hard_link(WEFT, &weft).unwrap();
-    fs::write(&config, "").unwrap();
+    let config = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     let password = Password::new(PASSWORD);
     let args = [
         &password.args()[..],
         &["--config", config.to_str().unwrap()],
     ]
     .concat();
-    let mut world = supervised(2, &args);
-    world.end_router(0, Signal::SIGTERM).unwrap();
-    let args = args.into_iter().map(Into::into).collect();
-    world.start_router_as(0, &weft, args).unwrap();
-    eventually("the link is up", || {
-        is_up(&world, 0, 1) && is_up(&world, 1, 0)
-    });
+    let (world, weft, _dir) = replaceable(&args);
     // As a package does, the update deletes the old file.
     fs::remove_file(&weft).unwrap();
     symlink(WEFT, &weft).unwrap();
