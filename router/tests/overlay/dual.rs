@@ -265,6 +265,7 @@ fn a_start_floods_only_announcements_and_discovery_nothing() {
     let world = cluster(3, 1, &[&DUAL[..], &["--datapath", "userspace"]].concat());
     wait_for_groups(&world.pods);
     let mut bystander = packets(&world.pods[2].netns, IFNAME);
+    let began = Instant::now();
     let pod = NewPod::attach(&world, 0);
     let mac: Mac = serde_json::from_value(pod.result["interfaces"][1]["mac"].clone()).unwrap();
     let mut flooded = |seconds| {
@@ -282,13 +283,15 @@ fn a_start_floods_only_announcements_and_discovery_nothing() {
         let is_announced = |address| frames.iter().any(|frame| announced(frame) == Some(address));
         pod.addresses().into_iter().all(is_announced)
     });
-    let announced = frames.iter().map(|frame| announced(frame));
-    let announced: Option<BTreeSet<_>> = announced.collect();
-    let mut announced = announced.unwrap_or_else(|| panic!("{frames:02x?}"));
-    announced.remove(&mac.ipv6_link_local().into());
-    assert_eq!(Vec::from_iter(announced), pod.addresses());
-    // The kernel announces the addresses again if it notices the interface's carrier late.
-    assert!(frames.len() <= 3 * 3, "{frames:02x?}");
+    let addresses = frames.iter().map(|frame| announced(frame));
+    let addresses: Option<BTreeSet<_>> = addresses.collect();
+    let mut addresses = addresses.unwrap_or_else(|| panic!("{frames:02x?}"));
+    addresses.remove(&mac.ipv6_link_local().into());
+    assert_eq!(Vec::from_iter(addresses), pod.addresses());
+    // The kernel announces the addresses again if it notices the interface's carrier late. The
+    // router repeats two of them, at most once a second.
+    let most = 3 * 3 + 2 * (began.elapsed().as_secs() + 1);
+    assert!(frames.len() as u64 <= most, "{frames:02x?}");
 
     // The other pod's link-local address is found by its MAC address, which is known by then.
     let other = &world.pods[1];
@@ -296,7 +299,11 @@ fn a_start_floods_only_announcements_and_discovery_nothing() {
     let link_local = other.mac.ipv6_link_local();
     sh(&pod.ns.netns, "ip -6 neigh flush dev eth0");
     assert!(pod.reaches([link_local.into()]));
-    assert_eq!(flooded(1), Vec::<Vec<u8>>::new());
+    let frames = flooded(1);
+    assert!(
+        frames.iter().all(|frame| announced(frame).is_some()),
+        "{frames:02x?}"
+    );
     assert!(counter(&world.nodes[0].status().unwrap(), "asked_owner") >= 3);
 }
 
