@@ -1,9 +1,10 @@
 //! A packet of the pod's MTU arrives, without the help of ICMP errors.
 
+use control::{AttachRequest, Client};
 use hostnet::NetNs;
 
 use super::*;
-use crate::cluster::{nft, supervised, udp};
+use crate::cluster::{PATIENCE, nft, supervised, udp};
 
 const SERVICES: [&str; 2] = ["198.18.0.5", "2001:db8:5::5"];
 
@@ -201,6 +202,43 @@ fn a_node_without_pods_takes_the_mtu_of_the_route_to_a_new_peer() {
             status.is_ok_and(|status| status.overlay.mtu == 1230)
         });
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn a_pod_that_waits_for_a_late_route_gets_its_mtu() {
+    let mut world = supervised(2, &[]);
+    sh(&world.pods[1].netns, "ip link delete eth0");
+    world.end_router(1, Signal::SIGTERM).unwrap();
+    let (peer, state) = (address_of(&world, 0), &world.nodes[1].layout.state_dir);
+    std::fs::remove_dir_all(state).unwrap();
+    std::fs::create_dir(state).unwrap();
+    sh(
+        &world.nodes[1].netns,
+        &format!("ip route add unreachable {peer}"),
+    );
+    world.start_router_again(1, &[]).unwrap();
+    let node = &world.nodes[1];
+    eventually("it has the MTU of the interface", || {
+        node.status().is_ok_and(|status| status.overlay.mtu == 1450)
+    });
+
+    sh(
+        &node.netns,
+        &format!("ip route replace {peer} dev eth0 mtu 1280"),
+    );
+    let client = Client::new(&node.layout.socket, PATIENCE);
+    let request = AttachRequest {
+        container_id: "first".to_owned(),
+        ifname: "eth0".to_owned(),
+        ..AttachRequest::default()
+    };
+    let mut mtu = None;
+    eventually("the pod is attached", || {
+        mtu = client.attach(&request).ok().map(|attached| attached.mtu);
+        mtu.is_some()
+    });
+    assert_eq!(mtu, Some(1230), "{}", world.log_tails());
 }
 
 #[test]
