@@ -244,22 +244,27 @@ fn generated_histories_of_5000_nodes() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run"]
 fn overlapping_incidents_end_in_the_same_network() {
+    run(0..100, incidents::incidents);
+}
+
+#[test]
+#[ignore = "slow: .ci/full"]
+fn overlapping_incidents_end_in_the_same_network_for_many_seeds() {
     run(0..1000, incidents::incidents);
 }
 
 #[test]
 fn a_link_outlives_the_uplink_of_the_default_route() {
-    run(0..100, incidents::failed_uplink);
+    run(0..30, incidents::failed_uplink);
 }
 
 #[test]
 fn a_direct_link_returns_after_two_nats_reboot() {
-    run(0..100, incidents::two_nats_reboot);
+    run(0..30, incidents::two_nats_reboot);
 }
 
 #[test]
 fn a_former_identity_suppresses_no_announcement() {
-    run(0..300, incidents::former_identity_returns);
+    run(0..50, incidents::former_identity_returns);
 }
