@@ -123,7 +123,12 @@ impl PeerSessions {
                     origin: origin.remote,
                     message,
                 };
+                let crossed = self.counters().crossed;
                 self.sessions.handle(received, now);
+                // This node insists on its own initiation, which may reach a NAT only this way.
+                if self.counters().crossed > crossed {
+                    self.probed_addresses.note(from, origin, now);
+                }
             }
             SessionEvent::Passwords(passwords) => {
                 self.sessions

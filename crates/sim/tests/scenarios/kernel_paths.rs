@@ -254,6 +254,12 @@ fn overlapping_incidents_end_in_the_same_network_for_many_seeds() {
     run(0..1000, incidents::incidents);
 }
 
+/// Late answers of a paused node slow its peer's handshakes, which its NAT then drops.
+#[test]
+fn crossing_handshakes_pass_a_nat() {
+    run(9_000_965..9_000_966, incidents::incidents);
+}
+
 #[test]
 fn a_link_outlives_the_uplink_of_the_default_route() {
     run(0..30, incidents::failed_uplink);
