@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{History, lock};
 
-/// An interface can vanish while this runs.
+/// An interface can vanish while this runs. One that is down shows `noop` only if it was never up.
 const DUMP: &str = r#"set +e; {
     ip -o link; ip -o address; bridge -d -o link
     for family in -4 -6; do ip $family rule | sed "s/^/rule$family /"; ip -o $family route show table all; done
@@ -17,7 +17,8 @@ const DUMP: &str = r#"set +e; {
         tc filter show dev $device $hook | grep -q bpf && echo "bpf $device $hook"
     done; done
     grep -s . /proc/sys/net/ipv?/conf/{all,eth0,weft}/{forwarding,rp_filter,proxy_arp,accept_ra}
-} | sed -E '/fe80::/d; s/^[0-9]+: //; s/@[^:]+|brd \S+|link-netns\S* \S+|alias .*//g'"#;
+} | sed -E '/fe80::/d; s/^[0-9]+: //; s/qdisc noop/qdisc noqueue/
+    s/@[^:]+|brd \S+|link-netns\S* \S+|alias .*//g'"#;
 
 /// The number of times that each line occurs.
 type State = BTreeMap<String, usize>;
