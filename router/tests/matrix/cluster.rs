@@ -298,7 +298,7 @@ impl Cluster {
     }
 
     /// Checks that all nodes have all links, and that clients' and servers' nodes report the carrier.
-    fn check_status(&self) -> Result<()> {
+    pub(crate) fn check_status(&self) -> Result<()> {
         let nodes = &self.world.nodes;
         for (index, node) in nodes.iter().enumerate() {
             let (name, status) = (&node.layout.name, self.linked(index)?);
@@ -372,12 +372,16 @@ pub(crate) fn address(pod: &Pod, family: usize) -> IpAddr {
 }
 
 /// Waits until a check passes. Returns its last error after [`PATIENCE`].
-pub(crate) fn wait<T>(mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let end = Instant::now() + PATIENCE;
+pub(crate) fn wait<T>(check: impl FnMut() -> Result<T>) -> Result<T> {
+    wait_at_most(PATIENCE, check)
+}
+
+pub(crate) fn wait_at_most<T>(limit: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + limit;
     loop {
         match check() {
             Err(_) if Instant::now() < end => thread::sleep(POLL),
-            result => return result.with_context(|| format!("after {PATIENCE:?}")),
+            result => return result.with_context(|| format!("after {limit:?}")),
         }
     }
 }

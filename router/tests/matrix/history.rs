@@ -21,7 +21,7 @@ use lab::inside::shell;
 use tempfile::NamedTempFile;
 
 use crate::case::{Case, compare_with_oracle};
-use crate::cluster::{CLIENTS, Cluster, SERVERS, wait};
+use crate::cluster::{CLIENTS, Cluster, SERVERS, wait, wait_at_most};
 use crate::underlay::{Shape, switch};
 use crate::values::Path;
 use machine::Machine;
@@ -32,6 +32,8 @@ use story::{Finding, Story};
 
 /// A machine on the nodes' network that does not run weft.
 const OUTSIDE: &str = "10.99.0.100";
+/// A link between two NATs stays relayed until both ports have rested, once in 240 s.
+const NAT_SETTLE_TIMEOUT: Duration = Duration::from_secs(500);
 const RUNTIME_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A cluster that several threads change at once.
@@ -156,6 +158,9 @@ impl History {
                 pod.layout.name.clone(),
             )
         });
+        if case.underlay.shape == Shape::Nat {
+            wait_at_most(NAT_SETTLE_TIMEOUT, || cluster.check_status())?;
+        }
         cluster.settle()?;
         compare_with_oracle(&cluster)
     }
