@@ -259,7 +259,7 @@ fn check_announced(world: &World<'_>, record: &[u8]) -> Result<(), String> {
     let nodes = world.cluster.nodes();
     for path in world.paths() {
         let known = nodes[path.to].announced.get(&nodes[path.from].hello.id);
-        if !known.is_some_and(|known| known.records == [record.into()]) {
+        if known.is_none_or(|known| known.records != [record.into()]) {
             return Err(format!("{} has {known:?} of {}", path.to, path.from));
         }
     }
