@@ -72,8 +72,18 @@ pub(super) fn differences(found: &State, fresh: &State) -> BTreeSet<String> {
         .keys()
         .chain(fresh.keys())
         .filter(counts)
+        .filter(|line| !is_ipv6_source(line))
         .filter_map(describe)
         .collect()
+}
+
+/// Whether a line admits frames from a peer's current IPv6 address. Links prefer IPv4, so timing
+/// decides whether a peer has answered there, also in a new cluster.
+fn is_ipv6_source(line: &str) -> bool {
+    let (_, rest) = line.split_once(": ").unwrap_or_default();
+    let is_element = rest.contains("vteps6 ") || rest.contains("kernel_peers6 ");
+    let is_route = rest.starts_with("node") && rest.ends_with("proto 67 metric 1024 pref medium");
+    is_route || is_element && rest.contains(" node")
 }
 
 /// The node of a line about the policy tables.
