@@ -153,6 +153,7 @@ struct Peer {
     answered: Option<Duration>,
 }
 
+/// A change of a peer's records. Each run numbers them anew.
 #[derive(Debug, Clone, Copy)]
 struct Change {
     run: u64,
@@ -257,7 +258,7 @@ impl Announcements {
 
     /// Gossip reaches a peer from now on.
     pub(crate) fn reachable(&mut self, id: PeerId, name: PeerName, now: Duration) {
-        // If a namesake has silenced this node, no peer knows that it has missed something.
+        // The mesh drops this node's gossip while another has its name, and no peer notices that.
         if self.last > 0 && self.is_isolated() {
             self.send(None, self.last);
         }
@@ -429,7 +430,7 @@ impl Announcements {
         peer.answered = Some(now);
         let knows = question.run == self.run && question.since <= self.last;
         // A router that restarts quickly stays reachable, and its first message may reach nobody.
-        // One that has not answered may have ignored this node for a namesake until now.
+        // A longer pause means an unanswered question. A peer that asks can answer the next one.
         if !knows && (peer.is_current || peer.pause > AGAIN[0]) {
             self.ask_soon(to, now);
         }

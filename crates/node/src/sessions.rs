@@ -125,7 +125,7 @@ impl PeerSessions {
                 };
                 let crossed = self.counters().crossed;
                 self.sessions.handle(received, now);
-                // This node insists on its own initiation, which may reach a NAT only this way.
+                // This node keeps its own handshake, and the peer's NAT may admit no other path.
                 if self.counters().crossed > crossed {
                     self.probed_addresses.note(from, origin, now);
                 }
