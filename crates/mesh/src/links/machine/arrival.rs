@@ -297,15 +297,14 @@ impl Links {
             match (sent.purpose, error) {
                 (Purpose::Size(size), SendError::TooBig(mtu)) => path.pmtu.refused(size, mtu, now),
                 (_, SendError::TooBig(_)) => {}
-                // This node may have lost the address, which says nothing about the path.
-                (Purpose::Address, _) if !sent.local.is_default() => {}
                 (purpose, SendError::Other(text)) => {
-                    path.failed_to_send(text);
-                    // ENOBUFS can also mean that the packet is too large for a nearby device.
-                    if purpose != Purpose::Address {
-                        // It counts as lost when it expires, like any other.
-                        path.send(sent);
+                    // This node may have lost the address, which says nothing about the path.
+                    if purpose != Purpose::Address || sent.local.is_default() {
+                        path.failed_to_send(text);
                     }
+                    // It counts as lost only when it expires. It may still leave with a new session,
+                    // and ENOBUFS can mean that it is too large for a nearby device.
+                    path.send(sent);
                 }
             }
             break;

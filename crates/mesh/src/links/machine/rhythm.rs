@@ -83,7 +83,14 @@ impl Links {
                 } else {
                     trouble
                 };
-                (backoff.min(longest).max(timing.retry), urgency)
+                // The first probe after the failure is the first one from a spare port.
+                let is_first = kind == PathKind::Sleeve && better && last < path.since();
+                let shortest = if is_first {
+                    timing.answer_min
+                } else {
+                    timing.retry
+                };
+                (backoff.min(longest).max(shortest), urgency)
             }
             _ => (self.idle_interval() * UNUSED_PATH_FACTOR, Urgency::Idle),
         };
