@@ -31,13 +31,12 @@ pub(crate) mod underlay;
 
 use std::collections::BTreeMap;
 use std::iter::from_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use hostnet::errors::ResultExt as _;
 use ipam::{NodeBlock, Notice, Universe};
-use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use mesh::ConnId;
 use mesh::links::LinkInput;
 use node::timing::TICK_INTERVAL;
@@ -57,7 +56,7 @@ use connections::{AbortOnDrop, Connections};
 use datapath::{Datapath, ProbeArrival, Prober, SealEvent};
 use disk::{Disk, DiskReport, Job, Location};
 use handle::Request;
-pub use handle::{GossipTooLarge, NodeHandle, NodeView, OwnedBlocks};
+pub use handle::{GossipTooLarge, NodeHandle, NodeView};
 pub use keys::Keys;
 use lateness::Lateness;
 pub use listener::listen;
@@ -170,7 +169,7 @@ pub fn start(
     };
     let targets = config.targets.changes().clone();
     let (opened, opening) = oneshot::channel();
-    let (owned_blocks_sender, owned_blocks) = watch::channel(OwnedBlocks::new());
+    let (owners_sender, owners) = watch::channel(Vec::new());
     let (block_sender, blocks) = watch::channel(Vec::new());
     let (revision_sender, revision) = watch::channel(0);
     let mut node = Node::start(config, Duration::ZERO)?;
@@ -207,7 +206,7 @@ pub fn start(
         deleted: None,
         callers: Callers::default(),
         opened: Some(opened),
-        owned_blocks: owned_blocks_sender,
+        owners: owners_sender,
         blocks: block_sender,
         revision: revision_sender,
         outlets,
@@ -229,7 +228,7 @@ pub fn start(
         requests,
         address,
         started,
-        owned_blocks,
+        owners,
         blocks,
         revision,
         manual_removal: Default::default(),
@@ -276,7 +275,7 @@ struct Driver {
     callers: Callers,
     /// Told once when the address pool answers requests.
     opened: Option<oneshot::Sender<Result<(), RequestError>>>,
-    owned_blocks: watch::Sender<OwnedBlocks>,
+    owners: watch::Sender<Vec<OwnedRange>>,
     blocks: watch::Sender<Vec<NodeBlock>>,
     revision: watch::Sender<u64>,
     outlets: Outlets,
@@ -585,8 +584,8 @@ impl Driver {
             }
             Output::ToPods(frames) => self.outlets.send_to_pods(&frames),
             Output::Owners(owners) => {
-                self.owned_blocks.send_replace(owned_blocks(&owners));
                 self.outlets.set_owners(&owners);
+                self.owners.send_replace(owners);
             }
             Output::Blocks(blocks) => drop(self.blocks.send_replace(blocks)),
             Output::Announced { id, name, records } => {
@@ -671,24 +670,6 @@ impl Driver {
             );
         });
     }
-}
-
-/// The blocks of addresses among these ranges.
-fn owned_blocks(owners: &[OwnedRange]) -> OwnedBlocks {
-    let blocks = owners.iter().filter(|range| range.is_block);
-    let networks = blocks.flat_map(|range| {
-        let networks: Vec<IpNet> = match (range.first, range.last) {
-            (IpAddr::V4(first), IpAddr::V4(last)) => {
-                Ipv4Subnets::new(first, last, 0).map(IpNet::from).collect()
-            }
-            (IpAddr::V6(first), IpAddr::V6(last)) => {
-                Ipv6Subnets::new(first, last, 0).map(IpNet::from).collect()
-            }
-            _ => Vec::new(),
-        };
-        networks.into_iter().map(|network| (range.owner, network))
-    });
-    networks.collect()
 }
 
 /// Waits until the queues of closed connections are sent.

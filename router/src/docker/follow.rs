@@ -197,7 +197,7 @@ impl Follower {
         };
         let (mut events, mut docker) = opened.await.map_err(|error| (error, false))?;
         self.handles.conditions.clear(Trouble::DockerApi);
-        let mut blocks = self.handles.node.owned_blocks();
+        let mut blocks = self.handles.node.owners();
         let ended = |error| (error, true);
         loop {
             self.ticker.tick();

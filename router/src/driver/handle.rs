@@ -18,7 +18,7 @@ use node::links::LinkTable;
 use node::{JoinRequest, LinkedPeers, Node, PeerReader, STORE_DELAY_PAUSES, Scope};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
-use wire::{Owner, PeerId, PeerName};
+use wire::{OwnedRange, PeerId, PeerName};
 
 use super::connections::ConnectionCounters;
 use super::pool_status::{count, pool_status};
@@ -30,9 +30,6 @@ const GRACE: Duration = Duration::from_millis(500);
 /// Time limit for requests without one of their own. A sync takes milliseconds; a disk that needs
 /// longer than this has failed.
 const DEADLINE: Duration = Duration::from_secs(10);
-
-/// Blocks of addresses with their owners.
-pub type OwnedBlocks = Vec<(Owner, IpNet)>;
 
 /// [`Addresses::view`], or [`Addresses::summary`], which is cheaper with many pods or nodes.
 pub(super) type PoolReader = fn(&Addresses) -> AddressView;
@@ -54,7 +51,7 @@ pub struct NodeHandle {
     pub(super) address: SocketAddr,
     /// Zero of the node's clock.
     pub(super) started: Instant,
-    pub(super) owned_blocks: watch::Receiver<OwnedBlocks>,
+    pub(super) owners: watch::Receiver<Vec<OwnedRange>>,
     pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
     /// The number of the last change of a peer.
     pub(super) revision: watch::Receiver<u64>,
@@ -204,9 +201,9 @@ impl NodeHandle {
         self.read(|node, _| node.mesh().addresses()).await
     }
 
-    /// The blocks of addresses of all nodes that are known.
-    pub fn owned_blocks(&self) -> watch::Receiver<OwnedBlocks> {
-        self.owned_blocks.clone()
+    /// The ranges of addresses whose owners are known.
+    pub fn owners(&self) -> watch::Receiver<Vec<OwnedRange>> {
+        self.owners.clone()
     }
 
     /// This node's blocks of addresses, once they are known and on disk.

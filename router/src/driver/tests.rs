@@ -77,7 +77,7 @@ pub(crate) fn stuck_node() -> NodeHandle {
         requests,
         address: ANY_PORT,
         started: std::time::Instant::now(),
-        owned_blocks: watch::channel(Vec::new()).1,
+        owners: watch::channel(Vec::new()).1,
         blocks: watch::channel(Vec::new()).1,
         revision: watch::channel(0).1,
         manual_removal: Default::default(),

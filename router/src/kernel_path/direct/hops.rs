@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::sysctl;
+use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use node::kernel_path::Reason;
 use node::kernel_path::direct::{Gateway, Gateways, HostState};
-use wire::{NextHop, PeerId};
+use wire::{NextHop, OwnedRange, PeerId};
 
 use crate::kernel_path::Handles;
 use crate::kernel_path::routes::KernelRoutes;
@@ -89,6 +90,16 @@ fn direct(
     found.ok_or(Reason::NoCommonIpv6Subnet)
 }
 
+/// The fewest networks that cover a range.
+fn networks(range: &OwnedRange) -> impl Iterator<Item = IpNet> {
+    let networks: Option<IpSubnets> = match (range.first, range.last) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => Some(Ipv4Subnets::new(first, last, 0).into()),
+        (IpAddr::V6(first), IpAddr::V6(last)) => Some(Ipv6Subnets::new(first, last, 0).into()),
+        _ => None,
+    };
+    networks.into_iter().flatten()
+}
+
 /// Collects the settings, and what the address plan and the inventory say.
 pub(super) fn host_state(handles: &Handles) -> HostState {
     let settings = &handles.settings;
@@ -101,9 +112,20 @@ pub(super) fn host_state(handles: &Handles) -> HostState {
         ipv6_range: settings.ranges.embedded(),
         ..HostState::default()
     };
-    for (owner, block) in handles.node.owned_blocks().borrow().iter() {
-        let both = settings.ranges.counterparts(*block);
-        host.blocks.entry(*owner).or_default().extend(both);
+    for range in handles.node.owners().borrow().iter() {
+        if range.is_block {
+            let both = networks(range).flat_map(|net| settings.ranges.counterparts(net));
+            host.blocks.entry(range.owner).or_default().extend(both);
+        } else {
+            let both = |end: IpAddr| {
+                settings
+                    .ranges
+                    .counterparts(end.into())
+                    .map(|net| net.addr())
+            };
+            host.outside_blocks
+                .extend(both(range.first).zip(both(range.last)));
+        }
     }
     if let Some(range) = host.ipv6_range {
         for (id, peer) in handles.inventory.snapshot().peers() {

@@ -346,6 +346,10 @@ impl DirectController {
                 let known = self.host.facts(network.range, &peers, &network.gateways);
                 let own = self.host.blocks_of(Owner::Me, network.range);
                 network.paths.update(known, &own, now);
+                network
+                    .paths
+                    .adopted
+                    .retain(|block, _| !self.host.is_released(*block));
             }
         }
     }

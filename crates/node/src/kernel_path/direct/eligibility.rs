@@ -53,6 +53,8 @@ pub struct HostState {
     pub unsupported: Option<String>,
     /// The blocks of all nodes, in all families.
     pub blocks: HashMap<Owner, Vec<IpNet>>,
+    /// The first and last address of each range that is known to be no node's block.
+    pub outside_blocks: BTreeMap<IpAddr, IpAddr>,
     /// The IPv6 range of a dual-stack node.
     pub ipv6_range: Option<IpNet>,
     /// Whether each peer has that range too, once it has announced its bridge's addresses.
@@ -65,6 +67,12 @@ impl HostState {
         let family = |net: &IpNet| Family::of(net.addr());
         let blocks = self.blocks.get(&owner).into_iter().flatten().copied();
         blocks.filter(|net| family(net) == family(&range)).collect()
+    }
+
+    /// Whether a former block has returned to the pool, as after its node's removal.
+    pub(super) fn is_released(&self, block: IpNet) -> bool {
+        let before = self.outside_blocks.range(..=block.broadcast()).next_back();
+        before.is_some_and(|(_, last)| *last >= block.network())
     }
 
     /// Judges the route to each linked peer's part of `range`.

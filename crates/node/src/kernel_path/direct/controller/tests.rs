@@ -44,6 +44,7 @@ fn pass(controller: &mut DirectController, is_direct: bool, now: Duration) -> Ve
                     is_direct,
                     has_rules: true,
                     blocks: [(Owner::Peer(PEER), blocks().into())].into(),
+                    outside_blocks: [([10, 32, 8, 0].into(), [10, 32, 9, 255].into())].into(),
                     ..HostState::default()
                 };
                 controller.handle(Event::Peers(peers, host), now);
@@ -124,4 +125,13 @@ fn routes_without_an_endpoint_are_deselected_once() {
         Some(Action::Deselect)
     ));
     assert_eq!(controller.poll_timeout(), None);
+}
+
+#[test]
+fn adopted_routes_end_with_their_blocks() {
+    for (third, is_kept) in [(7, true), (8, false), (9, false), (10, true)] {
+        let block = IpNet::new([10, 32, third, 0].into(), 24).unwrap();
+        let routed = pass(&mut start(&[block]), true, S(0));
+        assert_eq!(routed.contains(&block), is_kept, "{block}");
+    }
 }
