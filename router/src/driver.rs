@@ -644,6 +644,7 @@ impl Driver {
             | mesh::Output::Groups { .. }
             | mesh::Output::Peer(_)
             | mesh::Output::Left(_)
+            | mesh::Output::NameTakenOver { .. }
             | mesh::Output::Blocks { .. }
             | mesh::Output::Connected { .. } => {}
         }

@@ -328,10 +328,35 @@ impl Announcements {
         self.end_if(|_| true);
     }
 
+    /// Withdraws the records of the peers with this name that are not `running`, until they announce
+    /// again. Their successor is about to give their pods' addresses to other pods.
+    pub(crate) fn withdraw(&mut self, name: &PeerName, running: &[PeerId], now: Duration) {
+        for id in self.namesakes(name) {
+            let peer = self.peers.get_mut(&id);
+            let Some(peer) = peer.filter(|peer| peer.is_held && !running.contains(&id)) else {
+                continue;
+            };
+            (peer.is_held, peer.is_current) = (false, false);
+            // The mesh does not report the return of a peer that was lost only for a moment.
+            if peer.presence == Presence::Reachable {
+                self.ask_soon(id, now);
+            }
+            self.outputs.push_back(Output::Announced {
+                id,
+                name: name.clone(),
+                records: Vec::new(),
+            });
+        }
+    }
+
+    fn namesakes(&self, name: &PeerName) -> Vec<PeerId> {
+        let all = (name.clone(), PeerId([0; 8]))..=(name.clone(), PeerId([u8::MAX; 8]));
+        self.named.range(all).map(|(_, id)| *id).collect()
+    }
+
     /// A machine that has lost its key returns with another identity and the same name.
     fn end_replaced(&mut self, name: &PeerName) {
-        let all = (name.clone(), PeerId([0; 8]))..=(name.clone(), PeerId([u8::MAX; 8]));
-        let namesakes: Vec<_> = self.named.range(all).map(|(_, id)| *id).collect();
+        let namesakes = self.namesakes(name);
         if namesakes.len() > 1 && namesakes.iter().any(|id| self.peers[id].is_current) {
             self.end_if(|peer| peer.presence == Presence::Stopped && peer.name == *name);
         }

@@ -131,7 +131,8 @@ pub enum Input {
 pub enum Output {
     /// An action or a report of the mesh. The node keeps [`Peer`](mesh::Output::Peer),
     /// [`Blocks`](mesh::Output::Blocks), [`Left`](mesh::Output::Left),
-    /// [`Connected`](mesh::Output::Connected) and the gossip on its own channels.
+    /// [`NameTakenOver`](mesh::Output::NameTakenOver), [`Connected`](mesh::Output::Connected) and
+    /// the gossip on its own channels.
     Mesh(mesh::Output),
     /// Send a probe in the encapsulation that frames use.
     Probe(ProbeToSend),
@@ -711,6 +712,9 @@ impl Node {
                 return;
             }
             mesh::Output::Left(id) => return self.with_announcements(|all| all.end(id)),
+            mesh::Output::NameTakenOver { name, running } => {
+                return self.with_announcements(|all| all.withdraw(&name, &running, now));
+            }
             mesh::Output::Connected { id, name } => {
                 self.with_announcements(|all| all.connected(id, now));
                 return self.with_addresses(|addresses| addresses.neighbour(name));

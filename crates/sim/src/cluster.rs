@@ -628,6 +628,7 @@ impl Cluster {
             mesh::Output::Groups { .. }
             | mesh::Output::Peer(_)
             | mesh::Output::Left(_)
+            | mesh::Output::NameTakenOver { .. }
             | mesh::Output::Blocks { .. }
             | mesh::Output::Connected { .. } => {}
         }

@@ -203,6 +203,14 @@ pub enum Output {
     },
     /// A node has left the network by [`Input::Leave`]. This node may never have met it.
     Left(PeerId),
+    /// A node was lost while another one runs under its name, as after a reinstallation. This comes
+    /// before the new one is [reachable](Output::Reachable), and may be repeated.
+    NameTakenOver {
+        /// The name.
+        name: PeerName,
+        /// The nodes with this name that still run.
+        running: Vec<PeerId>,
+    },
     /// A control connection with this peer was established. Follows [`Output::Reachable`].
     Connected {
         /// Identity.

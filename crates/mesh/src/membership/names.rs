@@ -6,6 +6,7 @@ use std::time::Duration;
 use wire::{PeerId, PeerName, Trouble};
 
 use super::core::{Core, Timer};
+use super::mesh::Output;
 use super::own_entry::OwnEntry;
 use super::peer::Peer;
 use super::reports;
@@ -20,8 +21,14 @@ pub(crate) fn resolve(core: &mut Core, own: &OwnEntry, name: &PeerName, now: Dur
     if holders.len() > 1 {
         reports::blocks(core, name);
         // Perhaps the same machine with the key that it had before.
-        let lost = holders.iter().filter(|id| !core.is_heard_of(**id));
-        for id in lost.copied().collect::<Vec<_>>() {
+        let (running, lost): (Vec<_>, Vec<_>) =
+            holders.iter().partition(|id| core.is_heard_of(**id));
+        if !running.is_empty() && !lost.is_empty() {
+            let name = name.clone();
+            core.outputs
+                .push_back(Output::NameTakenOver { name, running });
+        }
+        for id in lost {
             let settle = core.config.timing.settle;
             core.timers.bring_forward(Timer::Peer(id), now + settle);
         }

@@ -312,3 +312,18 @@ fn the_index_of_names_follows_renamed_and_ended_peers() {
         assert_eq!(node.named, named.collect());
     }
 }
+
+#[test]
+fn withdrawn_records_return_if_their_owner_answers() {
+    let mut pair = Pair::new();
+    pair.nodes[1].set_own(records(&["pod"]));
+    pair.run(S(2), || false);
+    pair.nodes[0].withdraw(&name(1), &[id(1)], S(2));
+    pair.run(S(3), || true);
+    assert_eq!(pair.known[0], records(&["pod"]));
+    pair.nodes[0].withdraw(&name(1), &[id(2)], S(3));
+    pair.run(S(4), || true);
+    assert_eq!(pair.known[0], records(&[]));
+    pair.run(S(8), || false);
+    assert_eq!(pair.known[0], records(&["pod"]));
+}
