@@ -274,3 +274,13 @@ fn a_direct_link_returns_after_two_nats_reboot() {
 fn a_former_identity_suppresses_no_announcement() {
     run(0..50, incidents::former_identity_returns);
 }
+
+#[test]
+fn a_router_that_starts_behind_a_rebooted_nat_is_soon_reached() {
+    run(0..50, incidents::start_behind_a_rebooted_nat);
+}
+
+#[test]
+fn labels_of_a_former_identity_end_before_its_successor_announces() {
+    run(0..50, incidents::records_of_a_former_identity);
+}

@@ -188,6 +188,62 @@ pub(super) fn two_nats_reboot(cluster: &mut Cluster) -> Result<(), String> {
     })
 }
 
+/// The NAT of a relayed node reboots. The node's router starts into the wrong entries.
+pub(super) fn start_behind_a_rebooted_nat(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = setup(cluster, &[3]);
+    cluster.translate(&[1], false);
+    cluster.translate(&[2], false);
+    cluster.cut(1, 2);
+    let mut world = World::start(cluster, setup);
+    world.run_for(S(20));
+    world.cluster.restart_nats(S(8));
+    world.run_for(S(8));
+    let incident = one_of(world.cluster, &[Incident::Crash, Incident::Reboot]);
+    incident.begin(world.cluster, 2, S(0));
+    let pause = world.cluster.rng.up_to(S(20));
+    world.run_for(pause);
+    incident.end(world.cluster, 2);
+    // A path is down after 3 s. Each later step follows the one before at once, or within a retry.
+    within(&mut world, S(9), check_frames)
+}
+
+/// A machine is reinstalled. Its new pods may get the addresses of the former ones, so those must
+/// have lost their labels on all nodes before any knows the new ones.
+pub(super) fn records_of_a_former_identity(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = setup(cluster, &[3, 4]);
+    cluster.configure = |config| config.announces = true;
+    let mut world = World::start(cluster, setup);
+    announce_all(&mut world, b"before");
+    // A node with pods has a block, which gives it precedence for its name.
+    world.cluster.input(1, mesh::Input::Blocks(vec![1]));
+    world.run_for(S(20));
+    let former = world.cluster.nodes()[1].hello.id;
+    Incident::Reinstallation.begin(world.cluster, 1, S(0));
+    let pause = world.cluster.rng.up_to(S(30));
+    world.run_for(pause);
+    Incident::Reinstallation.end(world.cluster, 1);
+    let new = world.cluster.nodes()[1].hello.id;
+    world.cluster.announce(1, b"after".to_vec());
+    let mut last_held = Duration::ZERO;
+    let is_announced = world.cluster.run_until(HEAL_TIME, |cluster| {
+        let is_held = |id| {
+            cluster
+                .nodes()
+                .iter()
+                .any(|node| node.announced.contains_key(id))
+        };
+        if is_held(&former) {
+            last_held = cluster.now();
+        }
+        is_held(&new)
+    });
+    match world.cluster.now() - last_held {
+        _ if !is_announced => Err("no node has the new identity's records".to_owned()),
+        Duration::ZERO => Err("the former identity's records have lasted too long".to_owned()),
+        _ => Ok(()),
+    }
+}
+
 /// Two machines lose power, and one is reinstalled. The other returns later, and its last entry
 /// makes the former identity look alive.
 pub(super) fn former_identity_returns(cluster: &mut Cluster) -> Result<(), String> {
