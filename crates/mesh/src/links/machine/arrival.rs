@@ -109,21 +109,17 @@ impl Links {
             frame: answer.frame(),
         }));
         if !arrived.relayed {
-            let kind = if vxlan {
-                PathKind::Vxlan
-            } else {
-                PathKind::Sleeve
+            let ends = PathEnds {
+                local: arrived.local,
+                remote: from,
             };
-            if !vxlan {
-                self.note_arrival(
-                    peer,
-                    PathEnds {
-                        local: arrived.local,
-                        remote: from,
-                    },
-                );
+            if vxlan {
+                self.learn(probe.source, peer, PathKind::Vxlan, endpoint, now);
+            } else {
+                self.note_arrival(peer, ends);
+                self.learn(probe.source, peer, PathKind::Sleeve, endpoint, now);
+                Self::follow_peer(peer, ends, now);
             }
-            self.learn(probe.source, peer, kind, endpoint, now);
         } else if peer.chosen.is_none() {
             // The peer has found a relay.
             self.relay_appeared(now);

@@ -38,6 +38,18 @@ impl Links {
         peer.fallback = may_differ.then_some(ends);
     }
 
+    /// Tries the default end again if the peer has left the address that replaces it. The peer's NAT
+    /// admits the default end only at the source of this request.
+    pub(super) fn follow_peer(peer: &mut Peer, ends: PathEnds, now: Duration) {
+        let path = &mut peer.sleeve;
+        let has_other_address = path.local.address.is_some() && path.local.spare_port.is_none();
+        let is_waiting = !path.default_answered && now >= path.better_asked + TRUST;
+        if has_other_address && is_waiting && ends.local != path.local {
+            path.candidates.try_next(ends.remote);
+            path.moved_at = now;
+        }
+    }
+
     /// Sends the further probes of a failing sleeve path that has just probed `remotes`.
     pub(super) fn ask_from_other_ends(
         &mut self,
