@@ -550,6 +550,7 @@ impl Links {
         self.review_agreement(&mut peer, now);
         self.update_ceilings(&mut peer);
         self.check_conflict(id, &mut peer, now);
+        self.end_if_replaced(id, &mut peer, now);
         self.relay(id, &mut peer, now);
         let chosen = peer.chosen;
         let mut next = self.probe(id, &mut peer, now);

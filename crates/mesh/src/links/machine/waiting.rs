@@ -56,6 +56,27 @@ impl Links {
         }
     }
 
+    /// Ends a sleeve path at whose endpoint a namesake has answered since: the machine has a new
+    /// identity. After slow answers, lost probes would tell that only much later.
+    pub(super) fn end_if_replaced(&mut self, id: PeerId, peer: &mut Peer, now: Duration) {
+        let path = &peer.sleeve;
+        let Some(endpoint) = path.candidates.current().filter(|_| path.is_alive()) else {
+            return;
+        };
+        let others = self.at.get(&endpoint.ip()).into_iter().flatten();
+        let is_replaced = others.filter_map(|id| self.peers.get(id)).any(|other| {
+            let is_later = |at| !path.candidates.answered_since(endpoint, at);
+            other.facts.name == peer.facts.name
+                && other.sleeve.candidates.current() == Some(endpoint)
+                && other.sleeve.last_answered().is_some_and(is_later)
+        });
+        if is_replaced {
+            let reason = format!("another identity answers at {endpoint}");
+            peer.sleeve.fail(&reason, &self.config.timing, now);
+            self.went_down(id, peer, PathKind::Sleeve, now);
+        }
+    }
+
     fn went_down(&mut self, id: PeerId, peer: &mut Peer, kind: PathKind, now: Duration) {
         self.counters.ways_lost += 1;
         match kind {
