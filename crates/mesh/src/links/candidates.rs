@@ -194,7 +194,12 @@ impl Candidates {
     /// Addresses at which the peer has answered, without those that it has lost. One in its entry
     /// counts from the peer's first probe, because frames may follow the answer at once.
     pub(super) fn proven(&self) -> impl Iterator<Item = IpAddr> {
-        let lost = |known: &Candidate| known.withdrawn && Some(known.address) != self.current;
+        let lost = |known: &Candidate| {
+            // No entry withdraws an address that the peer had only between two entries.
+            let is_source = self.source.is_some_and(|(at, _)| at == known.address);
+            let is_silent = !known.reported && known.streak == 0 && !is_source;
+            (known.withdrawn || is_silent) && Some(known.address) != self.current
+        };
         let proven = self.list.iter();
         let seen = |known: &Candidate| known.answered.is_some() || (known.reported && known.heard);
         let proven = proven.filter(move |known| seen(known) && !lost(known));
@@ -258,9 +263,14 @@ impl Candidates {
             && self.current.is_some_and(is_translated)
     }
 
-    /// Starts using an address.
-    pub(super) const fn select(&mut self, address: SocketAddr) {
+    /// Starts using an address. Other observed ones have to answer again to count as the peer's.
+    pub(super) fn select(&mut self, address: SocketAddr) {
         self.current = Some(address);
+        for known in &mut self.list {
+            if !known.reported && known.address != address {
+                known.streak = 0;
+            }
+        }
     }
 
     /// Stops using the current address.

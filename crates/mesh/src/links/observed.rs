@@ -33,6 +33,13 @@ impl Observed {
         self.by.remove(&peer).is_some() && self.agree()
     }
 
+    /// Drops the observations of addresses that this node has lost. They would look like a NAT's.
+    pub(super) fn forget_addresses(&mut self, is_lost: impl Fn(&IpAddr) -> bool) {
+        self.by
+            .retain(|_, seen| !is_lost(&seen.ip().to_canonical()));
+        self.agree();
+    }
+
     /// The common address, if it differs from this node's own.
     pub(super) fn translated(&self, own: &[IpAddr], port: u16) -> Option<SocketAddr> {
         self.agreed.filter(|seen| {

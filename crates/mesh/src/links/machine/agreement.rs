@@ -162,7 +162,6 @@ impl Links {
     /// relied on it.
     pub(super) fn addresses(&mut self, addresses: Vec<IpAddr>, now: Duration) {
         let old = std::mem::replace(&mut self.config.addresses, addresses);
-        self.publish_observed();
         if self.config.addresses.iter().any(|new| !old.contains(new)) {
             for (id, peer) in &mut self.peers {
                 peer.addresses_changed(now);
@@ -177,6 +176,8 @@ impl Links {
                 .iter()
                 .any(|new| new.to_canonical() == *old)
         });
+        self.observed.forget_addresses(|ip| lost.contains(ip));
+        self.publish_observed();
         if !lost.is_empty() {
             // A network interface failed, and perhaps the links that used it.
             for (id, peer) in &mut self.peers {

@@ -13,7 +13,7 @@ use super::generator::{one_of, setup};
 use super::world::{MS, S, Setup, World};
 
 const HEAL_TIME: Duration = Duration::from_secs(15);
-/// The link to a machine's former identity ends first, which takes 25 s after late answers.
+/// After late answers, a link takes 25 s to notice that its peer has gone.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// A port that a NAT has mistranslated rests for 80 s.
 const NAT_SETTLE_TIME: Duration = Duration::from_secs(200);
@@ -332,6 +332,7 @@ fn check_links(world: &World<'_>) -> Result<(), String> {
             .is_some_and(|(_, link)| {
                 link.local.is_default()
                     && link.relay.is_none()
+                    && (!is_plain || link.sources == [link.endpoint.ip()])
                     && (link.encapsulation == Encapsulation::Vxlan) == is_plain
             });
         if !is_usual || links.len() >= world.setup.nodes {

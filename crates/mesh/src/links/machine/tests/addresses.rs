@@ -216,3 +216,12 @@ fn a_peer_that_moved_is_found_by_its_probes() {
         .unwrap();
     assert!(moved < S(5), "{moved:?}");
 }
+
+#[test]
+fn a_lost_address_is_not_published_as_that_of_a_nat() {
+    let mut net = Net::with(3, 1, |_, _| {});
+    net.join();
+    net.run(S(5));
+    net.renumber(2, [10, 0, 7, 7].into());
+    assert_eq!(net.nodes[2].facts.sleeve_seen, None);
+}
