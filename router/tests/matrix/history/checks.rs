@@ -12,6 +12,7 @@ use wire::Trouble;
 
 use super::kernel::differences;
 use super::machine::Machine;
+use super::pods::FIXED_ADDRESS;
 use super::story::Finding;
 use super::{History, lock};
 use crate::cluster::wait;
@@ -154,10 +155,18 @@ impl History {
     /// The faults in `weft status` that the events do not justify.
     fn alarms(&self) -> Result<BTreeSet<String>> {
         let mut alarms = BTreeSet::new();
+        // A seed without its state starts a second range, where a fixed address has another owner.
+        let has_merged = self.machines[0]
+            .log()
+            .matches("address range started")
+            .count()
+            > 1;
         for machine in &self.machines {
             let has_crashed = machine.crashes.load(Relaxed) > 0;
             for fault in faults(machine)? {
-                let is_true = has_crashed && fault.subject.as_deref() == Some(Trouble::RouterCrashed.name())
+                let is = |trouble: Trouble| fault.subject.as_deref() == Some(trouble.name());
+                let is_true = has_crashed && is(Trouble::RouterCrashed)
+                    || has_merged && is(Trouble::IpamEstranged) && fault.detail.contains(FIXED_ADDRESS)
                     || self.has_mixed_mtus() && fault.detail.contains("MTU")
                     // Failed connections count for a minute.
                     || fault.detail.contains("get no answer");

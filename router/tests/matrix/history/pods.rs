@@ -21,7 +21,7 @@ use super::{History, lock};
 pub(super) const PERMANENT: [u16; 2] = [1, 2];
 /// The number of the pod with [`FIXED_ADDRESS`]. New pods get higher ones.
 const FIXED: u16 = 9;
-const FIXED_ADDRESS: &str = "10.32.0.60";
+pub(super) const FIXED_ADDRESS: &str = "10.32.0.60";
 
 pub(super) struct Runtime {
     /// The numbers of the pods that should run.
