@@ -76,7 +76,7 @@ fn cluster_in_a_vpn(datapath: &str) -> World {
         let script = format!(
             "set -e; ip address flush dev eth0; ip address add 198.51.100.{own}/24 dev eth0
              ip route add default via 198.51.100.9
-             ip neighbour add 198.51.100.9 dev eth0 lladdr 2:0:0:0:0:9
+             ip neighbour replace 198.51.100.9 dev eth0 lladdr 2:0:0:0:0:9
              ip link add vpn up type vxlan id 9 remote 198.51.100.{other} dstport 4789 dev eth0
              ip address add {}/16 dev vpn",
             world.nodes[node].layout.address
