@@ -93,14 +93,10 @@ impl Targets {
 
     /// Outside the network, without the targets that the operator added.
     pub(crate) fn left(&self) -> Self {
-        let changes = TargetChanges {
-            left: true,
-            ..TargetChanges::default()
-        };
-        Self {
-            changes,
-            settings: self.settings.clone(),
-        }
+        let mut next = self.clone();
+        next.changes.left = true;
+        next.changes.connect.clear();
+        next
     }
 }
 
@@ -144,6 +140,26 @@ mod tests {
         // After one start without the target, it counts as new.
         let without = restarted(&removed, &["b"]);
         assert_eq!(restarted(&without, &["a", "b"]).all(), set(&["a", "b"]));
+    }
+
+    #[test]
+    fn removed_target_stays_removed_whatever_happens_to_others() {
+        let changes: [fn(&Targets) -> Targets; 5] = [
+            Targets::left,
+            |targets| targets.connected(&set(&["c"]), false),
+            |targets| targets.connected(&set(&["b"]), true),
+            |targets| targets.forgotten(&set(&["b", "c"])),
+            |targets| restarted(targets, &["a", "b"]),
+        ];
+        let removed = set(&["a"]);
+        let mut states = vec![targets(&["a", "b"]).forgotten(&removed)];
+        for _ in 0..4 {
+            let successors = |state| changes.map(|change| change(state));
+            states = states.iter().flat_map(successors).collect();
+            for state in &states {
+                assert!(state.all().is_disjoint(&removed), "{state:?}");
+            }
+        }
     }
 
     #[test]
