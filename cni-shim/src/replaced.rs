@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use control::{Client, ClientError};
+use control::{ApiError, Client, ClientError};
 
 /// Time limit for replacing a router. Kubelet needs this long to delete its pod and create another.
 pub(crate) const RESTART: Duration = Duration::from_secs(10);
@@ -22,9 +22,14 @@ pub(crate) fn retry<T, E>(ask: impl Fn() -> Result<T, (E, bool)>) -> Result<T, E
     }
 }
 
-/// Whether a call failed because the router is temporarily down. Then its lock file exists.
+/// Whether a call failed because the router is about to restart, or is down and has left its lock
+/// file.
 pub(crate) fn is_restarting(router: &Client, error: &ClientError) -> bool {
     let mut lock = router.socket().as_os_str().to_owned();
     lock.push(".lock");
-    matches!(error, ClientError::Connect { .. }) && Path::new(&lock).exists()
+    match error {
+        ClientError::Api(error) => *error == ApiError::restarting(),
+        ClientError::Connect { .. } => Path::new(&lock).exists(),
+        _ => false,
+    }
 }

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixListener;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use common::router::Mode;
 use common::{BRIDGE, GATEWAY, Namespace, Node, Router, VERSIONS, finish};
 use control::AttachmentRef;
 use hostnet::{LinkKind, Netlink, PacketSocket};
@@ -636,6 +637,16 @@ fn add_waits_for_a_restarting_router() {
     let next = restart_router(&node);
     node.add("c1", &pod);
     next.join().unwrap().stop();
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn add_waits_for_a_router_that_announces_its_restart() {
+    let node = Node::new();
+    let pod = Namespace::new();
+    node.router.set_mode(Mode::Restart);
+    node.add("c1", &pod);
+    assert_eq!(node.router.requests(control::path::ATTACH).len(), 2);
 }
 
 #[test]

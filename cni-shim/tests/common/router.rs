@@ -17,6 +17,8 @@ pub(crate) enum Mode {
     Well,
     /// Returns an error for every request.
     Refuse(ErrorCode),
+    /// Leaves one request for an attachment to the next router, which is well.
+    Restart,
     /// Handles the request, but closes the connection without an answer.
     HangUp,
     /// Accepts requests, but never answers.
@@ -107,6 +109,10 @@ impl State {
         let of =
             |value: &Value| -> AttachmentRef { serde_json::from_value(value.clone()).unwrap() };
         match target {
+            path::ATTACH if matches!(self.mode, Mode::Restart) => {
+                self.mode = Mode::Well;
+                Err(ApiError::restarting())
+            }
             path::ATTACH => {
                 let asked = body["address"].as_str();
                 let next = &mut self.next;
@@ -230,7 +236,7 @@ fn serve(stream: &UnixStream, state: &Mutex<State>) {
         // Until the caller gives up.
         Mode::Hang => drop(reader.read_to_end(&mut Vec::new())),
         Mode::HangUp => {}
-        Mode::Well | Mode::Refuse(_) => {
+        Mode::Well | Mode::Refuse(_) | Mode::Restart => {
             let head = format!(
                 "HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n",
                 text.len()

@@ -136,6 +136,12 @@ impl ApiError {
     pub fn not_ready(message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::new(ErrorCode::NotReady, message, remedy)
     }
+
+    /// The router leaves the request to its successor. The plugin waits for that after an equal
+    /// error, so the text is part of the API.
+    pub fn restarting() -> Self {
+        Self::not_ready("the router is restarting", "try again in a few seconds")
+    }
 }
 
 impl fmt::Display for ApiError {

@@ -72,7 +72,7 @@ pub async fn with_cause(
     conditions: &Conditions,
     mut error: ApiError,
 ) -> ApiError {
-    if error.code != ErrorCode::NotReady {
+    if error.code != ErrorCode::NotReady || error == ApiError::restarting() {
         return error;
     }
     let cause = match reason(conditions) {

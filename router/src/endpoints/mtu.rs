@@ -33,10 +33,7 @@ impl Endpoints {
                 .ignore("pods start without links too");
         }
         if *choice.borrow() == MtuChoice::Outdated {
-            return Err(ApiError::not_ready(
-                "the router restarts with the MTU of the routes to its peers",
-                "try again in a few seconds",
-            ));
+            return Err(ApiError::restarting());
         }
         Ok(())
     }
