@@ -2,7 +2,8 @@
 //!
 //! The default route applies at once, and links need seconds to fail. So the kernel remembers the
 //! peers that it has reached through a tunnel, and drops their frames on other interfaces. Probes
-//! pass. If the peer answers outside of the tunnels, the route has moved, and frames pass too.
+//! pass. If the peer answers outside of the tunnels, the route has moved, and frames pass too until
+//! it returns.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,8 +23,10 @@ const TUNNELS: &str = "tunnels";
 /// The sets of the peers behind them, and of those that have answered elsewhere since.
 const TUNNELLED: &str = "tunnelled";
 const REROUTED: &str = "rerouted";
-/// Longer than a link or a kernel path lasts without an answer.
-const PEER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Ends an entry: one tick of the slowest kernel clock. A shorter time would count as none.
+const EXPIRE_AT_ONCE: Duration = Duration::from_millis(10);
+/// Leaves gaps in which the entry ends. Each packet of a busy link would renew it.
+const EXPIRIES_PER_SECOND: u32 = 20;
 /// The chain for datagrams to routers and VXLAN devices.
 const TO_PEERS: &str = "to_tunnelled";
 const UDP_HEADER_LEN: usize = 8;
@@ -74,6 +77,17 @@ impl RuleSettings {
             inside.push(rule(
                 [
                     by_tunnel(Meta::OutName, false),
+                    is_in(Destination, REROUTED, false),
+                    vec![
+                        Expr::Limit(EXPIRIES_PER_SECOND),
+                        Expr::Remember(family.name(REROUTED), Some(EXPIRE_AT_ONCE)),
+                    ],
+                ]
+                .concat(),
+            ));
+            inside.push(rule(
+                [
+                    by_tunnel(Meta::OutName, false),
                     remember(Destination, TUNNELLED),
                     vec![accept()],
                 ]
@@ -102,7 +116,7 @@ impl RuleSettings {
                 )
             }));
             table.sets.extend([TUNNELLED, REROUTED].map(|name| Set {
-                timeout: Some(PEER_TIMEOUT),
+                timeout: Some(peer_timeout()),
                 ..set(&family.name(name), &[family.field()], BTreeSet::new())
             }));
         }
@@ -117,6 +131,12 @@ impl RuleSettings {
             chain("tunnels_input", filter(HookPoint::Input, 1), arriving),
         ]);
     }
+}
+
+/// How long the sets keep a peer. Only probes renew that of an idle link, and their jitter adds up
+/// to half an interval. A set's timeout is fixed, so it is that of the largest cluster: 2 hours.
+fn peer_timeout() -> Duration {
+    Duration::from_secs(probe::idle_interval(mesh::MAX_PEERS).as_secs() * 2)
 }
 
 /// Compares the bytes at an offset in the UDP payload.

@@ -89,6 +89,19 @@ fn cluster_in_a_vpn(datapath: &str) -> World {
     world
 }
 
+/// Routes the VPN's addresses over the network beneath it, and then back.
+fn bypass_the_vpn_once(world: &World) {
+    for verb in ["add", "delete"] {
+        for (node, other) in [(0, 1), (1, 0)] {
+            let [own, peer] = [node, other].map(|node| world.nodes[node].layout.address);
+            let gateway = format!("198.51.100.{}", other + 1);
+            let script = format!("ip route {verb} {peer} via {gateway} src {own}");
+            sh(&world.nodes[node].netns, &script);
+        }
+        assert_heals(world);
+    }
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn frames_do_not_leave_a_deleted_vpn() {
@@ -96,6 +109,7 @@ fn frames_do_not_leave_a_deleted_vpn() {
     for (datapath, hop) in [("userspace", None), ("vxlan", VXLAN)] {
         let world = cluster_in_a_vpn(datapath);
         assert_heals(&world);
+        bypass_the_vpn_once(&world);
         settle(&world, hop);
         assert_all_reach(&world);
         let client = udp(&world.pods[0].netns, (v4(&world.pods[0]), 0));
