@@ -284,3 +284,8 @@ fn a_router_that_starts_behind_a_rebooted_nat_is_soon_reached() {
 fn labels_of_a_former_identity_end_before_its_successor_announces() {
     run(0..50, incidents::records_of_a_former_identity);
 }
+
+#[test]
+fn late_answers_do_not_prolong_a_former_identity() {
+    run(0..200, incidents::reinstallation_after_late_answers);
+}

@@ -10,7 +10,7 @@ use sim::Cluster;
 use wire::{Encapsulation, NextHop};
 
 use super::generator::{one_of, setup};
-use super::world::{MS, S, Setup, World};
+use super::world::{MS, Network, S, Setup, World};
 
 const HEAL_TIME: Duration = Duration::from_secs(15);
 /// After late answers, a link takes 25 s to notice that its peer has gone.
@@ -241,6 +241,31 @@ pub(super) fn records_of_a_former_identity(cluster: &mut Cluster) -> Result<(), 
         _ if !is_announced => Err("no node has the new identity's records".to_owned()),
         Duration::ZERO => Err("the former identity's records have lasted too long".to_owned()),
         _ => Ok(()),
+    }
+}
+
+/// A node answers late, so its peer waits long for each probe. Then its machine is reinstalled.
+pub(super) fn reinstallation_after_late_answers(cluster: &mut Cluster) -> Result<(), String> {
+    let setup = setup(cluster, &[2]);
+    cluster.configure = |config| config.announces = true;
+    let mut world = World::start(cluster, setup);
+    announce_all(&mut world, b"before");
+    world.cluster.input(1, mesh::Input::Blocks(vec![1]));
+    world.run_for(S(20));
+    let former = world.cluster.nodes()[1].hello.id;
+    let slow = Network {
+        queue: S(1) + world.cluster.rng.up_to(MS(1500)),
+        is_flooded: true,
+        ..Network::default()
+    };
+    world.run(slow, S(20));
+    Incident::Reinstallation.begin(world.cluster, 1, S(0));
+    world.run(Network::default(), S(3));
+    Incident::Reinstallation.end(world.cluster, 1);
+    let is_forgotten = |cluster: &Cluster| !cluster.nodes()[0].announced.contains_key(&former);
+    match world.cluster.run_until(S(8), is_forgotten) {
+        true => Ok(()),
+        false => Err("the former identity's records have lasted too long".to_owned()),
     }
 }
 
