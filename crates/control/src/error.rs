@@ -137,8 +137,8 @@ impl ApiError {
         Self::new(ErrorCode::NotReady, message, remedy)
     }
 
-    /// The router leaves the request to its successor. The plugin waits for that after an equal
-    /// error, so the text is part of the API.
+    /// The router leaves the request to its successor. The CNI plugin compares the whole error and
+    /// retries, so the text is part of the API.
     pub fn restarting() -> Self {
         Self::not_ready("the router is restarting", "try again in a few seconds")
     }

@@ -6,8 +6,8 @@
 //! that it has.
 //!
 //! Pods outlive their router. So records stay valid until their owner replaces them, leaves the
-//! network or is removed. A router is silent until it knows its records, and the caller gets only
-//! complete sets.
+//! network, is removed, or is lost while another node runs under its name. A router is silent until
+//! it knows its records, and the caller gets only complete sets.
 
 mod packed;
 

@@ -195,7 +195,8 @@ impl Candidates {
     /// counts from the peer's first probe, because frames may follow the answer at once.
     pub(super) fn proven(&self) -> impl Iterator<Item = IpAddr> {
         let lost = |known: &Candidate| {
-            // No entry withdraws an address that the peer had only between two entries.
+            // No entry withdraws an address that the peer had only between two entries. It ends
+            // when neither answers nor requests come from there.
             let is_source = self.source.is_some_and(|(at, _)| at == known.address);
             let is_silent = !known.reported && known.streak == 0 && !is_source;
             (known.withdrawn || is_silent) && Some(known.address) != self.current

@@ -38,8 +38,8 @@ impl Links {
         peer.fallback = may_differ.then_some(ends);
     }
 
-    /// Tries the default end again if the peer has left the address that replaces it. The peer's NAT
-    /// admits the default end only at the source of this request.
+    /// Tries the default end again when requests arrive elsewhere than at the local address in use.
+    /// The peer's NAT admits the default end only at the source of this request.
     pub(super) fn follow_peer(peer: &mut Peer, ends: PathEnds, now: Duration) {
         let path = &mut peer.sleeve;
         let has_other_address = path.local.address.is_some() && path.local.spare_port.is_none();
