@@ -271,8 +271,8 @@ impl Watch {
             }
         }
         self.chosen = self.choose(now);
-        // Begins behind the last node, so that one that never answers is soon passed over.
-        let host = self.after_last().find_map(|id| {
+        // Hosts take turns, so that one that never answers is passed over.
+        let host = self.after(self.host.map(|(id, _)| id)).find_map(|id| {
             let peer = current.get(&id)?;
             let host = peer.underlay.filter(|host| host.is_ipv4() == v4)?;
             Some((id, host))
@@ -388,6 +388,9 @@ impl Watch {
             && (passed || seen.outside_answers_node)
         {
             count(&mut self.outside, passed, peer.weight(seen));
+        } else if self.outside < FAULT {
+            // A loss that no host confirms would keep the trace running.
+            self.outside = self.outside.saturating_sub(1);
         }
         let mut recovered = Vec::new();
         for id in &self.chosen {
@@ -511,8 +514,7 @@ impl Watch {
         let last_lossy = chosen.last().copied();
         chosen.extend(others);
         self.last_lossy = last_lossy;
-        // Moves on although no node has to be checked, because the next one may be the host
-        // outside.
+        // Moves on although no node has to be checked, because the next links follow this one.
         self.last = last.or_else(|| self.after_last().next());
         chosen
     }

@@ -49,6 +49,8 @@ struct Network {
     unreached: BTreeSet<u16>,
     /// Whether hosts outside answer this node.
     hosts_answer: bool,
+    /// A host that never does, such as a NAT.
+    silent_host: Option<PeerName>,
     /// When all nodes told their endpoints to another task.
     answered_others: Option<Duration>,
 }
@@ -65,6 +67,7 @@ impl Network {
             accepts: true,
             unreached: BTreeSet::new(),
             hosts_answer: true,
+            silent_host: None,
             answered_others: None,
         }
     }
@@ -100,10 +103,14 @@ impl Network {
         };
         let turn = watch.checks(own, &name(ME), Some(beyond));
         let cut_off: BTreeSet<_> = self.cut_off.iter().map(|n| name(*n)).collect();
+        let is_silent = |probe: &Probe| {
+            probe.check == TestCheck::Host && Some(&probe.to) == self.silent_host.as_ref()
+        };
+        let host_answers = self.hosts_answer && !turn.probes.iter().any(is_silent);
         let results = turn.probes.iter().map(|probe| {
             let passes = match probe.check {
                 TestCheck::Host if probe.to == name(ME) => self.accepts,
-                TestCheck::Host => self.outside && self.hosts_answer,
+                TestCheck::Host => self.outside && host_answers,
                 _ if probe.to == name(ME) => self.pods,
                 _ => !cut_off.contains(&probe.to),
             };
@@ -119,7 +126,7 @@ impl Network {
         let seen = Seen {
             outcomes: results.map(|result| Outcome { result, lost: 0 }).collect(),
             answers_node: self.node,
-            outside_answers_node: self.hosts_answer,
+            outside_answers_node: host_answers,
             reached: turn
                 .endpoints
                 .iter()
@@ -206,6 +213,32 @@ fn silent_hosts_outside_are_no_fault() {
     network.hosts_answer = false;
     network.run(&mut watch, &mut now, 30);
     assert_eq!(watch.faults(), Faults::default());
+}
+
+#[test]
+fn a_silent_host_hides_neither_a_fault_nor_its_repair() {
+    for (nodes, silent) in (2..=8).flat_map(|nodes| (1..=nodes).map(move |n| (nodes, n))) {
+        let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+        let mut network = Network::of(nodes);
+        network.silent_host = Some(name(silent));
+        for outside in [false, true] {
+            network.outside = outside;
+            network.run(&mut watch, &mut now, 20);
+            assert_eq!(watch.faults().outside, !outside, "{silent} of {nodes}");
+        }
+    }
+}
+
+#[test]
+fn a_loss_is_forgotten_when_all_hosts_fall_silent() {
+    let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+    let mut network = Network::of(3);
+    network.outside = false;
+    now = network.turn(&mut watch, now).1;
+    assert!(watch.is_losing());
+    network.hosts_answer = false;
+    network.run(&mut watch, &mut now, 20);
+    assert!(!watch.is_losing());
 }
 
 #[test]
