@@ -112,7 +112,7 @@ impl Agent {
         self.take_over_removed(now);
         Ok(Removed {
             taken: self.round.ranges.size().saturating_sub(before),
-            waiting: self.unacknowledged(),
+            waiting: self.unconfirmed_by(),
             ..removed
         })
     }
@@ -132,7 +132,7 @@ impl Agent {
         self.schedule(now);
         Ok(Removed {
             taken: self.round.ranges.size().saturating_sub(before),
-            waiting: self.unacknowledged(),
+            waiting: self.unconfirmed_by(),
             unheard,
         })
     }
@@ -159,6 +159,14 @@ impl Agent {
         self.take_over_removed(now);
         self.schedule(now);
         refused
+    }
+
+    /// The nodes that a removal waits for. The take-over begins only after admission.
+    fn unconfirmed_by(&self) -> Vec<PeerName> {
+        match self.is_admitted() {
+            true => self.unacknowledged(),
+            false => self.unheard(),
+        }
     }
 
     fn check_removal(&self, name: &PeerName) -> Result<(), RemoveError> {

@@ -2,12 +2,20 @@
 //! attack by a member.
 
 use std::process::ExitCode;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use control::{RemoveRequest, Removed};
 use wire::PeerName;
 
 use super::print_error;
 use super::router::RouterArgs;
+
+/// Long enough for a node to restart, or to reconnect after an outage.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Connected nodes confirm sooner than this.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Flags of `weft rmpeer`.
 #[derive(Debug, clap::Args)]
@@ -36,30 +44,76 @@ pub(super) fn run(args: &Args) -> ExitCode {
     }
     let client = args.router.client();
     let mut code = ExitCode::SUCCESS;
-    for name in &args.names {
-        match client.remove(&RemoveRequest {
+    let mut ask = |name: &PeerName| {
+        let answer = client.remove(&RemoveRequest {
             name: name.clone(),
             forget: args.forget,
             reset_pool: args.reset_pool,
-        }) {
-            Ok(_) if args.reset_pool => println!(
+        });
+        if let Err(error) = &answer {
+            print_error(error);
+            code = ExitCode::FAILURE;
+        }
+        answer.ok()
+    };
+    let names = args.names.iter();
+    let mut removals = Vec::from_iter(names.filter_map(|name| Some((name, ask(name)?))));
+    if !args.reset_pool {
+        confirm(&mut removals, ask);
+    }
+    for (name, removed) in &removals {
+        match args.reset_pool {
+            true => println!(
                 "address pool reset, without {name}. All nodes use the new pool within seconds."
             ),
-            Ok(removed) => println!("{}", describe(name, &removed)),
-            Err(error) => {
-                print_error(error);
-                code = ExitCode::FAILURE;
-            }
+            false => println!("{}", describe(name, removed)),
         }
     }
     code
+}
+
+/// Repeats the removals until all other nodes have confirmed them, and drops those that fail.
+///
+/// A removal covers the starts of a node that this one knows of. Another node may know a later
+/// start, which would count as a return. Only the operator can say that the node is still down.
+fn confirm(
+    removals: &mut Vec<(&PeerName, Removed)>,
+    mut ask: impl FnMut(&PeerName) -> Option<Removed>,
+) {
+    let started = Instant::now();
+    let mut has_told = false;
+    while let Some((_, pending)) = removals.iter().find(|(_, one)| !one.waiting.is_empty())
+        && started.elapsed() < CONFIRMATION_TIMEOUT
+    {
+        if !has_told && started.elapsed() >= NOTICE_DELAY {
+            print_error(format_args!(
+                "waiting up to {} s for {} to confirm",
+                CONFIRMATION_TIMEOUT.as_secs(),
+                joined(&pending.waiting)
+            ));
+            has_told = true;
+        }
+        sleep(POLL_INTERVAL);
+        removals.retain_mut(|(name, removed)| {
+            let Some(again) = ask(name) else {
+                return false;
+            };
+            *removed = Removed {
+                taken: removed.taken.saturating_add(again.taken),
+                unheard: std::mem::take(&mut removed.unheard),
+                ..again
+            };
+            true
+        });
+    }
 }
 
 fn describe(name: &PeerName, removed: &Removed) -> String {
     let mut text = format!("{name} removed: taking over {} addresses.", removed.taken);
     if !removed.waiting.is_empty() {
         text += &format!(
-            " They can be used once confirmed by {} (see weft status ipam).",
+            " They can be used once confirmed by {} (see weft status ipam). Repeat this command \
+             when these nodes are connected, or remove them too.",
             joined(&removed.waiting)
         );
     }

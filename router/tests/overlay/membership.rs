@@ -1,13 +1,16 @@
 //! Nodes that crash, lose their state, are renamed, or have the same name.
 
-use control::{PeerState, PeerStatus};
+use std::process::Stdio;
+
+use control::{PeerState, PeerStatus, Status};
 use hostnet::netlink::Netlink;
-use lab::world::World;
+use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
+use crate::handover::log;
 use crate::relay::{DIRECT, peer, way};
-use crate::verbs::try_weft;
+use crate::verbs::{command, try_weft};
 
 /// Whether the first two nodes have a link with a third of this name, and no other third.
 fn all_see(world: &World, name: &str) -> bool {
@@ -75,6 +78,39 @@ fn stopped_node_is_a_member_until_it_is_removed() {
         assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(peer(&world.nodes[1], "node1"), None);
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn removal_covers_a_restart_that_only_an_absent_node_knows_of() {
+    let mut world = cluster(3, 1, &[]);
+    let is_ready = |node: &Node| node.status().is_ok_and(|status| status.ipam.ready);
+    world.end_router(0, Signal::SIGTERM).unwrap();
+    world.end_router(2, Signal::SIGTERM).unwrap();
+    world.start_router_again(2, &[]).unwrap();
+    eventually("the third is admitted", || is_ready(&world.nodes[2]));
+    for node in [2, 1] {
+        world.end_router(node, Signal::SIGKILL).unwrap();
+    }
+    world.start_router_again(0, &[]).unwrap();
+    eventually("the router answers", || world.nodes[0].status().is_ok());
+    let mut rmpeer = command(&world.nodes[0], &["rmpeer", "--forget", "node3"]);
+    let rmpeer = rmpeer.stdout(Stdio::piped()).spawn().unwrap();
+    eventually("the removal has begun", || {
+        log(&world, 0).contains("addresses of a removed node")
+    });
+    world.start_router_again(1, &[]).unwrap();
+    let output = rmpeer.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    for node in &world.nodes[..2] {
+        eventually("the third is gone", || {
+            let is_gone = |status: Status| {
+                let mut owners = status.ipam.peers.into_iter();
+                owners.any(|peer| peer.name.as_str() == "node3" && peer.gone)
+            };
+            is_ready(node) && peer(node, "node3").is_none() && node.status().is_ok_and(is_gone)
+        });
+    }
 }
 
 /// A node with a new disk has a new identity under its old name. The others accept it at once and

@@ -12,15 +12,17 @@ use crate::cluster::{
 };
 use crate::relay::{DIRECT, peer, way};
 
+/// A command for a node's router.
+pub(crate) fn command(node: &Node, line: &[&str]) -> Command {
+    let mut command = Command::new(WEFT);
+    command.args(line).arg("--socket").arg(&node.layout.socket);
+    command.env_clear();
+    command
+}
+
 /// Runs a command on a node, with any exit status.
 pub(crate) fn try_weft(node: &Node, line: &[&str]) -> Output {
-    let socket = node.layout.socket.to_str().unwrap();
-    let run = Command::new(WEFT)
-        .args(line)
-        .args(["--socket", socket])
-        .env_clear()
-        .output();
-    run.unwrap()
+    command(node, line).output().unwrap()
 }
 
 /// Runs a command on a node.

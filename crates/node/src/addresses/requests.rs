@@ -313,15 +313,19 @@ impl Addresses {
         now: Duration,
     ) -> Result<Answer, RequestError> {
         self.own_range()?;
+        let was_removed = self.is_removed(name);
         let removed = match forget {
             true => self.agent.forget(name, now)?,
             false => self.agent.remove(name, now)?,
         };
-        tracing::warn!(
-            peer = %name, addresses = %removed.taken, waiting = removed.waiting.len(),
-            unheard = ?removed.unheard, forget,
-            "taking over addresses of a removed node"
-        );
+        // `weft rmpeer` repeats its request until it is confirmed.
+        if !was_removed || removed.taken > 0 {
+            tracing::warn!(
+                peer = %name, addresses = %removed.taken, waiting = removed.waiting.len(),
+                unheard = ?removed.unheard, forget,
+                "taking over addresses of a removed node"
+            );
+        }
         Ok(Answer::Removed(Removed {
             taken: removed.taken,
             reserved: self.reserved_by(name),

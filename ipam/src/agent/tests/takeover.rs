@@ -100,6 +100,37 @@ fn a_range_given_away_by_a_removed_node_is_not_taken_over() {
     world.assert_agreed();
 }
 
+/// As `weft rmpeer` does. The successor may have missed a restart, and may not be admitted itself.
+#[test]
+fn a_removal_that_is_repeated_until_nobody_is_waited_for_lasts() {
+    for (is_missed, is_admitted) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut world = three();
+        world.cut("a", "b");
+        world.cut("b", "c");
+        if is_missed {
+            world.restart("a");
+            world.pass(SOON);
+        }
+        world.crash("a");
+        if !is_admitted {
+            world.restart("b");
+        }
+        let waited_for = |world: &mut World| {
+            let mut waiting = Vec::new();
+            world.ask("b", |agent, now| {
+                waiting = agent.forget(&name("a"), now).unwrap().waiting;
+            });
+            world.pass(SOON);
+            waiting
+        };
+        assert_eq!(waited_for(&mut world), [name("c")]);
+        world.heal("b", "c");
+        assert!((0..3).any(|_| waited_for(&mut world).is_empty()));
+        assert!(world.agent("c").ring().owned_by(&name("a")).is_empty());
+        assert!(!world.agent("c").ring().roster().is_alive(&name("a")));
+    }
+}
+
 #[test]
 fn a_returning_node_is_admitted_before_it_allocates() {
     let mut world = three();
