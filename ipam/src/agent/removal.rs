@@ -163,10 +163,15 @@ impl Agent {
 
     /// The nodes that a removal waits for. The take-over begins only after admission.
     fn unconfirmed_by(&self) -> Vec<PeerName> {
-        match self.is_admitted() {
+        let mut waiting = match self.is_admitted() {
             true => self.unacknowledged(),
             false => self.unheard(),
-        }
+        };
+        // They may have an older range. Joining that would drop the removal.
+        let mut strangers = self.reachable_peers();
+        strangers.retain(|name| !self.ring().roster().contains(name));
+        waiting.append(&mut strangers);
+        waiting
     }
 
     fn check_removal(&self, name: &PeerName) -> Result<(), RemoveError> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::world::{World, key};
 use crate::ring::tests::name;
-use crate::{AllocateError, RemoveError};
+use crate::{AllocateError, Input, RemoveError};
 
 const SOON: Duration = Duration::from_secs(3);
 
@@ -129,6 +129,19 @@ fn a_removal_that_is_repeated_until_nobody_is_waited_for_lasts() {
         assert!(world.agent("c").ring().owned_by(&name("a")).is_empty());
         assert!(!world.agent("c").ring().roster().is_alive(&name("a")));
     }
+}
+
+#[test]
+fn a_removal_in_a_new_range_waits_for_a_node_that_has_not_joined_it() {
+    let mut world = three();
+    let block = world.agent("a").block().unwrap();
+    world.crash("a");
+    world.start_apart("d", 2000);
+    world.ask("d", |agent, now| {
+        agent.note_blocks([(name("a"), vec![block])], now);
+        agent.handle(Input::Reachable(name("b")), now);
+        assert_eq!(agent.forget(&name("a"), now).unwrap().waiting, [name("b")]);
+    });
 }
 
 #[test]
