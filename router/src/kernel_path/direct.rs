@@ -187,7 +187,10 @@ impl Keeper<'_> {
         match action {
             Action::ReadPeers => {
                 if let Some(peers) = self.handles.node.linked_peers(Scope::All).await {
-                    let host = hops::host_state(self.handles);
+                    let mut host = hops::host_state(self.handles);
+                    if self.controller.has_adopted_routes() {
+                        hops::add_removed_blocks(self.handles, &mut host).await;
+                    }
                     self.own = host.blocks.get(&Owner::Me).cloned().unwrap_or_default();
                     self.handle(Event::Peers(peers, host));
                 }

@@ -2,12 +2,12 @@
 
 use std::process::Stdio;
 
-use control::{PeerState, PeerStatus, Status};
+use control::{Client, PeerState, PeerStatus, RemoveRequest, Status};
 use hostnet::netlink::Netlink;
 use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 
-use crate::cluster::{assert_all_reach, cluster, eventually, pings, v4};
+use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually, pings, sh, v4};
 use crate::handover::log;
 use crate::relay::{DIRECT, peer, way};
 use crate::verbs::{command, try_weft};
@@ -110,6 +110,32 @@ fn removal_covers_a_restart_that_only_an_absent_node_knows_of() {
             };
             is_ready(node) && peer(node, "node3").is_none() && node.status().is_ok_and(is_gone)
         });
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn a_route_of_the_last_run_ends_when_another_node_removes_its_peer() {
+    for forget in [false, true] {
+        let mut world = cluster(3, 1, &["--datapath", "direct"]);
+        let block = world.nodes[2].status().unwrap().ipam.block.unwrap();
+        let has_route =
+            |world: &World| sh(&world.nodes[0].netns, "ip route show proto 67").contains(&block);
+        eventually("the block has a route", || has_route(&world));
+        for node in [0, 2] {
+            world.end_router(node, Signal::SIGKILL).unwrap();
+        }
+        eventually("the third is removed", || {
+            let request = RemoveRequest {
+                name: "node3".parse().unwrap(),
+                forget,
+                reset_pool: false,
+            };
+            let client = Client::new(&world.nodes[1].layout.socket, PATIENCE);
+            client.remove(&request).is_ok()
+        });
+        world.start_router_again(0, &[]).unwrap();
+        eventually("the route is gone", || !has_route(&world));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipam::Ring;
+use ipnet::IpNet;
 use wire::{OwnedRange, Owner, PeerId, PeerName};
 
 use super::Addresses;
@@ -15,6 +16,16 @@ impl Addresses {
             // The state on disk has the owners of another range.
             Some(_) => Vec::new(),
         }
+    }
+
+    /// The blocks that the plan still has for removed nodes.
+    pub fn removed_blocks(&self) -> Vec<IpNet> {
+        let plan = self.agent.plan();
+        let blocks = plan.ranges().filter(|(_, claim)| {
+            claim.is_some_and(|claim| claim.is_node_block() && self.is_removed(&claim.owner))
+        });
+        let family = plan.universe().family();
+        blocks.map(|(range, _)| range.net(family)).collect()
     }
 }
 

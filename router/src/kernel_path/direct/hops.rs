@@ -7,6 +7,7 @@ use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::sysctl;
 use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
+use node::Node;
 use node::kernel_path::Reason;
 use node::kernel_path::direct::{Gateway, Gateways, HostState};
 use wire::{NextHop, OwnedRange, PeerId};
@@ -137,4 +138,14 @@ pub(super) fn host_state(handles: &Handles) -> HostState {
         }
     }
     host
+}
+
+/// Adds the blocks of removed nodes. A router that has not met such a node has no peer to end.
+pub(super) async fn add_removed_blocks(handles: &Handles, host: &mut HostState) {
+    let read = |node: &Node, _| Some(node.addresses()?.removed_blocks());
+    for block in handles.node.read(read).await.flatten().unwrap_or_default() {
+        let both = handles.settings.ranges.counterparts(block);
+        host.outside_blocks
+            .extend(both.map(|net| (net.network(), net.broadcast())));
+    }
 }

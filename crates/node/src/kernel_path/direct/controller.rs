@@ -263,6 +263,12 @@ impl DirectController {
         }
     }
 
+    /// Whether a route of the last run still lacks its peer.
+    pub fn has_adopted_routes(&self) -> bool {
+        let mut networks = self.networks.iter();
+        networks.any(|network| !network.paths.adopted.is_empty())
+    }
+
     /// Returns the current stage's action, and the next stage.
     fn run_stage(&mut self, endpoint: TestEndpoint, now: Duration) -> (Option<Action>, Stage) {
         match self.stage {

@@ -53,7 +53,7 @@ pub struct HostState {
     pub unsupported: Option<String>,
     /// The blocks of all nodes, in all families.
     pub blocks: HashMap<Owner, Vec<IpNet>>,
-    /// The first and last address of each range that is known to be no node's block.
+    /// The first and last address of each range that is known to be no member's block.
     pub outside_blocks: BTreeMap<IpAddr, IpAddr>,
     /// The IPv6 range of a dual-stack node.
     pub ipv6_range: Option<IpNet>,
@@ -69,7 +69,7 @@ impl HostState {
         blocks.filter(|net| family(net) == family(&range)).collect()
     }
 
-    /// Whether a former block has returned to the pool, as after its node's removal.
+    /// Whether a former block has returned to the pool, or its node was removed.
     pub(super) fn is_released(&self, block: IpNet) -> bool {
         let before = self.outside_blocks.range(..=block.broadcast()).next_back();
         before.is_some_and(|(_, last)| *last >= block.network())
