@@ -211,12 +211,7 @@ pub(super) fn start_behind_a_rebooted_nat(cluster: &mut Cluster) -> Result<(), S
 /// have lost their labels on all nodes before any knows the new ones.
 pub(super) fn records_of_a_former_identity(cluster: &mut Cluster) -> Result<(), String> {
     let setup = setup(cluster, &[3, 4]);
-    cluster.configure = |config| config.announces = true;
-    let mut world = World::start(cluster, setup);
-    announce_all(&mut world, b"before");
-    // A node with pods has a block, which gives it precedence for its name.
-    world.cluster.input(1, mesh::Input::Blocks(vec![1]));
-    world.run_for(S(20));
+    let mut world = start_with_pods_on_node_1(cluster, setup);
     let former = world.cluster.nodes()[1].hello.id;
     Incident::Reinstallation.begin(world.cluster, 1, S(0));
     let pause = world.cluster.rng.up_to(S(30));
@@ -247,11 +242,7 @@ pub(super) fn records_of_a_former_identity(cluster: &mut Cluster) -> Result<(), 
 /// A node answers late, so its peer waits long for each probe. Then its machine is reinstalled.
 pub(super) fn reinstallation_after_late_answers(cluster: &mut Cluster) -> Result<(), String> {
     let setup = setup(cluster, &[2]);
-    cluster.configure = |config| config.announces = true;
-    let mut world = World::start(cluster, setup);
-    announce_all(&mut world, b"before");
-    world.cluster.input(1, mesh::Input::Blocks(vec![1]));
-    world.run_for(S(20));
+    let mut world = start_with_pods_on_node_1(cluster, setup);
     let former = world.cluster.nodes()[1].hello.id;
     let slow = Network {
         queue: S(1) + world.cluster.rng.up_to(MS(1500)),
@@ -297,6 +288,16 @@ pub(super) fn former_identity_returns(cluster: &mut Cluster) -> Result<(), Strin
         check_frames(world)?;
         check_announced(world, b"after")
     })
+}
+
+fn start_with_pods_on_node_1(cluster: &mut Cluster, setup: Setup) -> World<'_> {
+    cluster.configure = |config| config.announces = true;
+    let mut world = World::start(cluster, setup);
+    announce_all(&mut world, b"before");
+    // A node with pods has a block, which gives it precedence for its name.
+    world.cluster.input(1, mesh::Input::Blocks(vec![1]));
+    world.run_for(S(20));
+    world
 }
 
 /// Repeats a check that lets time pass.
