@@ -74,13 +74,11 @@ pub(crate) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
 /// Releases the addresses of the containers that ended with the last boot. Call this before the API
 /// answers, because a new container may need one of them.
 pub(super) async fn release_ended(endpoints: &Endpoints, state: &StateDir, host: &Shared<Host>) {
-    let released = timeout(2 * PATIENCE, try_release_ended(endpoints, state, host)).await;
-    if let Err(error) = released.unwrap_or_else(|_| Err(durable::hangs().into())) {
+    if let Err(error) = try_release_ended(endpoints, state, host).await {
         let error = format!("{error:#}");
         tracing::warn!(
             error,
-            "cannot tell whether the machine was rebooted: addresses of ended containers are \
-            released later"
+            "cannot check for a reboot: addresses of ended containers may be released later"
         );
     }
 }
@@ -92,33 +90,42 @@ async fn try_release_ended(
 ) -> anyhow::Result<()> {
     let boot = hostnet::boot::id().context("read the boot ID")?;
     let dir = state.clone();
-    let before = spawn_blocking(move || StateFile::Boot.read(dir.path())).await?;
-    if before.as_deref() == Some(boot.as_bytes()) {
-        return Ok(());
+    let before = spawn_blocking(move || StateFile::Boot.read(dir.path()));
+    let before = timeout(PATIENCE, before).await;
+    match before.map_err(|_| durable::hangs())?? {
+        Some(before) if before == boot.as_bytes() => return Ok(()),
+        Some(_) => {}
+        // An earlier release ran before, perhaps in this boot.
+        None => {
+            state.store(StateFile::Boot, boot.into());
+            return Ok(());
+        }
     }
-    // Without the file, an earlier release ran before, perhaps in this boot.
-    if let Some(before) = before {
-        // First, because a full disk could keep the next start from knowing that this was done.
-        state.remove(StateFile::Boot);
-        let removed = state.saved(StateFile::Boot, PATIENCE).await;
-        let removed = removed.inspect_err(|_| state.store(StateFile::Boot, before));
-        removed.context("remove the last boot ID")?;
-        // A container that serves as a machine may have moved to another host, with its pods.
-        let veths = host.blocking(Host::veths).await??;
-        let all = endpoints.all().await?.into_iter();
-        let keep = all.filter(|held| veths.contains(&held.host_veth()));
-        let request = GcRequest {
-            network: None,
-            keep: keep.collect(),
-        };
-        let released = endpoints.collect(request).await?.released.len();
-        tracing::info!(
-            released,
-            "machine was rebooted: released the addresses of its containers"
-        );
-    }
+    let released = timeout(2 * PATIENCE, release_without_veth(endpoints, host)).await;
+    // The file changes only now, so that a router that is killed leaves the rest to the next one.
+    // Once the API answers, the release must not be repeated, and a full disk can only remove.
+    state.remove(StateFile::Boot);
+    let removed = state.saved(StateFile::Boot, PATIENCE).await;
     state.store(StateFile::Boot, boot.into());
-    Ok(())
+    let released = released.map_err(|_| durable::hangs())??;
+    tracing::info!(
+        released,
+        "machine was rebooted: released the addresses of its containers"
+    );
+    removed.context("remove the last boot ID")
+}
+
+/// Returns the number of released attachments.
+async fn release_without_veth(endpoints: &Endpoints, host: &Shared<Host>) -> anyhow::Result<usize> {
+    // A container that serves as a machine may have moved to another host, with its pods.
+    let veths = host.blocking(Host::veths).await??;
+    let all = endpoints.all().await?.into_iter();
+    let keep = all.filter(|held| veths.contains(&held.host_veth()));
+    let request = GcRequest {
+        network: None,
+        keep: keep.collect(),
+    };
+    Ok(endpoints.collect(request).await?.released.len())
 }
 
 /// Publishes this node's blocks on the bridge, which outlives the state directory.

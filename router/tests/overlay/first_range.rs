@@ -1,12 +1,14 @@
 //! Address ranges without configuration, and lost state directories.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use control::{AttachRequest, Client, is_of_router};
 use hostnet::Netlink;
 use lab::layout::IFNAME;
-use lab::world::World;
+use lab::world::{Pod, World};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{PATIENCE, assert_all_reach, cluster, eventually};
@@ -88,11 +90,6 @@ fn i7_deleted_state_directory_is_restored() {
 #[ignore = "needs namespaces: .ci/run"]
 fn i1_i7_a_reboot_frees_the_addresses_of_ended_containers_alone() {
     let mut world = cluster(1, 4, &[]);
-    let held = |world: &World| -> BTreeSet<_> {
-        let held = world.nodes[0].status().unwrap().ipam.allocations;
-        let pods = held.iter().filter(|held| !is_of_router(&held.container_id));
-        pods.map(|held| held.address.addr()).collect()
-    };
     let pods: Vec<_> = world.pods.iter().map(|pod| pod.address.addr()).collect();
     let boot = world.nodes[0].layout.state_dir.join("boot");
     for (ended, file, left) in [
@@ -101,16 +98,47 @@ fn i1_i7_a_reboot_frees_the_addresses_of_ended_containers_alone() {
         (1..3, "another boot".to_owned(), 3..4),
     ] {
         world.end_router(0, Signal::SIGKILL).unwrap();
-        for pod in &world.pods[ended] {
-            let mut netlink = Netlink::open_in(&pod.netns).unwrap();
-            let link = netlink.link(IFNAME).unwrap().unwrap();
-            netlink.delete_link(link.index).unwrap();
-        }
+        world.pods[ended].iter().for_each(delete_interface);
         fs::write(&boot, file).unwrap();
         world.start_router_again(0, &[]).unwrap();
         wait_ready(&world, 0);
-        assert_eq!(held(&world), pods[left].iter().copied().collect());
+        assert_eq!(held_by_pods(&world), pods[left].iter().copied().collect());
     }
+}
+
+/// The boot file says whether the release is still due, so it changes last.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn a_router_that_is_killed_after_a_reboot_leaves_no_address_behind() {
+    let mut world = cluster(1, 4, &[]);
+    let boot = world.nodes[0].layout.state_dir.join("boot");
+    world.end_router(0, Signal::SIGKILL).unwrap();
+    world.pods.iter().for_each(delete_interface);
+    fs::write(&boot, "another boot").unwrap();
+
+    world.start_router_again(0, &[]).unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    while fs::read(&boot).is_ok_and(|id| id == b"another boot") {
+        assert!(Instant::now() < deadline, "{}", world.log_tails());
+        thread::sleep(Duration::from_millis(1));
+    }
+    world.end_router(0, Signal::SIGKILL).unwrap();
+
+    world.start_router_again(0, &[]).unwrap();
+    wait_ready(&world, 0);
+    assert_eq!(held_by_pods(&world), BTreeSet::new());
+}
+
+fn held_by_pods(world: &World) -> BTreeSet<IpAddr> {
+    let held = world.nodes[0].status().unwrap().ipam.allocations;
+    let pods = held.iter().filter(|held| !is_of_router(&held.container_id));
+    pods.map(|held| held.address.addr()).collect()
+}
+
+fn delete_interface(pod: &Pod) {
+    let mut netlink = Netlink::open_in(&pod.netns).unwrap();
+    let link = netlink.link(IFNAME).unwrap().unwrap();
+    netlink.delete_link(link.index).unwrap();
 }
 
 /// All hosts have one list of peers, and one of them is not installed yet.
