@@ -197,6 +197,8 @@ pub struct Watch {
     last_lossy: Option<PeerId>,
     /// The host outside that is checked in this turn, and its node.
     host: Option<(PeerId, IpAddr)>,
+    /// Turns in a row whose host has answered neither the endpoint nor the node.
+    silent_hosts: usize,
     node: u32,
     pods: u32,
     outside: u32,
@@ -388,9 +390,13 @@ impl Watch {
             && (passed || seen.outside_answers_node)
         {
             count(&mut self.outside, passed, peer.weight(seen));
-        } else if self.outside < FAULT {
-            // A loss that no host confirms would keep the trace running.
-            self.outside = self.outside.saturating_sub(1);
+            self.silent_hosts = 0;
+        } else {
+            self.silent_hosts = self.silent_hosts.saturating_add(1);
+        }
+        // A loss that no host confirms would keep the trace running.
+        if self.silent_hosts >= self.peers.len() && self.outside < FAULT {
+            self.outside = 0;
         }
         let mut recovered = Vec::new();
         for id in &self.chosen {

@@ -49,8 +49,8 @@ struct Network {
     unreached: BTreeSet<u16>,
     /// Whether hosts outside answer this node.
     hosts_answer: bool,
-    /// A host that never does, such as a NAT.
-    silent_host: Option<PeerName>,
+    /// Hosts that never do, such as NATs.
+    silent_hosts: BTreeSet<PeerName>,
     /// When all nodes told their endpoints to another task.
     answered_others: Option<Duration>,
 }
@@ -67,7 +67,7 @@ impl Network {
             accepts: true,
             unreached: BTreeSet::new(),
             hosts_answer: true,
-            silent_host: None,
+            silent_hosts: BTreeSet::new(),
             answered_others: None,
         }
     }
@@ -103,9 +103,8 @@ impl Network {
         };
         let turn = watch.checks(own, &name(ME), Some(beyond));
         let cut_off: BTreeSet<_> = self.cut_off.iter().map(|n| name(*n)).collect();
-        let is_silent = |probe: &Probe| {
-            probe.check == TestCheck::Host && Some(&probe.to) == self.silent_host.as_ref()
-        };
+        let is_silent =
+            |probe: &Probe| probe.check == TestCheck::Host && self.silent_hosts.contains(&probe.to);
         let host_answers = self.hosts_answer && !turn.probes.iter().any(is_silent);
         let results = turn.probes.iter().map(|probe| {
             let passes = match probe.check {
@@ -216,15 +215,21 @@ fn silent_hosts_outside_are_no_fault() {
 }
 
 #[test]
-fn a_silent_host_hides_neither_a_fault_nor_its_repair() {
-    for (nodes, silent) in (2..=8).flat_map(|nodes| (1..=nodes).map(move |n| (nodes, n))) {
+fn silent_hosts_hide_neither_a_fault_nor_its_repair() {
+    // One bit for each host. At least one answers.
+    let subsets = |nodes: u16| (0..(1_u16 << nodes) - 1).map(move |silent| (nodes, silent));
+    for (nodes, silent) in (1..=7).flat_map(subsets) {
         let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
         let mut network = Network::of(nodes);
-        network.silent_host = Some(name(silent));
+        let hosts = (1..=nodes).filter(|host| silent >> (host - 1) & 1 == 1);
+        network.silent_hosts = hosts.map(name).collect();
         for outside in [false, true] {
             network.outside = outside;
-            network.run(&mut watch, &mut now, 20);
-            assert_eq!(watch.faults().outside, !outside, "{silent} of {nodes}");
+            // Enough to ask each host twice.
+            for _ in 0..2 * nodes {
+                now = network.turn(&mut watch, now).1;
+            }
+            assert_eq!(watch.faults().outside, !outside, "{silent:b} of {nodes}");
         }
     }
 }
