@@ -25,7 +25,7 @@ const TUNNELLED: &str = "tunnelled";
 const REROUTED: &str = "rerouted";
 /// Ends an entry: one tick of the slowest kernel clock. A shorter time would count as none.
 const EXPIRE_AT_ONCE: Duration = Duration::from_millis(10);
-/// Leaves gaps in which the entry ends. Each packet of a busy link would renew it.
+/// Without a limit, each packet of a busy link would restart that timeout.
 const EXPIRIES_PER_SECOND: u32 = 20;
 /// The chain for datagrams to routers and VXLAN devices.
 const TO_PEERS: &str = "to_tunnelled";
@@ -48,6 +48,8 @@ impl RuleSettings {
         let is_vxlan = [self.kernel_vxlan_port(), self.vxlan_port].map(to_port);
         let leaving = is_vxlan.iter().chain(&is_sleeve);
         let leaving = leaving.map(|port| rule([&port[..], &[goto(TO_PEERS)]].concat()));
+
+        let is_from_router = [&[to_port(self.vxlan_port)][..], &is_sleeve].concat();
 
         let is_probe = |header_len| payload(header_len, &probe::GROUP.0, is);
         let mut harmless = vec![[to_port(self.vxlan_port), is_probe(vxlan::HEADER_LEN)]];
@@ -104,10 +106,10 @@ impl RuleSettings {
                 ]
                 .concat(),
             ));
-            arriving.extend([self.vxlan_port, self.sleeve_port].map(|port| {
+            arriving.extend(is_from_router.iter().map(|port| {
                 rule(
                     [
-                        to_port(port),
+                        port.clone(),
                         by_tunnel(Meta::InName, true),
                         is_in(Source, TUNNELLED, false),
                         remember(Source, REROUTED),
@@ -133,8 +135,8 @@ impl RuleSettings {
     }
 }
 
-/// How long the sets keep a peer. Only probes renew that of an idle link, and their jitter adds up
-/// to half an interval. A set's timeout is fixed, so it is that of the largest cluster: 2 hours.
+/// How long the sets keep a peer. Only probes renew an idle link's entry, and their jitter adds up
+/// to half an interval. A set's timeout is fixed, so it has to suit the largest cluster: 2 hours.
 fn peer_timeout() -> Duration {
     Duration::from_secs(probe::idle_interval(mesh::MAX_PEERS).as_secs() * 2)
 }

@@ -103,6 +103,23 @@ fn bypass_the_vpn_once(world: &World) {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn a_link_on_a_spare_port_follows_its_route_out_of_a_vpn() {
+    let world = cluster_in_a_vpn("userspace");
+    assert_heals(&world);
+    nft(
+        &world.nodes[0].netns,
+        "add table ip wall; add chain ip wall in { type filter hook input priority -10; }
+         add rule ip wall in udp dport { 6783, 6784 } drop",
+    );
+    eventually("the peer sees a spare port", || {
+        let address = peer(&world.nodes[1], "node1").and_then(|peer| peer.address);
+        address.is_some_and(|address| address.port() != 6783)
+    });
+    bypass_the_vpn_once(&world);
+}
+
+#[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn frames_do_not_leave_a_deleted_vpn() {
     const SECRET: &[u8] = b"only for the VPN";
