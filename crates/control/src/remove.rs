@@ -28,8 +28,8 @@ pub struct Removed {
     /// All of its blocks, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserved_blocks: Vec<String>,
-    /// Nodes that have to confirm the takeover before the addresses are used; empty if they are
-    /// already in use.
+    /// Nodes that have yet to confirm the takeover, or to join this node's range. Repeat the
+    /// request until there are none.
     #[serde(default)]
     pub waiting: Vec<PeerName>,
     /// Nodes removed earlier that the node removed now may have readmitted unnoticed. They must

@@ -168,9 +168,13 @@ impl Agent {
             false => self.unheard(),
         };
         // They may have an older range. Joining that would drop the removal.
-        let mut strangers = self.reachable_peers();
-        strangers.retain(|name| !self.ring().roster().contains(name));
-        waiting.append(&mut strangers);
+        let mut not_joined = self.reachable_peers();
+        not_joined.retain(|name| !self.ring().roster().contains(name));
+        // Nodes with another `--range` never join.
+        for (other, ..) in self.peers_in_other_ranges() {
+            not_joined.retain(|name| name != other);
+        }
+        waiting.append(&mut not_joined);
         waiting
     }
 

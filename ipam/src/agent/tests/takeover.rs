@@ -145,6 +145,20 @@ fn a_removal_in_a_new_range_waits_for_a_node_that_has_not_joined_it() {
 }
 
 #[test]
+fn a_removal_does_not_wait_for_a_node_with_another_range_setting() {
+    let mut world = three();
+    world.crash("a");
+    world.net = "172.20.0.0/24";
+    world.start("d");
+    for waiting in [&[name("c")][..], &[]] {
+        world.settle_unchecked();
+        world.ask("b", |agent, now| {
+            assert_eq!(agent.remove(&name("a"), now).unwrap().waiting, waiting);
+        });
+    }
+}
+
+#[test]
 fn a_returning_node_is_admitted_before_it_allocates() {
     let mut world = three();
     let kept = world.allocate_in_pool("a", "old");
