@@ -68,14 +68,15 @@ pub(super) fn run(args: &Args) -> ExitCode {
             ),
             false => println!("{}", describe(name, removed)),
         }
+        print_unheard(name, removed);
     }
     code
 }
 
 /// Repeats the removals until all other nodes have confirmed them, and drops those that fail.
 ///
-/// A removal covers the starts of a node that this one knows of. Another node may know a later
-/// start, which would count as a return. Only the operator can say that the node is still down.
+/// A removal covers the incarnations that this node knows of. Another node may know a later one,
+/// which would count as a return. Only the operator can say that the removed node is still down.
 fn confirm(
     removals: &mut Vec<(&PeerName, Removed)>,
     mut ask: impl FnMut(&PeerName) -> Option<Removed>,
@@ -96,6 +97,8 @@ fn confirm(
         sleep(POLL_INTERVAL);
         removals.retain_mut(|(name, removed)| {
             let Some(again) = ask(name) else {
+                // The first request has had its effect.
+                print_unheard(name, removed);
                 return false;
             };
             *removed = Removed {
@@ -109,11 +112,15 @@ fn confirm(
 }
 
 fn describe(name: &PeerName, removed: &Removed) -> String {
-    let mut text = format!("{name} removed: taking over {} addresses.", removed.taken);
+    let mut text = match removed.taken {
+        // Also if the takeover began between two requests.
+        0 => format!("{name} removed."),
+        taken => format!("{name} removed: taking over {taken} addresses."),
+    };
     if !removed.waiting.is_empty() {
         text += &format!(
-            " They can be used once confirmed by {} (see weft status ipam). Repeat this command \
-             when these nodes are connected, or remove them too.",
+            " Not confirmed yet by {} (see weft status ipam): repeat this command when these \
+             nodes are connected, or remove them too.",
             joined(&removed.waiting)
         );
     }
@@ -125,13 +132,16 @@ fn describe(name: &PeerName, removed: &Removed) -> String {
             text += &format!(" Its blocks {blocks} stay reserved in case the node returns.");
         }
     }
+    text
+}
+
+fn print_unheard(name: &PeerName, removed: &Removed) {
     if !removed.unheard.is_empty() {
-        text += &format!(
-            "\n{} must still be down: removed before {name}, without confirming that removal",
+        println!(
+            "{} must still be down: removed before {name}, without confirming that removal",
             joined(&removed.unheard)
         );
     }
-    text
 }
 
 fn joined(names: &[PeerName]) -> String {
