@@ -124,7 +124,7 @@ pub(super) fn host_state(handles: &Handles) -> HostState {
                     .counterparts(end.into())
                     .map(|net| net.addr())
             };
-            host.outside_blocks
+            host.released
                 .extend(both(range.first).zip(both(range.last)));
         }
     }
@@ -140,12 +140,12 @@ pub(super) fn host_state(handles: &Handles) -> HostState {
     host
 }
 
-/// Adds the blocks of removed nodes. A router that has not met such a node has no peer to end.
+/// Adds the blocks of removed nodes. A restarted router never sees these peers leave.
 pub(super) async fn add_removed_blocks(handles: &Handles, host: &mut HostState) {
     let read = |node: &Node, _| Some(node.addresses()?.removed_blocks());
     for block in handles.node.read(read).await.flatten().unwrap_or_default() {
         let both = handles.settings.ranges.counterparts(block);
-        host.outside_blocks
+        host.released
             .extend(both.map(|net| (net.network(), net.broadcast())));
     }
 }

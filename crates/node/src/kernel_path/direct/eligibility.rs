@@ -54,7 +54,7 @@ pub struct HostState {
     /// The blocks of all nodes, in all families.
     pub blocks: HashMap<Owner, Vec<IpNet>>,
     /// The first and last address of each range that is known to be no member's block.
-    pub outside_blocks: BTreeMap<IpAddr, IpAddr>,
+    pub released: BTreeMap<IpAddr, IpAddr>,
     /// The IPv6 range of a dual-stack node.
     pub ipv6_range: Option<IpNet>,
     /// Whether each peer has that range too, once it has announced its bridge's addresses.
@@ -71,7 +71,7 @@ impl HostState {
 
     /// Whether a former block has returned to the pool, or its node was removed.
     pub(super) fn is_released(&self, block: IpNet) -> bool {
-        let before = self.outside_blocks.range(..=block.broadcast()).next_back();
+        let before = self.released.range(..=block.broadcast()).next_back();
         before.is_some_and(|(_, last)| *last >= block.network())
     }
 

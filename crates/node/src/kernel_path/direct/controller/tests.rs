@@ -44,7 +44,7 @@ fn pass(controller: &mut DirectController, is_direct: bool, now: Duration) -> Ve
                     is_direct,
                     has_rules: true,
                     blocks: [(Owner::Peer(PEER), blocks().into())].into(),
-                    outside_blocks: [([10, 32, 8, 0].into(), [10, 32, 9, 255].into())].into(),
+                    released: [([10, 32, 8, 0].into(), [10, 32, 9, 255].into())].into(),
                     ..HostState::default()
                 };
                 controller.handle(Event::Peers(peers, host), now);
