@@ -137,7 +137,7 @@ impl ApiError {
         Self::new(ErrorCode::NotReady, message, remedy)
     }
 
-    /// The router leaves the request to its successor. The CNI plugin compares the whole error and
+    /// The request is left to the next router. The CNI plugin compares the whole error and
     /// retries, so the text is part of the API.
     pub fn restarting() -> Self {
         Self::not_ready("the router is restarting", "try again in a few seconds")
