@@ -140,6 +140,12 @@ impl Candidates {
         self.list.is_empty()
     }
 
+    /// Whether the peer may still have this IP address.
+    pub(super) fn contains(&self, ip: IpAddr) -> bool {
+        let mut kept = self.list.iter().filter(|known| !known.withdrawn);
+        kept.any(|known| known.address.ip() == ip)
+    }
+
     /// The number of addresses that are not in use.
     pub(super) fn others(&self) -> usize {
         let others = self

@@ -75,8 +75,9 @@ pub(super) enum Reported {
 #[derive(Debug)]
 pub(super) struct AddressConflict {
     pub(super) why: String,
+    pub(super) address: IpAddr,
     pub(super) other: PeerId,
-    /// Ends earlier if the other peer is removed.
+    /// Ends earlier if the other peer is removed, or either one loses the address.
     pub(super) until: Duration,
 }
 

@@ -14,7 +14,7 @@ use crate::links::peer::{AddressConflict, PathKind, Peer, Reported};
 use crate::links::probed_path::ProbedPath;
 use crate::links::view::LinkState;
 
-/// Minimum time without VXLAN for peers that share an address.
+/// Time without VXLAN after two peers have last answered at one address.
 const CONFLICT_TIME: Duration = Duration::from_secs(60);
 
 impl Links {
@@ -201,18 +201,27 @@ impl Links {
             let others = self.at.get(&ip)?;
             let other = others.iter().find(|other| **other != id)?;
             let name = &self.peers.get(other)?.facts.name;
-            Some((*other, format!("{ip} is also an address of {name}")))
+            Some(AddressConflict {
+                why: format!("{ip} is also an address of {name}"),
+                address: ip,
+                other: *other,
+                until: now + CONFLICT_TIME,
+            })
         });
         let over = |conflict: &AddressConflict| {
-            conflict.until <= now || !self.peers.contains_key(&conflict.other)
+            let has_address = |peer: &Peer| {
+                let mut paths = [&peer.vxlan, &peer.sleeve].into_iter();
+                paths.any(|path| path.candidates.contains(conflict.address))
+            };
+            let other = self.peers.get(&conflict.other).map(Box::as_ref);
+            conflict.until <= now || !has_address(peer) || !other.is_some_and(has_address)
         };
-        if let Some((other, why)) = shared {
+        if let Some(conflict) = shared {
             if peer.conflict.is_none() {
-                peer.vxlan.fail(&why, &self.config.timing, now);
+                peer.vxlan.fail(&conflict.why, &self.config.timing, now);
                 peer.vxlan.abandon();
             }
-            let until = now + CONFLICT_TIME;
-            peer.conflict = Some(AddressConflict { why, other, until });
+            peer.conflict = Some(conflict);
         } else if peer.conflict.as_ref().is_some_and(over) {
             peer.conflict = None;
             peer.vxlan.hurry();

@@ -146,6 +146,29 @@ fn nodes_behind_the_same_nat_are_distinguished() {
     );
 }
 
+/// For a moment, both seem to have the same address.
+#[test]
+fn nodes_that_exchange_addresses_return_to_vxlan() {
+    for seed in 0..40 {
+        let mut net = Net::new(3, seed);
+        net.join();
+        net.flow(0, 1);
+        net.flow(0, 2);
+        net.run(S(10));
+        let [first, second] = [1, 2].map(|node| net.nodes[node].facts.addresses[0]);
+        net.renumber(1, IpAddr::from([10, 0, 0, 99]));
+        net.renumber(2, first);
+        net.run(Duration::from_millis(seed * 50));
+        net.renumber(1, second);
+        net.run(S(10));
+        for (node, ip) in [(1, second), (2, first)] {
+            let path = net.path(0, node);
+            let vxlan = format!("vxlan direct {ip}:");
+            assert!(path.starts_with(&vxlan), "seed {seed}: {path}");
+        }
+    }
+}
+
 #[test]
 fn forged_datagrams_do_not_change_the_path() {
     let mut net = Net::new(2, 6);
