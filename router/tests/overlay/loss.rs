@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lab::world::World;
 
-use crate::cluster::{cluster, nft, sh};
+use crate::cluster::{cluster, nft, sh, v4};
 use crate::datagrams::{Datagrams, IN_FLIGHT};
 
 fn start(world: &World) -> Datagrams {
@@ -38,10 +38,10 @@ fn late_datagrams_are_not_lost() {
     let [client, server] = [0, 1].map(|pod| &world.pods[pod].netns);
     let datagrams = start(&world);
     sh(server, "sysctl -q net.ipv4.conf.eth0.arp_ignore=8");
-    sh(
-        client,
-        "sysctl -q net.ipv4.neigh.eth0.mcast_solicit=100; ip neigh flush dev eth0",
-    );
+    sh(client, "sysctl -q net.ipv4.neigh.eth0.mcast_solicit=100");
+    // `flush` repeats until no entry is left, and would discard the next entry's queue.
+    let address = v4(&world.pods[1]);
+    sh(client, &format!("ip neigh delete {address} dev eth0"));
     std::thread::sleep(Duration::from_secs(1));
     sh(server, "sysctl -q net.ipv4.conf.eth0.arp_ignore=0");
     datagrams.end(0).unwrap();
