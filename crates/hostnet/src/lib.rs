@@ -8,7 +8,7 @@
 //! - [`netlink`] manages links, addresses, routes, rules and neighbours, with the requests in [`link`],
 //!   [`addr`], [`route`], [`rule`] and [`neigh`].
 //! - [`plan`] computes and applies the steps that bring the node's bridge into a wanted state.
-//! - [`nft`] manages nftables tables, and [`tc`] BPF filters of interfaces.
+//! - [`nft`] manages nftables tables, and [`tc`] and [`tcx`] BPF programs of interfaces.
 //! - [`tap`], [`udp`] and [`poll`] are for the data path. They do not allocate per call.
 //! - [`buffers`] enlarges the buffers of sockets, also in a user namespace.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
@@ -68,6 +68,7 @@ mod sys;
 pub mod sysctl;
 pub mod tap;
 pub mod tc;
+pub mod tcx;
 pub mod udp;
 
 pub use conntrack::Conntrack;

@@ -34,6 +34,12 @@ impl LinkEvents {
         events.with_routes()
     }
 
+    /// Adds qdiscs and their filters.
+    pub fn with_qdiscs(self) -> io::Result<Self> {
+        self.0.join(libc::RTNLGRP_TC)?;
+        Ok(self)
+    }
+
     /// Only for routes and routing rules.
     pub fn of_routes() -> io::Result<Self> {
         Self(Socket::open(NETLINK_ROUTE, 0)?).with_routes()

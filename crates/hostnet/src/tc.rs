@@ -29,6 +29,18 @@ pub enum FilterQdisc {
     Ingress,
 }
 
+impl FilterQdisc {
+    /// Those in the result of [`Netlink::qdiscs`], by the index of their interface.
+    pub fn among(qdiscs: &[(u32, String)]) -> BTreeMap<u32, Self> {
+        let of = |(index, kind): &(u32, String)| match kind.as_str() {
+            CLSACT => Some((*index, Self::Clsact)),
+            "ingress" => Some((*index, Self::Ingress)),
+            _ => None,
+        };
+        qdiscs.iter().filter_map(of).collect()
+    }
+}
+
 /// Where a filter runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u16)]
@@ -56,24 +68,25 @@ pub const fn op(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_filter {
 }
 
 impl Netlink {
-    /// The interfaces that can have filters, by index.
-    pub fn filter_qdiscs(&mut self) -> Result<BTreeMap<u32, FilterQdisc>, NetlinkError> {
+    /// The kinds of all qdiscs, each with the index of its interface.
+    pub fn qdiscs(&mut self) -> Result<Vec<(u32, String)>, NetlinkError> {
         let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
         let qdiscs = self.dump(format_args!("list qdiscs"), &message, |answer| {
             let mut attributes = answer.attributes(HEADER_LEN);
             let kind = attributes.find(|(kind, _)| *kind == libc::TCA_KIND);
-            let qdisc = match kind.map(|(_, name)| text(name)).as_deref() {
-                Some(CLSACT) => FilterQdisc::Clsact,
-                Some("ingress") => FilterQdisc::Ingress,
-                _ => return Ok(None),
-            };
-            Ok(Some((number(answer, 4)?, qdisc)))
+            let index = number(answer, 4)?;
+            Ok(kind.map(|(_, name)| (index, text(name))))
         });
         match qdiscs {
             // The kernel lacks `CONFIG_NET_SCHED`.
-            Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => Ok(BTreeMap::new()),
-            qdiscs => Ok(qdiscs?.into_iter().collect()),
+            Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => Ok(Vec::new()),
+            qdiscs => qdiscs,
         }
+    }
+
+    /// The interfaces that can have filters, by index.
+    pub fn filter_qdiscs(&mut self) -> Result<BTreeMap<u32, FilterQdisc>, NetlinkError> {
+        Ok(FilterQdisc::among(&self.qdiscs()?))
     }
 
     /// Gives an interface a `clsact`. Fails if it has a [`FilterQdisc`]. The kernel drops what the

@@ -5,6 +5,7 @@
 //! outside this module.
 #![expect(unsafe_code, reason = "the only module with unsafe code")]
 
+pub(crate) mod bpf;
 pub(crate) mod environment;
 pub(crate) mod ethtool;
 #[cfg(target_env = "gnu")]
