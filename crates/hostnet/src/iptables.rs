@@ -2,6 +2,8 @@
 //! (linux/netfilter_ipv4/ip_tables.h, linux/netfilter_ipv6/ip6_tables.h). It is never modified: the
 //! kernel can only replace whole tables, which would conflict with other programs.
 
+mod varying;
+
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -14,6 +16,8 @@ use crate::netlink::text;
 use crate::nft::{ChainRef, Family, Passage};
 use crate::sockaddr::field;
 use crate::sys::socket::get_bytes;
+
+pub use varying::varying_rule;
 
 /// The layout of an entry (`struct ipt_entry`, `struct ip6t_entry`).
 struct Layout {

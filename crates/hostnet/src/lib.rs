@@ -9,6 +9,7 @@
 //!   [`addr`], [`route`], [`rule`] and [`neigh`].
 //! - [`plan`] computes and applies the steps that bring the node's bridge into a wanted state.
 //! - [`nft`] manages nftables tables, and [`tc`] and [`tcx`] BPF programs of interfaces.
+//! - [`steady`] finds other programs' rules that must see each packet, and [`ipsec`] their policies.
 //! - [`tap`], [`udp`] and [`poll`] are for the data path. They do not allocate per call.
 //! - [`buffers`] enlarges the buffers of sockets, also in a user namespace.
 //! - [`packet`] sends and receives raw frames, for announcements and captures.
@@ -42,6 +43,7 @@ pub mod environment;
 pub mod errors;
 pub mod ethtool;
 pub mod fdb;
+pub mod ipsec;
 pub mod iptables;
 pub mod kernel;
 pub mod link;
@@ -64,6 +66,7 @@ pub mod schedule;
 pub mod sharing;
 pub mod signal;
 mod sockaddr;
+pub mod steady;
 mod sys;
 pub mod sysctl;
 pub mod tap;

@@ -26,6 +26,7 @@ mod rule;
 mod socket;
 mod stages;
 mod trace;
+mod varying;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -126,9 +126,11 @@ pub(super) struct Read {
 pub(super) struct BaseChain {
     pub(super) name: ChainRef,
     pub(super) at: HookPoint,
+    pub(super) priority: i32,
+    pub(super) is_nat: bool,
     /// Whether its policy drops packets.
     pub(super) drops: bool,
-    /// Its interfaces, in the family `netdev`.
+    /// Its interfaces, in the family `netdev` and at the hook `ingress` of `inet`.
     pub(super) devices: Vec<String>,
 }
 
@@ -206,7 +208,9 @@ impl Nft {
             |answer| {
                 let all: BTreeMap<u16, &[u8]> = answer.attributes(NFGENMSG).collect();
                 let hook = all.get(&4)?;
-                let (at, _) = read_hook(hook)?;
+                // `ingress` of `inet` precedes `prerouting`, and is no `HookPoint`.
+                let ingress = (HookPoint::PreRouting, i32::MIN);
+                let (at, priority) = read_hook(hook).unwrap_or(ingress);
                 let name = ChainRef {
                     family,
                     table: text(all.get(&1)?),
@@ -215,6 +219,8 @@ impl Nft {
                 Some(BaseChain {
                     name,
                     at,
+                    priority,
+                    is_nat: all.get(&7).is_some_and(|kind| text(kind) == "nat"),
                     drops: be32(all.get(&5)?)? == DROP,
                     devices: devices(hook),
                 })
@@ -509,6 +515,6 @@ fn devices(hook: &[u8]) -> Vec<String> {
     named.collect()
 }
 
-fn be32(value: &[u8]) -> Option<u32> {
+pub(super) fn be32(value: &[u8]) -> Option<u32> {
     field(value, 0).map(u32::from_be_bytes)
 }

@@ -417,7 +417,7 @@ impl Nft {
     /// The kernel continues a dump at a position, and does not report that it has resized the hash
     /// table meanwhile (`nft_rhash_walk`, net/netfilter/nft_set_hash.c). Unless elements also expire
     /// or are deleted, a dump that misses one has another one twice.
-    fn read_elements<T>(
+    pub(super) fn read_elements<T>(
         &mut self,
         family: Family,
         table: &str,

@@ -10,7 +10,7 @@ use nix::libc;
 
 use super::{HEADER_LEN, RTA_VIA, Route, matching, message, read};
 use crate::link::ignore;
-use crate::netlink::{Answer, Netlink, NetlinkError};
+use crate::netlink::{Answer, Netlink, NetlinkError, int};
 
 /// linux/rtnetlink.h.
 const RTA_ENCAP_TYPE: u16 = 21;
@@ -39,6 +39,13 @@ pub struct NextHops {
 }
 
 impl NextHops {
+    /// The index of the interface by which all packets leave, unless they take several paths or get
+    /// an encapsulation.
+    pub fn only_interface(&self) -> Option<u32> {
+        let is_plain = !self.attributes.contains_key(&RTA_ENCAP);
+        int(self.attributes.get(&libc::RTA_OIF).filter(|_| is_plain)?)
+    }
+
     /// Replaces the MTU. `None`: that of the interface.
     #[must_use]
     pub fn with_mtu(self, mtu: Option<u32>) -> Self {

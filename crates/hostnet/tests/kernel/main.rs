@@ -13,6 +13,7 @@ mod packets;
 mod plans;
 mod routes;
 mod stages;
+mod steady;
 mod taps;
 mod udp;
 mod world;
