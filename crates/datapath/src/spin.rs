@@ -100,9 +100,9 @@ struct Meter {
     idle: Duration,
 }
 
-/// Time between measurements. Short, so that spinning stops soon when the load increases. A
-/// measurement takes about 50 us.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Time between measurements. Short, so that spinning soon follows the load. The kernel counts in
+/// steps of 10 ms, and a measurement takes about 50 us.
+const INTERVAL: Duration = Duration::from_millis(50);
 /// The required spare time is one CPU divided by this number. Half a CPU is enough: on small
 /// machines, wakeups for single packets use the other half, and spinning avoids these.
 const SPARE: u32 = 2;
