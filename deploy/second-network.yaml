@@ -189,7 +189,7 @@ spec:
           securityContext:
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN, SYS_NICE]
+              add: [NET_ADMIN, SYS_NICE, BPF]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
           livenessProbe:

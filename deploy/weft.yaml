@@ -237,9 +237,10 @@ spec:
           securityContext:
             # NET_ADMIN: interfaces, addresses, routes and nftables of the node. SYS_NICE: the
             # priority of the data path's threads (WEFT_WORKER_NICE). DAC_OVERRIDE: as above.
+            # BPF: the shortcut (WEFT_SHORTCUT). Without it, packets take the usual path.
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN, SYS_NICE, DAC_OVERRIDE]
+              add: [NET_ADMIN, SYS_NICE, DAC_OVERRIDE, BPF]
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
           # Restarted if its loops hang. Not ready while pods cannot be attached, or while no link

@@ -49,6 +49,7 @@ use crate::policies::enforcement::Enforcement;
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 use crate::shared::Shared;
+use crate::shortcuts::Shortcut;
 use crate::state::{StateDir, StateFile};
 use absent::Absences;
 pub use attachments::Attachments;
@@ -74,6 +75,7 @@ pub struct Endpoints {
     rules: PacketRules,
     inventory: Inventory,
     enforcement: Enforcement,
+    shortcut: Shortcut,
     gateway: Gateway,
     attachments: Shared<Attachments>,
     absences: Shared<Absences>,
@@ -92,6 +94,7 @@ pub(crate) struct Handles {
     pub(crate) rules: PacketRules,
     pub(crate) inventory: Inventory,
     pub(crate) enforcement: Enforcement,
+    pub(crate) shortcut: Shortcut,
 }
 
 impl Endpoints {
@@ -110,6 +113,7 @@ impl Endpoints {
             rules: handles.rules,
             inventory: handles.inventory,
             enforcement: handles.enforcement,
+            shortcut: handles.shortcut,
             gateway,
             state: attachments.state(),
             attachments: Shared::new(attachments),
@@ -342,7 +346,7 @@ impl Endpoints {
             range: self.settings.ranges.of_new_pods().networks().collect(),
             mtu: self.mtu,
             bridge: self.settings.bridge.clone(),
-            shortcut: self.settings.shortcut,
+            shortcut: self.settings.shortcut.is_some() && self.shortcut.needs_qdisc(),
         }
     }
 

@@ -1,31 +1,62 @@
 //! The handle of the shortcut (`--shortcut`, docs/shortcut.md). The rules and policies use it to end
 //! what the program repeats, and the reports to add what it has carried. [`keep`] has its tasks.
 
+mod fallback;
 pub mod keep;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use control::{ShortcutState, ShortcutStatus};
-use shortcut::{Attached, Bypassed, Connections, Generation, Routed, Totals};
+use hostnet::errors::ResultExt as _;
+use shortcut::{
+    Attached, Bypassed, Connections, Generation, Obstacles, Peers, Routed, Totals, Underlay,
+};
+use tokio::time::Instant;
+use wire::{NextHop, PeerId};
 
 use crate::shared::Shared;
+use fallback::Fallback;
 
 /// Does nothing until the program is loaded. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct Shortcut {
     generation: Shared<Option<Generation>>,
     connections: Shared<Option<Connections>>,
-    /// The interfaces of direct routes.
-    underlay: Shared<BTreeSet<String>>,
+    peers: Shared<Option<Peers>>,
+    wanted: Shared<Wanted>,
     report: Shared<Report>,
+}
+
+#[derive(Debug, Default)]
+struct Wanted {
+    underlay: Underlay,
+    /// The peers of the VXLAN devices, until the program has them.
+    peers: Option<BTreeSet<IpAddr>>,
 }
 
 #[derive(Debug, Default)]
 struct Report {
     attached: Attached,
+    obstacles: Obstacles,
+    /// Whether the VXLAN devices have peers, and reach none of them by one interface.
+    lacks_cards: bool,
+    fallback: Fallback,
     totals: Totals,
+    tunnel_packets: u64,
     /// Why the program is not loaded, or the last admission has failed.
     failure: Option<String>,
+}
+
+impl Report {
+    /// Why the VXLAN devices add and strip all headers.
+    fn tunnel_obstacle(&self) -> Option<String> {
+        let paused = self.fallback.reason(Instant::now());
+        let routes = self
+            .lacks_cards
+            .then(|| "no peer has a route with one next hop".to_owned());
+        self.obstacles.tunnel.clone().or(paused).or(routes)
+    }
 }
 
 impl Shortcut {
@@ -44,18 +75,74 @@ impl Shortcut {
     }
 
     /// Says by which interfaces direct routes leave.
-    pub fn set_underlay(&self, interfaces: BTreeSet<String>) {
-        *self.underlay.lock() = interfaces;
+    pub fn set_routes(&self, interfaces: BTreeSet<String>) {
+        self.wanted.lock().underlay.routes = interfaces;
     }
 
-    /// The traffic that has bypassed the counters of direct routes since the last call.
-    pub async fn take_routed(&self) -> Routed {
+    /// Says by which interface the VXLAN devices reach each of some peers, and how many they have.
+    pub fn set_tunnels(&self, cards: &BTreeMap<IpAddr, u32>, peers: usize) {
+        self.report.lock().lacks_cards = cards.is_empty() && peers > 0;
+        let mut wanted = self.wanted.lock();
+        wanted.underlay.tunnels = cards.values().copied().collect();
+        wanted.peers = Some(cards.keys().copied().collect());
+    }
+
+    /// The traffic that has bypassed the counters of a kernel path since the last call.
+    pub async fn take_carried(&self, hop: NextHop) -> Routed {
         if self.generation.lock().is_none() {
             return Routed::new();
         }
-        let take = |all: &mut Option<Connections>| all.as_mut().map(Connections::take_routed);
-        let taken = self.connections.blocking(take).await;
+        let routed = |all: &mut Option<Connections>| all.as_mut().map(Connections::take_routed);
+        let report = self.report.clone();
+        let tunnelled = move |all: &mut Option<Peers>| {
+            let all = all.as_mut()?;
+            let carried = all.take_carried();
+            report.lock().tunnel_packets = all.packets();
+            carried.or_warn("cannot read the shortcut's counters")
+        };
+        let taken = match hop {
+            NextHop::Direct => self.connections.blocking(routed).await,
+            NextHop::Vxlan => self.peers.blocking(tunnelled).await,
+        };
         taken.ok().flatten().unwrap_or_default()
+    }
+
+    /// Reports a health check of a peer whose pings have passed at once, with the number of TCP
+    /// segments that it has lost.
+    pub fn checked(&self, peer: PeerId, lost: usize) {
+        let mut generation = self.generation.lock();
+        let Some(generation) = generation.as_mut() else {
+            return;
+        };
+        let mut report = self.report.lock();
+        let has_tunnel = generation.permitted().is_some_and(|it| it.tunnel.is_some());
+        let is_used = has_tunnel && report.attached.interfaces > 0;
+        if report
+            .fallback
+            .checked(peer, (lost, is_used), Instant::now())
+        {
+            generation
+                .end_tunnel()
+                .or_warn("the tunnel ends a second late");
+        }
+    }
+
+    /// Stops the program, and lets conntrack follow its connections again.
+    pub async fn stop(&self) {
+        if let Some(mut generation) = self.generation.lock().take() {
+            generation
+                .pause(true)
+                .or_warn("the shortcut ends some seconds late");
+        }
+        let release = |all: &mut Option<Connections>| all.take().map(|mut all| all.release());
+        if let Ok(Some(released)) = self.connections.blocking(release).await {
+            released.or_warn("cannot return the shortcut's connections to conntrack");
+        }
+    }
+
+    /// Whether a new pod's veth needs the qdisc `clsact`, if the setting is not off.
+    pub fn needs_qdisc(&self) -> bool {
+        !hostnet::tcx::is_available() && self.status().state != ShortcutState::Unavailable
     }
 
     /// The traffic that conntrack has missed. Blocks.
@@ -65,24 +152,32 @@ impl Shortcut {
         read.and_then(Result::ok).unwrap_or_default()
     }
 
-    /// The status, if the setting is on.
+    /// The status, if the setting is not off.
     pub fn status(&self) -> ShortcutStatus {
-        let is_paused = self.generation.lock().as_ref().map(Generation::is_paused);
+        let read = |it: &Generation| (it.is_paused(), it.permitted().is_some());
+        let (is_paused, runs) = self
+            .generation
+            .lock()
+            .as_ref()
+            .map(read)
+            .unwrap_or_default();
         let report = self.report.lock();
         let attached = &report.attached;
         let nowhere = attached
             .skipped
             .first()
             .filter(|_| attached.interfaces == 0);
-        let reason = report.failure.as_ref().or(nowhere).cloned();
+        let reason = report.failure.as_ref().or(report.obstacles.all.as_ref());
+        let reason = reason.or(nowhere).cloned();
         ShortcutStatus {
-            state: match is_paused {
-                _ if reason.is_some() && is_paused != Some(true) => ShortcutState::Unavailable,
-                Some(false) => ShortcutState::On,
-                Some(true) => ShortcutState::Paused,
+            state: match reason {
+                _ if is_paused => ShortcutState::Paused,
+                Some(_) => ShortcutState::Unavailable,
+                None if runs => ShortcutState::On,
                 None => ShortcutState::Starting,
             },
             reason,
+            tunnel_reason: report.tunnel_obstacle(),
             connections: report.totals.connections as u64,
             interfaces: report.attached.interfaces as u64,
             waiting: report.attached.waiting as u64,
@@ -90,13 +185,14 @@ impl Shortcut {
         }
     }
 
-    /// The counters, if the setting is on.
-    pub fn counters(&self) -> [(&'static str, u64); 3] {
-        let totals = self.report.lock().totals;
+    /// The counters, if the setting is not off.
+    pub fn counters(&self) -> [(&'static str, u64); 4] {
+        let report = self.report.lock();
         [
-            ("shortcut_packets", totals.carried.packets),
-            ("shortcut_bytes", totals.carried.bytes),
-            ("shortcut_refused", totals.refused),
+            ("shortcut_packets", report.totals.carried.packets),
+            ("shortcut_bytes", report.totals.carried.bytes),
+            ("shortcut_refused", report.totals.refused),
+            ("shortcut_tunnel_packets", report.tunnel_packets),
         ]
     }
 }

@@ -229,7 +229,7 @@ fn pod_has_least_privilege_and_highest_priority() {
         assert_eq!(security.read_only_root_filesystem, Some(true));
         let capabilities = security.capabilities.unwrap();
         assert_eq!(capabilities.drop, Some(vec!["ALL".to_owned()]));
-        let add = ["NET_ADMIN", "SYS_NICE", "DAC_OVERRIDE"].map(str::to_owned);
+        let add = ["NET_ADMIN", "SYS_NICE", "DAC_OVERRIDE", "BPF"].map(str::to_owned);
         assert_eq!(capabilities.add, Some(add.to_vec()));
         let resources = container.resources.clone().unwrap();
         assert!(resources.requests.is_some() && resources.limits.is_none());

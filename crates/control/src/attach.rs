@@ -121,7 +121,7 @@ pub struct Attachment {
     pub mtu: u16,
     /// Name of the bridge for the host's end of the veth.
     pub bridge: String,
-    /// Whether the shortcut is on, which needs the qdisc `clsact` on the host's end.
+    /// Whether the shortcut needs the qdisc `clsact` on the host's end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shortcut: bool,
 }

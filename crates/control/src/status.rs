@@ -215,6 +215,9 @@ pub struct ShortcutStatus {
     /// Why it is unavailable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// Why it leaves the tunnel's headers to the VXLAN devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel_reason: Option<String>,
     /// Number of connections that may take it.
     pub connections: u64,
     /// Number of interfaces that have it.
@@ -236,7 +239,7 @@ pub enum ShortcutState {
     On,
     /// `weft capture` runs on the node.
     Paused,
-    /// The kernel refuses it.
+    /// The kernel refuses it, or a rule of another program must see each packet.
     Unavailable,
 }
 

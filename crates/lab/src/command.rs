@@ -91,8 +91,8 @@ struct BuildArgs {
     /// How pods' packets reach other nodes, as in `weft run`
     #[arg(long, value_name = "PATH", default_value = "auto", value_parser = ["auto", "vxlan", "direct", "userspace"])]
     datapath: String,
-    /// Whether established connections take the shortcut, as in `weft run`; needs root
-    #[arg(long, value_name = "on|off", default_value = "off", value_parser = ["on", "off"], hide_possible_values = true)]
+    /// Whether packets take the shortcut, as in `weft run`; `on` waits for it, and needs root
+    #[arg(long, value_name = "auto|on|off", default_value = "auto", value_parser = ["auto", "on", "off"], hide_possible_values = true)]
     shortcut: String,
     /// Run dual-stack: give pods and nodes IPv4 and IPv6 addresses
     #[arg(long)]
@@ -508,7 +508,11 @@ impl BuildArgs {
             encrypted: self.encrypt,
             router_args: [
                 ("--datapath", Some(&*self.datapath)),
-                ("--shortcut", Some(&*self.shortcut)),
+                // Earlier releases lack `auto`.
+                (
+                    "--shortcut",
+                    Some(&*self.shortcut).filter(|it| *it != "auto"),
+                ),
                 ("--log-level", self.log_level.as_deref()),
                 ("--range", self.dual.then_some("dual")),
             ]

@@ -53,7 +53,7 @@ use super::process::ProcessId;
 use super::progress::Progress;
 use super::router::{self, Launch, POLL};
 use super::state::{LabState, PodState};
-pub use shortcut::{WARM_UP_PACKETS, warm_up};
+pub use shortcut::{WARM_UP_PACKETS, has_program, warm_up};
 
 /// Longest wait for the kernel to carry pods' packets. It usually takes 4 seconds.
 const SETTLE_PATIENCE: Duration = Duration::from_secs(10);

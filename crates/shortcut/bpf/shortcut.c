@@ -2,24 +2,11 @@
 // docs/internals/shortcut.md has the design. Run `compile` after a change.
 //
 // `enter` runs where packets arrive (tc ingress), and `leave` where they depart (tc egress).
-//
-// The router lacks CAP_PERFMON. So headers are copied, because before Linux 6.6 the verifier refuses
-// to compare pointers to them. And variables are in `struct cpu`, because it adds a speculation
-// barrier to writes to the stack.
 
-#include <linux/bpf.h>
-#include <linux/if_ether.h>
-#include <linux/in.h>
-#include <linux/ip.h>
-#include <linux/ipv6.h>
-#include <linux/pkt_cls.h>
-#include <stdbool.h>
+#include "packet.h"
+#include "tunnel.h"
 
-#include <bpf/bpf_endian.h>
-#include <bpf/bpf_helpers.h>
-
-// A flow is worth the router's time after this many packets within that time.
-#define WORTH_PACKETS 32
+// A flow is worth the router's time after `control.worth` packets within this time.
 #define WORTH_SECONDS 10
 #define CANDIDATE_BITS 15
 #define WAKEUP_SLOTS (1 << 14)
@@ -28,44 +15,15 @@
 #define STALE_BYTES (1ULL << 30)
 // A sequence number that is behind by less is that of a late or repeated segment.
 #define LATE_BYTES (1U << 24)
-// The `tc_index` of a reset's twin. Lower values are tickets.
+// The `tc_index` of a reset's twin. Those below `REDIRECTED` are tickets.
 #define TWIN 0xffff
-// Ethernet pads shorter frames.
-#define PADDED_LEN 64
-// Lets other filters and the kernel go on with the packet.
-#define PASS TC_ACT_UNSPEC
-#define COPY(to, from) __builtin_memcpy(to, from, sizeof to)
 
-enum { FIN = 1, SYN = 2, RST = 4, ACK = 16 };
-enum { SOURCE, DESTINATION };
-
-// src/layout.rs mirrors `tuple`, `station`, `request`, `control`, `wakeups` and the start of `flow`.
-struct tuple {
-    __u32 addresses[2][4];
-    __u16 ports[2];
-    __u8 protocol, is_ipv6, unused[2];
-};
-
-struct station {
-    __u16 mac[ETH_ALEN / 2], unused;
-};
+// The kinds of interfaces: a VXLAN device, another port of the bridge, or a card.
+enum place { PORT, DEVICE, UNDERLAY };
 
 struct request {
     struct tuple tuple;
     struct station to; // Zero: the packet has left by the underlay.
-};
-
-struct control {
-    __u32 generation; // Actions of other generations are void. 0: all are.
-    __u32 second; // In jiffies, which are cheaper to read than a clock.
-    __u32 networks[2][4], masks[2][4]; // The pods' range, by `is_ipv6`.
-};
-
-// Where a packet is, with the fields that differ from hop to hop.
-struct hop {
-    __u32 port;
-    __u16 macs[ETH_ALEN]; // Destination and source.
-    __u8 ttl, dscp, unused[2];
 };
 
 struct action {
@@ -88,34 +46,11 @@ struct flow {
     __u64 last_seen; // In ns. Up to a second too early.
     __u32 end, ack; // The highest sequence numbers that were sent and acknowledged. 0: none.
     __u16 slot;
-    __u16 has_nat;
+    __u8 has_nat, to_device;
     __u16 asked; // The second of the last request.
+    __u8 is_overtaking; // Whether a repeated packet would overtake one that the kernel has.
     __u32 needs_twin; // Number of resets of which neither the original nor the twin has left.
     struct action action;
-};
-
-// The transport header is at the same place in both families.
-struct headers {
-    union {
-        struct {
-            __u16 unused[11], macs[ETH_ALEN], type;
-            struct iphdr ip;
-        } v4;
-        struct {
-            __u16 unused, macs[ETH_ALEN], type;
-            struct ipv6hdr ip;
-        } v6;
-    };
-    __u16 ports[2];
-    __u32 sequence, ack;
-    __u8 words, flags;
-};
-
-struct packet {
-    struct tuple tuple;
-    struct hop hop;
-    __u32 length, segment; // From the IP header on: of the packet, and after segmentation.
-    __u32 sequence, payload, ack, flags;
 };
 
 // The last packet that this CPU has left to the kernel. Its `tc_index` has the number.
@@ -128,9 +63,9 @@ struct ticket {
 
 struct cpu {
     struct ticket ticket;
+    struct tunnel_cpu tunnel;
     // These last for one run of the program.
-    struct headers headers;
-    struct packet packet;
+    struct parsed now;
     struct action action;
     struct request request;
     __u32 word;
@@ -145,19 +80,9 @@ struct wakeups {
     __u8 counts[WAKEUP_SLOTS];
 };
 
-#define MAP(name, kind, entries, flags, key_type, value_type) \
-    struct {                                                  \
-        __uint(type, BPF_MAP_TYPE_##kind);                    \
-        __uint(max_entries, entries);                         \
-        __uint(map_flags, flags);                             \
-        __type(key, key_type);                                \
-        __type(value, value_type);                            \
-    } name SEC(".maps")
-
 // The router writes the keys of these, and sets the size of `flows`.
 MAP(flows, HASH, 1, BPF_F_NO_PREALLOC, struct tuple, struct flow);
 MAP(stations, LRU_HASH, 8192, 0, struct station, __u32); // To the port of the bridge.
-MAP(control, ARRAY, 1, 0, __u32, struct control);
 
 MAP(wakeups, ARRAY, 1, 0, __u32, struct wakeups);
 MAP(candidates, ARRAY, 1 << CANDIDATE_BITS, 0, __u32, struct candidate);
@@ -167,11 +92,6 @@ struct {
     __uint(type, BPF_MAP_TYPE_RINGBUF);
     __uint(max_entries, 1 << 16); // Bytes: 1,170 requests.
 } requests SEC(".maps");
-
-static __always_inline void *only_entry(void *map) {
-    static const __u32 index = 0;
-    return bpf_map_lookup_elem(map, &index);
-}
 
 // Whether the MAC addresses, TTL and DSCP are equal.
 static __always_inline bool is_same_header(const struct hop *a, const struct hop *b) {
@@ -205,68 +125,6 @@ static __always_inline bool is_of_pod(const struct control *c, const struct tupl
     return !(t->is_ipv6 ? v6 : v4);
 }
 
-static __always_inline __u32 ip_header_len(const struct tuple *tuple) {
-    return tuple->is_ipv6 ? sizeof(struct ipv6hdr) : sizeof(struct iphdr);
-}
-
-// Copies the headers up to the flags of TCP. A UDP packet can be shorter.
-static __always_inline long load(struct __sk_buff *skb, void *to, __u32 ip_len) {
-    __u32 udp = ETH_HLEN + ip_len + 8, tcp = ETH_HLEN + ip_len + 14;
-    return bpf_skb_load_bytes(skb, 0, to, skb->len < tcp ? udp : tcp);
-}
-
-// Reads untagged unicast TCP or UDP without options, extension headers or fragmentation.
-static __always_inline bool parse(struct __sk_buff *skb, struct cpu *cpu) {
-    struct headers *h = &cpu->headers;
-    struct packet *p = &cpu->packet;
-    struct tuple *t = &p->tuple;
-    *p = (struct packet){.hop.port = skb->ifindex, .flags = ACK};
-    if (skb->protocol == bpf_htons(ETH_P_IP)) {
-        const struct iphdr *ip = &h->v4.ip;
-        if (load(skb, h->v4.macs, sizeof *ip) || ip->version != 4 || ip->ihl != 5 ||
-            ip->frag_off & bpf_htons(0x3fff))
-            return false;
-        COPY(p->hop.macs, h->v4.macs);
-        t->addresses[SOURCE][0] = ip->saddr;
-        t->addresses[DESTINATION][0] = ip->daddr;
-        t->protocol = ip->protocol;
-        p->hop.ttl = ip->ttl;
-        p->hop.dscp = ip->tos >> 2;
-        p->length = bpf_ntohs(ip->tot_len);
-    } else if (skb->protocol == bpf_htons(ETH_P_IPV6)) {
-        const struct ipv6hdr *ip = &h->v6.ip;
-        if (load(skb, h->v6.macs, sizeof *ip) || ip->version != 6)
-            return false;
-        COPY(p->hop.macs, h->v6.macs);
-        COPY(t->addresses, &ip->saddr);
-        t->protocol = ip->nexthdr;
-        t->is_ipv6 = true;
-        p->hop.ttl = ip->hop_limit;
-        p->hop.dscp = ip->priority << 2 | ip->flow_lbl[0] >> 6;
-        p->length = sizeof *ip + bpf_ntohs(ip->payload_len);
-    } else {
-        return false;
-    }
-    __u32 headers = ip_header_len(t), frame = ETH_HLEN + p->length;
-    if (skb->vlan_present || p->hop.macs[0] & bpf_htons(0x100) || frame > skb->len ||
-        (frame < skb->len && skb->len > PADDED_LEN))
-        return false;
-    if (t->protocol == IPPROTO_TCP && h->words >> 4 >= 5) {
-        headers += (h->words >> 4) * 4;
-        p->flags = h->flags & (FIN | SYN | RST | ACK);
-        p->sequence = bpf_ntohl(h->sequence);
-        p->payload = p->length - headers;
-        p->ack = bpf_ntohl(h->ack);
-    } else if (t->protocol == IPPROTO_UDP) {
-        headers += 8;
-    } else {
-        return false;
-    }
-    COPY(t->ports, h->ports);
-    p->segment = skb->gso_size ? headers + skb->gso_size : p->length;
-    return p->length >= headers;
-}
-
 // Gives the packet the addresses and ports that conntrack would give it.
 static __always_inline long translate(struct __sk_buff *skb, const struct tuple *from,
                                       const struct tuple *reverse) {
@@ -298,35 +156,38 @@ static __always_inline long translate(struct __sk_buff *skb, const struct tuple 
 // Gives the packet the MAC addresses and the TTL that routing would give it.
 static __always_inline long route(struct __sk_buff *skb, struct cpu *cpu) {
     const struct hop *out = &cpu->action.out;
-    if (cpu->packet.tuple.is_ipv6)
+    if (cpu->now.packet.tuple.is_ipv6)
         return bpf_skb_store_bytes(skb, ETH_HLEN + 7, &out->ttl, 1, BPF_F_RECOMPUTE_CSUM) ||
                bpf_skb_store_bytes(skb, 0, out->macs, sizeof out->macs, 0);
-    struct iphdr *ip = &cpu->headers.v4.ip;
+    struct iphdr *ip = &cpu->now.headers.v4.ip;
     // RFC 1624, equation 3.
     __u32 sum = (__u16)~ip->check + (__u16)~bpf_htons(ip->ttl << 8) + bpf_htons(out->ttl << 8);
-    sum = (sum & 0xffff) + (sum >> 16);
-    ip->check = ~(sum + (sum >> 16));
+    ip->check = ~fold(sum);
     ip->ttl = out->ttl;
-    COPY(cpu->headers.v4.macs, out->macs);
-    return bpf_skb_store_bytes(skb, 0, cpu->headers.v4.macs, ETH_HLEN + sizeof *ip, 0);
+    COPY(cpu->now.headers.v4.macs, out->macs);
+    return bpf_skb_store_bytes(skb, 0, cpu->now.headers.v4.macs, ETH_HLEN + sizeof *ip, 0);
 }
 
-static __always_inline int repeat(struct __sk_buff *skb, struct cpu *cpu, const struct flow *flow) {
-    const struct packet *p = &cpu->packet;
+static __always_inline int repeat(struct __sk_buff *skb, struct cpu *cpu, const struct flow *flow,
+                                  const struct control *c, enum place from) {
+    const struct packet *p = &cpu->now.packet;
     if ((!is_same_header(&p->hop, &cpu->action.out) && route(skb, cpu)) ||
         (flow->has_nat && translate(skb, &p->tuple, &flow->reverse)))
         return TC_ACT_SHOT;
     skb->mark = cpu->action.mark;
     skb->priority = cpu->action.priority;
+    int wrapped = from == PORT && flow->to_device ? wrap(skb, &cpu->tunnel, &cpu->now, c) : PASS;
+    if (wrapped != PASS)
+        return wrapped;
     // `bpf_redirect_peer` would skip the port's queue, counters and captures.
     return bpf_redirect(cpu->action.out.port, 0);
 }
 
 // Moves the sequence number by 2^31.
 static __always_inline long flip(struct __sk_buff *skb, struct cpu *cpu) {
-    __u32 tcp = ETH_HLEN + ip_header_len(&cpu->packet.tuple);
-    cpu->word = cpu->headers.sequence ^ bpf_htonl(1U << 31);
-    return bpf_l4_csum_replace(skb, tcp + 16, cpu->headers.sequence, cpu->word, 4) ||
+    __u32 tcp = ETH_HLEN + ip_header_len(&cpu->now.packet.tuple);
+    cpu->word = cpu->now.headers.sequence ^ bpf_htonl(1U << 31);
+    return bpf_l4_csum_replace(skb, tcp + 16, cpu->now.headers.sequence, cpu->word, 4) ||
            bpf_skb_store_bytes(skb, tcp + 4, &cpu->word, 4, 0);
 }
 
@@ -359,12 +220,13 @@ static __always_inline void note(struct flow *flow, const struct packet *p) {
 
 // Returns whether a packet can be repeated. Then counts it, and copies the action.
 static __always_inline bool take(struct cpu *cpu, struct flow *flow, const struct control *c) {
-    const struct packet *p = &cpu->packet;
+    const struct packet *p = &cpu->now.packet;
     const struct action *action = &flow->action;
     cpu->action.until = bpf_jiffies64();
     bpf_spin_lock(&flow->lock);
     if (!is_same_hop(&action->in, &p->hop) || action->generation != c->generation ||
-        cpu->action.until >= action->until || p->segment > action->longest || flow->has_ended) {
+        cpu->action.until >= action->until || p->segment > action->longest || flow->has_ended ||
+        flow->is_overtaking) {
         bpf_spin_unlock(&flow->lock);
         return false;
     }
@@ -376,10 +238,10 @@ static __always_inline bool take(struct cpu *cpu, struct flow *flow, const struc
     return true;
 }
 
-// Counts a packet of a flow that is not admitted. Returns true for number 32, 64, 128 and so on.
+// Counts a packet of a flow that is not admitted. Returns true for powers of two from `worth` on.
 // The hash changes every 10 s, so two flows do not keep displacing each other.
 static __always_inline bool count(struct cpu *cpu, const struct control *c) {
-    const __u32 *words = (const void *)&cpu->packet.tuple;
+    const __u32 *words = (const void *)&cpu->now.packet.tuple;
     __u64 hash = bpf_jiffies64() / (WORTH_SECONDS * c->second);
 #pragma unroll
     for (int i = 0; i < sizeof(struct tuple) / 4; i++)
@@ -390,20 +252,17 @@ static __always_inline bool count(struct cpu *cpu, const struct control *c) {
         return false;
     __u32 packets = known->hash == (__u32)(hash >> 16) ? known->packets + 1 : 1;
     *known = (struct candidate){hash >> 16, packets};
-    return packets >= WORTH_PACKETS && !(packets & (packets - 1));
+    return packets >= c->worth && !(packets & (packets - 1));
 }
 
-static __always_inline int enter(struct __sk_buff *skb, bool from_underlay) {
-    struct cpu *cpu = only_entry(&cpus);
-    if (!cpu || !parse(skb, cpu))
-        return PASS;
-    const struct packet *p = &cpu->packet;
-    const struct control *c = only_entry(&control);
-    if (!c || (from_underlay && !is_of_pod(c, &p->tuple, SOURCE)))
+static __always_inline int enter(struct __sk_buff *skb, struct cpu *cpu, const struct control *c,
+                                 enum place from) {
+    const struct packet *p = &cpu->now.packet;
+    if (!parse(skb, &cpu->now) || (from == UNDERLAY && !is_of_pod(c, &p->tuple, SOURCE)))
         return PASS;
     struct ticket *ticket = &cpu->ticket;
     // Voids the last ticket.
-    ticket->number = ticket->number < TWIN - 1 ? ticket->number + 1 : 1;
+    ticket->number = ticket->number < REDIRECTED - 1 ? ticket->number + 1 : 1;
     ticket->generation = c->generation;
     ticket->is_twin = skb->tc_index == TWIN && p->flags & RST;
     skb->tc_index = 0;
@@ -414,12 +273,15 @@ static __always_inline int enter(struct __sk_buff *skb, bool from_underlay) {
         if (!ticket->is_worth_asking)
             return ticket->is_twin ? TC_ACT_SHOT : PASS;
     } else if (p->flags == ACK && take(cpu, flow, c)) {
-        return repeat(skb, cpu, flow);
+        return repeat(skb, cpu, flow, c, from);
     } else if (!ticket->is_twin) {
         ticket->is_worth_asking = p->flags == ACK && flow->has_ended && count(cpu, c);
         // A packet from another port may be spoofed, so only `leave` notes it.
-        if (flow->action.in.port == p->hop.port)
+        if (flow->action.in.port == p->hop.port) {
             note(flow, p);
+            // tc gets all packets of a card's poll before IP gets the first.
+            flow->is_overtaking = from == UNDERLAY;
+        }
         // Conntrack accepts either a reset, or its twin with the opposite sequence number.
         const struct flow *reverse = bpf_map_lookup_elem(&flows, &flow->reverse);
         if (reverse && p->flags & RST && reverse->acknowledged >= STALE_BYTES) {
@@ -431,7 +293,7 @@ static __always_inline int enter(struct __sk_buff *skb, bool from_underlay) {
         return TC_ACT_SHOT;
     }
     ticket->packet = *p;
-    ticket->from_underlay = from_underlay;
+    ticket->from_underlay = from == UNDERLAY;
     ticket->has_left = false;
     skb->tc_index = ticket->number;
     return PASS;
@@ -450,7 +312,7 @@ static __always_inline int ask(struct cpu *cpu) {
 // Lets one of a reset and its twin through. If conntrack would close the entry with the current
 // sequence numbers, asks the router to do that.
 static __always_inline int leave_reset(struct __sk_buff *skb, struct cpu *cpu, struct flow *flow) {
-    if (!is_translated(&cpu->packet.tuple, flow))
+    if (!is_translated(&cpu->now.packet.tuple, flow))
         return cpu->ticket.is_twin ? TC_ACT_SHOT : PASS;
     if (cpu->ticket.is_twin && (!flow->needs_twin || flip(skb, cpu)))
         return TC_ACT_SHOT;
@@ -473,26 +335,25 @@ static __always_inline void record(struct __sk_buff *skb, struct cpu *cpu, struc
     __u64 until = (bpf_jiffies64() / second + 1) * second;
     bpf_spin_lock(&flow->lock);
     if (action->generation != ticket->generation || action->until != until ||
-        !is_same_hop(&action->out, &cpu->packet.hop) || action->longest < ticket->packet.segment)
+        !is_same_hop(&action->out, &cpu->now.packet.hop) || action->longest < ticket->packet.segment)
         action->longest = ticket->packet.segment;
     action->until = until;
     action->in = ticket->packet.hop;
-    action->out = cpu->packet.hop;
+    action->out = cpu->now.packet.hop;
     action->mark = skb->mark;
     action->priority = skb->priority;
     action->generation = ticket->generation;
+    flow->is_overtaking = false;
     bpf_spin_unlock(&flow->lock);
 }
 
-static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
-    if (!skb->tc_index)
+static __always_inline int leave(struct __sk_buff *skb, struct cpu *cpu, const struct control *c,
+                                 enum place to) {
+    if (!skb->tc_index || cpu->ticket.number != skb->tc_index || !parse(skb, &cpu->now))
         return PASS;
-    struct cpu *cpu = only_entry(&cpus);
-    const struct control *c = only_entry(&control);
-    if (!cpu || !c || cpu->ticket.number != skb->tc_index || !parse(skb, cpu))
-        return PASS;
+    bool to_underlay = to == UNDERLAY;
     struct ticket *ticket = &cpu->ticket;
-    const struct packet *p = &cpu->packet, *was = &ticket->packet;
+    const struct packet *p = &cpu->now.packet, *was = &ticket->packet;
     if (p->length != was->length || p->flags != was->flags ||
         (to_underlay && (ticket->from_underlay || !is_of_pod(c, &p->tuple, DESTINATION))))
         return PASS;
@@ -501,7 +362,8 @@ static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
     if (!to_underlay)
         COPY(cpu->request.to.mac, p->hop.macs);
     struct flow *flow = bpf_map_lookup_elem(&flows, &was->tuple);
-    bool is_first = !ticket->has_left, is_usable = ticket->generation && p->hop.dscp == was->hop.dscp;
+    bool is_first = !ticket->has_left;
+    bool is_usable = ticket->generation && may_record(c) && p->hop.dscp == was->hop.dscp;
     ticket->has_left = true;
     if (!flow)
         return ticket->is_twin ? TC_ACT_SHOT : is_first && is_usable ? ask(cpu) : PASS;
@@ -525,15 +387,55 @@ static __always_inline int leave(struct __sk_buff *skb, bool to_underlay) {
         return ask(cpu);
     }
     flow->has_nat = !is_translated(&was->tuple, flow);
+    flow->to_device = to == DEVICE;
     flow->by_underlay[SOURCE] = ticket->from_underlay;
     flow->by_underlay[DESTINATION] = to_underlay;
     record(skb, cpu, flow, c->second);
     return PASS;
 }
 
-SEC("classifier") int from_port(struct __sk_buff *skb) { return enter(skb, false); }
-SEC("classifier") int to_port(struct __sk_buff *skb) { return leave(skb, false); }
-SEC("classifier") int from_underlay(struct __sk_buff *skb) { return enter(skb, true); }
-SEC("classifier") int to_underlay(struct __sk_buff *skb) { return leave(skb, true); }
+// An admitted flow goes straight to its pod. Other frames meet the bridge and the rules.
+static __always_inline int deliver(struct __sk_buff *skb, struct cpu *cpu, const struct control *c) {
+    const struct packet *p = &cpu->now.packet;
+    struct flow *flow = bpf_map_lookup_elem(&flows, &p->tuple);
+    if (flow && p->flags == ACK && !is_redirecting(&cpu->tunnel) && take(cpu, flow, c))
+        return repeat(skb, cpu, flow, c, DEVICE);
+    return redirect(skb, &cpu->tunnel, p->hop.port);
+}
+
+#define PROGRAM(name)                                                                           \
+    static __always_inline int run_##name(struct __sk_buff *, struct cpu *, struct control *);  \
+    SEC("classifier") int name(struct __sk_buff *skb) {                                         \
+        struct cpu *cpu = only_entry(&cpus);                                                    \
+        struct control *c = only_entry(&control);                                               \
+        return cpu && c ? run_##name(skb, cpu, c) : PASS;                                       \
+    }                                                                                           \
+    static __always_inline int run_##name(struct __sk_buff *skb, struct cpu *cpu, struct control *c)
+
+PROGRAM(from_port) { return enter(skb, cpu, c, PORT); }
+
+PROGRAM(to_port) { return leave(skb, cpu, c, PORT); }
+
+PROGRAM(from_device) {
+    arrive(skb, &cpu->tunnel);
+    return enter(skb, cpu, c, DEVICE);
+}
+
+PROGRAM(to_device) {
+    int verdict = leave(skb, cpu, c, DEVICE);
+    return verdict == PASS ? send(skb, &cpu->tunnel, &cpu->now, c) : verdict;
+}
+
+PROGRAM(from_underlay) {
+    int verdict = unwrap(skb, &cpu->tunnel, &cpu->now, c);
+    if (verdict == UNWRAPPED)
+        return deliver(skb, cpu, c);
+    return verdict == PASS && c->has_routes ? enter(skb, cpu, c, UNDERLAY) : verdict;
+}
+
+PROGRAM(to_underlay) {
+    record_receiver(skb, &cpu->tunnel, c);
+    return c->has_routes ? leave(skb, cpu, c, UNDERLAY) : PASS;
+}
 
 char licence[] SEC("license") = "Apache-2.0";

@@ -14,15 +14,16 @@ use hostnet::nft::{
     WindowChange,
 };
 use ipnet::IpNet;
-use nix::time::{ClockId, clock_gettime};
 use wire::Mac;
 
 use crate::layout::{self, Flow, Station, Tuple, Wakeups};
-use crate::{Error, Opaque, map};
+use crate::{Error, Mode, Opaque, map, now};
 
 /// Each takes 0.5 kB of the kernel's memory, and two system calls a second while it is busy.
 const MOST_CONNECTIONS: u32 = 16_384;
 pub(crate) const MOST_FLOWS: u32 = 2 * MOST_CONNECTIONS;
+/// With [`Mode::Auto`], the most connections that are admitted between two sweeps.
+const MAX_ADMISSIONS: u32 = 200;
 /// Requests that are read at once: more than the program's queue holds.
 const BATCH: usize = 4096;
 /// How often a busy connection is compared with its conntrack entry.
@@ -46,6 +47,9 @@ pub struct Requests(pub(crate) Opaque<RingBuf<MapData>>);
 #[derive(Debug)]
 pub struct Connections {
     bridge: String,
+    mode: Mode,
+    /// Since the last sweep.
+    admissions: u32,
     flows: maps::HashMap<MapData, Tuple, [u8; size_of::<Flow>()]>,
     stations: maps::HashMap<MapData, Station, u32>,
     requests_lost: Opaque<Array<MapData, u64>>,
@@ -61,7 +65,7 @@ pub struct Connections {
     routed: Routed,
 }
 
-/// The traffic of direct routes to and from each address.
+/// The traffic to and from each address.
 pub type Routed = BTreeMap<IpAddr, [Counted; 2]>;
 
 /// Figures for the status.
@@ -102,9 +106,11 @@ struct Admitted {
 }
 
 impl Connections {
-    pub(crate) fn open(bridge: &str, bpf: &mut Ebpf) -> Result<Self, Error> {
+    pub(crate) fn open(bridge: &str, mode: Mode, bpf: &mut Ebpf) -> Result<Self, Error> {
         Ok(Self {
             bridge: bridge.to_owned(),
+            mode,
+            admissions: 0,
             flows: map(bpf, "flows")?,
             stations: map(bpf, "stations")?,
             requests_lost: Opaque(map(bpf, "requests_lost")?),
@@ -131,7 +137,15 @@ impl Connections {
                 let port = self.netlink.port_of(bridge.index, mac)?.unwrap_or(0);
                 self.stations.insert(layout::station(mac), port, 0)?;
             }
+            let is_auto = self.mode == Mode::Auto;
+            let is_new = || self.flows.get(&layout::tuple(direction), 0).is_err();
+            if is_auto && self.admissions >= MAX_ADMISSIONS && is_new() {
+                self.totals.refused += 1;
+                continue;
+            }
             let entry = self.conntrack.connection(direction, &self.timeouts)?;
+            // Without an answer, each packet is new to a firewall.
+            let entry = entry.filter(|entry| !is_auto || entry.connection.is_answered);
             if let Some(entry) = entry.filter(is_admissible) {
                 self.admit_one(&entry)?;
             }
@@ -170,6 +184,7 @@ impl Connections {
             self.totals.refused += 1;
             return Ok(());
         }
+        self.admissions += 1;
         self.conntrack.change_window(&there, change)?;
         flows.iter_mut().for_each(|flow| flow.start(now()));
         for (direction, flow) in entry.directions.iter().zip(flows) {
@@ -202,6 +217,7 @@ impl Connections {
     /// Call it every second.
     pub fn sweep(&mut self) -> Result<Totals, Error> {
         let now = now();
+        self.admissions = 0;
         let wakeups = self.wakeups.0.get(&0, 0)?;
         let is_crowded = self.is_crowded();
         let needs_check = |one: &Admitted| {
@@ -308,6 +324,19 @@ impl Connections {
                 .remove(&layout::tuple(direction))
                 .ignore("it only fails if the flow is gone");
         }
+    }
+
+    /// Lets conntrack follow all connections again, once the program has stopped.
+    pub fn release(&mut self) -> Result<(), Error> {
+        for (there, one) in std::mem::take(&mut self.admitted) {
+            self.forget(&one);
+            if one.is_live
+                && let Some(entry) = self.conntrack.connection(&there, &self.timeouts)?
+            {
+                restore(&mut self.conntrack, &entry, &self.timeouts)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the traffic on direct routes since the last call.
@@ -433,25 +462,27 @@ pub(crate) fn restore_tracking(networks: &[IpNet]) -> Result<(), NftError> {
         let TrackedConnection { client, server, .. } = entry.connection;
         let is_of_pod = |net: &IpNet| net.contains(&client) || net.contains(&server);
         if networks.iter().any(is_of_pod) {
-            let is_open = is_admissible(&entry) && entry.left > timeouts.of_reset();
-            let change = WindowChange {
-                forget_acks: true,
-                close: false,
-                left: is_open.then(|| timeouts.of_open(false)),
-            };
-            conntrack.change_window(&entry.directions[0], change)?;
+            restore(&mut conntrack, &entry, &timeouts)?;
         }
     }
     Ok(())
 }
 
-fn is_admissible(entry: &ConnectionEntry) -> bool {
-    entry.connection.phase == Phase::Open && !entry.is_inspected
+fn restore(nft: &mut Nft, entry: &ConnectionEntry, timeouts: &Timeouts) -> Result<(), NftError> {
+    if !entry.is_liberal {
+        return Ok(());
+    }
+    let is_open = is_admissible(entry) && entry.left > timeouts.of_reset();
+    let change = WindowChange {
+        forget_acks: true,
+        close: false,
+        left: is_open.then(|| timeouts.of_open(false)),
+    };
+    nft.change_window(&entry.directions[0], change)
 }
 
-/// The program's clock.
-fn now() -> Duration {
-    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from)
+fn is_admissible(entry: &ConnectionEntry) -> bool {
+    entry.connection.phase == Phase::Open && !entry.is_inspected
 }
 
 #[cfg(test)]

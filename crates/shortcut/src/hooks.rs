@@ -1,37 +1,53 @@
-//! Attaches the program to the bridge's ports and to the underlay, and removes it.
+//! Attaches the program to the bridge's ports and to the underlay.
+
+mod attachment;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
-use aya::programs::ProgramFd;
-use hostnet::kernel::Feature;
-use hostnet::tc::{Filter, FilterQdisc, Hook};
+use hostnet::steady::Interface;
+use hostnet::tc::FilterQdisc;
 use hostnet::{Link, LinkEvents, LinkKind, Netlink, NetlinkError};
-use ipnet::IpNet;
-use nix::errno::Errno;
+use wire::Mac;
 
-use crate::Error;
-use crate::connections::restore_tracking;
+use crate::{Error, Obstacles};
+pub use attachment::remove;
+use attachment::{Attacher, Attachment};
+pub(crate) use attachment::{Place, Program};
 
-const HOOKS: [Hook; 2] = [Hook::Ingress, Hook::Egress];
-/// After the filters of other programs. By default, `tc` gives them 49152 or less.
-const PRIORITY: u16 = 65_000;
-/// The plugin `bandwidth` fails on a veth that has a `clsact`, so `weft-cni` adds none if that plugin
-/// may follow. It has run when the pod has sent more packets than it needs to announce its
-/// addresses, or after this time.
+/// A pod gets the program when it has sent more packets than it needs to announce its addresses, or
+/// after this time. The plugin `bandwidth` has run by then, which fails on a veth that has a
+/// `clsact`. And tcx would slow the start and the end of short-lived pods.
 const STARTED_PACKETS: u64 = 32;
 const STARTED_AFTER: Duration = Duration::from_secs(60);
 /// Docker's veths begin with this. No plugin follows Docker.
 const DOCKER_PREFIX: &str = "veth";
 /// How often the filters are set again, because another program may have deleted them.
 const CHECK: Duration = Duration::from_secs(30);
+/// How often the programs of tcx are listed, because it notifies nobody.
+const POLL: Duration = Duration::from_millis(900);
+/// After this time, the remaining interfaces wait for the next call. tcx blocks other programs.
+const MAX_WORK: Duration = Duration::from_millis(400);
 
-/// The programs for each kind of interface, by [`HOOKS`].
-#[derive(Debug)]
-pub(crate) struct Programs {
-    pub(crate) port: [ProgramFd; 2],
-    pub(crate) underlay: [ProgramFd; 2],
+/// The interfaces by which pods' packets leave the node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Underlay {
+    /// The names of those of direct routes.
+    pub routes: BTreeSet<String>,
+    /// The indices of those of the VXLAN devices.
+    pub tunnels: BTreeSet<u32>,
+}
+
+/// The interfaces that the shortcut concerns.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Layout {
+    pub(crate) bridge: Option<Interface>,
+    pub(crate) ports: Vec<String>,
+    /// The cards with the program, if any has direct routes.
+    pub(crate) routed: Vec<Interface>,
+    pub(crate) cards: Vec<Interface>,
+    /// Other programs' qdiscs and filters, and cards without Ethernet.
+    pub(crate) obstacles: Obstacles,
 }
 
 /// The interfaces that have the program.
@@ -39,22 +55,30 @@ pub(crate) struct Programs {
 pub struct Hooks {
     bridge: String,
     tap: String,
-    programs: Programs,
+    attacher: Attacher,
     netlink: Netlink,
     events: LinkEvents,
-    underlay: BTreeSet<String>,
+    underlay: Underlay,
+    layout: Layout,
+    /// What [`Self::look`] has found, until [`Self::keep`] has acted on it.
+    found: Option<(Vec<Link>, BTreeMap<u32, FilterQdisc>)>,
     /// By index.
     interfaces: BTreeMap<u32, State>,
-    checked: Option<Instant>,
+    /// Whether an interface waits for its program, which no notification ends.
+    is_waiting: bool,
+    checked: Instant,
+    /// The programs of tcx on the bridge and the attached interfaces, until they change.
+    unchanged: BTreeMap<u32, BTreeSet<u32>>,
+    polled: Instant,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 enum State {
-    /// Its pod may still be starting.
+    /// A pod that may still be starting.
     New(Instant),
-    Attached,
-    /// Why it cannot have the program.
-    Skipped(String),
+    Attached(Attachment),
+    /// Why it cannot have the program while it has this qdisc.
+    Skipped(String, Option<FilterQdisc>),
 }
 
 /// The result of [`Hooks::keep`].
@@ -68,141 +92,217 @@ pub struct Attached {
     pub skipped: Vec<String>,
 }
 
+impl Layout {
+    /// Whether pods' packets cross a card without a tunnel.
+    pub fn has_routes(&self) -> bool {
+        !self.routed.is_empty()
+    }
+}
+
 impl Hooks {
-    pub(crate) fn open(bridge: &str, tap: &str, programs: Programs) -> Result<Self, Error> {
+    pub(crate) fn open(
+        bridge: &str,
+        tap: &str,
+        programs: BTreeMap<Place, [Program; 2]>,
+    ) -> Result<Self, Error> {
         Ok(Self {
             bridge: bridge.to_owned(),
             tap: tap.to_owned(),
-            programs,
+            attacher: Attacher::open(bridge, programs)?,
             netlink: Netlink::open()?,
-            events: LinkEvents::open()?,
-            underlay: BTreeSet::new(),
+            events: LinkEvents::open()?.with_qdiscs()?,
+            underlay: Underlay::default(),
+            layout: Layout::default(),
+            found: None,
             interfaces: BTreeMap::new(),
-            checked: None,
+            is_waiting: true,
+            checked: Instant::now(),
+            unchanged: BTreeMap::new(),
+            polled: Instant::now(),
         })
     }
 
-    /// Attaches the program to new ports, and to these interfaces of direct routes. Removes it
-    /// from former ones.
-    pub fn keep(&mut self, underlay: BTreeSet<String>) -> Result<Attached, Error> {
-        let is_due = self.checked.is_none_or(|at| at.elapsed() >= CHECK);
-        let mut states = self.interfaces.values();
-        let has_new = states.any(|state| matches!(state, State::New(_)));
-        if self.events.take() || is_due || has_new || underlay != self.underlay {
-            self.underlay = underlay;
+    /// Reads the interfaces, if they may have changed.
+    pub fn look(&mut self, underlay: Underlay) -> Result<&Layout, Error> {
+        let is_due = self.checked.elapsed() >= CHECK;
+        if self.polled.elapsed() >= POLL {
+            let before = self.unchanged.len();
+            self.unchanged
+                .retain(|index, ids| self.attacher.programs(*index) == *ids);
+            self.is_waiting |= self.unchanged.len() < before;
+            self.polled = Instant::now();
+        }
+        if self.events.take() || is_due || self.is_waiting || underlay != self.underlay {
             // After an error, the next call tries again.
-            let checked = self.checked.take().filter(|_| !is_due);
-            self.attach_all(is_due)?;
-            self.checked = checked.or_else(|| Some(Instant::now()));
+            (self.underlay, self.is_waiting) = (underlay, true);
+            let (links, qdiscs) = (self.netlink.links()?, self.netlink.qdiscs()?);
+            self.layout = self.layout(&links, &qdiscs)?;
+            self.found = Some((links, FilterQdisc::among(&qdiscs)));
+        }
+        Ok(&self.layout)
+    }
+
+    fn layout(&mut self, links: &[Link], qdiscs: &[(u32, String)]) -> Result<Layout, Error> {
+        let interface = |link: &Link| Interface {
+            name: link.name.clone(),
+            index: link.index,
+        };
+        let Some(bridge) = links.iter().find(|link| link.name == self.bridge) else {
+            return Ok(Layout::default());
+        };
+        let mut layout = Layout {
+            bridge: Some(interface(bridge)),
+            ..Layout::default()
+        };
+        self.unchanged
+            .insert(bridge.index, self.attacher.programs(bridge.index));
+        layout.obstacles.all = self.attacher.foreign(bridge, qdiscs)?;
+        for link in links {
+            let obstacle = match self.place(link, bridge) {
+                Some(Place::Device) => self.attacher.foreign(link, qdiscs)?,
+                None if self.underlay.tunnels.contains(&link.index) => {
+                    Some(format!("{} is no Ethernet interface", link.name))
+                }
+                Some(Place::Underlay) => {
+                    layout.cards.push(interface(link));
+                    None
+                }
+                Some(Place::Port) | None => None,
+            };
+            layout.obstacles.tunnel = layout.obstacles.tunnel.or(obstacle);
+            if link.master == Some(bridge.index) {
+                layout.ports.push(link.name.clone());
+            }
+        }
+        if !self.underlay.routes.is_empty() {
+            layout.routed.clone_from(&layout.cards);
+        }
+        Ok(layout)
+    }
+
+    fn place(&self, link: &Link, bridge: &Link) -> Option<Place> {
+        if link.master != Some(bridge.index) {
+            let Underlay { routes, tunnels } = &self.underlay;
+            let is_used = routes.contains(&link.name) || tunnels.contains(&link.index);
+            return (is_used && link.mac != Mac::ZERO).then_some(Place::Underlay);
+        }
+        match link.kind {
+            Some(LinkKind::Vxlan) => Some(Place::Device),
+            Some(LinkKind::Veth) => Some(Place::Port),
+            _ => (link.name == self.tap).then_some(Place::Port),
+        }
+    }
+
+    /// Attaches the program to new interfaces, as far as the obstacles let it work there. Removes
+    /// it from former ones.
+    pub fn keep(&mut self, obstacles: &Obstacles) -> Result<Attached, Error> {
+        if let Some((links, qdiscs)) = self.found.take() {
+            self.attach_all(&links, &qdiscs, obstacles)?;
         }
         let mut attached = Attached::default();
         for state in self.interfaces.values() {
             match state {
                 State::New(_) => attached.waiting += 1,
-                State::Attached => attached.interfaces += 1,
-                State::Skipped(reason) => attached.skipped.push(reason.clone()),
+                State::Attached(_) => attached.interfaces += 1,
+                State::Skipped(reason, _) => attached.skipped.push(reason.clone()),
             }
         }
         Ok(attached)
     }
 
-    fn attach_all(&mut self, reattaches: bool) -> Result<(), NetlinkError> {
-        let (links, qdiscs) = (self.netlink.links()?, self.netlink.filter_qdiscs()?);
+    /// Makes the next [`Self::look`] read the interfaces.
+    pub const fn look_again(&mut self) {
+        self.is_waiting = true;
+    }
+
+    fn attach_all(
+        &mut self,
+        links: &[Link],
+        qdiscs: &BTreeMap<u32, FilterQdisc>,
+        obstacles: &Obstacles,
+    ) -> Result<(), NetlinkError> {
+        let (started, is_due) = (Instant::now(), self.checked.elapsed() >= CHECK);
         let bridge = links.iter().find(|link| link.name == self.bridge);
+        bridge.map_or(Ok(()), |bridge| self.attacher.note_programs(bridge))?;
+        let is_pod = |link: &Link, place| place == Some(Place::Port) && link.name != self.tap;
+        let placed = links.iter().map(|link| {
+            let place = bridge.and_then(|bridge| self.place(link, bridge));
+            (link, place, is_pod(link, place))
+        });
+        let mut placed: Vec<_> = placed.collect();
+        // The others get the program only if a pod has it.
+        placed.sort_by_key(|(.., is_pod)| !is_pod);
         let mut before = std::mem::take(&mut self.interfaces);
-        for link in &links {
-            let is_port = bridge.is_some_and(|bridge| link.master == Some(bridge.index));
-            let is_pod = is_port && link.kind == Some(LinkKind::Veth);
-            let is_tunnel =
-                is_port && (link.kind == Some(LinkKind::Vxlan) || link.name == self.tap);
-            if !is_pod && !is_tunnel && !self.underlay.contains(&link.name) {
-                // The qdisc stays, because deleting it drops packets.
-                if before.get(&link.index) == Some(&State::Attached)
-                    && qdiscs.contains_key(&link.index)
-                {
-                    self.netlink
-                        .del_filters(link.index, filter_of(&self.bridge))?;
+        let (mut has_pods, mut is_waiting) = (false, false);
+        for (link, place, is_pod) in placed {
+            let (state, qdisc) = (before.remove(&link.index), qdiscs.get(&link.index).copied());
+            let Some(place) = place else {
+                if let Some(State::Attached(attachment)) = state {
+                    self.attacher.detach(link, attachment);
                 }
                 continue;
-            }
-            let qdisc = qdiscs.get(&link.index).copied();
-            let state = before.remove(&link.index);
-            let has_plugins = is_pod && !link.name.starts_with(DOCKER_PREFIX);
-            let may_be_new =
-                has_plugins && qdisc.is_none() && link.stats.rx_packets < STARTED_PACKETS;
-            let state = match state.unwrap_or_else(|| State::New(Instant::now())) {
-                State::New(at) if may_be_new && at.elapsed() < STARTED_AFTER => State::New(at),
-                state @ (State::Attached | State::Skipped(_)) if !reattaches => state,
-                _ if qdisc == Some(FilterQdisc::Ingress) => State::Skipped(format!(
-                    "{} has the qdisc ingress, as for a bandwidth limit",
-                    link.name
-                )),
-                _ => match self.attach(link, is_port, qdisc.is_some()) {
-                    Ok(()) => State::Attached,
-                    // The kernel does not know the kind of qdisc or filter.
-                    Err(error) if error.errno() == Some(Errno::ENOENT) => {
-                        State::Skipped(format!("{}: {error}: {}", link.name, Feature::Bpf.remedy()))
-                    }
-                    Err(error) => State::Skipped(format!("{}: {error}", link.name)),
-                },
             };
+            let is_idle_card = place == Place::Underlay
+                && obstacles.tunnel.is_some()
+                && !self.underlay.routes.contains(&link.name);
+            let is_useful = obstacles.all.is_none() && (is_pod || has_pods) && !is_idle_card;
+            let is_late = started.elapsed() >= MAX_WORK;
+            let is_kept = match qdisc {
+                Some(_) => !is_due || is_late,
+                None => self.unchanged.contains_key(&link.index),
+            };
+            let state = match state {
+                Some(State::Attached(it)) if it.suits(qdisc) && is_kept => State::Attached(it),
+                Some(State::Attached(it)) => self.attach((link, place), qdisc, Some(it)),
+                _ if !is_useful => continue,
+                Some(State::Skipped(why, had)) if had == qdisc && !is_due => {
+                    State::Skipped(why, had)
+                }
+                state => {
+                    let since = match state {
+                        Some(State::New(since)) => since,
+                        _ => started,
+                    };
+                    let is_new = is_pod && qdisc.is_none() && self.is_starting(link, since);
+                    match is_new || is_late {
+                        true => State::New(since),
+                        false => self.attach((link, place), qdisc, None),
+                    }
+                }
+            };
+            has_pods |= is_pod && !matches!(state, State::New(_));
+            is_waiting |= matches!(state, State::New(_));
             self.interfaces.insert(link.index, state);
         }
+        let is_bridge = |index: &u32| bridge.is_some_and(|bridge| bridge.index == *index);
+        self.unchanged
+            .retain(|index, _| self.interfaces.contains_key(index) || is_bridge(index));
+        self.is_waiting = is_waiting;
+        if is_due {
+            self.checked = started;
+        }
         Ok(())
     }
 
-    fn attach(&mut self, link: &Link, is_port: bool, has_qdisc: bool) -> Result<(), NetlinkError> {
-        if !has_qdisc {
-            self.netlink.add_clsact(link.index)?;
-        }
-        let programs = match is_port {
-            true => &self.programs.port,
-            false => &self.programs.underlay,
+    fn is_starting(&self, pod: &Link, since: Instant) -> bool {
+        let packets = match self.attacher.has_tcx() {
+            true => pod.stats.rx_packets.max(pod.stats.tx_packets),
+            // Its qdisc has to precede its traffic.
+            false if pod.name.starts_with(DOCKER_PREFIX) => return false,
+            false => pod.stats.rx_packets,
         };
-        let own = filter_of(&self.bridge);
-        for (hook, program) in HOOKS.into_iter().zip(programs) {
-            let program = ("weft-shortcut", program.as_fd());
-            self.netlink.set_filter((link.index, hook), own, program)?;
-        }
-        Ok(())
+        packets < STARTED_PACKETS && since.elapsed() < STARTED_AFTER
     }
-}
 
-/// Removes the program of the router with this bridge from all interfaces, and lets conntrack follow
-/// the pods in these networks again. `deletes_qdiscs`: also delete each `clsact` that is then empty,
-/// which interrupts its interface for a moment.
-pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<(), Error> {
-    let (mut netlink, own) = (Netlink::open()?, filter_of(bridge));
-    let mut found = Vec::new();
-    for (index, qdisc) in netlink.filter_qdiscs()? {
-        let [ingress, egress] = HOOKS.map(|hook| netlink.filters(index, hook));
-        let filters = [ingress?, egress?].concat();
-        if qdisc == FilterQdisc::Clsact && filters.contains(&own) {
-            found.push((index, filters.iter().all(|filter| *filter == own)));
-        }
-    }
-    let restore = || match found.is_empty() || networks.is_empty() {
-        true => Ok(()),
-        false => restore_tracking(networks),
-    };
-    // Resets need this as soon as a filter is gone, and timeouts after the last packet.
-    let restored = restore();
-    for &(index, is_alone) in &found {
-        match is_alone && deletes_qdiscs {
-            true => netlink.del_clsact(index)?,
-            false => netlink.del_filters(index, own)?,
-        }
-    }
-    Ok(restored.and(restore())?)
-}
-
-/// Networks can share the underlay, so the handle is a hash of the bridge's name (FNV-1a).
-fn filter_of(bridge: &str) -> Filter {
-    let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
-        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-    });
-    Filter {
-        priority: PRIORITY,
-        handle: hash.max(1),
+    fn attach(
+        &mut self,
+        at: (&Link, Place),
+        qdisc: Option<FilterQdisc>,
+        before: Option<Attachment>,
+    ) -> State {
+        let attached = self.attacher.attach(at, qdisc, before);
+        let index = at.0.index;
+        self.unchanged.insert(index, self.attacher.programs(index));
+        attached.map_or_else(|why| State::Skipped(why, qdisc), State::Attached)
     }
 }

@@ -1,4 +1,4 @@
-//! The keys and values of the maps, as bpf/shortcut.c declares them.
+//! The keys and values of the maps, as the files in bpf/ declare them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -7,10 +7,28 @@ use hostnet::nft::{Counted, Direction};
 use ipnet::IpNet;
 use wire::Mac;
 
+use crate::Permit;
+
 pub(crate) type Tuple = [u8; 40];
 pub(crate) type Station = [u8; 8];
-pub(crate) type Control = [u8; 72];
+pub(crate) type Control = [u8; 96];
+pub(crate) type Address = [u8; 16];
+pub(crate) type Page = [u8; 32 * PAGE_PEERS];
 pub(crate) type Wakeups = [u8; 1 << 14];
+
+pub(crate) const PEER_PAGES: usize = 64;
+pub(crate) const PAGE_PEERS: usize = 128;
+
+/// The parts of `struct control` that no [`Permit`] has.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    /// Jiffies per second.
+    pub(crate) hertz: u32,
+    pub(crate) networks: Vec<IpNet>,
+    pub(crate) lease: Duration,
+    pub(crate) worth: u32,
+    pub(crate) source_ports: [u16; 2],
+}
 
 /// `struct flow`. The program alone uses the bytes after [`SLOT`].
 #[derive(Debug, Clone, Copy)]
@@ -56,8 +74,7 @@ impl Flow {
     }
 
     pub(crate) fn start(&mut self, now: Duration) {
-        let nanos = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
-        put(&mut self.0, LAST_SEEN, &nanos.to_ne_bytes());
+        put(&mut self.0, LAST_SEEN, &nanos(now));
         self.0[HAS_ENDED] = 0;
         self.0[IS_RESET] = 0;
     }
@@ -124,28 +141,61 @@ pub(crate) fn request(bytes: &[u8]) -> Option<(Direction, Option<Mac>)> {
     Some((direction, (mac != Mac::ZERO).then_some(mac)))
 }
 
-pub(crate) fn control(generation: u32, hertz: u32, networks: &[IpNet]) -> Control {
-    const NETWORKS: usize = 8;
-    const MASKS: usize = 40;
-    let mut control = [0; _];
-    put(&mut control, 0, &generation.to_ne_bytes());
-    put(&mut control, 4, &hertz.to_ne_bytes());
-    // With a mask of zeros, no address matches these.
-    put(&mut control, NETWORKS, &[0xff; 32]);
-    for network in networks {
-        let family = 16 * usize::from(network.addr().is_ipv6());
-        put(&mut control, NETWORKS + family, &address(network.network()));
-        put(&mut control, MASKS + family, &address(network.netmask()));
+impl Settings {
+    /// `running` is the generation and its permit, unless the program pauses.
+    pub(crate) fn control(&self, running: Option<(u32, Permit)>) -> Control {
+        const NETWORKS: usize = 8;
+        const MASKS: usize = 40;
+        let mut control = [0; _];
+        put(&mut control, 4, &self.hertz.to_ne_bytes());
+        // With a mask of zeros, no address matches these.
+        put(&mut control, NETWORKS, &[0xff; 32]);
+        for network in &self.networks {
+            let family = 16 * usize::from(network.addr().is_ipv6());
+            put(&mut control, NETWORKS + family, &address(network.network()));
+            put(&mut control, MASKS + family, &address(network.netmask()));
+        }
+        put(&mut control, 72, &nanos(self.lease));
+        put(&mut control, 80, &self.worth.to_ne_bytes());
+        put(
+            &mut control,
+            90,
+            self.source_ports.map(u16::to_ne_bytes).as_flattened(),
+        );
+        if let Some((generation, permit)) = running {
+            put(&mut control, 0, &generation.to_ne_bytes());
+            put(
+                &mut control,
+                84,
+                &u32::from(permit.has_routes).to_ne_bytes(),
+            );
+            put(&mut control, 88, &permit.tunnel.unwrap_or(0).to_be_bytes());
+        }
+        control
     }
-    control
+}
+
+/// What was sent to each peer of a page, and received from it.
+pub(crate) fn counters(page: &Page) -> impl Iterator<Item = [Counted; 2]> {
+    page.chunks(32).map(|peer| {
+        [0, 16].map(|at| Counted {
+            packets: u64::from_ne_bytes(get(peer, at)),
+            bytes: u64::from_ne_bytes(get(peer, at + 8)),
+        })
+    })
 }
 
 /// An IPv4 address fills the first four bytes.
-fn address(address: IpAddr) -> [u8; 16] {
+pub(crate) fn address(address: IpAddr) -> Address {
     match address {
         IpAddr::V4(v4) => (u128::from(v4.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(v6) => v6.octets(),
     }
+}
+
+fn nanos(time: Duration) -> [u8; 8] {
+    let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+    nanos.to_ne_bytes()
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {

@@ -5,10 +5,12 @@
 //! - [`Hooks`] attach the program to interfaces.
 //! - [`Connections`] admit the connections that the program [requests](Requests), and keep their
 //!   conntrack entries right.
-//! - [`Generation`] makes the program forget what it has recorded.
+//! - [`Peers`] are the nodes for which it also adds and strips the tunnel's headers.
+//! - [`Search`] finds the rules of other programs that it must not bypass.
+//! - [`Generation`] lets it run, and makes it forget what it has recorded.
 //!
-//! The program goes on when they are dropped, until [`remove`]. All calls block, and act on the
-//! network namespace of the thread that has called [`load`].
+//! The program stops some seconds after they are dropped, and stays attached until [`remove`]. All
+//! calls block, and act on the network namespace of the thread that has called [`load`].
 
 #![cfg_attr(
     not(test),
@@ -19,26 +21,44 @@ mod connections;
 mod generation;
 mod hooks;
 mod layout;
+mod obstacles;
+mod tunnel;
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::path::Path;
+use std::time::Duration;
 use std::{fmt, io};
 
 use aya::maps::{Map, MapError};
-use aya::programs::{ProgramFd, SchedClassifier};
+use aya::programs::SchedClassifier;
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use hostnet::NetlinkError;
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::NftError;
 use ipnet::IpNet;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+use nix::time::{ClockId, clock_gettime};
+
+use hooks::{Place, Program};
 
 pub use connections::{Bypassed, Connections, Requests, Routed, Totals};
-pub use generation::Generation;
-pub use hooks::{Attached, Hooks, remove};
+pub use generation::{Generation, Permit};
+pub use hooks::{Attached, Hooks, Layout, Underlay, remove};
+pub use obstacles::{Obstacles, Search};
+pub use tunnel::Peers;
 
 /// Built from bpf/shortcut.c by bpf/compile.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../bpf/shortcut.o");
+
+/// When the shortcut runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// While it changes the meaning of no other program's rule.
+    Auto,
+    /// Whatever their rules are.
+    On,
+}
 
 /// Why the shortcut does not work.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +84,7 @@ pub enum Error {
     /// A request about interfaces has failed.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    /// A request to conntrack has failed.
+    /// A request to conntrack or nftables has failed.
     #[error(transparent)]
     Conntrack(#[from] NftError),
 }
@@ -77,6 +97,8 @@ pub struct Parts {
     pub connections: Connections,
     pub requests: Requests,
     pub generation: Generation,
+    pub peers: Peers,
+    pub search: Search,
 }
 
 /// A map of a type that lacks `Debug`.
@@ -88,8 +110,14 @@ impl<T> fmt::Debug for Opaque<T> {
     }
 }
 
-/// Loads the program for the pods in these networks, on this bridge with this TAP. Attaches nothing.
-pub fn load(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Parts, Error> {
+/// Loads the program for the pods in these networks, on this bridge with this TAP, whose VXLAN
+/// devices have this UDP port. Attaches nothing.
+pub fn load(
+    [bridge, tap]: [&str; 2],
+    port: u16,
+    networks: &[IpNet],
+    mode: Mode,
+) -> Result<Parts, Error> {
     if Path::new("/sys/kernel/realtime").exists() {
         return Err(Error::RealTime);
     }
@@ -101,25 +129,39 @@ pub fn load(bridge: &str, tap: &str, networks: &[IpNet]) -> Result<Parts, Error>
         .map_max_entries("flows", connections::MOST_FLOWS)
         .load(OBJECT)
         .map_err(refused)?;
-    let mut load = |name| program(&mut bpf, name).map_err(refused);
-    let programs = hooks::Programs {
-        port: [load("from_port")?, load("to_port")?],
-        underlay: [load("from_underlay")?, load("to_underlay")?],
-    };
+    let mut programs = BTreeMap::new();
+    for (place, name) in [
+        (Place::Port, "port"),
+        (Place::Device, "device"),
+        (Place::Underlay, "underlay"),
+    ] {
+        let mut load = |way| program(&mut bpf, &format!("{way}_{name}")).map_err(refused);
+        programs.insert(place, [load("from")?, load("to")?]);
+    }
     Ok(Parts {
         hooks: Hooks::open(bridge, tap, programs)?,
-        connections: Connections::open(bridge, &mut bpf)?,
+        connections: Connections::open(bridge, mode, &mut bpf)?,
         requests: Requests(Opaque(map(&mut bpf, "requests")?)),
-        generation: Generation::new(map(&mut bpf, "control")?, networks)?,
+        generation: Generation::new(map(&mut bpf, "control")?, networks, mode)?,
+        peers: Peers::open(&mut bpf)?,
+        search: Search::open(mode, port)?,
     })
 }
 
-fn program(bpf: &mut Ebpf, name: &str) -> Result<ProgramFd, EbpfError> {
+fn program(bpf: &mut Ebpf, name: &str) -> Result<Program, EbpfError> {
     let program = bpf.program_mut(name).expect("the object has the program");
     let program: &mut SchedClassifier = program.try_into()?;
     program.load()?;
     let fd = program.fd()?.try_clone();
-    Ok(fd.map_err(aya::programs::ProgramError::from)?)
+    Ok(Program {
+        fd: fd.map_err(aya::programs::ProgramError::from)?,
+        id: program.info()?.id(),
+    })
+}
+
+/// The program's clock.
+fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(Duration::ZERO, Duration::from)
 }
 
 /// Fails if its keys or values have another size than in `layout`.

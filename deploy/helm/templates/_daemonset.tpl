@@ -131,9 +131,9 @@
     {{- /* Restarts the routers when a setting changes. */}}
     {{- $_ := set $template.metadata.annotations "checksum/settings" (sha256sum $settings) }}
   {{- end }}
-  {{- if regexMatch "^(?i:on|true|yes|1)$" (get (fromJson $settings) "WEFT_SHORTCUT" | trim) }}
+  {{- if regexMatch "^(?i:off|false|no|0)$" (get (fromJson $settings) "WEFT_SHORTCUT" | trim) }}
     {{- $capabilities := (first $template.spec.containers).securityContext.capabilities }}
-    {{- $_ := set $capabilities "add" (append $capabilities.add "BPF") }}
+    {{- $_ := set $capabilities "add" (without $capabilities.add "BPF") }}
   {{- end }}
   {{- if (fromJson $settings).WEFT_MIGRATE_FROM }}
     {{- /* The router deletes the old network's plugins at the end. */}}

@@ -211,10 +211,13 @@ pub(super) fn clean_up(
         });
         let ports: Vec<_> = ports.collect();
         let addresses = netlink.addresses(bridge.index)?;
-        let why = if ports.iter().any(|port| is_tap(port)) {
+        let has_router = ports.iter().any(|port| is_tap(port));
+        if !has_router {
+            shortcut::remove(name, &addresses, true).context("remove the shortcut")?;
+        }
+        let why = if has_router {
             Some("a router uses it: stop the router, and run this again")
         } else if !ports.is_empty() && !force {
-            shortcut::remove(name, &addresses, true).context("remove the shortcut")?;
             remove_dns_rules(name)?;
             Some("it has pods: delete them, or cut them off with --force")
         } else {

@@ -427,6 +427,13 @@ fn write_shortcut(out: &mut String, shortcut: &ShortcutStatus) -> fmt::Result {
         }
     };
     writeln!(out, "shortcut   {state}")?;
+    if let Some(reason) = shortcut
+        .tunnel_reason
+        .as_ref()
+        .filter(|_| shortcut.reason.is_none())
+    {
+        writeln!(out, "           not for tunnel headers: {reason}")?;
+    }
     if shortcut.waiting > 0 {
         writeln!(out, "           new pods without it: {}", shortcut.waiting)?;
     }

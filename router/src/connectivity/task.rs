@@ -38,6 +38,7 @@ use crate::rules::IpFamily;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::random;
+use crate::shortcuts::Shortcut;
 use crate::state::StateDir;
 use endpoint::keep_endpoint;
 pub(crate) use offload::Broken;
@@ -96,6 +97,7 @@ pub(crate) struct Handles {
     pub(crate) endpoints: Arc<Endpoints>,
     pub(crate) failed: broadcast::Sender<CutOff>,
     pub(crate) state: StateDir,
+    pub(crate) shortcut: Shortcut,
     /// What the last run knew of the network card.
     pub(crate) broken: Option<Broken>,
 }
@@ -356,6 +358,7 @@ mod tests {
     fn stuck_test_fails_the_liveness_probe_and_a_missing_address_does_not() {
         on_machine("stuck-test", &[], async |mut machine| {
             let handles = Handles {
+                shortcut: Shortcut::default(),
                 endpoints: endpoints(&machine, stuck_node()),
                 state: StateDir::new(&machine.settings.state_dir),
                 broken: None,

@@ -19,7 +19,7 @@ use wire::{Mac, PeerId, PeerName};
 
 use super::checks::{Outcome, Probe};
 use super::packet::Station;
-use super::patience::{is_lossy, round_trip, works};
+use super::patience::{TRIES, is_lossy, round_trip, works};
 
 /// Pause between turns.
 pub const TURN: Duration = Duration::from_secs(3);
@@ -147,6 +147,21 @@ impl Seen {
         ];
         let failed = |(check, lost)| (self.passed(node, check) == Some(false)).then_some(lost);
         kinds.into_iter().find_map(failed)
+    }
+
+    /// The TCP segments to a node's endpoint that were lost, if its pings have passed at once.
+    pub fn lost_segments(&self, node: &PeerName) -> Option<usize> {
+        let lost = |check| {
+            let outcome = self
+                .of(node)
+                .find(|outcome| outcome.result.check == check)?;
+            Some(if outcome.passed() {
+                outcome.lost
+            } else {
+                TRIES.into()
+            })
+        };
+        lost(TestCheck::Tcp).filter(|_| lost(TestCheck::Pod) == Some(0))
     }
 
     /// The longest round trip to a node.

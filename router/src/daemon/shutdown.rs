@@ -31,7 +31,8 @@ pub(super) async fn wind_down(router: &Router, mut servers: JoinSet<&'static str
     let saved = async {
         tokio::join!(
             router.targets.remember_peers(),
-            router.enforcement.save(&router.base.state)
+            router.enforcement.save(&router.base.state),
+            router.base.shortcut.stop()
         )
     };
     if timeout(STEP, saved).await.is_err() {

@@ -470,6 +470,7 @@ impl Base {
             rules: rules.clone(),
             inventory: self.inventory.clone(),
             enforcement: enforcement.clone(),
+            shortcut: self.shortcut.clone(),
         };
         Endpoints::new(handles, facts.mtu, gateway, attachments)
     }

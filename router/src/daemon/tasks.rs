@@ -27,7 +27,7 @@ use crate::password::follow::Keys;
 use crate::password::snapshots::Snapshots;
 use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
-use crate::rules::DockerShare;
+use crate::rules::{DockerShare, TableKind};
 use crate::shared::Shared;
 use crate::state::{StateDir, durable};
 use crate::status::Reporter;
@@ -52,7 +52,7 @@ pub(super) async fn start(
     let (settings, conditions) = (&base.settings, &base.conditions);
     tasks.spawn(shortcuts::keep::keep(
         base.shortcut.clone(),
-        Arc::clone(settings),
+        (Arc::clone(settings), TableKind::is_of_weft),
         base.tables.generation.subscribe(),
         Tasks::new(conditions.clone(), base.loops.clone()),
     ));
@@ -296,6 +296,7 @@ fn keep_checks(
         failed: kernel.failed,
         state: router.base.state.clone(),
         broken: kernel.broken,
+        shortcut: router.base.shortcut.clone(),
     };
     let (channels, endpoint) = connectivity::task::take_part(handles, requests);
     let bridge = router.facts.bridge_mac;

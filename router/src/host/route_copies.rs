@@ -72,6 +72,8 @@ pub struct RouteCopies {
     table: u32,
     /// For each peer, the table from which its route is copied.
     origins: BTreeMap<IpAddr, Option<u32>>,
+    /// For each peer with a copy that has one next hop, the index of its interface.
+    interfaces: BTreeMap<IpAddr, u32>,
     /// When all routes were last compared, and how many.
     compared: (Instant, u32),
     /// Without this socket, the routes may always have changed.
@@ -92,6 +94,7 @@ impl RouteCopies {
                 Traffic::Pods => pod_table(bridge),
             },
             origins: BTreeMap::new(),
+            interfaces: BTreeMap::new(),
             compared: (Instant::now(), 0),
             events: match traffic {
                 Traffic::Vxlan { .. } => LinkEvents::open()
@@ -126,6 +129,11 @@ impl RouteCopies {
         self.is_stale = result.is_err() || has_surplus || self.is_stale && !compares_all;
     }
 
+    /// For each peer that has one next hop, the index of its interface.
+    pub const fn interfaces(&self) -> &BTreeMap<IpAddr, u32> {
+        &self.interfaces
+    }
+
     fn keep_routes(
         &mut self,
         netlink: &mut Netlink,
@@ -136,6 +144,7 @@ impl RouteCopies {
         if compares_all {
             copies = netlink.host_routes(self.table)?;
             self.origins.clear();
+            self.interfaces.clear();
             let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
             self.compared = (Instant::now(), count);
         }
@@ -160,7 +169,7 @@ impl RouteCopies {
 
     /// Returns the table of the original, if the peer gets a copy.
     fn copy(
-        &self,
+        &mut self,
         netlink: &mut Netlink,
         mtus: &mut pods::Mtus,
         peer: IpAddr,
@@ -176,6 +185,8 @@ impl RouteCopies {
         if copy != Some(&hops) {
             netlink.set_host_route(peer, &hops, self.table, PROTOCOL)?;
         }
+        self.interfaces
+            .extend(hops.only_interface().map(|index| (peer, index)));
         Ok(Some(origin))
     }
 

@@ -3,7 +3,7 @@
 //! A device is up only while the packet rules admit a peer to it. It joins the bridge before the
 //! TAP, because the rule for floods depends on that order (`rules::switch`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::Context as _;
@@ -123,6 +123,11 @@ impl Devices {
     pub fn keep_mtu(&mut self, mtu: u16, peers: &BTreeSet<IpAddr>) {
         self.mtu = mtu;
         self.routes.keep(&mut self.netlink, peers);
+    }
+
+    /// For each peer that the devices reach by one interface, the index of that.
+    pub const fn cards(&self) -> &BTreeMap<IpAddr, u32> {
+        self.routes.interfaces()
     }
 
     /// Creates and repairs the devices. `up` says which are needed; `None` leaves them as they are.

@@ -484,9 +484,11 @@ impl Keeper {
         let mtu = mtu.unwrap_or(kernel.mtu);
         let peers = (with_routes || mtu != kernel.mtu).then(|| admitted().copied().collect());
         kernel.mtu = mtu;
+        let rules = self.handles.rules.clone();
         let keep = move |all: &mut Devices| {
             if let Some(peers) = peers {
                 all.keep_mtu(mtu, &peers);
+                rules.set_cards(all.cards(), peers.len());
             }
             all.keep(Some(up))
         };

@@ -361,7 +361,11 @@ impl RulesKeeper {
                 counters.add_bypassed(&self.routes.networks, bypassed);
                 counters.totals.clone()
             }
-            NextHop::Vxlan => std::mem::take(&mut counters.totals),
+            NextHop::Vxlan => {
+                let peers = bypassed.keys().map(|address| IpNet::from(*address));
+                counters.add_bypassed(&peers.collect(), bypassed);
+                std::mem::take(&mut counters.totals)
+            }
         })
     }
 

@@ -123,7 +123,7 @@ impl PacketRules {
         let interfaces = routes.neighbours.iter().map(|(name, _)| name.clone());
         // Attaching the program interrupts an interface, so routes that are only probed get none.
         let used = interfaces.filter(|_| !routes.selected.is_empty());
-        self.shortcut.set_underlay(used.collect());
+        self.shortcut.set_routes(used.collect());
         let set = move |all: &mut PeerRoutes| {
             let PeerRoutes {
                 switched,
@@ -142,6 +142,11 @@ impl PacketRules {
         let set = move |all: &mut PeerRoutes| all.switched = peers;
         let changed = self.change(move |rules| rules.change_paths(set)).await;
         changed.is_some()
+    }
+
+    /// See [`Shortcut::set_tunnels`].
+    pub fn set_cards(&self, cards: &BTreeMap<IpAddr, u32>, peers: usize) {
+        self.shortcut.set_tunnels(cards, peers);
     }
 
     /// Says which addresses in routed networks are those of nodes. Returns whether the rules are in
@@ -167,11 +172,7 @@ impl PacketRules {
         let Some(keeper) = &self.keeper else {
             return Totals::new();
         };
-        let bypassed = match hop {
-            NextHop::Direct => self.shortcut.take_routed().await,
-            // The rules count the outer packets.
-            NextHop::Vxlan => BTreeMap::new(),
-        };
+        let bypassed = self.shortcut.take_carried(hop).await;
         let read = keeper.blocking(move |rules| rules.carried(hop, &bypassed));
         read.await
             .ok()

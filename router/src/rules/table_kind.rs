@@ -68,6 +68,11 @@ impl TableKind {
         format!("weft_{}{}", escaped.collect::<String>(), self.suffix())
     }
 
+    /// Whether the router with this bridge, or that of another network, has a table of this name.
+    pub fn is_of_weft(bridge: &str, table: &str) -> bool {
+        Self::parse(table).is_some() || Self::ALL.iter().any(|kind| kind.name(bridge) == table)
+    }
+
     /// The bridge and the kind of a table of the default network or of a `--network`.
     pub(super) fn parse(table: &str) -> Option<(&str, Self)> {
         let named = table.strip_prefix("weft_");

@@ -89,8 +89,8 @@ pub struct Settings {
     /// The best path by which the kernel may forward pods' packets to other nodes. `None`: all take
     /// the router.
     pub datapath: Option<NextHop>,
-    /// Whether established connections take the shortcut.
-    pub shortcut: bool,
+    /// When packets take the shortcut. `None`: never.
+    pub shortcut: Option<shortcut::Mode>,
     /// Number of TAP queues; `None` to use the number of CPUs.
     pub queues: Option<usize>,
     /// Whether segmentation offloads are used.

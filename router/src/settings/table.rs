@@ -353,10 +353,12 @@ const SPEED: &[Setting] = &[
     ),
     see(
         "shortcut.md",
-        switch(
+        one(
             "shortcut",
-            "off",
-            "forward established connections in BPF, past the bridge and netfilter; needs CAP_BPF",
+            "auto|on|off",
+            "auto",
+            "forward in BPF, past the bridge and netfilter; auto does unless a rule must see each \
+             packet",
         ),
     ),
     one(

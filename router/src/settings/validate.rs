@@ -9,7 +9,8 @@ use super::table::{self, Form};
 use super::values::{
     IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, ifname,
     ipam_init, listen, log_level, marks, mtu, node_address, parsed, port, queues, rekey_interval,
-    route_table, routed_network, secret, socket, spin, subnet, switch, trusted_subnet, worker_nice,
+    route_table, routed_network, secret, shortcut, socket, spin, subnet, switch, trusted_subnet,
+    worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use control::{Network, Ranges};
@@ -82,7 +83,7 @@ pub(super) fn validate(
         mtu: v.read("mtu", mtu),
         mac_age: v.read("mac_age", duration),
         datapath: v.read("datapath", datapath),
-        shortcut: v.read("shortcut", switch),
+        shortcut: v.read("shortcut", shortcut),
         queues: v.read("queues", queues),
         offloads: v.read("offloads", switch),
         spin: v.read("spin", spin),

@@ -335,6 +335,14 @@ pub(super) fn datapath(text: &str) -> Result<Option<NextHop>, String> {
     }
 }
 
+pub(super) fn shortcut(text: &str) -> Result<Option<shortcut::Mode>, String> {
+    match switch(text) {
+        Ok(is_on) => Ok(is_on.then_some(shortcut::Mode::On)),
+        Err(_) if text.eq_ignore_ascii_case("auto") => Ok(Some(shortcut::Mode::Auto)),
+        Err(_) => Err("use auto, on or off".to_owned()),
+    }
+}
+
 pub(super) fn spin(text: &str) -> Result<Duration, String> {
     match &text.to_lowercase()[..] {
         "off" => return Ok(Duration::ZERO),

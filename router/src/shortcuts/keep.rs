@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hostnet::LinkEvents;
 use hostnet::nft::{Family, Nft};
-use shortcut::{Connections, Hooks, Requests};
+use shortcut::{Connections, Hooks, Mode, Permit, Requests, Search};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -19,18 +19,25 @@ use crate::shared::readable::Readable;
 /// The start of the names of the tables of `weft capture`.
 pub const CAPTURE_TABLE: &str = "weft_capture_";
 
+/// Tells from the bridge's name whether a table of nftables is one of weft's.
+pub type IsOwn = fn(&str, &str) -> bool;
+
 /// Replaces the program of the last router, or removes it if the setting is off. Then runs the tasks
 /// in `tasks`, and never returns unless one of them ends. `transactions` has the number of the last
 /// transaction of nftables, by any program.
 pub async fn keep(
     shortcut: Shortcut,
-    settings: Arc<Settings>,
+    (settings, is_own): (Arc<Settings>, IsOwn),
     transactions: watch::Receiver<u32>,
     mut tasks: Tasks,
 ) -> crate::reconcile::Ended {
-    if let Err(error) = start(&shortcut, settings, transactions, &mut tasks).await {
+    let is_demanded = settings.shortcut == Some(Mode::On);
+    if let Err(error) = start(&shortcut, (settings, is_own), transactions, &mut tasks).await {
         let error = format!("{error:#}");
-        tracing::warn!(error, "the shortcut is unavailable");
+        match is_demanded {
+            true => tracing::warn!(error, "the shortcut is unavailable"),
+            false => tracing::info!(reason = error, "the shortcut is unavailable"),
+        }
         shortcut.report.lock().failure = Some(error);
     }
     tasks.ended().await
@@ -38,18 +45,24 @@ pub async fn keep(
 
 pub(crate) async fn start(
     shortcut: &Shortcut,
-    settings: Arc<Settings>,
+    (settings, is_own): (Arc<Settings>, IsOwn),
     transactions: watch::Receiver<u32>,
     tasks: &mut Tasks,
 ) -> anyhow::Result<()> {
-    let Some(parts) = spawn_blocking(move || replace(&settings)).await?? else {
-        return Ok(());
+    let (bridge, port) = (settings.bridge.clone(), settings.kernel_vxlan_port());
+    let of_loader = Arc::clone(&settings);
+    let parts = match spawn_blocking(move || load(&of_loader)).await? {
+        Ok(Some(parts)) => parts,
+        unused => {
+            spawn_blocking(move || remove_last(&settings)).await?;
+            return Ok(unused.map(drop)?);
+        }
     };
     let changes = Changes {
         shortcut: shortcut.clone(),
         events: Readable::new(LinkEvents::with_paths()?)?,
         nft: Shared::new(Nft::open()?),
-        transactions,
+        transactions: transactions.clone(),
         transaction: None,
     };
     let admission = Admission {
@@ -57,30 +70,46 @@ pub(crate) async fn start(
         requests: Readable::new(parts.requests)?,
     };
     *shortcut.connections.lock() = Some(parts.connections);
+    *shortcut.peers.lock() = Some(parts.peers);
     *shortcut.generation.lock() = Some(parts.generation);
     tasks.keep_now(changes).await;
+    spawn_blocking(move || remove_last(&settings)).await?;
     tasks.keep(admission);
     tasks.keep(Sweep(shortcut.clone()));
-    tasks.keep(Attachment {
-        events: Readable::new(LinkEvents::open()?)?,
-        shortcut: shortcut.clone(),
-        hooks: Shared::new(parts.hooks),
+    tasks.keep(Upkeep {
+        events: Readable::new(LinkEvents::open()?.with_qdiscs()?)?,
+        transactions,
+        keeper: Shared::new(Keeper {
+            shortcut: shortcut.clone(),
+            hooks: parts.hooks,
+            search: parts.search,
+            bridge,
+            port,
+            is_own,
+        }),
     });
     tracing::info!("shortcut loaded");
     Ok(())
 }
 
-/// Opening the maps of the last program would need `CAP_SYS_ADMIN`. Its connections ask again.
-fn replace(settings: &Settings) -> anyhow::Result<Option<shortcut::Parts>> {
+fn load(settings: &Settings) -> Result<Option<shortcut::Parts>, shortcut::Error> {
     let networks: Vec<_> = settings.ranges.networks().collect();
-    let load = || shortcut::load(&settings.bridge, &settings.tap, &networks);
-    let loaded = settings.shortcut.then(load).transpose();
+    let (names, port) = (
+        [&*settings.bridge, &settings.tap],
+        settings.kernel_vxlan_port(),
+    );
+    let load = |mode| shortcut::load(names, port, &networks, mode);
+    settings.shortcut.map(load).transpose()
+}
+
+/// Opening the maps of the last program would need `CAP_SYS_ADMIN`. Its connections ask again.
+fn remove_last(settings: &Settings) {
+    let networks: Vec<_> = settings.ranges.networks().collect();
     // The qdiscs stay, because deleting one drops packets.
     if let Err(error) = shortcut::remove(&settings.bridge, &networks, false) {
         let error = format!("{:#}", anyhow::Error::from(error));
         tracing::warn!(error, "cannot remove the last router's shortcut");
     }
-    Ok(loaded?)
 }
 
 /// Invalidates the shortcut when the kernel reports a change, and pauses it for captures.
@@ -161,31 +190,81 @@ impl Reconciler for Admission {
     }
 }
 
-/// Attaches the program to new interfaces at once, before they carry traffic.
-struct Attachment {
-    shortcut: Shortcut,
+/// Lets the program run while nothing is in its way, and attaches it to new interfaces.
+struct Upkeep {
     events: Readable<LinkEvents>,
-    hooks: Shared<Hooks>,
+    transactions: watch::Receiver<u32>,
+    keeper: Shared<Keeper>,
 }
 
-impl Reconciler for Attachment {
+struct Keeper {
+    shortcut: Shortcut,
+    hooks: Hooks,
+    search: Search,
+    bridge: String,
+    /// Of the VXLAN devices.
+    port: u16,
+    is_own: IsOwn,
+}
+
+impl Reconciler for Upkeep {
     const NAME: &str = "the shortcut's attachment";
     const PAUSE: Duration = Duration::from_millis(10);
+    // It may read a great many rules.
+    const WAITS: Duration = Duration::from_secs(60);
 
     fn interval(&self) -> Duration {
         Duration::from_secs(1)
     }
 
     async fn woken(&mut self) {
-        self.events.wait().await;
+        tokio::select! {
+            () = self.events.wait() => {}
+            () = changed(&mut self.transactions) => {}
+        }
     }
 
     async fn run(&mut self) -> Findings {
         self.events.get_mut().take();
-        let underlay = self.shortcut.underlay.lock().clone();
-        let attached = self.hooks.blocking(|hooks| hooks.keep(underlay)).await??;
-        self.shortcut.report.lock().attached = attached;
+        self.keeper.blocking(Keeper::run).await??;
         Ok(Vec::new())
+    }
+}
+
+impl Keeper {
+    fn run(&mut self) -> Result<(), shortcut::Error> {
+        let Shortcut { report, wanted, .. } = &self.shortcut;
+        let underlay = wanted.lock().underlay.clone();
+        let has_tunnels = !underlay.tunnels.is_empty();
+        let layout = self.hooks.look(underlay)?;
+        let is_own =
+            |table: &str| table.starts_with(CAPTURE_TABLE) || (self.is_own)(&self.bridge, table);
+        let obstacles = self.search.run(layout, &is_own);
+        let has_routes = layout.has_routes();
+        if std::mem::replace(&mut report.lock().obstacles, obstacles.clone()) != obstacles {
+            let (reason, tunnel_reason) = (&obstacles.all, &obstacles.tunnel);
+            tracing::info!(reason, tunnel_reason, "shortcut's obstacles changed");
+            self.hooks.look_again();
+        }
+        let peers = wanted.lock().peers.take();
+        if let Some((all, peers)) = self.shortcut.peers.lock().as_mut().zip(peers)
+            && all.set(peers)?
+        {
+            self.shortcut.invalidate();
+        }
+        if let Some(generation) = &mut *self.shortcut.generation.lock() {
+            let is_free = has_tunnels && report.lock().tunnel_obstacle().is_none();
+            let tunnel = is_free.then_some(self.port);
+            generation.permit(
+                obstacles
+                    .all
+                    .is_none()
+                    .then_some(Permit { tunnel, has_routes }),
+            )?;
+        }
+        let attached = self.hooks.keep(&obstacles)?;
+        report.lock().attached = attached;
+        Ok(())
     }
 }
 

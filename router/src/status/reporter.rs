@@ -201,7 +201,7 @@ impl Reporter {
             password_required,
             encrypted: password_required && settings.encryption != Some(false),
             trusted_subnets: settings.trusted_subnets.clone(),
-            shortcut: settings.shortcut.then(|| self.shortcut.status()),
+            shortcut: settings.shortcut.map(|_| self.shortcut.status()),
         }
     }
 
@@ -226,7 +226,7 @@ impl Reporter {
         ]);
         let named = named.chain(self.names.counters());
         let named = named.chain(self.kernel_paths.borrow().counters.named());
-        let of_shortcut = self.settings.shortcut.then(|| self.shortcut.counters());
+        let of_shortcut = self.settings.shortcut.map(|_| self.shortcut.counters());
         let named = named.chain(of_shortcut.into_iter().flatten());
         counters.extend(named.map(|(name, value)| (name.to_owned(), value)));
         counters.extend(dropped_by_rules.remove_entry(UNRECORDED));

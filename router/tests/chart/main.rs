@@ -382,8 +382,9 @@ fn pod_follows_the_settings() {
     }
     for (value, is_on) in [
         (json!(true), true),
-        (json!("On"), true),
-        (json!("off"), false),
+        (json!("auto"), true),
+        (json!("Off"), false),
+        (json!(false), false),
     ] {
         let found = chart(&json!({ "settings": { "WEFT_SHORTCUT": value } }));
         let added = &container(&found)["securityContext"]["capabilities"]["add"];

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::probe::{PATIENCE, port};
-use lab::world::{Pod, WARM_UP_PACKETS};
+use lab::world::Pod;
 
 /// Unanswered datagrams after which the sender slows down. A crashing router may lose that many
 /// from its buffers. An outage loses more, because the sender never stops.
@@ -17,8 +17,8 @@ pub(crate) const IN_FLIGHT: usize = 4;
 const PACE: Duration = Duration::from_millis(10);
 /// At this pace, a TAP's queue of 1,000 frames outlasts [`PATIENCE`].
 const SLOW_PACE: Duration = Duration::from_millis(100);
-/// Datagrams before and after the event. They are enough for the shortcut to admit the flow.
-const MARGIN: usize = WARM_UP_PACKETS;
+/// Datagrams before and after the event. They are enough for `--shortcut on` to admit the flow.
+const MARGIN: usize = 40;
 
 /// A running count. Its thread ends when this is dropped.
 pub(crate) struct Datagrams(Arc<Mutex<Count>>);

@@ -213,9 +213,9 @@ fn traffic_took_the_expected_path() {
         let metrics = fetch(node, "6782/metrics");
         let is_counted =
             |line: &str| line.starts_with("weft_shortcut_packets_total") && !line.ends_with(" 0");
-        assert_eq!(
-            metrics.lines().any(is_counted),
-            variant() == "shortcut",
+        // The default admits a flow later.
+        assert!(
+            metrics.lines().any(is_counted) || variant() != "shortcut",
             "{metrics}"
         );
     }

@@ -238,10 +238,10 @@ impl Cluster {
     /// Waits until [`Self::check_status`] passes, and the shortcut is ready.
     pub(crate) fn settle(&self) -> Result<()> {
         wait(|| self.check_status())?;
-        if !self.case.path.shortcut {
+        if !self.case.path.shortcut.is_awaited() {
             return Ok(());
         }
-        // A node's first direct route adds a qdisc to its NIC, which drops packets for a moment.
+        // Before Linux 6.6, a node's first direct route adds a qdisc to its NIC, which drops packets.
         // With the servers behind a gateway, that is the clients' route to the third node.
         if self.case.has_routes() && self.case.underlay.shape == Shape::Gateway && !self.encrypts {
             wait(|| {
@@ -349,8 +349,8 @@ fn policy() -> Result<PolicyFile> {
 /// The router's arguments. The world adds the password and the policies, which turn the guard on.
 fn arguments(case: Case, encrypts: bool) -> Vec<OsString> {
     let mut arguments = vec!["--docker", "off", "--datapath", case.path.datapath];
-    if case.path.shortcut {
-        arguments.extend(["--shortcut", "on"]);
+    if let Some(setting) = case.path.shortcut.setting() {
+        arguments.extend(["--shortcut", setting]);
     }
     if case.settings.dual {
         arguments.extend(["--range", "dual"]);

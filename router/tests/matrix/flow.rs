@@ -34,7 +34,7 @@ pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     let flows = cluster.families().map(|family| Flow::open(cluster, family));
     let mut flows = flows.collect::<Result<Vec<_>>>()?;
     // Until the shortcut admits the connections.
-    for _ in (0..WARM_UP_PACKETS).filter(|_| cluster.case.path.shortcut) {
+    for _ in (0..WARM_UP_PACKETS).filter(|_| cluster.case.path.shortcut.is_awaited()) {
         flows.iter_mut().try_for_each(Flow::step)?;
         thread::sleep(PACE);
     }

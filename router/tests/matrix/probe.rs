@@ -308,7 +308,7 @@ impl<'a> Probe<'a> {
     /// the packets that are judged.
     fn warm_up(&self, send: impl Fn(), mut receive: impl FnMut() -> bool) {
         let case = self.cluster.case;
-        if !case.path.shortcut {
+        if !case.path.shortcut.is_awaited() {
             return;
         }
         // Waiting for each packet would be too slow on a distant line. The pauses keep TCP from

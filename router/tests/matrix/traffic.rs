@@ -8,7 +8,6 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use control::NextHop;
 use hostnet::netns::NetNs;
 use lab::inside::shell;
 use lab::layout::IFNAME;
@@ -126,7 +125,7 @@ fn extra_pod(cluster: &Cluster, number: u16, runtime_config: &Value) -> Result<N
         config: &config,
     };
     node.netns.run(|| add.run())??;
-    if cluster.case.path.shortcut {
+    if cluster.case.path.shortcut.is_awaited() {
         warm_up(&netns, cluster.server().gateway)?;
         cluster.settle()?;
     }
@@ -361,29 +360,25 @@ pub(crate) fn check_carrier(cluster: &Cluster) -> Result<()> {
 
 /// Checks that packets of each family take the shortcut on both nodes, if the path has it.
 fn check_shortcut(cluster: &Cluster) -> Result<()> {
-    if !cluster.case.path.shortcut {
+    if !cluster.case.path.shortcut.is_awaited() {
         return Ok(());
     }
     for family in cluster.families() {
         let ends = Ends::of(cluster.client(), cluster.server(), family);
-        let (near, _far, target) = ends.udp()?;
+        let (near, far, target) = ends.udp()?;
+        // The default admits only flows with an answer.
+        far.set_read_timeout(Some(
+            cluster.case.underlay.round_trip() + Duration::from_millis(100),
+        ))?;
+        wait(|| {
+            near.send_to(&[], target)?;
+            let (_, source) = far.recv_from(&mut [])?;
+            far.send_to(&[], source)?;
+            near.set_read_timeout(far.read_timeout()?)?;
+            Ok(near.recv_from(&mut []).map(drop)?)
+        })?;
         for node in [CLIENTS, SERVERS] {
             let node = &cluster.world.nodes[node];
-            let peers = status(node)?.peers.into_iter();
-            let mut paths = peers.filter_map(|peer| peer.kernel);
-            let has_routes = paths.any(|path| path.next_hop == Some(NextHop::Direct));
-            // Routes can work while a firewall is flushed.
-            if cluster.case.event.name != "flush" {
-                let show = "tc qdisc show dev eth0; tc filter show dev eth0 ingress";
-                let found = shell(&node.netns, show)?;
-                // The qdisc of former routes stays, because deleting it drops packets.
-                let may_have_qdisc = has_routes || cluster.case.has_routes();
-                ensure!(
-                    found.contains("weft-shortcut") == has_routes
-                        && (may_have_qdisc || !found.contains("clsact")),
-                    "only direct routes need the program on the underlay: {found}"
-                );
-            }
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
                 (0..WARM_UP_PACKETS).try_for_each(|_| near.send_to(&[], target).map(drop))?;

@@ -16,17 +16,19 @@ use crate::datagrams::IN_FLIGHT;
 use crate::successor::Successor;
 use crate::underlay::switch;
 
+use Shortcut::{Cold, Off, On, Warm};
+
 /// The first path, host and event are those of the oracle.
 #[rustfmt::skip]
 pub(crate) const PATHS: &[Path] = &[
-    Path { name: "userspace",          datapath: "userspace", shortcut: false, carrier: Carrier::Router,    network: "" },
-    Path { name: "kernel",             datapath: "auto",      shortcut: false, carrier: Carrier::Vxlan,     network: "" },
-    Path { name: "encrypted",          datapath: "auto",      shortcut: false, carrier: Carrier::Encrypted, network: "" },
-    Path { name: "relayed",            datapath: "auto",      shortcut: false, carrier: Carrier::Relay,     network: PARTED },
-    Path { name: "direct",             datapath: "direct",    shortcut: false, carrier: Carrier::Routes,    network: "" },
-    Path { name: "shortcut",           datapath: "auto",      shortcut: true,  carrier: Carrier::Vxlan,     network: "" },
-    Path { name: "shortcut_encrypted", datapath: "auto",      shortcut: true,  carrier: Carrier::Encrypted, network: "" },
-    Path { name: "shortcut_direct",    datapath: "direct",    shortcut: true,  carrier: Carrier::Routes,    network: "" },
+    Path { name: "userspace",          datapath: "userspace", shortcut: Off,  carrier: Carrier::Router,    network: "" },
+    Path { name: "kernel",             datapath: "auto",      shortcut: Off,  carrier: Carrier::Vxlan,     network: "" },
+    Path { name: "encrypted",          datapath: "auto",      shortcut: Cold, carrier: Carrier::Encrypted, network: "" },
+    Path { name: "relayed",            datapath: "auto",      shortcut: Cold, carrier: Carrier::Relay,     network: PARTED },
+    Path { name: "direct",             datapath: "direct",    shortcut: Cold, carrier: Carrier::Routes,    network: "" },
+    Path { name: "shortcut",           datapath: "auto",      shortcut: Warm, carrier: Carrier::Vxlan,     network: "" },
+    Path { name: "shortcut_encrypted", datapath: "auto",      shortcut: On,   carrier: Carrier::Encrypted, network: "" },
+    Path { name: "shortcut_direct",    datapath: "direct",    shortcut: Warm, carrier: Carrier::Routes,    network: "" },
 ];
 
 #[rustfmt::skip]
@@ -72,9 +74,9 @@ pub(crate) const UPDATE: Event =
     Event { name: "update", happen: update, keeps: Keeps::Packets };
 #[rustfmt::skip]
 pub(crate) const UPDATED: &[Path] = &[
-    Path { name: "kernel", datapath: "auto",   shortcut: false, carrier: Carrier::Vxlan,  network: "" },
-    Path { name: "vxlan",  datapath: "vxlan",  shortcut: false, carrier: Carrier::Vxlan,  network: "" },
-    Path { name: "direct", datapath: "direct", shortcut: false, carrier: Carrier::Routes, network: "" },
+    Path { name: "kernel", datapath: "auto",   shortcut: Cold, carrier: Carrier::Vxlan,  network: "" },
+    Path { name: "vxlan",  datapath: "vxlan",  shortcut: Cold, carrier: Carrier::Vxlan,  network: "" },
+    Path { name: "direct", datapath: "direct", shortcut: Cold, carrier: Carrier::Routes, network: "" },
 ];
 
 /// Events of routers with a supervisor. Each has one case for each path.
@@ -111,11 +113,37 @@ pub(crate) struct Path {
     pub(crate) name: &'static str,
     /// The value of `--datapath`.
     pub(crate) datapath: &'static str,
-    /// Whether `--shortcut` is on.
-    pub(crate) shortcut: bool,
+    pub(crate) shortcut: Shortcut,
     pub(crate) carrier: Carrier,
     /// A script for the namespace of the underlay's bridge.
     pub(crate) network: &'static str,
+}
+
+/// The setting of the shortcut, and whether the judged packets have to take it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shortcut {
+    Off,
+    /// The default. Packets take it as they come.
+    Cold,
+    /// The default, and flows wait for it.
+    Warm,
+    /// Flows wait for it.
+    On,
+}
+
+impl Shortcut {
+    /// The value of `--shortcut`. The default has none, because the last release lacks `auto`.
+    pub(crate) const fn setting(self) -> Option<&'static str> {
+        match self {
+            Off => Some("off"),
+            Cold | Warm => None,
+            On => Some("on"),
+        }
+    }
+
+    pub(crate) const fn is_awaited(self) -> bool {
+        matches!(self, Warm | On)
+    }
 }
 
 /// What carries pods' packets between two nodes.

@@ -1,14 +1,17 @@
-//! `--shortcut on` changes nothing but speed. The matrix test has it beside firewalls and events.
+//! The shortcut changes nothing but speed. The matrix test has it beside firewalls and events.
 
 mod changes;
 mod endings;
+mod firewalls;
 mod lifecycle;
 mod reports;
+mod tunnel;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use hostnet::Netlink;
 use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
 use lab::layout::Families;
@@ -28,7 +31,14 @@ const SOON: Duration = Duration::from_millis(200);
 /// The port of all Services.
 const SERVICE_PORT: u16 = 80;
 
-/// A [`settled_cluster`] whose ports have the shortcut.
+/// A [`settled_cluster`] whose ports have the shortcut, by default.
+fn auto_cluster(nodes: u16, datapath: &str) -> World {
+    let world = settled_cluster(nodes, datapath, &[]);
+    world.start_shortcut(&Interrupt::default()).unwrap();
+    world
+}
+
+/// The same with `--shortcut on`.
 pub(crate) fn fast_cluster(nodes: u16, datapath: &str, args: &[&str]) -> World {
     let world = settled_cluster(nodes, datapath, &[&["--shortcut", "on"], args].concat());
     world.start_shortcut(&Interrupt::default()).unwrap();
@@ -145,10 +155,36 @@ impl Talk {
         }
     }
 
+    /// Whether a node's VXLAN devices miss most frames of some round trips: sent and received ones.
+    fn tunnelled(&self, node: &Node) -> [bool; 2] {
+        let before = device_packets(node);
+        (0..100).for_each(|_| self.round_trip(b"warm"));
+        let after = device_packets(node);
+        [0, 1].map(|way| after[way] - before[way] < 50)
+    }
+
+    /// Waits until the program adds and strips the headers on these nodes.
+    fn await_tunnel(&self, nodes: &[Node]) {
+        for node in nodes {
+            let what = format!("{self:?} bypasses the devices of {}", node.layout.name);
+            eventually(&what, || self.tunnelled(node) == [true; 2]);
+        }
+    }
+
     /// Whether the client's next packet reaches the server.
     fn arrives(&self) -> bool {
         self.client.send(&[0]).is_ok() && receives(&self.server)
     }
+}
+
+/// The frames that a node's VXLAN devices have sent and received.
+fn device_packets(node: &Node) -> [u64; 2] {
+    let mut links = Netlink::open_in(&node.netns).unwrap().links().unwrap();
+    links.retain(|link| link.kind == Some(hostnet::LinkKind::Vxlan));
+    let add = |[tx, rx]: [u64; 2], link: &hostnet::Link| {
+        [tx + link.stats.tx_packets, rx + link.stats.rx_packets]
+    };
+    links.iter().fold([0; 2], add)
 }
 
 pub(crate) fn receives(mut socket: &Socket) -> bool {
@@ -184,7 +220,8 @@ fn service(node: &Node, server: SocketAddr, source: &str) -> SocketAddr {
 
 /// Each kind of translation, with and without offloads. Without them, receivers verify checksums.
 fn carries_everything(nodes: u16, datapath: &str, args: &[&str]) {
-    let world = fast_cluster(nodes, datapath, args);
+    let world = settled_cluster(nodes, datapath, args);
+    world.start_shortcut(&Interrupt::default()).unwrap();
     let (server, is_direct) = (world.pods.last().unwrap(), datapath == "direct");
     let (client, node) = (&world.pods[0], &world.nodes[0]);
     let bytes: Vec<_> = (0..=250).cycle().take(30_000).collect();
@@ -249,7 +286,7 @@ fn serves_the_tap() {
 fn bandwidth_limits_hold() {
     const BYTES_PER_SEC: u32 = 1_000_000;
     const BURST: u32 = 100_000;
-    let world = fast_cluster(1, "vxlan", &[]);
+    let world = auto_cluster(1, "vxlan");
     let (node, free) = (&world.nodes[0], &world.pods[0]);
     for direction in ["ingress", "egress"] {
         let pod = PodNs::new();

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, bail, ensure};
 use hostnet::tc::Hook;
-use hostnet::{LinkKind, NetNs, Netlink};
+use hostnet::{LinkKind, NetNs, Netlink, tcx};
 use wire::NextHop;
 
 use super::{Node, PATIENCE, SETTLE_POLL, World};
@@ -14,7 +14,7 @@ use crate::layout::IFNAME;
 use crate::probe::port;
 
 /// More than a pod has to send until its port gets the shortcut, and a connection until it takes it.
-pub const WARM_UP_PACKETS: usize = 40;
+pub const WARM_UP_PACKETS: usize = 136;
 /// The port of the service `discard`.
 const DISCARD: u16 = 9;
 
@@ -74,18 +74,36 @@ fn is_ready(node: &Node) -> anyhow::Result<bool> {
             node.layout.name
         );
     }
-    let mut paths = status.peers.into_iter().filter_map(|peer| peer.kernel);
-    let is_direct = paths.any(|path| path.next_hop == Some(NextHop::Direct));
-    let mut netlink = Netlink::open_in(&node.netns)?;
-    for link in netlink.links()? {
+    let paths = status.peers.into_iter().filter_map(|peer| peer.kernel);
+    let uses_card = |hop| hop == NextHop::Direct || shortcut.tunnel_reason.is_none();
+    let uses_card = paths.filter_map(|path| path.next_hop).any(uses_card);
+    let links = Netlink::open_in(&node.netns)?.links()?;
+    // Then no interface needs it.
+    if !links
+        .iter()
+        .any(|link| link.kind == Some(LinkKind::Veth) && link.master.is_some())
+    {
+        return Ok(true);
+    }
+    for link in links {
         let is_wanted = match link.kind {
-            Some(LinkKind::Veth) => link.master.is_some() || is_direct && link.name == IFNAME,
+            Some(LinkKind::Veth) => link.master.is_some() || uses_card && link.name == IFNAME,
             Some(LinkKind::Vxlan) => true,
             _ => link.name == status.overlay.tap,
         };
-        if is_wanted && netlink.filters(link.index, Hook::Egress)?.is_empty() {
+        if is_wanted && !has_program(&node.netns, link.index)? {
             return Ok(false);
         }
     }
     Ok(shortcut.interfaces > 0 && shortcut.waiting == 0)
+}
+
+/// Whether an interface has a filter or a program of tcx for packets that leave.
+///
+/// # Errors
+/// The kernel does not answer.
+pub fn has_program(netns: &NetNs, index: u32) -> anyhow::Result<bool> {
+    let by_tcx = netns.run(|| tcx::programs((index, Hook::Egress)))?;
+    let filters = Netlink::open_in(netns)?.filters(index, Hook::Egress)?;
+    Ok(!filters.is_empty() || by_tcx.is_ok_and(|programs| !programs.is_empty()))
 }

@@ -130,6 +130,12 @@ pub(super) async fn keep_watch(
             continue;
         };
         ticker.tick();
+        // First, so that the trials judge the card without the shortcut.
+        for peer in linked.iter().filter(|peer| !peer.is_lossy) {
+            if let Some(lost) = seen.lost_segments(&peer.name) {
+                handles.shortcut.checked(peer.id, lost);
+            }
+        }
         let was_broken = broken.is_some();
         broken = trials.review(broken, &watch, &seen).await;
         tell(

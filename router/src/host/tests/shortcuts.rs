@@ -7,13 +7,20 @@ use hostnet::nft::{Family, Nft, Step, Table};
 
 use super::machine::{Machine, on_machine, pass};
 use super::shell;
+use crate::rules::TableKind;
 use crate::shortcuts::Shortcut;
 use crate::shortcuts::keep::{CAPTURE_TABLE, start};
 
 pub(crate) async fn started(machine: &mut Machine) -> Shortcut {
     let (shortcut, settings) = (Shortcut::default(), Arc::clone(&machine.settings));
     let transactions = machine.transactions.clone();
-    let started = start(&shortcut, settings, transactions, &mut machine.bench.tasks).await;
+    let started = start(
+        &shortcut,
+        (settings, TableKind::is_of_weft),
+        transactions,
+        &mut machine.bench.tasks,
+    )
+    .await;
     started.expect("this test needs root: it loads a BPF program");
     pass(0).await;
     shortcut
@@ -49,8 +56,9 @@ fn capture_pauses_the_shortcut_until_it_is_killed() {
 fn new_port_gets_the_program_within_a_second() {
     on_machine("hooks", &["--shortcut=on"], async |mut machine| {
         let shortcut = started(&mut machine).await;
-        assert_eq!(shortcut.status().interfaces, 1);
-        shell("ip link add port up master br type vxlan id 1 dstport 1");
+        assert_eq!(shortcut.status().interfaces, 0);
+        // With the qdisc, a pod need not send first. The TAP follows the first pod.
+        shell("ip link add pod type veth; tc qdisc add dev pod clsact; ip link set pod master br");
         pass(1000).await;
         assert_eq!(shortcut.status().interfaces, 2);
     });

@@ -45,8 +45,10 @@ pub(super) struct Card {
 /// The routers' configuration file. Unlike arguments, it can change in a reload.
 pub(super) fn configuration(case: Case) -> String {
     let switch = |is_on| if is_on { "on" } else { "off" };
-    let (datapath, shortcut) = (case.path.datapath, switch(case.path.shortcut));
-    let mut text = format!("docker = 'off'\ndatapath = '{datapath}'\nshortcut = '{shortcut}'\n");
+    let mut text = format!("docker = 'off'\ndatapath = '{}'\n", case.path.datapath);
+    if let Some(setting) = case.path.shortcut.setting() {
+        text += &format!("shortcut = '{setting}'\n");
+    }
     if case.settings.dual {
         text += "range = 'dual'\n";
     }

@@ -13,7 +13,7 @@ use lab::world::{Node, World};
 use nix::sys::signal::Signal;
 use socket2::{Socket, Type};
 
-use super::lifecycle::{start, traces};
+use super::lifecycle::{programs, start};
 use super::{Talk, Via, address, fast_cluster};
 use crate::cluster::{WEFT, eventually, nft, sh};
 use crate::kernel_path::settle;
@@ -195,7 +195,7 @@ fn reset_passes_during_and_after_a_restart() {
         start(&mut world, WEFT, shortcut);
         world.start_shortcut(&Interrupt::default()).unwrap();
         eventually("the old program is gone", || {
-            shortcut == "on" || traces(&world.nodes[0]).0 == 0
+            shortcut == "on" || programs(&world.nodes[0]) == 0
         });
         reset(after.server, &after.client, shortcut);
     }
