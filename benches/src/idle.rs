@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use hostnet::sysctl;
 use lab::interrupt::Interrupt;
-use lab::world::WARM_UP_PACKETS;
 
 use crate::binaries::Binaries;
 use crate::pods;
@@ -15,6 +14,8 @@ use crate::testbed::{Overlay, Setup, Testbed, Underlay};
 
 /// The ports of each pod. All pairs of them fill the shortcut.
 const PORTS: usize = 128;
+/// More than the 32 packets after which `--shortcut on` admits a flow.
+const WARM_UP_PACKETS: usize = 40;
 /// Until the router has found the connections idle.
 const CALM: Duration = Duration::from_secs(8);
 
@@ -32,7 +33,7 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
     let binaries = Binaries::own()?;
     let cases = [
         (Overlay::Shortcut, 0),
-        (Overlay::Weft, PORTS),
+        (Overlay::NoShortcut, PORTS),
         (Overlay::Shortcut, PORTS),
     ];
     let mut testbeds = Vec::new();
@@ -63,7 +64,7 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
         let percent = Short(100.0 * time.div_duration_f64(2 * began.elapsed()));
         let ratio = Short(time.div_duration_f64(used[0]));
         println!(
-            "{:16}{:>6} idle UDP flows: {percent} % of a core ({ratio})",
+            "{:18}{:>6} idle UDP flows: {percent} % of a core ({ratio})",
             overlay.label(),
             ports * ports
         );

@@ -73,7 +73,7 @@ enum Verb {
     /// Measure TCP, small UDP packets and round trips between two nodes, compared with the kernel's
     /// VXLAN
     Pair(pair::Args),
-    /// Measure the kernel's time for a small packet and a new connection, compared with flannel's layout
+    /// Compare weft with flannel and Calico, rebuilt from their rules, and with wireguard-go and nebula
     Packet(packet::Args),
     /// Create an HTML page with plots, tables and all results of records
     Report(report::Args),

@@ -17,7 +17,7 @@ use crate::binaries::Binaries;
 use crate::pods;
 use crate::record::{Bench, Case, Counted, Metric, NotRun, Output, Record};
 use crate::stats::{Short, Spread};
-use crate::testbed::{Counters, Overlay, Setup, Testbed, Underlay};
+use crate::testbed::{Counters, Overlay, Peer, Setup, Testbed, Underlay};
 use load::Load;
 
 /// Flags of `weft-bench pair`.
@@ -51,7 +51,8 @@ pub(crate) struct Args {
     /// Run the other build with encryption
     #[arg(long, requires = "beside", conflicts_with = "beside_path")]
     beside_encrypted: bool,
-    /// Run weft with the spoof guard and a network policy that selects the pods by a label
+    /// Run weft with the spoof guard, a network policy that selects the pods by a label, and
+    /// kube-proxy's rules
     #[arg(long)]
     policy: bool,
     #[command(flatten)]
@@ -76,6 +77,29 @@ impl Args {
         }
     }
 
+    /// The settings of the encrypted comparison of `weft-bench packet`.
+    pub(crate) fn of_packet(underlay: Underlay, seconds: f64) -> Self {
+        let peers = [Peer::WireGuardGo, Peer::Nebula].map(Overlay::Peer);
+        Self {
+            rounds: 5,
+            seconds,
+            underlay: Some(underlay),
+            overlay: [&[Overlay::WeftSealed][..], &peers].concat(),
+            load: vec![Load::Tcp1, Load::RoundTrip],
+            ..Self::of_all(false)
+        }
+    }
+
+    fn setup(&self, overlay: Overlay, underlay: Underlay) -> Setup {
+        Setup {
+            policy: self.policy,
+            services: self.policy,
+            beside_path: self.beside_path,
+            beside_encrypted: self.beside_encrypted,
+            ..Setup::new(overlay, underlay)
+        }
+    }
+
     /// The installed overlays in the order of the table's columns. Missing ones are noted in the
     /// record.
     fn overlays(&self, record: &mut Record) -> Vec<Overlay> {
@@ -89,7 +113,7 @@ impl Args {
             if !wanted {
                 continue;
             }
-            match overlay.missing() {
+            match self.setup(overlay, Underlay::Veth).missing() {
                 Some(not_run) => record.not_run.push(not_run),
                 None => overlays.push(overlay),
             }
@@ -128,7 +152,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
     let binaries = Binaries::own()?;
     let mut record = Record::new();
     if args.policy {
-        let note = "weft ran with the spoof guard and one network policy";
+        let note = "weft ran with the spoof guard, one network policy and kube-proxy's rules";
         record.notes.push(note.to_owned());
     }
     let (rounds, seconds) = if args.quick {
@@ -139,13 +163,11 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
     let duration = Duration::from_secs_f64(seconds);
     let overlays = args.overlays(&mut record);
     let loads = args.loads();
-    let underlays = [Underlay::Veth, Underlay::Card].map(|underlay| match args.underlay {
-        Some(only) if only != underlay => None,
-        _ => Some(underlay),
-    });
-    let count = underlays.iter().flatten().count() * overlays.len() * loads.len();
+    let both = vec![Underlay::Veth, Underlay::Card];
+    let underlays = args.underlay.map_or(both, |only| vec![only]);
+    let count = underlays.len() * overlays.len() * loads.len();
     let bar = Bar::new("pair", count * usize::from(rounds));
-    for underlay in underlays.into_iter().flatten() {
+    for underlay in underlays {
         let mut testbeds = Vec::new();
         for &overlay in &overlays {
             interrupt.check()?;
@@ -157,13 +179,7 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
                 (Some(other), Overlay::Beside) => &Binaries::one(other),
                 _ => &binaries,
             };
-            let setup = Setup {
-                policy: args.policy,
-                beside_path: args.beside_path,
-                beside_encrypted: args.beside_encrypted,
-                ..Setup::new(overlay, underlay)
-            };
-            match Testbed::build(setup, binaries, interrupt) {
+            match Testbed::build(args.setup(overlay, underlay), binaries, interrupt) {
                 Ok(testbed) => testbeds.push(testbed),
                 // A broken daemon of another project must not stop the run.
                 Err(error) if matches!(overlay, Overlay::Peer(_)) => {
@@ -195,6 +211,16 @@ pub(crate) fn measure(args: &Args, interrupt: &Interrupt) -> anyhow::Result<Reco
             }
         }
         for testbed in &testbeds {
+            let shortcut = testbed
+                .status(0)
+                .ok()
+                .and_then(|status| status.overlay.shortcut);
+            if let Some(reason) = shortcut.and_then(|shortcut| shortcut.reason) {
+                let label = testbed.setup.overlay.label();
+                record
+                    .notes
+                    .push(format!("{underlay}, {label}: no shortcut: {reason}"));
+            }
             if let Some(bytes) = testbed.resident() {
                 let case = case(testbed, "after all loads", Metric::Resident);
                 record.push(case, bytes as f64 / 1e6);

@@ -19,7 +19,8 @@ const FORMAT: u32 = 1;
 pub(crate) const DEBUG_BUILD: &str =
     "This is a debug build. Its data path is optimised; measure anything else with --release.";
 
-const ROOTLESS: &str = "Without root, routers have less priority and smaller buffers, which can slow the userspace path.";
+const ROOTLESS: &str = "Without root, weft has no shortcut. Its routers also have less priority and \
+    smaller buffers, which can slow the userspace path.";
 
 /// The results of one command, or of several that were combined.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@
 mod kernel;
 mod peer;
 mod routed;
+mod rules;
 pub(crate) mod weft;
 
 use std::collections::BTreeMap;
@@ -41,18 +42,22 @@ pub(crate) use peer::Peer;
 pub(crate) enum Overlay {
     /// The limit: the nodes themselves send and receive, with connection tracking.
     Nodes,
-    /// Each node routes between its pod's veth and the underlay, as with Calico.
+    /// Each node routes between its pod's veth and the underlay, with Calico's rules.
     Routed,
-    /// Each node routes between its pod's bridge and a VXLAN device, as with flannel.
+    /// Each node routes between its pod's bridge and a VXLAN device, with flannel's rules.
     RoutedVxlan,
+    /// Each node routes between its pod's veth and a VXLAN device, with Calico's rules.
+    CalicoVxlan,
     /// None: the underlay veth is a port of both bridges.
     None,
     /// The kernel's VXLAN device as a port of each bridge.
     Kernel,
     /// The same, with connection tracking of the pods' packets, as on every Kubernetes node.
     KernelTracked,
-    /// weft with its defaults: the kernel's VXLAN device is a port of each bridge.
+    /// weft with its defaults: the kernel's VXLAN device, and the shortcut if it is available.
     Weft,
+    /// The same with `--shortcut off`.
+    NoShortcut,
     /// weft with direct routes: the kernel sends pods' packets without encapsulation.
     WeftDirect,
     /// [`Self::Weft`], [`Self::WeftDirect`] and [`Self::WeftSealed`] with `--shortcut on`.
@@ -77,10 +82,12 @@ impl Overlay {
         Self::Nodes,
         Self::Routed,
         Self::RoutedVxlan,
+        Self::CalicoVxlan,
         Self::None,
         Self::Kernel,
         Self::KernelTracked,
         Self::Weft,
+        Self::NoShortcut,
         Self::WeftDirect,
         Self::WeftUserspace,
         Self::WeftSealed,
@@ -96,6 +103,7 @@ impl Overlay {
         Self::Peer(Peer::BoringTun),
         Self::Peer(Peer::GotaTun),
         Self::Peer(Peer::WireGuardGo),
+        Self::Peer(Peer::Nebula),
     ];
 
     /// The name in tables.
@@ -104,10 +112,12 @@ impl Overlay {
             Self::Nodes => "nodes without pods",
             Self::Routed => "routed veths (as Calico)",
             Self::RoutedVxlan => "routed VXLAN (as flannel)",
+            Self::CalicoVxlan => "routed VXLAN (as Calico)",
             Self::None => "no overlay",
             Self::Kernel => "kernel VXLAN",
             Self::KernelTracked => "kernel VXLAN with connection tracking",
             Self::Weft => "weft",
+            Self::NoShortcut => "weft, no shortcut",
             Self::WeftDirect => "weft, direct routes",
             Self::WeftUserspace => "weft, userspace",
             Self::WeftSealed => "weft, encrypted",
@@ -128,7 +138,21 @@ impl Overlay {
         }
     }
 
-    const fn has_shortcut(self) -> bool {
+    const fn is_weft(self) -> bool {
+        !matches!(
+            self,
+            Self::Nodes
+                | Self::Routed
+                | Self::RoutedVxlan
+                | Self::CalicoVxlan
+                | Self::None
+                | Self::Kernel
+                | Self::KernelTracked
+                | Self::Peer(_)
+        )
+    }
+
+    const fn demands_shortcut(self) -> bool {
         matches!(
             self,
             Self::Shortcut | Self::ShortcutDirect | Self::ShortcutSealed
@@ -156,10 +180,12 @@ impl ValueEnum for Overlay {
             Self::Nodes => "nodes",
             Self::Routed => "routed",
             Self::RoutedVxlan => "routed-vxlan",
+            Self::CalicoVxlan => "calico-vxlan",
             Self::None => "none",
             Self::Kernel => "kernel",
             Self::KernelTracked => "kernel-tracked",
             Self::Weft => "weft",
+            Self::NoShortcut => "weft-no-shortcut",
             Self::WeftDirect => "weft-direct",
             Self::WeftUserspace => "weft-userspace",
             Self::WeftSealed => "weft-encrypted",
@@ -184,6 +210,8 @@ pub(crate) enum Underlay {
     /// Like a NIC: the sender segments frames to the MTU, and the receiver merges them (GRO)
     #[value(alias = "nooff")]
     Card,
+    /// Like a NIC that cannot merge VXLAN: the sender segments frames, and the receiver has no GRO
+    NoGro,
 }
 
 impl fmt::Display for Underlay {
@@ -191,6 +219,7 @@ impl fmt::Display for Underlay {
         f.pad(match self {
             Self::Veth => "veth, default offloads",
             Self::Card => "veth like a network card (tso off, gro on)",
+            Self::NoGro => "veth like a network card (tso off, gro off)",
         })
     }
 }
@@ -209,6 +238,10 @@ pub(crate) struct Setup {
     pub(crate) pod_mtu: Option<u16>,
     /// Whether weft runs with the spoof guard and a network policy.
     pub(crate) policy: bool,
+    /// Whether weft's nodes have kube-proxy's rules, which flannel's and Calico's always have.
+    pub(crate) services: bool,
+    /// Whether the first node has a second pod. Only for weft, flannel and Calico.
+    pub(crate) neighbour: bool,
     /// The path that [`Overlay::Beside`] has to use; `None` for any.
     pub(crate) beside_path: Option<NextHop>,
     /// Whether it encrypts.
@@ -225,9 +258,18 @@ impl Setup {
             underlay_mtu: 1500,
             pod_mtu: None,
             policy: false,
+            services: false,
+            neighbour: false,
             beside_path: None,
             beside_encrypted: false,
         }
+    }
+
+    /// Why it cannot be built; `None` if it can.
+    pub(crate) fn missing(&self) -> Option<NotRun> {
+        let subject = self.overlay.label().to_owned();
+        let no_rules = self.no_rules().map(|reason| NotRun { subject, reason });
+        self.overlay.missing().or(no_rules)
     }
 
     /// The pods' MTU for overlays other than weft: that of the underlay minus VXLAN.
@@ -255,6 +297,8 @@ impl Setup {
 pub(crate) struct Testbed {
     pub(crate) setup: Setup,
     sides: Vec<Side>,
+    /// The first node again, with its second pod.
+    neighbour: Option<Side>,
     directory: TempDir,
     /// Files that daemons create elsewhere.
     files: Vec<PathBuf>,
@@ -269,6 +313,20 @@ struct Side {
     pod: NetNs,
     address: IpAddr,
     daemons: Vec<Child>,
+}
+
+/// The number of [`Testbed::neighbour`].
+const NEIGHBOUR: u8 = 3;
+
+impl Side {
+    /// The name of the node's end of the pod's veth, without weft.
+    const fn port(&self) -> &'static str {
+        if self.number == NEIGHBOUR {
+            "pod1"
+        } else {
+            "pod0"
+        }
+    }
 }
 
 /// Counters of a router's data path, by name.
@@ -296,6 +354,7 @@ impl Testbed {
         let mut testbed = Self {
             setup,
             sides: Vec::new(),
+            neighbour: None,
             directory,
             files: Vec::new(),
         };
@@ -314,16 +373,36 @@ impl Testbed {
                 daemons: Vec::new(),
             });
         }
+        if setup.neighbour {
+            let name = pods::name(&format!("{this}n{NEIGHBOUR}"));
+            testbed.neighbour = Some(Side {
+                number: NEIGHBOUR,
+                node: NetNs::open(&NetNs::path(&testbed.sides[0].name))?,
+                pod: NetNs::create(&format!("{name}p"))?,
+                name,
+                address: IpAddr::from([10, 32, 0, NEIGHBOUR]),
+                daemons: Vec::new(),
+            });
+        }
         testbed.connect()?;
+        testbed.load_rules()?;
         match setup.overlay {
             Overlay::Nodes => testbed.nodes()?,
             Overlay::Routed => testbed.routed()?,
-            Overlay::RoutedVxlan => testbed.routed_vxlan()?,
+            Overlay::RoutedVxlan => {
+                testbed.bridge_pods(setup.kernel_mtu())?;
+                testbed.routed_vxlan()?;
+            }
+            Overlay::CalicoVxlan => {
+                testbed.route_pods(setup.kernel_mtu())?;
+                testbed.routed_vxlan()?;
+            }
             Overlay::None | Overlay::Kernel | Overlay::KernelTracked => testbed.kernel()?,
             Overlay::Beside if setup.beside_encrypted => testbed.sealed(binaries, interrupt)?,
             Overlay::Weft | Overlay::Shortcut | Overlay::Beside => {
                 testbed.weft(&[], binaries, interrupt)?
             }
+            Overlay::NoShortcut => testbed.weft(&["--shortcut=off"], binaries, interrupt)?,
             Overlay::WeftDirect | Overlay::ShortcutDirect => {
                 testbed.weft(&["--datapath=direct"], binaries, interrupt)?
             }
@@ -353,6 +432,15 @@ impl Testbed {
             to,
             address: self.sides[1].address,
         }
+    }
+
+    /// From the first pod to the second pod of its node, if there is one.
+    pub(crate) fn local_ends(&self) -> Option<Ends<'_>> {
+        self.neighbour.as_ref().map(|neighbour| Ends {
+            from: &self.sides[0].pod,
+            to: &neighbour.pod,
+            address: neighbour.address,
+        })
     }
 
     /// All namespaces: both nodes, then both pods.
@@ -426,7 +514,7 @@ impl Testbed {
                 netlink.add_address(eth0, address)?;
             }
             netlink.set_up(eth0)?;
-            if self.setup.underlay == Underlay::Card {
+            if self.setup.underlay != Underlay::Veth {
                 // Trains of UDP datagrams have another offload than TCP. The limit would also keep
                 // the node's own TCP from making GSO frames.
                 if self.setup.overlay != Overlay::Nodes {
@@ -437,8 +525,8 @@ impl Testbed {
                     .run(|| ethtool::set("eth0", Feature::Tso, false))??;
             }
         }
-        if self.setup.underlay == Underlay::Card {
-            self.join(true)?;
+        if self.setup.underlay != Underlay::Veth {
+            self.join(self.setup.underlay == Underlay::Card)?;
         }
         Ok(())
     }
@@ -467,10 +555,12 @@ impl Drop for Testbed {
                 let _ = daemon.kill();
                 let _ = daemon.wait();
             }
-            for name in [format!("{}p", side.name), side.name.clone()] {
-                if let Err(error) = NetNs::remove(&name) {
-                    eprintln!("weft-bench: {error}");
-                }
+        }
+        let pods = self.sides.iter().chain(&self.neighbour);
+        let pods = pods.map(|side| format!("{}p", side.name));
+        for name in pods.chain(self.sides.iter().map(|side| side.name.clone())) {
+            if let Err(error) = NetNs::remove(&name) {
+                eprintln!("weft-bench: {error}");
             }
         }
         for file in &self.files {

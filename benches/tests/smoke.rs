@@ -94,7 +94,7 @@ fn a_short_run_becomes_a_page_and_does_not_differ_from_itself() {
         "--rounds=2",
         "--seconds=0.1",
         "--underlay=nooff",
-        "--overlay=nodes,routed,routed-vxlan,none,kernel,kernel-tracked,weft,weft-direct,weft-userspace",
+        "--overlay=nodes,routed,routed-vxlan,none,kernel,kernel-tracked,weft,weft-no-shortcut,weft-direct,weft-userspace",
         "--load=tcp1,udp1,round-trip,round-trip-loaded",
         "--out",
         &record,
@@ -142,12 +142,19 @@ fn another_build_is_the_reference_for_a_run_with_a_policy() {
 
 #[test]
 #[ignore = "needs root: .ci/full"]
-fn packet_has_two_ratios_for_each_path() {
+fn packet_compares_on_two_nodes_on_one_and_with_encryption() {
     let text = String::from_utf8(weft_bench(&["packet", "--seconds=0.1"]).stdout).unwrap();
-    let rows: Vec<_> = text.lines().skip(2).collect();
-    assert_eq!(rows.len(), 6, "{text}");
-    assert_eq!(rows[0].matches("(1.00)").count(), 2, "{text}");
-    assert!(rows.iter().all(|row| row.ends_with(')')), "{text}");
+    let rows = |title: &str| {
+        let table = text.split("\n\n").find(|table| table.starts_with(title));
+        Vec::from_iter(table.unwrap_or("").lines().skip(2))
+    };
+    for rows in ["Two nodes", "One node"].map(rows) {
+        assert_eq!(rows.len(), 6, "{text}");
+        assert_eq!(rows[0].matches("(1.00)").count(), 4, "{text}");
+        assert!(rows.iter().all(|row| row.ends_with(')')), "{text}");
+    }
+    let not_installed = text.matches(" is not installed: ").count();
+    assert_eq!(rows("Encrypted").len() + not_installed, 3, "{text}");
     assert_eq!(left_behind(), [""; 0]);
 }
 

@@ -39,7 +39,8 @@ impl Testbed {
             };
             side.bridge(port, mtu)?;
             if self.setup.overlay == Overlay::KernelTracked {
-                side.track_bridged()?;
+                side.filter_bridged()?;
+                side.track()?;
             }
         }
         Ok(())
@@ -73,10 +74,10 @@ impl Side {
         Ok(inside.set_up(eth0)?)
     }
 
-    /// Makes connection tracking see the packets on bridges too.
-    pub(super) fn track_bridged(&self) -> anyhow::Result<()> {
+    /// Makes connection tracking and the rules for IP see the packets on bridges too.
+    pub(super) fn filter_bridged(&self) -> anyhow::Result<()> {
         self.node.run(|| sysctl::write(CALL_IPTABLES, "1"))??;
-        self.track()
+        Ok(())
     }
 
     /// Starts connection tracking, with a rule that asks for a connection's state.
@@ -103,13 +104,13 @@ impl Side {
         Ok(Nft::open_in(&self.node)?.apply(&[Step::Replace(table)])?)
     }
 
-    /// Creates the pod's veth. The node's end is called `pod0`.
+    /// Creates the pod's veth. The node's end is called [`Self::port`].
     pub(super) fn plug(&self, master: Option<u32>, mtu: u16) -> anyhow::Result<()> {
         Netlink::open_in(&self.node)?.add_veth(&VethRequest {
             master,
             host_up: true,
             peer_ns: Some(&self.pod),
-            ..VethRequest::new("pod0", "eth0", mtu)
+            ..VethRequest::new(self.port(), "eth0", mtu)
         })?;
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! Userspace overlays of other projects, if installed.
 
 mod n2n;
+mod nebula;
 mod ovs;
 mod tinc;
 mod vpncloud;
@@ -41,6 +42,8 @@ pub(crate) enum Peer {
     GotaTun,
     /// WireGuard's own implementation in userspace. It uses offloads since 2023.
     WireGuardGo,
+    /// Nebula, with routing.
+    Nebula,
 }
 
 /// The pods' MTU for daemons that do not know the underlay's. Their manuals recommend it.
@@ -56,6 +59,7 @@ impl Peer {
             Self::BoringTun => "boringtun",
             Self::GotaTun => "gotatun",
             Self::WireGuardGo => "wireguard-go",
+            Self::Nebula => "nebula",
         }
     }
 
@@ -68,6 +72,7 @@ impl Peer {
             Self::BoringTun => "boringtun (L3)",
             Self::GotaTun => "gotatun (L3)",
             Self::WireGuardGo => "wireguard-go (L3)",
+            Self::Nebula => "nebula (L3)",
         }
     }
 
@@ -84,18 +89,26 @@ impl Peer {
             Self::BoringTun => (&["boringtun-cli"], "cargo install boringtun-cli"),
             Self::GotaTun => (&["gotatun"], "cargo install gotatun-cli"),
             Self::WireGuardGo => (&["wireguard-go"], "apt-get install wireguard-go"),
+            Self::Nebula => (&["nebula", "nebula-cert"], "apt-get install nebula"),
         }
     }
 
     /// Why it is not available; `None` if it is.
     pub(crate) fn missing(self) -> Option<NotRun> {
         let (programs, remedy) = self.needs();
-        let missing = programs.iter().find(|program| find(program).is_none())?;
-        Some(NotRun {
-            subject: self.label().to_owned(),
-            reason: format!("{missing} is not installed: {remedy}"),
-        })
+        let reason = programs
+            .iter()
+            .find_map(|program| not_installed(program, remedy))?;
+        let subject = self.label().to_owned();
+        Some(NotRun { subject, reason })
     }
+}
+
+/// A message with the remedy if the program is missing.
+pub(super) fn not_installed(program: &str, remedy: &str) -> Option<String> {
+    find(program)
+        .is_none()
+        .then(|| format!("{program} is not installed: {remedy}"))
 }
 
 /// Finds an executable in `PATH`, in Debian's directories for administrators, or in that of cargo.
@@ -116,6 +129,7 @@ impl Testbed {
             Peer::VpnCloud => self.vpncloud(interrupt)?,
             Peer::Tinc => self.tinc(interrupt)?,
             Peer::N2n => self.n2n(interrupt)?,
+            Peer::Nebula => self.nebula(interrupt)?,
             Peer::BoringTun | Peer::GotaTun | Peer::WireGuardGo => {
                 self.wireguard(peer, interrupt)?
             }
@@ -183,7 +197,7 @@ impl Testbed {
     }
 
     /// Runs a program on a node and waits for its end.
-    fn call<S: AsRef<OsStr>>(
+    pub(super) fn call<S: AsRef<OsStr>>(
         &self,
         index: usize,
         program: &str,

@@ -1,5 +1,4 @@
-//! Networks without a shared switch: nodes alone, and nodes that route their pods' packets. All
-//! track connections, and have no other rule.
+//! Networks without a shared switch: nodes alone, and nodes that route their pods' packets.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -17,6 +16,7 @@ use super::{Side, Testbed, link};
 const SUBNET: u8 = 0;
 const GATEWAY: u8 = 1;
 const POD: u8 = 2;
+const SECOND_POD: u8 = 3;
 
 impl Testbed {
     /// Uses the nodes in place of pods.
@@ -31,23 +31,28 @@ impl Testbed {
     /// Routes each node's subnet to its underlay address.
     pub(super) fn routed(&mut self) -> anyhow::Result<()> {
         let mtu = self.setup.pod_mtu.unwrap_or(self.setup.underlay_mtu);
-        for side in &mut self.sides {
+        self.route_pods(mtu)?;
+        for side in &self.sides {
             let other = 3 - side.number;
-            side.plug(None, mtu)?;
-            side.become_gateway(link(&side.node, "pod0")?.index)?;
             Netlink::open_in(&side.node)?.add_route(&Route {
                 gateway: Some(self.setup.address(other)),
                 ..Route::to(address(other, SUBNET))
             })?;
-            side.track()?;
         }
         Ok(())
     }
 
-    /// Routes each node's subnet to its VXLAN device, with a static neighbour entry.
-    pub(super) fn routed_vxlan(&mut self) -> anyhow::Result<()> {
-        let mtu = self.setup.kernel_mtu();
-        let mac = |number| Mac([2, 0, 0, 0, 0, number]);
+    /// Gives each pod a subnet on its veth.
+    pub(super) fn route_pods(&mut self, mtu: u16) -> anyhow::Result<()> {
+        for side in self.sides.iter_mut().chain(&mut self.neighbour) {
+            side.plug(None, mtu)?;
+            side.become_gateway(link(&side.node, side.port())?.index)?;
+        }
+        Ok(())
+    }
+
+    /// Gives each node a subnet on a bridge with its pods.
+    pub(super) fn bridge_pods(&mut self, mtu: u16) -> anyhow::Result<()> {
         for side in &mut self.sides {
             let mut netlink = Netlink::open_in(&side.node)?;
             let options = BridgeOptions {
@@ -58,7 +63,21 @@ impl Testbed {
             netlink.set_up(bridge)?;
             side.plug(Some(bridge), mtu)?;
             side.become_gateway(bridge)?;
+            side.filter_bridged()?;
+        }
+        if let Some(side) = &mut self.neighbour {
+            side.plug(Some(link(&side.node, "br0")?.index), mtu)?;
+            side.configure_pod(1, SECOND_POD)?;
+        }
+        Ok(())
+    }
 
+    /// Routes each node's subnet to its VXLAN device, with a static neighbour entry.
+    pub(super) fn routed_vxlan(&self) -> anyhow::Result<()> {
+        let mtu = self.setup.kernel_mtu();
+        let mac = |number| Mac([2, 0, 0, 0, 0, number]);
+        for side in &self.sides {
+            let mut netlink = Netlink::open_in(&side.node)?;
             let other = 3 - side.number;
             let options = VxlanOptions {
                 local: Some(self.setup.address(side.number)),
@@ -80,7 +99,6 @@ impl Testbed {
                 onlink: true,
                 ..Route::to(subnet)
             })?;
-            side.track_bridged()?;
         }
         Ok(())
     }
@@ -89,10 +107,15 @@ impl Testbed {
 impl Side {
     /// Makes this interface of the node the pod's gateway.
     fn become_gateway(&mut self, index: u32) -> anyhow::Result<()> {
-        let (gateway, pod) = (address(self.number, GATEWAY), address(self.number, POD));
         self.node
             .run(|| sysctl::write("net/ipv4/ip_forward", "1"))??;
-        Netlink::open_in(&self.node)?.add_address(index, gateway)?;
+        Netlink::open_in(&self.node)?.add_address(index, address(self.number, GATEWAY))?;
+        self.configure_pod(self.number, POD)
+    }
+
+    /// Gives the pod an address in a subnet, and a default route.
+    fn configure_pod(&mut self, subnet: u8, last: u8) -> anyhow::Result<()> {
+        let (gateway, pod) = (address(subnet, GATEWAY), address(subnet, last));
         let mut inside = Netlink::open_in(&self.pod)?;
         let eth0 = link(&self.pod, "eth0")?.index;
         inside.add_address(eth0, pod)?;

@@ -13,16 +13,16 @@ use hostnet::netlink::Netlink;
 use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
 use lab::router::{Launch, SOCKET, client};
+use lab::world::warm_up;
 
 use super::{Counters, Overlay, POLL, READY, SETTLED, Side, Testbed, link};
 use crate::binaries::Binaries;
 use crate::plugin::{Plugin, Verb};
 use crate::record::NotRun;
-use crate::traffic;
 
 /// The setting that enables encryption.
 const PASSWORD_KEY: &str = "password_file";
-/// The label of both pods.
+/// The label of all pods.
 const LABEL: (&str, &str) = ("app", "web");
 /// Only pods with that label reach each other.
 const POLICY: &str = "
@@ -126,7 +126,7 @@ impl Testbed {
                 arguments.push(format!("--policies={}", policies.display()));
                 arguments.push("--spoof-guard=on".to_owned());
             }
-            if self.setup.overlay.has_shortcut() {
+            if self.setup.overlay.demands_shortcut() {
                 arguments.push("--shortcut=on".to_owned());
             }
             arguments.extend(further.iter().map(ToString::to_string));
@@ -141,6 +141,10 @@ impl Testbed {
                 status.ipam.ready && links(status) > 0
             })?;
             self.sides[index].attach(binaries, &directory.join(SOCKET))?;
+        }
+        let socket = self.router_directory(0).join(SOCKET);
+        if let Some(neighbour) = &mut self.neighbour {
+            neighbour.attach(binaries, &socket)?;
         }
         if self.setup.policy {
             self.wait_for_policy(interrupt)?;
@@ -182,13 +186,14 @@ impl Testbed {
     /// They take another one.
     pub(crate) fn settle(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
         let wanted = match self.setup.overlay {
-            Overlay::Weft | Overlay::Shortcut => Some(NextHop::Vxlan),
+            Overlay::Weft | Overlay::NoShortcut | Overlay::Shortcut => Some(NextHop::Vxlan),
             Overlay::WeftDirect | Overlay::ShortcutDirect => Some(NextHop::Direct),
             Overlay::WeftUserspace
             | Overlay::WeftSealed
             | Overlay::ShortcutSealed
             | Overlay::WeftPlain => None,
             Overlay::Beside if self.setup.beside_path.is_some() => self.setup.beside_path,
+            Overlay::Beside => return self.wait_for_shortcut(interrupt),
             _ => return Ok(()),
         };
         let end = Instant::now() + SETTLED;
@@ -212,30 +217,60 @@ impl Testbed {
                 interrupt.sleep(POLL)?;
             }
         }
-        match self.setup.overlay.has_shortcut() {
-            true => self.wait_for_shortcut(interrupt),
-            false => Ok(()),
-        }
+        self.wait_for_shortcut(interrupt)
     }
 
-    /// Sends traffic until some of it has taken the shortcut on both nodes.
+    /// Sends from all pods until their ports have the shortcut's program. With `auto` it may be
+    /// unavailable, as it is without `CAP_BPF`.
     fn wait_for_shortcut(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
         let end = Instant::now() + READY;
         for index in 0..self.sides.len() {
-            let client = client(&self.router_directory(index));
-            loop {
-                let status = client.status()?;
-                if status.counters.get("shortcut_packets") > Some(&0) {
+            while let Some(shortcut) = self.status(index)?.overlay.shortcut {
+                let is_excused =
+                    shortcut.reason.is_some() && !self.setup.overlay.demands_shortcut();
+                if is_excused || shortcut.interfaces > 0 && shortcut.waiting == 0 {
                     break;
                 }
-                let shortcut = status.overlay.shortcut;
                 ensure!(
                     Instant::now() < end,
-                    "no packet takes the shortcut: {shortcut:?}"
+                    "the shortcut does not start: {shortcut:?}"
                 );
-                traffic::tcp(self.ends(), 1, POLL)?;
-                interrupt.sleep(5 * POLL)?;
+                for side in self.sides.iter().chain(&self.neighbour) {
+                    let other = &self.sides[usize::from(side.number == 1)];
+                    warm_up(&side.pod, Some(other.address))?;
+                }
+                interrupt.sleep(10 * POLL)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the shortcut carries packets, and has admitted this many flows to each other pod
+    /// from the first. Skips routers with `--shortcut off`.
+    pub(crate) fn check_shortcut(&self, flows: u64) -> anyhow::Result<()> {
+        if !self.setup.overlay.is_weft() {
+            return Ok(());
+        }
+        for (index, pods) in [1 + u64::from(self.setup.neighbour), 1]
+            .into_iter()
+            .enumerate()
+        {
+            let status = self.status(index)?;
+            let Some(shortcut) = status.overlay.shortcut else {
+                continue;
+            };
+            let has_counted = |name: &str| status.counters.get(name) > Some(&0);
+            let is_used = has_counted("shortcut_packets") && shortcut.connections >= pods * flows;
+            ensure!(
+                is_used && shortcut.reason.is_none(),
+                "flows do not take the shortcut: {shortcut:?}"
+            );
+            let has_tunnel =
+                has_counted("shortcut_tunnel_packets") && shortcut.tunnel_reason.is_none();
+            ensure!(
+                has_tunnel || self.setup.overlay != Overlay::Weft,
+                "the shortcut adds no VXLAN headers: {shortcut:?}"
+            );
         }
         Ok(())
     }
