@@ -142,7 +142,7 @@ impl Shortcut {
 
     /// Whether a new pod's veth needs the qdisc `clsact`, if the setting is not off.
     pub fn needs_qdisc(&self) -> bool {
-        !hostnet::tcx::is_available() && self.status().state != ShortcutState::Unavailable
+        hostnet::tcx::is_missing() && self.status().state != ShortcutState::Unavailable
     }
 
     /// The traffic that conntrack has missed. Blocks.

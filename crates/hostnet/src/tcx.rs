@@ -28,6 +28,11 @@ pub fn is_available() -> bool {
     programs((LOOPBACK, Hook::Ingress)).is_ok()
 }
 
+/// Whether the kernel says that it lacks these hooks. It may also forbid the question.
+pub fn is_missing() -> bool {
+    programs((LOOPBACK, Hook::Ingress)).is_err_and(|it| it.kind() == io::ErrorKind::InvalidInput)
+}
+
 /// The IDs of the programs, in the order in which they run.
 ///
 /// # Errors

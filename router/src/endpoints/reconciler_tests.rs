@@ -30,7 +30,7 @@ pub(crate) fn endpoints(machine: &Machine, node: NodeHandle) -> Arc<Endpoints> {
     let inventory = Inventory::new(settings, std::iter::empty());
     let conditions = machine.bench.conditions.clone();
     let handles = Handles {
-        shortcut: crate::shortcuts::Shortcut::default(),
+        shortcut: Shortcut::default(),
         settings: Arc::clone(settings),
         node: node.clone(),
         rules: machine.rules.clone(),
