@@ -377,7 +377,11 @@ fn check_shortcut(cluster: &Cluster) -> Result<()> {
             near.set_read_timeout(far.read_timeout()?)?;
             Ok(near.recv_from(&mut []).map(drop)?)
         })?;
-        for node in [CLIENTS, SERVERS] {
+        // The default of the last release is `off`.
+        let is_on = cluster.case.path.shortcut.setting().is_some();
+        let has_it =
+            |node: &usize| is_on || cluster.executables[*node] == cluster.executables[CLIENTS];
+        for node in [CLIENTS, SERVERS].into_iter().filter(has_it) {
             let node = &cluster.world.nodes[node];
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
