@@ -137,6 +137,8 @@ impl Table<'_> {
         /// `NFT_SET_ANONYMOUS`, and that with `NFT_SET_CONSTANT` and `NFT_SET_MAP`.
         const ANONYMOUS: u32 = 1;
         const PLAIN: u32 = ANONYMOUS | 2 | 8;
+        /// `NFT_SET_EVAL`. Rules add elements with statements, and nobody is notified.
+        const DYNAMIC: u32 = 0x20;
         /// `NFT_DATA_VERDICT`.
         const VERDICT: u32 = 0xffff_ff00;
         if self.sets.is_empty() {
@@ -149,7 +151,8 @@ impl Table<'_> {
                     key_len: number(5) as usize,
                     value_len: number(7) as usize,
                     has_own_elements: number(3) & ANONYMOUS != 0 || number(6) == VERDICT,
-                    has_state: attribute(set, 17).or(attribute(set, 18)).is_some(),
+                    has_state: number(3) & DYNAMIC != 0
+                        || attribute(set, 17).or(attribute(set, 18)).is_some(),
                     exact: (number(3) & !PLAIN == 0).then(BTreeMap::new),
                     ..Set::default()
                 };

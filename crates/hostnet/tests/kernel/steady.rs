@@ -97,6 +97,8 @@ const OF_NFTABLES: &[(&str, &str, Option<&str>)] = &[
     ("bridge", "limit rate over 5/second drop", Some("limit")),
     ("inet", "chain a { log; }; chain b { type filter hook forward priority 0; tcp dport vmap { 1 : jump a }; }", Some("log")),
     ("inet", "set s { type ipv4_addr; counter; flags interval; }; chain b { type filter hook forward priority 0; ip saddr @s drop; }", Some("set")),
+    ("inet", "set s { type ipv4_addr; flags dynamic; }; chain b { type filter hook forward priority 0; ct state new add @s { ip saddr quota over 1 mbytes }; ip saddr @s drop; }", Some("set")),
+    ("inet", "set s { type ipv4_addr; flags timeout; }; chain b { type filter hook forward priority 0; ip saddr @s drop; }", None),
     ("netdev", "chain b { type filter hook ingress device lo priority 0; log; }", Some("log")),
     ("inet", "chain b { type filter hook ingress device lo priority 0; log; }", Some("log")),
 ];

@@ -269,7 +269,7 @@ impl Run<'_, '_> {
             verdicts = possible.into_iter().filter_map(|it| it.1.clone()).collect();
         }
         if set.has_state && is_in != Test::No {
-            effect.vary("a set with counters or limits");
+            effect.vary("a set that can count or limit");
         }
         let value = if is_in == Test::Varies {
             Byte::VARIES
