@@ -10,8 +10,9 @@
 
 // The `tc_index` of a frame that the device is wrapping.
 #define WRAPPED 0xfffe
-// That of an unwrapped frame on its way to the device. Lower values number received frames.
-#define REDIRECTED 0xfffd
+// These values number unwrapped frames on their way to the device, and lower ones received frames.
+#define REDIRECTED 0xe000
+#define REDIRECTED_NUMBERS 0x1000
 // The result of `unwrap` for a frame that has to be delivered.
 #define UNWRAPPED TC_ACT_OK
 // After this time, a frame that was on its way to the device counts as dropped.
@@ -81,7 +82,7 @@ struct tunnel_cpu {
     // Received frames reach the device through a queue of this CPU, and later ones must not overtake
     // them: until when the kernel's may be there, and those that the program has unwrapped.
     __u64 wrapped_until, redirected_until;
-    __u32 redirected;
+    __u16 last_redirected;
     __u16 identification;
     // These last for one run of the program.
     struct wrapped wrapped;
@@ -425,21 +426,23 @@ static __always_inline int unwrap(struct __sk_buff *skb, struct tunnel_cpu *cpu,
 
 // Whether a frame that `redirect` has sent is still on its way.
 static __always_inline bool is_redirecting(const struct tunnel_cpu *cpu) {
-    return cpu->redirected && bpf_jiffies64() < cpu->redirected_until;
+    return bpf_jiffies64() < cpu->redirected_until;
 }
 
 // Lets an unwrapped frame arrive on the device.
 static __always_inline int redirect(struct __sk_buff *skb, struct tunnel_cpu *cpu, __u32 device) {
-    cpu->redirected = is_redirecting(cpu) ? cpu->redirected + 1 : 1;
+    cpu->last_redirected = REDIRECTED + (cpu->last_redirected + 1U) % REDIRECTED_NUMBERS;
     cpu->redirected_until = bpf_jiffies64() + QUEUED_JIFFIES;
-    skb->tc_index = REDIRECTED;
+    skb->tc_index = cpu->last_redirected;
     return bpf_redirect(device, BPF_F_INGRESS);
 }
 
 // Notes that a frame has reached the device. If `unwrap` has numbered it, the kernel accepts such.
 static __always_inline void arrive(struct __sk_buff *skb, struct tunnel_cpu *cpu) {
-    if (skb->tc_index == REDIRECTED) {
-        cpu->redirected -= !!cpu->redirected;
+    if (skb->tc_index - REDIRECTED < REDIRECTED_NUMBERS) {
+        // The queue keeps the order, so the earlier ones have arrived or were dropped.
+        if (skb->tc_index == cpu->last_redirected)
+            cpu->redirected_until = 0;
         return;
     }
     // The kernel empties the queue before it polls the card again.
