@@ -235,13 +235,31 @@ pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<
     };
     // Resets need this as soon as a filter is gone, and timeouts after the last packet.
     let restored = restore();
-    for &(index, is_alone) in &found {
+    let removed = remove_filters(&mut netlink, own, &found, deletes_qdiscs);
+    let removed = removed.and(remove_noted(&mut netlink, &prefix, &notes));
+    let restored = restored.and(restore());
+    removed.and(restored.map_err(Error::from))
+}
+
+/// `found` has each interface with the filter, and whether it has no other one.
+fn remove_filters(
+    netlink: &mut Netlink,
+    own: Filter,
+    found: &[(u32, bool)],
+    deletes_qdiscs: bool,
+) -> Result<(), Error> {
+    for &(index, is_alone) in found {
         match is_alone && deletes_qdiscs {
             true => netlink.del_clsact(index)?,
             false => netlink.del_filters(index, own)?,
         }
     }
-    // Otherwise the programs stay until their pods end, and forward nothing.
+    Ok(())
+}
+
+/// Detaches the programs of tcx that these alternative names of a bridge list.
+fn remove_noted(netlink: &mut Netlink, prefix: &str, notes: &[(u32, String)]) -> Result<(), Error> {
+    // If tcx cannot be listed, the programs stay until their pods end, and forward nothing.
     for (bridge, note) in notes.iter().filter(|_| tcx::is_available()) {
         let ids = note[prefix.len()..].split('-').flat_map(str::parse);
         let (ids, mut detached) = (Vec::from_iter(ids), Ok(()));
@@ -254,7 +272,7 @@ pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<
         detached?;
         netlink.del_alt_name(*bridge, note)?;
     }
-    Ok(restored.and(restore())?)
+    Ok(())
 }
 
 /// Detaches these programs of tcx. Succeeds if the interface is gone.
