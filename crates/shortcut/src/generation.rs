@@ -9,11 +9,11 @@ use ipnet::IpNet;
 use nix::time::{ClockId, clock_getres};
 
 use crate::layout::{Control, Settings};
-use crate::{Error, Mode, Opaque, now};
+use crate::{Error, Mode, Opaque, TICK, now};
 
 /// How long a [`Permit`] lasts. Without a router, nobody would notice a new rule, and an earlier
 /// release cannot remove the program.
-const LEASE: Duration = Duration::from_secs(5);
+const LEASE: Duration = TICK.saturating_mul(5);
 
 /// The program repeats only what it has recorded in the current generation.
 #[derive(Debug)]
@@ -75,13 +75,12 @@ impl Generation {
 
     /// Lets the shortcut run for some seconds, or stops it.
     pub fn permit(&mut self, permit: Option<Permit>) -> Result<(), Error> {
-        self.settings.lease = now() + LEASE;
         if permit.is_some_and(|permit| permit.tunnel.is_some()) {
-            // With a wrong range, the program records no frame.
-            let range = sysctl::read("net/ipv4/ip_local_port_range").unwrap_or_default();
+            let range = sysctl::read("net/ipv4/ip_local_port_range")?;
             let mut ports = range.split_whitespace().flat_map(str::parse);
             self.settings.source_ports = [(); 2].map(|()| ports.next().unwrap_or(0));
         }
+        self.settings.lease = now() + LEASE;
         match std::mem::replace(&mut self.permit, permit) == permit {
             true => self.write(),
             false => self.advance(),

@@ -10,7 +10,7 @@ use hostnet::tc::FilterQdisc;
 use hostnet::{Link, LinkEvents, LinkKind, Netlink, NetlinkError};
 use wire::Mac;
 
-use crate::{Error, Obstacles};
+use crate::{Error, Obstacles, POLL_INTERVAL};
 pub use attachment::remove;
 use attachment::{Attacher, Attachment};
 pub(crate) use attachment::{Place, Program};
@@ -24,8 +24,6 @@ const STARTED_AFTER: Duration = Duration::from_secs(60);
 const DOCKER_PREFIX: &str = "veth";
 /// How often the filters are set again, because another program may have deleted them.
 const CHECK: Duration = Duration::from_secs(30);
-/// How often the programs of tcx are listed, because it notifies nobody.
-const POLL: Duration = Duration::from_millis(900);
 /// After this time, the remaining interfaces wait for the next call. tcx blocks other programs.
 const MAX_WORK: Duration = Duration::from_millis(400);
 
@@ -125,7 +123,8 @@ impl Hooks {
     /// Reads the interfaces, if they may have changed.
     pub fn look(&mut self, underlay: Underlay) -> Result<&Layout, Error> {
         let is_due = self.checked.elapsed() >= CHECK;
-        if self.polled.elapsed() >= POLL {
+        // tcx notifies nobody.
+        if self.polled.elapsed() >= POLL_INTERVAL {
             let before = self.unchanged.len();
             self.unchanged
                 .retain(|index, ids| self.attacher.programs(*index) == *ids);

@@ -36,6 +36,7 @@ use aya::{Ebpf, EbpfError, EbpfLoader};
 use hostnet::NetlinkError;
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::NftError;
+use hostnet::sysctl::SysctlError;
 use ipnet::IpNet;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use nix::time::{ClockId, clock_gettime};
@@ -50,6 +51,11 @@ pub use tunnel::Peers;
 
 /// Built from bpf/shortcut.c by bpf/compile.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../bpf/shortcut.o");
+
+/// The longest pause between calls of [`Hooks::look`], [`Search::run`] and [`Generation::permit`].
+pub const TICK: Duration = Duration::from_secs(1);
+/// How often they read what the kernel does not report. Shorter, so that no tick skips it.
+const POLL_INTERVAL: Duration = TICK.saturating_sub(Duration::from_millis(100));
 
 /// When the shortcut runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +87,9 @@ pub enum Error {
     /// A system call has failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// A setting of the kernel cannot be read.
+    #[error(transparent)]
+    Sysctl(#[from] SysctlError),
     /// A request about interfaces has failed.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),

@@ -9,10 +9,8 @@ use hostnet::steady::Traffic;
 use hostnet::{ipsec, iptables};
 use nix::time::{ClockId, clock_gettime};
 
-use crate::{Error, Layout, Mode};
+use crate::{Error, Layout, Mode, POLL_INTERVAL};
 
-/// Only nftables reports its changes. The rest is read again after this time.
-const POLL: Duration = Duration::from_millis(900);
 /// The pause after reading nftables, as a multiple of its CPU time.
 const REST: u32 = 10;
 /// The shortcut goes on during a pause or a reading that is shorter.
@@ -126,8 +124,9 @@ impl Search {
         Ok(())
     }
 
+    /// Reads what does not report its changes.
     fn poll(&mut self, layout: &Layout) -> Result<(), Error> {
-        if self.polled.is_none_or(|at| at.elapsed() >= POLL) {
+        if self.polled.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             let started = Instant::now();
             self.of_iptables = rules(layout, self.port, |it| Ok(iptables::varying_rule(it)?))?;
             if has_ipvs()? {

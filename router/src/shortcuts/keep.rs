@@ -214,7 +214,7 @@ impl Reconciler for Upkeep {
     const WAITS: Duration = Duration::from_secs(60);
 
     fn interval(&self) -> Duration {
-        Duration::from_secs(1)
+        shortcut::TICK
     }
 
     async fn woken(&mut self) {
