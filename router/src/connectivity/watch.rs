@@ -234,9 +234,16 @@ struct Peer {
     /// The same for packets of this node itself.
     lost_by_node: u32,
     kind: Lost,
+    /// Whether only TCP needed repeats in its last check. The shortcut's fallback awaits the next.
+    has_lost_segments: bool,
 }
 
 impl Peer {
+    /// Whether it is checked before its turn comes.
+    const fn is_suspect(&self) -> bool {
+        self.lost > 0 || self.has_lost_segments
+    }
+
     fn probe(&self, check: TestCheck) -> Option<Probe> {
         let TestEndpoint { address, mtu, .. } = self.ready?;
         Some(Probe {
@@ -280,6 +287,7 @@ impl Watch {
                 lost: 0,
                 lost_by_node: 0,
                 kind: Lost::All,
+                has_lost_segments: false,
             });
             peer.link.clone_from(linked);
             let unconfirmed = peer.asked.map(|asked| now.saturating_sub(asked));
@@ -318,7 +326,7 @@ impl Watch {
         let suspects = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.lost > 0 || peer.lost_by_node > 0);
+            .filter(|(_, peer)| peer.is_suspect() || peer.lost_by_node > 0);
         (self.last, suspects.map(|(id, _)| *id).collect())
     }
 
@@ -422,6 +430,8 @@ impl Watch {
             };
             let (lost, weight) = (seen.lost(&peer.link.name), peer.weight(seen));
             let (passed, was_faulty) = (lost.is_none(), peer.is_faulty());
+            let segments = seen.lost_segments(&peer.link.name).unwrap_or(0);
+            peer.has_lost_segments = segments > 0 && !peer.link.is_lossy;
             let is_reached = seen.reached.contains(&peer.link.name);
             count(&mut peer.lost_by_node, !passed || is_reached, weight);
             // After the first loss, only counts if its router has confirmed the address.
@@ -521,7 +531,7 @@ impl Watch {
     /// The other nodes of this turn: first those whose packets were lost, then the next ones.
     fn choose(&mut self, now: Duration) -> Vec<PeerId> {
         let asks = |id: &PeerId| !self.peers[id].is_silent(now);
-        let lossy = |id: &PeerId| self.peers[id].lost > 0;
+        let lossy = |id: &PeerId| self.peers[id].is_suspect();
         let suspects = self.after(self.last_lossy);
         let suspects = suspects.filter(|id| lossy(id) && asks(id));
         // Others get their turn even if many are cut off.

@@ -38,6 +38,8 @@ struct Network {
     nodes: BTreeMap<u16, bool>,
     /// Nodes whose pods are cut off.
     cut_off: BTreeSet<u16>,
+    /// Nodes whose TCP passes only after repeats.
+    repeated: BTreeSet<PeerName>,
     node: bool,
     pods: bool,
     outside: bool,
@@ -60,6 +62,7 @@ impl Network {
         Self {
             nodes: (1..=nodes).map(|n| (n, true)).collect(),
             cut_off: BTreeSet::new(),
+            repeated: BTreeSet::new(),
             node: true,
             pods: true,
             outside: true,
@@ -122,8 +125,13 @@ impl Network {
                 ipv6: false,
             }
         });
+        let outcomes = results.map(|result| {
+            let is_repeated = result.check == TestCheck::Tcp && self.repeated.contains(&result.to);
+            let lost = is_repeated.into();
+            Outcome { result, lost }
+        });
         let seen = Seen {
-            outcomes: results.map(|result| Outcome { result, lost: 0 }).collect(),
+            outcomes: outcomes.collect(),
             answers_node: self.node,
             outside_answers_node: host_answers,
             reached: turn
@@ -277,6 +285,25 @@ fn large_cluster_checks_one_node_a_turn_until_packets_are_lost() {
 }
 
 /// Two nodes that stay cut off do not keep others from being checked again.
+#[test]
+fn node_whose_tcp_needs_repeats_is_checked_in_each_turn_until_it_needs_none() {
+    for nodes in [30, 100, 300] {
+        let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+        let mut network = Network::of(nodes);
+        let mut is_checked = |network: &Network| {
+            let (turn, end) = network.turn(&mut watch, now);
+            now = end;
+            let mut probes = turn.probes.iter();
+            probes.any(|probe| probe.check == TestCheck::Tcp && probe.to == name(1))
+        };
+        network.repeated.insert(name(1));
+        assert!((0..5).all(|_| is_checked(&network)), "{nodes}");
+        network.repeated.clear();
+        assert!(is_checked(&network) && !is_checked(&network), "{nodes}");
+        assert_eq!(watch.faults(), Faults::default());
+    }
+}
+
 #[test]
 fn nodes_that_recover_are_no_fault_beside_others_that_do_not() {
     let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
