@@ -15,6 +15,7 @@ use shortcut::{
 use tokio::time::Instant;
 use wire::{NextHop, PeerId};
 
+use crate::rules::IpFamily;
 use crate::shared::Shared;
 use fallback::Fallback;
 
@@ -109,7 +110,7 @@ impl Shortcut {
 
     /// Reports a health check of a peer whose pings have passed at once, with the number of TCP
     /// segments that it has lost.
-    pub fn checked(&self, peer: PeerId, lost: usize) {
+    pub fn checked(&self, peer: PeerId, family: IpFamily, lost: usize) {
         let mut generation = self.generation.lock();
         let Some(generation) = generation.as_mut() else {
             return;
@@ -119,7 +120,7 @@ impl Shortcut {
         let is_used = has_tunnel && report.attached.interfaces > 0;
         if report
             .fallback
-            .checked(peer, (lost, is_used), Instant::now())
+            .checked((peer, family), (lost, is_used), Instant::now())
         {
             generation
                 .end_tunnel()

@@ -5,16 +5,19 @@
 //! shows as TCP that needs repeats again and again, while pings need none.
 //! The tunnel then stops for a trial. It is to blame if that peer's TCP passes without it.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::PeerId;
 
+use crate::connectivity::watch::TURN;
+use crate::rules::IpFamily;
+
 /// Segments that are lost in a row. A fault loses seven in the second that a recording lasts.
 const MAX_LOST: usize = 6;
 /// Long enough for a peer with the same card to stop its own tunnel.
-const TRIAL: Duration = Duration::from_secs(20);
+const TRIAL: Duration = TURN.saturating_mul(7);
 /// The first pause. Each later one is longer, because an attempt costs pods some seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(600);
 const GROWTH: u32 = 8;
@@ -24,13 +27,16 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 /// The size of [`Fallback::unrelated`] at which it starts anew.
 const MAX_UNRELATED: usize = 8192;
 
+/// A peer's pods of one family. Its firewall may treat the other family differently.
+pub(super) type Target = (PeerId, IpFamily);
+
 #[derive(Debug, Default)]
 pub(super) struct Fallback {
     lost: usize,
     /// The peer of the last trial, and its end.
-    trial: Option<(PeerId, Instant)>,
+    trial: Option<(Target, Instant)>,
     /// The peers whose TCP has not passed since a trial began.
-    unrelated: BTreeSet<PeerId>,
+    unrelated: HashSet<Target>,
     /// The end and the length of the last pause.
     pause: Option<(Instant, Duration)>,
 }
@@ -40,7 +46,7 @@ impl Fallback {
     /// tunnel. Returns whether the tunnel has to stop.
     pub(super) fn checked(
         &mut self,
-        peer: PeerId,
+        peer: Target,
         (lost, is_used): (usize, bool),
         now: Instant,
     ) -> bool {
@@ -96,8 +102,8 @@ impl Fallback {
 mod tests {
     use super::*;
 
-    const PEER: PeerId = PeerId([1; 8]);
-    const OTHER: PeerId = PeerId([2; 8]);
+    const PEER: Target = (PeerId([1; 8]), IpFamily::V6);
+    const OTHER: Target = (PeerId([2; 8]), IpFamily::V6);
 
     #[test]
     fn only_losses_in_a_row_begin_a_trial() {
@@ -117,6 +123,7 @@ mod tests {
         assert!(fallback.checked(PEER, (16, true), start));
         fallback.checked(PEER, (16, false), start);
         fallback.checked(OTHER, (0, false), start);
+        fallback.checked((PEER.0, IpFamily::V4), (0, false), start);
         let now = start + TRIAL;
         assert!(!fallback.checked(PEER, (16, true), now));
         fallback.checked(PEER, (0, true), now);
