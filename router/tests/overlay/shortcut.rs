@@ -4,6 +4,7 @@ mod changes;
 mod endings;
 mod firewalls;
 mod lifecycle;
+mod order;
 mod reports;
 mod tunnel;
 

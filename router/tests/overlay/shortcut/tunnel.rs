@@ -8,7 +8,6 @@ use hostnet::{NetNs, PacketSocket};
 use lab::interrupt::Interrupt;
 use lab::layout::Families;
 use lab::world::World;
-use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
@@ -264,28 +263,6 @@ fn works_like_the_device_over_ipv6() {
 fn works_like_the_device_across_families() {
     works_like_the_device(Families::Ipv4, 1);
     works_like_the_device(Families::Ipv6, 0);
-}
-
-/// The card gets each burst at once. Its first datagrams take a slower way than the last one: they
-/// are longer than the recorded one.
-#[test]
-#[ignore = "needs root: .ci/run"]
-fn datagrams_keep_their_order() {
-    let Tunnel { world, talk, .. } = Tunnel::new(Families::Ipv4, 0);
-    // The pod passes a burst on whole, and its node's card cuts it.
-    sh(&world.pods[0].netns, "ethtool -K eth0 tx on >/dev/null");
-    talk.await_tunnel(&world.nodes);
-    let mut datagram = [0; 2000];
-    for len in (10..1400).step_by(5) {
-        talk.round_trip(b"short");
-        setsockopt(&talk.client, UdpGsoSegment, &i32::try_from(len).unwrap()).unwrap();
-        let burst = [vec![0; len], vec![1; len], vec![2]].concat();
-        talk.client.send(&burst).unwrap();
-        for number in 0..3 {
-            (&talk.server).read(&mut datagram).map(drop).unwrap();
-            assert_eq!(datagram[0], number, "in a burst of {len} bytes each");
-        }
-    }
 }
 
 /// The node's rule refuses the outer packet, and its mark decides about the inner one.
