@@ -8,7 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 const PORT: u16 = 7;
-const PATIENCE: Duration = Duration::from_secs(60);
+/// An emulated machine can stall for long.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 const STREAM_LEN: usize = 1 << 20;
 /// How long a datagram may take, and how many may be lost. A card that restarts loses some.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,9 +65,9 @@ fn check(server: IpAddr) -> io::Result<()> {
         assert!(lost <= MAX_LOST, "datagrams get lost");
     }
 
-    let mut stream = &TcpStream::connect_timeout(&server, PATIENCE)?;
+    let mut stream = &TcpStream::connect_timeout(&server, STREAM_TIMEOUT)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(STREAM_TIMEOUT))?;
     for message in messages().chain([&data[..]]) {
         let (mut sender, answer) = (stream, &mut answer[..message.len()]);
         thread::scope(|scope| {
