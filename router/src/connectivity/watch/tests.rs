@@ -284,7 +284,6 @@ fn large_cluster_checks_one_node_a_turn_until_packets_are_lost() {
     assert!(!watch.faults().nodes.is_empty());
 }
 
-/// Two nodes that stay cut off do not keep others from being checked again.
 #[test]
 fn node_whose_tcp_needs_repeats_is_checked_in_each_turn_until_it_needs_none() {
     for nodes in [30, 100, 300] {
@@ -304,6 +303,7 @@ fn node_whose_tcp_needs_repeats_is_checked_in_each_turn_until_it_needs_none() {
     }
 }
 
+/// Two nodes that stay cut off do not keep others from being checked again.
 #[test]
 fn nodes_that_recover_are_no_fault_beside_others_that_do_not() {
     let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
