@@ -150,6 +150,21 @@ fn manual_stays_short() {
 }
 
 #[test]
+fn readme_repeats_the_measured_figures() {
+    let figures = |text: &str| -> BTreeSet<String> {
+        let words = text.split(|c: char| !c.is_ascii_digit() && c != '.');
+        let words = words.map(|word| word.trim_end_matches('.'));
+        let figures = words.filter(|word| word.contains('.'));
+        figures.map(str::to_owned).collect()
+    };
+    let readme = read("README.md");
+    let (_, section) = readme.split_once("## Performance and limits").unwrap();
+    let claimed = figures(section.split_once("\n- ").unwrap().0);
+    let unmeasured = &claimed - &figures(&read("docs/performance.md"));
+    assert!(claimed.len() > 1 && unmeasured.is_empty(), "{unmeasured:?}");
+}
+
+#[test]
 fn columns_have_titles() {
     for (page, lines) in pages() {
         let headers = lines.windows(2).filter(|two| two[1].starts_with("| ---"));
