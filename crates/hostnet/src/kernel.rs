@@ -16,7 +16,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::nft::{Nft, NftError};
 use crate::tc::{Filter, Hook};
-use crate::{Netlink, NetlinkError, sysctl};
+use crate::{Netlink, NetlinkError, sysctl, tcx};
 
 macro_rules! features {
     ($($variant:ident, $names:literal, $purpose:literal;)*) => {
@@ -152,7 +152,10 @@ pub fn missing(wanted: Features) -> Result<Features, ProbeError> {
                 !rules.iter().any(|any| any.rule.to.addr().is_ipv4())
             }
             Feature::Ipv6 => !sysctl::has_ipv6(),
-            Feature::Bpf => lacks_sysctl("kernel/unprivileged_bpf_disabled") || lacks_filters()?,
+            Feature::Bpf => {
+                lacks_sysctl("kernel/unprivileged_bpf_disabled")
+                    || (tcx::is_missing() && lacks_filters()?)
+            }
             _ => {
                 of_nftables.insert(feature);
                 continue;
