@@ -9,15 +9,16 @@ use std::net::IpAddr;
 
 use control::{ShortcutState, ShortcutStatus};
 use hostnet::errors::ResultExt as _;
+use ipnet::IpNet;
 use shortcut::{
     Attached, Bypassed, Connections, Generation, Obstacles, Peers, Routed, Totals, Underlay,
 };
 use tokio::time::Instant;
 use wire::{NextHop, PeerId};
 
-use crate::rules::IpFamily;
 use crate::shared::Shared;
 use fallback::Fallback;
+pub use fallback::TRIAL;
 
 /// Does nothing until the program is loaded. Clones share the state.
 #[derive(Debug, Clone, Default)]
@@ -110,7 +111,7 @@ impl Shortcut {
 
     /// Reports a health check of a peer whose pings have passed at once, with the number of TCP
     /// segments that it has lost.
-    pub fn checked(&self, peer: PeerId, family: IpFamily, lost: usize) {
+    pub fn checked(&self, peer: PeerId, range: IpNet, lost: usize) {
         let mut generation = self.generation.lock();
         let Some(generation) = generation.as_mut() else {
             return;
@@ -120,7 +121,7 @@ impl Shortcut {
         let is_used = has_tunnel && report.attached.interfaces > 0;
         if report
             .fallback
-            .checked((peer, family), (lost, is_used), Instant::now())
+            .checked((peer, range), (lost, is_used), Instant::now())
         {
             generation
                 .end_tunnel()

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::{NFPROTO_IPV4, NFPROTO_IPV6, is, is_ipv4, is_ipv6, load, within};
 
 /// The family of an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpFamily {
     /// IPv4.
     V4,

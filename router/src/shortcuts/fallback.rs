@@ -8,16 +8,14 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::time::Instant;
 use wire::PeerId;
-
-use crate::connectivity::watch::TURN;
-use crate::rules::IpFamily;
 
 /// Segments that are lost in a row. A fault loses seven in the second that a recording lasts.
 const MAX_LOST: usize = 6;
 /// Long enough for a peer with the same card to stop its own tunnel.
-const TRIAL: Duration = TURN.saturating_mul(7);
+pub const TRIAL: Duration = Duration::from_secs(21);
 /// The first pause. Each later one is longer, because an attempt costs pods some seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(600);
 const GROWTH: u32 = 8;
@@ -27,8 +25,8 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 /// The size of [`Fallback::unrelated`] at which it starts anew.
 const MAX_UNRELATED: usize = 8192;
 
-/// A peer's pods of one family. Its firewall may treat the other family differently.
-pub(super) type Target = (PeerId, IpFamily);
+/// A peer's pods in one range. Its firewall may treat the other family differently.
+pub(super) type Target = (PeerId, IpNet);
 
 #[derive(Debug, Default)]
 pub(super) struct Fallback {
@@ -100,10 +98,14 @@ impl Fallback {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
     use super::*;
 
-    const PEER: Target = (PeerId([1; 8]), IpFamily::V6);
-    const OTHER: Target = (PeerId([2; 8]), IpFamily::V6);
+    const V4: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+    const V6: IpNet = IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
+    const PEER: Target = (PeerId([1; 8]), V6);
+    const OTHER: Target = (PeerId([2; 8]), V6);
 
     #[test]
     fn only_losses_in_a_row_begin_a_trial() {
@@ -123,7 +125,7 @@ mod tests {
         assert!(fallback.checked(PEER, (16, true), start));
         fallback.checked(PEER, (16, false), start);
         fallback.checked(OTHER, (0, false), start);
-        fallback.checked((PEER.0, IpFamily::V4), (0, false), start);
+        fallback.checked((PEER.0, V4), (0, false), start);
         let now = start + TRIAL;
         assert!(!fallback.checked(PEER, (16, true), now));
         fallback.checked(PEER, (0, true), now);

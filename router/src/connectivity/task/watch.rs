@@ -133,7 +133,7 @@ pub(super) async fn keep_watch(
         // First, so that the trials judge the card without the shortcut.
         for peer in linked.iter().filter(|peer| !peer.is_lossy) {
             if let Some(lost) = seen.lost_segments(&peer.name) {
-                handles.shortcut.checked(peer.id, range.into(), lost);
+                handles.shortcut.checked(peer.id, range, lost);
             }
         }
         let was_broken = broken.is_some();
