@@ -108,6 +108,7 @@ impl Peer {
             run: RUN,
             left: false,
             permanent: false,
+            roaming: false,
             name: self.name.clone(),
             public_key: self.secrets.public,
             addresses: vec![(self.address, mesh::DEFAULT_PORT).into()],

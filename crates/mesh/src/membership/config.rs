@@ -47,6 +47,8 @@ pub struct Config {
     /// Whether peers list this node as unreachable after [`Input::Stop`](crate::Input::Stop).
     /// Otherwise they drop it until it returns.
     pub stays_member: bool,
+    /// Whether this node is often off. Peers never forget it.
+    pub roaming: bool,
     /// UDP port of the VXLAN device on this node's bridge; 0 for none.
     pub kernel_port: u16,
     /// Seed for jitter.
@@ -72,6 +74,7 @@ impl Config {
             discovery: true,
             away: false,
             stays_member: false,
+            roaming: false,
             kernel_port: 0,
             seed,
             entry_cache: None,

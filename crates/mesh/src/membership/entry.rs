@@ -82,6 +82,8 @@ pub struct Entry {
     /// The node's address blocks, encoded by the `ipam` crate. None if not known yet, or if the
     /// node runs an older release.
     pub blocks: Option<Vec<u8>>,
+    /// The node is often off, so its absence is no fault. Older releases never set it.
+    pub roaming: bool,
 }
 
 /// An entry, and the bytes that its owner wrote.
@@ -307,6 +309,7 @@ fn body(entry: &Entry) -> proto::Entry {
         signature: Vec::new(),
         interfaces: entry.interfaces.iter().map(Address::new).collect(),
         blocks: entry.blocks.clone(),
+        roaming: entry.roaming,
     }
 }
 
@@ -352,6 +355,7 @@ fn parse(stamp: Stamp, body: &proto::Entry) -> Result<Entry, EntryError> {
             .blocks
             .clone()
             .filter(|blocks| blocks.len() <= MAX_BLOCKS),
+        roaming: body.roaming,
     })
 }
 

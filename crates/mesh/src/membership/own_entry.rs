@@ -62,6 +62,7 @@ impl OwnEntry {
             reach: Reach::default(),
             groups: Groups::All,
             blocks: None,
+            roaming: config.roaming,
         };
         Self {
             draft,

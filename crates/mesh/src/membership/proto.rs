@@ -78,6 +78,8 @@ pub(crate) struct Entry {
     pub(crate) kernel_port: u32,
     #[prost(bool, tag = "19")]
     pub(crate) permanent: bool,
+    #[prost(bool, tag = "40")]
+    pub(crate) roaming: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
