@@ -1,4 +1,4 @@
-//! One test for all paths, settings, hosts, underlays and events (docs/internals/testing.md). In every case
+//! One test for all paths, settings, hosts, underlays and events (README.md). In every case
 //! the same packets arrive, with the same addresses, as on the userspace path of a clean host.
 
 mod case;
