@@ -30,7 +30,13 @@ pub struct Client {
     socket: PathBuf,
     deadline: Duration,
     patience: Duration,
+    absence: Option<Absence>,
 }
+
+/// Why a socket does not exist, with the remedy.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+struct Absence(String);
 
 /// Why a call failed. All variants except [`ClientError::Api`] name the socket.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +45,7 @@ pub enum ClientError {
     #[error(transparent)]
     Api(#[from] ApiError),
     /// No router listens there, or it stopped before it read the request.
-    #[error("cannot reach the router at {}: {reason}: {}", socket.display(), remedy(reason))]
+    #[error("cannot reach the router at {}: {}", socket.display(), with_remedy(reason))]
     Connect {
         /// The API socket.
         socket: PathBuf,
@@ -82,14 +88,18 @@ pub enum ClientError {
     },
 }
 
-fn remedy(reason: &io::Error) -> &'static str {
-    match reason.kind() {
+fn with_remedy(reason: &io::Error) -> String {
+    if reason.get_ref().is_some_and(|inner| inner.is::<Absence>()) {
+        return reason.to_string();
+    }
+    let remedy = match reason.kind() {
         io::ErrorKind::PermissionDenied => "only root can use its socket: try sudo",
         _ => {
             "is `weft run` running? if it uses another socket, set --socket; in a CNI \
             configuration, check the keys network and socket"
         }
-    }
+    };
+    format!("{reason}: {remedy}")
 }
 
 impl Client {
@@ -99,6 +109,7 @@ impl Client {
             socket: socket.into(),
             deadline,
             patience: Duration::ZERO,
+            absence: None,
         }
     }
 
@@ -107,6 +118,13 @@ impl Client {
     pub fn patient(self) -> Self {
         let patience = HANDOVER;
         Self { patience, ..self }
+    }
+
+    /// Makes errors give this cause and remedy if the socket does not exist.
+    #[must_use]
+    pub fn if_absent(self, explanation: String) -> Self {
+        let absence = Some(Absence(explanation));
+        Self { absence, ..self }
     }
 
     /// The path of the socket.
@@ -298,6 +316,12 @@ impl Client {
     }
 
     fn unreachable(&self, reason: io::Error) -> ClientError {
+        let reason = match (reason.kind(), &self.absence) {
+            (kind @ io::ErrorKind::NotFound, Some(absence)) => {
+                io::Error::new(kind, absence.clone())
+            }
+            _ => reason,
+        };
         ClientError::Connect {
             socket: self.socket.clone(),
             reason,

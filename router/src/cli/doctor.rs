@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args as _, Command, FromArgMatches as _};
-use control::{Client, ClientError, Status};
+use control::{ClientError, Status};
 use hostnet::kernel::{Feature, Features};
 use hostnet::netlink::Netlink;
 use hostnet::nft::{Family, Nft, NftError, plan};
@@ -130,8 +130,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
 }
 
 fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -> Observations {
-    let router = Client::new(args.router.socket(), DEADLINE);
-    let router = router.patient().status();
+    let router = args.router.client_within(DEADLINE).patient().status();
     let tun = OpenOptions::new()
         .read(true)
         .write(true)

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use control::{Client, Network};
 
+use crate::settings::{self, Options};
+
 /// Longer than the router's own time limit, so that its error arrives.
 pub(super) const DEADLINE: Duration = Duration::from_secs(12);
 
@@ -23,7 +25,28 @@ pub(super) struct RouterArgs {
 impl RouterArgs {
     /// A client for the router. [`DEADLINE`] applies to each request.
     pub(super) fn client(&self) -> Client {
-        Client::new(self.socket(), DEADLINE).patient()
+        self.client_within(DEADLINE).patient()
+    }
+
+    /// A client with another time limit, which does not wait for the next router.
+    pub(super) fn client_within(&self, deadline: Duration) -> Client {
+        let (client, network) = (Client::new(self.socket(), deadline), &self.network);
+        match self.is_unused() {
+            true => client.if_absent(format!(
+                "this host is not in the network {network} yet: start it with weft init{}, or add \
+                 this host with weft join",
+                network.flag()
+            )),
+            false => client,
+        }
+    }
+
+    /// Whether no router of the network has run on this host, or it was uninstalled.
+    fn is_unused(&self) -> bool {
+        let settings = || settings::load(Options::of_network(&self.network), None, "node");
+        self.socket.is_none()
+            && !self.socket().exists()
+            && settings().is_ok_and(|settings| !settings.state_dir.exists())
     }
 
     /// The network that is named, or else the one in whose directory the socket is.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::process::ExitCode;
 
-use control::{Client, TestCheck, TestReport, TestRequest, TestResult};
+use control::{TestCheck, TestReport, TestRequest, TestResult};
 use lab::format::FormatArgs;
 use wire::PeerName;
 
@@ -36,7 +36,10 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> ExitCode {
     let nodes = args.nodes.clone();
-    let client = Client::new(args.router.socket(), TestRequest::TIME_LIMIT + DEADLINE).patient();
+    let client = args
+        .router
+        .client_within(TestRequest::TIME_LIMIT + DEADLINE)
+        .patient();
     let report = match client.test(&TestRequest { nodes }) {
         Ok(report) => report,
         Err(error) => {

@@ -6,8 +6,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::Client;
-
 use super::print_error;
 use super::router::RouterArgs;
 use super::terminal::Lifetime;
@@ -46,7 +44,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
 }
 
 fn serve(args: &Args) -> Result<(), String> {
-    let client = Client::new(args.router.socket(), DEADLINE);
+    let client = args.router.client_within(DEADLINE);
     // Better here than in the browser.
     let cluster = client.clone().patient().cluster();
     cluster.map_err(|error| error.to_string())?;
@@ -104,6 +102,7 @@ fn way_there(port: u16) -> String {
     // Set in deploy/weft.yaml. `ds/weft` might select the pod of another node.
     let command = match (variable("POD_NAMESPACE"), variable("POD_NAME")) {
         (Some(namespace), Some(pod)) => {
+            // Only in Kubernetes.
             format!("kubectl -n {namespace} port-forward {pod} {port}")
         }
         _ => {

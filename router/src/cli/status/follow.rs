@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use control::{Client, ClientError, Status, TargetSource, TargetState, first_few};
+use control::{ClientError, Status, TargetSource, TargetState, first_few};
 
 use super::super::router::{DEADLINE, RouterArgs};
 use super::super::terminal::{escaped, has_colour};
@@ -21,7 +21,7 @@ pub(super) fn ready(router: &RouterArgs, within: Duration) -> Result<Status, Str
     let started = Instant::now();
     loop {
         let left = within.saturating_sub(started.elapsed());
-        let client = Client::new(router.socket(), left.clamp(HEALTHY_ANSWER, DEADLINE));
+        let client = router.client_within(left.clamp(HEALTHY_ANSWER, DEADLINE));
         let why = match client.status() {
             Ok(status) if status.not_ready.is_empty() => match never_reached(&status) {
                 Some(why) => why,
