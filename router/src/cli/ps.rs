@@ -1,10 +1,11 @@
 //! `weft ps`: lists the containers of this node with their addresses and interfaces.
 
 use std::collections::{HashMap, HashSet};
+use std::io::{self, IsTerminal as _};
 use std::net::IpAddr;
 use std::process::ExitCode;
 
-use control::{BRIDGE_HOLDER, Status};
+use control::{BRIDGE_HOLDER, Status, is_of_router};
 use ipnet::IpNet;
 use lab::table::{Align, Table};
 
@@ -31,7 +32,8 @@ pub(super) fn run(args: &Args) -> ExitCode {
             first.unwrap_or_default() + "\n"
         }),
         None => match client.status() {
-            Ok(status) => Ok(table(&status)),
+            Ok(status) if io::stdout().is_terminal() => Ok(for_people(&status)),
+            Ok(status) => Ok(for_scripts(&status)),
             Err(error) => Err(error.to_string()),
         },
     };
@@ -47,21 +49,35 @@ pub(super) fn run(args: &Args) -> ExitCode {
     }
 }
 
-/// One row for each address. Scripts rely on the order of the first four columns.
-fn table(status: &Status) -> String {
-    let pods = status.pods.iter();
-    let pods: HashMap<_, _> = pods
-        .map(|pod| ((&pod.container_id, &pod.ifname), pod))
-        .collect();
-    let networks = status.overlay.bridge_addresses.iter().map(IpNet::trunc);
-    let networks = networks.chain([status.ipam.range]);
-    let networks: Vec<_> = networks.chain(status.ipam.ipv6_network).collect();
+/// Names come first. The router's own addresses come last.
+fn for_people(status: &Status) -> String {
+    let mut rows = rows(status);
+    rows.sort_by_key(|[id, .., name]| (is_of_router(id), name.clone()));
+    let mut table = Table::new(&[Align::Left; 6]);
+    table.row([
+        "NAME",
+        "ADDRESS",
+        "CONTAINER",
+        "INTERFACE",
+        "NODE-INTERFACE",
+        "MAC",
+    ]);
+    for [id, interface, mac, address, node_interface, name] in rows {
+        // As in `docker ps`.
+        let short = |id: &str| id.chars().take(12).collect::<String>();
+        let name = match name.strip_prefix("default/").unwrap_or(&name) {
+            name if name == "-" || name == id => short(&id),
+            name => name.to_owned(),
+        };
+        table.row([name, address, short(&id), interface, node_interface, mac]);
+    }
+    table.render(0)
+}
+
+/// Scripts rely on the order of the first four columns.
+fn for_scripts(status: &Status) -> String {
     let longest = |net: &IpNet| format!("{}/{}", net.broadcast(), net.prefix_len()).len();
-    let width = networks.iter().map(longest).fold(18, usize::max);
-    let shown_address = |address: &IpAddr| match networks.iter().find(|net| net.contains(address)) {
-        Some(net) => format!("{address}/{}", net.prefix_len()),
-        None => address.to_string(),
-    };
+    let width = networks(status).iter().map(longest).fold(18, usize::max);
     // The titles give the columns their widths, whichever pods there are.
     let mut table = Table::new(&[Align::Left; 6]);
     let titles = [
@@ -74,6 +90,28 @@ fn table(status: &Status) -> String {
     ];
     let titles = titles.into_iter().zip([64, 15, 17, width, 0, 0]);
     table.row(titles.map(|(title, width)| format!("{title:width$}")));
+    rows(status).iter().for_each(|row| table.row(row));
+    table.render(0)
+}
+
+fn networks(status: &Status) -> Vec<IpNet> {
+    let networks = status.overlay.bridge_addresses.iter().map(IpNet::trunc);
+    let networks = networks.chain([status.ipam.range]);
+    networks.chain(status.ipam.ipv6_network).collect()
+}
+
+/// One row for each address, with the columns of [`for_scripts`].
+fn rows(status: &Status) -> Vec<[String; 6]> {
+    let pods = status.pods.iter();
+    let pods: HashMap<_, _> = pods
+        .map(|pod| ((&pod.container_id, &pod.ifname), pod))
+        .collect();
+    let networks = networks(status);
+    let shown_address = |address: &IpAddr| match networks.iter().find(|net| net.contains(address)) {
+        Some(net) => format!("{address}/{}", net.prefix_len()),
+        None => address.to_string(),
+    };
+    let mut rows = Vec::new();
     for held in &status.ipam.allocations {
         let mac = held.mac.map(|mac| mac.to_string());
         let pod = pods.get(&(&held.container_id, &held.ifname));
@@ -92,14 +130,17 @@ fn table(status: &Status) -> String {
             .filter(|own| held.address.addr().is_ipv4() && own.is_ipv6());
         let counterparts = counterparts.map(|own| format!("{own}/{}", 128 - host_bits));
         for address in [held.address.to_string()].into_iter().chain(counterparts) {
-            table.row([
-                held.container_id.as_str(),
-                &held.ifname,
-                mac.as_deref().unwrap_or("-"),
-                &address,
-                pod.map_or("-", |pod| &pod.node_interface),
-                &pod.map_or_else(|| "-".to_owned(), |pod| shown(&pod.name)),
-            ]);
+            rows.push(
+                [
+                    held.container_id.as_str(),
+                    &held.ifname,
+                    mac.as_deref().unwrap_or("-"),
+                    &address,
+                    pod.map_or("-", |pod| &pod.node_interface),
+                    &pod.map_or_else(|| "-".to_owned(), |pod| shown(&pod.name)),
+                ]
+                .map(str::to_owned),
+            );
         }
     }
     // Docker and other IPAM plugins give addresses that the router has not allocated.
@@ -115,17 +156,57 @@ fn table(status: &Status) -> String {
         let mac = pod.mac.map(|mac| mac.to_string());
         let none = pod.addresses.is_empty().then(|| "-".to_owned());
         for address in pod.addresses.iter().map(shown_address).chain(none) {
-            table.row([
-                pod.container_id.as_str(),
-                &pod.ifname,
-                mac.as_deref().unwrap_or("-"),
-                &address,
-                Some(&*pod.node_interface)
-                    .filter(|name| !name.is_empty())
-                    .unwrap_or("-"),
-                &shown(&pod.name),
-            ]);
+            rows.push(
+                [
+                    pod.container_id.as_str(),
+                    &pod.ifname,
+                    mac.as_deref().unwrap_or("-"),
+                    &address,
+                    Some(&*pod.node_interface)
+                        .filter(|name| !name.is_empty())
+                        .unwrap_or("-"),
+                    &shown(&pod.name),
+                ]
+                .map(str::to_owned),
+            );
         }
     }
-    table.render(0)
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn people_see_names_first_and_scripts_see_ids() {
+        let mut status = crate::status::sample::status();
+        let names = [
+            "shop/shop-api-1",
+            "default/db",
+            &format!("default/{:x<64}", 3),
+        ];
+        status.pods = Vec::from_iter((1..).zip(names).map(|(number, name)| control::PodStatus {
+            name: name.to_owned(),
+            container_id: format!("{number:x<64}"),
+            ifname: "eth0".to_owned(),
+            node_interface: format!("veth{number}"),
+            addresses: vec![IpAddr::from([10, 32, 0, number])],
+            mac: None,
+        }));
+        let expected = "\
+NAME             ADDRESS       CONTAINER     INTERFACE  NODE-INTERFACE  MAC
+3xxxxxxxxxxx     10.32.0.3/12  3xxxxxxxxxxx  eth0       veth3           -
+db               10.32.0.2/12  2xxxxxxxxxxx  eth0       veth2           -
+shop/shop-api-1  10.32.0.1/12  1xxxxxxxxxxx  eth0       veth1           -
+";
+        assert_eq!(for_people(&status), expected);
+        let page = for_scripts(&status);
+        let row = Vec::from_iter(page.lines().nth(2).unwrap().split_whitespace());
+        let id = &status.pods[1].container_id;
+        assert_eq!(
+            row,
+            [id, "eth0", "-", "10.32.0.2/12", "veth2", "default/db"]
+        );
+    }
 }
