@@ -30,6 +30,9 @@ pub(super) struct Link<'a> {
     kernel_ipv6: Option<&'a KernelPathStatus>,
     #[serde(skip)]
     state_age: String,
+    /// Whether the link is up without this path.
+    #[serde(skip)]
+    is_unneeded: bool,
 }
 
 /// How frames and control messages reach a node, for JSON.
@@ -67,6 +70,7 @@ pub(super) fn links(status: &Status) -> Vec<Link<'_>> {
             },
             kernel: peer.kernel.as_ref().filter(|_| number == 0),
             kernel_ipv6: peer.kernel_ipv6.as_ref().filter(|_| number == 0),
+            is_unneeded: peer.state == PeerState::Up && way.state == PeerState::Down,
             way,
         })
     })
@@ -172,7 +176,13 @@ pub(super) fn write_links(out: &mut String, status: &Status) -> fmt::Result {
             name,
             encapsulation_and_relay(way.encapsulation, way.via.as_deref()),
             if way.in_use { "yes" } else { "-" }.to_owned(),
-            way.state.as_str().to_owned(),
+            // As for the kernel path, the reason tells why it is not available.
+            if link.is_unneeded {
+                "-"
+            } else {
+                way.state.as_str()
+            }
+            .to_owned(),
             link.state_age.clone(),
             way.address.map_or_else(dash, |address| address.to_string()),
             way.mtu.map_or_else(dash, |mtu| mtu.to_string()),
@@ -345,6 +355,24 @@ node-2          vxlan   yes   up     1m15s  192.0.2.171:6784  1450  0.31ms  0%
                 sleeve  -     up     1m15s  192.0.2.171:6783  1438  0.31ms  0%
 ";
         assert_eq!(page, expected, "\n{page}");
+    }
+
+    #[test]
+    fn path_is_down_only_if_its_link_is_not_up() {
+        use PeerState::{Connecting, Degraded, Down, Up};
+        for state in [Connecting, Up, Degraded, Down] {
+            let mut status = crate::status::sample::status();
+            status.peers.retain(|peer| peer.name == "node-2");
+            let peer = &mut status.peers[0];
+            (peer.state, peer.ways[0].state, peer.ways[1].state) = (state, state, Down);
+            peer.ways[1].reason = Some("no reply on UDP 6783".to_owned());
+            let mut page = String::new();
+            write_links(&mut page, &status).unwrap();
+            assert_eq!(page.contains(" down "), state != Up, "{page}");
+            assert!(page.ends_with("no reply on UDP 6783\n"), "{page}");
+            let json = serde_json::to_value(links(&status)).unwrap();
+            assert_eq!(json[1]["state"], "down");
+        }
     }
 
     #[test]
