@@ -21,12 +21,47 @@ pub struct Blocked {
 }
 
 impl Blocked {
-    /// Limits ufw's exception to the port of DNS. Docker and Podman need no other.
+    /// Limits an exception for packets to this machine to the port of DNS, and to ICMP for the
+    /// health checks. Docker and Podman need no other.
     #[must_use]
     pub fn for_names(mut self, bridge: &str, port: u16) -> Self {
-        if self.command == ufw_input(bridge) {
-            self.command += &format!(" to any port {port}");
+        if self.effect != Effect::DropsToMachine {
+            return self;
         }
+        let iptables = |rule: &str| {
+            let icmp = if rule.starts_with("ip6") {
+                "icmpv6"
+            } else {
+                "icmp"
+            };
+            let [udp, tcp] = ["udp", "tcp"].map(|name| format!("{name} --dport {port}"));
+            let all = format!("-i {bridge} -j");
+            let only = |what| rule.replace(&all, &format!("-i {bridge} -p {what} -j"));
+            match rule.contains(&all) {
+                true => [&udp, &tcp, icmp].map(only).join(" && "),
+                false => rule.to_owned(),
+            }
+        };
+        let nft = |rule: &str| match rule.strip_suffix(&format!("iifname \"{bridge}\" accept")) {
+            Some(start) => {
+                let start = format!("{start}iifname \"{bridge}\" meta l4proto");
+                format!(
+                    "{start} {{ tcp, udp }} th dport {port} accept; {start} {{ icmp, icmpv6 }} accept"
+                )
+            }
+            None => rule.to_owned(),
+        };
+        self.command = match self.command.strip_prefix("nft '") {
+            Some(rules) => {
+                let rules = rules.trim_end_matches('\'').split("; ").map(nft);
+                format!("nft '{}'", Vec::from_iter(rules).join("; "))
+            }
+            // ufw admits ICMP itself.
+            None if self.command == ufw_input(bridge) => {
+                format!("{} to any port {port}", self.command)
+            }
+            None => Vec::from_iter(self.command.split(" && ").map(iptables)).join(" && "),
+        };
         self
     }
 }

@@ -147,3 +147,49 @@ fn advice_for_ufw_works_with_docker() {
     });
     assert_works(&mut hosts);
 }
+
+/// Each host drops all input. `weft init` reads the first two firewalls, and the health checks find
+/// the others. After the advice, containers get names, and no other service of their host.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn advice_does_not_open_the_host_to_containers() {
+    let nft = |more: &str| {
+        format!(
+            "nft 'table inet filter {{ chain input {{ type filter hook input priority 0; policy drop;
+              iifname lo accept; ct state established accept; {more} }}; }}'"
+        )
+    };
+    let iptables = "iptables -A INPUT -i lo -j ACCEPT; iptables -P INPUT DROP
+        iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT";
+    let firewalls = [
+        ("ufw --force enable; ufw allow 6783".to_owned(), None),
+        (nft(""), None),
+        (nft("tcp dport 22 accept;"), Some("nft")),
+        (iptables.to_owned(), Some("iptables")),
+    ];
+    let lan = Lan::new();
+    let hosts: [Host<'_>; 4] = lan.hosts("podman");
+    for (host, (firewall, _)) in hosts.iter().zip(&firewalls) {
+        host.use_resolver_of_lan();
+        crate::quick_start::install(host);
+        host.run(&format!("systemd-run busybox httpd -f -p 8000; {firewall}"));
+        host.run("weft init >said; not grep -w -e 6784 -e 6786 said");
+    }
+    for (host, (_, program)) in hosts.iter().zip(firewalls) {
+        let advice = match program {
+            Some(program) => advice_of_status(host, "input_blocked", program),
+            None => host.run("grep -A 1 '^The firewall' said | grep '^  '"),
+        };
+        host.run(&advice);
+        host.run("podman run -d --network weft --name web box");
+        host.until("podman exec web nslookup -type=a web.weft.internal; weft test");
+        host.until(
+            "weft status | grep 'health *good'; weft doctor >doctor; not grep 'the firewall' doctor",
+        );
+        host.run(
+            "for to in $(ip -4 -o address show scope global | grep -o '[0-9.]*/' | tr -d /); do
+              busybox nc -w 60 $to 8000 -e true; not podman exec web nc -w 1 $to 8000 -e true
+            done",
+        );
+    }
+}

@@ -139,8 +139,15 @@ pub(super) async fn cause(
     let (by_ipsec, mut dropped) = (dropped.by_ipsec, dropped.packets.iter());
     let dropped = dropped.find(|packet| path.has(packet, own, range));
     let rule = dropped.map(|packet| dropped_by(packet, &bridge, &tap, range));
+    // Pods of Kubernetes also need the API server and kubelet of their node.
+    let only_port = (path == Path::ToNode && !settings.kubernetes).then(|| settings.names_port());
     let look = move || {
-        let firewall = |Blocked { by, command, .. }| {
+        let firewall = |mut blocked: Blocked| {
+            if let Some(port) = only_port {
+                blocked.effect = Effect::DropsToMachine;
+                blocked = blocked.for_names(&bridge, port);
+            }
+            let Blocked { by, command, .. } = blocked;
             format!("a firewall of this machine ({by}) drops their packets, run: {command}")
         };
         rule.map(firewall)
