@@ -24,6 +24,8 @@ pub use chained::newest;
 pub use cni_shim::{CONFLIST, LOOPBACK};
 use conflist::ConflistFile;
 use executables::PluginCopy;
+
+use crate::shared::kubernetes::in_pod_or;
 pub use executables::is_installed;
 
 /// Name of the plugin's executable.
@@ -202,10 +204,12 @@ impl Installer {
     /// It uses the configuration of another network.
     pub fn check_precedence(&self) -> Result<(), InstallError> {
         rival(&self.dirs.conf).map_or(Ok(()), |other| {
-            let reason = format!(
-                "the runtime gives new pods to {other:?}, which sorts first. If pods use that \
-                 network: kubectl weft migrate plan. Otherwise remove its file"
+            let remedy = in_pod_or(
+                "If pods use that network: kubectl weft migrate plan. Otherwise remove its file",
+                "Remove its file, unless containers use that network",
             );
+            let reason =
+                format!("the runtime gives new pods to {other:?}, which sorts first. {remedy}");
             let file = self.dirs.conf.join(CONFLIST);
             Err(error("activate", &file)(io::Error::other(reason)))
         })

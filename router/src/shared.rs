@@ -1,6 +1,7 @@
 //! State that tasks share with blocking calls.
 
 pub mod clock;
+pub mod kubernetes;
 pub mod random;
 pub(crate) mod readable;
 

@@ -124,6 +124,38 @@ fn links_and_noise_do_not_import_membership() {
     }
 }
 
+/// Outside the modules for Kubernetes, a message needs `in_pod_or` or a comment that it is safe.
+#[test]
+fn only_users_of_kubernetes_read_about_kubectl() {
+    const OF_KUBERNETES: [&str; 4] = ["/kube", "/migration", "/cli/migrate", "/password/secret"];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let folders = table("crate")
+        .into_iter()
+        .map(|row| row.cells[0].trim_matches('`'));
+    let (mut guarded, mut open) = (0, Vec::new());
+    for (file, text) in folders.flat_map(|folder| sources(&root, &format!("{folder}src"))) {
+        let file = file
+            .strip_prefix(&root)
+            .expect("a source")
+            .display()
+            .to_string();
+        if OF_KUBERNETES.iter().any(|part| file.contains(part)) || file.contains("tests") {
+            continue;
+        }
+        let lines = Vec::from_iter(text.lines().map(str::trim));
+        for (number, line) in lines.iter().enumerate() {
+            if line.contains("kubectl") && !line.starts_with("//") {
+                let before = lines[number.saturating_sub(3)..=number].concat();
+                match before.contains("in_pod_or(") || before.contains("// Only in Kubernetes") {
+                    true => guarded += 1,
+                    false => open.push(format!("{file}:{}", number + 1)),
+                }
+            }
+        }
+    }
+    assert!(guarded > 0 && open.is_empty(), "{open:#?}");
+}
+
 /// The Rust files of a module, with their text.
 fn sources(src: &Path, module: &str) -> Vec<(PathBuf, String)> {
     let mut files = Vec::new();

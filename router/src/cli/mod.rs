@@ -93,7 +93,7 @@ enum Verb {
     Capture(capture::Args),
     /// Explain network policies: why a connection is denied, and what a policy would change
     Policy(policy::Args),
-    /// Move a running cluster from another pod network to weft; run it as kubectl weft migrate
+    /// Move a running Kubernetes cluster from another pod network to weft
     Migrate(migrate::Args),
     /// Take over the addresses of a node that is permanently gone
     Rmpeer(rmpeer::Args),

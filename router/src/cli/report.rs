@@ -18,16 +18,18 @@ use hostnet::errors::ResultExt as _;
 
 use super::print_error;
 use super::router::RouterArgs;
+use crate::shared::kubernetes::in_pod_or;
 
 /// Time for all parts, which run at once. A client gives up earlier, and says why.
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 /// Flags of `weft report`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "In Kubernetes: kubectl weft report, or without that plugin:\n  \
-    kubectl -n kube-system exec POD -- weft report - > weft-report.tar.gz"
-)]
+#[command(after_help = in_pod_or(
+    "From your machine: kubectl weft report, or without that plugin:\n  \
+    kubectl -n kube-system exec POD -- weft report - > weft-report.tar.gz",
+    "",
+))]
 pub(super) struct Args {
     /// The new archive, or - for standard output [default: weft-report-TIME.tar.gz]
     file: Option<PathBuf>,
@@ -45,7 +47,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let is_output = path.as_os_str() == "-";
     ensure!(
         !(is_output && io::stdout().is_terminal()),
-        "standard output is a terminal: write weft report - > FILE, and use kubectl exec without -t"
+        "standard output is a terminal: write weft report - > FILE{}",
+        in_pod_or(", and use kubectl exec without -t", "")
     );
 
     let collected = archive::collect(parts::all(&args.router), TIME_LIMIT);

@@ -54,3 +54,12 @@ fn help_of_run_begins_with_a_valid_example() {
         assert!(flags.contains(&format!("{flag} <")), "{flag}");
     }
 }
+
+#[test]
+fn help_names_kubectl_only_in_a_pod() {
+    let mut commands = commands("", &Cli::command());
+    commands.retain_mut(|(_, command)| command.render_long_help().to_string().contains("kubectl"));
+    let names = Vec::from_iter(commands.iter().map(|(words, _)| words.trim()));
+    let in_pod = crate::shared::kubernetes::is_in_pod().then_some("weft report");
+    assert_eq!(names, in_pod.as_slice());
+}

@@ -10,10 +10,7 @@ use hostnet::netlink::{Netlink, NetlinkError};
 use super::forwarding::is_of_weft;
 use super::{Host, PROTOCOL};
 use crate::host::overlap::{KnownRoute, Network};
-
-/// The variable in which kubelet passes the API server's address: the first one of the Service
-/// range.
-const SERVICE: &str = "KUBERNETES_SERVICE_HOST";
+use crate::shared::kubernetes::SERVICE_VARIABLE;
 
 impl Host {
     /// The machine's networks, and the addresses of these peers.
@@ -87,7 +84,9 @@ fn among(
         addresses,
         routes: routes.collect(),
         peers: peers.to_vec(),
-        service: env::var(SERVICE).ok().and_then(|host| host.parse().ok()),
+        service: env::var(SERVICE_VARIABLE)
+            .ok()
+            .and_then(|host| host.parse().ok()),
     })
 }
 

@@ -163,9 +163,14 @@ impl Network {
         let mut all = ranges.iter().map(|range| (*range, self.conflicts(*range)));
         let (range, conflicts) = all.find(|(_, conflicts)| !conflicts.is_empty())?;
         if let Some(commands) = self.removal(range) {
+            let remedy = match self.service {
+                // Only in Kubernetes.
+                Some(_) => "To move its pods to weft: kubectl weft migrate plan",
+                None => "Give weft another --range",
+            };
             return Some(format!(
                 "the range {range} is in use on this machine by {}, as flannel and other pod networks \
-                have them. To move its pods to weft: kubectl weft migrate plan. Only if that network is \
+                have them. {remedy}. Only if that network is \
                  uninstalled and has no pods, reboot the node, or run: {commands}",
                 first_few(&conflicts, 2)
             ));

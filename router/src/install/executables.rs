@@ -71,9 +71,7 @@ pub(super) fn has_trailer(file: &Path) -> bool {
 
 /// Whether the runtime finds the plugin `name` in `bin`.
 pub fn is_installed(bin: &Path, name: &str) -> bool {
-    // The kubelet sets this variable in every container.
-    let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
-    is_found(bin, name, is_in_pod)
+    is_found(bin, name, crate::shared::kubernetes::is_in_pod())
 }
 
 /// A pod sees only the directory itself, so it has to trust links that lead out of it. k3s links

@@ -226,7 +226,7 @@ fn addresses(cluster: &Cluster, text: &str) -> Result<Vec<IpAddr>, String> {
         ([pod], _) => Ok(pod.addresses.clone()),
         ([], Some(node)) => Ok([&node.addresses[..], &node.overlay_addresses].concat()),
         ([], None) => Err(format!(
-            "no pod, workload, label, Service, node or address {text:?}: name a pod as namespace/name, as kubectl get pods -A does"
+            "no pod, workload, label, Service, node or address {text:?}: name a pod as namespace/name, as weft ps does"
         )),
         ([one, two, ..], _) if one.namespace == two.namespace => {
             let addresses = found.iter().flat_map(|pod| &pod.addresses);

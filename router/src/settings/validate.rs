@@ -398,6 +398,7 @@ impl Validator<'_> {
                     --kubernetes and --cni-conf-dir, or remove it";
                 self.conflict("migrate_from", message);
             } else if settings.is_range_open {
+                // Only in Kubernetes.
                 let message = "weft needs a range beside the old network: set WEFT_RANGE as \
                     kubectl weft migrate plan prints it";
                 self.conflict("migrate_from", message);

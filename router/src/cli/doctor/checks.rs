@@ -14,6 +14,7 @@ use wire::Encapsulation;
 
 use crate::rules::firewall::{Blocked, Effect};
 use crate::settings::kernel_vxlan_port;
+use crate::shared::kubernetes::in_pod_or;
 
 /// Observations of the node.
 #[derive(Debug, Clone, Default)]
@@ -258,13 +259,10 @@ pub(crate) fn examine(seen: &Observations) -> Vec<Finding> {
         Some(Err(why)) => found.push(finding(
             Level::Bad,
             format!("the router does not answer: {why}"),
-            &match seen.network.is_default() {
-                true => {
-                    "see its log: journalctl -u weft, or kubectl -n kube-system logs daemonset/weft"
-                        .to_owned()
-                }
-                false => format!("see its log: journalctl -u {}", seen.network.unit()),
-            },
+            in_pod_or(
+                "see its log: kubectl logs, with this pod's name and namespace",
+                &format!("see its log: journalctl -u {}", seen.network.unit()),
+            ),
         )),
         Some(Ok(status)) => {
             found.extend(router(status, &seen.network, seen.clock));

@@ -133,6 +133,7 @@ fn cause(survey: &Survey, records: &[Record<'_>], is_translated: bool, is_partia
     let (name, address) = (&flow.to.name, flow.to.address);
     let icmp = records.iter().find_map(|one| one.flow.icmp.as_ref());
     if let Some((namespace, service)) = &flow.to.service {
+        // Only in Kubernetes.
         return format!(
             "no pod got these connections. The Service has no ready endpoint for this port, or its \
              proxy lacks the rules: kubectl -n {namespace} describe service {service}"

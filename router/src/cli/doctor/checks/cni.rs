@@ -3,6 +3,7 @@
 use cni_shim::{CONFLIST, LOOPBACK};
 
 use super::{Finding, HELPERS, Level, Observations, finding};
+use crate::shared::kubernetes::in_pod_or;
 
 pub(super) fn examine(seen: &Observations) -> Vec<Finding> {
     let Some(conflists) = &seen.conflists else {
@@ -23,13 +24,17 @@ pub(super) fn examine(seen: &Observations) -> Vec<Finding> {
             found.push(finding(
                 Level::Remark,
                 format!("this node is not switched yet, so the container runtime uses {other}"),
+                // Only in Kubernetes.
                 "kubectl weft migrate node NAME",
             ));
         }
         Some(other) if conflists.iter().any(|name| name == CONFLIST) => found.push(finding(
             Level::Bad,
             format!("the container runtime uses {other}, which sorts before {CONFLIST}"),
-            "if pods use that network: kubectl weft migrate plan. Otherwise remove its file",
+            in_pod_or(
+                "if pods use that network: kubectl weft migrate plan. Otherwise remove its file",
+                "remove its file, unless containers use that network",
+            ),
         )),
         other => found.push(finding(
             Level::Remark,
