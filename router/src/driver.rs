@@ -15,6 +15,7 @@ pub mod ipam_store;
 mod keys;
 mod lateness;
 mod listener;
+pub(crate) mod members;
 pub(crate) mod mesh_config;
 pub(crate) mod names;
 mod outlets;
@@ -49,7 +50,7 @@ use tokio::time::{MissedTickBehavior, interval_at, sleep, timeout};
 use wire::{OwnedRange, Trouble};
 
 use crate::shared::clock::unix_ms;
-use crate::state::StateDir;
+use crate::state::{StateDir, StateFile};
 pub use bare::{Bare, start_bare};
 use connection::Transport;
 use connections::{AbortOnDrop, Connections};
@@ -324,7 +325,8 @@ impl Driver {
                 Some((stream, remote)) = inboxes.arrivals.recv() => {
                     let now = self.now();
                     let known = self.node.is_known_address(remote.ip(), now);
-                    self.connections.examine(stream, remote, known);
+                    let invitation = self.node.mesh().members().invitation().cloned();
+                    self.connections.examine(stream, remote, known, invitation);
                 }
                 Some(probe) = inboxes.probes.recv() => self.handle(node::Input::Link(probes::arrived(probe))),
                 Some(event) = inboxes.seal_events.recv() => {
@@ -428,6 +430,16 @@ impl Driver {
             Request::Join(request, reply) => {
                 let ticket = self.callers.add(reply);
                 self.handle(node::Input::Join(ticket, request));
+            }
+            Request::Members(change, reply) => {
+                let changed = self.node.change_members(change, self.now());
+                drop(self.carry_out());
+                let state = self.state.clone();
+                tokio::spawn(async move {
+                    let saved = state.saved(StateFile::Members, handle::DEADLINE).await;
+                    let answer = saved.map(|()| changed);
+                    reply.send(answer).ignore("the caller may have gone");
+                });
             }
             Request::Passwords(passwords) => {
                 let inputs = self.connections.set_passwords(passwords.clone());
@@ -637,6 +649,17 @@ impl Driver {
             } => {
                 let passed = self.outlets.gossip(from, name, channel, payload);
                 self.gossip_dropped += u64::from(!passed);
+            }
+            mesh::Output::Members(members) => {
+                self.state.store(StateFile::Members, members.encode())
+            }
+            mesh::Output::Barred { id, name, .. } => {
+                tracing::info!(peer = %name, %id, "peer removed");
+                if let Some(keys) = &mut self.keys {
+                    keys.end_inherited_of(id);
+                }
+                let forwarder = &self.outlets.forwarder;
+                forwarder.with(|datapath| datapath.end_inherited(&[id].into()));
             }
             mesh::Output::Condition(change) => self.outlets.change_condition(change),
             // `carry_out` collects the first two, and the node keeps the others.

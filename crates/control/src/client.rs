@@ -168,6 +168,19 @@ impl Client {
         self.call(Method::Get, path::REPORT)
     }
 
+    /// The admin, and which members enforce its list.
+    pub fn members(&self) -> Result<crate::Members, ClientError> {
+        self.call(Method::Get, path::MEMBERS)
+    }
+
+    /// Changes who is a member, or the admin.
+    pub fn change_members(
+        &self,
+        request: &crate::MembersRequest,
+    ) -> Result<crate::Members, ClientError> {
+        self.call(Method::Post(&self.encode(request)?), path::CHANGE_MEMBERS)
+    }
+
     /// Removes a node that is gone for good.
     pub fn remove(&self, request: &RemoveRequest) -> Result<Removed, ClientError> {
         self.call(Method::Post(&self.encode(request)?), path::REMOVE)

@@ -12,6 +12,8 @@
 //! | `POST /v1/gc` | [`GcRequest`] | [`Collected`] |
 //! | `GET /v1/status` | | [`Status`] |
 //! | `GET /v1/report` | | [`RouterReport`] |
+//! | `GET /v1/members` | | [`Members`] |
+//! | `POST /v1/members/change` | [`MembersRequest`] | [`Members`] |
 //! | `POST /v1/peers/remove` | [`RemoveRequest`] | [`Removed`] |
 //! | `POST /v1/peers/connect` | [`ConnectRequest`] | [`Targets`]; idempotent |
 //! | `POST /v1/peers/forget` | [`ForgetRequest`] | [`Targets`]; an unknown target is no error |
@@ -43,6 +45,7 @@ mod health;
 mod http;
 mod legacy;
 mod lookup;
+mod members;
 mod migration;
 mod network;
 pub mod pending;
@@ -70,6 +73,7 @@ pub use failures::{
 pub use health::{Fault, Health};
 pub use http::percent_encoded;
 pub use lookup::{Asker, COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, LookupRequest, PODMAN_DOMAIN};
+pub use members::{Member, Members, MembersRequest};
 pub use migration::{MigrationStage, MigrationStatus};
 pub use network::{Network, ParseNetworkError};
 pub use policy::{
@@ -122,6 +126,10 @@ pub mod path {
     pub const STATUS: &str = "/v1/status";
     /// `GET`, [`RouterReport`](crate::RouterReport).
     pub const REPORT: &str = "/v1/report";
+    /// `GET`, [`Members`](crate::Members).
+    pub const MEMBERS: &str = "/v1/members";
+    /// `POST`, [`MembersRequest`](crate::MembersRequest).
+    pub const CHANGE_MEMBERS: &str = "/v1/members/change";
     /// `POST`, [`RemoveRequest`](crate::RemoveRequest).
     pub const REMOVE: &str = "/v1/peers/remove";
     /// `POST`, [`ConnectRequest`](crate::ConnectRequest).

@@ -275,6 +275,9 @@ pub struct PeerStatus {
     /// Its software version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Whether it enforces the removal of nodes. Releases before 0.4.0 do not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_remove: bool,
     /// Whether frames are sent to it.
     pub state: PeerState,
     /// Why it is not up, or does not use the best path.

@@ -9,7 +9,7 @@ use mesh::links::{
     Gone, LinkChange, LinkConfig, LinkInput, LinkOutput, LinkView, Links, PeerUpdate, ProbeToSend,
 };
 use mesh::noise::{SessionConfig, SessionKeys};
-use mesh::{Entry, Mesh};
+use mesh::{Entry, MemberChange, MemberError, Mesh};
 use wire::membership::Groups;
 use wire::{Encapsulation, Link, Mac, OwnedRange, PathEnds, PeerId, PeerName};
 
@@ -30,14 +30,19 @@ pub const ADDRESS_CHANNEL: u8 = 1;
 /// caller.
 pub const ANNOUNCEMENT_CHANNEL: u8 = 3;
 
-/// The node's own request to the address pool. Callers choose other tickets.
+/// The node's own requests. Callers choose other tickets.
 const LEAVING: Ticket = Ticket(u64::MAX);
+const FORGETTING: Ticket = Ticket(u64::MAX - 1);
 
 /// Interval between checks for entries of removed nodes. Other nodes may still pass them on.
 const REMOVALS: Duration = Duration::from_secs(10);
 
 /// A node that is away for this long counts as removed if the address pool does not list it.
 const UNLISTED: Duration = Duration::from_secs(24 * 3600);
+
+/// Longest wait for a member list before stored peers are probed. Shorter than
+/// [`mesh::Timing::recall`], after which the mesh has them.
+const NAT_PEERS_DELAY: Duration = Duration::from_secs(5);
 
 /// Settings of a node.
 #[derive(Debug)]
@@ -210,6 +215,8 @@ pub struct Node {
     groups: Option<PodGroups>,
     announcements: Option<Announcements>,
     removals_checked: Duration,
+    /// When to probe the stored peers behind a NAT, at the latest.
+    nat_peers_due: Option<Duration>,
     revisions: Revisions,
     outputs: VecDeque<Output>,
 }
@@ -245,6 +252,7 @@ impl Node {
             groups: config.bridge.map(|bridge| PodGroups::new(bridge, now)),
             announcements: config.announces.then(|| Announcements::new(seed, now)),
             removals_checked: now,
+            nat_peers_due: None,
             revisions: Revisions::default(),
             outputs: VecDeque::new(),
         };
@@ -305,6 +313,10 @@ impl Node {
         if self.mesh.poll_timeout().is_some_and(|due| due <= now) {
             self.mesh.handle(mesh::Input::Timeout, now);
         }
+        let is_due = |due: &mut Duration| *due <= now || !self.mesh.is_holding();
+        if self.nat_peers_due.take_if(is_due).is_some() {
+            self.probe_stored_peers(&[], now);
+        }
         if let Some(links) = &mut self.peer_links
             && links.poll_timeout().is_some_and(|due| due <= now)
         {
@@ -317,6 +329,20 @@ impl Node {
         self.exchange(now);
     }
 
+    /// Changes who is a member. Then poll the outputs.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub fn change_members(
+        &mut self,
+        change: MemberChange,
+        now: Duration,
+    ) -> Result<(), MemberError> {
+        self.mesh.change_members(change, now)?;
+        self.exchange(now);
+        Ok(())
+    }
+
     fn recall(&mut self, peers: Vec<(PeerId, PeerName)>, now: Duration) {
         for (id, name) in peers {
             self.with_announcements(|all| all.recall(id, name, now));
@@ -327,11 +353,21 @@ impl Node {
     }
 
     fn inherit(&mut self, inherited: &[Link], now: Duration) {
+        // After a boot, one of them may have been removed meanwhile.
+        if inherited.is_empty() && self.mesh.is_holding() {
+            self.nat_peers_due = Some(now + NAT_PEERS_DELAY);
+        } else {
+            self.probe_stored_peers(inherited, now);
+        }
+    }
+
+    fn probe_stored_peers(&mut self, inherited: &[Link], now: Duration) {
         let inherited: BTreeMap<_, _> = inherited.iter().map(|link| (link.peer, link)).collect();
         for (id, facts) in self.mesh.stored_facts() {
             let link = inherited.get(&Some(id)).copied();
             // The mesh cannot dial a peer behind a NAT, so its link counts even if it was down.
-            if link.is_none() && facts.sleeve_seen.is_none() {
+            let is_wanted = link.is_some() || facts.sleeve_seen.is_some();
+            if !is_wanted || self.mesh.peer(id, now).is_some() {
                 continue;
             }
             if let Some(sessions) = &mut self.sessions {
@@ -457,6 +493,7 @@ impl Node {
         let announcements = self.announcements.as_ref();
         [
             self.mesh.poll_timeout(),
+            self.nat_peers_due,
             self.peer_links.as_ref().and_then(Links::poll_timeout),
             addresses.and_then(Addresses::poll_timeout),
             sessions.and_then(PeerSessions::poll_timeout),
@@ -598,6 +635,8 @@ impl Node {
                 None => self.joining.handed_over(Ok(Answer::Done)),
             },
             joining::Action::Leave => self.leave(now),
+            // The router reports a failing disk.
+            joining::Action::Answer(FORGETTING, _) => {}
             joining::Action::Answer(ticket, answer) => {
                 self.outputs.push_back(Output::Answer(ticket, answer));
             }
@@ -751,7 +790,15 @@ impl Node {
                     self.end_removed(now);
                 }
             }
+            mesh::Output::Barred { ref targets, .. } => {
+                let forgotten = &self.targets().all() & &targets.iter().cloned().collect();
+                if !forgotten.is_empty() {
+                    let request = JoinRequest::Forget(forgotten);
+                    self.joining.request(FORGETTING, request);
+                }
+            }
             mesh::Output::Dial { .. }
+            | mesh::Output::Members(_)
             | mesh::Output::Send { .. }
             | mesh::Output::Close { .. }
             | mesh::Output::Groups { .. }

@@ -28,6 +28,8 @@ pub struct LinkedPeers {
     pub unprobed: BTreeSet<PeerId>,
     /// Whether this node has left the network.
     pub has_left: bool,
+    /// The nodes that are no members any more. Their paths end at once.
+    pub barred: BTreeSet<PeerId>,
 }
 
 /// Whether the address pool lists a peer.
@@ -59,6 +61,10 @@ impl Node {
             peers,
             links,
             has_left: mesh.has_left(),
+            barred: match scope {
+                Scope::All => mesh.barred_peers().clone(),
+                Scope::Only(ids) => ids & mesh.barred_peers(),
+            },
         }
     }
 

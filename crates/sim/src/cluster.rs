@@ -624,6 +624,15 @@ impl Cluster {
                     .note(self.now, || format!("{number}: {change:?}"));
                 self.nodes[number].conditions.push(change);
             }
+            mesh::Output::Members(members) => {
+                let stored = mesh::Members::decode(&members.encode());
+                self.nodes[number].members = stored.expect("the router reads what it has stored");
+            }
+            mesh::Output::Barred { id, .. } => {
+                let node = &mut self.nodes[number];
+                node.inherited.remove(&id);
+                node.keys.iter_mut().for_each(|keys| drop(keys.remove(&id)));
+            }
             // Multicast is not simulated, and the node keeps the others.
             mesh::Output::Groups { .. }
             | mesh::Output::Peer(_)

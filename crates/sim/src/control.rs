@@ -101,6 +101,15 @@ impl Cluster {
                 remote,
             },
         );
+        self.prove(to, accepted, number);
+    }
+
+    /// With a password, the driver's handshake authenticates the other side's key.
+    fn prove(&mut self, number: usize, conn: ConnId, other: usize) {
+        if self.password.is_some() {
+            let public = self.nodes()[other].hello.public_key;
+            self.input(number, Input::Proven { conn, public });
+        }
     }
 
     pub(crate) fn dialled(&mut self, number: usize, conn: ConnId, outcome: Result<u64, String>) {
@@ -109,7 +118,8 @@ impl Cluster {
                 Some(to) => {
                     self.node(number).conns.insert(conn, (pipe, Side::Dialler));
                     let remote = self.nodes()[to].control();
-                    return self.input(number, Input::Dialled { conn, remote });
+                    self.input(number, Input::Dialled { conn, remote });
+                    return self.prove(number, conn, to);
                 }
                 None => "reset by peer".to_owned(),
             },

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ipam::RangeId;
 use ipnet::IpNet;
+use mesh::MemberChange;
 use mesh::links::{LinkConfig, LinkInput};
 use node::{AddressConfig, Config, Input, Node, RangeStart, Request, Targets};
 
@@ -36,6 +37,7 @@ impl Cluster {
         let mut config = mesh::Config::new(node.hello.clone(), seed);
         config.remembered.clone_from(&node.remembered);
         config.known = std::mem::take(&mut node.known);
+        config.members = node.members.clone();
         config.kernel_port = self.datapath.map_or(0, |_| KERNEL_PORT);
         config.first_version = node.clock + u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
         config.signer = Some(signer(node.key, run));
@@ -125,12 +127,25 @@ impl Cluster {
         self.nodes[number].hello = hello;
         self.nodes[number].key = key;
         self.nodes[number].known.clear();
+        self.nodes[number].members = mesh::Members::default();
         self.nodes[number].hello.name = name;
     }
 
     /// Changes the node's name from its next start.
     pub fn rename(&mut self, number: usize, name: &str) {
         self.nodes[number].hello.name = name.parse().expect("a node's name");
+    }
+
+    /// Changes the members, as `weft remove`, `weft admin` and `weft join` do.
+    ///
+    /// # Errors
+    /// The router refuses the change.
+    pub fn change_members(&mut self, number: usize, change: MemberChange) -> Result<(), String> {
+        self.note(|| format!("{number}: {change:?}"));
+        let router = self.nodes[number].router.as_mut().ok_or("no router")?;
+        let changed = router.change_members(change, self.now);
+        self.act(number);
+        changed.map_err(|error| format!("{number}: {error:?}"))
     }
 
     /// Leaves the network.

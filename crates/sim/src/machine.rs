@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipam::Agent;
 use mesh::links::LinkChange;
 use mesh::noise::Fingerprint;
-use mesh::{ConditionChange, ConnId, Hello, KnownNode, Mesh, Target};
+use mesh::{ConditionChange, ConnId, Hello, KnownNode, Members, Mesh, Target};
 use node::{Answer, Input, Node, RequestError, Ticket};
 use wire::{Link, PeerId, PeerName, Vni};
 
@@ -83,6 +83,8 @@ pub struct Machine {
     pub(crate) started: Duration,
     /// The nodes that the last router has stored.
     pub(crate) known: Vec<KnownNode>,
+    /// The members that its router has stored.
+    pub members: Members,
     /// Whether the supervisor holds the sockets, links and keys for the next router.
     pub(crate) awaits_successor: bool,
     /// The last router's links that no new one has replaced.
@@ -123,6 +125,7 @@ impl Machine {
             keys: None,
             started: Duration::ZERO,
             known: Vec::new(),
+            members: Members::default(),
             awaits_successor: false,
             inherited: BTreeMap::new(),
             kernel: Kernel::default(),

@@ -10,12 +10,13 @@ use axum::{Json, Router};
 use control::{
     ApiError, AttachRequest, Attachment, AttachmentRef, ClusterView, Collected, ConnectRequest,
     DeniedConnections, DetachRequest, Detached, ForgetRequest, GcRequest, Left, Lookup,
-    LookupRequest, NameStatus, Named, PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult,
-    RemoveRequest, Removed, RouterReport, Status, Survey, SurveyRequest, Targets, TestReport,
-    TestRequest, path,
+    LookupRequest, Members, MembersRequest, NameStatus, Named, PolicyAnswer, PolicyQuestion,
+    PolicyTrial, PolicyTrialResult, RemoveRequest, Removed, RouterReport, Status, Survey,
+    SurveyRequest, Targets, TestReport, TestRequest, path,
 };
 
 use super::Api;
+use crate::driver::members;
 use crate::driver::refusal::with_cause;
 use crate::http::json::{self, Body, ErrorResponse};
 
@@ -34,6 +35,8 @@ pub fn router(api: Arc<Api>, own_uid: u32, limit: Duration) -> Router {
         .route(path::GC, post(gc))
         .route(path::STATUS, get(status))
         .route(path::REPORT, get(report))
+        .route(path::MEMBERS, get(list_members))
+        .route(path::CHANGE_MEMBERS, post(change_members))
         .route(path::REMOVE, post(remove))
         .route(path::CONNECT, post(connect))
         .route(path::FORGET, post(forget))
@@ -85,6 +88,19 @@ async fn attachment(
 
 async fn gc(State(api): State<Arc<Api>>, Body(request): Body<GcRequest>) -> Answer<Collected> {
     Ok(Json(api.endpoints.collect(request).await?))
+}
+
+async fn list_members(State(api): State<Arc<Api>>) -> Answer<Members> {
+    Ok(Json(members::report(&api.node).await?))
+}
+
+async fn change_members(
+    State(api): State<Arc<Api>>,
+    Body(request): Body<MembersRequest>,
+) -> Answer<Members> {
+    Ok(Json(
+        members::change(&api.node, &api.settings, request).await?,
+    ))
 }
 
 async fn remove(

@@ -25,7 +25,7 @@ use crate::driver::mesh_config::{link_config, mesh_config};
 use crate::driver::questions::{SurveyEvent, SurveyQueue, TestEvent, TestQueue};
 use crate::driver::targets::{self, Remembered, Targets};
 use crate::driver::{self, ControlKeys, NodeHandle, Opening, Outlets, UnderlaySockets};
-use crate::driver::{names, underlay};
+use crate::driver::{members, names, underlay};
 use crate::endpoints::addresses;
 use crate::endpoints::range;
 use crate::endpoints::{self, Attachments, Endpoints, Gateway, find_pods};
@@ -386,6 +386,18 @@ impl Base {
         let targets = node::Targets::new(peer_targets(settings)?, targets);
         let mut mesh = mesh_config(settings, identity, machine.mtu)?;
         mesh.known = remembered.nodes();
+        mesh.members = members::load(&settings.state_dir);
+        if has_password && !settings.kubernetes {
+            // `weft init` sets no peer, and `weft join` one.
+            match &settings.peers[..] {
+                [] if mesh.members.admin().is_none() => {
+                    mesh.members.set_admin(identity.id);
+                    self.state.store(StateFile::Members, mesh.members.encode());
+                }
+                [peer] => mesh.sponsor = Some(peer.to_string().parse()?),
+                _ => {}
+            }
+        }
         if settings.discovery {
             mesh.remembered = remembered.addresses().to_vec();
         }

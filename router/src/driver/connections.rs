@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use hostnet::errors::ResultExt as _;
 use mesh::noise::Psk;
-use mesh::{ConnId, ConnectionSlots, Input, Target};
+use mesh::{ConnId, ConnectionSlots, Input, Invitation, Target};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinHandle};
@@ -80,13 +80,19 @@ impl Connections {
     }
 
     /// Starts the handshake with an incoming connection. `known` says whether its source is that of
-    /// a known node.
-    pub(super) fn examine(&mut self, stream: TcpStream, remote: SocketAddr, known: bool) {
+    /// a known node. Tokens that expire depend on the `invitation`.
+    pub(super) fn examine(
+        &mut self,
+        stream: TcpStream,
+        remote: SocketAddr,
+        known: bool,
+        invitation: Option<Invitation>,
+    ) {
         let source = remote.ip();
         self.unproven.retain(|task| !task.is_finished());
         let before = self.unproven.count_of(source, known);
         let (keys, reports) = (self.keys.clone(), self.reports.clone());
-        let task = tokio::spawn(admit(stream, remote, before, keys, reports));
+        let task = tokio::spawn(admit(stream, remote, before, keys, invitation, reports));
         if let Some(oldest) = self.unproven.insert(source, known, task.abort_handle()) {
             oldest.abort();
             self.counters.unproven_dropped += 1;

@@ -79,7 +79,8 @@ async fn secure_dialled(
         let encryption = Encryption::Plain;
         return Ok(Transport { stream, encryption });
     };
-    match secure(&mut stream, Side::Dialled, keys).await {
+    let secured = async { secure(&mut stream, keys.channel(Side::Dialled)?, keys).await };
+    match secured.await {
         Ok(encryption) => Ok(Transport { stream, encryption }),
         Err(error) => {
             let text = format!("{remote}: {error}");

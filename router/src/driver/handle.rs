@@ -12,7 +12,7 @@ use ipam::{AllocationKey, HandedOver, NodeBlock, RangeId};
 use ipnet::IpNet;
 use mesh::links::{LinkInput, LinkView};
 use mesh::noise::{Psk, SessionCounters, SessionView};
-use mesh::{Counters, Input, MAX_GOSSIP, PeerView, Target, TargetView};
+use mesh::{Counters, Input, MAX_GOSSIP, MemberChange, MemberError, PeerView, Target, TargetView};
 use node::addresses::{AddressView, Addresses};
 use node::links::LinkTable;
 use node::{JoinRequest, LinkedPeers, Node, PeerReader, STORE_DELAY_PAUSES, Scope};
@@ -29,7 +29,7 @@ use crate::handover::Signs;
 const GRACE: Duration = Duration::from_millis(500);
 /// Time limit for requests without one of their own. A sync takes milliseconds; a disk that needs
 /// longer than this has failed.
-const DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
 /// [`Addresses::view`], or [`Addresses::summary`], which is cheaper with many pods or nodes.
 pub(super) type PoolReader = fn(&Addresses) -> AddressView;
@@ -80,6 +80,11 @@ pub(super) enum Request {
     Pool(node::Request, Reply),
     /// A request to join or leave the network.
     Join(JoinRequest, Reply),
+    /// Answered when the members are on disk.
+    Members(
+        MemberChange,
+        oneshot::Sender<std::io::Result<Result<(), MemberError>>>,
+    ),
     /// Changes the passwords.
     Passwords(Vec<Psk>),
     /// This machine was restored from a snapshot.
@@ -151,6 +156,34 @@ impl NodeHandle {
         }));
         self.send(Request::Read(read)).await;
         answer.await.ok()
+    }
+
+    /// Like [`read`](Self::read), for a request of the API.
+    pub(super) async fn ask_node<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Node, Duration) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.read(read).await.ok_or_else(stopped)
+    }
+
+    /// Changes who is a member, and waits for the disk.
+    pub(super) async fn change_members(
+        &self,
+        change: MemberChange,
+    ) -> Result<Result<(), MemberError>, ApiError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Members(change, reply)).await;
+        answer.await.map_err(|_| stopped())?.map_err(|error| {
+            ApiError::internal(
+                format!("the members have changed, but cannot be stored: {error}"),
+                "repair the disk of the state directory, and repeat the command",
+            )
+        })
+    }
+
+    /// Admits only these nodes, now and after a restart. `None` admits all that have the password.
+    pub async fn admit(&self, allowed: Option<BTreeSet<PeerId>>) {
+        self.tell(Input::Admit(allowed)).await;
     }
 
     /// Copies the state of all peers; `None` if the node has stopped.

@@ -191,6 +191,16 @@ impl Keys {
         }
     }
 
+    /// Ends the last router's keys of one peer.
+    pub(super) fn end_inherited_of(&mut self, id: PeerId) {
+        if let Some(keys) = self.peers.get_mut(&id) {
+            keys.end_inherited();
+            if !keys.publish(id, &self.handle) {
+                self.peers.remove(&id);
+            }
+        }
+    }
+
     /// Call it when all sessions from before a snapshot have ended.
     pub(super) fn restored(&mut self, signs: Signs) {
         self.end_inherited();

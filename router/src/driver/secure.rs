@@ -10,14 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hostnet::errors::ResultExt as _;
+use mesh::Invitation;
 use mesh::noise::{Channel, ChannelError, Fingerprint, Secrets, Side};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
+use zeroize::Zeroizing;
 
 use super::Report;
 use super::connection::{Encryption, Transport};
+use crate::shared::clock::since_1970;
 use crate::shared::random;
 
 /// The keys of this node, and the peers that it accepts.
@@ -32,6 +35,12 @@ pub struct ControlKeys {
 }
 
 impl ControlKeys {
+    /// Begins a handshake.
+    pub(super) fn channel(&self, side: Side) -> io::Result<Channel> {
+        let (allowed, seed) = (self.allowed.clone(), random::bytes()?);
+        Ok(Channel::new(side, &self.secrets, allowed, seed))
+    }
+
     /// Whether a connection may continue unencrypted after this error.
     fn accepts_plain(&self, error: &ChannelError) -> bool {
         self.plain_too && *error == ChannelError::PeerIsPlain
@@ -75,12 +84,19 @@ pub(super) async fn admit(
     remote: SocketAddr,
     before: usize,
     keys: Option<Arc<ControlKeys>>,
+    invitation: Option<Invitation>,
     reports: mpsc::Sender<Report>,
 ) {
     sleep(DELAY * u32::try_from(before).unwrap_or(u32::MAX)).await;
     let proof = async {
         match keys {
-            Some(keys) => secure(&mut stream, Side::Accepted, &keys).await,
+            Some(keys) => {
+                let mut channel = keys.channel(Side::Accepted)?;
+                let invitation = Zeroizing::new(invitation.map(|one| one.to_bytes()));
+                let invitation = invitation.as_deref().unwrap_or_default();
+                channel.accept_vouchers(invitation, since_1970().as_secs());
+                secure(&mut stream, channel, &keys).await
+            }
             None => {
                 stream.peek(&mut [0]).await?;
                 Ok(Encryption::Plain)
@@ -88,6 +104,12 @@ pub(super) async fn admit(
         }
     };
     let report = match timeout(HANDSHAKE_TIMEOUT, proof).await {
+        Ok(Ok(Encryption::Sealed(mut secured))) if let Some(key) = secured.redeemed.clone() => {
+            tracing::info!(%remote, "token accepted");
+            let answer = secured.sender.seal(key.0.bytes());
+            let sent = stream.write_all(&answer).await;
+            return sent.ignore("the other side repeats its request");
+        }
         Ok(Ok(encryption)) => Report::Admitted(Transport { stream, encryption }, remote),
         Ok(Err(error)) => Report::Refused(remote, error),
         // The other side sent nothing, or not everything: there is nothing to report.
@@ -102,11 +124,9 @@ pub(super) async fn admit(
 /// Does the handshake. The caller limits its time.
 pub(super) async fn secure(
     stream: &mut TcpStream,
-    side: Side,
+    mut channel: Channel,
     keys: &ControlKeys,
 ) -> Result<Encryption, SecureError> {
-    let seed = random::bytes()?;
-    let mut channel = Channel::new(side, &keys.secrets, keys.allowed.clone(), seed);
     let mut buffer = [0; READ_LEN];
     loop {
         stream.write_all(&channel.outgoing()).await?;

@@ -36,6 +36,8 @@ pub enum StateFile {
     Peers,
     /// The entries of other nodes.
     Nodes,
+    /// The admin, the member list and its invitation.
+    Members,
     /// The addresses at which links have reached other nodes.
     Links,
     /// The interfaces and the MTU of the routes to them.
@@ -52,7 +54,7 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -67,6 +69,7 @@ impl StateFile {
         Self::Targets,
         Self::Peers,
         Self::Nodes,
+        Self::Members,
         Self::Links,
         Self::Underlay,
         Self::Docker,
@@ -92,6 +95,7 @@ impl StateFile {
             Self::Targets => "targets.json",
             Self::Peers => "peers.json",
             Self::Nodes => "nodes",
+            Self::Members => "members",
             Self::Links => "links.json",
             Self::Underlay => "underlay.json",
             Self::Docker => "docker.json",

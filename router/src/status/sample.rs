@@ -55,6 +55,7 @@ pub(crate) fn status() -> Status {
         kernel_port: 0,
         rtt: (state == mesh::PeerState::Up).then_some(Duration::from_micros(312)),
         version: Some("0.1.0".to_owned()),
+        can_remove: false,
     };
     let peers = [
         view(0xab, "node-2", mesh::PeerState::Up, None),

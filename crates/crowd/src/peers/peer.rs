@@ -108,6 +108,7 @@ impl Peer {
             run: RUN,
             left: false,
             permanent: false,
+            access: Some(mesh::Access::default()),
             roaming: false,
             name: self.name.clone(),
             public_key: self.secrets.public,

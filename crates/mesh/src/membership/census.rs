@@ -10,6 +10,8 @@ use super::config::KnownNode;
 use super::entry::{EncodedEntry, fingerprint};
 use super::frame::{Deframer, FrameError, Stage, emit};
 use super::hello::Hello;
+use super::member_list::{Invitation, MemberList};
+use super::members::Credentials;
 use super::message::{EntryUpdate, Message};
 use crate::MAX_PEERS;
 use crate::stream::preamble;
@@ -24,12 +26,20 @@ pub struct Census {
     members: BTreeMap<PeerId, KnownNode>,
     is_complete: bool,
     is_refused: bool,
+    list: Option<MemberList>,
 }
 
 impl Census {
-    /// Starts on a new connection.
-    pub fn new(me: Hello) -> Self {
+    /// Starts on a new connection, with the invitation of a token.
+    pub fn new(me: Hello, invitation: Option<&Invitation>) -> Self {
         let (id, mut outgoing) = (me.id, preamble().to_vec());
+        if let Some(invitation) = invitation {
+            let credentials = Credentials {
+                admissions: vec![invitation.admit(id)],
+                ..Credentials::default()
+            };
+            emit(&Message::Credentials(Box::new(credentials)), &mut outgoing);
+        }
         emit(&Message::Hello(Box::new(me)), &mut outgoing);
         Self {
             me: id,
@@ -39,6 +49,7 @@ impl Census {
             members: BTreeMap::new(),
             is_complete: false,
             is_refused: false,
+            list: None,
         }
     }
 
@@ -64,6 +75,11 @@ impl Census {
         self.members.values()
     }
 
+    /// The peer's member list, which it sends even if it refuses the reader.
+    pub const fn list(&self) -> Option<&MemberList> {
+        self.list.as_ref()
+    }
+
     /// Whether the peer has refused the reader.
     pub const fn is_refused(&self) -> bool {
         self.is_refused
@@ -72,6 +88,7 @@ impl Census {
     fn handle(&mut self, message: Message) {
         match message {
             Message::Hello(other) if other.id < self.me => self.send(&Message::Ready),
+            Message::Credentials(theirs) => self.list = MemberList::verify(&theirs.list),
             Message::Ready => {
                 self.send(&Message::Welcome);
                 self.ask_for_all();

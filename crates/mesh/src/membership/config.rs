@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::entry::EncodedEntry;
 use super::entry_cache::EntryCache;
 use super::hello::Hello;
+use super::members::Members;
 use super::signature::Signer;
 use super::target::Target;
 
@@ -49,6 +50,10 @@ pub struct Config {
     pub stays_member: bool,
     /// Whether this node is often off. Peers never forget it.
     pub roaming: bool,
+    /// Who may be in the network: the last [`Output::Members`](crate::Output::Members).
+    pub members: Members,
+    /// The target through which this node has joined. A node without an admin takes that node's.
+    pub sponsor: Option<Target>,
     /// UDP port of the VXLAN device on this node's bridge; 0 for none.
     pub kernel_port: u16,
     /// Seed for jitter.
@@ -75,6 +80,8 @@ impl Config {
             away: false,
             stays_member: false,
             roaming: false,
+            members: Members::default(),
+            sponsor: None,
             kernel_port: 0,
             seed,
             entry_cache: None,
@@ -174,6 +181,8 @@ pub struct Timing {
     /// Time after a start in which the nodes of before may appear. Until then, their old entries
     /// would only contradict the current ones.
     pub recall: Duration,
+    /// Longest wait of the first handshakes after a start for a newer member list.
+    pub hold: Duration,
     /// Time after which an unreachable peer is forgotten. An operator may not look for weeks.
     pub forget: Duration,
     /// How long removed nodes are remembered, so that outdated entries do not bring them back.
@@ -206,6 +215,7 @@ impl Default for Timing {
             digest: Duration::from_secs(30),
             revive: Duration::from_secs(1),
             recall: Duration::from_secs(8),
+            hold: Duration::from_secs(2),
             forget: Duration::from_secs(30 * 24 * 3600),
             departed: Duration::from_secs(3600),
             condition: Duration::from_secs(600),

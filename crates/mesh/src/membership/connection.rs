@@ -11,6 +11,7 @@ use super::config::Timing;
 use super::dial::Candidate;
 use super::frame::{Deframer, Stage};
 use super::hello::Hello;
+use super::member_list::Admission;
 use super::target::Target;
 
 /// Identifies a connection. The mesh numbers those that it dials, and the driver those that it
@@ -66,6 +67,10 @@ pub(crate) struct Connection {
     pub(crate) proven: Option<[u8; 32]>,
     /// The other side's Hello.
     pub(crate) hello: Option<Box<Hello>>,
+    /// Its Hello while this node holds handshakes. Nothing else is read meanwhile.
+    pub(crate) held: Option<Box<Hello>>,
+    /// The admissions that it has shown.
+    pub(crate) admissions: Vec<Admission>,
     /// When it was opened or established.
     pub(crate) since: Duration,
     pub(crate) heard: Duration,
@@ -105,6 +110,8 @@ impl Connection {
             deframer: Deframer::new(),
             proven: None,
             hello: None,
+            held: None,
+            admissions: Vec::new(),
             since: now,
             heard: now,
             patience: Duration::ZERO,

@@ -46,6 +46,8 @@ pub(crate) enum Timer {
     Revive,
     /// Nodes of before the restart that have not appeared are unreachable.
     Recall,
+    /// Stop holding handshakes.
+    Hold,
     /// Drop expired state.
     Sweep,
 }
@@ -151,12 +153,15 @@ impl Core {
         self.outputs.push_back(Output::Send { conn, bytes, cargo });
     }
 
-    /// Sends the preamble and the first message, which includes the observed address of the other
-    /// side.
+    /// Sends the preamble, any credentials, and the Hello, which includes the observed address of
+    /// the other side.
     pub(crate) fn send_hello(&mut self, conn: ConnId, remote: std::net::SocketAddr) {
         let mut hello = self.config.me.clone();
         hello.seen = Some(remote);
         let mut bytes = preamble().to_vec();
+        if let Some(credentials) = self.config.members.credentials(self.me()) {
+            emit(&Message::Credentials(Box::new(credentials)), &mut bytes);
+        }
         emit(&Message::Hello(Box::new(hello)), &mut bytes);
         let cargo = false;
         self.outputs.push_back(Output::Send { conn, bytes, cargo });

@@ -73,6 +73,17 @@ impl Dialler {
         named.map(view).collect()
     }
 
+    /// The same, without their state.
+    pub(crate) fn named(&self) -> impl Iterator<Item = &Target> {
+        let targets = self.table.targets();
+        targets.filter_map(|(target, entry)| (!entry.remembered).then_some(target))
+    }
+
+    /// The node that has answered at a target.
+    pub(crate) fn peer_at(&self, target: &Target) -> Option<PeerId> {
+        self.table.target(target)?.peer
+    }
+
     /// The targets that are addresses.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let targets = self.table.targets();

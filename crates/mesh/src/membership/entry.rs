@@ -11,6 +11,7 @@ use prost::Message as _;
 use wire::{PeerId, PeerName};
 
 use super::hello::{HelloError, array, port};
+use super::members::Access;
 use super::proto;
 use super::signature::{self, Signer};
 use crate::links::Reach;
@@ -84,6 +85,8 @@ pub struct Entry {
     pub blocks: Option<Vec<u8>>,
     /// The node is often off, so its absence is no fault. Older releases never set it.
     pub roaming: bool,
+    /// Its admin, member list and admission. None if it runs a release that enforces no list.
+    pub access: Option<Access>,
 }
 
 /// An entry, and the bytes that its owner wrote.
@@ -226,6 +229,11 @@ impl std::ops::Deref for EncodedEntry {
 }
 
 impl Entry {
+    /// The node whose member lists the owner accepts.
+    pub fn admin(&self) -> Option<PeerId> {
+        self.access.as_ref()?.admin
+    }
+
     /// Whether the entry lists this node as a neighbour.
     pub fn lists(&self, peer: PeerId) -> bool {
         !self.left && self.neighbours.binary_search(&peer).is_ok()
@@ -310,6 +318,7 @@ fn body(entry: &Entry) -> proto::Entry {
         interfaces: entry.interfaces.iter().map(Address::new).collect(),
         blocks: entry.blocks.clone(),
         roaming: entry.roaming,
+        access: entry.access.as_ref().map(Access::to_proto),
     }
 }
 
@@ -356,14 +365,15 @@ fn parse(stamp: Stamp, body: &proto::Entry) -> Result<Entry, EntryError> {
             .clone()
             .filter(|blocks| blocks.len() <= MAX_BLOCKS),
         roaming: body.roaming,
+        access: body.access.as_ref().map(Access::from_proto),
     })
 }
 
-fn join(ids: &[PeerId]) -> Vec<u8> {
+pub(super) fn join(ids: &[PeerId]) -> Vec<u8> {
     ids.iter().flat_map(|id| id.0).collect()
 }
 
-fn split(bytes: &[u8]) -> Vec<PeerId> {
+pub(super) fn split(bytes: &[u8]) -> Vec<PeerId> {
     bytes
         .as_chunks::<8>()
         .0

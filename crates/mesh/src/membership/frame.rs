@@ -1,7 +1,7 @@
 //! Messages on the [stream](crate::stream) of a control connection.
 //!
-//! The length is checked before any part of the body is stored: at most 4 KiB for most kinds and
-//! during the handshake, 128 KiB for entries and lists of identities, and 1 MiB for gossip.
+//! The length is checked before any part of the body is stored: at most 4 KiB for most kinds,
+//! 128 KiB for entries and lists of identities, and 1 MiB for gossip.
 
 use super::message::{Message, MessageError};
 use crate::stream::{PREAMBLE_LEN, PreambleError, check_preamble, frame, kind};
@@ -11,7 +11,7 @@ pub const MAX_MESSAGE: usize = 1 << 20;
 
 /// Length and kind.
 const HEADER_LEN: usize = 5;
-/// Limit for small kinds, and for all kinds during the handshake.
+/// Limit for small kinds, and for all but the member list during the handshake.
 const MAX_SMALL: usize = 4 << 10;
 /// Limit for lists. Entries are sent in parts of 64 KiB plus at most one entry of 8 KiB, and 4,096
 /// identities with versions take 64 KiB.
@@ -153,6 +153,7 @@ impl Deframer {
 /// Size limit for a kind, including the kind itself.
 const fn limit(kind: u8, stage: Stage) -> usize {
     match (stage, kind) {
+        (_, kind::CREDENTIALS) => MAX_LIST,
         (Stage::Handshake, _) => MAX_SMALL,
         (Stage::Established, kind::ENTRIES | kind::VERSIONS | kind::ASK) => MAX_LIST,
         (

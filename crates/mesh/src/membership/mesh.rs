@@ -10,15 +10,17 @@
 //! | [`OwnEntry`] | writes this node's entry |
 //!
 //! The submodules have the rules that need several parts: `connections` (messages and disconnects),
-//! `handshake`, `entries` (accepting entries), `presence` (peers that come and go) and `leaving`.
+//! `handshake`, `admission` (who is a member), `entries` (accepting entries), `presence` (peers that
+//! come and go) and `leaving`.
 
+mod admission;
 mod connections;
 mod entries;
 mod handshake;
 mod leaving;
 mod presence;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +38,7 @@ use super::dial::{DialError, TargetView};
 use super::dialler::Dialler;
 use super::entry::{EncodedEntry, Entry};
 use super::exchange::Exchange;
+use super::members::Members;
 use super::own_entry::OwnEntry;
 use super::peer::PeerView;
 use super::target::Target;
@@ -43,6 +46,8 @@ use super::transport::Transport;
 use super::{names, refusals};
 use crate::links::{LinkChange, PeerUpdate, Reach};
 use crate::noise::ChannelError;
+use admission::Gate;
+pub use admission::{MemberChange, MemberError};
 
 /// An event for [`Mesh::handle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,6 +105,8 @@ pub enum Input {
     },
     /// The password or allow list changed: dial all peers again that refused this node.
     RetryDials,
+    /// Only these identities may be in the network; with None, all. A member list applies too.
+    Admit(Option<BTreeSet<PeerId>>),
     /// The operator added a target.
     Connect(Target),
     /// The operator removed a target. A connection that it led to stays open.
@@ -229,6 +236,17 @@ pub enum Output {
         /// The payload.
         payload: Vec<u8>,
     },
+    /// Who may be in the network has changed. Store it for [`Config::members`].
+    Members(Box<Members>),
+    /// A node is no member any more. End all that carries its frames, at once.
+    Barred {
+        /// Identity.
+        id: PeerId,
+        /// Name.
+        name: PeerName,
+        /// The targets that lead to it.
+        targets: Vec<Target>,
+    },
     /// A condition for the operator.
     Condition(ConditionChange),
 }
@@ -257,6 +275,7 @@ pub struct Mesh {
     dialler: Dialler,
     exchange: Exchange,
     transport: Transport,
+    gate: Gate,
 }
 
 impl Mesh {
@@ -271,6 +290,7 @@ impl Mesh {
             transport: Transport::new(config.first_version),
             core: Core::new(config, own.draft().clone()),
             own,
+            gate: Gate::default(),
         };
         for target in targets {
             mesh.dialler.connect(&mut mesh.core, target, now);
@@ -278,6 +298,7 @@ impl Mesh {
         for address in remembered {
             mesh.dialler.remember(&mut mesh.core, address, now);
         }
+        mesh.begin_admission(now);
         Exchange::schedule_digest(&mut mesh.core, now);
         mesh.core.timers.set(Timer::Sweep, now + SWEEP);
         if !mesh.core.config.known.is_empty() {
@@ -319,6 +340,7 @@ impl Mesh {
             Input::Received { conn, bytes } => self.received(conn, &bytes, now),
             Input::Closed { conn, reason } => self.connection_closed(conn, &reason, false, now),
             Input::RetryDials => self.dialler.dial_again(&mut self.core, now),
+            Input::Admit(allowed) => self.allow(allowed, now),
             Input::Connect(target) => {
                 self.come_back(now);
                 self.dialler.connect(&mut self.core, target, now);
@@ -365,6 +387,7 @@ impl Mesh {
             Input::Inquire(ids) => Exchange::inquire(&mut self.core, &ids),
             Input::Timeout => {}
         }
+        self.inherit_admin(now);
         self.handle_reachability(now);
         while let Some(timer) = self.core.timers.pop_due(now) {
             match timer {
@@ -379,6 +402,7 @@ impl Mesh {
                 Timer::Digest => Exchange::compare_digests(&mut self.core, now),
                 Timer::Revive => self.dialler.revive(&mut self.core, now),
                 Timer::Recall => self.recall(now),
+                Timer::Hold => self.release(now),
                 Timer::Sweep => self.sweep(now),
             }
             self.handle_reachability(now);
@@ -558,6 +582,7 @@ impl Mesh {
     fn sweep(&mut self, now: Duration) {
         self.core.timers.set(Timer::Sweep, now + SWEEP);
         self.sweep_roster(now);
+        self.report_exclusion(now);
         self.dialler.sweep(&self.core);
     }
 }

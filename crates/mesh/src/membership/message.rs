@@ -7,6 +7,7 @@ use wire::PeerId;
 
 use super::frame::MAX_MESSAGE;
 use super::hello::{Hello, HelloError};
+use super::members::Credentials;
 use super::proto;
 use super::roster::BUCKETS;
 use crate::stream::{Refusal, kind};
@@ -19,8 +20,10 @@ pub(crate) const MAX_IDS: usize = 4096;
 /// A message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// The first message from both sides.
+    /// Each side introduces itself.
     Hello(Box<Hello>),
+    /// The sender's member list and admissions: before the Hello, and after each change.
+    Credentials(Box<Credentials>),
     /// Why the sender closes the connection.
     Refuse(Refusal),
     /// The node with the larger identity accepts the connection.
@@ -129,6 +132,7 @@ impl Message {
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Hello(_) => "hello",
+            Self::Credentials(_) => "credentials",
             Self::Refuse(_) => "refuse",
             Self::Ready => "ready",
             Self::Welcome => "welcome",
@@ -156,6 +160,7 @@ impl Message {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Hello(hello) => put(out, kind::HELLO, &hello.to_proto()),
+            Self::Credentials(credentials) => put(out, kind::CREDENTIALS, &credentials.to_proto()),
             Self::Refuse(refusal) => refusal.encode(out),
             Self::Ready => out.push(kind::READY),
             Self::Welcome => out.push(kind::WELCOME),
@@ -178,6 +183,10 @@ impl Message {
     pub(crate) fn decode(kind: u8, body: &[u8]) -> Result<Self, MessageError> {
         Ok(match kind {
             kind::HELLO => Self::Hello(Box::new(Hello::from_proto(&proto::Hello::decode(body)?)?)),
+            kind::CREDENTIALS => {
+                let body = proto::Credentials::decode(body)?;
+                Self::Credentials(Box::new(Credentials::from_proto(body)))
+            }
             kind::REFUSE => Self::Refuse(Refusal::decode(body)?),
             kind::READY => Self::Ready,
             kind::WELCOME => Self::Welcome,

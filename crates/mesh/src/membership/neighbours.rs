@@ -10,6 +10,7 @@ use super::choice::Nearest;
 use super::config::Limits;
 use super::connection::{ConnId, Connection, Phase};
 use super::connection_slots::ConnectionSlots;
+use super::hello::Hello;
 use super::roster::Roster;
 
 /// With fewer wanted connections than this, a node keeps the unneeded ones too.
@@ -120,6 +121,18 @@ impl Neighbours {
         self.iter()
             .find(|(id, conn)| unneeded(*conn) && roster.is_spare(*id))
             .map(|(_, conn)| conn)
+    }
+
+    /// The connections whose Hello was accepted, established or not.
+    pub(crate) fn greeted(&self) -> Vec<(ConnId, Box<Hello>)> {
+        let all = self.connections.iter();
+        Vec::from_iter(all.filter_map(|(conn, one)| Some((*conn, one.hello.clone()?))))
+    }
+
+    /// Takes the Hellos that are held.
+    pub(crate) fn take_held(&mut self) -> Vec<(ConnId, Box<Hello>)> {
+        let all = self.connections.iter_mut();
+        Vec::from_iter(all.filter_map(|(conn, one)| Some((*conn, one.held.take()?))))
     }
 
     /// Whether a handshake with this peer is in progress.

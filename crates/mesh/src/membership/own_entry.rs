@@ -63,6 +63,7 @@ impl OwnEntry {
             groups: Groups::All,
             blocks: None,
             roaming: config.roaming,
+            access: Some(config.members.access()),
         };
         Self {
             draft,

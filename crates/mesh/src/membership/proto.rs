@@ -80,6 +80,60 @@ pub(crate) struct Entry {
     pub(crate) permanent: bool,
     #[prost(bool, tag = "40")]
     pub(crate) roaming: bool,
+    #[prost(message, optional, tag = "41")]
+    pub(crate) access: Option<Access>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Access {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) admin: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub(crate) serial: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) admission: Vec<u8>,
+}
+
+/// The signature follows as field 15.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct MemberList {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) admin_key: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub(crate) serial: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) invitation_key: Vec<u8>,
+    /// Identities of eight bytes each.
+    #[prost(bytes = "vec", tag = "4")]
+    pub(crate) members: Vec<u8>,
+    #[prost(string, repeated, tag = "5")]
+    pub(crate) removed: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Credentials {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) list: Vec<u8>,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub(crate) admissions: Vec<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub(crate) invitation: Option<Vec<u8>>,
+}
+
+/// The form on disk.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Members {
+    #[prost(bytes = "vec", optional, tag = "1")]
+    pub(crate) list: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub(crate) invitation: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub(crate) offer: Option<Vec<u8>>,
+    #[prost(bytes = "vec", optional, tag = "4")]
+    pub(crate) allowed: Option<Vec<u8>>,
+    /// Always present and last, so that a truncated file is noticed.
+    #[prost(message, optional, tag = "14")]
+    pub(crate) access: Option<Access>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]

@@ -29,6 +29,7 @@ use wire::Trouble;
 
 use super::random::Entropy;
 use super::secret::{Fingerprint, Psk, Secrets};
+use super::voucher::{SealingKey, Validity, Voucher, VoucherError};
 use crate::stream::{
     PREAMBLE_LEN, PreambleError, Refusal, RefusalCode, check_preamble, frame, kind, preamble,
 };
@@ -70,6 +71,9 @@ pub enum ChannelError {
     /// The other side's key is not on the allow list.
     #[error("the node with the fingerprint {0} is not listed in --allow-identity")]
     NotAllowed(Fingerprint),
+    /// The other side's token is not valid.
+    #[error(transparent)]
+    Voucher(#[from] VoucherError),
     /// The other side refused this node.
     #[error("refused by the other side: {0}")]
     Refused(Refusal),
@@ -88,6 +92,7 @@ impl ChannelError {
             Self::PeerIsPlain => RefusalCode::Plain,
             Self::OtherPassword => RefusalCode::Password,
             Self::NotAllowed(_) => RefusalCode::NotAllowed,
+            Self::Voucher(_) => RefusalCode::Voucher,
         }
     }
 
@@ -100,6 +105,7 @@ impl ChannelError {
     fn refusal(&self) -> Option<Refusal> {
         let text = match self {
             Self::Refused(_) => return None,
+            Self::Voucher(error) => &error.to_string(),
             Self::Preamble(PreambleError::Version { .. }) => "no protocol version in common",
             Self::Preamble(PreambleError::NotWeft(_)) | Self::Malformed => "not a handshake",
             Self::PeerIsPlain => "the network has a password: give your node the same one",
@@ -119,6 +125,10 @@ pub struct Channel {
     received: Vec<u8>,
     preamble_read: bool,
     outgoing: Vec<u8>,
+    /// The encoded invitation and the seconds since 1970, until a token is shown.
+    redeems: Option<(Zeroizing<Vec<u8>>, u64)>,
+    /// The keys of the token that was shown, for each password.
+    vouchers: Vec<Voucher>,
 }
 
 impl fmt::Debug for Channel {
@@ -140,6 +150,8 @@ pub struct Secured {
     pub sender: RecordSealer,
     /// Decrypts what is received, including bytes that arrived with the handshake.
     pub receiver: RecordOpener,
+    /// Set if the other side has proved a token, not the password. Send it this key, and close.
+    pub redeemed: Option<SealingKey>,
 }
 
 impl Channel {
@@ -173,11 +185,40 @@ impl Channel {
             received: Vec::new(),
             preamble_read: false,
             outgoing: preamble().to_vec(),
+            redeems: None,
+            vouchers: Vec::new(),
         };
         if side == Side::Accepted {
             channel.write_handshake();
         }
         channel
+    }
+
+    /// On the accepting side, also accepts [tokens that expire](super::Voucher). `invitation` is as
+    /// in [`Voucher::derive`], and `now` is in seconds since 1970.
+    pub fn accept_vouchers(&mut self, invitation: &[u8], now: u64) {
+        self.redeems = Some((invitation.to_vec().into(), now));
+    }
+
+    /// On the dialling side, says that the password is the proof of a token with this validity.
+    pub fn show_voucher(&mut self, validity: Validity) {
+        frame(&mut self.outgoing, |out| {
+            out.push(kind::VOUCHER);
+            out.extend(validity.to_bytes());
+        });
+    }
+
+    /// Expects the proof of a token instead of a password.
+    fn read_voucher(&mut self, body: &[u8]) -> Result<(), ChannelError> {
+        let shown = self.redeems.take().zip(Validity::from_bytes(body));
+        let ((invitation, now), validity) = shown.ok_or(ChannelError::Malformed)?;
+        validity.check(now)?;
+        let derive = |password| Voucher::derive(password, &invitation, validity);
+        self.vouchers = self.passwords.iter().map(derive).collect();
+        self.passwords = self.vouchers.iter().map(|one| one.proof.clone()).collect();
+        // The holder has no lasting key yet, and does not reach the mesh.
+        self.allowed = None;
+        Ok(())
     }
 
     /// Bytes to send now. Call this after an error too.
@@ -232,6 +273,10 @@ impl Channel {
         while let Some((kind, body)) = self.next_message()? {
             match kind {
                 kind::NOISE => {}
+                kind::VOUCHER => {
+                    self.read_voucher(&body)?;
+                    continue;
+                }
                 kind::REFUSE => {
                     let refusal = Refusal::decode(&body);
                     return Err(refusal.map_or(ChannelError::Malformed, ChannelError::Refused));
@@ -299,6 +344,9 @@ impl Channel {
                 break;
             }
         }
+        if !self.vouchers.is_empty() {
+            return Err(VoucherError::Unknown.into());
+        }
         // Corrupted bytes have the same effect, but TCP makes them rare.
         Err(ChannelError::OtherPassword)
     }
@@ -318,7 +366,9 @@ impl Channel {
     fn secured(&mut self, psk: Psk) -> Result<Secured, ChannelError> {
         let public = self.check_peer_key()?;
         let (sending, receiving) = self.split();
+        let redeemed = self.vouchers.iter().find(|one| one.proof == psk);
         Ok(Secured {
+            redeemed: redeemed.map(|one| one.key.clone()),
             public,
             psk,
             sender: RecordSealer(Ratchet::new(sending)),
@@ -394,7 +444,7 @@ impl Ratchet {
     }
 }
 
-fn cipher(bytes: &[u8; 32]) -> LessSafeKey {
+pub(super) fn cipher(bytes: &[u8; 32]) -> LessSafeKey {
     let key = UnboundKey::new(&CHACHA20_POLY1305, bytes);
     LessSafeKey::new(key.expect("the key has 32 bytes"))
 }

@@ -21,6 +21,7 @@ mod random;
 mod secret;
 mod sessions;
 mod slots;
+mod voucher;
 
 pub use channel::{Channel, ChannelError, RecordOpener, RecordSealer, Secured, Side};
 pub use cookie::{HandshakeFilter, Screened};
@@ -33,3 +34,4 @@ pub use sessions::{
     Route, SessionConfig, SessionCounters, SessionInput, SessionOutput, SessionTiming, SessionView,
     Sessions,
 };
+pub use voucher::{SealingKey, Validity, Voucher, VoucherError};

@@ -42,9 +42,12 @@ pub(crate) mod kind {
     pub(crate) const PARCEL: u8 = 16;
     pub(crate) const BROADCAST: u8 = 17;
     pub(crate) const DOUBT: u8 = 18;
+    pub(crate) const CREDENTIALS: u8 = 19;
     /// Handshake of a [`Channel`](crate::noise::Channel), before any other message. A node without
     /// a password ignores it and waits for the refusal that follows.
     pub(crate) const NOISE: u8 = 32;
+    /// The [validity](crate::noise::Validity) of a token, before the dialling side's `NOISE`.
+    pub(crate) const VOUCHER: u8 = 33;
 }
 
 /// Why no message can be read from the other side.

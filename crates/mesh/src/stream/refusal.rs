@@ -42,6 +42,10 @@ pub enum RefusalCode {
     Password,
     /// The other side's key is not on the allow list.
     NotAllowed,
+    /// The other side is not a member. Its admission may be on its way.
+    Outsider,
+    /// The other side's token has expired, or is unknown.
+    Voucher,
     /// Neither side needs the connection.
     Spare,
     /// A code of a newer version.
@@ -65,6 +69,8 @@ impl RefusalCode {
             Self::Plain => 20,
             Self::Password => 21,
             Self::NotAllowed => 22,
+            Self::Outsider => 23,
+            Self::Voucher => 24,
             Self::Spare => 11,
             Self::Other(number) => number,
         }
@@ -86,6 +92,8 @@ impl RefusalCode {
             20 => Self::Plain,
             21 => Self::Password,
             22 => Self::NotAllowed,
+            23 => Self::Outsider,
+            24 => Self::Voucher,
             11 => Self::Spare,
             other => Self::Other(other),
         }
@@ -96,7 +104,7 @@ impl RefusalCode {
         match self {
             Self::Version => Some(Trouble::OtherVersion),
             Self::Plain | Self::Password => Some(Trouble::OtherPassword),
-            Self::NotAllowed => Some(Trouble::NotAllowed),
+            Self::NotAllowed | Self::Outsider => Some(Trouble::NotAllowed),
             _ => None,
         }
     }

@@ -205,6 +205,12 @@ impl VxlanPaths {
         self.all_changed();
     }
 
+    /// Ends the path to a peer, even if its kernel answers.
+    fn close(&mut self, id: PeerId, now: Duration) {
+        let departed = Eligibility::Forbidden(Reason::PeerDeparted);
+        self.change_path(id, |peer| peer.update(departed, now));
+    }
+
     /// With a reason, no path is used. The peers stay admitted and probed.
     fn suspend(&mut self, reason: Option<String>, now: Duration) {
         if reason.is_some() != self.suspended.is_some() {

@@ -4,6 +4,7 @@ mod announcements;
 mod data;
 mod first_start;
 mod kernel_paths;
+mod members;
 mod mesh;
 mod plan;
 mod restart;

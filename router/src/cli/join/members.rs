@@ -32,10 +32,11 @@ pub(super) fn check(stream: &TcpStream, host: &str, setup: &Setup) -> anyhow::Re
     let keys = control_keys(settings, &identity, passwords.stretch()?);
     let keys = keys.context("there is no password")?;
     let channel = Channel::new(Side::Dialled, &keys.secrets, None, random::bytes()?);
-    let mut census = Census::new(Hello {
+    let hello = Hello {
         name: NAME.parse()?,
         ..mesh_config(settings, &identity, wire::ethernet::IPV6_MIN_MTU)?.me
-    });
+    };
+    let mut census = Census::new(hello, None);
     let end = Instant::now() + DEADLINE;
     let read = secure(stream, channel, end).and_then(|keys| ask(stream, keys, &mut census, end));
     if let Err(error) = read {

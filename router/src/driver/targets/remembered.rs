@@ -4,14 +4,20 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh::{EncodedEntry, KnownNode};
+use mesh::{Access, EncodedEntry, KnownNode};
 use wire::{PeerId, PeerName};
 
 use crate::shared::clock::since_1970;
 use crate::state::{StateDir, StateFile};
 
 /// What a node was at the last write. Only changes of this are written.
-type Summary = (PeerId, PeerName, [Option<SocketAddr>; 2], bool);
+type Summary = (
+    PeerId,
+    PeerName,
+    [Option<SocketAddr>; 2],
+    bool,
+    Option<Access>,
+);
 
 /// The addresses and entries of other nodes, with their files.
 #[derive(Debug)]
@@ -71,6 +77,7 @@ fn summary(nodes: &[KnownNode]) -> Vec<Summary> {
             entry.name.clone(),
             [entry.all_addresses().next(), entry.sleeve_seen],
             *idle >= AWAY,
+            entry.access.clone(),
         )
     };
     let mut all: Vec<_> = nodes.iter().map(one).collect();

@@ -9,7 +9,7 @@ use crate::membership::connection::{ConnId, Phase};
 use crate::membership::core::Timer;
 use crate::membership::dial::DialError;
 use crate::membership::exchange::Exchange;
-use crate::membership::frame::FrameError;
+use crate::membership::frame::{FrameError, MAX_MESSAGE};
 use crate::membership::message::Message;
 use crate::membership::needs;
 use crate::membership::transport::Transport;
@@ -24,6 +24,13 @@ impl Mesh {
         connection.deframer.push(bytes);
         // A message may close its own connection, so each one looks it up again.
         while let Some(connection) = self.core.neighbours.get_mut(conn) {
+            if connection.held.is_some() {
+                if connection.deframer.held() > MAX_MESSAGE {
+                    let refusal = Refusal::new(RefusalCode::Malformed, "data before Welcome");
+                    self.end(conn, &refusal, now);
+                }
+                break;
+            }
             let established = connection.phase == Phase::Established;
             match connection.deframer.next_message(connection.stage()) {
                 Ok(Some(message)) => self.message(conn, message, now),
@@ -45,6 +52,7 @@ impl Mesh {
             (Phase::Ready, Message::Ready) => self.ready(conn, now),
             (Phase::Welcome, Message::Welcome) => self.establish(conn, now),
             (_, Message::Refuse(refusal)) => self.refused(conn, &refusal, now),
+            (_, Message::Credentials(theirs)) => self.credentials(conn, *theirs, now),
             (_, Message::Unknown(_)) => self.core.counters.unknown_messages += 1,
             (Phase::Established, message) => self.established_message(conn, message, now),
             (
@@ -100,6 +108,7 @@ impl Mesh {
             | Message::Ready
             | Message::Welcome
             | Message::Refuse(_)
+            | Message::Credentials(_)
             | Message::Unknown(_) => self.core.counters.malformed += 1,
         }
     }

@@ -65,9 +65,11 @@ impl Mesh {
                     let Some(entry) = self.checked_entry(stamp, &bytes) else {
                         continue;
                     };
-                    let idle = Duration::from_secs(idle.into());
-                    self.store_entry(conn, entry, idle, now);
-                    self.introduced(conn, stamp.id, now);
+                    if self.check_entry(&entry) {
+                        let idle = Duration::from_secs(idle.into());
+                        self.store_entry(conn, entry, idle, now);
+                        self.introduced(conn, stamp.id, now);
+                    }
                 }
             }
             self.exchange.arrived(stamp.id, stamp.version);
@@ -224,6 +226,7 @@ impl Mesh {
             kernel_port: entry.kernel_port,
             rtt: None,
             version: Some(entry.software.clone()),
+            can_remove: entry.access.is_some(),
         })
     }
 

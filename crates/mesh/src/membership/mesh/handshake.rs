@@ -85,6 +85,15 @@ impl Mesh {
             }
             return self.refuse_hello(conn, objection, now);
         }
+        if let Err(refusal) = self.check_member(conn, &hello) {
+            return self.end(conn, &refusal, now);
+        }
+        if self.must_hold(&hello, now) {
+            if let Some(connection) = self.core.neighbours.get_mut(conn) {
+                connection.held = Some(hello);
+            }
+            return;
+        }
         let id = hello.id;
         if matches!(conn, ConnId::Dialled(_)) && self.is_connected(id, hello.run) {
             // A second address of a connected node. Accepted connections are not refused for this,
@@ -196,6 +205,9 @@ impl Mesh {
             // The holder may be the same machine with its previous key.
             self.transport.spread_doubt(&mut self.core, holder, now);
         }
+        if self.members().list().is_some() {
+            self.send_credentials(conn);
+        }
         let i_choose = self.core.me() < id;
         Exchange::begin(&mut self.core, conn, i_choose, now);
     }
@@ -296,6 +308,8 @@ impl Mesh {
             | RefusalCode::Plain
             | RefusalCode::Password
             | RefusalCode::NotAllowed
+            | RefusalCode::Outsider
+            | RefusalCode::Voucher
             | RefusalCode::Myself
             | RefusalCode::Busy
             | RefusalCode::Malformed

@@ -73,6 +73,7 @@ impl Mesh {
         self.core.muted = false;
         self.own.reset(self.core.roster.own().version, now);
         self.core.timers = Timers::default();
+        self.release(now);
     }
 
     /// Rejoins the network after [`Self::leave`].

@@ -61,6 +61,7 @@ impl Message {
                 out.extend_from_slice(&doubt.about.0);
             }
             Self::Hello(_)
+            | Self::Credentials(_)
             | Self::Refuse(_)
             | Self::Ready
             | Self::Welcome

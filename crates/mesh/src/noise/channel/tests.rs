@@ -235,3 +235,43 @@ proptest! {
         prop_assert!(receiver.open(&bytes).map_or(true, |plain| plain.is_empty()));
     }
 }
+
+const VALIDITY: Validity = Validity {
+    issued: 1000,
+    expires: 2000,
+};
+
+/// Shows a token of the password 2 and the invitation `new` to a member.
+fn redeem(shown: Validity, invitation: &[u8], now: u64) -> (Ends, Voucher) {
+    let voucher = Voucher::derive(&Psk::new([2; 32]), b"new", VALIDITY);
+    let mut accepted = channel(Side::Accepted, 1, &[1, 2]);
+    accepted.accept_vouchers(invitation, now);
+    let mut holder = secrets(2, &[]);
+    holder.passwords.push(voucher.proof.clone());
+    let mut dialled = Channel::new(Side::Dialled, &holder, None, [9; 32]);
+    dialled.show_voucher(shown);
+    (connect(accepted, dialled, 7).0, voucher)
+}
+
+#[test]
+fn token_is_redeemed_only_within_its_time() {
+    for now in [700, 1000, 1999] {
+        let ((accepted, dialled), voucher) = redeem(VALIDITY, b"new", now);
+        assert_eq!(accepted.unwrap().redeemed.unwrap().0, voucher.key.0);
+        assert!(dialled.is_ok());
+    }
+    let prolonged = Validity {
+        expires: 9000,
+        ..VALIDITY
+    };
+    for (shown, invitation, now, error) in [
+        (VALIDITY, b"new", 2000, VoucherError::Expired(0)),
+        (VALIDITY, b"new", 0, VoucherError::ClockBehind(1000)),
+        (VALIDITY, b"old", 1500, VoucherError::Unknown),
+        (prolonged, b"new", 2500, VoucherError::Unknown),
+    ] {
+        let ((accepted, dialled), _) = redeem(shown, invitation, now);
+        assert_eq!(accepted.unwrap_err(), error.into());
+        assert_eq!(dialled.unwrap_err().code(), RefusalCode::Voucher);
+    }
+}

@@ -343,6 +343,9 @@ impl VxlanController {
 
     fn update_paths(&mut self, view: &LinkedPeers, unlinked: Vec<Membership>, now: Duration) {
         let known = self.host.eligibilities(view, unlinked);
+        for id in &view.barred {
+            self.paths.close(*id, now);
+        }
         match &mut self.scope {
             Some(Scope::All) => self.paths.update(known, now),
             Some(Scope::Only(ids)) => self.paths.update_only(take(ids), known, now),

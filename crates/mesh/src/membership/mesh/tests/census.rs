@@ -21,7 +21,7 @@ fn a_census_finds_all_members_and_leaves_no_trace() {
         let before = listed(&bench);
         assert_eq!(before.len(), 1 + usize::from(others));
 
-        let (conn, mut census) = (ConnId::Accepted(99), Census::new(node(reader, 1)));
+        let (conn, mut census) = (ConnId::Accepted(99), Census::new(node(reader, 1), None));
         let remote = address(reader);
         bench.input(Input::Accepted { conn, remote });
         assert!(!census.receive(&preamble()).unwrap());

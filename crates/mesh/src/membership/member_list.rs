@@ -1,0 +1,171 @@
+//! The signed list of a network's members, and the invitation that admits further ones.
+//!
+//! A node is a member if the list has its identity, or if it shows an *admission*: a signature of
+//! its identity with the invitation key. Each list has a new invitation key, which only its members
+//! get. So nothing that a removed node has stored admits it again.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use prost::Message as _;
+use wire::{PeerId, PeerName};
+use zeroize::{Zeroize, ZeroizeOnDrop};
+
+use super::entry::{join, split};
+use super::signature::{self, SIGNATURE_LEN, Signer};
+use super::{hello, proto};
+use crate::noise::Fingerprint;
+
+/// Signature contexts.
+const LIST: &[u8] = b"weft members 1";
+const ADMISSION: &[u8] = b"weft admission 1";
+/// Limit for the names of removed nodes. The oldest are dropped.
+const MAX_REMOVED: usize = 64;
+
+/// A signature of a node's identity with an invitation key.
+pub type Admission = [u8; SIGNATURE_LEN];
+
+/// The private invitation key, and the admin that has generated it. Tokens carry it.
+#[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
+pub struct Invitation {
+    #[zeroize(skip)]
+    admin: PeerId,
+    private: [u8; 32],
+}
+
+impl fmt::Debug for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Invitation(..)")
+    }
+}
+
+impl Invitation {
+    /// `private` is 32 random bytes.
+    pub const fn new(admin: PeerId, private: [u8; 32]) -> Self {
+        Self { admin, private }
+    }
+
+    /// Decodes [`to_bytes`](Self::to_bytes). None if the length is wrong.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (admin, private) = bytes.split_first_chunk()?;
+        Some(Self::new(PeerId(*admin), private.try_into().ok()?))
+    }
+
+    /// The admin's identity, then the key. Keep them secret.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        [&self.admin.0[..], &self.private].concat()
+    }
+
+    /// Signs the admission of a node.
+    pub fn admit(&self, id: PeerId) -> Admission {
+        let mut signature = Vec::new();
+        self.signer().sign(&admission_context(id), &mut signature);
+        signature.try_into().expect("a signature has this length")
+    }
+
+    /// XEdDSA hashes the key and the message into its nonce, so a constant seed is safe.
+    fn signer(&self) -> Signer {
+        Signer::new(self.private, [0; 32])
+    }
+}
+
+fn admission_context(id: PeerId) -> Vec<u8> {
+    [ADMISSION, &id.0].concat()
+}
+
+/// A list whose signature is valid. Whether its admin counts is for the reader to decide.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberList {
+    admin: PeerId,
+    serial: u64,
+    invitation_key: [u8; 32],
+    members: BTreeSet<PeerId>,
+    removed: Vec<PeerName>,
+    bytes: Vec<u8>,
+}
+
+impl MemberList {
+    /// Signs a list. `removed` has the names of removed nodes, oldest first.
+    pub(crate) fn sign(
+        signer: &mut Signer,
+        serial: u64,
+        invitation: &Invitation,
+        members: BTreeSet<PeerId>,
+        mut removed: Vec<PeerName>,
+    ) -> Self {
+        removed.drain(..removed.len().saturating_sub(MAX_REMOVED));
+        let (admin_key, invitation_key) = (signer.public_key(), invitation.signer().public_key());
+        let body = proto::MemberList {
+            admin_key: admin_key.to_vec(),
+            serial,
+            invitation_key: invitation_key.to_vec(),
+            members: join(&Vec::from_iter(members.iter().copied())),
+            removed: removed.iter().map(ToString::to_string).collect(),
+        };
+        let mut bytes = body.encode_to_vec();
+        signer.sign(LIST, &mut bytes);
+        Self {
+            admin: Fingerprint::of(&admin_key).id(),
+            serial,
+            invitation_key,
+            members,
+            removed,
+            bytes,
+        }
+    }
+
+    /// Decodes a list. None if it is malformed, or not signed by the admin that it names.
+    pub fn verify(bytes: &[u8]) -> Option<Self> {
+        let body = proto::MemberList::decode(bytes).ok()?;
+        let admin_key = hello::array("admin_key", &body.admin_key).ok()?;
+        signature::verify(&admin_key, LIST, bytes)?;
+        let removed = body.removed.iter().take(MAX_REMOVED);
+        Some(Self {
+            admin: Fingerprint::of(&admin_key).id(),
+            serial: body.serial,
+            invitation_key: hello::array("invitation_key", &body.invitation_key).ok()?,
+            members: split(&body.members).into_iter().collect(),
+            removed: removed.filter_map(|name| name.parse().ok()).collect(),
+            bytes: bytes.to_vec(),
+        })
+    }
+
+    /// The node that has signed it.
+    pub const fn admin(&self) -> PeerId {
+        self.admin
+    }
+
+    /// Its number, which grows with each list.
+    pub const fn serial(&self) -> u64 {
+        self.serial
+    }
+
+    /// The names of the nodes that were removed last, oldest first. They bar nobody.
+    pub fn removed(&self) -> &[PeerName] {
+        &self.removed
+    }
+
+    /// The encoding with its signature.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Whether this is the list's invitation.
+    pub fn has_invitation(&self, invitation: &Invitation) -> bool {
+        invitation.admin == self.admin && invitation.signer().public_key() == self.invitation_key
+    }
+
+    /// Whether a node that shows these admissions is a member.
+    pub(crate) fn admits(&self, id: PeerId, admissions: &[Admission]) -> bool {
+        let is_valid = |admission: &Admission| {
+            signature::verify(&self.invitation_key, &admission_context(id), admission).is_some()
+        };
+        self.members.contains(&id) || admissions.iter().any(is_valid)
+    }
+
+    /// Whether it replaces `other`. Equal numbers come from an admin that was restored from a
+    /// backup, and the bytes let all nodes choose the same list.
+    pub(crate) fn is_after(&self, other: &Self) -> bool {
+        (self.serial, &self.bytes) > (other.serial, &other.bytes)
+    }
+}

@@ -1,0 +1,169 @@
+//! Stores who is a member, and lets the operator change it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use control::{ApiError, Member, MembersRequest, first_few};
+use mesh::{Invitation, KnownNode, MemberChange, MemberError, MemberList, Members, Mesh};
+use node::Node;
+use wire::PeerName;
+
+use super::NodeHandle;
+use crate::settings::Settings;
+use crate::shared::random;
+use crate::state::StateFile;
+
+/// Reads the stored members. If the file is damaged, peers send their list again.
+pub(crate) fn load(state_dir: &Path) -> Members {
+    let Some(bytes) = StateFile::Members.read(state_dir) else {
+        return Members::default();
+    };
+    Members::decode(&bytes).unwrap_or_else(|| {
+        let file = StateFile::Members.path(state_dir);
+        tracing::warn!(file = %file.display(), "damaged state file: continuing without it");
+        Members::default()
+    })
+}
+
+/// The members as this node knows them.
+pub(crate) async fn report(node: &NodeHandle) -> Result<control::Members, ApiError> {
+    node.ask_node(|node, now| describe(node.mesh(), now)).await
+}
+
+fn describe(mesh: &Mesh, now: Duration) -> control::Members {
+    let (admin, known) = (mesh.members().admin(), mesh.known(now));
+    let serial = mesh.members().list().map_or(0, MemberList::serial);
+    let own = mesh.entries().next();
+    let mut entries = known.iter().map(|known| &known.entry).chain(own);
+    let named = entries.find(|entry| Some(entry.id) == admin);
+    let member = |KnownNode { entry, .. }: &KnownNode| {
+        let same_admin = admin.is_some() && entry.admin() == admin;
+        Member {
+            name: entry.name.clone(),
+            reachable: (mesh.peer(entry.id, now)).is_some_and(|peer| peer.hops.is_some()),
+            same_admin,
+            confirmed: same_admin && entry.access.iter().any(|one| one.serial == serial),
+        }
+    };
+    let mut others: Vec<_> = known.iter().map(member).collect();
+    others.sort_by(|a, b| a.name.cmp(&b.name));
+    control::Members {
+        admin: named
+            .map(|entry| entry.name.to_string())
+            .or(admin.map(|id| id.to_string())),
+        is_admin: own.is_some_and(|own| Some(own.id) == admin),
+        others,
+    }
+}
+
+/// Carries out a request. Its result is on disk when this returns.
+pub(crate) async fn change(
+    node: &NodeHandle,
+    settings: &Settings,
+    request: MembersRequest,
+) -> Result<control::Members, ApiError> {
+    check_mode(node, settings).await?;
+    let before = report(node).await?;
+    let change = match request {
+        MembersRequest::Remove { names } => {
+            if before.is_admin && !names.is_empty() && !has_work(node, &names).await? {
+                return Ok(before);
+            }
+            let no_key = |error: std::io::Error| ApiError::internal(error.to_string(), "try again");
+            MemberChange::Sign {
+                without: names,
+                private: random::bytes().map_err(no_key)?,
+            }
+        }
+        MembersRequest::Admin { name } => MemberChange::Admin(name),
+        MembersRequest::Join { invitation } => {
+            let invalid = || ApiError::bad_request("invalid invitation", "use weft join");
+            MemberChange::Join(Invitation::from_bytes(&invitation).ok_or_else(invalid)?)
+        }
+    };
+    let changed = node.change_members(change).await?;
+    changed.map_err(|error| explain(error, &before, &settings.network.flag()))?;
+    report(node).await
+}
+
+/// Refuses networks in which a member list cannot hold.
+async fn check_mode(node: &NodeHandle, settings: &Settings) -> Result<(), ApiError> {
+    let has_password = node.ask_node(|node, _| node.sessions().is_some()).await?;
+    let (message, remedy) = if settings.kubernetes {
+        (
+            "in Kubernetes, the Nodes are the members",
+            "run kubectl weft remove NODE",
+        )
+    } else if !has_password || settings.password_transition {
+        (
+            "this network admits hosts without a password",
+            "encrypt it first: docs/hosts.md#encrypt",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::conflict(message, remedy))
+}
+
+/// Whether a removal needs a new list. A repeated one must not end the tokens printed since.
+async fn has_work(node: &NodeHandle, names: &[PeerName]) -> Result<bool, ApiError> {
+    let names = names.to_vec();
+    let check = move |node: &Node, now| {
+        let (known, list) = (node.mesh().known(now), node.mesh().members().list());
+        // After `weft rmpeer` or `weft leave`, only the address pool has the name.
+        let pool = node.addresses().map(|pool| pool.view().agent.peers);
+        let mut has_work = false;
+        for name in names {
+            let is_member = known.iter().any(|known| known.entry.name == name);
+            if !is_member && list.is_some_and(|list| list.removed().contains(&name)) {
+                continue;
+            }
+            if !is_member && !pool.iter().flatten().any(|peer| peer.name == name) {
+                return Err(ApiError::not_found(
+                    format!("no member has the name {name}"),
+                    "check it in weft status. weft token --rotate bars all hosts that are not \
+                     listed there",
+                ));
+            }
+            has_work = true;
+        }
+        Ok(has_work)
+    };
+    node.ask_node(check).await?
+}
+
+/// `flag` selects the network in commands.
+fn explain(error: MemberError, members: &control::Members, flag: &str) -> ApiError {
+    let replace = format!("run weft admin{flag} NAME on each host to choose another one");
+    let admin = members.admin.as_deref().unwrap_or_default();
+    let (message, remedy) = match error {
+        MemberError::NotAdmin if admin.is_empty() => (
+            "this host knows no admin, the one host that may remove others".to_owned(),
+            format!("choose one, and run weft admin{flag} NAME on each host"),
+        ),
+        MemberError::NotAdmin => (
+            format!("only the admin {admin} can remove hosts and replace the token"),
+            format!("run this command there. If that host is lost, {replace}"),
+        ),
+        MemberError::Myself(name) => (
+            format!("{name} is this host, the admin"),
+            format!("first {replace}, then remove {name} there"),
+        ),
+        MemberError::Name { .. } => (error.to_string(), "check the name in weft status".into()),
+        MemberError::TooOld(names) => (
+            format!(
+                "nothing was changed, because weft on {} is too old to keep a host out",
+                first_few(&names, 8)
+            ),
+            "update it there to 0.4.0 or later, or remove those hosts in the same command".into(),
+        ),
+        MemberError::OtherAdmin(names) => (
+            format!(
+                "nothing was changed, because {admin} is not the admin of {}",
+                first_few(&names, 8)
+            ),
+            format!("run weft admin{flag} {admin} there, and repeat this command"),
+        ),
+    };
+    ApiError::conflict(message, remedy)
+}
