@@ -65,7 +65,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     }
     let token = match args.hide_token {
         true => "TOKEN".to_owned(),
-        false => setup.token()?,
+        false => setup.token(None)?,
     };
     change::apply(&setup, |change| {
         // The token is needed most while other hosts are missing.

@@ -10,21 +10,23 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use control::{
-    Client, ConnectRequest, ForgetRequest, Network, PeerStatus, Status, TargetState, TargetStatus,
-    TestCheck, TestRequest,
+    Client, ConnectRequest, ForgetRequest, MembersRequest, Network, PeerStatus, Status,
+    TargetState, TargetStatus, TestCheck, TestRequest,
 };
+use mesh::Invitation;
 use wire::{PeerName, Trouble};
 use zeroize::Zeroizing;
 
 use super::print_error;
 use super::router::DEADLINE;
 use super::setup::change::{self, Change, Progress};
-use super::setup::token::{self, Token};
+use super::setup::token::{self, Access, Secrets, Token};
 use super::setup::{Setup, firewall_commands};
 use super::test::{failures, millis};
 use crate::settings::{Endpoint, Settings};
 use crate::shared::random;
 use crate::state::named_file;
+use members::{Outdated, Visit};
 
 /// Largest token file in bytes.
 const MAX_FILE: usize = 16 << 10;
@@ -107,7 +109,19 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         .with_context(|| format!("invalid address {:?}", args.address))?;
 
     let mut setup = Setup::read(network, args.name.as_ref())?;
-    setup.use_password(&token.password)?;
+    let untouched = |error: anyhow::Error| anyhow!("{error:#}\nThis host is as it was.");
+    let secrets = match &token.access {
+        Access::Lasting(secrets) => secrets.clone(),
+        Access::Expiring(sealed) => {
+            let redeem = |visit: &Visit<'_>| visit.redeem(sealed);
+            let redeemed = await_host(&target, &setup, args.timeout, "an answer", redeem);
+            redeemed
+                .or_else(|error| own_secrets(&setup, error))
+                .map_err(untouched)?
+        }
+    };
+    let is_renewal = setup.is_member() && renew(&target, &mut setup, &secrets)?;
+    setup.use_password(&secrets.password)?;
     for shared in &token::SHARED {
         setup.adopt(shared, &token.settings, "the token")?;
     }
@@ -121,12 +135,18 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     }
     setup.validate()?;
     if !is_member {
-        await_host(&target, &setup, args.timeout)
-            .map_err(|error| anyhow!("{error:#}\nThis host is as it was."))?;
+        let awaited = format!("a successful check of the name {}", setup.settings.name);
+        let check = |visit: &Visit<'_>| match visit.census(&secrets)? {
+            Ok(census) => visit.check_name(&census),
+            Err(why) => Ok(Err(why)),
+        };
+        await_host(&target, &setup, args.timeout, &awaited, check).map_err(untouched)?;
     }
     let join = Join {
         setup: &setup,
         target,
+        invitation: secrets.invitation,
+        is_renewal,
     };
     change::apply(&setup, |change| {
         let link = join.connect(change, args.timeout)?;
@@ -142,18 +162,67 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     })
 }
 
-/// Waits until the other host would accept this one, before anything changes here.
-fn await_host(target: &Endpoint, setup: &Setup, timeout: Duration) -> anyhow::Result<()> {
+/// A connected member may repeat its command after the token has ended.
+fn own_secrets(setup: &Setup, error: anyhow::Error) -> anyhow::Result<Secrets> {
+    match error.is::<Outdated>() && setup.running.as_ref().is_some_and(has_peer) {
+        true => setup.secrets(),
+        false => Err(error),
+    }
+}
+
+/// Checks the token of a host that has been a member. If the token has a new password of the same
+/// network, the host takes it, and this returns true.
+fn renew(target: &Endpoint, setup: &mut Setup, secrets: &Secrets) -> anyhow::Result<bool> {
+    let has_other = setup.has_other_password(&secrets.password);
+    if !has_other && setup.running.as_ref().is_some_and(has_peer) {
+        return Ok(false);
+    }
+    let settings = &setup.settings;
+    let stream = match dial(target, settings) {
+        Ok(stream) => stream,
+        Err(why) if has_other => {
+            print_error(format_args!("cannot check the token's network: {why}"));
+            return Ok(false);
+        }
+        // Any member will do.
+        Err(_) => return Ok(false),
+    };
+    let host = &target.host;
+    let visit = Visit {
+        stream,
+        host,
+        settings,
+    };
+    match visit.census(secrets) {
+        Err(error) if error.is::<Outdated>() => Err(error),
+        Ok(Ok(census)) if has_other && visit.is_own_network(&census) => {
+            setup.replace_password(&secrets.password).map(|()| true)
+        }
+        // The steps that follow name the obstacle.
+        _ => Ok(false),
+    }
+}
+
+/// Repeats `ask` until the other host answers, before anything changes here.
+fn await_host<T>(
+    target: &Endpoint,
+    setup: &Setup,
+    timeout: Duration,
+    awaited: &str,
+    ask: impl Fn(&Visit<'_>) -> anyhow::Result<Progress<T>>,
+) -> anyhow::Result<T> {
     let (started, mut has_told) = (Instant::now(), false);
-    let Endpoint { host, port } = target;
+    let (Endpoint { host, port }, settings) = (target, &setup.settings);
+    let visit = |stream| Visit {
+        stream,
+        host,
+        settings,
+    };
     loop {
-        let (error, awaited) = match dial(target, &setup.settings) {
-            Ok(stream) => match members::check(&stream, host, setup)? {
-                Ok(()) => return Ok(()),
-                Err(why) => (
-                    why,
-                    format!("a successful check of the name {}", setup.settings.name),
-                ),
+        let (error, awaited) = match dial(target, settings) {
+            Ok(stream) => match ask(&visit(stream))? {
+                Ok(answer) => return Ok(answer),
+                Err(why) => (why, awaited.to_owned()),
             },
             Err(_) if nix::unistd::gethostname()?.eq_ignore_ascii_case(host) => bail!(
                 "{host} is this host's own name: use the other host's IP address, and --name if it \
@@ -206,6 +275,9 @@ fn has_peer(status: &Status) -> bool {
 struct Join<'a> {
     setup: &'a Setup,
     target: Endpoint,
+    invitation: Option<Invitation>,
+    /// Whether the router has yet to read a new password.
+    is_renewal: bool,
 }
 
 impl Join<'_> {
@@ -213,6 +285,9 @@ impl Join<'_> {
     fn connect(&self, change: &mut Change<'_>, timeout: Duration) -> anyhow::Result<String> {
         let (client, targets) = (self.setup.client().patient(), vec![self.target.to_string()]);
         let before = change.wait(START_TIMEOUT, |status| Ok(Ok(status.clone())))?;
+        if let Some(invitation) = self.invitation.as_ref().map(Invitation::to_bytes) {
+            client.change_members(&MembersRequest::Join { invitation })?;
+        }
         let is_new = self.target(&before).is_none();
         if is_new {
             let (targets, replace) = (targets.clone(), false);
@@ -278,7 +353,8 @@ impl Join<'_> {
                 "{host} is this host: run weft join on the other hosts"
             );
             let wrong = format!("{} ({why})", wrong_token(host, settings));
-            ensure!(condition(Trouble::PasswordRefused).is_none(), wrong);
+            let is_refused = condition(Trouble::PasswordRefused).is_some();
+            ensure!(!is_refused || self.is_renewal, wrong);
             let refusals = [
                 Trouble::NotAllowed,
                 Trouble::OtherNetwork,

@@ -11,6 +11,7 @@ macro_rules! print {
     ($($text:tt)*) => { $crate::cli::terminal::write_output(format_args!($($text)*)) };
 }
 
+mod admin;
 mod capture;
 mod cni;
 mod completion;
@@ -27,6 +28,7 @@ mod pods;
 mod policy;
 mod protect_docker;
 mod ps;
+mod remove;
 mod report;
 mod rmpeer;
 mod router;
@@ -69,8 +71,12 @@ enum Verb {
     Init(init::Args),
     /// Add this host to a network that weft init has started
     Join(join::Args),
-    /// Print the secret token that weft join needs
+    /// Print the secret token that weft join needs, or replace it
     Token(token::Args),
+    /// Take a host's access away: bar it on all hosts, and free its addresses
+    Remove(remove::Args),
+    /// Show or change the host that may remove others
+    Admin(admin::Args),
     /// Run the router of this node
     #[command(
         before_help = run::INTRODUCTION,
@@ -95,7 +101,7 @@ enum Verb {
     Policy(policy::Args),
     /// Move a running Kubernetes cluster from another pod network to weft
     Migrate(migrate::Args),
-    /// Take over the addresses of a node that is permanently gone
+    /// Take over the addresses of a node that is gone; unlike weft remove, it may return
     Rmpeer(rmpeer::Args),
     /// Check that pods and nodes reach each other, between all nodes of the cluster
     Test(test::Args),
@@ -158,6 +164,7 @@ pub fn main(line: impl IntoIterator<Item = OsString>) -> ExitCode {
             | Verb::Capture(_)
             | Verb::Init(_)
             | Verb::Join(_)
+            | Verb::Remove(_)
             | Verb::InstallCni(_)
             | Verb::UninstallCni(_)
             | Verb::ProtectDocker(_)
@@ -191,6 +198,8 @@ fn run(verb: Verb) -> ExitCode {
         Verb::Init(args) => exit_status(init::run(&args)),
         Verb::Join(args) => exit_status(join::run(&args)),
         Verb::Token(args) => exit_status(token::run(&args)),
+        Verb::Remove(args) => exit_status(remove::run(&args)),
+        Verb::Admin(args) => exit_status(admin::run(&args)),
         Verb::Run(args) => run::run(*args),
         Verb::Status(args) => status::run(&args),
         Verb::Connect(args) => connect::run(&args),

@@ -8,21 +8,25 @@ pub(super) mod token;
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use control::{Client, ClientError, Network, Status};
+use mesh::noise::Validity;
 use wire::PeerName;
 use zeroize::Zeroizing;
 
 use super::router::DEADLINE;
 use super::status::follow::knows_others;
+use crate::driver::members;
 use crate::endpoints::range::displaced;
 use crate::password::host::{self, HostPassword};
 use crate::password::{self, Passwords};
 use crate::rules::firewall::{Blocked, Effect, opening_ports};
 use crate::settings::{self, Draft, Options, Settings};
+use crate::shared::clock::since_1970;
 use crate::state::StateFile;
-use token::{Shared, Token};
+use token::{Access, Secrets, Shared, Token};
 
 /// A host's settings for one network.
 pub(super) struct Setup {
@@ -212,11 +216,30 @@ impl Setup {
         Ok(())
     }
 
+    /// Whether the host has a password, and this is not one of its lines.
+    pub(super) fn has_other_password(&self, password: &str) -> bool {
+        let own = self.passwords.as_ref();
+        own.is_some_and(|own| own.text().lines().all(|own| own != password))
+    }
+
+    /// Replaces the password of a member that has missed its change.
+    pub(super) fn replace_password(&mut self, password: &str) -> anyhow::Result<()> {
+        let network = &self.settings.network;
+        ensure!(
+            !settings::unit_variables(network).contains_key(password::VARIABLE),
+            "the network has a new password: copy it from a member to {} in {}, and restart weft",
+            password::VARIABLE,
+            settings::environment_file(network).display()
+        );
+        (self.passwords, self.mistake) = (None, None);
+        self.use_password(password)
+    }
+
     /// Gives the host this password, unless it has another one.
     pub(super) fn use_password(&mut self, password: &str) -> anyhow::Result<()> {
         let file = password_file(&self.settings);
         match &self.passwords {
-            Some(own) if own.text().lines().any(|own| own == password) => {}
+            Some(_) if !self.has_other_password(password) => {}
             Some(_) => {
                 if let Some(mistake) = &self.mistake {
                     bail!("this host's password is not the token's: {mistake}");
@@ -300,15 +323,36 @@ impl Setup {
         Ok(())
     }
 
-    /// The token with which other hosts join.
-    pub(super) fn token(&self) -> anyhow::Result<String> {
-        let settings = self.settings.clone();
+    /// The secrets that this host has.
+    pub(super) fn secrets(&self) -> anyhow::Result<Secrets> {
+        let (network, flag) = (&self.settings.network, self.settings.network.flag());
         let Some(passwords) = &self.passwords else {
-            let (network, flag) = (&settings.network, settings.network.flag());
             bail!("the network {network} has no password on this host: run weft init{flag}");
         };
-        let password = Zeroizing::new(passwords.current().to_owned());
-        Token { password, settings }.encode()
+        let members = members::load(&self.settings.state_dir);
+        ensure!(
+            members.list().is_none() || members.invitation().is_some(),
+            "this host was removed, or has not got the new token yet: run weft token{flag} on \
+             another host"
+        );
+        Ok(Secrets {
+            password: Zeroizing::new(passwords.current().to_owned()),
+            invitation: members.invitation().cloned(),
+        })
+    }
+
+    /// The token with which other hosts join, for this time or forever.
+    pub(super) fn token(&self, lifetime: Option<Duration>) -> anyhow::Result<String> {
+        let (secrets, settings) = (self.secrets()?, self.settings.clone());
+        let access = match lifetime {
+            Some(lifetime) => {
+                let issued = since_1970().as_secs();
+                let expires = issued.saturating_add(lifetime.as_secs());
+                Access::Expiring(secrets.seal(Validity { issued, expires })?)
+            }
+            None => Access::Lasting(secrets),
+        };
+        Token { access, settings }.encode()
     }
 
     pub(super) fn client(&self) -> Client {

@@ -1,18 +1,42 @@
-//! `weft token`: prints the token of this host's network.
+//! `weft token`: prints the token of this host's network, or replaces it.
+
+use std::time::Duration;
 
 use control::Network;
 
+use super::remove;
 use super::setup::Setup;
 
 /// Flags of `weft token`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
+    /// First end all former tokens, so that they admit nobody new. Members stay
+    #[arg(long)]
+    rotate: bool,
+
+    /// Let the token expire after this time, such as 1h [default: never]
+    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    ttl: Option<Duration>,
+
     /// The network, if this host has several
     #[arg(long, env = "WEFT_NETWORK", value_name = "NAME", default_value_t)]
     network: Network,
 }
 
+fn lifetime(text: &str) -> Result<Duration, String> {
+    let parsed = humantime::parse_duration(text).ok();
+    let parsed = parsed.filter(|time| time.as_secs() > 0);
+    parsed.ok_or_else(|| "must be a time of at least 1s, such as 30m, 1h or 7d".to_owned())
+}
+
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    println!("{}", Setup::read(&args.network, None)?.token()?);
-    Ok(())
+    let setup = Setup::read(&args.network, None)?;
+    let mut confirmed = Ok(());
+    if args.rotate {
+        let members = remove::sign(&setup.client().patient(), Vec::new())?;
+        // Standard output has only the token.
+        confirmed = remove::report(&members, &args.network.flag(), super::print_error);
+    }
+    println!("{}", setup.token(args.ttl)?);
+    confirmed
 }
