@@ -30,6 +30,12 @@ fn main() {
     let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\x01\x02db\x04weft\x08internal\0\0\x01\0\x01";
     let edns = b"\0\0\x29\x04\xd0\0\0\x80\0\0\x14\0\x0a\0\x10clientidserverid";
     write("dns", "cookie", &[&query[..], edns].concat());
+    write("members", "unchanged", &[0; 256]);
+    let validity = [0_u64.to_be_bytes(), 2000_u64.to_be_bytes()].concat();
+    let voucher = [&[0xfc][..], &framed(33, &validity), &framed(32, &[1; 96])];
+    write("channel", "voucher", &voucher.concat());
+    let credentials = [&[3, 19, 0, 68, 0x12, 66][..], &[1; 66]];
+    write("control", "credentials", &credentials.concat());
     for (name, frame) in frames() {
         write("wire", name, &frame);
         let read = [&[0; 10][..], &frame].concat();

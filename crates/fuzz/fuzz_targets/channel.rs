@@ -24,6 +24,7 @@ fuzz_target!(|bytes: &[u8]| {
         passwords: vec![Psk::new([7; 32]), Psk::new([8; 32])],
     };
     let mut channel = Channel::new(side, &secrets, None, [9; 32]);
+    channel.accept_vouchers(&[3; 40], 1000);
     let stream = [&preamble()[..], rest].concat();
     // With the preamble, and without.
     let stream = if how & 2 == 0 { &stream[..] } else { rest };
