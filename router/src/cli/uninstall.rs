@@ -1,13 +1,16 @@
 //! `weft uninstall`: takes this host out of the network, and removes all that weft has installed or
 //! changed there.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use control::{Client, ClientError, IpamPeer, Network, Status};
+use control::{AttachmentRef, Client, ClientError, IpamPeer, Network, Status, is_of_router};
 use hostnet::Netlink;
 use nix::sys::socket::{getsockopt, sockopt};
 
@@ -25,6 +28,8 @@ use crate::state::StateFile;
 
 /// Stands for the node's name if the settings have none. The router may have got one by a flag.
 const UNNAMED: &str = "NAME";
+/// The kernel deletes the interfaces of an ended container in the background.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flags of `weft uninstall`.
 #[derive(Debug, clap::Args)]
@@ -60,6 +65,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let client = Client::new(&settings.socket, DEADLINE).patient();
     match client.status() {
         Ok(status) => {
+            if !args.force {
+                refuse_containers(&client)?;
+            }
             check(&status, args.force)?;
             if !is_run_by_systemd(&client, unit).context("find the router's process")? {
                 let first = if status.node.left {
@@ -68,7 +76,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                     "run `weft leave`, "
                 };
                 bail!(
-                    "systemd does not run this router: {first}end `weft run`, and run this again"
+                    "systemd does not run this router: {first}end `weft run` (kill {}), and run \
+                     this again",
+                    router_pid(&client)?
                 );
             }
             if !status.node.left {
@@ -178,17 +188,48 @@ fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Refuses to cut off containers, and to lose addresses that no other host can take now.
+/// Refuses to cut off containers.
+fn refuse_containers(client: &Client) -> anyhow::Result<()> {
+    let end = Instant::now() + TEARDOWN_TIMEOUT;
+    loop {
+        match interfaces(&client.status()?)? {
+            0 => return Ok(()),
+            _ if Instant::now() < end => sleep(TEARDOWN_TIMEOUT / 20),
+            count => bail!(
+                "{count} interfaces of containers use the network (weft ps): end the containers, \
+                 or cut them off with --force"
+            ),
+        }
+    }
+}
+
+/// Counts the interfaces of containers. The router learns late that one has ended, and only after
+/// minutes if the runtime sends no `DEL`. So the kernel decides for those on the bridge.
+fn interfaces(status: &Status) -> anyhow::Result<usize> {
+    let links = Netlink::open()?.links()?;
+    let given = status.ipam.allocations.iter();
+    let given = given.filter(|held| !is_of_router(&held.container_id));
+    let given = given.map(|held| AttachmentRef::new(&held.container_id, &held.ifname));
+    let mut used: BTreeSet<_> = given.collect();
+    for pod in &status.pods {
+        let attachment = AttachmentRef::new(&pod.container_id, &pod.ifname);
+        let exists = links.iter().any(|link| {
+            let owner = link.alias.as_deref().and_then(AttachmentRef::of_alias);
+            link.name == pod.node_interface || owner.as_ref() == Some(&attachment)
+        });
+        // A starting container of Docker has no known port yet.
+        match exists || pod.node_interface.is_empty() {
+            true => used.insert(attachment),
+            false => used.remove(&attachment),
+        };
+    }
+    Ok(used.len())
+}
+
+/// Refuses to lose addresses that no other host can take now.
 fn check(status: &Status, force: bool) -> anyhow::Result<()> {
     if force {
         return Ok(());
-    }
-    let containers = status.node.pods;
-    if containers > 0 {
-        bail!(
-            "{containers} interfaces of containers use the network (weft ps): end the containers, \
-             or cut them off with --force"
-        );
     }
     let mut others = others(status).peekable();
     if !status.node.left && others.peek().is_some() && !others.any(|other| other.connected) {
@@ -236,8 +277,9 @@ fn last_step(name: &str, network: &Network) -> String {
 /// Whether systemd starts the router with the host.
 pub(super) fn is_enabled(unit: &str) -> bool {
     let mut systemctl = Command::new("systemctl");
-    let status = systemctl.args(["is-enabled", "--quiet", unit]).status();
-    status.is_ok_and(|status| status.success())
+    // Even with --quiet, it prints an error if there is no such unit.
+    let output = systemctl.args(["is-enabled", unit]).output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 /// Stops the router, and keeps systemd from starting it again.
@@ -251,11 +293,14 @@ fn disable(unit: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn router_pid(client: &Client) -> anyhow::Result<i32> {
+    Ok(getsockopt(&client.connection()?, sockopt::PeerCredentials)?.pid())
+}
+
 /// systemd names a service's control group after its unit.
 pub(super) fn is_run_by_systemd(client: &Client, unit: &str) -> anyhow::Result<bool> {
     let groups = || {
-        let router = getsockopt(&client.connection()?, sockopt::PeerCredentials)?;
-        let path = format!("/proc/{}/cgroup", router.pid());
+        let path = format!("/proc/{}/cgroup", router_pid(client)?);
         anyhow::Ok(fs::read_to_string(path)?)
     };
     // The router may just have handed over to the next one.

@@ -31,6 +31,7 @@ const WEFT: &str = env!("CARGO_BIN_EXE_weft");
 
 /// Stands for systemd, whose unit is enabled while the file `enabled` exists.
 const SYSTEMCTL: &str = r#"#!/bin/sh
+[ -e enabled ] || [ "$1" = disable ] || echo 'Failed to get unit file state' >&2
 [ "$1" = disable ] || exec test -e enabled
 rm -f enabled
 [ -e pid ] || exit 0

@@ -128,3 +128,40 @@ fn uninstalling_needs_a_host_that_takes_the_addresses() {
     let (done, said) = place.uninstall(&service, Some("--force"));
     assert!(done && said.contains("weft rmpeer --forget a"), "{said}");
 }
+
+/// A runtime that is stopped together with its containers sends no `DEL`.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn uninstalling_ignores_containers_whose_interface_is_gone() {
+    let place = Place::new();
+    let _router = place.start_installed();
+    let mut pod = request("pod", "weft");
+    pod.mac = Some(of("pod").mac());
+    place.client().attach(&pod).unwrap();
+    let (veth, service) = (of("pod").host_veth(), place.as_service());
+    let ip = |line: &str| shell(&place.netns, &format!("ip link {line}")).unwrap();
+    ip(&format!(
+        "add {veth} master weft type veth peer name inside"
+    ));
+    let (done, said) = place.uninstall(&service, None);
+    assert!(!done && said.contains("1 interfaces"), "{said}");
+    ip("delete inside");
+    let (done, said) = place.uninstall(&service, None);
+    assert!(done && place.bridge().is_none(), "{said}");
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn uninstalling_without_a_unit_names_the_process_to_end() {
+    let place = Place::new();
+    let mut router = place.start_installed();
+    let (_, said) = place.uninstall("", None);
+    let (_, rest) = said.split_once("(kill ").unwrap();
+    let pid = rest.split(')').next().unwrap().parse().unwrap();
+    kill(Pid::from_raw(pid), Signal::SIGTERM).unwrap();
+    eventually("weft run ends", || {
+        router.child.try_wait().unwrap().is_some()
+    });
+    let (done, said) = place.uninstall("", None);
+    assert!(done && !said.contains("Failed"), "{said}");
+}
