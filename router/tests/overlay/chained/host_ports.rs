@@ -340,7 +340,9 @@ fn host_port_works_while_portmap_comes_and_goes() {
     let (node, outside) = (&world.nodes[0], Stranger::join(&world, 100));
     let ports = &mappings("").as_array().unwrap()[..2].to_vec();
     let portmap = json!({"type": "portmap", "runtimeConfig": {"portMappings": ports}});
-    for has_portmap in [false, true, false] {
+    let at = SocketAddr::from((node.layout.address, 0)).ip();
+    let steady = client(&outside.netns, at);
+    for has_portmap in [false, true, true, false] {
         let own = if has_portmap {
             Value::Null
         } else {
@@ -355,10 +357,8 @@ fn host_port_works_while_portmap_comes_and_goes() {
                 .call(&node.netns, "ADD", &portmap, Some(&result))
                 .expect_ok();
         }
-        server.serves(
-            &outside.netns,
-            SocketAddr::from((node.layout.address, 0)).ip(),
-        );
+        server.serves(&outside.netns, at);
+        exchange(&steady, &server.udp);
         server.end(node, "DEL");
         assert!(!sh(&node.netns, "iptables-save -t nat").contains("--to-destination"));
     }
