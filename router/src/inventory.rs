@@ -44,6 +44,8 @@ pub use workload::workload;
 /// The label of a pod whose labels are not known. If its namespace is not known either, that is
 /// empty.
 pub const UNKNOWN: &str = "weft/unknown";
+/// The label of a container whose health check fails. As a label, it passes routers of 0.3 too.
+pub const UNHEALTHY: &str = "weft/unhealthy";
 /// Most Compose services that a node announces, so that its pods have room.
 pub const MOST_SERVICES: usize = 1024;
 /// Most pods that are remembered after their removal.

@@ -10,7 +10,7 @@ use policy::{Labels, Pod};
 use super::KnownServices;
 use super::local::{LocalContainer, LocalDocker};
 use super::search::Search;
-use crate::inventory::{NodeNames, Snapshot};
+use crate::inventory::{NodeNames, Snapshot, UNHEALTHY};
 
 /// The label between a project and the domain. Without it, the project would read as a network.
 const SERVICES: &str = "svc";
@@ -69,6 +69,11 @@ impl View {
 /// The Compose project of a container.
 pub(super) fn project(pod: &Pod) -> Option<&str> {
     pod.labels.get(COMPOSE_PROJECT).map(String::as_str)
+}
+
+/// Whether a container has no health check that fails.
+pub(super) fn is_healthy(pod: &Pod) -> bool {
+    !pod.labels.contains_key(UNHEALTHY)
 }
 
 impl Directory {
@@ -282,6 +287,7 @@ impl Directory {
         }
         // The kernel still reaches the containers of a node whose router restarts.
         prefer(&mut pods, |pod| !self.away.contains(&*pod.node));
+        prefer(&mut pods, |pod| is_healthy(pod));
         let addresses = pods.iter().flat_map(|pod| pod.addresses.iter().copied());
         let reached = addresses.filter(|address| view.families[usize::from(address.is_ipv6())]);
         let mut reached: Vec<_> = reached.collect();

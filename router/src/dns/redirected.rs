@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use control::{Lookup, PODMAN_DOMAIN};
 
 use super::Directory;
-use super::directory::{project, reverse_name};
+use super::directory::{is_healthy, project, reverse_name};
 use super::local::LocalContainer;
 use super::rules::name_hashes;
 
@@ -72,6 +72,7 @@ impl<'a> InContainers<'a> {
                     own.names
                         .iter()
                         .filter(|name| !names.is_contested(name))
+                        .filter(|name| names.own.find(name).all(is_healthy))
                         .cloned(),
                 );
                 of_docker.extend(own.addresses.iter().copied().map(reverse_name));
@@ -114,6 +115,17 @@ impl<'a> InContainers<'a> {
         let Some(Lookup::Addresses(right)) = self.names.look_up_inside(name, address) else {
             return false;
         };
+        // Docker ignores health checks.
+        let own = self
+            .names
+            .stems(name)
+            .flat_map(|stem| self.names.own.find(stem));
+        let mut unhealthy = own.filter(|pod| !is_healthy(pod));
+        if unhealthy.any(|pod| !pod.addresses.iter().any(|own| right.contains(own)))
+            && docker.private(client, name).is_none()
+        {
+            return false;
+        }
         let is_right = |one: &&LocalContainer| {
             let mut addresses = one.endpoints.iter().flat_map(|own| &own.addresses);
             addresses.any(|own| right.contains(own))

@@ -13,7 +13,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use wire::Trouble;
 
 use super::conflicts::twice;
-use super::directory::{project, reverse_name};
+use super::directory::{is_healthy, project, reverse_name};
 use super::known_services::MOST;
 use super::local::{LocalContainer, LocalDocker, LocalEndpoint, Scope};
 use super::message::{Query, Reply};
@@ -22,7 +22,7 @@ use super::resolver::{Client, Coverage, Names, Pending};
 use super::rules::name_hashes;
 use super::search::Search;
 use super::{Directory, KnownServices, View};
-use crate::inventory::NodeNames;
+use crate::inventory::{NodeNames, UNHEALTHY};
 
 const DOMAIN: &str = "weft.internal";
 
@@ -343,14 +343,17 @@ fn containers() -> impl Strategy<Value = Vec<Container>> {
         select(&["db", "web", "api.v2", "a-service-with-a-long-name"][..]),
         select(&["a", "b", "c"][..]),
         subsequence(&["cache", "s3.example.test", "web"][..], 0..3),
+        proptest::bool::weighted(0.3),
     );
     vec(one, 1..12).prop_map(|all| {
         let all = (1..)
             .zip(all)
-            .map(|(last, (project, service, node, aliases))| {
+            .map(|(last, (project, service, node, aliases, is_unhealthy))| {
                 let own = format!("box{last}");
                 let mut one = container(project, project.map_or(&*own, |_| service), node, last);
                 one.names.extend(aliases.into_iter().map(str::to_owned));
+                let labels = Arc::make_mut(&mut Arc::make_mut(&mut one.pod).labels);
+                labels.extend(is_unhealthy.then(|| (UNHEALTHY.to_owned(), String::new())));
                 one
             });
         all.collect()
@@ -360,7 +363,11 @@ fn containers() -> impl Strategy<Value = Vec<Container>> {
 /// What docs/docker.md promises while the first containers run. `None`: the lookup fails.
 fn promised(all: &[Container], running: usize, asker: &Container, name: &str) -> Option<Lookup> {
     let named = || all[..running].iter().filter(|one| one.has(name));
-    let of = |wanted| addresses(named().filter(|one| project(&one.pod) == wanted));
+    let of = |wanted| {
+        let replicas = || named().filter(|one| project(&one.pod) == wanted);
+        let all_fail = !replicas().any(|one| is_healthy(&one.pod));
+        addresses(replicas().filter(|one| all_fail || is_healthy(&one.pod)))
+    };
     let own = project(&asker.pod);
     let has_had = |owner: &_| {
         all.iter()

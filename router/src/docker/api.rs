@@ -98,6 +98,7 @@ impl Docker {
             "destroy",
             "start",
             "rename",
+            "health_status",
         ];
         let filters = json!({ "type": ["container", "network"], "event": events });
         let path = self.path(&format!(
@@ -168,10 +169,19 @@ impl Docker {
     /// # Errors
     /// Docker refuses, or does not answer.
     pub async fn containers(&mut self) -> Result<Vec<Listed>, DockerError> {
-        Ok(self
+        let mut all: Vec<Listed> = self
             .get("/containers/json?all=1")
             .await?
-            .unwrap_or_default())
+            .unwrap_or_default();
+        let filters = json!({ "health": ["unhealthy"] }).to_string();
+        let filters = percent_encoded(&filters);
+        let unhealthy: Option<Vec<Listed>> = self
+            .get(&format!("/containers/json?filters={filters}"))
+            .await?;
+        for one in &mut all {
+            one.is_unhealthy = unhealthy.iter().flatten().any(|other| other.id == one.id);
+        }
+        Ok(all)
     }
 
     /// The details of a container, if it still exists.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::nullable;
 use crate::endpoints::Container;
-use crate::inventory::valid_names;
+use crate::inventory::{UNHEALTHY, valid_names};
 
 /// The label that names the namespace of a container without a Compose project.
 const NAMESPACE: &str = "weft/namespace";
@@ -52,6 +52,9 @@ pub struct Listed {
     #[serde(deserialize_with = "nullable")]
     labels: Labels,
     state: String,
+    /// Whether its health check fails. The list says that only in a text for people.
+    #[serde(skip)]
+    pub is_unhealthy: bool,
     /// The settings that it keeps for good.
     #[serde(deserialize_with = "nullable")]
     pub host_config: HostConfig,
@@ -185,6 +188,9 @@ impl Listed {
             self.project()
                 .map(|project| (COMPOSE_PROJECT.to_owned(), project)),
         );
+        if self.is_unhealthy {
+            labels.insert(UNHEALTHY.to_owned(), String::new());
+        }
         Some(Container {
             id: self.id.clone(),
             pod: PodRef {
