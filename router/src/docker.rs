@@ -11,7 +11,7 @@ pub mod state;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -45,6 +45,8 @@ pub struct Wanted {
     pub gateway: IpNet,
     /// The addresses for containers.
     pub addresses: IpNet,
+    /// Those of them that a new network reserves: see [`state::DockerState`].
+    pub gaps: Vec<IpAddr>,
     /// The pods' MTU.
     pub mtu: u16,
     /// Whether containers reach other networks under the host's address.
@@ -86,6 +88,8 @@ struct Pool {
     #[serde(rename = "IPRange")]
     range: String,
     gateway: String,
+    #[serde(rename = "AuxiliaryAddresses", deserialize_with = "nullable")]
+    reserved: BTreeMap<String, String>,
 }
 
 /// What has to happen to the network.
@@ -117,11 +121,30 @@ impl Network {
     pub fn addresses(&self) -> Option<IpNet> {
         self.ipam.config.first()?.range.parse().ok()
     }
+
+    /// Those of them that Docker gives to nobody.
+    pub fn reserved(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.ipam.config.iter();
+        let all = all.flat_map(|pool| pool.reserved.values());
+        all.filter_map(|address| address.parse().ok())
+    }
+
+    /// The addresses that the next containers get, in that order.
+    pub fn free(&self) -> impl Iterator<Item = IpAddr> {
+        let used = self.containers.values().filter_map(Endpoint::address);
+        let used: BTreeSet<_> = used.map(|net| net.addr()).chain(self.reserved()).collect();
+        let pool = self.ipam.config.first();
+        let range = pool.and_then(|pool| pool.subnet.parse().ok());
+        let both = self.addresses().zip(range).into_iter();
+        let all = both.flat_map(|(half, range)| hosts(half, range));
+        all.filter(move |address| !used.contains(address))
+    }
 }
 
 impl Wanted {
     /// The body of `POST /networks/create`.
     pub fn request(&self) -> Value {
+        let gaps = self.gaps.iter().map(|gap| (format!("gap-{gap}"), gap));
         json!({
             "Name": self.name,
             "Driver": "bridge",
@@ -132,6 +155,7 @@ impl Wanted {
                 "Subnet": self.gateway.trunc(),
                 "IPRange": self.addresses,
                 "Gateway": self.gateway.addr(),
+                "AuxiliaryAddresses": BTreeMap::from_iter(gaps),
             }] },
             "Options": self.options(),
             "Labels": { LABEL: "" },

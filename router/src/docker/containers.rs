@@ -7,7 +7,7 @@ use control::{COMPOSE_PROJECT, COMPOSE_SERVICE, PodRef};
 use ipnet::IpNet;
 use policy::Labels;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::nullable;
 use crate::endpoints::Container;
@@ -18,8 +18,8 @@ const NAMESPACE: &str = "weft/namespace";
 /// Compose's labels for `depends_on`, and for a container of `compose run`.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
-/// The settings of an endpoint that users choose, besides its address.
-const CHOSEN: [&str; 4] = ["Aliases", "Links", "DriverOpts", "GwPriority"];
+/// The settings of an endpoint that users choose.
+const CHOSEN: [&str; 5] = ["Aliases", "Links", "DriverOpts", "GwPriority", "IPAMConfig"];
 
 /// A container's place in a network, as the network lists it. That is known before the container's
 /// program starts.
@@ -145,6 +145,16 @@ impl Listed {
             .collect()
     }
 
+    /// Its address from `--ip`.
+    pub fn fixed_address(&self, network: &str) -> Option<IpAddr> {
+        fixed_address(self.network_settings.networks.get(network)?)
+    }
+
+    /// Whether it has stopped, and Docker does not start it again.
+    pub fn has_exited(&self) -> bool {
+        self.state == "exited"
+    }
+
     /// Its Compose project, as a valid value of a label.
     pub fn project(&self) -> Option<String> {
         let project = self.labels.get(COMPOSE_PROJECT)?;
@@ -240,25 +250,39 @@ impl Details {
             .collect()
     }
 
-    /// What the user has chosen for the container in this network, to connect it again. A fixed
-    /// address stays if it is among `addresses`.
-    pub fn chosen(&self, network: &str, addresses: &[IpNet]) -> Value {
-        let mut chosen = Map::new();
+    /// Its IPv4 address in this network, while it runs.
+    pub fn address(&self, network: &str) -> Option<IpAddr> {
+        let endpoint = self.network_settings.networks.get(network)?;
+        endpoint["IPAddress"].as_str()?.parse().ok()
+    }
+
+    /// What the user has chosen for the container in this network, to connect it again.
+    pub fn chosen(&self, network: &str) -> Value {
         let endpoint = self.network_settings.networks.get(network);
-        for (key, value) in endpoint.and_then(Value::as_object).into_iter().flatten() {
-            let fixed = value["IPv4Address"]
-                .as_str()
-                .and_then(|text| text.parse::<IpAddr>().ok());
-            let is_kept = match &**key {
-                "IPAMConfig" => {
-                    fixed.is_some_and(|fixed| addresses.iter().any(|net| net.contains(&fixed)))
-                }
-                key => CHOSEN.contains(&key),
-            };
-            if is_kept {
-                chosen.insert(key.clone(), value.clone());
-            }
-        }
-        chosen.into()
+        let all = endpoint.and_then(Value::as_object).into_iter().flatten();
+        let defaults = [Value::Null, json!(0), json!([]), json!({})];
+        let chosen =
+            all.filter(|(key, value)| CHOSEN.contains(&&***key) && !defaults.contains(value));
+        let chosen = chosen.map(|(key, value)| (key.clone(), value.clone()));
+        Map::from_iter(chosen).into()
+    }
+}
+
+/// The address of `--ip` in the settings of an endpoint.
+pub(super) fn fixed_address(endpoint: &Value) -> Option<IpAddr> {
+    endpoint["IPAMConfig"]["IPv4Address"].as_str()?.parse().ok()
+}
+
+/// Replaces or removes it.
+pub(super) fn set_fixed_address(endpoint: &mut Value, address: Option<IpAddr>) {
+    let Some(all) = endpoint.as_object_mut() else {
+        return;
+    };
+    let config = all.remove("IPAMConfig");
+    let mut config = Map::deserialize(config.unwrap_or_default()).unwrap_or_default();
+    config.remove("IPv4Address");
+    config.extend(address.map(|address| ("IPv4Address".to_owned(), json!(address))));
+    if !config.is_empty() {
+        all.insert("IPAMConfig".to_owned(), config.into());
     }
 }

@@ -1,7 +1,10 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
+use super::containers::fixed_address;
+use super::state::DockerState;
 use super::*;
 
 fn net(text: &str) -> IpNet {
@@ -14,6 +17,7 @@ fn wanted() -> Wanted {
         bridge: "weft".to_owned(),
         gateway: net("10.40.0.1/12"),
         addresses: net("10.40.0.128/25"),
+        gaps: Vec::new(),
         mtu: 1450,
         masquerade: true,
         api: (1, 45),
@@ -86,11 +90,40 @@ fn a_container_is_a_pod_of_its_project() {
         ["app", "com.docker.compose.project", "weft/port.dns"]
     );
     let fixed = json!({ "Aliases": ["db"], "IPAMConfig": { "IPv4Address": "10.40.0.200" } });
-    assert_eq!(details.chosen("weft", &[net("10.40.0.128/25")]), fixed);
-    assert_eq!(
-        details.chosen("weft", &[net("10.41.0.128/25")]),
-        json!({ "Aliases": ["db"] })
-    );
+    for (range, kept) in [
+        ("10.32.0.0/12", fixed),
+        ("10.64.0.0/12", json!({ "Aliases": ["db"] })),
+    ] {
+        let mut state = DockerState::default();
+        state.record("2cfe", &details, "weft", net(range));
+        assert_eq!(state.returning["2cfe"], kept);
+    }
+}
+
+/// What has an address before a repair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Free,
+    Dynamic,
+    Fixed,
+    StoppedFixed,
+}
+
+fn details(endpoint: &Value) -> Details {
+    serde_json::from_value(json!({ "NetworkSettings": { "Networks": { "weft": endpoint } } }))
+        .unwrap()
+}
+
+#[test]
+fn a_container_that_docker_has_connected_by_itself_gets_its_settings_back() {
+    let (mut state, range) = (DockerState::default(), net("10.32.0.0/12"));
+    let before = json!({ "Aliases": ["db"], "IPAddress": "10.40.0.130" });
+    let after = json!({ "Aliases": null, "GwPriority": 0, "IPAddress": "10.40.0.128" });
+    state.record("c", &details(&before), "weft", range);
+    assert!(state.has_lost_settings("c", &details(&after).chosen("weft")));
+    state.record("c", &details(&after), "weft", range);
+    assert_eq!(state.returning["c"], json!({ "Aliases": ["db"] }));
+    assert_eq!(state.held["c"], IpAddr::from([10, 40, 0, 128]));
 }
 
 proptest! {
@@ -99,6 +132,54 @@ proptest! {
         rng_seed: RngSeed::Fixed(32),
         ..ProptestConfig::default()
     })]
+
+    /// Docker gives a container its `--ip`, or else the lowest free address. A stranger may start
+    /// before the containers return.
+    #[test]
+    fn running_containers_return_to_their_addresses(
+        places in vec(select(&[Place::Free, Place::Dynamic, Place::Dynamic, Place::Fixed, Place::StoppedFixed][..]), 0..12),
+        has_stranger: bool,
+    ) {
+        let (mut state, mut wanted) = (DockerState::default(), wanted());
+        let range = wanted.gateway.trunc();
+        // IDs have no order.
+        let ids = (0..).map(|number| (number * 7 % 13).to_string());
+        let before: BTreeMap<_, _> = ids.zip(hosts(wanted.addresses, range).zip(places.clone())).collect();
+        for (id, (address, place)) in &before {
+            let fixed = json!({ "IPv4Address": address });
+            let endpoint = match place {
+                Place::Free => continue,
+                Place::Dynamic => json!({ "IPAddress": address }),
+                Place::Fixed => json!({ "IPAddress": address, "IPAMConfig": fixed }),
+                Place::StoppedFixed => json!({ "IPAddress": "", "IPAMConfig": fixed }),
+            };
+            state.record(id, &details(&endpoint), "weft", range);
+        }
+        wanted.gaps = state.gaps(wanted.addresses, range);
+        let mut now = BTreeMap::<String, IpAddr>::new();
+        let lowest = |now: &BTreeMap<_, _>| {
+            let mut all = hosts(wanted.addresses, range);
+            all.find(|one| !wanted.gaps.contains(one) && !now.values().any(|used| used == one)).unwrap()
+        };
+        let taken = has_stranger.then(|| lowest(&now));
+        now.extend(taken.map(|address| ("stranger".to_owned(), address)));
+        let network = |now: &BTreeMap<String, IpAddr>| {
+            let all = now.iter().map(|(id, own)| (id.clone(), json!({ "IPv4Address": format!("{own}/12") })));
+            made(&wanted, all.collect())
+        };
+        let mut waiting: BTreeSet<_> = state.returning.keys().cloned().collect();
+        while let Some((id, chosen)) = state.next_join(&waiting, &network(&now)) {
+            waiting.remove(&id);
+            let ((former, place), fixed) = (before[&id], fixed_address(&chosen));
+            let address = fixed.unwrap_or_else(|| lowest(&now));
+            prop_assert!(!wanted.gaps.contains(&address));
+            prop_assert!(address == former || taken == Some(former));
+            let may_be_fixed = place != Place::Dynamic || places.contains(&Place::StoppedFixed);
+            prop_assert!(fixed.is_none() || may_be_fixed);
+            now.extend((place != Place::StoppedFixed).then_some((id, address)));
+        }
+        prop_assert!(waiting.is_empty());
+    }
 
     #[test]
     fn i1_docker_gets_no_address_of_a_pod_or_of_another_node(

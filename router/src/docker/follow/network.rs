@@ -1,5 +1,7 @@
 //! Makes the network in Docker, and makes it anew if it is gone or wrong.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
 use tokio::task::spawn_blocking;
@@ -8,7 +10,7 @@ use wire::Trouble;
 use super::Follower;
 use crate::docker::api::{Docker, DockerError};
 use crate::docker::state::DockerState;
-use crate::docker::{Listed, Network, Step, Wanted, hosts, protection};
+use crate::docker::{Listed, Network, Step, Wanted, protection};
 use crate::rules::DockerShare;
 use crate::state::{PATIENCE, StateFile};
 
@@ -41,16 +43,18 @@ impl Follower {
         if now.is_some() {
             self.note(now).await?;
         }
-        let Some(addresses) = self.reserve(now).await? else {
+        // Without a network, its containers may still wait for their addresses.
+        let Some(addresses) = self.reserve(now.or(self.state.addresses)).await? else {
             return Ok(false);
         };
         let share = DockerShare::of(self.state.addresses.and(Some(addresses)));
         self.handles.rules.set_docker(share).await;
-        let wanted = Wanted {
+        let mut wanted = Wanted {
             name: name.to_owned(),
             bridge: settings.bridge.clone(),
             gateway: self.handles.endpoints.lasting_gateway().await?,
             addresses,
+            gaps: self.state.gaps(addresses, settings.ranges.ring()),
             mtu: self.handles.mtu,
             masquerade: settings.masquerade,
             api: docker.api,
@@ -66,8 +70,8 @@ impl Follower {
         }
         match (step, found) {
             (Step::Remove, Some(found)) => {
-                self.take_out(docker, listed.iter().collect(), addresses)
-                    .await?;
+                self.take_out(docker, listed.iter().collect()).await?;
+                wanted.gaps = self.state.gaps(addresses, settings.ranges.ring());
                 docker
                     .remove(&found.id)
                     .await
@@ -77,7 +81,7 @@ impl Follower {
             }
             (_, Some(found)) => {
                 self.check_room(found, addresses);
-                self.bring_back(docker, found, listed, addresses).await
+                self.bring_back(docker, found, listed).await
             }
             (_, None) => self.create(docker, &wanted).await.map(|()| false),
         }
@@ -132,17 +136,13 @@ impl Follower {
         &mut self,
         docker: &mut Docker,
         containers: Vec<&Listed>,
-        addresses: IpNet,
     ) -> anyhow::Result<()> {
         let name = self.handles.settings.network.to_string();
-        let mut kept = vec![addresses];
-        kept.extend(self.handles.settings.fixed_subnet());
+        let range = self.handles.settings.ranges.ring();
         let mut state = self.state.clone();
         for container in &containers {
             if let Some(details) = docker.inspect(&container.id).await? {
-                state
-                    .returning
-                    .insert(container.id.clone(), details.chosen(&name, &kept));
+                state.record(&container.id, &details, &name, range);
             }
         }
         let before = self.state.clone();
@@ -169,32 +169,39 @@ impl Follower {
         docker: &mut Docker,
         network: &Network,
         listed: &[Listed],
-        addresses: IpNet,
     ) -> anyhow::Result<bool> {
-        let is_stale = |one: &&Listed| {
-            one.network_id(&network.name)
-                .is_some_and(|id| !id.is_empty() && id != network.id)
-        };
-        let stale: Vec<_> = listed.iter().filter(is_stale).collect();
+        let name = &network.name;
+        let stale = self.stale(docker, network, listed).await?;
         if stale.is_empty() && self.state.returning.is_empty() {
-            docker.remove_stand_ins(&network.name, listed).await?;
+            let mut state = self.state.clone();
+            let pinned = listed.iter().filter(|one| self.state.is_pinned(one, name));
+            let pinned: BTreeSet<_> = pinned.map(|one| &one.id).collect();
+            state.held.retain(|id, _| pinned.contains(id));
+            self.save(state);
+            docker.remove_stand_ins(name, listed).await?;
             return Ok(true);
         }
-        self.take_out(docker, stale, addresses).await?;
-        let mut members = docker.containers().await?;
-        members.retain(|one| one.network_id(&network.name).is_some());
+        self.take_out(docker, stale).await?;
+        let mut waiting: BTreeSet<_> = self.state.returning.keys().cloned().collect();
+        for one in docker.containers().await? {
+            if one.network_id(name).is_some() {
+                waiting.remove(&one.id);
+            }
+        }
         let mut state = self.state.clone();
+        state.returning.retain(|id, _| waiting.contains(id));
         let mut refused = None;
-        for (id, chosen) in self.state.returning.clone() {
-            let is_back = members.iter().any(|member| member.id == id);
-            if !is_back && let Some(details) = docker.inspect(&id).await? {
+        // Other containers may start or stop meanwhile.
+        while let Some(now) = docker.network(name).await?
+            && let Some((id, chosen)) = state.next_join(&waiting, &now)
+        {
+            waiting.remove(&id);
+            if let Some(details) = docker.inspect(&id).await? {
                 if let Some(former) = details.host_config.network_id() {
-                    docker.add_stand_in(former, &network.name).await?;
+                    docker.add_stand_in(former, name).await?;
                 }
-                match docker.join(&network.name, &id, &chosen).await {
-                    Ok(()) => {
-                        tracing::info!(container = id, "container connected to the new network")
-                    }
+                match docker.join(name, &id, &chosen).await {
+                    Ok(()) => self.log_return(docker, name, &id).await?,
                     Err(error @ DockerError::Refused(..)) => {
                         refused = Some(format!(
                             "cannot connect the container {id} again: {error}. Remove it, and create it again"
@@ -213,21 +220,60 @@ impl Follower {
         }
     }
 
-    fn check_room(&self, network: &Network, addresses: IpNet) {
-        let (used, room) = (
-            network.containers.len(),
-            hosts(addresses, self.handles.settings.ranges.ring()).count(),
-        );
-        match used < room {
-            true => self.handles.conditions.clear(Trouble::DockerFull),
-            false => {
-                let message = format!(
-                    "{used} containers use all of Docker's addresses on this host, {addresses}: start \
-                    more on another host"
-                );
-                self.handles.conditions.raise(Trouble::DockerFull, message);
-            }
+    /// The network's containers that have to be connected anew.
+    async fn stale<'a>(
+        &self,
+        docker: &mut Docker,
+        network: &Network,
+        listed: &'a [Listed],
+    ) -> Result<Vec<&'a Listed>, DockerError> {
+        let (name, state, mut stale) = (&network.name, &self.state, Vec::new());
+        for one in listed {
+            let last = one.network_id(name);
+            let is_stale = last.is_some_and(|id| !id.is_empty() && id != network.id)
+                || one.has_exited() && state.is_pinned(one, name)
+                || state.returning.contains_key(&one.id)
+                    && (docker.inspect(&one.id).await?)
+                        .is_some_and(|now| state.has_lost_settings(&one.id, &now.chosen(name)));
+            stale.extend(is_stale.then_some(one));
         }
+        Ok(stale)
+    }
+
+    async fn log_return(
+        &self,
+        docker: &mut Docker,
+        network: &str,
+        container: &str,
+    ) -> Result<(), DockerError> {
+        let details = docker.inspect(container).await?;
+        let address = details.and_then(|details| details.address(network));
+        match self.state.held.get(container).zip(address) {
+            Some((former, address)) if *former != address => {
+                tracing::warn!(container, %former, %address, "container connected with another address: its former one is taken");
+            }
+            _ => tracing::info!(container, "container connected to the new network"),
+        }
+        Ok(())
+    }
+
+    fn check_room(&self, network: &Network, addresses: IpNet) {
+        if network.free().next().is_some() {
+            return self.handles.conditions.clear(Trouble::DockerFull);
+        }
+        let (name, used) = (&network.name, network.containers.len());
+        let mut message = format!(
+            "{used} containers use all of Docker's addresses on this host, {addresses}: start more \
+            on another host"
+        );
+        if let reserved @ 1.. = network.reserved().count() {
+            message += &format!(
+                ", or free the {reserved} that a repair of the network has reserved: \
+                all=$(docker ps -qf network={name}); docker stop $all; docker network rm {name}; \
+                sleep 3; docker start $all"
+            );
+        }
+        self.handles.conditions.raise(Trouble::DockerFull, message);
     }
 }
 
