@@ -130,6 +130,11 @@ impl Lan {
         })
     }
 
+    /// The network namespace of another machine of the LAN.
+    pub(crate) fn netns(&self) -> NetNs {
+        NetNs::open(Path::new(&format!("/proc/{}/ns/net", self.pid))).unwrap()
+    }
+
     /// Runs a script on another machine of the LAN. Returns whether it succeeds.
     pub(crate) fn can(&self, script: &str) -> bool {
         let mut command = Command::new("nsenter");
@@ -329,6 +334,16 @@ impl<'a> Host<'a> {
         );
     }
 
+    /// Copies a static program from this machine's `PATH` to the home directory.
+    pub(crate) fn add_program(&self, name: &str) {
+        let path = std::env::var_os("PATH").unwrap();
+        let mut files = std::env::split_paths(&path).map(|dir| dir.join(name));
+        let file = files
+            .find(|file| file.exists())
+            .unwrap_or_else(|| panic!("{name} is missing"));
+        fs::copy(file, format!("/proc/{}/root/root/{name}", self.pid())).unwrap();
+    }
+
     /// Puts the last release where a package has its executable.
     pub(crate) fn install_last_release(&self) {
         let release = std::env::var_os("WEFT_TEST_LAST_RELEASE");
@@ -357,8 +372,13 @@ impl<'a> Host<'a> {
 
     /// The network namespace of one of Docker's containers.
     pub(crate) fn netns(&self, container: &str) -> NetNs {
+        self.netns_of("docker", container)
+    }
+
+    /// The same for any runtime.
+    pub(crate) fn netns_of(&self, runtime: &str, container: &str) -> NetNs {
         let pid = self.run(&format!(
-            "docker inspect -f '{{{{.State.Pid}}}}' {container}"
+            "{runtime} inspect -f '{{{{.State.Pid}}}}' {container}"
         ));
         let path = format!("/proc/{}/root/proc/{pid}/ns/net", self.pid());
         NetNs::open(Path::new(&path)).unwrap()

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
 mod addresses;
+mod continuity;
 #[path = "../common/dns.rs"]
 mod dns;
 mod firewalls;
@@ -94,6 +95,13 @@ fn documentation_is_followed() {
         }
     }
     assert!(commands > 20, "{commands}");
+    let queue = "wget -T 2 -qO- queue.shop.svc.weft.internal:6379";
+    hosts[1].until(&format!(
+        "docker run --rm --network weft -l weft/namespace=shop alpine {queue}"
+    ));
+    hosts[1].until(&format!(
+        "not docker run --rm --network weft alpine {queue} 2>error; grep 'timed out' error"
+    ));
     hosts[1].run("not docker run --rm postgres; not docker exec web sh -c 'command -v ping || command -v wget'");
     for host in &hosts {
         host.until(

@@ -1,4 +1,4 @@
-//! The real nginx and HAProxy, as docs/reverse-proxies.md sets them up.
+//! The real nginx, HAProxy, Caddy and Traefik, as docs/reverse-proxies.md sets them up.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,9 @@ const IMAGES: &str = r#"
     cp -L --parents /usr/sbin/{nginx,haproxy} $(ldd /usr/sbin/{nginx,haproxy} | grep -o '/lib[^ ]*' | sort -u) image
     cp -L --parents /lib/*/libgcc_s.so.1 image
     tar -cC image . | docker import -c 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' - nginx
-    tar -cC image . | docker import -c 'USER 99' -c 'CMD ["/usr/sbin/haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]' - haproxy"#;
+    tar -cC image . | docker import -c 'USER 99' -c 'CMD ["/usr/sbin/haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]' - haproxy
+    tar -c caddy | docker import -c 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"]' - caddy
+    tar -c traefik | docker import -c 'ENTRYPOINT ["/traefik"]' - traefik"#;
 
 /// For each request, `web` looks up its `db`, which answers with its project. `web` notes that.
 const PROJECT: &str = r#"
@@ -27,8 +29,14 @@ const PROJECT: &str = r#"
       networks: {default: {name: weft, external: true}}}' >compose.yaml
     docker compose up -d --no-deps $service"#;
 
-/// The ports of nginx and HAProxy, with each project.
-const SITES: [(u16, &str); 4] = [(80, "shop"), (80, "blog"), (8080, "shop"), (8080, "blog")];
+/// The ports of the proxies, with each project that they serve.
+const SITES: [(u16, &str); 5] = [
+    (80, "shop"),
+    (8080, "shop"),
+    (8081, "shop"),
+    (8082, "shop"),
+    (8081, "blog"),
+];
 
 pub(crate) fn build_package(dir: &Path) -> PathBuf {
     for name in ["weft", "weft-cni"] {
@@ -69,6 +77,9 @@ fn two_projects_are_served_through_a_reload_an_update_and_a_reboot() {
         let (_, text) = block.split_once("\n# ").unwrap();
         let (file, text) = text.split_once('\n').unwrap();
         hosts[0].run(&format!("cat >{file} <<'END'\n{text}END"));
+    }
+    for name in ["caddy", "traefik"] {
+        hosts[0].add_program(name);
     }
     hosts[0].run(&format!("{IMAGES}; docker compose up -d"));
     for (host, project, service) in [
