@@ -334,7 +334,7 @@ impl<'a> Host<'a> {
         );
     }
 
-    /// Copies a static program from this machine's `PATH` to the home directory.
+    /// Copies a program from this machine's `PATH` to the home directory.
     pub(crate) fn add_program(&self, name: &str) {
         let path = std::env::var_os("PATH").unwrap();
         let mut files = std::env::split_paths(&path).map(|dir| dir.join(name));

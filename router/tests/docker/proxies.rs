@@ -14,8 +14,8 @@ const IMAGES: &str = r#"
     cp -L --parents /lib/*/libgcc_s.so.1 image
     tar -cC image . | docker import -c 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' - nginx
     tar -cC image . | docker import -c 'USER 99' -c 'CMD ["/usr/sbin/haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]' - haproxy
-    tar -c caddy | docker import -c 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"]' - caddy
-    tar -c traefik | docker import -c 'ENTRYPOINT ["/traefik"]' - traefik"#;
+    tar -c caddy -C image . | docker import -c 'CMD ["/caddy", "run", "--config", "/etc/caddy/Caddyfile"]' - caddy
+    tar -c traefik -C image . | docker import -c 'ENTRYPOINT ["/traefik"]' - traefik"#;
 
 /// For each request, `web` looks up its `db`, which answers with its project. `web` notes that.
 const PROJECT: &str = r#"
