@@ -85,10 +85,12 @@ impl Drop for Held {
     }
 }
 
-/// 192.0.2.0/24. Its resolver, 192.0.2.254, knows `hostN`, `nas` and `example.test`.
+/// 192.0.2.0/24. Its resolver, 192.0.2.254, knows `hostN` and the names in [`answer`].
 pub(crate) struct Lan {
     root: PathBuf,
     pid: String,
+    /// The first three octets.
+    subnet: String,
     _held: Held,
 }
 
@@ -97,9 +99,7 @@ impl Lan {
         let root = std::env::var_os("WEFT_TEST_HOST").expect("WEFT_TEST_HOST is set");
         let mounts = fs::read_to_string("/proc/mounts").unwrap();
         assert!(mounts.contains(" cgroup2 rw"), "the hosts need cgroup v2");
-        let script = "ip link set lo up; ip link add lan up address 02:00:00:00:00:fe type bridge; \
-            ip address add 192.0.2.254/24 dev lan; echo $$; exec cat";
-        let (held, pid) = Held::spawn(Command::new("unshare").args(["--net", "sh", "-ec", script]));
+        let (held, pid) = bridge("192.0.2");
         let netns = NetNs::open(Path::new(&format!("/proc/{pid}/ns/net"))).unwrap();
         let socket = netns
             .run(|| UdpSocket::bind("192.0.2.254:53"))
@@ -116,15 +116,43 @@ impl Lan {
         Self {
             root: root.into(),
             pid,
+            subnet: "192.0.2".to_owned(),
             _held: held,
         }
+    }
+
+    /// 192.168.N.0/24, behind a router at 192.0.2.10N whose NAT gives each flow a random port.
+    pub(crate) fn behind_nat(&self, number: u8) -> Self {
+        let subnet = format!("192.168.{number}");
+        let (held, pid) = bridge(&subnet);
+        assert!(self.can(&format!(
+            "ip link add nat{number} up master lan type veth peer name wan netns {pid}"
+        )));
+        let inner = Self {
+            root: self.root.clone(),
+            pid,
+            subnet,
+            _held: held,
+        };
+        assert!(inner.can(&format!(
+            "ip link set wan up; ip address add 192.0.2.10{number}/24 dev wan
+            echo 1 >/proc/sys/net/ipv4/ip_forward
+            nft 'table ip nat {{
+              chain out {{ type nat hook postrouting priority 100; oifname wan masquerade fully-random; }}
+              chain ports {{ type nat hook prerouting priority -100; }}
+              chain own {{ type filter hook input priority 0; iifname wan drop; }}
+            }}'"
+        )));
+        inner
     }
 
     /// Starts hosts with images for these runtimes. They are called host1 and so on.
     pub(crate) fn hosts<const N: usize>(&self, runtimes: &str) -> [Host<'_>; N] {
         thread::scope(|scope| {
             let started = std::array::from_fn(|index| {
-                scope.spawn(move || Host::new(self, index + 1, runtimes))
+                scope.spawn(move || {
+                    Host::new(self, index + 1, &format!("host{}", index + 1), runtimes)
+                })
             });
             started.map(|host| host.join().unwrap())
         })
@@ -141,6 +169,15 @@ impl Lan {
         command.args(["--target", &self.pid, "--net", "bash", "-ec", script]);
         command.output().unwrap().status.success()
     }
+}
+
+/// A network namespace with the bridge `lan`, and its process ID.
+fn bridge(subnet: &str) -> (Held, String) {
+    let script = format!(
+        "ip link set lo up; ip link add lan up address 02:00:00:00:00:fe type bridge
+        ip address add {subnet}.254/24 dev lan; echo $$; exec cat"
+    );
+    Held::spawn(Command::new("unshare").args(["--net", "sh", "-ec", &script]))
 }
 
 fn resolve(socket: &UdpSocket) {
@@ -168,6 +205,8 @@ fn answer(query: &[u8]) -> Vec<u8> {
     let question = &asked.questions[0];
     let last = match &*question.qname.to_string().to_lowercase() {
         "nas" | "example.test" => Some(99),
+        "vps.example.com" => Some(1),
+        "home.example.com" => Some(102),
         name => name
             .strip_prefix("host")
             .and_then(|number| number.parse().ok()),
@@ -196,13 +235,14 @@ fn answer(query: &[u8]) -> Vec<u8> {
 pub(crate) struct Host<'a> {
     lan: &'a Lan,
     number: usize,
+    name: String,
     /// With the process ID of its systemd; `None` while it is off.
     running: Option<(Held, String)>,
     disk: TempDir,
 }
 
 impl<'a> Host<'a> {
-    fn new(lan: &'a Lan, number: usize, runtimes: &str) -> Self {
+    pub(crate) fn new(lan: &'a Lan, number: usize, name: &str, runtimes: &str) -> Self {
         let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let units = ["weft.service", "weft@.service"].map(|unit| {
             let text = fs::read_to_string(format!("{HERE}/../deploy/{unit}")).unwrap();
@@ -217,6 +257,7 @@ impl<'a> Host<'a> {
         let mut host = Self {
             lan,
             number,
+            name: name.to_owned(),
             running: None,
             disk,
         };
@@ -236,6 +277,7 @@ impl<'a> Host<'a> {
         let mut command = Command::new(format!("{HERE}/tests/docker/host"));
         command.arg(&self.lan.root).arg(self.disk.path());
         command.args([&self.number.to_string(), &self.lan.pid]);
+        command.args([&self.name, &self.lan.subnet]);
         self.running = Some(Held::spawn(command.env("WEFT", env!("CARGO_BIN_EXE_weft"))));
         // Until then, a command would see the files of this machine.
         let name = format!("/proc/{}/comm", self.pid());
@@ -305,7 +347,7 @@ impl<'a> Host<'a> {
                     .output("weft status || :; journalctl -o cat -n 40 -u 'weft*'")
                     .stdout;
                 let log = String::from_utf8_lossy(&log);
-                panic!("host{}: {script}\n{stdout}{stderr}\n{log}", self.number);
+                panic!("{}: {script}\n{stdout}{stderr}\n{log}", self.name);
             }
             thread::sleep(Duration::from_millis(100));
         }

@@ -11,6 +11,7 @@ mod firewalls;
 #[path = "../common/forbidden.rs"]
 mod forbidden;
 mod hosts;
+mod members;
 mod names;
 mod protection;
 mod proxies;
