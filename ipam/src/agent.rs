@@ -23,6 +23,8 @@
 //! | `named` | mesh entries name the blocks, so a hostile member cannot take one through the ring |
 //! | `reset` | the pool is started again after a hostile member wrote into the ring |
 //! | `contact` | which nodes are asked for missing state |
+//! | `roaming` | nodes that are often off block nobody |
+//! | `fixed` | a node hands out its former fixed addresses before it is admitted |
 //! | `leave` | a node gives away its space before it leaves |
 
 mod admission;
@@ -31,6 +33,7 @@ mod contact;
 mod donation;
 mod exchange;
 mod expiry;
+mod fixed;
 mod leave;
 mod meeting;
 mod message;
@@ -38,6 +41,7 @@ mod named;
 mod quarantine;
 mod removal;
 mod reset;
+mod roaming;
 mod spread;
 pub(crate) mod stand_in;
 mod state;
@@ -56,6 +60,7 @@ use self::admission::Admission;
 use self::block::Search;
 use self::contact::{Inquiry, Peer};
 use self::donation::Wants;
+use self::fixed::Fixed;
 pub use self::leave::HandedOver;
 use self::message::Message;
 use self::removal::Round;
@@ -75,6 +80,10 @@ const REPEAT: Duration = Duration::from_secs(1);
 /// left different. A digest and its answer take 1.5 KB, whatever the size of the cluster.
 const REPAIR: Duration = Duration::from_secs(30);
 
+/// After a start, peers have this long to tell a node of its removal, before it acts without them.
+/// A container that waits for its address gives up after 8 s.
+const START_GRACE_PERIOD: Duration = Duration::from_secs(5);
+
 /// Most bytes of a delta in one message. The mesh carries 1 MiB.
 const PART: usize = 1_000_000;
 
@@ -89,6 +98,11 @@ pub struct AgentSettings {
     /// The blocks may have been freed while this node was away. They are not used until
     /// [`Agent::freed_up_to`] has been called.
     pub awaits_record: bool,
+    /// This node is often off, and its mesh entry says so.
+    pub roaming: bool,
+    /// Whether this node hands out its former fixed addresses before it is admitted. That needs
+    /// removals to be rare, so not where a program removes nodes.
+    pub resumes_fixed: bool,
 }
 
 /// An event for the agent.
@@ -145,6 +159,9 @@ pub struct Agent {
     /// Blocks of other nodes, from their mesh entries. Nodes of earlier releases have none.
     named: BTreeMap<PeerName, Vec<NodeBlock>>,
     peers: BTreeMap<PeerName, Peer>,
+    /// Other nodes that are often off.
+    roaming: BTreeSet<PeerName>,
+    fixed: Fixed,
     /// Nodes that this node was asked to remove. It takes over their parts of the pool.
     removing: BTreeSet<PeerName>,
     /// Removed nodes whose machines are wiped. This node also takes over their blocks.
@@ -179,6 +196,7 @@ pub struct Agent {
     block_limit: Option<usize>,
     repeat_at: Option<Duration>,
     repair_at: Duration,
+    started: Duration,
     /// The time of the last input.
     now: Duration,
     inquiry: Inquiry,
@@ -202,6 +220,11 @@ impl Agent {
         settings: AgentSettings,
         now: Duration,
     ) -> Result<Self, crate::DecodeError> {
+        // A roaming node may not run for long.
+        let first_repair = match settings.roaming {
+            true => START_GRACE_PERIOD,
+            false => REPAIR,
+        };
         let mut agent = Self {
             me: allocator.me().clone(),
             awaits_record: settings.awaits_record,
@@ -216,6 +239,8 @@ impl Agent {
             freed: 0,
             named: BTreeMap::new(),
             peers: BTreeMap::new(),
+            roaming: BTreeSet::new(),
+            fixed: Fixed::default(),
             removing: BTreeSet::new(),
             forgetting: BTreeSet::new(),
             round: Round::default(),
@@ -235,7 +260,8 @@ impl Agent {
             #[cfg(test)]
             block_limit: None,
             repeat_at: Some(now + REPEAT),
-            repair_at: now + REPAIR,
+            repair_at: now + first_repair,
+            started: now,
             now,
             inquiry: Inquiry::default(),
             recalled: None,
@@ -244,6 +270,7 @@ impl Agent {
         };
         agent.restore(state)?;
         agent.restore_blocks();
+        agent.remember_used();
         agent.begin_incarnation();
         agent.ring_changed(now);
         Ok(agent)
@@ -356,11 +383,28 @@ impl Agent {
     ) -> Result<IpNet, AllocateError> {
         let at = self.allocator.universe().number(address);
         let own = at.is_some_and(|at| self.own_ranges().any(|own| own.contains(at)));
-        if self.lookup_in(key, subnet).is_none() && !own {
+        self.now = now;
+        let resumed = at.filter(|at| !own && self.may_resume(*at));
+        let has_one = self.lookup_in(key, subnet).is_some();
+        if !has_one && !own && resumed.is_none() {
             self.admitted()?;
         }
-        self.now = now;
-        let claimed = self.allocator.claim(key, subnet, address, now);
+        let doubted = at.filter(|at| has_one && self.fixed.resumed.contains(at));
+        if let Some(owner) = doubted.and_then(|at| self.plan().owner_of(at))
+            && *owner != self.me
+        {
+            let owner = owner.clone();
+            return Err(AllocateError::AddressOfPeer { address, owner });
+        }
+        let mut claimed = self.allocator.claim(key, subnet, address, now);
+        if let (Err(AllocateError::AddressWithheld { .. }), Some(at)) = (&claimed, resumed) {
+            let subnet = subnet.unwrap_or(self.allocator.universe().net());
+            claimed = Ok(self.allocator.take(key, at, subnet));
+            self.fixed.resumed.insert(at);
+        }
+        if let Some(at) = at.filter(|_| claimed.is_ok() && !has_one && !own) {
+            self.remember_fixed(at);
+        }
         if let (Err(AllocateError::AddressOfPeer { owner, .. }), Some(at)) = (&claimed, at) {
             if self.plan().claim(at).is_some_and(Claim::is_node_block) {
                 return Err(AllocateError::AddressInBlock {
@@ -529,6 +573,9 @@ impl Agent {
         if self.repeat_at.is_some_and(|at| at <= now) {
             self.repeat_at = None;
             self.allocator.expire(now);
+            // A roaming node may have gone off since it was asked.
+            self.check_alone(now);
+            self.finish_round(now);
             self.take_over_removed(now);
             self.seek_admission(now);
             for peer in self.unacknowledged() {
@@ -546,6 +593,7 @@ impl Agent {
             self.expire_names(now);
             self.sync_next();
             self.forget_freed();
+            self.hand_over_fixed(now);
             self.tidy(now);
             self.recall_next();
             if !self.held().is_empty() {

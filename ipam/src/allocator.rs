@@ -554,7 +554,8 @@ impl Allocator {
             .find(|net| net.trunc() == subnet)
     }
 
-    fn take(&mut self, key: &AllocationKey, number: u128, subnet: IpNet) -> IpNet {
+    /// Records an allocation without any check.
+    pub(crate) fn take(&mut self, key: &AllocationKey, number: u128, subnet: IpNet) -> IpNet {
         let address = IpNet::new(self.universe().address(number), subnet.prefix_len())
             .expect("the prefix length of a valid subnet");
         let held_down_until = self.space.take(number);

@@ -26,6 +26,9 @@ use node::Targets;
 use node::links::{LinkTable, Vtep, VtepUse};
 use wire::{Encapsulation, Link, LinkKey, PeerId, Protection};
 
+/// Control connections notice within this time of the link's failure that a peer has lost power.
+const GOSSIP_LAG_SECS: u64 = 15;
+
 /// The inputs of a status.
 #[derive(Debug)]
 pub struct Reports<'a> {
@@ -116,6 +119,11 @@ pub fn assemble(reports: Reports<'_>) -> Status {
     });
     let targets: Vec<_> = targets.filter_map(unknown_target).collect();
     peers.extend(targets);
+    let roaming = reports.peers.iter().filter(|view| view.roaming);
+    let roaming: BTreeSet<_> = roaming.map(|view| Some(view.id)).collect();
+    let off = peers.extract_if(.., |peer| roaming.contains(&peer.id) && is_off(peer));
+    let mut off: Vec<_> = off.collect();
+    off.sort_by(|a, b| a.name.cmp(&b.name));
     let node_at = |address: Option<SocketAddr>| reports.inventory.node_at(address?.ip());
     let (cordoned, mut drained) = (reports.inventory.drained(), BTreeSet::new());
     peers.retain(|peer| {
@@ -174,6 +182,7 @@ pub fn assemble(reports: Reports<'_>) -> Status {
         denials: reports.denials,
         connections: reports.connections,
         drained: Vec::from_iter(drained),
+        off,
         migration: reports.migration,
         conditions: reports.conditions,
         not_ready,
@@ -188,6 +197,11 @@ fn is_removed(peer: &PeerStatus, plan: &[IpamPeer]) -> bool {
     away && plan
         .iter()
         .any(|node| node.gone && node.name.as_str() == peer.name)
+}
+
+/// Whether a roaming peer is off. One that gossip still reaches is on, and its link has a fault.
+fn is_off(peer: &PeerStatus) -> bool {
+    !peer.state.is_open() && (peer.control_hops.is_none() || peer.since_secs < GOSSIP_LAG_SECS)
 }
 
 /// Whether the target is the name or address of a peer that is already listed as unreachable.
@@ -567,6 +581,7 @@ mod tests {
             rtt: None,
             version: None,
             can_remove: false,
+            roaming: false,
         };
         let status = peer(&view, &HashMap::new(), None, |id| id.to_string());
         assert_eq!(status.state, PeerState::Connecting);

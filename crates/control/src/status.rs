@@ -63,6 +63,9 @@ pub struct Status {
     /// The cordoned nodes without pods that are out of reach. `peers` lacks them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<String>,
+    /// The roaming hosts that are off. `peers` lacks them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub off: Vec<PeerStatus>,
     /// The move from another pod network. `None` without `--migrate-from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<crate::MigrationStatus>,
@@ -145,6 +148,9 @@ pub struct NodeStatus {
     /// Whether it connects to nodes that it learns from others.
     #[serde(default)]
     pub discovery: bool,
+    /// Whether it is often off (`--roaming`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub roaming: bool,
     /// Number of control connections.
     #[serde(default)]
     pub connections: u64,

@@ -15,7 +15,7 @@ mod requests;
 mod tests;
 mod view;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ipam::{Agent, AgentSettings, AllocationKey, Allocator, NodeBlock, RangeId, Ring, Universe};
@@ -59,6 +59,10 @@ pub struct AddressConfig {
     /// Whether the cluster's record has to confirm first that the blocks were not freed
     /// ([`Request::FreedUpTo`]).
     pub awaits_record: bool,
+    /// See [`AgentSettings::roaming`].
+    pub roaming: bool,
+    /// See [`AgentSettings::resumes_fixed`].
+    pub resumes_fixed: bool,
     /// Subnet for requests without one; `None` for the whole range.
     pub default_subnet: Option<IpNet>,
     /// Seed for random numbers. Different at each start.
@@ -77,6 +81,8 @@ impl AddressConfig {
             live: Vec::new(),
             blocks: Vec::new(),
             awaits_record: false,
+            roaming: false,
+            resumes_fixed: false,
             default_subnet: None,
             seed: 0,
         }
@@ -113,7 +119,7 @@ pub struct Addresses {
     rng: SplitMix64,
     /// Time of the start.
     started: Duration,
-    /// Number of other nodes that the operator has listed, while there is no range.
+    /// Number of other nodes that the operator has listed, until one of them is in the range.
     listed: usize,
     /// The range that this node has started and that is not used yet, because too few of the listed
     /// nodes have joined it. The others may have started another one.
@@ -121,6 +127,8 @@ pub struct Addresses {
     agent: Agent,
     /// Reachable nodes.
     peers: BTreeMap<PeerName, PeerId>,
+    /// Other nodes that are often off.
+    roaming: BTreeSet<PeerName>,
     inbox: Inbox,
     /// Requests that wait for an address, in order.
     waiting: Vec<Waiting>,
@@ -172,6 +180,7 @@ impl Addresses {
             proposed: None,
             agent: agent.map_err(RequestError::damaged)?,
             peers: BTreeMap::new(),
+            roaming: BTreeSet::new(),
             inbox: Inbox::default(),
             waiting: Vec::new(),
             disk: Disk::Loading,
@@ -215,6 +224,11 @@ impl Addresses {
 
     pub(crate) fn set_clock(&mut self, clock: Clock) {
         self.clock = clock;
+    }
+
+    /// Sets the other nodes that are often off.
+    pub(crate) fn set_roaming(&mut self, names: BTreeSet<PeerName>) {
+        self.roaming = names;
     }
 
     /// A node can be reached.
@@ -306,10 +320,15 @@ impl Addresses {
         self.foreign.is_none() && without
     }
 
+    /// Whether no other node has ever been in this node's range.
+    fn has_met_nobody(&self) -> bool {
+        self.agent.ring().roster().len() <= 1
+    }
+
     /// Handles what has arrived, if the disk is idle. `targets` are where the mesh looks for
     /// others.
     pub(crate) fn advance(&mut self, now: Duration, targets: impl FnOnce() -> Vec<TargetView>) {
-        if self.lacks_range() {
+        if self.lacks_range() || self.has_met_nobody() {
             self.listed = other_nodes(&targets());
         }
         self.process_if_idle(now);
@@ -352,6 +371,7 @@ impl Addresses {
     fn process(&mut self, now: Duration) {
         (self.processed, self.retry_due) = (now, now + RETRY_INTERVAL);
         self.agent.set_clock(self.clock.unix_ms(now));
+        self.agent.set_roaming(self.roaming.clone());
         let inbox = self.inbox.take();
         let peers = inbox.peers.into_iter();
         let (gone, here): (Vec<_>, Vec<_>) = peers.partition(|(_, id)| id.is_none());

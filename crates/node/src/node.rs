@@ -668,7 +668,9 @@ impl Node {
             addresses::Output::Answer(LEAVING, answer) => return self.joining.handed_over(answer),
             addresses::Output::Answer(ticket, answer) => Output::Answer(ticket, answer),
             addresses::Output::Owners(owners) => {
-                // This output follows each change of the ring.
+                // This output follows each change of the ring, and of the reachable nodes.
+                let roaming = self.mesh.roaming();
+                self.with_addresses(|addresses| addresses.set_roaming(roaming));
                 self.end_removed(now);
                 Output::Owners(owners)
             }

@@ -7,7 +7,8 @@
 //! will not be confirmed without asking this node (`removal`).
 //!
 //! If no node is admitted, as after a power cut, all live nodes must answer, because any of them
-//! may have taken over from all others. A node that stays away blocks this until it is removed.
+//! may have taken over from all others. A node that stays away blocks this until it is removed,
+//! unless it roams (`roaming`).
 //!
 //! A node without a ring first learns from others whether it had earlier incarnations. If it had,
 //! it has lost its state and does not know what it gave away. It then claims its part of the pool
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use wire::PeerName;
 
-use super::Agent;
+use super::{Agent, START_GRACE_PERIOD};
 use crate::allocator::AllocateError;
 use crate::range_id::RangeId;
 use crate::ring::Ring;
@@ -64,6 +65,11 @@ impl Agent {
             self.admission,
             Admission::Listening | Admission::Asking { fresh: true, .. }
         )
+    }
+
+    /// Whether peers that run may not have answered yet.
+    pub(super) fn is_starting(&self) -> bool {
+        self.now < self.started + START_GRACE_PERIOD
     }
 
     /// Whether it has lost its state and has not been admitted since.
@@ -180,6 +186,7 @@ impl Agent {
         let alive = self.ring().roster().alive_except(&self.me);
         alive
             .filter(|name| !self.inquiry.has_heard(name))
+            .filter(|name| self.is_starting() || !self.is_excused(name))
             .cloned()
             .collect()
     }

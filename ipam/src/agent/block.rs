@@ -406,7 +406,8 @@ impl Agent {
     /// and until then this node requests no space. So it takes a further block only if they can.
     fn place_in_own_pool(&self) -> Option<Range> {
         let mut others = self.ring().roster().alive_except(&self.me);
-        let able = self.blocks.is_empty() || others.all(|name| self.is_reachable(name));
+        let able = self.blocks.is_empty()
+            || others.all(|name| self.is_reachable(name) || self.is_excused(name));
         let mut places = places(&self.me, Range::of(self.default_net())).take(TRIES);
         let free = places.find(|place| self.is_own_pool(*place));
         free.filter(|_| able && self.may_take_block())

@@ -49,7 +49,7 @@ impl Agent {
             digest: self.ring().digest(),
             incarnation: self.ring().roster().get(from).incarnation,
             fresh: self.is_fresh(),
-            admitted: self.is_admitted(),
+            admitted: self.may_admit(incarnation),
             free,
         };
         self.send(Some(from), &message);
@@ -197,6 +197,7 @@ impl Agent {
         self.reclaim_contested(now);
         self.check_round(now);
         self.forget_gone_holders();
+        self.check_fixed();
         self.withhold();
         self.held_changed();
         self.check_wants(now);

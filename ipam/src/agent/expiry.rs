@@ -7,6 +7,9 @@
 //!
 //! Clocks may differ, and weft 0.2 drops no name. So the messages of a take-over are merged whole,
 //! which makes two rosters equal.
+//!
+//! Names return for as long as a node runs weft 0.2. If its disk is older than a week, take-overs
+//! wait for the nodes that only it remembers: for another week, or until they are removed again.
 
 use std::time::Duration;
 

@@ -422,12 +422,12 @@ impl Agent {
         }
         let alive = self.ring().roster().alive_except(&self.me);
         alive
-            .filter(|name| !self.round.acknowledged.contains(*name))
+            .filter(|name| !self.round.acknowledged.contains(*name) && !self.is_excused(name))
             .cloned()
             .collect()
     }
 
-    fn finish_round(&mut self, now: Duration) {
+    pub(super) fn finish_round(&mut self, now: Duration) {
         if self.round.ranges.is_empty() || !self.is_admitted() || !self.unacknowledged().is_empty()
         {
             return;

@@ -36,6 +36,9 @@ struct StateMessage {
     /// All blocks but the first. Earlier releases have one.
     #[prost(bytes = "vec", tag = "13")]
     further_blocks: Vec<u8>,
+    /// The fixed addresses that this node has used.
+    #[prost(message, repeated, tag = "14")]
+    fixed: Vec<Run>,
 }
 
 /// The blocks that another node announced.
@@ -72,6 +75,7 @@ impl Agent {
             block_number: first.map_or(0, |block| block.number),
             further_blocks: NodeBlock::encode_all(self.blocks.get(1..).unwrap_or_default()),
             freed: self.freed,
+            fixed: write_runs(&self.fixed.had),
             range: Some(write_range_id(self.range)),
             contested: self.contested || self.has_lost_state(),
             block_from_other_range: self.block_from_other_range,
@@ -108,6 +112,7 @@ impl Agent {
         }
         self.answered_gone = state.answered_gone;
         self.freed = state.freed;
+        self.fixed.had = read_runs(&state.fixed)?;
         self.contested = state.contested;
         self.block_from_other_range = state.block_from_other_range;
         if let Some(run) = &state.block {

@@ -9,6 +9,7 @@ mod model;
 mod named;
 mod nightly;
 mod replacement;
+mod roaming;
 mod schedules;
 mod space;
 mod spread;

@@ -54,6 +54,10 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME")]
     name: Option<PeerName>,
 
+    /// This host is often off, like a laptop: other hosts neither wait for it nor report that
+    #[arg(long)]
+    roaming: bool,
+
     /// Fail unless the token is for this network
     #[arg(long, value_name = "NAME")]
     network: Option<Network>,
@@ -125,6 +129,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     for shared in &token::SHARED {
         setup.adopt(shared, &token.settings, "the token")?;
     }
+    if args.roaming {
+        setup.draft.set("roaming", true);
+    }
     let is_member = setup.is_member();
     // Without a peer at its first start, the router would start its own range.
     if !is_member && !setup.settings.peers.contains(&target) {
@@ -134,6 +141,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             .set("peer", peers.map(Endpoint::to_string).collect::<Vec<_>>());
     }
     setup.validate()?;
+    ensure!(
+        setup.settings.roaming || !args.roaming,
+        "WEFT_ROAMING overrides --roaming: remove it from {}",
+        crate::settings::environment_file(network).display()
+    );
     if !is_member {
         let awaited = format!("a successful check of the name {}", setup.settings.name);
         let check = |visit: &Visit<'_>| match visit.census(&secrets)? {

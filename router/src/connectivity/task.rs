@@ -6,7 +6,7 @@ mod endpoint;
 mod offload;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -321,15 +321,16 @@ pub(crate) async fn nodes(
     nodes
 }
 
-/// Leaves out unreachable nodes that were removed from the cluster.
+/// Leaves out unreachable nodes that roam, or were removed from the cluster.
 pub(crate) async fn forget_removed(
     node: &NodeHandle,
     nodes: &mut BTreeMap<PeerName, Candidate>,
 ) -> Result<(), ApiError> {
     let plan = reports::allocations(node).await?.peers;
     let gone = plan.into_iter().filter(|node| node.gone);
-    let gone: BTreeSet<_> = gone.map(|node| node.name).collect();
-    nodes.retain(|name, node| node.unreachable.is_none() || !gone.contains(name));
+    let mut excused = reports::read(node, |node, _| node.mesh().roaming()).await?;
+    excused.extend(gone.map(|node| node.name));
+    nodes.retain(|name, node| node.unreachable.is_none() || !excused.contains(name));
     Ok(())
 }
 

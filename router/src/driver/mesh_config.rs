@@ -36,6 +36,7 @@ pub(crate) fn mesh_config(
     // If the clock is wrong, other nodes correct the incarnation.
     config.first_version = unix_ms();
     config.discovery = settings.discovery;
+    config.roaming = settings.roaming;
     // In Kubernetes, the Nodes are the members.
     config.stays_member = !settings.kubernetes;
     config.limits.connections = settings.conn_limit;

@@ -64,6 +64,8 @@ pub(crate) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
         live,
         blocks,
         awaits_record: settings.cluster_starts && !has_pods,
+        roaming: settings.roaming,
+        resumes_fixed: !settings.kubernetes,
         default_subnet: settings.default_subnet,
         seed: random::number()?,
         ..AddressConfig::new(settings.name.clone(), ring)

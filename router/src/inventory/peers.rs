@@ -132,8 +132,9 @@ impl Snapshot {
     }
 
     /// Whether the router of another node is away. After a start, all are until they announce.
-    pub fn has_away_peers(&self) -> bool {
-        self.peers().any(|(_, peer)| peer.is_away)
+    pub fn has_away_peers(&self, except: &BTreeSet<PeerName>) -> bool {
+        self.peers()
+            .any(|(_, peer)| peer.is_away && !except.contains(&peer.name))
     }
 
     /// The other nodes in the order of their last announcements.

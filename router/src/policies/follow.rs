@@ -208,20 +208,21 @@ impl Meeting {
     /// ones. Returns the message if it takes too long.
     async fn meet(&self) -> Option<String> {
         let (enforcement, time) = (&self.enforcement, self.started.elapsed());
-        let (is_seeking, mut unannounced) = self
+        let (is_seeking, mut unannounced, roaming) = self
             .node
             .read(|node, now| {
                 let mesh = node.mesh();
                 (
                     mesh.size() == 1 && !mesh.targets(now).is_empty(),
                     node.unannounced(),
+                    mesh.roaming(),
                 )
             })
             .await?;
         let has_policies = enforcement.read(|policies| policies.manifests().policies() > 0);
         if enforcement.is_restored() {
-            let lacks_peers =
-                is_seeking || !unannounced.is_empty() || self.inventory.snapshot().has_away_peers();
+            let is_away = self.inventory.snapshot().has_away_peers(&roaming);
+            let lacks_peers = is_seeking || !unannounced.is_empty() || is_away;
             if has_policies && lacks_peers && time < RETURNED {
                 return None;
             }

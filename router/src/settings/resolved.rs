@@ -127,6 +127,8 @@ pub struct Settings {
     pub node_address: Option<NodeAddressChoice>,
     /// Whether the node also connects to peers that it learns from others.
     pub discovery: bool,
+    /// Whether the host is often off.
+    pub roaming: bool,
     /// Limit on incoming control connections.
     pub conn_limit: usize,
     /// Whether the metrics name every peer of a large cluster.

@@ -120,12 +120,9 @@ const NODES: &[Setting] = &[
         "(the host name)",
         "this node's name, unique in the cluster",
     ),
-    list(
-        "peer",
-        "HOST[:PORT]",
-        "another node; the rest of the cluster is learned from it",
-    ),
+    list("peer", "HOST[:PORT]", "another node, which names the rest"),
     flag("no_discovery", "connect only to the nodes in --peer"),
+    flag("roaming", "this host is often off"),
     list(
         "vtep",
         "HOST[:PORT]",

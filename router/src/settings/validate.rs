@@ -103,6 +103,7 @@ pub(super) fn validate(
         kubernetes,
         node_address: v.optional("node_address", node_address),
         discovery: !v.read("no_discovery", switch),
+        roaming: v.read("roaming", switch),
         conn_limit: v.read("conn_limit", conn_limit),
         metrics_all_peers: v.read("metrics_all_peers", switch),
         log_level: v.read("log_level", log_level),
@@ -348,6 +349,10 @@ impl Validator<'_> {
 
     /// Checks for conflicts: names and ports that must differ.
     fn together(&mut self, settings: &Settings) {
+        if settings.roaming && settings.kubernetes {
+            let remedy = "it is for hosts without Kubernetes: drain a Node before it goes off";
+            self.conflict("roaming", remedy);
+        }
         if settings.bridge == settings.tap {
             let bridge = &settings.bridge;
             self.conflict(

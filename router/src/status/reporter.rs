@@ -173,6 +173,7 @@ impl Reporter {
             control: Some(facts.control),
             left: mesh.left,
             discovery: settings.discovery,
+            roaming: settings.roaming,
             connections: mesh.peers.iter().filter(|peer| peer.connected).count() as u64,
             conn_limit: settings.conn_limit as u64,
             pods: (given.count() + self.endpoints.foreign()) as u64,

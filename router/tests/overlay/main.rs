@@ -68,6 +68,7 @@ mod replaced;
 mod report;
 mod resolving;
 mod restart;
+mod roaming;
 mod routed;
 mod router_ports;
 mod runtime;

@@ -53,6 +53,8 @@ pub struct PeerView {
     pub version: Option<String>,
     /// Whether it enforces the removal of nodes. Releases before 0.4.0 do not.
     pub can_remove: bool,
+    /// Whether it is often off.
+    pub roaming: bool,
 }
 
 /// Why a peer was removed.

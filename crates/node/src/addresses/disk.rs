@@ -321,6 +321,8 @@ impl Addresses {
                 default_subnet: config.default_subnet,
                 blocks: config.blocks.clone(),
                 awaits_record: config.awaits_record,
+                roaming: config.roaming,
+                resumes_fixed: config.resumes_fixed,
             },
         };
         let restored = Agent::start(allocator, &agent, settings, now);

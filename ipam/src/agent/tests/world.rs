@@ -120,6 +120,9 @@ impl World {
     }
 
     pub(super) fn start_with(&mut self, node: &str, settings: AgentSettings) {
+        for agent in self.agents.values_mut().filter(|_| settings.roaming) {
+            agent.roaming.insert(name(node));
+        }
         self.settings.insert(name(node), settings);
         self.restart(node);
     }
@@ -156,6 +159,8 @@ impl World {
             true => Some(super::Without::Blocks),
             false => self.without,
         };
+        let roaming = self.settings.iter().filter(|(_, of)| of.roaming);
+        agent.set_roaming(roaming.map(|(name, _)| name.clone()).collect());
         self.agents.insert(me.clone(), agent);
         self.save(&me);
         for other in self.names() {
@@ -292,6 +297,10 @@ impl World {
     pub(super) fn change_state(&mut self, node: &str, change: impl Fn(&[u8]) -> Vec<u8>) {
         let disk = self.disks.get_mut(&name(node)).unwrap();
         disk.state = change(&disk.state);
+    }
+
+    pub(super) fn stored_ring(&self, node: &str) -> &Ring {
+        &self.disks[&name(node)].ring
     }
 
     pub(super) fn agent(&self, node: &str) -> &Agent {

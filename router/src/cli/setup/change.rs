@@ -24,6 +24,8 @@ use crate::install::{CONFLIST, PLUGIN, podman};
 use crate::state::StateFile;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time limit for a router to start again with new settings.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A result, or why there is none yet.
 pub(in crate::cli) type Progress<T> = Result<T, String>;
@@ -38,6 +40,7 @@ pub(in crate::cli) struct Change<'a> {
     had_plugin: bool,
     /// Whether the router may have run with the new settings.
     has_started: bool,
+    has_reloaded: bool,
     backup: Backup,
 }
 
@@ -62,6 +65,7 @@ pub(in crate::cli) fn apply(
         had_state: setup.has_state(),
         had_plugin: dirs.is_some_and(|dirs| dirs.bin.join(PLUGIN).exists()),
         has_started: false,
+        has_reloaded: false,
         backup: Backup::default(),
     };
     let verified = change.start().and_then(|()| verify(&mut change));
@@ -122,7 +126,22 @@ impl Change<'_> {
                 .write(&settings.network.file(), setup.draft.text(), 0o644)?;
         }
         self.has_started = true;
-        self.service.start()
+        self.service.start()?;
+        let is_current = |status: &Status| status.node.roaming == settings.roaming;
+        let is_changed = setup.draft.text() != setup.original;
+        if self.was_member && is_changed && !setup.running.as_ref().is_none_or(is_current) {
+            self.has_reloaded = self.service.reload()?;
+            if !self.has_reloaded {
+                crate::cli::print_error("restart weft run, so that it reads the setting roaming");
+                return Ok(());
+            }
+            let stale =
+                || "the router has not read the setting roaming: see weft status".to_owned();
+            self.wait(RELOAD_TIMEOUT, |status| {
+                Ok(is_current(status).then_some(()).ok_or_else(stale))
+            })?;
+        }
+        Ok(())
     }
 
     /// Polls the router's status until `step` has a result or fails.
@@ -155,6 +174,9 @@ impl Change<'_> {
                 self.service.stop()?;
             }
             self.backup.restore()?;
+            if self.has_reloaded {
+                self.service.reload()?;
+            }
             return Ok("This host keeps its settings for the network.".to_owned());
         }
         let mut outcome = "This host is as it was.".to_owned();

@@ -67,6 +67,14 @@ impl Service {
         Ok(())
     }
 
+    /// Makes a running router read its settings again. Returns false if the operator has to.
+    pub(super) fn reload(&self) -> anyhow::Result<bool> {
+        match self {
+            Self::Unit(unit) => systemctl(&["reload", unit]).map(|_| true),
+            Self::Foreign | Self::Trial(..) => Ok(false),
+        }
+    }
+
     pub(super) fn stop(&mut self) -> anyhow::Result<()> {
         match self {
             Self::Unit(unit) => drop(systemctl(&["stop", unit])?),

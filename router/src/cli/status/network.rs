@@ -133,17 +133,20 @@ pub(super) fn write_peers(out: &mut String, status: &Status) -> fmt::Result {
         ]
         .map(str::to_owned),
     ];
-    rows.extend(sorted(status).into_iter().map(|peer| {
+    let on = sorted(status).into_iter();
+    let on = on.map(|peer| (peer, peer.state.as_str(), peer.reason.as_deref()));
+    let off = status.off.iter().map(|peer| (peer, "off", Some("roaming")));
+    rows.extend(on.chain(off).map(|(peer, state, reason)| {
         [
             peer.name.clone(),
             peer.id.map_or_else(dash, |id| id.to_string()),
             peer.version.clone().unwrap_or_else(dash),
-            peer.state.as_str().to_owned(),
+            state.to_owned(),
             state_age(peer),
             control_path(peer),
             peer.control
                 .map_or_else(dash, |address| address.to_string()),
-            peer.reason.clone().unwrap_or_default(),
+            reason.unwrap_or_default().to_owned(),
         ]
     }));
     write_table(out, &rows)

@@ -124,7 +124,8 @@ fn linked(status: &Status) -> impl Iterator<Item = &PeerStatus> {
 fn links(status: &Status) -> String {
     let open = linked(status).filter(|peer| peer.state.is_open());
     let up = match linked(status).count() {
-        0 => "no other node".to_owned(),
+        0 if status.off.is_empty() => "no other node".to_owned(),
+        0 => "none".to_owned(),
         all => format!("{} of {all} up", open.count()),
     };
     let up = match status.drained.len() {
@@ -133,6 +134,13 @@ fn links(status: &Status) -> String {
             "{up}, {} drained and down",
             control::first_few(&status.drained, 2)
         ),
+    };
+    let up = match status.off.len() {
+        0 => up,
+        _ => {
+            let names = status.off.iter().map(|peer| &peer.name);
+            format!("{up}, {} roaming and off", control::first_few(names, 2))
+        }
     };
     format!("{up}, {}", network::encryption(&status.overlay))
 }

@@ -15,7 +15,7 @@ type Summary = (
     PeerId,
     PeerName,
     [Option<SocketAddr>; 2],
-    bool,
+    [bool; 2],
     Option<Access>,
 );
 
@@ -76,7 +76,7 @@ fn summary(nodes: &[KnownNode]) -> Vec<Summary> {
             entry.id,
             entry.name.clone(),
             [entry.all_addresses().next(), entry.sleeve_seen],
-            *idle >= AWAY,
+            [*idle >= AWAY, entry.roaming],
             entry.access.clone(),
         )
     };
@@ -156,12 +156,18 @@ mod tests {
 
     /// The first entry of a node has no address yet.
     #[test]
-    fn a_new_address_of_a_node_is_stored() {
+    fn a_new_address_or_setting_of_a_node_is_stored() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::new(dir.path());
         let mut remembered = Remembered::load(&state);
-        for host in [None, Some(1), Some(2)] {
+        for (host, roaming) in [
+            (None, false),
+            (Some(1), false),
+            (Some(2), false),
+            (Some(2), true),
+        ] {
             let mut changed = mesh::Entry::clone(&entry(1));
+            changed.roaming = roaming;
             changed.addresses = Vec::from_iter(host.map(|host| ([10, 0, 0, host], 6783).into()));
             let (entry, idle) = (EncodedEntry::new(changed), Duration::ZERO);
             let nodes = [KnownNode { entry, idle }];

@@ -3,6 +3,7 @@
 //! An entry is accepted only with its owner's signature. Nodes running an older release do not
 //! sign: their entries are accepted while no signed one is known.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,7 +128,7 @@ impl Mesh {
             }
             Some(_) => {}
             // Ignore removed nodes that this one never knew.
-            None if entry.left || idle >= self.core.config.timing.forget => return,
+            None if entry.left || self.has_expired(&entry, idle) => return,
             None => {
                 if !self.make_room(now) {
                     self.core.counters.peers_full += 1;
@@ -227,13 +228,28 @@ impl Mesh {
             rtt: None,
             version: Some(entry.software.clone()),
             can_remove: entry.access.is_some(),
+            roaming: entry.roaming,
         })
+    }
+
+    /// The names of the other members that are often off.
+    pub fn roaming(&self) -> BTreeSet<PeerName> {
+        let peers = self.core.roster.iter();
+        let roaming = peers.filter(|(_, peer)| peer.entry.roaming && peer.gone.is_none());
+        let awaited = self.awaited().filter(|peer| peer.roaming);
+        let names = roaming.map(|(_, peer)| peer.entry.name.clone());
+        names.chain(awaited.map(|peer| peer.name)).collect()
+    }
+
+    /// Whether a node is forgotten after it has been unreachable for this long.
+    fn has_expired(&self, entry: &Entry, idle: Duration) -> bool {
+        !entry.roaming && idle >= self.core.config.timing.forget
     }
 
     /// Whether a stored entry is of a member that the roster lacks.
     fn is_missing(&self, entry: &Entry, idle: Duration) -> bool {
         let is_known = entry.id == self.core.me() || self.core.roster.get(entry.id).is_some();
-        let is_current = !entry.left && idle < self.core.config.timing.forget;
+        let is_current = !entry.left && !self.has_expired(entry, idle);
         // A machine that lost its state has another identity and the same name.
         !is_known && is_current && names::holder(&self.core, &entry.name, entry.id).is_none()
     }
@@ -352,7 +368,7 @@ impl Mesh {
     /// Removes peers that have been unreachable for too long, and drops removed ones after a while.
     pub(super) fn sweep_roster(&mut self, now: Duration) {
         let timing = &self.core.config.timing;
-        let (forget, departed, settle) = (timing.forget, timing.departed, timing.settle);
+        let (departed, settle) = (timing.departed, timing.settle);
         let (mut expired, mut removed, mut shadowed) = (Vec::new(), Vec::new(), Vec::new());
         for (id, peer) in self.core.roster.iter() {
             match &peer.gone {
@@ -363,7 +379,9 @@ impl Mesh {
                 }
                 None if peer.is_reachable() => {}
                 None if peer.is_up() => {}
-                None if peer.idle(now) >= forget => expired.push((id, Why::Forgotten)),
+                None if self.has_expired(&peer.entry, peer.idle(now)) => {
+                    expired.push((id, Why::Forgotten));
+                }
                 None if peer.idle(now) >= settle
                     && names::holder(&self.core, &peer.entry.name, id).is_some() =>
                 {

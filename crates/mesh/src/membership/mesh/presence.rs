@@ -251,6 +251,7 @@ impl Mesh {
             rtt: connection.and_then(|connection| connection.rtt),
             version: Some(peer.entry.software.clone()),
             can_remove: peer.entry.access.is_some(),
+            roaming: peer.entry.roaming,
         }
     }
 }

@@ -246,6 +246,26 @@ fn all_nodes_forget_an_unreachable_peer_at_the_same_time() {
     assert!(bench.view(8).is_some());
 }
 
+#[test]
+fn a_roaming_peer_is_never_forgotten() {
+    let (year, mut laptop) = (365 * 24 * 3600, entry(8, 1, &[]));
+    laptop.roaming = true;
+    let mut bench = Bench::new(&[]);
+    let conn = bench.peer(&node(9, 1));
+    let mut lost = signed_entry(laptop);
+    lost.idle = year;
+    bench.say(conn, &Message::Entries(vec![lost]));
+    bench.wait(S(120));
+    let mut config = Config::new(node(5, 2), 42);
+    (config.known, config.stays_member) = (bench.mesh.known(bench.now), true);
+    let mut restarted = Bench::with(config);
+    for wait in [0, 120] {
+        restarted.wait(S(wait));
+        assert_eq!(restarted.mesh.roaming(), ["n8".parse().unwrap()].into());
+    }
+    assert!(restarted.view(8).unwrap().roaming);
+}
+
 /// A node remembers others over a restart. One that does not appear is unreachable, not unknown.
 #[test]
 fn nodes_of_before_the_restart_are_still_missed() {
