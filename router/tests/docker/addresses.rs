@@ -102,6 +102,42 @@ fn fixed_addresses_move_and_fail_over() {
     backup.until("weft status | grep 'has added 10.47.0.1.*use an address of 10.32.0.0/16'");
 }
 
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn a_host_that_is_off_keeps_no_container_from_its_fixed_address() {
+    let lan = Lan::new();
+    let [mut one, mut two] = lan.hosts("docker podman");
+    let token = one.run("weft init >said; weft token");
+    two.run(&format!(
+        "mkdir -p /usr/lib/netavark; ln -sf /usr/local/bin/weft /usr/lib/netavark/weft-netavark
+        weft join 192.0.2.1 {token}
+        docker run -d --restart always --network weft --name mail --ip 10.32.0.50 box
+        podman run -d --network weft --name wiki --ip 10.32.0.51 box"
+    ));
+    let reaches = |to| format!("docker run --rm --network weft box ping -c 1 -W 1 {to}");
+    two.until(&reaches("10.32.0.50"));
+    one.halt();
+    two.boot();
+    two.run("weft status --wait; podman start wiki");
+    for address in ["10.32.0.50", "10.32.0.51"] {
+        two.until(&reaches(address));
+    }
+    two.until("weft status | grep 'bad: host1 is unreachable'");
+
+    // The first host owns all other fixed addresses, until it roams.
+    one.boot();
+    one.run(&format!(
+        "weft status --wait; weft join --roaming 192.0.2.2 {token}"
+    ));
+    two.until("weft status --json | grep '10.32.0.0-10.32.255.255'");
+    one.halt();
+    two.boot();
+    two.run("weft status --wait; podman run -d --network weft --ip 10.32.0.52 box");
+    two.until(&reaches("10.32.0.52"));
+    two.until("weft status | grep 'health *good'");
+    two.run("weft status | grep 'host1 roaming and off'; weft test");
+}
+
 /// The clients' network behind the router.
 const ROUTER: &str =
     "sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; iptables -P FORWARD ACCEPT
