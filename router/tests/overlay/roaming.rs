@@ -43,7 +43,8 @@ fn a_roaming_host_is_a_fault_only_while_it_is_on() {
 
         nsenter --net=netns/2 nft 'table ip cut {{
           chain in {{ type filter hook input priority 0; ip protocol udp drop; }}; }}'
-        on 2; says '^health  *bad'; grep host2 said; fails '' weft 1 test
+        on 2; says '0 of 1 up'; grep '^health  *bad' said
+        if weft 1 test; then false; fi
     "#
     ));
 }
