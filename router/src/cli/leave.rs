@@ -22,8 +22,8 @@ pub(super) fn run(args: &Args) -> ExitCode {
             println!("to rejoin, run weft connect ADDRESS");
             if left.kept > 0 {
                 println!(
-                    "to remove the node permanently, stop its router and run weft rmpeer --forget \
-                    NAME on another node, which takes over the kept addresses"
+                    "to free the kept addresses, stop its router and run weft rmpeer --forget NAME \
+                    on another node"
                 );
             }
             ExitCode::SUCCESS

@@ -11,6 +11,7 @@ mod flow;
 mod history;
 mod line;
 mod probe;
+mod removal;
 mod sample;
 mod sizes;
 #[path = "../common/successor.rs"]
@@ -64,6 +65,9 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut trials = Vec::new();
     for case in cases(&arguments)? {
         trials.push(trial(case.to_string(), move || case.run()));
+    }
+    for case in removal::cases(seed() == "short") {
+        trials.push(trial(format!("removal::{case}"), move || removal::run(case)));
     }
     for number in histories(&arguments) {
         trials.push(trial(format!("history::{number}"), move || {
