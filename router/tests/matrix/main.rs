@@ -67,7 +67,9 @@ fn main() -> anyhow::Result<ExitCode> {
         trials.push(trial(case.to_string(), move || case.run()));
     }
     for case in removal::cases(seed() == "short") {
-        trials.push(trial(format!("removal::{case}"), move || removal::run(case)));
+        trials.push(trial(format!("removal::{case}"), move || {
+            removal::run(case)
+        }));
     }
     for number in histories(&arguments) {
         trials.push(trial(format!("history::{number}"), move || {

@@ -84,7 +84,10 @@ fn check(cluster: &mut Cluster) -> Result<()> {
     wait(|| {
         let targets = status(&cluster.world.nodes[SERVERS])?.targets;
         let mut reasons = targets.iter().filter_map(|one| one.reason.as_deref());
-        ensure!(reasons.any(|why| why.contains("not a member")), "{targets:?}");
+        ensure!(
+            reasons.any(|why| why.contains("not a member")),
+            "{targets:?}"
+        );
         Ok(())
     })?;
     is_silent()?;
@@ -126,7 +129,10 @@ fn check_members(cluster: &Cluster) -> Result<()> {
 fn weft(cluster: &Cluster, node: usize, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(&cluster.tested);
     let socket = &cluster.world.nodes[node].layout.socket;
-    let output = command.args(arguments).env("WEFT_SOCKET", socket).output()?;
+    let output = command
+        .args(arguments)
+        .env("WEFT_SOCKET", socket)
+        .output()?;
     let error = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{error}");
     Ok(String::from_utf8(output.stdout)?)
