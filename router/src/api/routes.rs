@@ -149,9 +149,8 @@ async fn try_policies(
 
 async fn test(State(api): State<Arc<Api>>, Body(request): Body<TestRequest>) -> Answer<TestReport> {
     // For some seconds after a start, the test would leave out the members that are down.
-    let is_awaiting = |node: &node::Node, _| node.mesh().awaited().any(|peer| !peer.roaming);
-    while request.nodes.is_empty() && api.node.read(is_awaiting).await.unwrap_or_default() {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    if request.nodes.is_empty() {
+        api.node.await_members().await;
     }
     Ok(Json(api.tests.ask(request).await?))
 }

@@ -154,18 +154,19 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         };
         await_host(&target, &setup, args.timeout, &awaited, check).map_err(untouched)?;
     }
+    let is_connected = is_member && setup.running.as_ref().is_some_and(has_peer);
     let join = Join {
         setup: &setup,
         target,
-        invitation: secrets.invitation,
+        // A connected member needs none, and that of a former admin would bring it back.
+        invitation: secrets.invitation.filter(|_| !is_connected),
         is_renewal,
     };
     change::apply(&setup, |change| {
         let link = join.connect(change, args.timeout)?;
-        let is_unchanged = is_member && setup.running.as_ref().is_some_and(has_peer);
         Ok(format!(
             "{}. {link}",
-            if is_unchanged {
+            if is_connected {
                 "Already joined"
             } else {
                 "Joined"

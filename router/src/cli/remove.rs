@@ -30,11 +30,16 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (client, flag) = (args.router.client(), args.router.implied_network().flag());
+    let before = client.members()?.others;
     let members = sign(&client, args.names.clone())?;
     println!(
         "Removed {}. Former tokens admit nobody now: weft token{flag} prints the new one.",
         first_few(&args.names, MAX_NAMES)
     );
+    let is_absent = |name: &&PeerName| before.iter().all(|member| member.name != **name);
+    for name in args.names.iter().filter(is_absent) {
+        println!("No member had the name {name} any more. If it has another one, remove that too.");
+    }
     let confirmed = report(&members, &flag, |text| println!("{text}"));
     let waiting = free_addresses(&client, &args.names, &members)?;
     if !waiting.is_empty() {

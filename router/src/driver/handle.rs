@@ -166,6 +166,15 @@ impl NodeHandle {
         self.read(read).await.ok_or_else(stopped)
     }
 
+    /// After a start, waits until each stored member has appeared or counts as unreachable, except
+    /// those that are often off.
+    pub(crate) async fn await_members(&self) {
+        let is_awaiting = |node: &Node, _| node.mesh().awaited().any(|peer| !peer.roaming);
+        while self.read(is_awaiting).await.unwrap_or_default() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
     /// Changes who is a member, and waits for the disk.
     pub(super) async fn change_members(
         &self,

@@ -1,10 +1,11 @@
 //! Stores who is a member, and lets the operator change it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use control::{ApiError, Member, MembersRequest, first_few};
-use mesh::{Invitation, KnownNode, MemberChange, MemberError, MemberList, Members, Mesh};
+use mesh::{Invitation, KnownNode, MemberChange, MemberError, Members, Mesh};
 use node::Node;
 use wire::PeerName;
 
@@ -32,7 +33,7 @@ pub(crate) async fn report(node: &NodeHandle) -> Result<control::Members, ApiErr
 
 fn describe(mesh: &Mesh, now: Duration) -> control::Members {
     let (admin, known) = (mesh.members().admin(), mesh.known(now));
-    let serial = mesh.members().list().map_or(0, MemberList::serial);
+    let list = mesh.members().access().list;
     let own = mesh.entries().next();
     let mut entries = known.iter().map(|known| &known.entry).chain(own);
     let named = entries.find(|entry| Some(entry.id) == admin);
@@ -42,7 +43,7 @@ fn describe(mesh: &Mesh, now: Duration) -> control::Members {
             name: entry.name.clone(),
             reachable: (mesh.peer(entry.id, now)).is_some_and(|peer| peer.hops.is_some()),
             same_admin,
-            confirmed: same_admin && entry.access.iter().any(|one| one.serial == serial),
+            confirmed: same_admin && entry.access.iter().any(|one| one.list == list),
         }
     };
     let mut others: Vec<_> = known.iter().map(member).collect();
@@ -66,8 +67,10 @@ pub(crate) async fn change(
     let before = report(node).await?;
     let change = match request {
         MembersRequest::Remove { names } => {
-            if before.is_admin && !names.is_empty() && !has_work(node, &names).await? {
-                return Ok(before);
+            if before.is_admin {
+                // Hosts may have joined while this one was off. The list must have them.
+                node.await_members().await;
+                check_names(node, names.clone()).await?;
             }
             let no_key = |error: std::io::Error| ApiError::internal(error.to_string(), "try again");
             MemberChange::Sign {
@@ -92,6 +95,7 @@ async fn check_mode(node: &NodeHandle, settings: &Settings) -> Result<(), ApiErr
     let (message, remedy) = if settings.kubernetes {
         (
             "in Kubernetes, the Nodes are the members",
+            // Only in Kubernetes.
             "run kubectl weft remove NODE",
         )
     } else if !has_password || settings.password_transition {
@@ -105,31 +109,24 @@ async fn check_mode(node: &NodeHandle, settings: &Settings) -> Result<(), ApiErr
     Err(ApiError::conflict(message, remedy))
 }
 
-/// Whether a removal needs a new list. A repeated one must not end the tokens printed since.
-async fn has_work(node: &NodeHandle, names: &[PeerName]) -> Result<bool, ApiError> {
-    let names = names.to_vec();
-    let check = move |node: &Node, now| {
-        let (known, list) = (node.mesh().known(now), node.mesh().members().list());
-        // After `weft rmpeer` or `weft leave`, only the address pool has the name.
-        let pool = node.addresses().map(|pool| pool.view().agent.peers);
-        let mut has_work = false;
-        for name in names {
-            let is_member = known.iter().any(|known| known.entry.name == name);
-            if !is_member && list.is_some_and(|list| list.removed().contains(&name)) {
-                continue;
-            }
-            if !is_member && !pool.iter().flatten().any(|peer| peer.name == name) {
-                return Err(ApiError::not_found(
-                    format!("no member has the name {name}"),
-                    "check it in weft status. weft token --rotate bars all hosts that are not \
-                     listed there",
-                ));
-            }
-            has_work = true;
-        }
-        Ok(has_work)
+/// Fails for a name that no host has had.
+async fn check_names(node: &NodeHandle, names: Vec<PeerName>) -> Result<(), ApiError> {
+    let find_unknown = |node: &Node, now| {
+        let members = node.mesh().known(now).into_iter();
+        let members = members.map(|known| known.entry.name.clone());
+        // After a removal or `weft leave`, only the address pool has the name.
+        let owners = node.addresses().map(|pool| pool.view().agent.peers);
+        let owners = owners.into_iter().flatten().map(|owner| owner.name);
+        let known: BTreeSet<_> = members.chain(owners).collect();
+        names.into_iter().find(|name| !known.contains(name))
     };
-    node.ask_node(check).await?
+    match node.ask_node(find_unknown).await? {
+        Some(name) => Err(ApiError::not_found(
+            format!("no member has the name {name}"),
+            "check it in weft status. weft token --rotate bars all hosts that are not listed there",
+        )),
+        None => Ok(()),
+    }
 }
 
 /// `flag` selects the network in commands.

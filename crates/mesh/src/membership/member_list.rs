@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use prost::Message as _;
-use wire::{PeerId, PeerName};
+use wire::PeerId;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::entry::{join, split};
@@ -19,8 +19,6 @@ use crate::noise::Fingerprint;
 /// Signature contexts.
 const LIST: &[u8] = b"weft members 1";
 const ADMISSION: &[u8] = b"weft admission 1";
-/// Limit for the names of removed nodes. The oldest are dropped.
-const MAX_REMOVED: usize = 64;
 
 /// A signature of a node's identity with an invitation key.
 pub type Admission = [u8; SIGNATURE_LEN];
@@ -80,27 +78,23 @@ pub struct MemberList {
     serial: u64,
     invitation_key: [u8; 32],
     members: BTreeSet<PeerId>,
-    removed: Vec<PeerName>,
     bytes: Vec<u8>,
 }
 
 impl MemberList {
-    /// Signs a list. `removed` has the names of removed nodes, oldest first.
+    /// Signs a list.
     pub(crate) fn sign(
         signer: &mut Signer,
         serial: u64,
         invitation: &Invitation,
         members: BTreeSet<PeerId>,
-        mut removed: Vec<PeerName>,
     ) -> Self {
-        removed.drain(..removed.len().saturating_sub(MAX_REMOVED));
         let (admin_key, invitation_key) = (signer.public_key(), invitation.signer().public_key());
         let body = proto::MemberList {
             admin_key: admin_key.to_vec(),
             serial,
             invitation_key: invitation_key.to_vec(),
             members: join(&Vec::from_iter(members.iter().copied())),
-            removed: removed.iter().map(ToString::to_string).collect(),
         };
         let mut bytes = body.encode_to_vec();
         signer.sign(LIST, &mut bytes);
@@ -109,7 +103,6 @@ impl MemberList {
             serial,
             invitation_key,
             members,
-            removed,
             bytes,
         }
     }
@@ -119,13 +112,11 @@ impl MemberList {
         let body = proto::MemberList::decode(bytes).ok()?;
         let admin_key = hello::array("admin_key", &body.admin_key).ok()?;
         signature::verify(&admin_key, LIST, bytes)?;
-        let removed = body.removed.iter().take(MAX_REMOVED);
         Some(Self {
             admin: Fingerprint::of(&admin_key).id(),
             serial: body.serial,
             invitation_key: hello::array("invitation_key", &body.invitation_key).ok()?,
             members: split(&body.members).into_iter().collect(),
-            removed: removed.filter_map(|name| name.parse().ok()).collect(),
             bytes: bytes.to_vec(),
         })
     }
@@ -136,13 +127,14 @@ impl MemberList {
     }
 
     /// Its number, which grows with each list.
-    pub const fn serial(&self) -> u64 {
+    pub(crate) const fn serial(&self) -> u64 {
         self.serial
     }
 
-    /// The names of the nodes that were removed last, oldest first. They bar nobody.
-    pub fn removed(&self) -> &[PeerName] {
-        &self.removed
+    /// Tells lists apart, also those of two admins with one number: the start of its random key.
+    pub(crate) fn tag(&self) -> u64 {
+        let [a, b, c, d, e, f, g, h, ..] = self.invitation_key;
+        u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 
     /// The encoding with its signature.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
-use wire::{PeerId, PeerName};
+use wire::PeerId;
 
 use super::entry::{join, split};
 use super::member_list::{Admission, Invitation, MemberList};
@@ -44,8 +44,8 @@ pub struct Credentials {
 pub struct Access {
     /// The node whose lists the owner accepts.
     pub admin: Option<PeerId>,
-    /// The number of its list; 0 for none.
-    pub serial: u64,
+    /// Identifies its list; 0 for none.
+    pub list: u64,
     /// The owner's admission, for nodes that have no connection with it.
     pub admission: Option<Admission>,
 }
@@ -102,9 +102,12 @@ impl Members {
 
     /// Takes a peer's list, if it is a newer one of the admin or that of the token.
     pub(crate) fn take_list(&mut self, me: PeerId, list: MemberList) {
-        let is_newer = self.list().is_none_or(|own| list.is_after(own));
         let is_offered = self.offer.iter().any(|offer| list.has_invitation(offer));
         let has_other_admin = self.list().is_some_and(|own| own.admin() != list.admin());
+        // A former admin may have used the same number for a list that its successor has missed.
+        let is_newer = self.list().is_none_or(|own| {
+            list.is_after(own) || has_other_admin && list.serial() == own.serial()
+        });
         // With a token, the operator overrides the lists of a former admin. Otherwise a stolen one
         // could sign a number that no other exceeds.
         if is_newer && self.admin == Some(list.admin())
@@ -142,14 +145,10 @@ impl Members {
         signer: &mut Signer,
         invitation: Invitation,
         members: BTreeSet<PeerId>,
-        removed: &[PeerName],
     ) {
         let serial = self.list().map_or(0, MemberList::serial);
         let serial = serial.checked_add(1).unwrap_or(1);
-        let earlier = self.list().into_iter().flat_map(MemberList::removed);
-        let earlier = earlier.filter(|name| !removed.contains(name));
-        let removed = earlier.chain(removed).cloned().collect();
-        let list = MemberList::sign(signer, serial, &invitation, members, removed);
+        let list = MemberList::sign(signer, serial, &invitation, members);
         (self.list, self.invitation, self.offer) = (Some(list), Some(invitation), None);
     }
 
@@ -164,10 +163,10 @@ impl Members {
     }
 
     /// What this node publishes in its entry.
-    pub(crate) fn access(&self) -> Access {
+    pub fn access(&self) -> Access {
         Access {
             admin: self.admin,
-            serial: self.list().map_or(0, MemberList::serial),
+            list: self.list().map_or(0, MemberList::tag),
             admission: self.admission,
         }
     }
@@ -191,11 +190,11 @@ impl Members {
         let stored = proto::Members::decode(bytes).ok()?;
         let Access {
             admin,
-            serial,
+            list: tag,
             admission,
         } = Access::from_proto(&stored.access?);
         let list = stored.list.as_deref().and_then(MemberList::verify);
-        if list.as_ref().map_or(0, MemberList::serial) != serial {
+        if list.as_ref().map_or(0, MemberList::tag) != tag {
             return None;
         }
         let invitation = |bytes: Option<Vec<u8>>| Invitation::from_bytes(&bytes?);
@@ -237,7 +236,7 @@ impl Access {
     pub(crate) fn to_proto(&self) -> proto::Access {
         proto::Access {
             admin: join(self.admin.as_slice()),
-            serial: self.serial,
+            list: self.list,
             admission: self.admission.map(Vec::from).unwrap_or_default(),
         }
     }
@@ -245,7 +244,7 @@ impl Access {
     pub(crate) fn from_proto(body: &proto::Access) -> Self {
         Self {
             admin: body.admin[..].try_into().ok().map(PeerId),
-            serial: body.serial,
+            list: body.list,
             admission: body.admission[..].try_into().ok(),
         }
     }

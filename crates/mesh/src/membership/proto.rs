@@ -88,8 +88,8 @@ pub(crate) struct Entry {
 pub(crate) struct Access {
     #[prost(bytes = "vec", tag = "1")]
     pub(crate) admin: Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    pub(crate) serial: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) list: u64,
     #[prost(bytes = "vec", tag = "3")]
     pub(crate) admission: Vec<u8>,
 }
@@ -106,8 +106,6 @@ pub(crate) struct MemberList {
     /// Identities of eight bytes each.
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) members: Vec<u8>,
-    #[prost(string, repeated, tag = "5")]
-    pub(crate) removed: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]

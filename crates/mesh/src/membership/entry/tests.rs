@@ -127,7 +127,7 @@ fn any_entry() -> impl Strategy<Value = Entry> {
             roaming: run % 2 == 1,
             access: (run % 3 > 0).then(|| Access {
                 admin: left.then_some(PeerId([1; 8])),
-                serial: run,
+                list: run,
                 admission: permanent.then_some([7; 66]),
             }),
             name: name.parse().unwrap(),

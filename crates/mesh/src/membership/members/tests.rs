@@ -19,7 +19,7 @@ fn signed(admin: u8, lists: u8) -> Members {
     let mut members = following(admin);
     for list in 0..lists {
         let invitation = Invitation::new(id(admin), [100 + list; 32]);
-        members.sign(&mut signer(admin), invitation, [id(1), id(2)].into(), &[]);
+        members.sign(&mut signer(admin), invitation, [id(1), id(2)].into());
     }
     members
 }
@@ -46,6 +46,17 @@ fn only_newer_lists_of_the_admin_count() {
     for lists in [2, 1] {
         member.take_list(id(2), parts(&signed(1, lists)).0);
         assert_eq!(member.list(), signed(1, 2).list());
+    }
+}
+
+#[test]
+fn new_admin_replaces_a_list_with_the_same_number() {
+    for (former, next) in [(1, 3), (3, 1)] {
+        let mut member = following(former);
+        member.take_list(id(2), parts(&signed(former, 1)).0);
+        member.replace_admin(id(next));
+        member.take_list(id(2), parts(&signed(next, 1)).0);
+        assert_eq!(member.list(), signed(next, 1).list());
     }
 }
 
@@ -86,9 +97,8 @@ fn changed_list_is_refused() {
 #[test]
 fn list_of_the_most_peers_fits_a_handshake() {
     let ids = (0..=crate::MAX_PEERS as u64).map(|number| PeerId(number.to_be_bytes()));
-    let names = Vec::from_iter((0..100).map(|n| format!("n{n:062}").parse().unwrap()));
     let (mut members, invitation) = (following(1), Invitation::new(id(1), [7; 32]));
-    members.sign(&mut signer(1), invitation, ids.collect(), &names);
+    members.sign(&mut signer(1), invitation, ids.collect());
     let message = crate::Message::Credentials(members.credentials(id(1)).unwrap().into());
     let mut deframer = crate::Deframer::new();
     deframer.push(&crate::preamble());

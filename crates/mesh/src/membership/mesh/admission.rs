@@ -116,7 +116,7 @@ impl Mesh {
                 let staying = self.staying(&without, now)?;
                 let signer = self.core.config.signer.as_mut();
                 let signer = signer.ok_or(MemberError::NotAdmin)?;
-                members.sign(signer, Invitation::new(me, private), staying, &without);
+                members.sign(signer, Invitation::new(me, private), staying);
             }
             MemberChange::Admin(name) => members.replace_admin(self.member_named(name, now)?),
             MemberChange::Join(invitation) => members.offer(me, invitation),
