@@ -97,15 +97,22 @@ impl Status {
 
     /// Whether all other nodes refuse this one. Then this is the cause of most other faults.
     fn is_refused_by_all(&self) -> bool {
-        let mut conditions = self.conditions.iter();
-        conditions.any(|one| one.name == Trouble::PasswordRefused.name())
+        self.has_condition(Trouble::PasswordRefused) || self.has_condition(Trouble::NotMember)
+    }
+
+    /// Whether this condition is raised.
+    pub fn has_condition(&self, kind: Trouble) -> bool {
+        self.conditions.iter().any(|one| one.name == kind.name())
     }
 
     /// The conditions, one for each cause: nodes that are refused for the same reason share one.
     fn causes(&self) -> Vec<Condition> {
         let mut causes: Vec<(Vec<String>, Condition)> = Vec::new();
         for found in &self.conditions {
-            if self.is_refused_by_all() && found.name == Trouble::OtherPassword.name() {
+            let is_refusal = [Trouble::OtherPassword, Trouble::NotAllowed]
+                .iter()
+                .any(|kind| found.name == kind.name());
+            if is_refusal && self.is_refused_by_all() {
                 continue;
             }
             let same = causes.iter_mut().find(|(_, cause)| {

@@ -198,7 +198,9 @@ troubles! {
     OtherPassword, "other_password", "",
         "a node has another password, or none";
     NotAllowed, "not_allowed", "",
-        "one node's `--allow-identity` excludes the other";
+        "one node's `--allow-identity` or member list excludes the other";
+    NotMember, "not_member", "this host is not a member",
+        "this host was removed, or has joined with a replaced token. Join with a new one";
     OtherNetwork, "other_network", "",
         "nodes differ in `--vni`";
     OtherVersion, "other_version", "",

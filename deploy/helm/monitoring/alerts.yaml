@@ -723,7 +723,15 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: not allowed'
-            description: 'one node''s `--allow-identity` excludes the other. `weft status` on the node has the details.'
+            description: 'one node''s `--allow-identity` or member list excludes the other. `weft status` on the node has the details.'
+        - alert: WeftNotMember
+          expr: weft_conditions{condition="not_member"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: this host is not a member'
+            description: 'this host was removed, or has joined with a replaced token. Join with a new one. `weft status` on the node has the details.'
         - alert: WeftOtherNetwork
           expr: weft_conditions{condition="other_network"} > 0
           for: 5m

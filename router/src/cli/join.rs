@@ -369,6 +369,7 @@ impl Join<'_> {
             let is_refused = condition(Trouble::PasswordRefused).is_some();
             ensure!(!is_refused || self.is_renewal, wrong);
             let refusals = [
+                Trouble::NotMember,
                 Trouble::NotAllowed,
                 Trouble::OtherNetwork,
                 Trouble::OtherVersion,

@@ -13,6 +13,7 @@ use anyhow::{Context as _, bail};
 use control::{AttachmentRef, Client, ClientError, IpamPeer, Network, Status, is_of_router};
 use hostnet::Netlink;
 use nix::sys::socket::{getsockopt, sockopt};
+use wire::Trouble;
 
 use super::cni::clean_up;
 use super::print_error;
@@ -243,8 +244,10 @@ fn check(status: &Status, force: bool) -> anyhow::Result<()> {
 
 /// The other hosts that have addresses.
 fn others(status: &Status) -> impl Iterator<Item = &IpamPeer> {
+    // They have taken a removed host's addresses already.
+    let is_member = !status.has_condition(Trouble::NotMember);
     let peers = status.ipam.peers.iter();
-    peers.filter(|peer| peer.name != status.node.name && !peer.gone)
+    peers.filter(move |peer| is_member && peer.name != status.node.name && !peer.gone)
 }
 
 /// Gives this host's addresses to the others. A host alone in its network keeps them, which does

@@ -27,9 +27,8 @@ use crate::stream::{Refusal, RefusalCode};
 
 /// Known members whose lists end the hold without the admin's. Two stolen nodes are too few.
 const WITNESSES: usize = 3;
-/// Subjects of conditions.
-const OWN_LIST: &str = "member list";
-const OTHER_LIST: &str = "other member list";
+/// The subject of the conditions about lists.
+const SUBJECT: &str = "member list";
 const REJOIN: &str = "To let it in, run weft join with a new token";
 
 /// A change of the members by the operator.
@@ -258,8 +257,7 @@ impl Mesh {
         let has_news = before.credentials(me) != members.credentials(me)
             || before.invitation() != members.invitation();
         if before.list() != members.list() || has_new_admin {
-            self.core
-                .end_condition(Trouble::NotAllowed, OTHER_LIST, now);
+            self.core.end_condition(Trouble::NotAllowed, SUBJECT, now);
         }
         let stored = Output::Members(Box::new(members));
         self.core.outputs.push_back(stored);
@@ -390,10 +388,10 @@ impl Mesh {
             let text = format!(
                 "this node is not a member: it was removed, or its token was replaced. {REJOIN}"
             );
-            let subject = OWN_LIST.to_owned();
-            self.core.raise(Trouble::NotAllowed, subject, text, now);
+            let subject = SUBJECT.to_owned();
+            self.core.raise(Trouble::NotMember, subject, text, now);
         } else {
-            self.core.end_condition(Trouble::NotAllowed, OWN_LIST, now);
+            self.core.end_condition(Trouble::NotMember, SUBJECT, now);
         }
     }
 
@@ -404,7 +402,7 @@ impl Mesh {
             "this node ignores the member list of {signer}, which is not its admin, so it may admit \
              removed nodes. If you have made that node the admin, run weft admin {signer} here"
         );
-        let subject = OTHER_LIST.to_owned();
+        let subject = SUBJECT.to_owned();
         self.core.raise(Trouble::NotAllowed, subject, text, now);
     }
 
