@@ -42,7 +42,7 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies, adminnetworkpolicies, baselineadminnetworkpolicies]
     verbs: [list, watch]
-  # For the condition NetworkUnavailable.
+  # For the conditions NetworkUnavailable and WeftMember.
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]
@@ -86,6 +86,11 @@ rules:
     resources: [secrets]
     resourceNames: [weft-password]
     verbs: [get, patch]
+  # The removed nodes. Only `kubectl weft remove` writes this.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [weft.removed]
+    verbs: [get, list, watch]
   # For the cluster's pod CIDR.
   - apiGroups: [""]
     resources: [configmaps]

@@ -26,6 +26,7 @@ mod events;
 mod hints;
 mod own_pods;
 pub(crate) mod proxy;
+pub(crate) mod removals;
 mod retry;
 mod secret;
 mod services;

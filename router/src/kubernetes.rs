@@ -8,6 +8,7 @@ mod proxy_check;
 mod range;
 pub(crate) mod range_choice;
 mod reconciler;
+mod removals;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -45,6 +46,8 @@ use crate::status::Reporter;
 use proxy_check::ProxyCheck;
 pub use range::RangeView;
 pub use reconciler::{Members, ReconcilerOptions, Refused, Report, RouterActions, keep};
+use removals::RemovalWatch;
+pub(crate) use removals::missed_removal;
 
 /// How long the API server may be unavailable before the condition is raised. A rolling update
 /// takes that long.
@@ -105,13 +108,14 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
         within: options.within.clone(),
         trouble: Shared::default(),
         node_labels: NodeLabels::default(),
+        removals: RemovalWatch::default(),
     };
     let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
     if settings.is_range_open && !fabric.confirm_range(&cluster).await {
         return Ended::Range;
     }
     let hints = Hints::default();
-    let policies = async {
+    let of_pod_network = async {
         if settings.is_pod_network() {
             let watches = follow_policies(
                 cluster.clone(),
@@ -122,11 +126,19 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
                 &hints,
                 &fabric.node_labels,
             );
-            tokio::join!(watches, hints.publish(&cluster, node));
+            let id = handles.reporter.facts.id;
+            let removals = fabric.removals.follow(&cluster, &handles.node, node, id);
+            tokio::join!(watches, hints.publish(&cluster, node), removals);
         }
     };
     let events = publish_events(node, &handles.reporter, &cluster);
-    let all = async { tokio::join!(keep(cluster.clone(), options, &fabric), policies, events) };
+    let all = async {
+        tokio::join!(
+            keep(cluster.clone(), options, &fabric),
+            of_pod_network,
+            events
+        )
+    };
     tokio::select! {
         _ = all => "the Kubernetes watcher".into(),
         () = await_interface(settings, conditions), if fabric.within.is_none() => Ended::Interface,
@@ -261,6 +273,7 @@ fn selection(choice: &NodeAddressChoice) -> Option<Selection> {
 struct NodeActions<'a> {
     handles: &'a Handles,
     node_labels: NodeLabels,
+    removals: RemovalWatch,
     within: Option<Selection>,
     /// Since when the API server is unavailable, and the reason once the condition is raised.
     trouble: Shared<Option<(Instant, Option<String>)>>,
@@ -365,7 +378,9 @@ impl RouterActions for NodeActions<'_> {
 
     fn selects_nodes(&self) -> bool {
         let selects = |policies: &Policies| policies.manifests().selects_nodes();
-        self.node_labels.are_awaited() || self.handles.enforcement.read(selects)
+        self.removals.needs_all_nodes()
+            || self.node_labels.are_awaited()
+            || self.handles.enforcement.read(selects)
     }
 
     async fn range(&self) -> RangeView {
@@ -402,6 +417,7 @@ impl RouterActions for NodeActions<'_> {
             .inventory
             .update(|all| all.set_nodes(Arc::clone(nodes)));
         self.node_labels.set_complete(is_complete);
+        self.removals.set_nodes(nodes, is_complete);
         let handles = self.handles;
         let me = handles.settings.name.as_str();
         match self
@@ -416,7 +432,7 @@ impl RouterActions for NodeActions<'_> {
 
     fn report(&self, report: Report) {
         let mut trouble = self.trouble.lock();
-        match report {
+        match self.removals.trouble().map_or(report, Report::Trouble) {
             Report::Well => {
                 if let Some((_, Some(_))) = trouble.take() {
                     self.handles.conditions.clear(Trouble::KubernetesApi);

@@ -170,7 +170,10 @@ fn rbac_only_allows_what_is_used() {
                 "get configmaps kube-proxy,kubeadm-config",
                 "patch configmaps weft",
                 "get secrets weft-password",
-                "patch secrets weft-password"
+                "patch secrets weft-password",
+                "get secrets weft.removed",
+                "list secrets weft.removed",
+                "watch secrets weft.removed",
             ]
             .map(str::to_owned)
         )

@@ -14,7 +14,7 @@
   {{- $_ := set $object "data" $settings }}
 {{- else if eq $object.kind "Role" }}
   {{- range $object.rules }}
-    {{- if and (has "secrets" .resources) $settings.WEFT_PASSWORD_SECRET }}
+    {{- if and (has "secrets" .resources) (has "patch" .verbs) $settings.WEFT_PASSWORD_SECRET }}
       {{- $_ := set . "resourceNames" (append .resourceNames $settings.WEFT_PASSWORD_SECRET | uniq) }}
     {{- end }}
   {{- end }}

@@ -24,6 +24,7 @@ mod join;
 mod leave;
 mod manual;
 mod migrate;
+mod plan_removal;
 mod pods;
 mod policy;
 mod protect_docker;
@@ -101,6 +102,9 @@ enum Verb {
     Policy(policy::Args),
     /// Move a running Kubernetes cluster from another pod network to weft
     Migrate(migrate::Args),
+    /// Print what kubectl weft remove has to record
+    #[command(hide = true)]
+    PlanRemoval(plan_removal::Args),
     /// Take over the addresses of a node that is gone; unlike weft remove, it may return
     Rmpeer(rmpeer::Args),
     /// Check that pods and nodes reach each other, between all nodes of the cluster
@@ -210,6 +214,7 @@ fn run(verb: Verb) -> ExitCode {
         Verb::Capture(args) => capture::run(&args),
         Verb::Policy(args) => policy::run(&args),
         Verb::Migrate(args) => exit_status(migrate::run(&args)),
+        Verb::PlanRemoval(args) => exit_status(plan_removal::run(&args)),
         Verb::Rmpeer(args) => rmpeer::run(&args),
         Verb::Test(args) => test::run(&args),
         Verb::Ui(args) => ui::run(&args),

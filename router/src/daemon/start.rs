@@ -36,6 +36,7 @@ use crate::inventory::Inventory;
 use crate::kernel_path::vxlan::{self, KernelSwitch};
 use crate::kube::Cluster;
 use crate::kubernetes;
+use crate::kubernetes::missed_removal;
 use crate::password::follow::StartPasswords;
 use crate::password::sessions;
 use crate::policies::enforcement::Enforcement;
@@ -184,7 +185,7 @@ pub(super) async fn start(
     Enforcement::resume(settings, attachments.pods()).await;
     let base = Base::new(settings, state, host, &succession.forwarder, &attachments);
 
-    let (cluster, passwords) = base.find_cluster(passwords).await?;
+    let (cluster, passwords, admitted) = base.find_cluster(passwords, identity.id).await?;
     let keys = passwords.keys(state)?;
     let control_keys = sessions::control_keys(settings, identity, keys.clone());
     let has_password = control_keys.is_some();
@@ -208,7 +209,11 @@ pub(super) async fn start(
     };
 
     let remembered = Remembered::load(state);
-    let config = base.node_config(identity, &machine, &remembered, control_keys.as_ref())?;
+    let mut config = base.node_config(identity, &machine, &remembered, control_keys.as_ref())?;
+    if admitted.is_some() {
+        config.mesh.members.allow(admitted);
+        state.store(StateFile::Members, config.mesh.members.encode());
+    }
     let has_left = config.targets.has_left();
     let notes = LinkNotes::new(&base.forwarder, &running);
     let sockets = UnderlaySockets {
@@ -282,20 +287,22 @@ impl Base {
         }
     }
 
-    /// With `--kubernetes`, finds the cluster and adds its password.
+    /// With `--kubernetes`, finds the cluster, its password, and its members after a missed removal.
     async fn find_cluster(
         &self,
         passwords: StartPasswords,
-    ) -> anyhow::Result<(Option<Cluster>, StartPasswords)> {
+        id: PeerId,
+    ) -> anyhow::Result<(Option<Cluster>, StartPasswords, Option<BTreeSet<PeerId>>)> {
         if !self.settings.kubernetes {
-            return Ok((None, passwords));
+            return Ok((None, passwords, None));
         }
         let cluster = Cluster::infer(&self.settings.network).await?;
         let has_pods = self.host.lock().has_pods()?;
-        let passwords = passwords
-            .or_from_cluster(&self.settings, &cluster, has_pods)
-            .await?;
-        Ok((Some(cluster), passwords))
+        let (passwords, admitted) = tokio::join!(
+            passwords.or_from_cluster(&self.settings, &cluster, has_pods),
+            missed_removal(&cluster, &self.settings, id)
+        );
+        Ok((Some(cluster), passwords?, admitted))
     }
 
     /// Checks the range, detects the underlay, and creates or adopts the bridge.

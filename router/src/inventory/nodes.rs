@@ -25,6 +25,9 @@ pub struct NodeFacts {
     /// Whether it takes no new pods.
     #[serde(default)]
     pub is_cordoned: bool,
+    /// The message of the condition `WeftMember`, which routers set after a removal.
+    #[serde(skip)]
+    pub membership: Option<String>,
     /// The labels, for network policies.
     pub labels: Arc<Labels>,
 }

@@ -22,6 +22,9 @@ use crate::inventory::{NodeAddress, NodeFacts, Nodes};
 /// The reason with which a router clears `NetworkUnavailable`.
 pub(crate) const IS_UP: &str = "WeftIsUp";
 
+/// The type of the Node condition with a router's identity.
+pub(super) const MEMBER_CONDITION: &str = "WeftMember";
+
 /// Nodes in a page of the list, which is ordered by name. Most routers read only the first page.
 pub(crate) const FIRST_NODES: u16 = 100;
 
@@ -152,6 +155,19 @@ impl Cluster {
         Ok(nodes.iter().filter_map(facts).collect())
     }
 
+    pub(crate) async fn all_nodes(&self) -> Result<Nodes, ApiFailure> {
+        let (nodes, mut all) = (self.slim_nodes(), Nodes::new());
+        let mut params = ListParams::default().limit(FIRST_NODES.into());
+        loop {
+            let page = call("list nodes".to_owned(), nodes.list(&params)).await?;
+            all.extend(page.iter().filter_map(|SlimNode(node)| facts(node)));
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
     /// The first Nodes of the control plane.
     pub(crate) async fn control_plane(&self) -> Result<Vec<Node>, ApiFailure> {
         let nodes = self.nodes();
@@ -257,6 +273,14 @@ impl Cluster {
             "message": message,
             "lastHeartbeatTime": now, "lastTransitionTime": now,
         });
+        self.patch_condition(name, condition).await
+    }
+
+    pub(super) async fn patch_condition(
+        &self,
+        name: &str,
+        condition: Value,
+    ) -> Result<(), ApiFailure> {
         // The strategic merge patch merges this list by `type`.
         let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
         let nodes = self.nodes();
@@ -362,6 +386,7 @@ pub(crate) fn facts(node: &Node) -> Option<(String, Arc<NodeFacts>)> {
         // Kubernetes demands both before it gives up the node's pods.
         is_out_of_service: is_tainted && !is_ready(node),
         is_cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true),
+        membership: condition(node, MEMBER_CONDITION).and_then(|one| one.message.clone()),
         labels: Arc::new(labels.cloned().unwrap_or_default()),
     };
     Some((name, facts.into()))

@@ -396,6 +396,7 @@ mod tests {
             network_unavailable: None,
             is_out_of_service: false,
             is_cordoned: false,
+            membership: None,
             labels: Arc::new(policy::Labels::new()),
         })
     }

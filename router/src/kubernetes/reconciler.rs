@@ -65,7 +65,7 @@ pub trait RouterActions: Send + Sync {
     /// The [`node::pace`] of the mesh.
     fn pace(&self) -> impl Future<Output = Duration> + Send;
 
-    /// Whether a network policy needs the labels of all Nodes.
+    /// Whether a network policy needs the labels of all Nodes, or a removal their identities.
     fn selects_nodes(&self) -> bool;
 
     /// The state of the range and of the blocks.

@@ -27,7 +27,7 @@ const SETTINGS: &str = "weft.toml";
 
 /// A router that gets its peers from the cluster.
 pub(crate) struct Member {
-    name: &'static str,
+    pub(crate) name: &'static str,
     pub(crate) process: Router,
     pub(crate) dir: TempDir,
     /// Dropped after the process that runs in it.
@@ -55,7 +55,12 @@ impl Member {
     }
 
     /// Starts a router with the state in this directory.
-    fn start_in(dir: TempDir, name: &'static str, machine: Stranger, kubeconfig: &Path) -> Self {
+    pub(crate) fn start_in(
+        dir: TempDir,
+        name: &'static str,
+        machine: Stranger,
+        kubeconfig: &Path,
+    ) -> Self {
         let process = Self::spawn(&dir, name, &machine, kubeconfig);
         Self {
             name,
@@ -144,7 +149,7 @@ pub(crate) struct Kubernetes {
     pub(crate) server: ApiServer,
     pub(crate) kubeconfig: PathBuf,
     place: Stranger,
-    world: World,
+    pub(crate) world: World,
     _dir: TempDir,
     _inside: EnterGuard<'static>,
 }

@@ -64,6 +64,7 @@ mod peers;
 mod range_theft;
 mod readiness;
 mod relay;
+mod removed_node;
 mod replaced;
 mod report;
 mod resolving;

@@ -90,7 +90,8 @@ impl Members {
         self.list().is_some_and(|list| !list.admits(me, admissions))
     }
 
-    pub(crate) fn allow(&mut self, allowed: Option<BTreeSet<PeerId>>) {
+    /// Admits only these identities, or all.
+    pub fn allow(&mut self, allowed: Option<BTreeSet<PeerId>>) {
         self.allowed = allowed;
     }
 

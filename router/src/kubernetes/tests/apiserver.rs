@@ -49,6 +49,30 @@ struct Data {
     requests: Vec<&'static str>,
 }
 
+impl Data {
+    /// Returns the new version.
+    fn set(&mut self, collection: &'static str, mut object: Value) -> u64 {
+        self.version += 1;
+        let version = self.version;
+        object["metadata"]["resourceVersion"] = json!(version.to_string());
+        let metadata = &object["metadata"];
+        let name = metadata["name"].as_str().unwrap();
+        let name = match metadata["namespace"].as_str() {
+            Some(namespace) => format!("{namespace}/{name}"),
+            None => name.to_owned(),
+        };
+        let known = self
+            .objects
+            .entry(collection)
+            .or_default()
+            .insert(name, object.clone());
+        let kind = if known.is_some() { "MODIFIED" } else { "ADDED" };
+        let event = json!({"type": kind, "object": object});
+        self.history.push((version, collection, event));
+        version
+    }
+}
+
 /// The handle of a server, which stops when dropped.
 pub(crate) struct ApiServer {
     data: Arc<Mutex<Data>>,
@@ -62,6 +86,7 @@ pub(crate) struct ApiServer {
 struct Shared {
     data: Arc<Mutex<Data>>,
     news: watch::Receiver<u64>,
+    publisher: watch::Sender<u64>,
 }
 
 impl ApiServer {
@@ -105,6 +130,7 @@ impl ApiServer {
         let shared = Shared {
             data: Arc::clone(&self.data),
             news: self.news.subscribe(),
+            publisher: self.news.clone(),
         };
         let app = Router::new()
             .route("/api/v1/nodes", collection("nodes"))
@@ -140,6 +166,14 @@ impl ApiServer {
             .route(
                 "/api/v1/namespaces/kube-system/secrets/weft-password",
                 get(secret).patch(fill),
+            )
+            .route(
+                "/api/v1/namespaces/kube-system/secrets",
+                collection("secrets"),
+            )
+            .route(
+                "/api/v1/namespaces/kube-system/secrets/weft.removed",
+                object("secrets"),
             )
             .route(
                 "/api/v1/namespaces/kube-system/configmaps/kube-proxy",
@@ -186,26 +220,9 @@ impl ApiServer {
     }
 
     /// Adds or changes an object.
-    pub(crate) fn set(&self, collection: &'static str, mut object: Value) {
+    pub(crate) fn set(&self, collection: &'static str, object: Value) {
         let mut data = self.data.lock().unwrap();
-        data.version += 1;
-        let version = data.version;
-        object["metadata"]["resourceVersion"] = json!(version.to_string());
-        let metadata = &object["metadata"];
-        let name = metadata["name"].as_str().unwrap();
-        let name = match metadata["namespace"].as_str() {
-            Some(namespace) => format!("{namespace}/{name}"),
-            None => name.to_owned(),
-        };
-        let known = data
-            .objects
-            .entry(collection)
-            .or_default()
-            .insert(name, object.clone());
-        let kind = if known.is_some() { "MODIFIED" } else { "ADDED" };
-        let event = json!({"type": kind, "object": object});
-        data.history.push((version, collection, event));
-        self.news.send_replace(version);
+        self.news.send_replace(data.set(collection, object));
     }
 
     /// Deletes an object, named as `namespace/name` if it has a namespace.
@@ -471,7 +488,21 @@ async fn status(State(shared): State<Shared>, Path(name): Path<String>, body: St
     let patch: Value = serde_json::from_str(&body).unwrap();
     let nodes = data.objects.get_mut("nodes").unwrap();
     let node = nodes.get_mut(&name).unwrap();
-    node["status"]["conditions"] = patch["status"]["conditions"].clone();
+    let new = &patch["status"]["conditions"][0];
+    let old = node["status"]["conditions"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let others = old.filter(|old| old["type"] != new["type"]);
+    let all = others.chain(new["$patch"].is_null().then_some(new));
+    node["status"]["conditions"] = all.cloned().collect();
+    let node = node.clone();
+    // Other tests rely on a watch that does not show `NetworkUnavailable` yet.
+    if new["type"] == "WeftMember" {
+        shared
+            .publisher
+            .send_replace(data.set("nodes", node.clone()));
+    }
     node.to_string().into_response()
 }
 

@@ -67,6 +67,7 @@ fn random_event(policies: &mut Policies, others: &mut Others, random: &mut Split
                 network_unavailable: None,
                 is_out_of_service: false,
                 is_cordoned: false,
+                membership: None,
                 labels: Arc::default(),
             };
             let name = format!("n{}", node - 1);
