@@ -1,5 +1,12 @@
 # A patch for weft.yaml: each new router takes over from the running one, and no packet is lost. The
 # running release must have `weft run --replace`. See "Updating" in docs/install.md.
+#
+# - The update that turns surge on has no fallback: older pods are deleted after one failed probe.
+# - Each node takes 50 s. If another rollout begins meanwhile, Kubernetes replaces recent pods all
+#   at once.
+# - Applying the plain manifest turns surge off. With kustomize, list this file under `patches`.
+# - A failing pod stays Ready for a minute instead of 5 s.
+# - A node needs room for both pods, or kubelet evicts others.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -12,6 +12,7 @@ mod helm;
 mod migration;
 mod pages;
 mod probe;
+mod removal;
 mod restart;
 mod second_network;
 mod traffic;
@@ -103,12 +104,12 @@ fn later_steps() -> Vec<Trial> {
         step(policies_decide_who_reaches_pods),
         step(addresses::pods_keep_their_addresses_on_another_node),
         step(a_router_may_change_its_own_node_only),
-        step(hostile_kubelet_cannot_register_again),
         step(restart::rolling_restart_loses_no_packet),
         step(frames_are_encrypted_on_request),
         step(restart::update_with_surge_loses_no_encrypted_packet),
         step(restart::wrong_password_stops_at_the_first_node),
         step(addresses_of_a_deleted_node_come_back),
+        step(removal::removed_node_stays_out_until_it_is_let_in),
         step(uninstalling_leaves_nothing),
         step(second_network::pods_get_a_second_network),
     ]
@@ -446,24 +447,6 @@ fn a_router_may_change_its_own_node_only() {
     assert_eq!(patched["kind"], "Node", "{patched}");
 }
 
-fn hostile_kubelet_cannot_register_again() {
-    let block = documented_in("security.md", ("After a hostile member", 0));
-    let policy = block.strip_prefix("yaml").unwrap();
-    let register = |node: &str| {
-        sh(&format!(
-            "printf 'apiVersion: v1\\nkind: Node\\nmetadata: {{name: {node}}}' |
-            kubectl --as system:node:{node} --as-group system:nodes create --dry-run=server -f - 2>&1 || true"
-        ))
-    };
-    sh(&format!("kubectl apply -f - <<'END'{policy}\nEND"));
-    eventually("the node is refused", || {
-        register("node7").contains("deny-node7")
-    });
-    let other = register("node8");
-    assert!(other.contains("node/node8 created"), "{other}");
-    sh(&format!("kubectl delete -f - <<'END'{policy}\nEND"));
-}
-
 /// Runs commands that restart the routers, without the manifest's pause after each node.
 /// `rolling_restart_loses_no_packet` has that pause.
 fn restart_quickly(commands: &str) {
@@ -504,11 +487,7 @@ fn all_routers_say(text: &str) -> bool {
 
 /// Simulates the replacement of a machine: its Node is deleted, and later created again.
 fn addresses_of_a_deleted_node_come_back() {
-    let worker = "'!node-role.kubernetes.io/control-plane'";
-    let name = sh(&format!(
-        "kubectl get node -l {worker} -o 'jsonpath={{.items[-1:].metadata.name}}'"
-    ));
-    let mut node = json(&format!("kubectl get node {name} -o json"));
+    let (name, node) = worker();
     // The cluster would delete the pods itself after a minute.
     sh(&format!(
         "kubectl delete node {name}
@@ -520,12 +499,27 @@ fn addresses_of_a_deleted_node_come_back() {
         ))
         .is_empty()
     });
+    await_takeover(&name);
+    register_again(node);
+}
+
+/// The name and the Node of a worker.
+fn worker() -> (String, Value) {
+    let mut all = json("kubectl get node -l '!node-role.kubernetes.io/control-plane' -o json");
+    let node = all["items"].as_array_mut().unwrap().pop().unwrap();
+    (node["metadata"]["name"].as_str().unwrap().to_owned(), node)
+}
+
+fn await_takeover(name: &str) {
     eventually("other nodes own its part of the pool", || {
         let status = json("kubectl -n kube-system exec daemonset/weft -- weft status -o json");
         let mut owners = status["ipam"]["peers"].as_array().unwrap().iter();
-        owners.all(|owner| owner["name"] != name[..] || owner["owned"] == owner["reserved"])
+        owners.all(|owner| owner["name"] != name || owner["owned"] == owner["reserved"])
     });
+}
 
+/// Does what a restart of the kubelet would do, and waits for the node's pods.
+fn register_again(mut node: Value) {
     for of_the_old in ["uid", "resourceVersion"] {
         node["metadata"].as_object_mut().unwrap().remove(of_the_old);
     }
