@@ -119,7 +119,7 @@ pub struct Addresses {
     rng: SplitMix64,
     /// Time of the start.
     started: Duration,
-    /// Number of other nodes that the operator has listed, until one of them is in the range.
+    /// Number of other nodes that the operator has listed, while there is no range.
     listed: usize,
     /// The range that this node has started and that is not used yet, because too few of the listed
     /// nodes have joined it. The others may have started another one.
@@ -320,15 +320,10 @@ impl Addresses {
         self.foreign.is_none() && without
     }
 
-    /// Whether no other node has ever been in this node's range.
-    fn has_met_nobody(&self) -> bool {
-        self.agent.ring().roster().len() <= 1
-    }
-
     /// Handles what has arrived, if the disk is idle. `targets` are where the mesh looks for
     /// others.
     pub(crate) fn advance(&mut self, now: Duration, targets: impl FnOnce() -> Vec<TargetView>) {
-        if self.lacks_range() || self.has_met_nobody() {
+        if self.lacks_range() {
             self.listed = other_nodes(&targets());
         }
         self.process_if_idle(now);

@@ -234,7 +234,7 @@ impl Addresses {
                 .agent
                 .lookup_in(key, subnet)
                 .ok_or_else(|| foreign.clone())?,
-            (None, address) if self.proposed.is_some() || self.may_be_taken(address) => self
+            (None, _) if self.proposed.is_some() => self
                 .agent
                 .lookup_in(key, subnet)
                 .ok_or_else(|| self.no_range())?,
@@ -242,14 +242,6 @@ impl Addresses {
             (None, None) => self.agent.allocate(key, subnet, now)?,
         };
         Ok(self.on_link(allocated))
-    }
-
-    /// Whether a listed node may use this fixed address in an older range. A seed that has lost its
-    /// state starts a new range if it reaches none of them.
-    fn may_be_taken(&self, address: Option<IpAddr>) -> bool {
-        let at = address.and_then(|address| self.universe.number(address));
-        let is_own = |at| self.agent.blocks().iter().any(|own| own.range.contains(at));
-        self.listed > 0 && self.has_met_nobody() && at.is_some_and(|at| !is_own(at))
     }
 
     /// The error while more than half of the listed nodes are missing.

@@ -14,7 +14,6 @@ struct Machine {
     writing: Option<Batch>,
     loads: usize,
     unreadable: bool,
-    targets: Vec<TargetView>,
 }
 
 fn config() -> AddressConfig {
@@ -62,14 +61,13 @@ impl Machine {
             writing: None,
             loads: 0,
             unreadable: false,
-            targets: Vec::new(),
         };
         machine.poll();
         machine
     }
 
     fn poll(&mut self) {
-        self.addresses.advance(self.now, || self.targets.clone());
+        self.addresses.advance(self.now, Vec::new);
         while let Some(output) = self.addresses.poll_output() {
             match output {
                 Output::Answer(ticket, answer) => {
@@ -141,35 +139,6 @@ impl Machine {
 }
 
 #[test]
-fn i1_a_seed_that_has_met_none_of_its_peers_waits_with_fixed_addresses() {
-    for address in ["10.32.0.60", "10.40.0.5", "10.47.255.1"] {
-        let mut machine = Machine::new();
-        machine.targets.push(TargetView {
-            target: "192.0.2.2".parse().unwrap(),
-            state: mesh::TargetState::Waiting,
-            reason: None,
-            retry_in: None,
-        });
-        let request = Request::Allocate {
-            key: key(1),
-            subnet: None,
-            address: address.parse().ok(),
-            until: S(60),
-        };
-        machine.ask(1, request);
-        machine.allocate(2);
-        machine.settle();
-        assert_eq!(Vec::from_iter(machine.answers.keys()), [&Ticket(2)]);
-        // As after `weft forget`.
-        machine.targets.clear();
-        machine.now += S(1);
-        machine.poll();
-        machine.settle();
-        assert_eq!(machine.address(1).addr().to_string(), address);
-    }
-}
-
-#[test]
 fn i2_answers_wait_for_the_disk_and_share_a_sync() {
     let mut machine = Machine::new();
     machine.allocate(1);
@@ -184,7 +153,7 @@ fn i2_answers_wait_for_the_disk_and_share_a_sync() {
     let used = |write: &&Write| matches!(write, Write::Used(_));
     assert_eq!(batch.writes.iter().filter(used).count(), 99);
     machine.settle();
-    let given: BTreeSet<_> = (1..=100).map(|n| machine.address(n)).collect();
+    let given: std::collections::BTreeSet<_> = (1..=100).map(|n| machine.address(n)).collect();
     assert_eq!(given.len(), 100);
 }
 
