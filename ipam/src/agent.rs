@@ -389,7 +389,7 @@ impl Agent {
         if !has_one && !own && resumed.is_none() {
             self.admitted()?;
         }
-        let doubted = at.filter(|at| has_one && self.fixed.resumed.contains(at));
+        let doubted = at.filter(|at| has_one && self.fixed.resumed.contains(*at));
         if let Some(owner) = doubted.and_then(|at| self.plan().owner_of(at))
             && *owner != self.me
         {
@@ -400,7 +400,8 @@ impl Agent {
         if let (Err(AllocateError::AddressWithheld { .. }), Some(at)) = (&claimed, resumed) {
             let subnet = subnet.unwrap_or(self.allocator.universe().net());
             claimed = Ok(self.allocator.take(key, at, subnet));
-            self.fixed.resumed.insert(at);
+            self.fixed.resumed.insert(Range::single(at));
+            self.unsaved = true;
         }
         if let Some(at) = at.filter(|_| claimed.is_ok() && !has_one && !own) {
             self.remember_fixed(at);

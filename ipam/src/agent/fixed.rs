@@ -5,8 +5,6 @@
 //! knowledge, and a node that reaches nobody cannot rule that out. It first waits for peers, which
 //! would tell it. If it learns of a removal later, the address has to yield.
 
-use std::collections::BTreeSet;
-
 use super::Agent;
 use crate::node_block::fixed_subnet;
 use crate::range::Range;
@@ -15,13 +13,13 @@ use crate::range_set::RangeSet;
 /// Most addresses that are remembered. Beyond that, the unused ones are forgotten.
 const MAX_REMEMBERED: u128 = 4096;
 
-/// The fixed addresses of this node's containers.
+/// The fixed addresses of this node's containers. They are stored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub(super) struct Fixed {
-    /// Those that it has used, and has owned ever since. Persisted.
+    /// Those that it has used, and has owned ever since.
     pub(super) had: RangeSet,
     /// Those that it has handed out before its admission, and that no admission has confirmed.
-    pub(super) resumed: BTreeSet<u128>,
+    pub(super) resumed: RangeSet,
 }
 
 impl Agent {
@@ -64,8 +62,10 @@ impl Agent {
 
     /// Forgets the addresses that have moved away, and the doubt about those that have stayed.
     pub(super) fn check_fixed(&mut self) {
-        if self.is_admitted() {
-            self.fixed.resumed.retain(|at| !self.allocator.is_mine(*at));
+        if self.is_admitted() && !self.fixed.resumed.is_empty() {
+            let (before, owned) = (self.fixed.resumed.size(), self.plan().owned_by(&self.me));
+            self.fixed.resumed.remove_all(&owned);
+            self.unsaved |= self.fixed.resumed.size() != before;
         }
         if !self.fixed.had.is_empty() {
             let mut moved = self.fixed.had.clone();

@@ -39,6 +39,9 @@ struct StateMessage {
     /// The fixed addresses that this node has used.
     #[prost(message, repeated, tag = "14")]
     fixed: Vec<Run>,
+    /// Those that it has handed out again, and that no admission has confirmed.
+    #[prost(message, repeated, tag = "15")]
+    resumed: Vec<Run>,
 }
 
 /// The blocks that another node announced.
@@ -76,6 +79,7 @@ impl Agent {
             further_blocks: NodeBlock::encode_all(self.blocks.get(1..).unwrap_or_default()),
             freed: self.freed,
             fixed: write_runs(&self.fixed.had),
+            resumed: write_runs(&self.fixed.resumed),
             range: Some(write_range_id(self.range)),
             contested: self.contested || self.has_lost_state(),
             block_from_other_range: self.block_from_other_range,
@@ -113,6 +117,7 @@ impl Agent {
         self.answered_gone = state.answered_gone;
         self.freed = state.freed;
         self.fixed.had = read_runs(&state.fixed)?;
+        self.fixed.resumed = read_runs(&state.resumed)?;
         self.contested = state.contested;
         self.block_from_other_range = state.block_from_other_range;
         if let Some(run) = &state.block {
