@@ -57,6 +57,16 @@ impl DockerState {
         };
     }
 
+    /// Drops the fixed addresses in Docker's former half. Its block is no longer this node's, so the
+    /// containers would reach nobody.
+    pub(super) fn release(&mut self, former: IpNet) {
+        for chosen in self.returning.values_mut() {
+            if fixed_address(chosen).is_some_and(|own| former.contains(&own)) {
+                set_fixed_address(chosen, None);
+            }
+        }
+    }
+
     /// Whether Docker has connected a returning container by itself, without its settings. It does
     /// that at the start of a container without a network.
     pub(super) fn has_lost_settings(&self, id: &str, chosen: &Value) -> bool {

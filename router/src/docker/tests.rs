@@ -96,7 +96,10 @@ fn a_container_is_a_pod_of_its_project() {
     ] {
         let mut state = DockerState::default();
         state.record("2cfe", &details, "weft", net(range));
+        state.release(net("10.41.0.128/25"));
         assert_eq!(state.returning["2cfe"], kept);
+        state.release(net("10.40.0.128/25"));
+        assert_eq!(state.returning["2cfe"], json!({ "Aliases": ["db"] }));
     }
 }
 

@@ -71,6 +71,11 @@ impl Follower {
         match (step, found) {
             (Step::Remove, Some(found)) => {
                 self.take_out(docker, listed.iter().collect()).await?;
+                if let Some(former) = now.filter(|former| *former != addresses) {
+                    let mut state = self.state.clone();
+                    state.release(former);
+                    self.save(state);
+                }
                 wanted.gaps = self.state.gaps(addresses, settings.ranges.ring());
                 docker
                     .remove(&found.id)
