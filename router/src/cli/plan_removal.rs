@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
-use control::{PeerKind, Status, first_few};
+use control::{PeerKind, PeerStatus, Status, first_few};
 use tokio::runtime::Builder;
 use wire::PeerName;
 
@@ -50,7 +50,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                 || owner.is_some()
                 || nodes.contains_key(name)
                 || last.removed.contains(name)
-                || status.peers.iter().any(|peer| peer.name == name),
+                || members(&status).any(|peer| peer.name == name),
             "no Node or peer is named {name}: check the name, or add --force if it is long gone"
         );
         if !nodes.contains_key(name) && owner.is_some_and(|owner| !owner.gone) {
@@ -68,8 +68,19 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
              learn of removals, so set --allow-identity there"
         ));
     }
+    let drained = status.drained.iter();
+    for name in drained.filter(|name| !next.removed.contains(*name)) {
+        print_error(format_args!(
+            "{name} is drained and off, so its release is unknown: before 0.4.0, it enforces no removal"
+        ));
+    }
     println!("{}", next.patch());
     Ok(())
+}
+
+/// The peers, also roaming hosts that are off.
+fn members(status: &Status) -> impl Iterator<Item = &PeerStatus> {
+    status.peers.iter().chain(&status.off)
 }
 
 /// Lists all members except the removed ones.
@@ -98,7 +109,7 @@ fn plan(
     let gone = BTreeSet::from_iter(gone.map(|peer| peer.name.as_str()));
     let is_removed = |name: &str| last.removed.contains(name) || next.removed.contains(name);
     let mut named = BTreeMap::<_, Vec<_>>::new();
-    for peer in &status.peers {
+    for peer in members(status) {
         if let (PeerKind::Peer, Some(id), false) = (peer.kind, peer.id, is_removed(&peer.name)) {
             let same_name = named.entry(&peer.name).or_default();
             same_name.push((id, peer.can_remove));
@@ -150,7 +161,7 @@ mod tests {
         secret: Secret,
         nodes: Nodes,
         status: Status,
-        peer: control::PeerStatus,
+        peer: PeerStatus,
     }
 
     impl Model {
