@@ -653,7 +653,7 @@ impl Driver {
             mesh::Output::Members(members) => {
                 self.state.store(StateFile::Members, members.encode())
             }
-            mesh::Output::Barred { id, name, .. } => {
+            mesh::Output::Excluded { id, name, .. } => {
                 tracing::info!(peer = %name, %id, "peer removed");
                 if let Some(keys) = &mut self.keys {
                     keys.end_inherited_of(id);

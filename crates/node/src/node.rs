@@ -792,7 +792,7 @@ impl Node {
                     self.end_removed(now);
                 }
             }
-            mesh::Output::Barred { ref targets, .. } => {
+            mesh::Output::Excluded { ref targets, .. } => {
                 let forgotten = &self.targets().all() & &targets.iter().cloned().collect();
                 if !forgotten.is_empty() {
                     let request = JoinRequest::Forget(forgotten);

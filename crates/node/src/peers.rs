@@ -29,7 +29,7 @@ pub struct LinkedPeers {
     /// Whether this node has left the network.
     pub has_left: bool,
     /// The nodes that are no members any more. Their paths end at once.
-    pub barred: BTreeSet<PeerId>,
+    pub excluded: BTreeSet<PeerId>,
 }
 
 /// Whether the address pool lists a peer.
@@ -61,9 +61,9 @@ impl Node {
             peers,
             links,
             has_left: mesh.has_left(),
-            barred: match scope {
-                Scope::All => mesh.barred_peers().clone(),
-                Scope::Only(ids) => ids & mesh.barred_peers(),
+            excluded: match scope {
+                Scope::All => mesh.excluded().clone(),
+                Scope::Only(ids) => ids & mesh.excluded(),
             },
         }
     }

@@ -628,7 +628,7 @@ impl Cluster {
                 let stored = mesh::Members::decode(&members.encode());
                 self.nodes[number].members = stored.expect("the router reads what it has stored");
             }
-            mesh::Output::Barred { id, .. } => {
+            mesh::Output::Excluded { id, .. } => {
                 let node = &mut self.nodes[number];
                 node.inherited.remove(&id);
                 node.keys.iter_mut().for_each(|keys| drop(keys.remove(&id)));

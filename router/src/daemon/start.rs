@@ -401,7 +401,7 @@ impl Base {
                     mesh.members.set_admin(identity.id);
                     self.state.store(StateFile::Members, mesh.members.encode());
                 }
-                [peer] => mesh.sponsor = Some(peer.to_string().parse()?),
+                [peer] => mesh.first_target = Some(peer.to_string().parse()?),
                 _ => {}
             }
         }

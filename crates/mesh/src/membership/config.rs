@@ -53,7 +53,7 @@ pub struct Config {
     /// Who may be in the network: the last [`Output::Members`](crate::Output::Members).
     pub members: Members,
     /// The target through which this node has joined. A node without an admin takes that node's.
-    pub sponsor: Option<Target>,
+    pub first_target: Option<Target>,
     /// UDP port of the VXLAN device on this node's bridge; 0 for none.
     pub kernel_port: u16,
     /// Seed for jitter.
@@ -81,7 +81,7 @@ impl Config {
             stays_member: false,
             roaming: false,
             members: Members::default(),
-            sponsor: None,
+            first_target: None,
             kernel_port: 0,
             seed,
             entry_cache: None,

@@ -46,7 +46,7 @@ use super::transport::Transport;
 use super::{names, refusals};
 use crate::links::{LinkChange, PeerUpdate, Reach};
 use crate::noise::ChannelError;
-use admission::Gate;
+use admission::AdmissionState;
 pub use admission::{MemberChange, MemberError};
 
 /// An event for [`Mesh::handle`].
@@ -239,7 +239,7 @@ pub enum Output {
     /// Who may be in the network has changed. Store it for [`Config::members`].
     Members(Box<Members>),
     /// A node is no member any more. End all that carries its frames, at once.
-    Barred {
+    Excluded {
         /// Identity.
         id: PeerId,
         /// Name.
@@ -275,7 +275,7 @@ pub struct Mesh {
     dialler: Dialler,
     exchange: Exchange,
     transport: Transport,
-    gate: Gate,
+    admission: AdmissionState,
 }
 
 impl Mesh {
@@ -290,7 +290,7 @@ impl Mesh {
             transport: Transport::new(config.first_version),
             core: Core::new(config, own.draft().clone()),
             own,
-            gate: Gate::default(),
+            admission: AdmissionState::default(),
         };
         for target in targets {
             mesh.dialler.connect(&mut mesh.core, target, now);

@@ -21,15 +21,15 @@ fn start(cluster: &mut Cluster) -> Result<Vec<usize>, String> {
     cluster.is_encryption_off = cluster.datapath.is_some() || cluster.below(2) == 0;
     cluster.configure = |config| {
         config.mesh.stays_member = true;
-        config.mesh.sponsor = config.targets.all().pop_first();
+        config.mesh.first_target = config.targets.all().pop_first();
     };
     let count = 4 + cluster.below(8);
     let nodes: Vec<usize> = cluster.add(count).collect();
     let admin = cluster.node(ADMIN);
     admin.members.set_admin(admin.hello.id);
     for number in 1..count {
-        let sponsor = cluster.below(number);
-        cluster.target(number, sponsor);
+        let earlier = cluster.below(number);
+        cluster.target(number, earlier);
     }
     nodes.iter().for_each(|number| cluster.start(*number));
     cluster.run_for(S(30));

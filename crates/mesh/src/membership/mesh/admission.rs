@@ -26,7 +26,7 @@ use crate::membership::target::Target;
 use crate::stream::{Refusal, RefusalCode};
 
 /// Known members whose lists end the hold without the admin's. Two stolen nodes are too few.
-const WITNESSES: usize = 3;
+const ENOUGH_MEMBERS: usize = 3;
 /// The subject of the conditions about lists.
 const SUBJECT: &str = "member list";
 const REJOIN: &str = "To let it in, run weft join with a new token";
@@ -74,11 +74,11 @@ pub enum MemberError {
 
 /// The state of enforcement.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct AdmissionState {
     /// The known members that have sent their Hello, while handshakes are held.
-    witnesses: Option<BTreeSet<PeerId>>,
+    answered: Option<BTreeSet<PeerId>>,
     /// The nodes that were barred since the start, until they are members again.
-    barred: BTreeSet<PeerId>,
+    excluded: BTreeSet<PeerId>,
     /// Whether a node or an entry was refused since the members last changed.
     has_refused: bool,
 }
@@ -90,13 +90,13 @@ impl Mesh {
     }
 
     /// The nodes that this one has barred since its start.
-    pub const fn barred_peers(&self) -> &BTreeSet<PeerId> {
-        &self.gate.barred
+    pub const fn excluded(&self) -> &BTreeSet<PeerId> {
+        &self.admission.excluded
     }
 
     /// Whether this node still holds handshakes, because its list may be outdated.
     pub const fn is_holding(&self) -> bool {
-        self.gate.witnesses.is_some()
+        self.admission.answered.is_some()
     }
 
     /// Changes the members. Then poll the outputs.
@@ -180,23 +180,23 @@ impl Mesh {
 
     /// Applies the stored members at the start.
     pub(super) fn begin_admission(&mut self, now: Duration) {
-        self.bar_outsiders(now);
+        self.exclude_outsiders(now);
         self.report_exclusion(now);
         let is_led = self
             .members()
             .admin()
             .is_some_and(|id| id != self.core.me());
         let may_be_outdated = is_led && !self.core.config.known.is_empty();
-        self.gate.witnesses = may_be_outdated.then(BTreeSet::new);
+        self.admission.answered = may_be_outdated.then(BTreeSet::new);
     }
 
     /// A node without an admin takes that of the one node through which it has joined. The operator
     /// has trusted that node with the token. Any other one may be stolen, and name itself.
     pub(super) fn inherit_admin(&mut self, now: Duration) {
-        let target = self.core.config.sponsor.as_ref();
+        let target = self.core.config.first_target.as_ref();
         let target = target.filter(|_| self.members().admin().is_none());
-        let sponsor = target.and_then(|target| self.dialler.peer_at(target));
-        if let Some(admin) = sponsor.and_then(|id| self.core.roster.entry(id)?.admin()) {
+        let member = target.and_then(|target| self.dialler.peer_at(target));
+        if let Some(admin) = member.and_then(|id| self.core.roster.entry(id)?.admin()) {
             let mut members = self.members().clone();
             members.set_admin(admin);
             self.set_members(members, now);
@@ -261,7 +261,7 @@ impl Mesh {
         }
         let stored = Output::Members(Box::new(members));
         self.core.outputs.push_back(stored);
-        self.bar_outsiders(now);
+        self.exclude_outsiders(now);
         self.report_exclusion(now);
         let has_new_admission = before.access().admission != access.admission;
         self.own.draft_mut().access = Some(access);
@@ -270,7 +270,7 @@ impl Mesh {
             true => self.publish(now),
             false => self.own.changed(&mut self.core, now),
         }
-        let has_refused = std::mem::take(&mut self.gate.has_refused);
+        let has_refused = std::mem::take(&mut self.admission.has_refused);
         for conn in self.core.neighbours.matching(|_| true) {
             if has_news || has_new_admin {
                 // Peers answer with a list that this node has ignored so far.
@@ -294,7 +294,7 @@ impl Mesh {
             return Ok(());
         }
         self.core.counters.refused += 1;
-        self.gate.has_refused = true;
+        self.admission.has_refused = true;
         let text = match self.members().list() {
             Some(_) => format!("{} is not a member. {REJOIN}", hello.name),
             None => format!("{} is not a member: it was removed, or is new", hello.name),
@@ -306,10 +306,10 @@ impl Mesh {
     pub(super) fn check_entry(&mut self, entry: &Entry) -> bool {
         let is_member = self.is_member(entry);
         if is_member {
-            self.gate.barred.remove(&entry.id);
+            self.admission.excluded.remove(&entry.id);
         } else {
             self.core.counters.entries_refused += 1;
-            self.gate.has_refused = true;
+            self.admission.has_refused = true;
         }
         is_member
     }
@@ -321,7 +321,7 @@ impl Mesh {
     }
 
     /// Ends the connections, entries and links of all nodes that are not members.
-    fn bar_outsiders(&mut self, now: Duration) {
+    fn exclude_outsiders(&mut self, now: Duration) {
         let peers = self.core.roster.iter().map(|(_, peer)| &peer.entry);
         let stored = self.core.config.known.iter().map(|known| &known.entry);
         let stored = stored.filter(|entry| self.core.roster.get(entry.id).is_none());
@@ -343,11 +343,11 @@ impl Mesh {
             }
         }
         for (entry, targets) in outsiders.iter().zip(targets) {
-            self.bar(entry, targets, now);
+            self.exclude(entry, targets, now);
         }
     }
 
-    fn bar(&mut self, entry: &Entry, targets: Vec<Target>, now: Duration) {
+    fn exclude(&mut self, entry: &Entry, targets: Vec<Target>, now: Duration) {
         let (id, name) = (entry.id, entry.name.clone());
         self.core.config.known.retain(|known| known.entry.id != id);
         if let Some(peer) = self.core.roster.get_mut(id) {
@@ -358,14 +358,14 @@ impl Mesh {
         self.handle_reachability(now);
         self.peer_removed(id, now);
         self.core.roster.remove(id);
-        if self.gate.barred.len() >= self.core.config.limits.peers {
-            self.gate.barred.pop_first();
+        if self.admission.excluded.len() >= self.core.config.limits.peers {
+            self.admission.excluded.pop_first();
         }
-        self.gate.barred.insert(id);
+        self.admission.excluded.insert(id);
         let why = Gone::Removed("it was removed from the network".to_owned());
         self.core.outputs.extend([
             Output::Peer(PeerUpdate::Gone { id, why }),
-            Output::Barred { id, name, targets },
+            Output::Excluded { id, name, targets },
         ]);
     }
 
@@ -409,15 +409,18 @@ impl Mesh {
     /// Whether a Hello has to wait for [`Self::release`].
     pub(super) fn must_hold(&mut self, hello: &Hello, now: Duration) -> bool {
         let (config, me) = (&self.core.config, self.core.me());
-        let Some(witnesses) = &mut self.gate.witnesses else {
+        let Some(answered) = &mut self.admission.answered else {
             return false;
         };
         let is_known = config.known.iter().any(|known| known.entry.id == hello.id);
         if is_known || self.core.roster.get(hello.id).is_some() {
-            witnesses.insert(hello.id);
+            answered.insert(hello.id);
         }
         let admin = config.members.admin();
-        if Some(hello.id) == admin || witnesses.len() >= WITNESSES || config.members.excludes(me) {
+        if Some(hello.id) == admin
+            || answered.len() >= ENOUGH_MEMBERS
+            || config.members.excludes(me)
+        {
             self.core.timers.set(Timer::Hold, now);
             return false;
         }
@@ -434,7 +437,7 @@ impl Mesh {
         if self.core.config.discovery {
             let mut known = self.known(now);
             known.sort_by_key(|known| Some(known.entry.id) != self.members().admin());
-            for known in known.iter().take(2 * WITNESSES) {
+            for known in known.iter().take(2 * ENOUGH_MEMBERS) {
                 if let Some(address) = known.entry.all_addresses().next() {
                     self.dialler.remember(&mut self.core, address, now);
                 }
@@ -445,7 +448,7 @@ impl Mesh {
 
     /// Ends the hold, and continues the handshakes that have waited.
     pub(super) fn release(&mut self, now: Duration) {
-        self.gate.witnesses = None;
+        self.admission.answered = None;
         for (conn, hello) in self.core.neighbours.take_held() {
             self.hello(conn, hello, now);
             self.received(conn, &[], now);

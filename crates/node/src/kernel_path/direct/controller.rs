@@ -352,7 +352,7 @@ impl DirectController {
                 let known = self.host.facts(network.range, &peers, &network.gateways);
                 let own = self.host.blocks_of(Owner::Me, network.range);
                 let paths = &mut network.paths.peers;
-                paths.retain(|id, _| !peers.barred.contains(id));
+                paths.retain(|id, _| !peers.excluded.contains(id));
                 network.paths.update(known, &own, now);
                 network
                     .paths

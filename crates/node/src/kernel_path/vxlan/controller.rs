@@ -343,7 +343,7 @@ impl VxlanController {
 
     fn update_paths(&mut self, view: &LinkedPeers, unlinked: Vec<Membership>, now: Duration) {
         let known = self.host.eligibilities(view, unlinked);
-        for id in &view.barred {
+        for id in &view.excluded {
             self.paths.close(*id, now);
         }
         match &mut self.scope {
