@@ -64,6 +64,28 @@ fn hosts_without_systemd_join_a_named_network() {
     "#);
 }
 
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn tokens_end_by_time_and_by_rotation() {
+    run(r#"
+        weft 1 init >said; lasting=$(weft 1 token); weft 1 run 2>log &
+        expired=$(weft 1 token --ttl 1s); former=$(weft 1 token --ttl 1h)
+        until weft 1 status --wait; do sleep 0.05; done; sleep 1
+        join="weft 2 join 192.0.2.1"
+        fails 'expired [0-9]* s ago' $join $expired
+        fails 'at least 1s' weft 1 token --ttl 0s
+        fails 'no member has the name host2' weft 1 remove host2
+        fails 'host1 is this host' weft 1 remove host1
+
+        current=$(weft 1 token --rotate --ttl 1h)
+        fails 'has replaced it' $join $lasting
+        fails 'was replaced' $join $former
+        [ -z "$(find 2/etc/weft 2/lib -mindepth 1)" ]
+        $join $current
+        [ $(weft 2 token) = $(weft 1 token) ] && [ $(weft 2 token) != $lasting ] || false
+    "#);
+}
+
 /// The second machine loses its state twice. With another address, it could be a third one.
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
