@@ -102,7 +102,7 @@ enum Verb {
     Policy(policy::Args),
     /// Move a running Kubernetes cluster from another pod network to weft
     Migrate(migrate::Args),
-    /// Print what kubectl weft remove has to record
+    /// Print what a removal from a Kubernetes cluster has to record
     #[command(hide = true)]
     PlanRemoval(plan_removal::Args),
     /// Take over the addresses of a node that is gone; unlike weft remove, it may return
