@@ -128,17 +128,15 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
             );
             let id = handles.reporter.facts.id;
             let removals = fabric.removals.follow(&cluster, &handles.node, node, id);
-            tokio::join!(watches, hints.publish(&cluster, node), removals);
+            let hints = hints.publish(&cluster, node);
+            tokio::join!(Box::pin(watches), hints, Box::pin(removals));
         }
     };
-    let events = publish_events(node, &handles.reporter, &cluster);
-    let all = async {
-        tokio::join!(
-            keep(cluster.clone(), options, &fabric),
-            of_pod_network,
-            events
-        )
-    };
+    // Unoptimised code copies each future several times, which would overflow the stack.
+    let of_pod_network = Box::pin(of_pod_network);
+    let nodes = Box::pin(keep(cluster.clone(), options, &fabric));
+    let events = Box::pin(publish_events(node, &handles.reporter, &cluster));
+    let all = async { tokio::join!(nodes, of_pod_network, events) };
     tokio::select! {
         _ = all => "the Kubernetes watcher".into(),
         () = await_interface(settings, conditions), if fabric.within.is_none() => Ended::Interface,
