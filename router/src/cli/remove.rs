@@ -3,7 +3,6 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
 use control::{
     Client, ClientError, ErrorCode, Member, Members, MembersRequest, RemoveRequest, first_few,
 };
@@ -40,7 +39,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     for name in args.names.iter().filter(is_absent) {
         println!("No member had the name {name} any more. If it has another one, remove that too.");
     }
-    let confirmed = report(&members, &flag, |text| println!("{text}"));
+    report(&members, &flag, |text| println!("{text}"));
     let waiting = free_addresses(&client, &args.names, &members)?;
     if !waiting.is_empty() {
         println!(
@@ -48,13 +47,14 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             first_few(&waiting, MAX_NAMES)
         );
     }
-    confirmed
+    Ok(())
 }
 
 /// Signs a member list without these hosts, and waits for the members that are running.
 pub(super) fn sign(client: &Client, names: Vec<PeerName>) -> anyhow::Result<Members> {
     let mut members = client.change_members(&MembersRequest::Remove { names })?;
     let started = Instant::now();
+    let is_late = |member: &Member| member.reachable && !member.confirmed;
     while members.others.iter().any(is_late) && started.elapsed() < CONFIRMATION_TIMEOUT {
         sleep(POLL_INTERVAL);
         members = client.members()?;
@@ -62,12 +62,8 @@ pub(super) fn sign(client: &Client, names: Vec<PeerName>) -> anyhow::Result<Memb
     Ok(members)
 }
 
-const fn is_late(member: &Member) -> bool {
-    member.reachable && !member.confirmed
-}
-
-/// Names the members that have confirmed the list, and the others. Fails if one of those runs.
-pub(super) fn report(members: &Members, flag: &str, say: fn(String)) -> anyhow::Result<()> {
+/// Names the members that have confirmed the list, and the others.
+pub(super) fn report(members: &Members, flag: &str, say: fn(String)) {
     let names = |matches: fn(&Member) -> bool| {
         let matching = members.others.iter().filter(|member| matches(member));
         let names: Vec<_> = matching.map(|member| &member.name).collect();
@@ -76,9 +72,9 @@ pub(super) fn report(members: &Members, flag: &str, say: fn(String)) -> anyhow::
     if let Some(names) = names(|one| one.confirmed) {
         say(format!("Confirmed by {names}."));
     }
-    if let Some(names) = names(|one| !one.confirmed && !one.reachable && one.same_admin) {
+    if let Some(names) = names(|one| !one.confirmed && one.same_admin) {
         say(format!(
-            "Not confirmed yet by {names}: unreachable. Each learns of it when it returns."
+            "Not confirmed yet by {names}: no answer. Each learns of it when it is back."
         ));
     }
     if let Some(names) = names(|one| !one.same_admin) {
@@ -87,13 +83,6 @@ pub(super) fn report(members: &Members, flag: &str, say: fn(String)) -> anyhow::
             "Not confirmed yet by {names}: run weft admin{flag} {admin} there."
         ));
     }
-    let late = names(is_late);
-    ensure!(
-        late.is_none(),
-        "not confirmed by {}, although reachable: check weft status{flag} there",
-        late.unwrap_or_default()
-    );
-    Ok(())
 }
 
 /// Takes over all addresses of the hosts. Returns the members that have yet to confirm that.
@@ -107,7 +96,7 @@ fn free_addresses(
     let started = Instant::now();
     let is_running = |name: &PeerName| {
         let mut others = members.others.iter();
-        others.any(|member| member.name == *name && member.reachable)
+        others.any(|member| member.name == *name && member.confirmed)
     };
     loop {
         let mut waiting = Vec::new();

@@ -31,12 +31,11 @@ fn lifetime(text: &str) -> Result<Duration, String> {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let setup = Setup::read(&args.network, None)?;
-    let mut confirmed = Ok(());
     if args.rotate {
         let members = remove::sign(&setup.client().patient(), Vec::new())?;
         // Standard output has only the token.
-        confirmed = remove::report(&members, &args.network.flag(), super::print_error);
+        remove::report(&members, &args.network.flag(), super::print_error);
     }
     println!("{}", setup.token(args.ttl)?);
-    confirmed
+    Ok(())
 }

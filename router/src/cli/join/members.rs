@@ -29,7 +29,10 @@ const NAME: &str = "weft-join";
 
 /// The token is of this network, but admits nobody any more.
 #[derive(Debug, thiserror::Error)]
-#[error("{host} refuses the token: {why}. Run weft token{flag} there for a new one")]
+#[error(
+    "{host} refuses the token: {why}. Get the current one with weft token{flag} on the admin. If \
+     {host} is cut off from the admin, join through another member"
+)]
 pub(super) struct Outdated {
     host: String,
     why: String,
@@ -93,7 +96,9 @@ impl Visit<'_> {
         if let Some(list) = census.list()
             && !invitation.is_some_and(|invitation| list.has_invitation(invitation))
         {
-            bail!(self.outdated("weft remove or weft token --rotate has replaced it"));
+            bail!(
+                self.outdated("a removal or rotation has replaced it, or that host has missed one")
+            );
         }
         if let Err(error) = read {
             let is_refused = match error.downcast_ref() {
