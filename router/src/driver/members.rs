@@ -136,7 +136,10 @@ fn explain(error: MemberError, members: &control::Members, flag: &str) -> ApiErr
     let (message, remedy) = match error {
         MemberError::NotAdmin if admin.is_empty() => (
             "this host knows no admin, the one host that may remove others".to_owned(),
-            format!("choose one, and run weft admin{flag} NAME on each host"),
+            format!(
+                "update the host that ran weft init, and those through which this one has joined. \
+                 Or choose an admin, and run weft admin{flag} NAME on each host"
+            ),
         ),
         MemberError::NotAdmin => (
             format!("only the admin {admin} can remove hosts and replace the token"),
