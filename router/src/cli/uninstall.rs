@@ -10,7 +10,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use control::{AttachmentRef, Client, ClientError, IpamPeer, Network, Status, is_of_router};
+use control::{
+    AttachmentRef, Client, ClientError, IpamPeer, Members, Network, Status, is_of_router,
+};
 use hostnet::Netlink;
 use nix::sys::socket::{getsockopt, sockopt};
 use wire::Trouble;
@@ -82,6 +84,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                     router_pid(&client)?
                 );
             }
+            // The last release has no such request.
+            let members = client.members().unwrap_or_default();
             if !status.node.left {
                 leave(&client, args.force)?;
             }
@@ -89,13 +93,17 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             if others(&status).next().is_some() {
                 println!(
                     "{}",
-                    last_step(status.node.name.as_str(), &settings.network)
+                    last_step(status.node.name.as_str(), &settings.network, &members)
                 );
             }
         }
         Err(ClientError::Connect { .. }) => println!(
             "no router runs. If this host was in a network with others: {}",
-            last_step(settings.name.as_str(), &settings.network)
+            last_step(
+                settings.name.as_str(),
+                &settings.network,
+                &Members::default()
+            )
         ),
         Err(error) => return Err(error.into()),
     }
@@ -265,8 +273,20 @@ fn leave(client: &Client, force: bool) -> anyhow::Result<()> {
 }
 
 /// A node that leaves keeps its own block, and addresses that no other node could take.
-fn last_step(name: &str, network: &Network) -> String {
+fn last_step(name: &str, network: &Network, members: &Members) -> String {
     let flag = network.flag();
+    if members.is_admin {
+        return format!(
+            "this host was the admin: run `weft admin{flag} NAME` on each other host, then \
+             `weft remove{flag} {name}` on NAME"
+        );
+    }
+    if let Some(admin) = &members.admin {
+        return format!(
+            "run `weft remove{flag} {name}` on {admin}, which frees the addresses that this host \
+             still has"
+        );
+    }
     let mut text = format!(
         "run `weft rmpeer{flag} --forget {name}` on another host, which frees the addresses that this \
          one still has"

@@ -16,6 +16,7 @@ use super::fixed::{Plan, Wanted};
 use super::{Endpoints, left};
 use crate::kube::annotations::ADDRESSES;
 use crate::reconcile::{Findings, Reconciler, found};
+use crate::shared::kubernetes::in_pod_or;
 
 /// The interface of the pod network. Multus gives others to further attachments.
 pub(super) const PRIMARY: &str = "eth0";
@@ -109,12 +110,13 @@ impl Endpoints {
             });
         };
         let (namespace, name, node) = (&pod.namespace, &pod.name, &pod.node);
+        let taint = in_pod_or(
+            "taint its Node with node.kubernetes.io/out-of-service, or ",
+            "",
+        );
         Err(ApiError::conflict(
             format!("address {address} is in use by {namespace}/{name} on node {node}"),
-            format!(
-                "stop that one first. If {node} is powered off, taint its Node with \
-                node.kubernetes.io/out-of-service, or run weft rmpeer {node}"
-            ),
+            format!("stop that one first. If {node} is powered off, {taint}run weft rmpeer {node}"),
         ))
     }
 
