@@ -73,9 +73,7 @@ fn check(cluster: &mut Cluster) -> Result<()> {
         ensure!(passing == 0, "{passing} directions of its flows pass");
         Ok(())
     };
-    let began = std::time::Instant::now();
     wait_at_most(ENDED, is_silent)?;
-    eprintln!("TIME {} {:?}", cluster.case, began.elapsed());
     if is_frozen {
         cluster.signal(SERVERS, Signal::SIGCONT)?;
     }

@@ -153,7 +153,7 @@ fn i2_answers_wait_for_the_disk_and_share_a_sync() {
     let used = |write: &&Write| matches!(write, Write::Used(_));
     assert_eq!(batch.writes.iter().filter(used).count(), 99);
     machine.settle();
-    let given: std::collections::BTreeSet<_> = (1..=100).map(|n| machine.address(n)).collect();
+    let given: BTreeSet<_> = (1..=100).map(|n| machine.address(n)).collect();
     assert_eq!(given.len(), 100);
 }
 
