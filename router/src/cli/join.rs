@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use control::{
     Client, ConnectRequest, ForgetRequest, MembersRequest, Network, PeerStatus, Status,
-    TargetState, TargetStatus, TestCheck, TestRequest,
+    TargetState, TargetStatus, TestCheck, TestRequest, first_few,
 };
 use mesh::Invitation;
 use wire::{PeerName, Trouble};
@@ -124,6 +124,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                 .map_err(untouched)?
         }
     };
+    refuse_freed_addresses(&setup)?;
     let is_renewal = setup.is_member() && renew(&target, &mut setup, &secrets)?;
     setup.use_password(&secrets.password)?;
     for shared in &token::SHARED {
@@ -173,6 +174,23 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             }
         ))
     })
+}
+
+/// A removal has freed this host's fixed addresses, so other hosts may use them by now (I1).
+fn refuse_freed_addresses(setup: &Setup) -> anyhow::Result<()> {
+    let running = setup.running.iter();
+    let removed = running.filter(|status| status.has_condition(Trouble::NotMember));
+    let used = removed.flat_map(|status| &status.pods);
+    let used = used.flat_map(|pod| &pod.addresses);
+    let subnet = setup.settings.fixed_subnet();
+    let fixed = Vec::from_iter(used.filter(|own| subnet.is_some_and(|all| all.contains(*own))));
+    ensure!(
+        fixed.is_empty(),
+        "this host was removed, so another one may use {} now: stop the containers with these \
+         addresses (weft ps), join, and start them again",
+        first_few(fixed, 8)
+    );
+    Ok(())
 }
 
 /// A connected member may repeat its command after the token has ended.

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use control::{
     Client, ClientError, ErrorCode, Member, Members, MembersRequest, RemoveRequest, first_few,
 };
-use wire::PeerName;
+use wire::{PeerName, Trouble};
 
+use super::print_error;
 use super::router::RouterArgs;
 
 /// Time limit for running members to confirm. They need less than a second.
@@ -53,6 +54,14 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 /// Signs a member list without these hosts, and waits for the members that are running.
 pub(super) fn sign(client: &Client, names: Vec<PeerName>) -> anyhow::Result<Members> {
     let mut members = client.change_members(&MembersRequest::Remove { names })?;
+    // A refusal proves nothing, because a stolen host can send one too.
+    let is_alone = !members.others.is_empty() && members.others.iter().all(|one| !one.reachable);
+    if is_alone && client.status()?.has_condition(Trouble::NotAllowed) {
+        print_error(
+            "warning: other hosts refuse this one (weft status). If they have another admin, this \
+             command has no effect there",
+        );
+    }
     let started = Instant::now();
     let is_late = |member: &Member| member.reachable && !member.confirmed;
     while members.others.iter().any(is_late) && started.elapsed() < CONFIRMATION_TIMEOUT {

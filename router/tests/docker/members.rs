@@ -176,12 +176,20 @@ fn removed_laptop_stays_out_and_the_others_lose_no_packet() {
         hosts
             .home
             .run("not weft remove laptop 2>said; grep vps said");
+        let mail = "docker run -d --restart always --network weft --ip 10.32.0.50 box";
+        hosts.laptop.run(mail);
+        hosts.laptop.until("weft ps | grep 10.32.0.50");
         hosts.follow("Remove a host");
         let leaks = Forbidden::matching(&hosts.home.netns("wiki"), ["icmp type echo-request"]);
         hosts.laptop.boot();
         await_refusal(&hosts.laptop);
+        // Its fixed address is free for others now.
+        let (laptop, current) = (&hosts.laptop, hosts.home.run("weft token"));
+        laptop.until("weft status | grep not_member && weft ps | grep 10.32.0.50");
+        laptop.run(&format!(
+            "not weft join vps.example.com {current} 2>said; grep 'may use 10.32.0.50' said"
+        ));
         // A thief has the password and the tokens, and makes a new identity.
-        let laptop = &hosts.laptop;
         laptop.run(
             "docker rm -f $(docker ps -q); weft uninstall --force
             echo 'name = \"thief\"' >>/etc/weft/weft.toml",
