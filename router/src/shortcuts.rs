@@ -18,7 +18,7 @@ use wire::{NextHop, PeerId};
 
 use crate::shared::Shared;
 use fallback::Fallback;
-pub use fallback::TRIAL;
+pub use fallback::TUNNEL_TRIAL;
 
 /// Does nothing until the program is loaded. Clones share the state.
 #[derive(Debug, Clone, Default)]

@@ -24,7 +24,7 @@ use super::patience::{TRIES, is_lossy, round_trip, works};
 /// Pause between turns.
 pub const TURN: Duration = Duration::from_secs(3);
 // A peer needs several turns to stop its own tunnel.
-const _: () = assert!(7 * TURN.as_millis() <= crate::shortcuts::TRIAL.as_millis());
+const _: () = assert!(7 * TURN.as_millis() <= crate::shortcuts::TUNNEL_TRIAL.as_millis());
 /// Pause while packets get lost.
 const LOSING: Duration = Duration::from_secs(1);
 /// Other nodes that are checked in a turn.

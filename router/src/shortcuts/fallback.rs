@@ -14,8 +14,8 @@ use wire::PeerId;
 
 /// Segments that are lost in a row. A fault loses seven in the second that a recording lasts.
 const MAX_LOST: usize = 6;
-/// Long enough for a peer with the same card to stop its own tunnel.
-pub const TRIAL: Duration = Duration::from_secs(21);
+/// Seven turns of the health checks, in which a peer with the same card stops its own tunnel.
+pub const TUNNEL_TRIAL: Duration = Duration::from_secs(21);
 /// The first pause. Each later one is longer, because an attempt costs pods some seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(600);
 const GROWTH: u32 = 8;
@@ -67,7 +67,7 @@ impl Fallback {
                 self.unrelated.clear();
             }
             self.unrelated.insert(peer);
-            (self.lost, self.trial) = (0, Some((peer, now + TRIAL)));
+            (self.lost, self.trial) = (0, Some((peer, now + TUNNEL_TRIAL)));
         }
         begins
     }
@@ -126,7 +126,7 @@ mod tests {
         fallback.checked(PEER, (16, false), start);
         fallback.checked(OTHER, (0, false), start);
         fallback.checked((PEER.0, V4), (0, false), start);
-        let now = start + TRIAL;
+        let now = start + TUNNEL_TRIAL;
         assert!(!fallback.checked(PEER, (16, true), now));
         fallback.checked(PEER, (0, true), now);
         assert_eq!(fallback.reason(now), None);
