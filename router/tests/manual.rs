@@ -165,6 +165,28 @@ fn readme_repeats_the_measured_figures() {
 }
 
 #[test]
+fn readme_has_each_figure_in_its_cell() {
+    let row = |page: &str, title: &str| -> Vec<String> {
+        let (text, start) = (read(page).replace("**", ""), format!("| {title} |"));
+        let line = text.lines().find_map(|line| line.strip_prefix(&start));
+        let cells = line.unwrap().split([',', '|']);
+        cells.map(|cell| cell.trim().to_owned()).collect()
+    };
+    let networks = ["weft", "Calico, VXLAN", "Calico, routed"];
+    let measured = networks.map(|network| row("docs/performance.md", network));
+    // Each operation has two figures there: across nodes, then on one.
+    for (operation, figure) in [
+        ("small packet between nodes", 0),
+        ("TCP stream between nodes", 4),
+        ("new connection between nodes", 6),
+        ("new connection within a node", 7),
+    ] {
+        let expected = measured.each_ref().map(|row| row[figure].as_str());
+        assert_eq!(row("README.md", operation)[..3], expected, "{operation}");
+    }
+}
+
+#[test]
 fn columns_have_titles() {
     for (page, lines) in pages() {
         let headers = lines.windows(2).filter(|two| two[1].starts_with("| ---"));
