@@ -14,6 +14,7 @@ mod family;
 pub mod firewall;
 mod forwarding;
 mod guard;
+mod host_access;
 pub mod installed_tables;
 pub mod keeper;
 mod leftovers;
@@ -49,6 +50,7 @@ pub use drops::{
 pub use edge::Edge;
 pub use family::IpFamily;
 pub(crate) use family::Side;
+pub use host_access::HostAccess;
 pub use peer_routes::{NETWORKS, OWN, PeerRoutes, ROUTED, SELECTED};
 pub use switch::{SwitchedPeers, vxlan_device_of};
 pub use table_kind::TableKind;

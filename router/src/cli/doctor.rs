@@ -27,12 +27,13 @@ use super::{EXIT_USAGE, print_error};
 use crate::host::devices::is_device;
 use crate::host::{forwarding_off, network};
 use crate::install::{CONFLIST, CniDirs, PLUGIN, configurations, is_installed, newest, rival};
-use crate::rules::RuleSettings;
 use crate::rules::fallback::Fallback;
 use crate::rules::firewall::Blocked;
 use crate::rules::keeper;
+use crate::rules::{HostAccess, RuleSettings};
 use crate::settings::{self, Options, Settings};
 use crate::shared::clock::since_1970;
+use crate::shared::kubernetes::is_in_pod;
 
 /// Time limit for the router's answer.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -61,6 +62,8 @@ pub(super) struct Args {
 
 /// The directories that containerd creates: by default, and in k3s and RKE2.
 const CONTAINERD: [&str; 2] = ["/run/containerd", "/run/k3s/containerd"];
+/// kubelet's directory.
+const KUBELET: &str = "/var/lib/kubelet";
 
 /// The settings that are also read from the environment, as `weft run` does.
 const VARIABLES: [&str; 4] = ["bridge", "tap", "sleeve_port", "datapath"];
@@ -140,15 +143,13 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     let networks: Vec<_> = rules.ranges.networks().collect();
     // A running router uses its ports itself.
     let is_down = matches!(router, Err(ClientError::Connect { .. }));
-    let has_docker = router
-        .as_ref()
-        .is_ok_and(|status| status.ipam.docker.is_some());
     let (nftables, blocked) = match firewalls(bridge, tap, &networks) {
-        // Pods of Kubernetes also need the API server and kubelet of their node.
-        Ok(blocked) if !has_docker => (None, blocked),
+        // The settings lack the variables of the manifest.
+        Ok(blocked) if is_in_pod() || Path::new(KUBELET).exists() => (None, blocked),
         Ok(blocked) => {
-            let narrow = |one: Blocked| one.for_names(bridge, settings.names_port());
-            (None, blocked.into_iter().map(narrow).collect())
+            let access = HostAccess::new(settings);
+            let limited = blocked.into_iter().map(|one| access.limit(one));
+            (None, limited.collect())
         }
         Err(error) => (Some(error.to_string()), Vec::new()),
     };

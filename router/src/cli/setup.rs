@@ -22,6 +22,7 @@ use crate::driver::members;
 use crate::endpoints::range::displaced;
 use crate::password::host::{self, HostPassword};
 use crate::password::{self, Passwords};
+use crate::rules::HostAccess;
 use crate::rules::firewall::{Blocked, Effect, opening_ports};
 use crate::settings::{self, Draft, Options, Settings};
 use crate::shared::clock::since_1970;
@@ -371,11 +372,8 @@ impl Setup {
         let mut found = super::doctor::firewalls(bridge, tap, &networks).unwrap_or_default();
         found.retain(|firewall| firewall.effect != Effect::MayDrop);
         found.dedup_by(|a, b| a.command == b.command);
-        let port = self.settings.names_port();
-        found
-            .into_iter()
-            .map(|one| one.for_names(bridge, port))
-            .collect()
+        let access = HostAccess::new(&self.settings);
+        found.into_iter().map(|one| access.limit(one)).collect()
     }
 
     /// Prints the commands that open the host's firewalls.

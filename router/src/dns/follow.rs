@@ -35,6 +35,7 @@ use crate::host::Host;
 use crate::inventory::{Inventory, MOST_SERVICES, Snapshot};
 use crate::policies::enforcement::Enforcement;
 use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
+use crate::rules::HostAccess;
 use crate::rules::firewall::Effect;
 use crate::rules::keeper::firewalls;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
@@ -411,10 +412,7 @@ fn blocked(settings: &Settings) -> Finding {
     let found = Nft::open().and_then(|mut nft| firewalls(&mut nft, bridge, &settings.tap, ranges));
     let mut found = found.into_iter().flat_map(|(_, blocked)| blocked);
     let remedy = match found.find(|one| one.effect == Effect::DropsToMachine) {
-        Some(found) => format!(
-            "run: {}",
-            found.for_names(bridge, settings.names_port()).command
-        ),
+        Some(found) => format!("run: {}", HostAccess::new(settings).limit(found).command),
         None => format!(
             "admit UDP and TCP to port {} of this host from all bridges of containers",
             settings.names_port()

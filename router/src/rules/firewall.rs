@@ -9,6 +9,8 @@ use ipnet::IpNet;
 
 use crate::rules::{IpFamily, VETH_PREFIX, vxlan_device_of};
 
+pub(super) const RELOAD_FIREWALLD: &str = "firewall-cmd --reload";
+
 /// A firewall that drops or may drop packets from pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Blocked {
@@ -18,52 +20,6 @@ pub struct Blocked {
     pub command: String,
     /// The effect on pods.
     pub effect: Effect,
-}
-
-impl Blocked {
-    /// Limits an exception for packets to this machine to the port of DNS, and to ICMP for the
-    /// health checks. Docker and Podman need no other.
-    #[must_use]
-    pub fn for_names(mut self, bridge: &str, port: u16) -> Self {
-        if self.effect != Effect::DropsToMachine {
-            return self;
-        }
-        let iptables = |rule: &str| {
-            let icmp = if rule.starts_with("ip6") {
-                "icmpv6"
-            } else {
-                "icmp"
-            };
-            let [udp, tcp] = ["udp", "tcp"].map(|name| format!("{name} --dport {port}"));
-            let all = format!("-i {bridge} -j");
-            let only = |what| rule.replace(&all, &format!("-i {bridge} -p {what} -j"));
-            match rule.contains(&all) {
-                true => [&udp, &tcp, icmp].map(only).join(" && "),
-                false => rule.to_owned(),
-            }
-        };
-        let nft = |rule: &str| match rule.strip_suffix(&format!("iifname \"{bridge}\" accept")) {
-            Some(start) => {
-                let start = format!("{start}iifname \"{bridge}\" meta l4proto");
-                format!(
-                    "{start} {{ tcp, udp }} th dport {port} accept; {start} {{ icmp, icmpv6 }} accept"
-                )
-            }
-            None => rule.to_owned(),
-        };
-        self.command = match self.command.strip_prefix("nft '") {
-            Some(rules) => {
-                let rules = rules.trim_end_matches('\'').split("; ").map(nft);
-                format!("nft '{}'", Vec::from_iter(rules).join("; "))
-            }
-            // ufw admits ICMP itself.
-            None if self.command == ufw_input(bridge) => {
-                format!("{} to any port {port}", self.command)
-            }
-            None => Vec::from_iter(self.command.split(" && ").map(iptables)).join(" && "),
-        };
-        self
-    }
 }
 
 /// What a firewall does with packets from pods.
@@ -243,12 +199,12 @@ fn iptables_exception(
 /// Docker puts each of its bridges into the zone `docker`, and fails if one is in another zone. It
 /// keeps a zone of that name that exists, and otherwise creates the same. The first command fails if
 /// the zone exists.
-fn firewalld(bridge: &str) -> String {
+pub(super) fn firewalld(bridge: &str) -> String {
     let permanent = "firewall-cmd --permanent";
     format!(
         "firewall-cmd -q --permanent --new-zone=docker; \
         {permanent} --zone=docker --set-target=ACCEPT && \
-        {permanent} --zone=docker --change-interface={bridge} && firewall-cmd --reload"
+        {permanent} --zone=docker --change-interface={bridge} && {RELOAD_FIREWALLD}"
     )
 }
 
@@ -257,14 +213,14 @@ pub fn opening_ports(tcp: u16, udp: &[u16]) -> String {
     let udp: Vec<_> = udp.iter().map(u16::to_string).collect();
     format!(
         "  ufw allow {tcp}/tcp && ufw allow {}/udp\n  firewall-cmd --permanent \
-        --add-port={tcp}/tcp --add-port={}/udp && firewall-cmd --reload",
+        --add-port={tcp}/tcp --add-port={}/udp && {RELOAD_FIREWALLD}",
         udp.join(","),
         udp.join("/udp --add-port=")
     )
 }
 
 /// Before the operator's rules, which may deny the packets.
-fn ufw_input(bridge: &str) -> String {
+pub(super) fn ufw_input(bridge: &str) -> String {
     format!("ufw prepend allow in on {bridge}")
 }
 

@@ -16,8 +16,8 @@ use super::keeper::RulesKeeper;
 use super::route_counters::Totals;
 use crate::conditions::Conditions;
 use crate::rules::{
-    ContainerRules, DockerShare, Edge, IpFamily, OuterInterfaces, PeerRoutes, PodInterface,
-    RuleSettings, SwitchedPeers,
+    ContainerRules, DockerShare, Edge, HostAccess, IpFamily, OuterInterfaces, PeerRoutes,
+    PodInterface, RuleSettings, SwitchedPeers,
 };
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -33,6 +33,7 @@ pub struct PacketRules {
     /// `None` if the kernel lacks nftables.
     keeper: Option<Shared<RulesKeeper>>,
     tap: String,
+    host_access: HostAccess,
     conditions: Conditions,
     shortcut: Shortcut,
 }
@@ -76,6 +77,7 @@ impl PacketRules {
         Self {
             keeper,
             tap: settings.tap.clone(),
+            host_access: HostAccess::new(settings),
             conditions,
             shortcut,
         }

@@ -62,6 +62,15 @@ fn assert_works(hosts: &mut [Host<'_>; 2]) {
     });
 }
 
+/// The host's server on port 8000 is closed to a container, on each of its addresses.
+fn assert_host_is_closed(host: &Host<'_>, in_container: &str) {
+    host.run(&format!(
+        "for to in $(ip -4 -o address show scope global | grep -o '[0-9.]*/' | tr -d /); do
+          busybox nc -w 60 $to 8000 -e true; not {in_container} nc -w 1 $to 8000 -e true
+        done"
+    ));
+}
+
 /// On host1, Docker has never seen firewalld. On host2 it has made its zone, and the bridge was put
 /// into another one.
 #[test]
@@ -91,12 +100,13 @@ fn advice_for_firewalld_works_with_docker() {
         // An interactive shell goes on after a command that fails.
         host.run(&format!("set +e; {advice}"));
         host.until("weft status >status; not grep forwarding_blocked status");
-        host.run("systemctl start docker");
+        host.run("systemd-run busybox httpd -f -p 8000; systemctl start docker");
         start_container(number, host);
     });
     assert_works(&mut hosts);
-    both(&mut hosts, |_, host| {
-        drop(host.run("firewall-cmd --reload"))
+    both(&mut hosts, |number, host| {
+        assert_host_is_closed(host, &format!("docker exec box{number}"));
+        host.run("firewall-cmd --reload");
     });
     assert_works(&mut hosts);
     both(&mut hosts, |number, host| {
@@ -148,8 +158,9 @@ fn advice_for_ufw_works_with_docker() {
     assert_works(&mut hosts);
 }
 
-/// Each host drops all input. `weft init` reads the first two firewalls, and the health checks find
-/// the others. After the advice, containers get names, and no other service of their host.
+/// Each host drops all input. The health checks find the firewalls that name a program, and
+/// `weft init` reads the others. After the advice, containers get names, and no other service of
+/// their host.
 #[test]
 #[ignore = "needs a Docker host: .ci/full"]
 fn advice_does_not_open_the_host_to_containers() {
@@ -166,9 +177,10 @@ fn advice_does_not_open_the_host_to_containers() {
         (nft(""), None),
         (nft("tcp dport 22 accept;"), Some("nft")),
         (iptables.to_owned(), Some("iptables")),
+        ("systemctl start firewalld".to_owned(), None),
     ];
     let lan = Lan::new();
-    let hosts: [Host<'_>; 4] = lan.hosts("podman");
+    let hosts: [Host<'_>; 5] = lan.hosts("podman");
     for (host, (firewall, _)) in hosts.iter().zip(&firewalls) {
         host.use_resolver_of_lan();
         crate::quick_start::install(host);
@@ -180,16 +192,16 @@ fn advice_does_not_open_the_host_to_containers() {
             Some(program) => advice_of_status(host, "input_blocked", program),
             None => host.run("grep -A 1 '^The firewall' said | grep '^  '"),
         };
+        // Where doctor can read the firewall, it agrees.
+        if program.is_none() {
+            assert_eq!(advice_of_doctor(host).trim(), advice.trim());
+        }
         host.run(&advice);
         host.run("podman run -d --network weft --name web box");
         host.until("podman exec web nslookup -type=a web.weft.internal; weft test");
         host.until(
             "weft status | grep 'health *good'; weft doctor >doctor; not grep 'the firewall' doctor",
         );
-        host.run(
-            "for to in $(ip -4 -o address show scope global | grep -o '[0-9.]*/' | tr -d /); do
-              busybox nc -w 60 $to 8000 -e true; not podman exec web nc -w 1 $to 8000 -e true
-            done",
-        );
+        assert_host_is_closed(host, "podman exec web");
     }
 }

@@ -14,7 +14,7 @@ use crate::host::forwarding_off;
 use crate::rules::firewall::{Blocked, Effect, dropped_by, dropped_by_legacy};
 use crate::rules::keeper::firewalls;
 use crate::rules::probes::beyond;
-use crate::rules::{IpFamily, TableKind};
+use crate::rules::{HostAccess, IpFamily, TableKind};
 
 /// Where the packets get lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,15 +139,13 @@ pub(super) async fn cause(
     let (by_ipsec, mut dropped) = (dropped.by_ipsec, dropped.packets.iter());
     let dropped = dropped.find(|packet| path.has(packet, own, range));
     let rule = dropped.map(|packet| dropped_by(packet, &bridge, &tap, range));
-    // Pods of Kubernetes also need the API server and kubelet of their node.
-    let only_port = (path == Path::ToNode && !settings.kubernetes).then(|| settings.names_port());
+    let access = HostAccess::new(settings);
     let look = move || {
         let firewall = |mut blocked: Blocked| {
-            if let Some(port) = only_port {
+            if path == Path::ToNode {
                 blocked.effect = Effect::DropsToMachine;
-                blocked = blocked.for_names(&bridge, port);
             }
-            let Blocked { by, command, .. } = blocked;
+            let Blocked { by, command, .. } = access.limit(blocked);
             format!("a firewall of this machine ({by}) drops their packets, run: {command}")
         };
         rule.map(firewall)

@@ -19,7 +19,10 @@ impl PacketRules {
             .blocking(move |rules| rules.pass_firewalls(&tap))
             .await
         {
-            Ok(Ok(blocked)) => self.report_firewalls(&blocked),
+            Ok(Ok(blocked)) => {
+                let limited = blocked.into_iter().map(|one| self.host_access.limit(one));
+                self.report_firewalls(&Vec::from_iter(limited));
+            }
             Ok(Err(error)) => {
                 let message = format!(
                     "cannot add an exception for pods to this machine's firewall: {:#}. The \
