@@ -148,6 +148,7 @@ pub struct Counters {
     /// ARP and neighbour requests for an address of this node, which were not forwarded.
     pub(crate) asked_here: AtomicU64,
     /// ARP and neighbour requests sent to all nodes, because the owner's node has not answered.
+    /// A high count means that pods resolve unused or moved addresses.
     pub(crate) asked_all: AtomicU64,
     /// Multicast frames sent only to the members of the group.
     pub(crate) multicast_selected: AtomicU64,

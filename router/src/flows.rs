@@ -40,7 +40,7 @@ const MOST_FLOWS: usize = 16_384;
 /// While a list is read, there may be more for a moment. They still fit into 32,768 buckets.
 const SPARE_FLOWS: usize = 8_192;
 /// Most connections whose bytes are remembered, in 7 MB. As many new ones fit into 262,144 buckets,
-/// which take 9 MB during a reading.
+/// which take 9 MB during a reading. The bytes of further connections are not counted.
 const MOST_ENTRIES: usize = 229_376;
 /// The protocol of a client that looks for a MAC address, and has sent no packet yet.
 const SEARCH: u8 = 0;

@@ -2,7 +2,7 @@
 //! addresses of a deleted node.
 //!
 //! Running routers do not depend on it. While it is down, links stay and pods are attached. Only a
-//! node without pods waits for it when it starts.
+//! node without pods waits for it when it starts. Routers notice its return within 30 s.
 //!
 //! The cluster's record is one ConfigMap, [`record_of`], in the router's own namespace:
 //!

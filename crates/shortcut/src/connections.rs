@@ -20,6 +20,7 @@ use crate::layout::{self, Flow, Station, Tuple, Wakeups};
 use crate::{Error, Mode, Opaque, map, now};
 
 /// Each takes 0.5 kB of the kernel's memory, and two system calls a second while it is busy.
+/// Further connections take the usual path.
 const MOST_CONNECTIONS: u32 = 16_384;
 pub(crate) const MOST_FLOWS: u32 = 2 * MOST_CONNECTIONS;
 /// With [`Mode::Auto`], the most connections that are admitted between two sweeps.

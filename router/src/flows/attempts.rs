@@ -7,6 +7,9 @@
 //! | no answer | no packet of the server for [`PATIENCE`], or three searches for its MAC address |
 //! | denied | no answer or an ICMP error, and the policies forbid the connection |
 //! | stalled | one side of an open connection repeats data, and the other sends nothing |
+//!
+//! Conntrack forgets a reset connection after 10 s, and a very large table is read less often. The
+//! failing share is then overstated. Attempts that quickly reuse a source port count once.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};

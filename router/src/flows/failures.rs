@@ -21,11 +21,12 @@ use super::{Key, SEARCH};
 use crate::connectivity::checks::ECHO_PORT;
 
 /// Most windows. Those with failures may be [`MOST`] more. Outside addresses fill only half, because
-/// one client can ask any number of them.
+/// one client can ask any number of them. The attempts of further working flows are omitted.
 const MOST_WINDOWS: usize = 8192;
 /// Most failing flows of one client, and most servers with evidence in one flow.
 const MOST_OF_CLIENT: usize = 64;
 /// Most servers with evidence in all flows, and most episodes that have ended.
+/// The counter `failures_omitted` counts what exceeds these limits.
 const MOST: usize = 1024;
 /// Most clients that are named for a window.
 const MOST_CLIENTS: usize = 16;

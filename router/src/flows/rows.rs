@@ -132,6 +132,7 @@ pub(super) fn answer(mut rows: Vec<Flow>, query: &FlowQuery) -> Flows {
 }
 
 /// Adds up the flows that have equal ends, port and protocol, and that fail or work alike.
+/// A row sums IPv4 and IPv6.
 fn add_up(flows: &mut Vec<Flow>) {
     flows
         .sort_unstable_by(|a, b| (identity(a), a.ended_secs()).cmp(&(identity(b), b.ended_secs())));

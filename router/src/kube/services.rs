@@ -19,8 +19,9 @@ use crate::shared::Shared;
 const FRESH: Duration = Duration::from_secs(30);
 /// How long a caller waits for a new list. After that, it gets the last one.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Services in one request, and in all. Kubernetes is tested with 10,000.
+/// Services in one request.
 const PAGE: u32 = 500;
+/// Most Services. Flows show the addresses of further ones. Kubernetes is tested with 10,000.
 const MOST: usize = 20_000;
 
 /// See the module. Clones share the list.

@@ -8,6 +8,9 @@
 //! | the Node is deleted or out of service | a successor is named first, and the registration ends with it |
 //! | `weft rmpeer` | each node that learns of it writes `no` |
 //! | `weft rmpeer --reset-pool` | the range has another ID |
+//!
+//! Restoring an older etcd undoes a `no`. If the removed node then returns without peers, nobody
+//! tells it of its removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

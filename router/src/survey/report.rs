@@ -202,6 +202,7 @@ fn round_trip(peer: &PeerStatus) -> Option<u64> {
     kernel.and_then(|kernel| kernel.rtt_us).or(peer.rtt_us)
 }
 
+/// With dual-stack, this reports only the kernel path of IPv4. So `weft ui` omits that of IPv6.
 fn link(peer: &PeerStatus, request: &SurveyRequest, status: &Status, meter: &Meter) -> LinkReport {
     let asked = |name: &str| request.paths_between.iter().any(|one| one.as_str() == name);
     let rate = |counter: Counter| whole(meter.rate(&counter));

@@ -337,6 +337,9 @@ impl Surveys {
     }
 
     /// Finds the problems of the connections that this node sees, for its log and its metrics.
+    ///
+    /// Unlike in a survey, a Service appears as its address, and failures count even if a broken
+    /// link explains them. These problems do not change the node's readiness.
     async fn find_own_problems(&self) {
         let flows = &self.handles.flows;
         let own = NodeReport {

@@ -105,7 +105,7 @@ pub(super) fn names(survey: &Survey) -> impl Iterator<Item = &str> {
         .chain(missing)
 }
 
-/// The nodes of the matrix, by name.
+/// The nodes of the matrix, by name. Above [`MOST_NODES`], keeps the unhealthy and the busiest.
 fn chosen<'a>(all: &BTreeSet<&'a str>, links: &BTreeMap<(&str, &str), LinkRow>) -> Vec<&'a str> {
     if all.len() <= MOST_NODES {
         return all.iter().copied().collect();

@@ -1,4 +1,6 @@
 //! The files of a report, and their sources.
+//!
+//! `nftables.txt` has all firewall rules except those of iptables-legacy.
 
 use std::fs;
 use std::path::Path;

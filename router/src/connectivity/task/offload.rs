@@ -3,6 +3,8 @@
 //! A trial sends TCP segments between the second ports of two endpoints. Only their MAC addresses
 //! are moved to the VXLAN device for it. So pods stay on the router's path until a trial passes.
 //! Answers have complete checksums, so only the node with the broken card fails.
+//!
+//! The card's segmentation offload is not tested.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
