@@ -1,4 +1,14 @@
 //! Keeps the DNS server and its rules inside each of Docker's containers in the network.
+//!
+//! Docker mounts a container's namespace before it starts the program. The router polls the mount
+//! table and enters each new namespace at once, because its networks are not known yet. Under the
+//! lease, a small table takes all queries until the container has an address in the network.
+//! Without one, the router leaves once Docker has listed the container, or after 5 to 10 s. The
+//! supervisor opens the sockets, since only it has `CAP_SYS_ADMIN`.
+//!
+//! Docker's snap has its own mount namespace, so the router also polls the mount table of
+//! `dockerd`. The supervisor opens the namespaces in that table through `/proc/PID/root`, which
+//! needs `CAP_SYS_PTRACE`.
 
 mod arrivals;
 mod entry;

@@ -75,6 +75,11 @@ pub(crate) fn config(settings: &Settings, host: &Shared<Host>) -> anyhow::Result
 
 /// Releases the addresses of the containers that ended with the last boot. Call this before the API
 /// answers, because a new container may need one of them.
+///
+/// The file `boot` holds the kernel's boot ID and the network namespace's cookie. If either has
+/// changed, no earlier container can exist. The cookie covers nodes that are themselves containers
+/// and share the host's boot ID. Before Linux 5.14, which lacks cookies, such nodes release an
+/// address after two minutes without an interface.
 pub(super) async fn release_ended(endpoints: &Endpoints, state: &StateDir, host: &Shared<Host>) {
     if let Err(error) = try_release_ended(endpoints, state, host).await {
         let error = format!("{error:#}");
