@@ -464,7 +464,7 @@ impl Flow {
     }
 }
 
-/// What happens to the connections of a flow.
+/// What happens to the connections of a flow. A script should accept unknown values too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verdict", rename_all = "snake_case")]
 pub enum FlowVerdict {

@@ -2,6 +2,9 @@
 //!
 //! An address can return with another MAC address. The kernel announces that once, and a client that
 //! misses it sends to the former one for up to 53 s.
+//!
+//! A pod's announcement reaches every node. With encryption, that takes a handshake with each idle
+//! peer.
 
 mod schedule;
 

@@ -1,4 +1,6 @@
 //! The ways to attach the program to one interface, and the removal of an earlier router's.
+//!
+//! Only kernels before Linux 6.6, which lack tcx, need the modules `cls_bpf` and `sch_ingress`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
