@@ -115,7 +115,7 @@ pub fn assemble(reports: Reports<'_>) -> Status {
         .collect();
     let targets = reports.targets.iter().filter(|view| {
         source(&view.target, reports.named) == TargetSource::Cluster
-            || !is_of_absent_peer(&view.target, &peers)
+            || !is_of_absent_peer(view, &peers)
     });
     let targets: Vec<_> = targets.filter_map(unknown_target).collect();
     peers.extend(targets);
@@ -204,11 +204,15 @@ fn is_off(peer: &PeerStatus) -> bool {
     !peer.state.is_open() && (peer.control_hops.is_none() || peer.since_secs < GOSSIP_LAG_SECS)
 }
 
-/// Whether the target is the name or address of a peer that is already listed as unreachable.
-fn is_of_absent_peer(target: &Target, peers: &[PeerStatus]) -> bool {
-    let literal = target.literal();
+/// Whether the target leads to a peer that is already listed as unreachable.
+fn is_of_absent_peer(view: &TargetView, peers: &[PeerStatus]) -> bool {
+    let (host, literal) = (view.target.host(), view.target.literal());
     let mut absent = peers.iter().filter(|peer| peer.control_hops.is_none());
-    absent.any(|peer| peer.name == target.host() || literal.is_some() && peer.control == literal)
+    absent.any(|peer| {
+        view.peer.is_some() && peer.id == view.peer
+            || literal.is_some() && peer.control == literal
+            || peer.name == host
+    })
 }
 
 type LinkMap<'a> = HashMap<LinkKey, (&'a Link, LinkTotals)>;
@@ -543,6 +547,7 @@ mod tests {
         let view = |state, reason: Option<&str>| TargetView {
             target: "b.example:6783".parse().unwrap(),
             state,
+            peer: None,
             reason: reason.map(str::to_owned),
             retry_in: None,
         };

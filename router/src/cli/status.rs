@@ -215,7 +215,9 @@ fn show(status: &Status, args: &Args) -> Result<String, String> {
 fn json(status: &Status, part: Option<Part>) -> serde_json::Result<String> {
     match part {
         Some(Part::Ipam) => serde_json::to_string_pretty(&status.ipam),
-        Some(Part::Peers) => serde_json::to_string_pretty(&status.peers),
+        Some(Part::Peers) => {
+            serde_json::to_string_pretty(&Vec::from_iter(status.peers.iter().chain(&status.off)))
+        }
         Some(Part::Links) => serde_json::to_string_pretty(&network::links(status)),
         Some(Part::Routes) => serde_json::to_string_pretty(&network::routes(status)),
         Some(Part::Targets) => serde_json::to_string_pretty(&status.targets),

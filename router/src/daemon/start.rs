@@ -393,6 +393,7 @@ impl Base {
         let targets = node::Targets::new(peer_targets(settings)?, targets);
         let mut mesh = mesh_config(settings, identity, machine.mtu)?;
         mesh.known = remembered.nodes();
+        mesh.target_peers = remembered.target_peers();
         mesh.members = members::load(&settings.state_dir);
         if has_password && !settings.kubernetes {
             // `weft init` sets no peer, and `weft join` one.

@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use control::{ApiError, ConnectRequest, ForgetRequest, Left};
 use mesh::Target;
-use node::JoinRequest;
-use node::PeerReader;
+use node::{JoinRequest, Node, PeerReader};
 
 use wire::Trouble;
 
@@ -121,10 +120,13 @@ impl Targets {
         let Some(addresses) = self.node.peer_addresses().await else {
             return;
         };
-        let Some(known) = self.node.read(|node, now| node.mesh().known(now)).await else {
+        let read = |node: &Node, now| (node.mesh().known(now), node.mesh().target_peers());
+        let Some((known, target_peers)) = self.node.read(read).await else {
             return;
         };
-        self.remembered.lock().keep(addresses, &known);
+        let mut remembered = self.remembered.lock();
+        remembered.keep(addresses, &known);
+        remembered.keep_target_peers(&target_peers);
     }
 
     /// Parses targets from an operator.

@@ -32,6 +32,8 @@ pub enum StateFile {
     Journal,
     /// The operator's changes of the targets.
     Targets,
+    /// The node that has answered at each target.
+    TargetPeers,
     /// The addresses of other nodes.
     Peers,
     /// The entries of other nodes.
@@ -54,7 +56,7 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -67,6 +69,7 @@ impl StateFile {
         Self::Policies,
         Self::Journal,
         Self::Targets,
+        Self::TargetPeers,
         Self::Peers,
         Self::Nodes,
         Self::Members,
@@ -93,6 +96,7 @@ impl StateFile {
             Self::Policies => "policies.json",
             Self::Journal => "policies.journal",
             Self::Targets => "targets.json",
+            Self::TargetPeers => "target-peers.json",
             Self::Peers => "peers.json",
             Self::Nodes => "nodes",
             Self::Members => "members",

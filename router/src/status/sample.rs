@@ -175,6 +175,7 @@ pub(crate) fn status() -> Status {
     let targets = [TargetView {
         target: "192.0.2.171:6783".parse().unwrap(),
         state: TargetState::Peer(id),
+        peer: Some(id),
         reason: None,
         retry_in: None,
     }];

@@ -1,8 +1,11 @@
 //! Configuration of a mesh.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
+use wire::PeerId;
 
 use super::entry::EncodedEntry;
 use super::entry_cache::EntryCache;
@@ -54,6 +57,8 @@ pub struct Config {
     pub members: Members,
     /// The target through which this node has joined. A node without an admin takes that node's.
     pub first_target: Option<Target>,
+    /// The last [`Mesh::target_peers`](crate::Mesh::target_peers) before the restart.
+    pub target_peers: BTreeMap<Target, PeerId>,
     /// UDP port of the VXLAN device on this node's bridge; 0 for none.
     pub kernel_port: u16,
     /// Seed for jitter.
@@ -82,6 +87,7 @@ impl Config {
             roaming: false,
             members: Members::default(),
             first_target: None,
+            target_peers: BTreeMap::new(),
             kernel_port: 0,
             seed,
             entry_cache: None,

@@ -113,6 +113,8 @@ pub struct TargetView {
     pub target: Target,
     /// Its state.
     pub state: TargetState,
+    /// The node that has answered there last, also before the restart.
+    pub peer: Option<PeerId>,
     /// Why the last dial failed.
     pub reason: Option<String>,
     /// Time until the next dial.

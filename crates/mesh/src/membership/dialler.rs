@@ -64,6 +64,7 @@ impl Dialler {
             TargetView {
                 target: target.clone(),
                 state,
+                peer: self.peer_at(core, target),
                 reason: entry.dialling.failure.clone(),
                 retry_in: due.map(|at| at.saturating_sub(now)),
             }
@@ -79,9 +80,10 @@ impl Dialler {
         targets.filter_map(|(target, entry)| (!entry.remembered).then_some(target))
     }
 
-    /// The node that has answered at a target.
-    pub(crate) fn peer_at(&self, target: &Target) -> Option<PeerId> {
-        self.table.target(target)?.peer
+    /// The node that has answered at a target last, also before the restart.
+    pub(crate) fn peer_at(&self, core: &Core, target: &Target) -> Option<PeerId> {
+        let stored = || core.config.target_peers.get(target).copied();
+        self.table.target(target)?.peer.or_else(stored)
     }
 
     /// The targets that are addresses.
@@ -372,7 +374,10 @@ impl Dialler {
             return;
         };
         let (candidate, dialled) = (connection.candidate.take(), connection.dialled.take());
-        if let Some(entry) = dialled.and_then(|target| self.table.target_mut(&target)) {
+        if let Some(target) = dialled
+            && let Some(entry) = self.table.target_mut(&target)
+        {
+            core.config.target_peers.remove(&target);
             entry.peer = Some(id);
             entry.myself = false;
         }

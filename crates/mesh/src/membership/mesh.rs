@@ -20,7 +20,7 @@ mod handshake;
 mod leaving;
 mod presence;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -470,6 +470,16 @@ impl Mesh {
     /// All targets that the operator added.
     pub fn targets(&self, now: Duration) -> Vec<TargetView> {
         self.dialler.targets(&self.core, now)
+    }
+
+    /// The node at each target, to save for the next start. A node that is off then cannot say
+    /// which host names are its own. In Kubernetes, the Nodes say that.
+    pub fn target_peers(&self) -> BTreeMap<Target, PeerId> {
+        let targets = self.dialler.named();
+        let targets = targets.filter(|_| self.core.config.stays_member);
+        let with_peer =
+            |target: &Target| Some((target.clone(), self.dialler.peer_at(&self.core, target)?));
+        targets.filter_map(with_peer).collect()
     }
 
     /// Addresses of some peers, to save for the next start.

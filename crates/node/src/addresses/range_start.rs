@@ -130,6 +130,7 @@ mod tests {
         let view = |(number, state)| TargetView {
             target: format!("192.0.2.{number}").parse().unwrap(),
             state,
+            peer: None,
             reason: None,
             retry_in: None,
         };

@@ -1,10 +1,11 @@
 //! Stores what the mesh knows of other nodes, so that a restarted node finds the network even if no
 //! target answers, and still misses the nodes that are down.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh::{Access, EncodedEntry, KnownNode};
+use mesh::{Access, EncodedEntry, KnownNode, Target};
 use wire::{PeerId, PeerName};
 
 use crate::shared::clock::since_1970;
@@ -26,6 +27,7 @@ pub struct Remembered {
     addresses: Vec<SocketAddr>,
     nodes: Vec<KnownNode>,
     written: Vec<Summary>,
+    target_peers: BTreeMap<String, PeerId>,
 }
 
 impl Remembered {
@@ -37,6 +39,7 @@ impl Remembered {
             state: state.clone(),
             addresses: StateFile::Peers.load(state.path()),
             written: summary(&nodes),
+            target_peers: StateFile::TargetPeers.load(state.path()),
             nodes,
         }
     }
@@ -49,6 +52,23 @@ impl Remembered {
     /// The nodes of the last start.
     pub fn nodes(&self) -> Vec<KnownNode> {
         self.nodes.clone()
+    }
+
+    /// The node that has answered at each target.
+    pub fn target_peers(&self) -> BTreeMap<Target, PeerId> {
+        let parse = |(target, id): (&String, &PeerId)| Some((target.parse().ok()?, *id));
+        self.target_peers.iter().filter_map(parse).collect()
+    }
+
+    /// Replaces them.
+    pub fn keep_target_peers(&mut self, peers: &BTreeMap<Target, PeerId>) {
+        let peers = peers.iter().map(|(target, id)| (target.to_string(), *id));
+        let peers = BTreeMap::from_iter(peers);
+        if peers != self.target_peers {
+            let text = serde_json::to_vec(&peers).unwrap_or_default();
+            self.state.store(StateFile::TargetPeers, text);
+            self.target_peers = peers;
+        }
     }
 
     /// Replaces what is stored. An empty list of addresses changes nothing.

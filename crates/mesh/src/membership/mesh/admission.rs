@@ -195,7 +195,7 @@ impl Mesh {
     pub(super) fn inherit_admin(&mut self, now: Duration) {
         let target = self.core.config.first_target.as_ref();
         let target = target.filter(|_| self.members().admin().is_none());
-        let member = target.and_then(|target| self.dialler.peer_at(target));
+        let member = target.and_then(|target| self.dialler.peer_at(&self.core, target));
         if let Some(admin) = member.and_then(|id| self.core.roster.entry(id)?.admin()) {
             let mut members = self.members().clone();
             members.set_admin(admin);
@@ -375,9 +375,10 @@ impl Mesh {
             Some(address) => entry.all_addresses().any(|own| own == address),
             None => target.host().eq_ignore_ascii_case(entry.name.as_str()),
         };
-        let is_its = |target: &&Target| match self.dialler.peer_at(target) {
-            Some(id) => id == entry.id,
-            None => leads_to(target, entry) && !members.iter().any(|one| leads_to(target, one)),
+        let is_its = |target: &&Target| match self.dialler.peer_at(&self.core, target) {
+            Some(id) if id == entry.id => true,
+            Some(id) if members.iter().any(|one| one.id == id) => false,
+            _ => leads_to(target, entry) && !members.iter().any(|one| leads_to(target, one)),
         };
         self.dialler.named().filter(is_its).cloned().collect()
     }
