@@ -81,7 +81,12 @@ pub(super) fn report(members: &Members, flag: &str, say: fn(String)) {
     if let Some(names) = names(|one| one.confirmed) {
         say(format!("Confirmed by {names}."));
     }
-    if let Some(names) = names(|one| !one.confirmed && one.same_admin) {
+    if let Some(names) = names(|one| !one.confirmed && one.same_admin && one.reachable) {
+        say(format!(
+            "Not confirmed yet by {names}, although reachable: repeat this command."
+        ));
+    }
+    if let Some(names) = names(|one| !one.confirmed && one.same_admin && !one.reachable) {
         say(format!(
             "Not confirmed yet by {names}: no answer. Each learns of it when it is back."
         ));

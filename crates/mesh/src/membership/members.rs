@@ -119,6 +119,15 @@ impl Members {
         }
     }
 
+    /// Takes a list from the node that has signed it. That of the admin replaces any list of a
+    /// former one, which may have signed more since. From other nodes it could be an old copy.
+    pub(crate) fn take_list_from_signer(&mut self, me: PeerId, list: MemberList) {
+        if self.admin == Some(list.admin()) {
+            self.list.take_if(|own| own.admin() != list.admin());
+        }
+        self.take_list(me, list);
+    }
+
     fn take_offer(&mut self, me: PeerId) {
         let Some(list) = &self.list else { return };
         if let Some(offer) = self.offer.take_if(|offer| list.has_invitation(offer)) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh::{Input, Invitation, MemberChange};
+use mesh::{FULL_MESH, Input, Invitation, MemberChange};
 use sim::check::{arrived, no_link_lost};
 use sim::{Cluster, run};
 use wire::NextHop;
@@ -234,6 +234,19 @@ fn stolen_member_cannot_remove_others() {
     });
 }
 
+/// The former admin signs further lists, which its successor ignores.
+fn outbid(cluster: &mut Cluster, next: usize) -> Outcome {
+    cluster.partition(&[next]);
+    cluster.run_for(S(30));
+    for _ in 0..cluster.below(4) {
+        sign(cluster, ADMIN, &[])?;
+        cluster.run_for(S(1));
+    }
+    cluster.heal();
+    cluster.run_for(S(90));
+    Ok(())
+}
+
 #[test]
 fn lost_admin_is_replaced_and_removed() {
     run(0..50, |cluster| {
@@ -252,6 +265,11 @@ fn lost_admin_is_replaced_and_removed() {
         } else {
             if sign(cluster, next, &[ADMIN]).is_ok() {
                 return Err("members with another admin go unnoticed".to_owned());
+            }
+            // The thief raises the number of the list on the nodes that still follow it. In a
+            // larger mesh, some have no connection with the next admin.
+            if members.len() < FULL_MESH {
+                outbid(cluster, next)?;
             }
             for member in &members {
                 follow(cluster, *member, next)?;

@@ -61,6 +61,20 @@ fn new_admin_replaces_a_list_with_the_same_number() {
 }
 
 #[test]
+fn only_the_new_admin_itself_replaces_a_list_with_a_higher_number() {
+    let mut member = following(3);
+    member.take_list(id(2), parts(&signed(3, 9)).0);
+    member.replace_admin(id(1));
+    member.take_list(id(2), parts(&signed(1, 2)).0);
+    member.take_list_from_signer(id(2), parts(&signed(4, 1)).0);
+    assert_eq!(member.list(), signed(3, 9).list());
+    for lists in [2, 1] {
+        member.take_list_from_signer(id(2), parts(&signed(1, lists)).0);
+        assert_eq!(member.list(), signed(1, 2).list());
+    }
+}
+
+#[test]
 fn old_token_takes_nothing_from_a_member() {
     let ((old_list, old), (list, current)) = (parts(&signed(1, 1)), parts(&signed(1, 2)));
     let mut member = Members::default();

@@ -23,6 +23,7 @@ use crate::membership::members::{Credentials, Members};
 use crate::membership::message::Message;
 use crate::membership::peer::Why;
 use crate::membership::target::Target;
+use crate::noise::Fingerprint;
 use crate::stream::{Refusal, RefusalCode};
 
 /// Known members whose lists end the hold without the admin's. Two stolen nodes are too few.
@@ -210,6 +211,7 @@ impl Mesh {
         };
         connection.admissions = theirs.admissions;
         let is_established = connection.phase == Phase::Established;
+        let sender = connection.proven.map(|key| Fingerprint::of(&key).id());
         let (me, mut members) = (self.core.me(), self.members().clone());
         let mut is_ahead = false;
         if members.list().map_or(&[][..], MemberList::bytes) != theirs.list {
@@ -219,10 +221,17 @@ impl Mesh {
                 .list()
                 .is_some_and(|own| list.as_ref().is_none_or(|list| own.is_after(list)));
             if let Some(list) = list {
-                if is_established && !is_ahead && Some(list.admin()) != members.admin() {
+                // A peer with this node's admin may still have the list of a former one.
+                let entry = sender.and_then(|id| self.core.roster.entry(id));
+                let has_same_admin = entry.is_some_and(|entry| entry.admin() == members.admin());
+                let is_foreign = Some(list.admin()) != members.admin() && !has_same_admin;
+                if is_established && !is_ahead && is_foreign {
                     self.report_ignored(&list, now);
                 }
-                members.take_list(me, list);
+                match sender == Some(list.admin()) {
+                    true => members.take_list_from_signer(me, list),
+                    false => members.take_list(me, list),
+                }
             }
         }
         if let Some(invitation) = theirs.invitation {
