@@ -34,6 +34,7 @@ use crate::rules::{HostAccess, RuleSettings};
 use crate::settings::{self, Options, Settings};
 use crate::shared::clock::since_1970;
 use crate::shared::kubernetes::is_in_pod;
+use crate::state::StateFile;
 
 /// Time limit for the router's answer.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -62,8 +63,6 @@ pub(super) struct Args {
 
 /// The directories that containerd creates: by default, and in k3s and RKE2.
 const CONTAINERD: [&str; 2] = ["/run/containerd", "/run/k3s/containerd"];
-/// kubelet's directory.
-const KUBELET: &str = "/var/lib/kubelet";
 
 /// The settings that are also read from the environment, as `weft run` does.
 const VARIABLES: [&str; 4] = ["bridge", "tap", "sleeve_port", "datapath"];
@@ -144,10 +143,8 @@ fn inspect(args: &Args, settings: &Settings, invalid_settings: Option<String>) -
     // A running router uses its ports itself.
     let is_down = matches!(router, Err(ClientError::Connect { .. }));
     let (nftables, blocked) = match firewalls(bridge, tap, &networks) {
-        // The settings lack the variables of the manifest.
-        Ok(blocked) if is_in_pod() || Path::new(KUBELET).exists() => (None, blocked),
         Ok(blocked) => {
-            let access = HostAccess::new(settings);
+            let access = host_access(settings, &rules);
             let limited = blocked.into_iter().map(|one| access.limit(one));
             (None, limited.collect())
         }
@@ -253,6 +250,16 @@ fn rules(settings: &Settings, router: Option<&Status>) -> RuleSettings {
         rules.control_port = node.control.map_or(rules.control_port, |at| at.port());
     }
     rules
+}
+
+/// What the containers of the router with these rules need from their host.
+fn host_access(settings: &Settings, rules: &RuleSettings) -> HostAccess {
+    let mut running = settings.clone();
+    (running.bridge, running.ranges) = (rules.bridge.clone(), rules.ranges);
+    (running.vxlan_port, running.sleeve_port) = (rules.vxlan_port, rules.sleeve_port);
+    // The settings lack the variables of the manifest.
+    running.kubernetes |= is_in_pod() || StateFile::Settings.path(&settings.state_dir).exists();
+    HostAccess::new(&running)
 }
 
 /// Lets the kernel check the router's rules. The host's rules stay as they are.

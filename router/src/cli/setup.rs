@@ -383,7 +383,15 @@ impl Setup {
             println!("The firewall {by} drops packets from containers. Run:\n  {command}");
         }
         // Docker opens firewalld for the bridge, but not for the ports.
-        if !firewalls.is_empty() || service::is_active("firewalld") {
+        let has_firewalld = service::is_active("firewalld");
+        let limited = HostAccess::new(&self.settings).firewalld();
+        if has_firewalld && firewalls.iter().all(|one| one.command != limited) {
+            println!(
+                "Docker's zone of firewalld opens this host to all containers. To admit only DNS and \
+                 ICMP, run once:\n  {limited}"
+            );
+        }
+        if has_firewalld || !firewalls.is_empty() {
             let commands = firewall_commands(&self.settings, self.settings.control_port);
             println!("If weft's ports are not open here yet, run one of:\n{commands}");
         }

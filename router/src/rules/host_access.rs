@@ -2,10 +2,12 @@
 //! checks.
 
 use control::Ranges;
-use ipnet::IpNet;
 
 use super::firewall::{Blocked, Effect, RELOAD_FIREWALLD, firewalld, ufw_input};
 use crate::settings::Settings;
+
+/// Containers and the bridge may have such addresses without an IPv6 range too.
+const LINK_LOCAL: &str = "fe80::/10";
 
 /// The packets from a network's containers that their host has to accept.
 #[derive(Debug, Clone)]
@@ -33,8 +35,7 @@ impl HostAccess {
         };
         let command = &blocked.command;
         blocked.command = if *command == firewalld(&self.bridge) {
-            let rules = self.firewalld_rules(port);
-            command.replace(RELOAD_FIREWALLD, &format!("{rules} && {RELOAD_FIREWALLD}"))
+            self.firewalld()
         } else if blocked.effect != Effect::DropsToMachine {
             return blocked;
         } else if *command == ufw_input(&self.bridge) {
@@ -51,25 +52,31 @@ impl HostAccess {
         blocked
     }
 
-    /// The zone accepts everything, and has Docker's own bridges too. So a rich rule rejects the
-    /// range. It sees only packets to this machine, and its priority puts it after the ports.
+    /// The commands that put the bridge into a zone of firewalld, with only this access.
+    pub fn firewalld(&self) -> String {
+        let all = firewalld(&self.bridge);
+        match self.only_port.map(|port| self.firewalld_rules(port)) {
+            Some(rules) => all.replace(RELOAD_FIREWALLD, &format!("{rules} && {RELOAD_FIREWALLD}")),
+            None => all,
+        }
+    }
+
+    /// The zone accepts everything, and has Docker's own bridges too. So rich rules reject the
+    /// ranges. They see only packets to this machine, and their priority puts them after the ports.
     fn firewalld_rules(&self, port: u16) -> String {
         let zone = "firewall-cmd --permanent --zone=docker";
-        let of_range = |range| {
-            let (family, icmp) = match range {
-                IpNet::V4(_) => ("ipv4", "icmp"),
-                IpNet::V6(_) => ("ipv6", "ipv6-icmp"),
-            };
-            let reject = format!("rule priority=1 family={family} source address={range} reject");
-            [
-                format!("{zone} --add-protocol={icmp}"),
-                format!("{zone} --add-rich-rule='{reject}'"),
-            ]
+        let reject = |range: String| {
+            let family = if range.contains(':') { "ipv6" } else { "ipv4" };
+            format!(
+                "{zone} --add-rich-rule='rule priority=1 family={family} source address={range} reject'"
+            )
         };
-        let mut rules = vec![format!(
-            "{zone} --add-port={port}/tcp --add-port={port}/udp"
-        )];
-        rules.extend(self.ranges.networks().flat_map(of_range));
+        let ranges = self.ranges.networks().map(|range| range.to_string());
+        let mut rules = vec![
+            format!("{zone} --add-port={port}/tcp --add-port={port}/udp"),
+            format!("{zone} --add-protocol=icmp --add-protocol=ipv6-icmp"),
+        ];
+        rules.extend(ranges.chain([LINK_LOCAL.to_owned()]).map(reject));
         rules.join(" && ")
     }
 
@@ -150,10 +157,10 @@ mod tests {
             Vec::from_iter(added),
             [
                 "docker --add-port=53/tcp --add-port=53/udp",
-                "docker --add-protocol=icmp",
+                "docker --add-protocol=icmp --add-protocol=ipv6-icmp",
                 "docker --add-rich-rule='rule priority=1 family=ipv4 source address=10.32.0.0/12 reject'",
-                "docker --add-protocol=ipv6-icmp",
                 "docker --add-rich-rule='rule priority=1 family=ipv6 source address=fd00::/64 reject'",
+                "docker --add-rich-rule='rule priority=1 family=ipv6 source address=fe80::/10 reject'",
                 "firewall-cmd --reload",
             ]
         );

@@ -122,6 +122,26 @@ fn advice_for_firewalld_works_with_docker() {
     assert_works(&mut hosts);
 }
 
+/// Docker puts the bridge into its zone by itself, so nothing is blocked.
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn init_advises_to_close_the_host_that_docker_opens_in_firewalld() {
+    let lan = Lan::new();
+    let [host] = &lan.hosts("docker");
+    host.use_resolver_of_lan();
+    crate::quick_start::install(host);
+    host.run(
+        "systemd-run busybox httpd -f -p 8000; systemctl start firewalld; systemctl restart docker",
+    );
+    let advice = host.run("weft init | grep -e --add-rich-rule");
+    start_container(1, host);
+    host.until("docker exec box1 nc -w 1 192.0.2.1 8000 -e true");
+    host.run(&format!("set +e; {advice}"));
+    assert_host_is_closed(host, "docker exec box1");
+    host.until("docker exec box1 nslookup -type=a box1.weft.internal; weft test");
+    host.until("weft status | grep 'health *good'");
+}
+
 /// host1 has the defaults of ufw. host2 also has rules that deny the pods' range.
 #[test]
 #[ignore = "needs a Docker host: .ci/full"]
@@ -171,6 +191,7 @@ fn advice_does_not_open_the_host_to_containers() {
         )
     };
     let iptables = "iptables -A INPUT -i lo -j ACCEPT; iptables -P INPUT DROP
+        ip6tables -A INPUT -i lo -j ACCEPT; ip6tables -P INPUT DROP
         iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT";
     let firewalls = [
         ("ufw --force enable; ufw allow 6783".to_owned(), None),
@@ -203,5 +224,9 @@ fn advice_does_not_open_the_host_to_containers() {
             "weft status | grep 'health *good'; weft doctor >doctor; not grep 'the firewall' doctor",
         );
         assert_host_is_closed(host, "podman exec web");
+        host.run(
+            "to=$(ip -6 -o address show dev weft scope link | grep -o 'fe80[0-9a-f:]*')
+            busybox nc -w 60 $to%weft 8000 -e true; not podman exec web nc -w 1 $to%eth0 8000 -e true",
+        );
     }
 }
