@@ -124,7 +124,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                 .map_err(untouched)?
         }
     };
-    refuse_freed_addresses(&setup)?;
+    refuse_freed_addresses(&setup).map_err(untouched)?;
     let is_renewal = setup.is_member() && renew(&target, &mut setup, &secrets)?;
     setup.use_password(&secrets.password)?;
     for shared in &token::SHARED {

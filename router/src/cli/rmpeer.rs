@@ -28,8 +28,8 @@ pub(super) struct Args {
     #[arg(long)]
     forget: bool,
 
-    /// Reset the address pool, because NAME was hostile. Pods keep their addresses. First change
-    /// the password on all other nodes, to keep NAME out
+    /// Reset the address pool, because NAME was hostile. Pods keep their addresses. First run
+    /// weft remove, to keep NAME out
     #[arg(long, conflicts_with = "forget")]
     reset_pool: bool,
 

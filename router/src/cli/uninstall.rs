@@ -283,8 +283,8 @@ fn last_step(name: &str, network: &Network, members: &Members) -> String {
     }
     if let Some(admin) = &members.admin {
         return format!(
-            "run `weft remove{flag} {name}` on {admin}, which frees the addresses that this host \
-             still has"
+            "run `weft remove{flag} {name}` on {admin}, which bars this host, frees its addresses \
+             and ends all tokens. `weft rmpeer{flag} --forget {name}` only frees the addresses"
         );
     }
     let mut text = format!(
