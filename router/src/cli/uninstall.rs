@@ -205,8 +205,8 @@ fn refuse_containers(client: &Client) -> anyhow::Result<()> {
             0 => return Ok(()),
             _ if Instant::now() < end => sleep(TEARDOWN_TIMEOUT / 20),
             count => bail!(
-                "containers use the network ({count} in weft ps): end them, or cut them off with \
-                 --force"
+                "containers use the network (interfaces: {count}): end those in weft ps, or cut \
+                 them off with --force"
             ),
         }
     }

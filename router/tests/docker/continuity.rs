@@ -224,7 +224,7 @@ fn uninstall_works_right_after_the_containers_have_stopped() {
         podman run -d --network weft --name wiki box",
     );
     host.until("[ $(weft ps | grep -c veth) -ge 2 ]");
-    host.run("not weft uninstall 2>error; grep '3 interfaces' error");
+    host.run("not weft uninstall 2>error; grep 'interfaces: 3' error");
     host.run("podman stop wiki; docker stop fixed web; weft uninstall");
     host.run("not docker network inspect weft; not ip link show weft");
 }
