@@ -118,7 +118,7 @@ impl Stamp {
         };
         Some(Self {
             id: PeerId(*id),
-            signed: signature::is_signed(bytes),
+            signed: has_signature(bytes),
             version: u64::from_be_bytes(*version),
             run: u64::from_be_bytes(*run),
         })
@@ -279,6 +279,14 @@ pub enum EntryError {
     /// The version is out of range.
     #[error("invalid version {0}: must be below {VERSIONS}")]
     Version(u64),
+}
+
+/// Whether an encoded entry ends with a signature. The end alone does not tell, because the key or
+/// a neighbour in an unsigned entry may contain the bytes that start one.
+fn has_signature(bytes: &[u8]) -> bool {
+    signature::is_signed(bytes)
+        && !proto::EntrySignature::decode(&bytes[HEADER_LEN..])
+            .is_ok_and(|body| body.signature.is_empty())
 }
 
 /// A hash that identifies a version of an entry and whether it is signed. Rosters are compared by

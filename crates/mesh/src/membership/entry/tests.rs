@@ -159,9 +159,27 @@ proptest! {
         let read = EncodedEntry::read(written.bytes()).unwrap();
         prop_assert_eq!(&**read, &entry);
         prop_assert_eq!(read.bytes(), written.bytes());
-        // Random bytes may end like a signature.
-        let peeked = Stamp::peek(written.bytes()).map(|stamp| Stamp { signed: false, ..stamp });
-        prop_assert_eq!(peeked, Some(written.stamp()));
+        prop_assert_eq!(Stamp::peek(written.bytes()), Some(written.stamp()));
+    }
+
+    #[test]
+    fn an_unsigned_entry_may_end_like_a_signed_one(entry in any_entry(), start: [u8; 16]) {
+        let mut blocks = start.to_vec();
+        signer(7).sign(CONTEXT, &mut blocks);
+        // These fields follow the blocks.
+        let entry = Entry {
+            blocks: Some(blocks),
+            interfaces: Vec::new(),
+            kernel_port: 0,
+            permanent: false,
+            roaming: false,
+            access: None,
+            ..entry
+        };
+        let written = EncodedEntry::new(entry);
+        prop_assert!(signature::is_signed(written.bytes()));
+        prop_assert_eq!(Stamp::peek(written.bytes()), Some(written.stamp()));
+        prop_assert_eq!(EncodedEntry::read(written.bytes()), Ok(written));
     }
 
     #[test]
