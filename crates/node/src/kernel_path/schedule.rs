@@ -81,9 +81,9 @@ pub(super) struct ProbeSchedule {
     /// most, because a quick answer may be that of an earlier round.
     answer_delay: Duration,
     rtt: RoundTrips,
-    /// Until this time, an adopted path expects the longest delay, and collects the answers to its
-    /// first round. It is the maximum before the first answer.
-    unmeasured_until: Duration,
+    /// Until this time, an adopted path collects the answers to its first round. It is the maximum
+    /// before the first answer.
+    collects_until: Option<Duration>,
 }
 
 impl ProbeSchedule {
@@ -98,9 +98,9 @@ impl ProbeSchedule {
         };
         // An ARP reply names no request. So a round waits until the last one's replies are in.
         let drained = (self.answer_delay * 3 / 2).min(MAX_PROBE_TIMEOUT);
-        let busy = match self.unmeasured_until {
-            Duration::MAX => BUSY_INTERVAL,
-            until => BUSY_INTERVAL.max(until.saturating_sub(self.sent)),
+        let busy = match self.collects_until {
+            None | Some(Duration::MAX) => BUSY_INTERVAL,
+            Some(until) => BUSY_INTERVAL.max(until.saturating_sub(self.sent)),
         };
         let pause = match (self.round, cadence) {
             (Round::Open { attempts: 1 }, Cadence::Once) => MIN_PROBE_TIMEOUT,
@@ -119,10 +119,12 @@ impl ProbeSchedule {
 
     /// How long an answer may take, by the recent ones.
     fn expected(&self) -> Duration {
-        if self.began < self.unmeasured_until {
-            return MAX_PROBE_TIMEOUT;
+        match self.collects_until {
+            // All collected answers may be those to the last run's probes. So the round that
+            // follows at once is the first that measures the delay.
+            Some(until) if self.began < until.saturating_add(BUSY_INTERVAL) => MAX_PROBE_TIMEOUT,
+            _ => self.measured(),
         }
-        self.measured()
     }
 
     fn measured(&self) -> Duration {
@@ -175,7 +177,9 @@ impl ProbeSchedule {
     /// Ends the round with an answer.
     pub(super) fn answered(&mut self, now: Duration) {
         // The first answers on an adopted path may be those to the last run's probes.
-        self.unmeasured_until = self.unmeasured_until.min(now + MAX_PROBE_TIMEOUT);
+        if let Some(until) = &mut self.collects_until {
+            *until = (*until).min(now + MAX_PROBE_TIMEOUT);
+        }
         let took = now.saturating_sub(self.began);
         match std::mem::take(&mut self.round) {
             // Only this round trip is certain (Karn's algorithm, RFC 6298 §3).
@@ -189,7 +193,7 @@ impl ProbeSchedule {
 
     /// Expects the longest delay until answers show a shorter one. The last run knew the real one.
     pub(super) const fn adopt(&mut self) {
-        self.unmeasured_until = Duration::MAX;
+        self.collects_until = Some(Duration::MAX);
     }
 
     /// Ends the round without an answer.
@@ -348,6 +352,28 @@ mod tests {
                 probes.expected().abs_diff(delay) < MIN_RETRANSMIT_INTERVAL,
                 "{delay:?}"
             );
+        }
+    }
+
+    /// The last run's probe is answered, and the first probe of this run is lost.
+    #[test]
+    fn a_stale_answer_does_not_hide_the_delay_of_a_busy_adopted_path() {
+        let delays = || (0..=30).map(|step| MAX_PROBE_TIMEOUT * step / 30);
+        for (stale, delay) in delays().flat_map(|stale| delays().map(move |delay| (stale, delay))) {
+            let mut probes = ProbeSchedule::default();
+            probes.adopt();
+            probes.restart(Duration::ZERO);
+            for delay in [stale, delay] {
+                probes.busy(probes.sent);
+                let answer = probes.due(Cadence::InUse, MIN_IDLE_INTERVAL) + delay;
+                while let now = probes.due(Cadence::InUse, MIN_IDLE_INTERVAL)
+                    && now <= answer
+                {
+                    assert!(!probes.expire(now), "{stale:?}, then {delay:?}");
+                    probes.attempt(now);
+                }
+                probes.answered(answer);
+            }
         }
     }
 
