@@ -159,7 +159,7 @@ mod tests {
                 "docker --add-port=53/tcp --add-port=53/udp",
                 "docker --add-protocol=icmp --add-protocol=ipv6-icmp",
                 "docker --add-rich-rule='rule priority=1 family=ipv4 source address=10.32.0.0/12 reject'",
-                "docker --add-rich-rule='rule priority=1 family=ipv6 source address=fd00::/64 reject'",
+                "docker --add-rich-rule='rule priority=1 family=ipv6 source address=fd00::a20:0/108 reject'",
                 "docker --add-rich-rule='rule priority=1 family=ipv6 source address=fe80::/10 reject'",
                 "firewall-cmd --reload",
             ]

@@ -144,7 +144,7 @@ fn uninstalling_ignores_containers_whose_interface_is_gone() {
         "add {veth} master weft type veth peer name inside"
     ));
     let (done, said) = place.uninstall(&service, None);
-    assert!(!done && said.contains("1 interfaces"), "{said}");
+    assert!(!done && said.contains("(interfaces: 1)"), "{said}");
     ip("delete inside");
     let (done, said) = place.uninstall(&service, None);
     assert!(done && place.bridge().is_none(), "{said}");
