@@ -349,12 +349,12 @@ fn address_of(octets: &[u8]) -> Option<IpAddr> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use hostnet::nft::padded;
 
     use super::*;
 
-    fn settings() -> RuleSettings {
+    pub(crate) fn settings() -> RuleSettings {
         RuleSettings {
             bridge: "weft".into(),
             bridge_mac: Mac([2, 0, 0, 0, 0, 1]),

@@ -13,6 +13,7 @@ use crate::settings::{Options, load};
 
 pub(crate) mod machine;
 mod repair;
+mod rules;
 pub(crate) mod shortcuts;
 
 const ID: PeerId = PeerId([0x10, 2, 3, 4, 5, 6, 7, 8]);

@@ -43,6 +43,8 @@ pub struct RulesKeeper {
     knows_way_back: bool,
     /// Whether this run has installed the rules.
     is_installed: bool,
+    /// Whether a change has restored them since the last [`RulesKeeper::assert`].
+    was_restored: bool,
     firewalls: Scan<(u32, Vec<LegacyIptables>), Vec<Blocked>>,
     blocking: Scan<u32, [Option<Blocked>; 2]>,
 }
@@ -113,6 +115,7 @@ impl RulesKeeper {
             carried: Default::default(),
             knows_way_back: true,
             is_installed: false,
+            was_restored: false,
             firewalls: None,
             blocking: None,
         })
@@ -141,10 +144,15 @@ impl RulesKeeper {
             }
             restored => restored?,
         };
+        let is_restored = std::mem::take(&mut self.was_restored) || is_restored;
         self.route_loopback();
         if let Err(error) = log::clear(&mut self.installed.nft) {
             let error = format!("{error:#}");
             tracing::debug!(error, "cannot look for the rules of killed captures");
+        }
+        if !is_intact && let Err(error) = self.delete_unowned_copies() {
+            let error = format!("{error:#}");
+            tracing::debug!(error, "cannot look for saved rules of other networks");
         }
         if is_restored || !self.is_installed {
             self.is_installed = true;
@@ -156,10 +164,6 @@ impl RulesKeeper {
                 ports,
                 Flows::Untranslated,
             );
-            if let Err(error) = self.delete_unowned_copies() {
-                let error = format!("{error:#}");
-                tracing::debug!(error, "cannot look for saved rules of other networks");
-            }
             if let Err(error) = self.forget_untranslated() {
                 let error = format!("{error:#}");
                 tracing::debug!(error, "cannot check the connections that have no answer");
@@ -467,11 +471,11 @@ impl RulesKeeper {
         for set in sets.filter(|set| large.contains(&set.name)) {
             set.elements.clear();
         }
-        match self.is_installed && self.installed.try_change(&tables, of_peers).is_ok() {
-            true => Ok(()),
+        if !self.is_installed || self.installed.try_change(&tables, of_peers).is_err() {
             // Another program may have changed a table.
-            false => self.installed.restore(&self.tables()).map(drop),
+            self.was_restored |= self.installed.restore(&self.tables())?;
         }
+        Ok(())
     }
 
     /// Packets that the rules have dropped since the router started, by counter.
