@@ -58,6 +58,14 @@ impl Lock {
         Self::take(&file, "the state directory", dir, "--state-dir")
     }
 
+    /// Whether a router has the lock of a state directory. This only reads, so it needs no thread
+    /// for a disk that hangs, and the caller can fork.
+    pub fn is_state_held(dir: &Path) -> bool {
+        let open = File::open(dir.join(Self::STATE)).or_else(|_| File::open(dir));
+        let locked = open.map(|file| Flock::lock(file, FlockArg::LockSharedNonblock));
+        matches!(locked, Ok(Err((_, Errno::EWOULDBLOCK))))
+    }
+
     /// Takes the lock `file`, which protects `path`. `what` and `flag` are for the error text.
     ///
     /// # Errors
@@ -123,7 +131,9 @@ mod tests {
     fn second_lock_fails_and_names_the_holder() {
         let dir = tempfile::tempdir().unwrap();
         let take = || Lock::of_state(dir.path());
+        assert!(!Lock::is_state_held(dir.path()));
         let held = take().unwrap();
+        assert!(Lock::is_state_held(dir.path()));
         let text = take().unwrap_err().to_string();
         assert!(
             text.contains(&format!("process {}", std::process::id())),
@@ -131,6 +141,7 @@ mod tests {
         );
         assert!(text.contains("--state-dir"), "{text}");
         drop(held);
+        assert!(!Lock::is_state_held(dir.path()));
         take().unwrap();
     }
 

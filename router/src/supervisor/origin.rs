@@ -25,7 +25,7 @@ use super::{Attempts, Baseline, Child, Held, LastError, trial};
 use crate::handover::{Message, socket_path};
 use crate::password;
 use crate::settings::{self, Settings};
-use crate::state::lock::{Lock, LockError};
+use crate::state::lock::Lock;
 
 /// Has the PID of the running router, or 0. The descriptors wait on standard input.
 const VARIABLE: &str = "WEFT_RELOADED";
@@ -124,7 +124,7 @@ impl Origin {
                 }
                 return Ok(Self(Before::Replaced(socket, baseline)));
             }
-            if !matches!(Lock::of_state(dir), Err(LockError::Held { .. })) {
+            if !Lock::is_state_held(dir) {
                 return Ok(self);
             }
             ensure!(

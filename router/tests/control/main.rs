@@ -421,6 +421,22 @@ fn crashed_router_starts_again_by_itself() {
 }
 
 /// Whether a child process has not ended. Does not remove it.
+/// A pod with surge starts like this after a reboot. A thread that ends late would prevent the fork.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn supervisor_starts_no_thread_before_its_router() {
+    let place = Place::new();
+    stop(place.start(&[]));
+    let mut launch = place.supervised(&["--replace"]);
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--pid", "--kill-child"]);
+    launch.command = wrap(unshare, &launch.command);
+    let _router = launch.start(&place.netns, is_up).unwrap();
+    // The supervisor is 1, and a thread would have taken the next ID.
+    let holder = std::fs::read_to_string(place.dir.path().join("state/lock")).unwrap();
+    assert_eq!(holder, "process 2\n");
+}
+
 fn is_alive(router: &Router) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", router.child.id()));
     stat.is_ok_and(|stat| !stat.contains(") Z "))
