@@ -488,10 +488,16 @@ fn all_routers_say(text: &str) -> bool {
 /// Simulates the replacement of a machine: its Node is deleted, and later created again.
 fn addresses_of_a_deleted_node_come_back() {
     let (name, node) = worker();
-    // The cluster would delete the pods itself after a minute.
+    sh(&format!("kubectl delete node {name}"));
+    delete_pods_of(&name);
+    await_takeover(&name);
+    register_again(node);
+}
+
+/// The cluster would do that itself, a minute after the Node is gone.
+fn delete_pods_of(name: &str) {
     sh(&format!(
-        "kubectl delete node {name}
-         kubectl delete pods -A --force --field-selector spec.nodeName={name}"
+        "kubectl delete pods -A --force --field-selector spec.nodeName={name}"
     ));
     eventually("the pods of the deleted node are gone", || {
         sh(&format!(
@@ -499,8 +505,6 @@ fn addresses_of_a_deleted_node_come_back() {
         ))
         .is_empty()
     });
-    await_takeover(&name);
-    register_again(node);
 }
 
 /// The name and the Node of a worker.

@@ -1,7 +1,8 @@
 //! The commands of "Remove a node" in `docs/kubectl.md`.
 
 use crate::{
-    all_routers_say, await_takeover, documented_in, eventually, json, register_again, sh, worker,
+    all_routers_say, await_takeover, delete_pods_of, documented_in, eventually, json,
+    register_again, sh, worker,
 };
 
 pub(crate) fn removed_node_stays_out_until_it_is_let_in() {
@@ -29,6 +30,7 @@ pub(crate) fn removed_node_stays_out_until_it_is_let_in() {
     );
     let answer = register();
     assert!(answer.contains("was removed with"), "{answer}");
+    delete_pods_of(&name);
     await_takeover(&name);
 
     // The Secret stays, so the router has to publish its identity.
