@@ -206,16 +206,6 @@ impl InstalledTables {
         Ok(is_changed)
     }
 
-    /// Installs the tables without reading the kernel's first.
-    ///
-    /// # Errors
-    /// As [`restore`](Self::restore).
-    pub fn change(&mut self, tables: &[Table]) -> Result<(), NftError> {
-        // Another program may have changed a table.
-        self.try_change(tables, Vec::new())
-            .or_else(|_| self.restore(tables).map(drop))
-    }
-
     /// Changes some of the tables, whose large sets are given empty. `of_large` changes the elements
     /// of these sets in the same transaction.
     ///
