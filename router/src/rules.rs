@@ -206,6 +206,7 @@ pub(crate) const ICMP: u8 = 1;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 pub(crate) const SCTP: u8 = 132;
+pub(crate) const DNS_PORT: u16 = 53;
 /// Flags of TCP (RFC 9293 §3.1).
 pub(crate) const SYN: u8 = 2;
 pub(crate) const ACK: u8 = 16;

@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
+
 use crate::labels::Labels;
 use crate::ports::NamedPort;
 use crate::rules::{
@@ -24,6 +26,9 @@ pub struct Cluster {
     pub pods: Vec<Arc<Pod>>,
     /// The nodes.
     pub nodes: Vec<Node>,
+    /// By node, the addresses that its kernel takes for its own, such as that of a DNS cache. They
+    /// mean that node only to its own pods. The tables need no such list.
+    pub local_networks: BTreeMap<String, Vec<IpNet>>,
     /// Addresses of the pods' range that belong to no pod, such as those of machines without weft.
     pub strangers: BTreeSet<IpAddr>,
     /// The NetworkPolicies of all namespaces.
@@ -136,6 +141,15 @@ impl Cluster {
     pub(crate) fn node_has(&self, node: &str, address: IpAddr) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|other| other.name == node && other.has(address))
+    }
+
+    /// The node, if this is one of its [local addresses](Self::local_networks) that other nodes do
+    /// not know it by.
+    pub fn local_node(&self, node: &str, address: IpAddr) -> Option<&Node> {
+        let mut networks = self.local_networks.get(node)?.iter();
+        let is_local = networks.any(|network| network.contains(&address));
+        let mut nodes = self.nodes.iter();
+        nodes.find(|one| is_local && one.name == node && !one.has(address))
     }
 
     /// Whether a selector selects a pod.

@@ -99,6 +99,11 @@ impl Cluster {
         let mut classes = Classes::default();
         classifier.add_networks(&mut tables, &mut classes)?;
         classifier.add_peers(owners, &mut tables, &mut classes)?;
+        if !egress.is_empty() {
+            let tiers = egress.iter().flat_map(|(_, _, profile)| profile.tiers());
+            let tiered = tiers.filter_map(|id| rules.get(id).peers).collect();
+            classifier.add_own_node((owners, &tiered), &mut tables, &mut classes)?;
+        }
         let own: BTreeMap<_, _> = local
             .iter()
             .map(|&(address, pod)| {
@@ -156,7 +161,7 @@ fn add_verdicts(
     for id in classes.relevant(steps.only()) {
         let class = &classes.all[&id];
         let matching = steps.matching(class)?;
-        let key = (matching, &class.ports, class.is_own_node);
+        let key = (matching, &class.ports, class.is_own_node, &class.exact);
         let ports = match known.get(&key) {
             Some(ports) => *ports,
             None => {

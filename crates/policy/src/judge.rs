@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::cluster::{Cluster, Owner, Pod};
 use crate::ports::{NamedPort, PortSet, Protocol};
-use crate::rules::{Action, ClusterPolicy, Direction, NetworkPolicy, Rule, Tier};
+use crate::rules::{Action, ClusterPolicy, Direction, NetworkPolicy, Peer, Rule, Tier};
 
 /// A connection, after Service addresses are translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +45,8 @@ pub enum Reason<'a> {
     NoPolicy,
     /// NetworkPolicies do not apply between a pod and its own node.
     OwnNode,
+    /// A DNS query to a local address of the pod's node, which no rule denies by that address.
+    LocalDns,
     /// NetworkPolicies do not apply to a pod that reaches itself.
     Itself,
     /// A rule of a NetworkPolicy allows it.
@@ -71,7 +73,7 @@ impl Reason<'_> {
     /// The kind and name of the deciding policies, if there are any.
     pub fn policies(&self) -> Option<String> {
         let policies = match self {
-            Self::NoPolicy | Self::OwnNode | Self::Itself => return None,
+            Self::NoPolicy | Self::OwnNode | Self::LocalDns | Self::Itself => return None,
             Self::ClusterPolicy { policy, .. } => {
                 let (name, tier) = (&policy.name, policy.tier);
                 return Some(format!("ClusterNetworkPolicy {name} ({tier:?} tier)"));
@@ -95,6 +97,10 @@ impl fmt::Display for Reason<'_> {
             Self::OwnNode => {
                 f.write_str("NetworkPolicies do not apply between a pod and its own node")
             }
+            Self::LocalDns => f.write_str(
+                "a pod reaches its node's DNS cache, unless a ClusterNetworkPolicy denies exactly \
+                 that address",
+            ),
             Self::Itself => f.write_str("NetworkPolicies do not apply between a pod and itself"),
             Self::Isolated(_) => write!(f, "no rule of {policies} allows it"),
             Self::NetworkPolicy { rule, .. }
@@ -126,15 +132,26 @@ impl Cluster {
             let Owner::Pod(pod) = self.owner(subject) else {
                 return None;
             };
+            let owner = self.owner(other);
+            let local = self.local_node(&pod.node, other);
+            let local = local.filter(|_| !matches!(owner, Owner::Pod(_)));
             let side = Side {
                 cluster: self,
                 connection,
                 direction,
                 pod,
                 other,
-                owner: self.owner(other),
+                owner: local.map_or(owner, Owner::Node),
+                is_local: local.is_some(),
             };
-            Some(side.decide())
+            let decision = side.decide();
+            Some(match !decision.allowed && side.is_local_dns() {
+                true => Decision {
+                    allowed: true,
+                    reason: Reason::LocalDns,
+                },
+                false => decision,
+            })
         };
         Judgement {
             egress: decide(Direction::Egress, client, server),
@@ -152,6 +169,8 @@ struct Side<'a, 'b> {
     /// The address on the other side.
     other: IpAddr,
     owner: Owner<'a>,
+    /// See [`Cluster::local_node`].
+    is_local: bool,
 }
 
 impl<'a> Side<'a, '_> {
@@ -161,7 +180,7 @@ impl<'a> Side<'a, '_> {
             reason,
         };
         let is_own_node = !matches!(self.owner, Owner::Pod(_))
-            && self.cluster.node_has(&self.pod.node, self.other);
+            && (self.is_local || self.cluster.node_has(&self.pod.node, self.other));
         // These connections do not pass the hook where the kernel judges.
         if is_own_node && self.direction == Direction::Ingress {
             return allowed(Reason::OwnNode);
@@ -190,6 +209,22 @@ impl<'a> Side<'a, '_> {
             allowed: false,
             reason: Reason::Isolated(policies.collect()),
         }
+    }
+
+    /// A cache on the node stands in for the cluster's DNS server, so rules that allow that server
+    /// and deny the rest must not end DNS.
+    fn is_local_dns(&self) -> bool {
+        let policies = [Tier::Admin, Tier::Baseline].into_iter();
+        let policies = policies.flat_map(|tier| self.cluster.tier(tier, self.pod, self.direction));
+        let mut rules = policies.flat_map(|policy| policy.rules(self.direction));
+        let is_address = |peer: &Peer| peer.single_address() == Some(self.other);
+        self.is_local
+            && PortSet::dns().contains(self.connection.protocol, self.connection.port)
+            && !rules.any(|one| {
+                one.action == Action::Deny
+                    && one.rule.peers.iter().any(is_address)
+                    && self.matches(&one.rule)
+            })
     }
 
     /// The decision of a cluster tier. `None` leaves it to the next.

@@ -106,6 +106,12 @@ impl PortSet {
         Self(vec![(0, LAST)])
     }
 
+    /// Port 53 of UDP and TCP.
+    pub(crate) fn dns() -> Self {
+        let ports = [Protocol::Udp, Protocol::Tcp].map(|one| Port::Range(one, 53, 53));
+        Self::of_rule(&ports, &[])
+    }
+
     /// The ports that a rule matches if the receiver has these named ports. A rule without ports
     /// matches all.
     pub(crate) fn of_rule(ports: &[Port], receiver: &[&NamedPort]) -> Self {

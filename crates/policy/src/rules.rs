@@ -167,6 +167,17 @@ impl Rule {
     }
 }
 
+impl Peer {
+    /// The address, if this is a block of only one.
+    pub(crate) fn single_address(&self) -> Option<IpAddr> {
+        let Self::Block(block) = self else {
+            return None;
+        };
+        let address = block.network.addr();
+        (block.network == address.into() && block.contains(address)).then_some(address)
+    }
+}
+
 impl Block {
     /// Whether the address is in the network and in none of the exceptions.
     pub fn contains(&self, address: IpAddr) -> bool {

@@ -18,6 +18,9 @@ pub struct Tables {
     pub peers: BTreeMap<IpAddr, ClassId>,
     /// The classes of all other addresses. Each holds from its address up to the next.
     pub networks: BTreeMap<IpAddr, ClassId>,
+    /// Like `networks`, for connections that end at this node, whatever address they use. Empty if
+    /// no pod has an egress profile.
+    pub own_node: BTreeMap<IpAddr, ClassId>,
     /// Connections to the node's pods.
     pub ingress: DirectionTables,
     /// Connections from the node's pods.
@@ -98,6 +101,35 @@ impl Tables {
         })
     }
 
+    /// The verdict that the node's kernel finds for a connection to the node itself.
+    #[cfg(test)]
+    pub(crate) fn allows_input(&self, connection: &Connection) -> bool {
+        self.egress
+            .pods
+            .get(&connection.client)
+            .is_none_or(|profile| {
+                let (_, class) = self
+                    .own_node
+                    .range(..=connection.server)
+                    .next_back()
+                    .unwrap();
+                let ports = self.ports(&self.egress, *profile, *class);
+                ports.is_some_and(|ports| ports.contains(connection.protocol, connection.port))
+            })
+    }
+
+    /// The pods to which policies deny some connection to their own node.
+    pub fn kept_from_node(&self) -> BTreeSet<IpAddr> {
+        let (classes, all) = (BTreeSet::from_iter(self.own_node.values()), PortSet::all());
+        let is_open = |profile| {
+            let mut classes = classes.iter();
+            classes.all(|class| self.ports(&self.egress, profile, **class) == Some(&all))
+        };
+        let pods = self.egress.pods.iter();
+        let kept = pods.filter(|(_, profile)| !is_open(**profile));
+        kept.map(|(pod, _)| *pod).collect()
+    }
+
     /// The class of an address. `None` if no pod of the node has a profile.
     pub(crate) fn class(&self, address: IpAddr) -> Option<ClassId> {
         self.peers
@@ -132,6 +164,7 @@ impl Tables {
                 || has_new(&self.egress.pods, &next.egress.pods)
                 || has_new(&self.hairpin, &next.hairpin)
                 || self.networks != next.networks
+                || self.own_node != next.own_node
         };
         if update.rest.as_ref().is_some_and(has_new_rules) {
             return true;

@@ -9,6 +9,7 @@ use policy::{Closed, Cluster, Connection, Decision, Judgement, Owner, Pod, Proto
 
 use super::ISOLATES_UNKNOWN;
 use crate::inventory::{Service, pods_named, protocol_and_port};
+use crate::rules::DNS_PORT;
 
 /// Names of labels that controllers give to pods, and that change with each version or run.
 const GENERATED: [&str; 6] = [
@@ -101,6 +102,16 @@ pub fn about_pods(
     })
 }
 
+/// Whether the server is a DNS cache on a node, which may have taken the address of a Service.
+pub fn asks_local_dns(cluster: &Cluster, question: &PolicyQuestion) -> bool {
+    let is_local = |address| {
+        let mut nodes = cluster.local_networks.keys();
+        nodes.any(|node| cluster.local_node(node, address).is_some())
+    };
+    protocol_and_port(&question.port).is_ok_and(|(_, port)| port.parse() == Ok(DNS_PORT))
+        && question.to.parse().is_ok_and(is_local)
+}
+
 fn answer_for(
     cluster: &Cluster,
     (client, server): (IpAddr, IpAddr),
@@ -158,17 +169,24 @@ fn answer_for(
 
 /// A connection with the names of its ends.
 pub fn describe(cluster: &Cluster, connection: &Connection) -> JudgedConnection {
-    let end = |address| PolicyEnd {
-        name: name(cluster, address),
-        node: match cluster.owner(address) {
-            Owner::Node(node) => Some(node.name.to_string()),
-            _ => None,
-        },
-        address,
+    let end = |address, other| {
+        let local = pod(cluster, other).and_then(|pod| cluster.local_node(&pod.node, address));
+        let (name, node) = match (cluster.owner(address), local) {
+            (Owner::Pod(pod), _) => (Some(pod.to_string()), None),
+            (_, Some(node)) | (Owner::Node(node), _) => {
+                (Some(format!("node {}", node.name)), Some(node.name.clone()))
+            }
+            (Owner::Nobody, None) => (None, None),
+        };
+        PolicyEnd {
+            name,
+            node,
+            address,
+        }
     };
     JudgedConnection {
-        client: end(connection.client),
-        server: end(connection.server),
+        client: end(connection.client, connection.server),
+        server: end(connection.server, connection.client),
         port: show_port(connection.protocol, connection.port),
     }
 }
@@ -197,14 +215,6 @@ fn pod(cluster: &Cluster, address: IpAddr) -> Option<&Pod> {
     match cluster.owner(address) {
         Owner::Pod(pod) => Some(pod),
         _ => None,
-    }
-}
-
-fn name(cluster: &Cluster, address: IpAddr) -> Option<String> {
-    match cluster.owner(address) {
-        Owner::Pod(pod) => Some(pod.to_string()),
-        Owner::Node(node) => Some(format!("node {}", node.name)),
-        Owner::Nobody => None,
     }
 }
 

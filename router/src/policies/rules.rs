@@ -16,11 +16,12 @@
 //! conditions. So a copy that was loaded from a listing cannot judge. It sends all packets to
 //! the chain `saved_copy` instead, until a router replaces it.
 //!
-//! `recovery` judges the connections that conntrack has lost.
+//! `node` judges the connections to the node itself, and `recovery` those that conntrack has lost.
 //!
 //! A `bridge` table (`frames`) drops what connection tracking does not see.
 
 mod frames;
+mod node;
 mod recovery;
 mod roles;
 mod sets;
@@ -35,7 +36,7 @@ use hostnet::nft::{
 use ipnet::IpNet;
 use policy::Tables;
 
-use self::recovery::{RECORD, RECOVER, RECOVER_INPUT, RESET_UNKNOWN};
+use self::recovery::{RECORD, RECOVER, RESET_UNKNOWN};
 use self::roles::{End, Roles};
 use crate::rules::{
     ACK, ANSWERED, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
@@ -103,6 +104,7 @@ impl Generation {
 /// Names of the sets. Those with addresses exist for each family ([`IpFamily::name`]).
 const PEERS: &str = "peers";
 const NETWORKS: &str = "networks";
+const OWN_NODE: &str = "own_node";
 const HAIRPIN: &str = "hairpin";
 const PORTS: &str = "allowed_ports";
 const GENERATION: &str = "generation";
@@ -112,8 +114,6 @@ const EMPTY: &str = "empty";
 
 /// The name of [`saved_copy`].
 const SAVED_COPY: &str = "saved_copy";
-/// The name of [`PolicyRules::to_node`].
-const TO_NODE: &str = "to_node";
 
 /// What `nft` lists in place of a rule's conditions.
 const IF_ALLOWED: Expr = Expr::Comment("if policies allow it; nft cannot show this condition");
@@ -144,6 +144,8 @@ struct Direction {
     /// Names of the maps from pods to profiles, and from profiles and classes to sets of ports.
     pods: &'static str,
     verdicts: &'static str,
+    /// The maps with the other side's class. The first that has its address decides.
+    classes: &'static [&'static str],
     /// Name of the set of the pods that have a profile.
     isolated: &'static str,
     /// The side that the policies apply to, and the other one.
@@ -157,6 +159,7 @@ const EGRESS: Direction = Direction {
     chain: "egress",
     pods: "egress_pods",
     verdicts: "egress_verdicts",
+    classes: &[PEERS, NETWORKS],
     isolated: "egress_isolated",
     pod: End::Client,
     other: End::Server,
@@ -168,6 +171,7 @@ const INGRESS: Direction = Direction {
     chain: "ingress",
     pods: "ingress_pods",
     verdicts: "ingress_verdicts",
+    classes: &[PEERS, NETWORKS],
     isolated: "ingress_isolated",
     pod: End::Server,
     other: End::Client,
@@ -246,11 +250,12 @@ impl PolicyRules {
             ];
             chains.extend(of_family.map(|(name, rules)| chain(&family.name(name), None, rules)));
         }
-        chains.push(chain(TO_NODE, None, Self::to_node()));
-        let (forward, input) = (self.forward(generation), self.input(generation));
-        chains.push(chain("forward", Some(HookPoint::Forward), forward));
-        // Also without egress policies, because a later one needs the recorded roles.
-        chains.push(chain("input", Some(HookPoint::Input), input));
+        chains.push(chain(
+            "forward",
+            Some(HookPoint::Forward),
+            self.forward(generation),
+        ));
+        chains.extend(self.input_chains(enforced, generation));
         Table {
             family: Family::Inet,
             name: self.table(),
@@ -296,40 +301,6 @@ impl PolicyRules {
                 None => family.packets(),
             };
         IpFamily::ALL.map(source).map(accepted).to_vec()
-    }
-
-    /// Connections of pods to their own node. Addresses of the node that it does not know are open.
-    fn input(&self, generation: Generation) -> Vec<Rule> {
-        let mut rules = vec![rule([
-            Expr::Meta(Meta::InName),
-            is_not(&padded(&self.bridge)),
-            accept(),
-        ])];
-        rules.extend(self.remembered(generation));
-        rules.extend([
-            if_saved_copy(),
-            rule([jump(RECOVER_INPUT)]),
-            rule([goto(TO_NODE)]),
-        ]);
-        rules
-    }
-
-    /// These rules have a chain that no generation changes. The kernel reads all elements of a map for
-    /// a new rule that uses it.
-    fn to_node() -> Vec<Rule> {
-        let (mut rules, roles) = (Vec::new(), Roles::Tracked);
-        for family in IpFamily::ALL {
-            let remember = vec![goto(&family.name(REMEMBER))];
-            let allowed = [EGRESS.allows(family, roles, PEERS), remember].concat();
-            let denied = [
-                EGRESS.isolates(family, roles),
-                find_side(family, roles, End::Server, PEERS, CLASS),
-                vec![goto(EGRESS.denied), IF_PEER],
-            ];
-            let both = [allowed, denied.concat()];
-            rules.extend(both.map(|rest| rule([family.packets(), rest].concat())));
-        }
-        rules
     }
 
     fn is_unmarked(&self) -> Vec<Expr> {
@@ -388,30 +359,29 @@ impl PolicyRules {
 impl Direction {
     /// Returns if the policies of the pod's profile allow the connection.
     fn chain(&self, family: IpFamily, roles: Roles) -> Chain {
-        let (pass, deny) = (
-            Expr::Verdict(Verdict::Return),
-            goto(&roles.name(self.denied)),
-        );
-        let is_peer = [
-            find_side(family, roles, self.other, PEERS, CLASS),
-            vec![IF_PEER],
-        ]
-        .concat();
-        let rules = [
-            (self.allows(family, roles, PEERS), &pass),
-            (is_peer, &deny),
-            (self.allows(family, roles, NETWORKS), &pass),
-            (Vec::new(), &deny),
-        ];
-        let rules = rules.map(|(condition, verdict)| [condition, vec![verdict.clone()]].concat());
-        let name = family.name(&roles.name(self.chain));
-        chain(&name, None, rules.map(rule).to_vec())
+        let deny = goto(&roles.name(self.denied));
+        let mut rules = Vec::new();
+        for &classes in self.classes {
+            let pass = vec![Expr::Verdict(Verdict::Return)];
+            rules.push(rule([self.allows(family, roles, classes), pass].concat()));
+            if classes == PEERS {
+                let is_peer = find_side(family, roles, self.other, PEERS, CLASS);
+                rules.push(rule([is_peer, vec![IF_PEER, deny.clone()]].concat()));
+            }
+        }
+        rules.push(rule([deny]));
+        chain(&family.name(&roles.name(self.chain)), None, rules)
     }
 
     /// Jumps to [`Self::chain`] if policies apply to the connection's pod.
     fn judge(&self, family: IpFamily, roles: Roles) -> Rule {
+        rule([family.packets(), self.jump(family, roles)].concat())
+    }
+
+    /// The same in a rule that has checked the family.
+    fn jump(&self, family: IpFamily, roles: Roles) -> Vec<Expr> {
         let judged = vec![jump(&family.name(&roles.name(self.chain)))];
-        rule([family.packets(), self.isolates(family, roles), judged].concat())
+        [self.isolates(family, roles), judged].concat()
     }
 
     /// Matches if policies apply to the connection's pod.
@@ -496,15 +466,19 @@ fn saved_copy() -> Vec<Rule> {
 
 /// Packets without a connection: invalid ones, and neighbour discovery.
 fn strays() -> Vec<Rule> {
-    let exempt = |kind| {
-        let pass = vec![Expr::Verdict(Verdict::Return)];
-        rule([IpFamily::V6.packets(), is_icmpv6(kind), pass].concat())
-    };
-    let mut rules = [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(exempt).to_vec();
+    let mut rules = pass_discovery().to_vec();
     for family in IpFamily::ALL {
         rules.extend(of_isolated_pods(family, &drop_as(DENIED_STRAY)));
     }
     rules
+}
+
+/// Returns for neighbour discovery.
+fn pass_discovery() -> [Rule; 2] {
+    [NEIGHBOUR_SOLICIT, NEIGHBOUR_ADVERT].map(|kind| {
+        let pass = vec![Expr::Verdict(Verdict::Return)];
+        rule([IpFamily::V6.packets(), is_icmpv6(kind), pass].concat())
+    })
 }
 
 /// Applies an action to packets from and to pods with policies.

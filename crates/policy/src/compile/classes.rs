@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::Owners;
-use super::areas::Areas;
+use super::areas::{Areas, after};
 use super::profile::named_ports;
 use super::rules::{PeersId, Rules};
 use super::work::{ENTRY, PEER, TooLarge, Work};
 use crate::cluster::{Cluster, Owner};
 use crate::id::{ClassId, number};
-use crate::labels::Selector;
+use crate::labels::{Labels, Selector};
 use crate::ports::NamedPort;
 use crate::rules::{Block, Peer, PodSelector};
 use crate::tables::Tables;
@@ -24,6 +24,8 @@ pub(super) struct Class<'a> {
     /// Its ports that egress rules name.
     pub(super) ports: Vec<&'a NamedPort>,
     pub(super) is_own_node: bool,
+    /// For a [local address](Cluster::local_node), the lists of peers that have exactly it.
+    pub(super) exact: Option<Vec<PeersId>>,
 }
 
 /// All classes.
@@ -38,11 +40,12 @@ pub(super) struct Classes<'a> {
 }
 
 /// As [`Class`], with the numbers of single peers.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Traits<'a> {
     peers: Vec<usize>,
     ports: Vec<&'a NamedPort>,
     is_own_node: bool,
+    is_local: bool,
 }
 
 /// The peers of all rules, each once. Their indexes are their numbers.
@@ -53,6 +56,7 @@ pub(super) struct Classifier<'a> {
     pods: BTreeMap<&'a str, Vec<(&'a Selector, usize)>>,
     nodes: Vec<(&'a Selector, usize)>,
     own_node: BTreeSet<IpAddr>,
+    own_labels: Option<&'a Labels>,
     /// The names of ports in egress rules.
     port_names: BTreeSet<&'a str>,
     work: &'a Work,
@@ -117,11 +121,10 @@ impl<'a> Classifier<'a> {
             let selector = |(selector, number): &(&'a PodSelector, _)| (&selector.pods, *number);
             pods.map(selector).collect()
         };
-        let own = cluster
-            .nodes
-            .iter()
-            .filter(|own| own.name == node)
-            .flat_map(|own| own.addresses.iter().chain(&own.overlay_addresses));
+        let mut own = cluster.nodes.iter().filter(|own| own.name == node);
+        let addresses = own.clone();
+        let addresses =
+            addresses.flat_map(|own| own.addresses.iter().chain(&own.overlay_addresses));
         Ok(Self {
             areas: Areas::new(&blocks, work)?,
             pods: namespaces
@@ -130,7 +133,8 @@ impl<'a> Classifier<'a> {
                 .collect(),
             peers,
             nodes,
-            own_node: own.copied().collect(),
+            own_node: addresses.copied().collect(),
+            own_labels: own.next().map(|own| &*own.labels),
             port_names,
             work,
         })
@@ -143,21 +147,70 @@ impl<'a> Classifier<'a> {
         tables: &mut Tables,
         classes: &mut Classes<'a>,
     ) -> Result<(), TooLarge> {
-        let mut last = None;
-        for (first, peers) in self.areas.iter() {
-            let traits = Traits {
-                peers: peers.to_vec(),
-                ports: Vec::new(),
-                is_own_node: false,
-            };
-            let id = self.class(traits, classes)?;
+        tables.networks = self.ranges(classes, |peers| Traits {
+            peers: peers.to_vec(),
+            ..Traits::default()
+        })?;
+        Ok(())
+    }
+
+    /// Adds the class that each address has if it is this node's. Only the lists of peers in
+    /// `tiered` matter, because NetworkPolicies do not apply.
+    pub(super) fn add_own_node(
+        &self,
+        (owners, tiered): (&Owners<'a>, &BTreeSet<PeersId>),
+        tables: &mut Tables,
+        classes: &mut Classes<'a>,
+    ) -> Result<(), TooLarge> {
+        let selectors = self.nodes.iter().filter(|(selector, _)| {
+            self.own_labels
+                .is_some_and(|labels| selector.matches(labels))
+        });
+        let selectors: Vec<_> = selectors.map(|(_, number)| *number).collect();
+        let matters = |(peer, lists): &(&Peer, Vec<PeersId>)| {
+            !matches!(peer, Peer::NewPods(_)) && lists.iter().any(|list| tiered.contains(list))
+        };
+        let matters: Vec<_> = self.peers.iter().map(matters).collect();
+        let mut ranges = self.ranges(classes, |blocks| {
+            let peers = blocks.iter().chain(&selectors).copied();
+            Traits {
+                peers: peers.filter(|number| matters[*number]).collect(),
+                is_own_node: true,
+                is_local: true,
+                ..Traits::default()
+            }
+        })?;
+        for (address, owner) in self
+            .own_node
+            .iter()
+            .filter_map(|own| owners.get_key_value(own))
+        {
+            let around = ranges.range(..=address).next_back().map(|(_, id)| *id);
+            if let Some((next, id)) = after(*address).zip(around) {
+                ranges.entry(next).or_insert(id);
+            }
+            ranges.insert(*address, self.class_of(*address, *owner, classes)?);
+        }
+        tables.own_node = ranges;
+        Ok(())
+    }
+
+    /// The class of each area, by its first address. Equal neighbours are joined.
+    fn ranges(
+        &self,
+        classes: &mut Classes<'a>,
+        traits: impl Fn(&[usize]) -> Traits<'a>,
+    ) -> Result<BTreeMap<IpAddr, ClassId>, TooLarge> {
+        let (mut ranges, mut last) = (BTreeMap::new(), None);
+        for (first, blocks) in self.areas.iter() {
+            let id = self.class(traits(blocks), classes)?;
             if last != Some((first.is_ipv4(), id)) {
                 self.work.spend(ENTRY)?;
-                tables.networks.insert(first, id);
+                ranges.insert(first, id);
             }
             last = Some((first.is_ipv4(), id));
         }
-        Ok(())
+        Ok(ranges)
     }
 
     /// Adds the pods and nodes whose class differs from that of their network.
@@ -185,11 +238,7 @@ impl<'a> Classifier<'a> {
     ) -> Result<ClassId, TooLarge> {
         let is_block = |number: &usize| matches!(self.peers[*number].0, Peer::Block(_));
         let blocks = self.areas.at(address).iter().copied().filter(is_block);
-        let mut traits = Traits {
-            peers: Vec::new(),
-            ports: Vec::new(),
-            is_own_node: false,
-        };
+        let mut traits = Traits::default();
         match owner {
             Owner::Pod(pod) => {
                 let selectors = self.pods[pod.namespace.as_str()]
@@ -247,8 +296,14 @@ impl<'a> Classifier<'a> {
         }
         peers.sort_unstable();
         peers.dedup();
+        let single = traits.peers.iter().map(|number| &self.peers[*number]);
+        let single = single.filter(|(peer, _)| peer.single_address().is_some());
+        let exact = single.flat_map(|(_, lists)| lists).copied();
         let class = Class {
             peers,
+            exact: traits
+                .is_local
+                .then(|| Vec::from_iter(BTreeSet::from_iter(exact))),
             ports: traits.ports.clone(),
             is_own_node: traits.is_own_node,
         };

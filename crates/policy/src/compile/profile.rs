@@ -62,9 +62,13 @@ impl<'a> Profile<'a> {
     }
 
     pub(super) fn rules(&self) -> impl Iterator<Item = RuleId> {
+        self.tiers().chain(self.isolating.iter().flatten().copied())
+    }
+
+    /// The rules of cluster policies.
+    pub(super) fn tiers(&self) -> impl Iterator<Item = RuleId> {
         let tiers = self.admin.iter().chain(&self.baseline);
-        let isolating = self.isolating.iter().flatten().copied();
-        tiers.map(|(_, rule)| *rule).chain(isolating)
+        tiers.map(|(_, rule)| *rule)
     }
 }
 

@@ -117,6 +117,12 @@ impl<'a> Steps<'a> {
                 allowed.add(&open);
             }
         }
+        if let Some(exact) = &class.exact {
+            let exact = exact.iter().filter_map(|peers| self.by_peers.get(peers));
+            let steps = exact.flatten().map(|index| &self.all[*index]);
+            let denying = steps.filter(|step| step.action == Action::Deny);
+            allowed.add(&denying.fold(PortSet::dns(), |dns, step| dns.without(&step.ports(&[]))));
+        }
         Ok(allowed)
     }
 

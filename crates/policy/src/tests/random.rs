@@ -13,7 +13,8 @@ const NODES: [&str; 2] = ["node0", "node1"];
 const OTHERS: [&str; 3] = ["203.0.113.1", "203.0.113.200", "2001:db8::1"];
 /// Addresses of the pods' range that no pod has.
 const FREE: [&str; 2] = ["10.32.0.100", "10.32.0.3"];
-const BLOCKS: [&str; 7] = [
+const BLOCKS: [&str; 8] = [
+    "203.0.113.1/32",
     "0.0.0.0/0",
     "10.32.0.0/12",
     "10.32.0.0/30",
@@ -22,10 +23,11 @@ const BLOCKS: [&str; 7] = [
     "::/0",
     "fd00::/126",
 ];
-const PORTS: [(Protocol, u16); 5] = [
+const PORTS: [(Protocol, u16); 6] = [
     (Protocol::Tcp, 80),
     (Protocol::Tcp, 81),
     (Protocol::Udp, 80),
+    (Protocol::Udp, 53),
     (Protocol::Sctp, 0),
     (Protocol::Other, 0),
 ];
@@ -167,6 +169,7 @@ fn cluster() -> impl Strategy<Value = Cluster> {
             strangers,
             network_policies,
             cluster_policies,
+            ..Cluster::default()
         }
     })
 }
@@ -291,6 +294,28 @@ proptest! {
             let judgement = cluster.judge(&connection);
             let compiled = tables.iter().all(|tables| tables.allows(&connection));
             prop_assert_eq!(judgement.allowed(), compiled, "{:?} {:?}", connection, judgement);
+        }
+    }
+
+    #[test]
+    fn tables_agree_with_policies_at_each_local_address(mut cluster in cluster()) {
+        let tables = cluster.compile(NODES[0]);
+        let own = &cluster.nodes[0];
+        let local = OTHERS.iter().map(|text| text.parse().unwrap());
+        let local = local.chain([&own.addresses[..], &own.overlay_addresses].concat());
+        // Another node may have an address of this one's inner interfaces.
+        let local: Vec<IpAddr> = local.chain(cluster.nodes[1].addresses.clone()).collect();
+        let networks = local.iter().map(|address| (*address).into()).collect();
+        cluster.local_networks.insert(NODES[0].to_owned(), networks);
+        for connection in connections(&cluster) {
+            let client = cluster.owner(connection.client);
+            if matches!(client, Owner::Pod(pod) if &*pod.node == NODES[0])
+                && local.contains(&connection.server)
+            {
+                let (judged, compiled) = (cluster.judge(&connection), tables.allows_input(&connection));
+                prop_assert_eq!(judged.allowed(), compiled, "{:?} {:?}", connection, judged);
+                prop_assert!(compiled || tables.kept_from_node().contains(&connection.client));
+            }
         }
     }
 

@@ -8,7 +8,10 @@ use control::{
     ApiError, ClusterView, DenialCount, DeniedConnections, FlowQuery, Named, PolicyAnswer,
     PolicyQuestion, PolicyTrial, PolicyTrialResult,
 };
+use hostnet::Netlink;
+use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, Phase, TrackedConnection};
+use ipnet::IpNet;
 use policy::{Cluster, Connection, Protocol};
 use tokio::task::spawn_blocking;
 use wire::Trouble;
@@ -34,13 +37,14 @@ impl Enforcement {
         settings: &Settings,
         services: &Services,
     ) -> Result<PolicyAnswer, ApiError> {
-        let mut cluster = self.read(|policies| policies.cluster());
+        let own = self.clone();
+        let cluster = in_background(move || own.judging(Policies::cluster)).await?;
+        let server = service(&cluster, services, &asked.to).await;
         let services = [
             service(&cluster, services, &asked.from).await,
-            service(&cluster, services, &asked.to).await,
+            server.filter(|_| !question::asks_local_dns(&cluster, &asked)),
         ];
         let closed = self.closed.lock().clone();
-        closed.apply(&mut cluster);
         let guarded = [
             (Protocol::Tcp, settings.control_port),
             (Protocol::Udp, settings.sleeve_port),
@@ -64,8 +68,7 @@ impl Enforcement {
 
     /// Why policies deny a connection, if they do. Blocks while they are evaluated.
     pub fn denial(&self, connection: &Connection) -> Option<String> {
-        let mut cluster = self.read(|policies| policies.cluster());
-        self.closed.lock().clone().apply(&mut cluster);
+        let cluster = self.judging(Policies::cluster);
         let judgement = cluster.judge(connection);
         (!judgement.allowed()).then(|| question::reason(&judgement))
     }
@@ -75,9 +78,7 @@ impl Enforcement {
         if self.policies().unwrap_or(0) == 0 {
             return true;
         }
-        let mut cluster = self.read(|policies| policies.cluster());
-        let closed = self.closed.lock().clone();
-        closed.apply(&mut cluster);
+        let (cluster, closed) = (self.judging(Policies::cluster), self.closed.lock().clone());
         let asked = PolicyQuestion {
             from: pod.to_string(),
             to: server.to_string(),
@@ -101,7 +102,7 @@ impl Enforcement {
         if manifests.is_empty() && unsupported.is_empty() {
             return Err(ApiError::bad_request("it has no policies", ""));
         }
-        let (mut before, after, problems) = self.read(|policies| {
+        let (mut before, mut after, problems) = self.read(|policies| {
             let (after, problems) = policies.cluster_with(manifests);
             (policies.cluster(), after, problems)
         });
@@ -116,6 +117,9 @@ impl Enforcement {
         };
         let mut result = trial::compare(&before, &after, within(TRIAL));
         let is_over = within(TRIAL / 4);
+        for cluster in [&mut before, &mut after] {
+            self.add_local_networks(cluster);
+        }
         result.cut = trial::cut(&before, &after, &open, is_over);
         result.truncated |= is_over();
         result.problems = [problems, unsupported].concat();
@@ -160,7 +164,21 @@ impl Enforcement {
     pub(super) fn judging(&self, read: impl FnOnce(&Policies) -> Cluster) -> Cluster {
         let mut cluster = self.read(read);
         self.closed.lock().clone().apply(&mut cluster);
+        self.add_local_networks(&mut cluster);
         cluster
+    }
+
+    /// A link-local address leads to no other machine, and DaemonSets add the same to each node.
+    fn add_local_networks(&self, cluster: &mut Cluster) {
+        let local = local_networks();
+        let link_local = Vec::from_iter(local.iter().copied().filter(is_link_local));
+        if !link_local.is_empty() {
+            let nodes = cluster.nodes.iter();
+            let of_nodes = nodes.map(|node| (node.name.clone(), link_local.clone()));
+            cluster.local_networks.extend(of_nodes);
+        }
+        let here = self.inventory.snapshot().node().to_string();
+        cluster.local_networks.insert(here, local);
     }
 
     /// The pods that a name stands for.
@@ -198,6 +216,18 @@ async fn service(cluster: &Cluster, services: &Services, text: &str) -> Option<S
         true => services.find(text).await,
         false => None,
     }
+}
+
+/// The addresses that this node's kernel takes for its own.
+pub(super) fn local_networks() -> Vec<IpNet> {
+    let local = Netlink::open().and_then(|mut netlink| netlink.local_networks());
+    local
+        .or_warn("cannot list this machine's addresses")
+        .unwrap_or_default()
+}
+
+pub(super) fn is_link_local(network: &IpNet) -> bool {
+    matches!(network, IpNet::V4(network) if network.addr().is_link_local())
 }
 
 /// The connections that this node tracks.

@@ -1,9 +1,11 @@
 //! The table that drops frames from and to pods with policies if connection tracking does not see
 //! them.
 
+use std::net::IpAddr;
+
 use hostnet::kernel::{Feature, Features};
 use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Set, Table, Verdict, padded};
-use policy::{DirectionTables, Tables};
+use policy::Tables;
 
 use super::{NEIGHBOUR_SOLICIT, PolicyRules, is_icmpv6, jump};
 use crate::rules::{
@@ -14,6 +16,7 @@ use crate::rules::{
 /// Names of the sets.
 const RECEIVERS: &str = "receivers";
 const SENDERS: &str = "senders";
+const KEPT_FROM_NODE: &str = "kept_from_node";
 const ADDRESSES: &str = "pod_addresses";
 /// Before `br_netfilter` passes packets to the hooks of IP.
 const BRIDGE_FILTER: i32 = -200;
@@ -56,8 +59,12 @@ impl PolicyRules {
     }
 
     pub(super) fn frames(&self, verdicts: &Tables, pods: &[PodInterface]) -> Table {
-        let receivers = isolated(RECEIVERS, &verdicts.ingress, pods);
-        let senders = isolated(SENDERS, &verdicts.egress, pods);
+        let receivers = interfaces(RECEIVERS, pods, |pod| {
+            verdicts.ingress.pods.contains_key(pod)
+        });
+        let senders = interfaces(SENDERS, pods, |pod| verdicts.egress.pods.contains_key(pod));
+        let kept = verdicts.kept_from_node();
+        let kept = interfaces(KEPT_FROM_NODE, pods, |pod| kept.contains(pod));
         // Every frame passes these, so a rule that cannot match is left out.
         let mut rules = Vec::new();
         if !senders.elements.is_empty() {
@@ -93,13 +100,26 @@ impl PolicyRules {
                 rules,
             ));
         }
+        // Policies do not know a pod by its link-local address.
+        if !kept.elements.is_empty() {
+            let rules = vec![rule([
+                Expr::Meta(Meta::InName),
+                lookup(KEPT_FROM_NODE, false),
+                jump("from_pod"),
+            ])];
+            chains.push(chain(
+                "input",
+                filter(HookPoint::Input, BRIDGE_FILTER),
+                rules,
+            ));
+        }
         Table {
             family: Family::Bridge,
             name: self.table(),
             counters: vec![DENIED_FRAME.to_owned()],
             sets: [
-                [receivers, senders],
-                IpFamily::ALL.map(|family| addresses(family, pods)),
+                &[receivers, senders, kept][..],
+                &IpFamily::ALL.map(|family| addresses(family, pods)),
             ]
             .concat(),
             chains,
@@ -107,16 +127,10 @@ impl PolicyRules {
     }
 }
 
-/// The set of the interfaces of pods with these policies.
-fn isolated(name: &str, tables: &DirectionTables, pods: &[PodInterface]) -> Set {
-    let is_judged = |pod: &&PodInterface| {
-        let mut addresses = pod.addresses.iter();
-        addresses.any(|address| tables.pods.contains_key(address))
-    };
-    let interfaces = pods
-        .iter()
-        .filter(is_judged)
-        .map(|pod| padded(&pod.veth).into());
+/// The set of the interfaces of pods with a selected address.
+fn interfaces(name: &str, pods: &[PodInterface], selects: impl Fn(&IpAddr) -> bool) -> Set {
+    let selected = pods.iter().filter(|pod| pod.addresses.iter().any(&selects));
+    let interfaces = selected.map(|pod| padded(&pod.veth).into());
     set(name, &[Field::Interface], interfaces.collect())
 }
 

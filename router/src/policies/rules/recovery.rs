@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use hostnet::nft::{Base, Chain, Expr, Field, Register, Rule, Set, Tracked, Verdict};
 
+use super::node::TO_NODE;
 use super::roles::{End, Roles};
 use super::{
     ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, RESET, RST, UNRECORDED,
@@ -142,6 +143,7 @@ pub(super) fn chains() -> Vec<Chain> {
             chain(&UDP_ROLES.chain(family), None, udp),
         ]);
     }
+    chains.extend(IpFamily::ALL.map(|family| TO_NODE.chain(family, Roles::FromClient)));
     chains.push(chain(RECOVER, None, recover()));
     chains.push(chain(RECOVER_INPUT, None, recover_input()));
     chains
@@ -241,8 +243,17 @@ fn recover_input() -> Vec<Rule> {
     for family in IpFamily::ALL {
         for records in [TCP_ROLES, UDP_ROLES] {
             let is_mirrored = records.has(family, Roles::Mirrored);
-            let judge = vec![goto(&records.chain(family))];
-            rules.push(records.rule(family, &[is_reply(), is_mirrored, judge]));
+            let is_mirrored = [is_reply(), is_mirrored].concat();
+            // Denied segments keep the entry alive, and the record has to last as long.
+            let renew = records.renew(family, Roles::Mirrored);
+            let kept = if records.protocol == TCP {
+                renew.clone()
+            } else {
+                Vec::new()
+            };
+            let judge = TO_NODE.jump(family, Roles::FromClient);
+            rules.push(records.rule(family, &[is_mirrored.clone(), kept, judge]));
+            rules.push(records.rule(family, &[is_mirrored, renew, vec![accept()]]));
             // No policy applies to connections from a node to its own pods.
             rules.push(accept_recorded(&records, family, Roles::FromServer));
         }

@@ -1,14 +1,14 @@
 //! The sets and maps of the `inet` table. They hold what policies say.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hostnet::nft::{Element, Field, Set, Step};
 use policy::{ClassId, PortSet, PortSetId, Protocol, Tables, Update};
 
 use super::{
-    AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, PEERS,
-    PORTS, PolicyRules, recovery,
+    AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, OWN_NODE,
+    PEERS, PORTS, PolicyRules, recovery,
 };
 use crate::rules::installed_tables::replace_elements;
 use crate::rules::{IpFamily, SCTP, TCP, UDP, octets, set};
@@ -88,7 +88,7 @@ pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
 }
 
 /// Those with addresses that serve both directions.
-fn of_family(family: IpFamily, enforced: &Enforced) -> [Set; 4] {
+fn of_family(family: IpFamily, enforced: &Enforced) -> [Set; 5] {
     let (verdicts, address) = (&enforced.verdicts, family.field());
     let hairpin = verdicts.hairpin.iter().filter(|(pod, _)| family.has(**pod));
     let hairpin = hairpin.map(|(pod, ports)| element(octets(*pod).repeat(2), ports.0));
@@ -96,14 +96,8 @@ fn of_family(family: IpFamily, enforced: &Enforced) -> [Set; 4] {
     let audited = audited.map(|pod| octets(*pod).into());
     [
         peers(family, verdicts.peers.iter()),
-        Set {
-            ranges: true,
-            ..map(
-                &family.name(NETWORKS),
-                &[address],
-                networks(family, verdicts),
-            )
-        },
+        ranges(family, NETWORKS, &verdicts.networks),
+        ranges(family, OWN_NODE, &verdicts.own_node),
         map(&family.name(HAIRPIN), &[address; 2], hairpin.collect()),
         set(&family.name(AUDIT), &[address], audited.collect()),
     ]
@@ -118,9 +112,9 @@ fn map(name: &str, key: &[Field], elements: BTreeSet<Element>) -> Set {
 }
 
 /// Each class holds from its address up to the next.
-fn networks(family: IpFamily, verdicts: &Tables) -> BTreeSet<Element> {
-    let starts = verdicts.networks.iter();
-    let starts: Vec<_> = starts
+fn ranges(family: IpFamily, name: &str, classes: &BTreeMap<IpAddr, ClassId>) -> Set {
+    let starts: Vec<_> = classes
+        .iter()
         .filter(|(address, _)| family.has(**address))
         .map(|(address, class)| (octets(*address), class.0))
         .collect();
@@ -133,7 +127,10 @@ fn networks(family: IpFamily, verdicts: &Tables) -> BTreeSet<Element> {
             end,
             ..element(start.clone(), *class)
         });
-    ranges.collect()
+    Set {
+        ranges: true,
+        ..map(&family.name(name), &[family.field()], ranges.collect())
+    }
 }
 
 /// The ranges of a set of ports. Their keys are the set's ID, the protocol and the port.
