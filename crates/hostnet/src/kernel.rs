@@ -58,8 +58,9 @@ features! {
     Vxlan, "vxlan", "kernel path";
     Fib, "nft_fib_inet", "sharing the range with other plugins";
     ConntrackNetlink, "nf_conntrack_netlink", "flows, shortcut, cached policy verdicts";
-    Log, "nft_log nfnetlink_log", "capture, reports of failed connections";
-    Limit, "nft_limit", "reports of failed connections";
+    Log, "nft_log nfnetlink_log", "capture, reports of failed connections, policies by DNS name";
+    Limit, "nft_limit", "reports of failed connections, policies by DNS name";
+    Queue, "nft_queue nfnetlink_queue", "holding the first packet to an allowed DNS name";
     Reject, "nft_reject_inet", "resetting lost connections";
     Counters, "nft_counter nft_objref", "rule counters, container DNS";
     Hash, "nft_hash", "container DNS";
@@ -118,8 +119,8 @@ impl Feature {
         match self {
             Self::Ipv6 => "boot a kernel with IPv6, and without ipv6.disable=1".to_owned(),
             Self::Socket => format!("use Linux 5.13 or later, and {}", remedy(self.names())),
-            // The router opens its logs only once.
-            Self::Log => format!("{}; then restart weft", remedy(self.names())),
+            // The router opens its logs and queues only once.
+            Self::Log | Self::Queue => format!("{}; then restart weft", remedy(self.names())),
             _ => remedy(self.names()),
         }
     }

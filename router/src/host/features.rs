@@ -32,7 +32,7 @@ impl KernelFeatures {
             F::Tun | F::Bridge => false,
             // The function reports its own failure, if it is used.
             F::Nftables | F::InetTables | F::Conntrack | F::BridgeNetfilter | F::Marks => false,
-            F::Hash | F::Redirect | F::Zones | F::Ipv6 | F::Bpf => false,
+            F::Hash | F::Queue | F::Redirect | F::Zones | F::Ipv6 | F::Bpf => false,
             // The router relays the host's queries instead.
             F::Socket => false,
         };

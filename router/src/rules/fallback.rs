@@ -68,9 +68,10 @@ impl Fallback {
         match (feature, &rule[at..]) {
             (Feature::Counters, _) => replace(1, &[]),
             (Feature::Reject, _) => replace(1, &[DROP]),
-            (Feature::Log | Feature::Limit | Feature::Masquerade | Feature::Nat, _) if !drops => {
-                Vec::new()
-            }
+            (
+                Feature::Log | Feature::Queue | Feature::Limit | Feature::Masquerade | Feature::Nat,
+                _,
+            ) if !drops => Vec::new(),
             // Without this condition, the rule drops more.
             (_, [Expr::SourceInterface, _, ..]) if drops => replace(2, &[]),
             (_, [load @ (Expr::SourceType | Expr::DestinationType), test, ..])

@@ -52,6 +52,17 @@ impl Socket {
         Ok(Self { inner, datagram })
     }
 
+    /// Continues with a socket that another process has opened.
+    pub(crate) fn inherit(socket: OwnedFd, len: usize) -> Self {
+        let (inner, datagram) = (crate::sys::socket::netlink(socket), vec![0; len]);
+        Self { inner, datagram }
+    }
+
+    /// Sends a datagram that gets no reply.
+    pub(crate) fn send(&self, request: &[u8]) -> io::Result<()> {
+        retry(|| self.inner.send(request, 0)).map(drop)
+    }
+
     /// Prepares a new socket to wait at most [`TIMEOUT`] for a reply.
     pub(crate) fn for_requests(new: OwnedFd) -> io::Result<Self> {
         let socket = Self::connect(crate::sys::socket::netlink(new), DATAGRAM_LEN)?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -45,13 +45,6 @@ impl PacketLog {
     /// # Errors
     /// Another program reads the group (`EPERM`), or the kernel lacks `nfnetlink_log`.
     pub fn bind(group: u16, len: u32) -> Result<Self, NftError> {
-        const OPERATION: &str = "read logged packets";
-        let open = || {
-            let socket = Socket::open(NETLINK_NETFILTER, BUFFER)?;
-            buffers::set_receive(&socket, BACKLOG)?;
-            Ok(socket)
-        };
-        let mut socket = open().map_err(|source| NftError::Open { source })?;
         let mut messages = Messages::starting_at(1);
         messages.header(Kind::ConfigureLog as u16, NLM_F_ACK, 0, group, |a| {
             a.bytes(1, &[BIND])
@@ -65,15 +58,14 @@ impl PacketLog {
         messages.header(Kind::ConfigureLog as u16, NLM_F_ACK, 0, group, |a| {
             a.be32(5, 1);
         });
-        let outcome = socket.exchange(&messages.bytes, |answer| match answer.error()? {
-            0 => (answer.sequence == messages.sequence()).then_some(Ok(())),
-            code => Some(Err(NftError::Refused {
-                operation: OPERATION,
-                errno: Errno::from_raw(-code),
-            })),
-        });
-        outcome.map_err(|fault| NftError::of(OPERATION, fault))??;
+        let socket = subscribe("read logged packets", &messages, BUFFER)?;
         Ok(Self { socket })
+    }
+
+    /// Continues with the descriptor of another process's log.
+    pub fn inherit(socket: OwnedFd) -> Self {
+        let socket = Socket::inherit(socket, BUFFER);
+        Self { socket }
     }
 
     /// Waits for packets.
@@ -113,6 +105,29 @@ impl PacketLog {
         }
         Ok(packets)
     }
+}
+
+/// Opens a socket for datagrams of up to `len` bytes, and sends it these requests.
+pub(super) fn subscribe(
+    operation: &'static str,
+    messages: &Messages,
+    len: usize,
+) -> Result<Socket, NftError> {
+    let open = || {
+        let socket = Socket::open(NETLINK_NETFILTER, len)?;
+        buffers::set_receive(&socket, BACKLOG)?;
+        Ok(socket)
+    };
+    let mut socket = open().map_err(|source| NftError::Open { source })?;
+    let outcome = socket.exchange(&messages.bytes, |answer| match answer.error()? {
+        0 => (answer.sequence == messages.sequence()).then_some(Ok(())),
+        code => Some(Err(NftError::Refused {
+            operation,
+            errno: Errno::from_raw(-code),
+        })),
+    });
+    outcome.map_err(|fault| NftError::of(operation, fault))??;
+    Ok(socket)
 }
 
 impl AsFd for PacketLog {

@@ -140,6 +140,9 @@ pub enum Expr {
         /// A text for the readers.
         prefix: String,
     },
+    /// Holds the packet in a [`PacketQueue`](super::PacketQueue). It then goes on to the next base
+    /// chain, and at once if nobody has bound the queue.
+    Queue(u16),
     /// Reports the packet's further path to [`Trace`](super::Trace) if the first register is 1.
     Trace,
     /// Disables connection tracking.
@@ -432,6 +435,7 @@ impl Expr {
             Self::CountHere => "counter",
             Self::Limit(_) => "limit",
             Self::Log { .. } => "log",
+            Self::Queue(_) => "queue",
             Self::NoTrack => "notrack",
             Self::Masquerade => "masq",
             Self::Constant { .. } | Self::Verdict(_) => "immediate",
@@ -609,6 +613,11 @@ impl Expr {
                     data.text(2, prefix);
                 }
                 data.be32(3, *len);
+            }
+            Self::Queue(number) => {
+                data.bytes(1, &number.to_be_bytes());
+                // `NFT_QUEUE_FLAG_BYPASS`.
+                data.bytes(3, &1_u16.to_be_bytes());
             }
             Self::Trace => {
                 // `NFT_META_NFTRACE`.
