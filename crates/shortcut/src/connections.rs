@@ -482,8 +482,11 @@ fn restore(nft: &mut Nft, entry: &ConnectionEntry, timeouts: &Timeouts) -> Resul
     nft.change_window(&entry.directions[0], change)
 }
 
+/// Policies by DNS name need each answer, also on a socket that a client keeps.
 fn is_admissible(entry: &ConnectionEntry) -> bool {
-    entry.connection.phase == Phase::Open && !entry.is_inspected
+    const DNS_PORT: u16 = 53;
+    let connection = &entry.connection;
+    connection.phase == Phase::Open && connection.asked_port != DNS_PORT && !entry.is_inspected
 }
 
 #[cfg(test)]
