@@ -206,6 +206,7 @@ impl Node {
             verdicts: cluster.compile("0"),
             audited: BTreeSet::new(),
             pods: pods.collect(),
+            watch: None,
         })?;
         Ok(begun.elapsed().as_secs_f64() * 1e6)
     }

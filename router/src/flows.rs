@@ -31,9 +31,11 @@ use control::{
 use hostnet::nft::{Counted, Phase, TrackedConnection};
 use policy::Cluster;
 
+use crate::policies::lookups::Lookups;
 use crate::rules::refusals::Logged;
 use crate::rules::unconfirmed::Unconfirmed;
 use crate::rules::{ICMP, ICMPV6, SCTP, TCP, UDP};
+use crate::shared::Shared;
 pub use attempts::KeepAllowed;
 use attempts::{Found, Outcomes};
 use failures::{Episode, Failures, Role};
@@ -79,6 +81,7 @@ pub struct Table {
 #[derive(Debug, Clone)]
 pub struct Sums {
     names: Arc<Names>,
+    lookups: Shared<Lookups>,
     /// With the address to which the clients send.
     flows: HashMap<(Key, IpAddr), Traffic>,
     /// The flows that fail, and then those that have failed.
@@ -147,6 +150,7 @@ impl Table {
         Self {
             sums: Sums {
                 names: Arc::new(Names::new(node)),
+                lookups: Shared::default(),
                 flows: HashMap::new(),
                 episodes: Vec::new(),
                 others: None,
@@ -234,6 +238,12 @@ impl Sums {
                    key: (&str, u16, IpAddr),
                    failed: Option<(FlowVerdict, Span)>| {
             let ((protocol, port, asked), (verdict, span)) = (key, failed.unzip());
+            let mut server = ends[1].clone();
+            if server.domain.is_none() {
+                let lookup = self.lookups.lock().behind(ends[0].address, server.address);
+                server.domain = lookup.map(|lookup| lookup.name);
+            }
+            let ends = [ends[0], &server];
             let is_asked = span.is_none_or(|span| span.is_within(query.since_secs));
             let is_selected = is_asked && rows::selects(query, ends, asked, port, span.is_some());
             is_selected.then(|| Flow {

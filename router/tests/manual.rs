@@ -142,9 +142,9 @@ fn index_has_every_page() {
 #[test]
 fn manual_stays_short() {
     let (users, internals) = (words("docs"), words("docs/internals"));
-    assert!(users <= 26_500, "docs/*.md has {users} words");
+    assert!(users <= 27_700, "docs/*.md has {users} words");
     assert!(
-        users + internals <= 42_000,
+        users + internals <= 44_000,
         "docs/ has {users} + {internals} words"
     );
 }

@@ -15,7 +15,7 @@ pub const PORT_LABEL: &str = "weft/port.";
 pub struct PolicyQuestion {
     /// Who opens it: a pod, workload, label, Service, node or address.
     pub from: String,
-    /// Who receives it.
+    /// Who receives it. It may also be a DNS name.
     pub to: String,
     /// The receiver's port, such as `80`, `udp/53` or `http`; or `icmp`.
     pub port: String,
@@ -91,7 +91,10 @@ pub struct PolicyEnd {
     /// The node's name, if it is one. Read it with [`Self::node`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Its address.
+    /// The DNS name of a server outside the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub domain: Option<String>,
+    /// Its address. It is unspecified for a DNS name that no pod has looked up.
     pub address: IpAddr,
 }
 
@@ -101,7 +104,13 @@ impl PolicyEnd {
         match (self.node(), &self.name) {
             (Some(node), _) => (node.to_owned(), EndKind::Node),
             (None, Some(pod)) => (pod.clone(), EndKind::Pod),
-            (None, None) => (self.address.to_string(), EndKind::Outside),
+            (None, None) => {
+                let name = self
+                    .domain
+                    .clone()
+                    .unwrap_or_else(|| self.address.to_string());
+                (name, EndKind::Outside)
+            }
         }
     }
 
@@ -234,7 +243,8 @@ pub struct PolicyChange {
 
 impl std::fmt::Display for PolicyEnd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.name {
+        match self.name.as_ref().or(self.domain.as_ref()) {
+            Some(name) if self.address.is_unspecified() => name.fmt(f),
             Some(name) => write!(f, "{name} ({})", self.address),
             None => self.address.fmt(f),
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use crate::domain::HostNames;
 use crate::labels::Labels;
 use crate::ports::NamedPort;
 use crate::rules::{
@@ -31,6 +32,8 @@ pub struct Cluster {
     pub local_networks: BTreeMap<String, Vec<IpNet>>,
     /// Addresses of the pods' range that belong to no pod, such as those of machines without weft.
     pub strangers: BTreeSet<IpAddr>,
+    /// Addresses outside the cluster, with the names that DNS has given for them.
+    pub hosts: BTreeMap<IpAddr, HostNames>,
     /// The NetworkPolicies of all namespaces.
     pub network_policies: Vec<NetworkPolicy>,
     /// The administrators' policies.
@@ -75,6 +78,8 @@ pub enum Owner<'a> {
     Pod(&'a Pod),
     /// A node.
     Node(&'a Node),
+    /// A host outside the cluster with these names.
+    Host(&'a HostNames),
     /// Nobody in the cluster.
     Nobody,
 }
@@ -99,8 +104,22 @@ impl Cluster {
             return Owner::Pod(pod);
         }
         let mut nodes = self.nodes.iter();
-        let node = nodes.find(|node| node.has(address));
-        node.map_or(Owner::Nobody, Owner::Node)
+        if let Some(node) = nodes.find(|node| node.has(address)) {
+            return Owner::Node(node);
+        }
+        let host = self
+            .hosts
+            .get(&address)
+            .filter(|_| !self.strangers.contains(&address));
+        host.map_or(Owner::Nobody, Owner::Host)
+    }
+
+    /// The same as a pod sees it, whose node has [local addresses](Self::local_networks).
+    pub fn owner_for(&self, pod: &Pod, address: IpAddr) -> Owner<'_> {
+        match (self.owner(address), self.local_node(&pod.node, address)) {
+            (owner @ Owner::Pod(_), _) | (owner, None) => owner,
+            (_, Some(node)) => Owner::Node(node),
+        }
     }
 
     /// The owners of all addresses that are known.
@@ -119,22 +138,26 @@ impl Cluster {
         for address in &self.strangers {
             owners.entry(*address).or_insert(Owner::Nobody);
         }
+        for (address, names) in &self.hosts {
+            owners.entry(*address).or_insert(Owner::Host(names));
+        }
         owners
     }
 
     /// Whether the same rules apply to a pod in another state of the cluster.
     pub fn applies_alike(&self, other: &Self, pod: &Pod) -> bool {
-        let alike = |direction| {
-            let mut tiers = [Tier::Admin, Tier::Baseline].into_iter();
-            let isolating = self.isolating(pod, direction).map(|(_, rules)| rules);
-            let others = other.isolating(pod, direction).map(|(_, rules)| rules);
-            tiers.all(|tier| self.tier(tier, pod, direction) == other.tier(tier, pod, direction))
-                && isolating.eq(others)
-        };
+        let mut directions = [Direction::Ingress, Direction::Egress].into_iter();
         self.namespaces == other.namespaces
-            && [Direction::Ingress, Direction::Egress]
-                .into_iter()
-                .all(alike)
+            && directions.all(|direction| self.applies_alike_in(direction, other, pod))
+    }
+
+    /// The same for one direction, if the namespaces are equal.
+    pub fn applies_alike_in(&self, direction: Direction, other: &Self, pod: &Pod) -> bool {
+        let mut tiers = [Tier::Admin, Tier::Baseline].into_iter();
+        let isolating = self.isolating(pod, direction).map(|(_, rules)| rules);
+        let others = other.isolating(pod, direction).map(|(_, rules)| rules);
+        tiers.all(|tier| self.tier(tier, pod, direction) == other.tier(tier, pod, direction))
+            && isolating.eq(others)
     }
 
     /// Whether the node has the address. After a node is renamed, two may claim it for a while.
@@ -178,6 +201,9 @@ impl Cluster {
             (Peer::Nodes(selector), Owner::Node(node)) => selector.matches(&node.labels),
             (Peer::Block(block), Owner::Node(node)) => node.is_in(block, address),
             (Peer::Block(block), _) => block.contains(address),
+            (Peer::Domain(domain), Owner::Host(names)) => {
+                names.iter().any(|name| domain.matches(name))
+            }
             (Peer::NewPods(range), Owner::Nobody) => {
                 range.contains(&address) && !self.strangers.contains(&address)
             }
@@ -195,6 +221,20 @@ impl Cluster {
             .collect();
         policies.sort_by_key(|policy| (policy.priority, &policy.name));
         policies
+    }
+
+    /// The egress rules of all policies that apply to a pod.
+    pub fn egress_rules<'a>(&'a self, pod: &'a Pod) -> impl Iterator<Item = &'a Rule> {
+        let tiers =
+            [Tier::Admin, Tier::Baseline].map(|tier| self.tier(tier, pod, Direction::Egress));
+        let tiers = tiers
+            .into_iter()
+            .flatten()
+            .flat_map(|policy| &policy.egress);
+        let isolating = self
+            .isolating(pod, Direction::Egress)
+            .flat_map(|(_, rules)| rules);
+        tiers.map(|one| &one.rule).chain(isolating)
     }
 
     /// The NetworkPolicies that isolate a pod in this direction, with their rules.

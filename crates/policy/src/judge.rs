@@ -132,17 +132,16 @@ impl Cluster {
             let Owner::Pod(pod) = self.owner(subject) else {
                 return None;
             };
-            let owner = self.owner(other);
-            let local = self.local_node(&pod.node, other);
-            let local = local.filter(|_| !matches!(owner, Owner::Pod(_)));
+            let owner = self.owner_for(pod, other);
             let side = Side {
                 cluster: self,
                 connection,
                 direction,
                 pod,
                 other,
-                owner: local.map_or(owner, Owner::Node),
-                is_local: local.is_some(),
+                owner,
+                is_local: matches!(owner, Owner::Node(_))
+                    && self.local_node(&pod.node, other).is_some(),
             };
             let decision = side.decide();
             Some(match !decision.allowed && side.is_local_dns() {

@@ -11,6 +11,7 @@
 pub mod calico;
 mod cluster;
 mod compile;
+mod domain;
 mod id;
 mod judge;
 mod labels;
@@ -27,6 +28,7 @@ extern crate self as policy;
 
 pub use cluster::{Cluster, NAMESPACE_NAME, Node, Owner, Pod};
 pub use compile::{Claimant, Closed, Compiler, areas};
+pub use domain::{DomainName, HostNames};
 pub use id::{ClassId, PortSetId, ProfileId};
 pub use judge::{Connection, Decision, Judgement, Reason};
 pub use labels::{Labels, Operator, Requirement, Selector};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use crate::domain::DomainName;
 use crate::labels::Selector;
 use crate::ports::Port;
 
@@ -102,6 +103,8 @@ pub enum Peer {
     Nodes(Selector),
     /// Addresses of a network, pods included.
     Block(Block),
+    /// [Hosts](crate::Cluster::hosts) with such a name. Never a pod or a node.
+    Domain(DomainName),
     /// Addresses of the pods' range that belong to nobody. They may be those of new pods, which are
     /// not known yet. [`strangers`](crate::Cluster::strangers) are not.
     NewPods(IpNet),
@@ -157,6 +160,14 @@ impl ClusterPolicy {
 }
 
 impl Rule {
+    /// The DNS names among its peers.
+    pub fn domains(&self) -> impl Iterator<Item = &DomainName> {
+        self.peers.iter().filter_map(|peer| match peer {
+            Peer::Domain(name) => Some(name),
+            _ => None,
+        })
+    }
+
     /// The networks that its peers name, with their exceptions.
     pub fn networks(&self) -> impl Iterator<Item = IpNet> {
         let blocks = self.peers.iter().filter_map(|peer| match peer {

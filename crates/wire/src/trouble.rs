@@ -113,6 +113,8 @@ troubles! {
         "a policy does not apply as written";
     PolicyTooLarge, "policy_too_large", "a network policy is too large to be enforced",
         "a policy's rules cannot be computed in time";
+    PolicyLookups, "policy_lookups", "pods cannot reach the DNS names that policies allow",
+        "the router cannot read DNS answers, knows no resolver, or has no room for a pod's answers";
     PolicyFiles, "policy_files", "some network policies cannot be read",
         "a file in `--policies` is invalid, unreadable or misnamed";
     PodsNotAnnounced, "pods_not_announced", "",

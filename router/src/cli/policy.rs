@@ -47,7 +47,7 @@ struct WhyArgs {
     /// The client: a pod or workload as namespace/name, a label as KEY=VALUE, a Service, a node, or
     /// an address
     from: String,
-    /// The server, in the same form
+    /// The server, in the same form, or a DNS name
     to: String,
     /// The server's port: 80, udp/53, icmp, or its name. It may also follow the server: db:80
     port: Option<String>,

@@ -226,7 +226,7 @@ pub(super) async fn start(
         seals: running.keys,
     };
     // It adds the saved pods of other nodes, which the driver needs.
-    let enforcement = base.enforcement();
+    let enforcement = base.enforcement().with_sockets(succession.sockets.clone());
     let (node, opening, questions) = base.start_node(config, &facts, control_keys, sockets)?;
     let (port, conditions) = (settings.control_port, base.conditions.clone());
     let targets = Targets::new(remembered, port, node.clone(), conditions, has_left);

@@ -83,6 +83,7 @@ pub(super) async fn start(
     password::follow::follow(tasks, own, started.passwords, keys, cluster.clone());
 
     let (questions, services) = (started.questions, Services::new(of_pods));
+    policies::resolvers::follow(tasks, settings, &router.enforcement, &services);
     keep_checks(tasks, router, kernel, questions.tests.1);
     keep_traces(tasks, router, &reporter, &services, questions.traces.1);
     keep_surveys(tasks, router, &reporter, &services, questions.surveys.1);
@@ -260,7 +261,10 @@ fn keep_policies(tasks: &mut Tasks, router: &Router) {
     policies::follow::follow(tasks, own, &enforcement, &base.inventory, node, lost_tables);
     tasks.spawn(follow_denied(enforcement.clone()));
     tasks.spawn(async move {
-        enforcement.keep_saved(&state).await;
+        tokio::join!(
+            enforcement.keep_saved(&state),
+            enforcement.keep_lookups_saved(&state)
+        );
         "the saving of policies"
     });
 }
@@ -345,6 +349,7 @@ fn keep_surveys(
     let tables = (&base.settings.bridge[..], base.tables.lost.subscribe());
     let sources = (base.inventory.clone(), base.shortcut.clone());
     let policies = router.enforcement.clone();
+    flows.name_servers(policies.lookups());
     flows.read(tasks, tables, sources, move |all| {
         policies.keep_allowed(all)
     });

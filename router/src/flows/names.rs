@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use control::{EndKind, FailedEnd, FlowEnd, FlowsBy, PolicyEnd};
 use ipnet::IpNet;
-use policy::{Cluster, Pod};
+use policy::{Cluster, DomainName, Pod};
 
 use super::Key;
 use super::window::{Secs, secs};
@@ -44,6 +44,8 @@ enum Owner {
 pub(super) struct End {
     pub(super) address: IpAddr,
     owner: Option<Owner>,
+    /// The DNS name of a server.
+    pub(super) domain: Option<String>,
 }
 
 /// Of two nodes with an address, the first has it.
@@ -184,12 +186,17 @@ impl Names {
 
     pub(super) fn end(&self, address: IpAddr) -> End {
         let owner = self.owner(address);
-        End { address, owner }
+        End {
+            address,
+            owner,
+            domain: None,
+        }
     }
 
     /// The end of a denied connection, whose pod may have ended since.
     pub(super) fn end_then(&self, then: &PolicyEnd) -> End {
         let (mut end, (name, kind)) = (self.end(then.address), then.name_and_kind());
+        end.domain.clone_from(&then.domain);
         if kind == EndKind::Pod && end.shown(FlowsBy::Pod).name != name {
             let (namespace, name) = name.split_once('/').unwrap_or(("", &name));
             let pod = Arc::new(Pod {
@@ -286,12 +293,20 @@ impl End {
     }
 
     /// Whether this is the end's pod, its workload, one of its labels, its namespace, its node, its
-    /// address or a network around it.
+    /// DNS name, its address or a network around it.
     pub(super) fn is(&self, text: &str) -> bool {
         let is_within = text
             .parse()
             .is_ok_and(|net: IpNet| net.contains(&self.address));
         if text.parse() == Ok(self.address) || is_within || self.node() == Some(text) {
+            return true;
+        }
+        if self
+            .domain
+            .as_ref()
+            .zip(text.parse::<DomainName>().ok())
+            .is_some_and(|(name, domain)| domain.matches(name))
+        {
             return true;
         }
         let is_of_pod = |pod: &Pod| pod.namespace == text || is_named(pod, text);
@@ -329,7 +344,12 @@ impl End {
                 (name, EndKind::Pod)
             }
             Some(Owner::Node(node)) => (node.to_string(), EndKind::Node),
-            None => (self.address.to_string(), EndKind::Outside),
+            None => (
+                self.domain
+                    .clone()
+                    .unwrap_or_else(|| self.address.to_string()),
+                EndKind::Outside,
+            ),
         };
         FlowEnd {
             name,

@@ -21,6 +21,7 @@ use wire::Mac;
 
 use super::{Sums, Table};
 use crate::inventory::Inventory;
+use crate::policies::lookups::Lookups;
 use crate::reconcile::{Findings, Reconciler, Tasks, changed};
 use crate::rules::TableKind;
 use crate::rules::installed_tables::InstalledTables;
@@ -108,6 +109,11 @@ impl FlowReader {
             latest: watch::Sender::new(Arc::new(latest)),
             problems: Shared::default(),
         }
+    }
+
+    /// Shows servers outside the cluster by their DNS names. Call it before [`Self::read`].
+    pub fn name_servers(&self, lookups: Shared<Lookups>) {
+        self.table.lock().sums.lookups = lookups;
     }
 
     /// Starts the tasks. `keep_allowed` keeps the connections that policies allow.

@@ -218,11 +218,13 @@ fn queries_select_flows_by_their_ends() {
     let denied = DeniedConnection {
         connection: JudgedConnection {
             client: PolicyEnd {
+                domain: None,
                 name: None,
                 node: None,
                 address: ip(DB),
             },
             server: PolicyEnd {
+                domain: None,
                 name: None,
                 node: None,
                 address: ip(WEB),

@@ -1,5 +1,7 @@
 //! The cluster's Services, for their names. They are listed only while somebody needs one.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -48,7 +50,7 @@ impl Services {
         if let Some(cluster) = self.cluster.clone().filter(|_| self.is_due()) {
             let publish = self.list.clone();
             tokio::spawn(async move {
-                match read(&cluster).await {
+                match read(&cluster, ListParams::default()).await {
                     Ok(services) => drop(publish.send_replace(Arc::new(services))),
                     Err(error) => {
                         tracing::warn!(%error, "no names for Services");
@@ -68,6 +70,27 @@ impl Services {
         self.all().await.iter().find(|one| one.is(text)).cloned()
     }
 
+    /// The addresses of the cluster's DNS Service. Distributions rename it, but keep its pods' label.
+    ///
+    /// # Errors
+    /// The API server does not list them.
+    pub async fn resolvers(&self) -> Result<BTreeSet<IpAddr>, ApiFailure> {
+        let Some(cluster) = &self.cluster else {
+            return Ok(BTreeSet::new());
+        };
+        let params = ListParams::default().fields("metadata.namespace=kube-system");
+        let is_dns = |one: &Service| {
+            let label = one
+                .selector
+                .get("k8s-app")
+                .is_some_and(|app| app == "kube-dns");
+            one.namespace == "kube-system"
+                && (label || ["kube-dns", "coredns"].contains(&&*one.name))
+        };
+        let all = read(cluster, params).await?.into_iter();
+        Ok(all.filter(is_dns).flat_map(|one| one.addresses).collect())
+    }
+
     fn is_due(&self) -> bool {
         let mut asked = self.asked.lock();
         asked.take_if(|asked| asked.elapsed() >= FRESH);
@@ -77,9 +100,9 @@ impl Services {
     }
 }
 
-async fn read(cluster: &Cluster) -> Result<Vec<Service>, ApiFailure> {
+async fn read(cluster: &Cluster, params: ListParams) -> Result<Vec<Service>, ApiFailure> {
     let api: Api<api::Service> = Api::all(cluster.client());
-    let (mut services, mut params) = (Vec::new(), ListParams::default().limit(PAGE));
+    let (mut services, mut params) = (Vec::new(), params.limit(PAGE));
     loop {
         let page = call("list services".to_owned(), api.list(&params)).await?;
         services.extend(page.items.into_iter().map(service));

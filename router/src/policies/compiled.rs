@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use policy::{Claimant, Closed, Cluster, Compiler, Update};
+use policy::{Claimant, Closed, Cluster, Compiler, Direction, Pod, Update};
 
 use super::Policies;
+use super::lookups::Lookups;
 use crate::inventory::Snapshot;
 use crate::shared::Shared;
 
@@ -20,6 +21,10 @@ pub(super) struct Compiled {
     revision: Option<u64>,
     /// The pods to which the audited policies would apply.
     pub(super) audited: BTreeSet<IpAddr>,
+    /// The pods with a rule by DNS name.
+    pub(super) naming: BTreeSet<IpAddr>,
+    /// The same, and those whose egress is audited. An audit shows the names that they need.
+    pub(super) watched: BTreeSet<IpAddr>,
 }
 
 impl Compiled {
@@ -31,6 +36,8 @@ impl Compiled {
             strangers: BTreeSet::new(),
             revision: None,
             audited: BTreeSet::new(),
+            naming: BTreeSet::new(),
+            watched: BTreeSet::new(),
         }
     }
 
@@ -39,7 +46,9 @@ impl Compiled {
         &mut self,
         policies: &Shared<Policies>,
         inventory: &Arc<Snapshot>,
+        lookups: &Shared<Lookups>,
     ) -> Update {
+        let is_first = self.revision.is_none();
         let earlier = std::mem::replace(&mut self.inventory, Arc::clone(inventory));
         let is_local = inventory.update_claims(&earlier, &mut self.compiler);
 
@@ -60,13 +69,47 @@ impl Compiled {
                 manifests.has_audited().then(|| cluster(true)),
             )
         });
+        let domains = is_new.then(|| manifests.domains());
         drop(policies);
 
         if let Some((enforced, all)) = clusters {
-            self.audited = all
-                .map(|all| audited_pods(&enforced, &all))
-                .unwrap_or_default();
+            let has_names = |pod: &Pod| {
+                enforced
+                    .egress_rules(pod)
+                    .any(|rule| rule.domains().next().is_some())
+            };
+            let audited = |direction| {
+                addresses(&enforced, |pod| {
+                    all.iter()
+                        .any(|all| !enforced.applies_alike_in(direction, all, pod))
+                })
+            };
+            let egress = audited(Direction::Egress);
+            self.audited = &egress | &audited(Direction::Ingress);
+            self.naming = addresses(&enforced, has_names);
+            self.watched = &self.naming | &egress;
             self.compiler.set_policies(enforced);
+        }
+        if let Some(domains) = domains {
+            let mut lookups = lookups.lock();
+            lookups.set_domains(domains);
+            if is_first {
+                lookups.touch_all();
+            }
+        }
+        self.update_hosts(lookups)
+    }
+
+    /// The same if only the lookups have changed.
+    pub(super) fn update_hosts(&mut self, lookups: &Shared<Lookups>) -> Update {
+        let changes = lookups.lock().take_changes();
+        for (address, names) in changes {
+            let is_named = !names.is_empty();
+            let host = Claimant::Host(address, names);
+            self.compiler.remove(&host);
+            if is_named {
+                self.compiler.add(&host);
+            }
         }
         self.compiler.update()
     }
@@ -77,12 +120,9 @@ impl Compiled {
     }
 }
 
-fn audited_pods(enforced: &Cluster, all: &Cluster) -> BTreeSet<IpAddr> {
-    let audited = enforced
-        .pods
-        .iter()
-        .filter(|pod| !enforced.applies_alike(all, pod));
-    audited
+fn addresses(cluster: &Cluster, selects: impl Fn(&Pod) -> bool) -> BTreeSet<IpAddr> {
+    let selected = cluster.pods.iter().filter(|pod| selects(pod));
+    selected
         .flat_map(|pod| pod.addresses.iter().copied())
         .collect()
 }

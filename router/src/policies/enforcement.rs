@@ -6,9 +6,12 @@
 
 mod answers;
 mod denied;
+mod learner;
+mod lookups;
 mod saved;
 mod strangers;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -16,7 +19,7 @@ use std::time::{Duration, Instant};
 use control::{ApiError, PodRef};
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, NftError};
-use policy::{Closed, Tables};
+use policy::Closed;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use wire::Trouble;
@@ -26,13 +29,17 @@ use crate::inventory::Inventory;
 use crate::policies::Policies;
 use crate::policies::compiled::Compiled;
 use crate::policies::keeper::PolicyKeeper;
+use crate::policies::lookups::Lookups;
 use crate::policies::rules::{Enforced, PolicyRules};
 use crate::rules::TableKind;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
+pub(super) use answers::{is_link_local, local_networks};
 use denied::DeniedLog;
 pub use denied::follow as follow_denied;
+use learner::Learner;
+pub(crate) use lookups::LookupUpkeep;
 use strangers::Strangers;
 
 /// How long a pod waits for its labels, or for the policies after a start.
@@ -56,6 +63,8 @@ pub struct Enforcement {
     has_checked_pods: Arc<AtomicBool>,
     denied: Shared<DeniedLog>,
     strangers: Shared<Strangers>,
+    lookups: Shared<Lookups>,
+    learner: Shared<Learner>,
     /// The result of [`Self::unknown_pods`], with the change that it follows from.
     unknown: Shared<(u64, Vec<PodRef>)>,
     /// The last change that the kernel enforces.
@@ -89,6 +98,7 @@ impl Enforcement {
     ) -> Self {
         let mut policies = Policies::new(inventory.clone());
         let is_restored = saved::load(&settings.state_dir, &mut policies);
+        let (lookups, learner) = lookups::load(settings);
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
             marks: settings.policy_marks,
@@ -125,6 +135,8 @@ impl Enforcement {
             has_checked_pods: Arc::default(),
             denied: Shared::default(),
             strangers: Shared::default(),
+            lookups: Shared::new(lookups),
+            learner: Shared::new(learner),
             unknown: Shared::default(),
             enforced: Shared::default(),
             compiled: Shared::default(),
@@ -311,6 +323,8 @@ impl Enforcement {
         if self.read(|policies| policies.manifests().policies() == 0) {
             // Without policies, the pods of other nodes do not matter.
             self.set_closed(Closed::default());
+            self.lookups.lock().set_domains(BTreeSet::new());
+            self.watch(None);
             keeper.enforce(Enforced {
                 pods,
                 ..Enforced::default()
@@ -318,19 +332,19 @@ impl Enforcement {
         } else {
             let is_first = last.is_none();
             let mut compiled = last.unwrap_or_else(|| Compiled::new(&inventory));
-            let update = compiled.update(&self.policies, &inventory);
-            let audited = compiled.audited.clone();
+            let update = compiled.update(&self.policies, &inventory, &self.lookups);
             self.set_closed(compiled.closed().clone());
+            let mut wanted = Enforced {
+                audited: compiled.audited.clone(),
+                watch: self.watch(Some(&compiled)),
+                pods,
+                ..Enforced::default()
+            };
             if is_first {
-                let mut verdicts = Tables::default();
-                verdicts.apply(update);
-                keeper.enforce(Enforced {
-                    verdicts,
-                    audited,
-                    pods,
-                })?;
+                wanted.verdicts.apply(update);
+                keeper.enforce(wanted)?;
             } else {
-                keeper.update(update, audited, pods)?;
+                keeper.update(update, Some(wanted))?;
             }
             *self.compiled.lock() = Some(compiled);
         }

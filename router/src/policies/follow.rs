@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::Trouble;
 
-use super::enforcement::{Enforcement, Progress};
+use super::enforcement::{Enforcement, LookupUpkeep, Progress};
 use super::files::PolicyFiles;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
@@ -67,6 +67,7 @@ pub(crate) fn follow(
         progress: enforcement.follow_progress(),
         started: Instant::now(),
     });
+    tasks.keep(LookupUpkeep::new(enforcement));
     tasks.keep(Upkeep {
         settings: Arc::clone(settings),
         enforcement: enforcement.clone(),

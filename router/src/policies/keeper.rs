@@ -1,8 +1,6 @@
 //! Keeps the rules that enforce network policies in the kernel.
 
-use std::collections::BTreeSet;
 use std::mem;
-use std::net::IpAddr;
 
 use hostnet::kernel::{Feature, Features, Missing};
 use hostnet::nft::{Family, NftError, Observed, Table};
@@ -10,7 +8,6 @@ use policy::{Tables, Update};
 
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
 use crate::policies::veth_filters;
-use crate::rules::PodInterface;
 use crate::rules::installed_tables::{InstalledTables, lacks_bridge_tables};
 
 /// The rules of a node. There are none until a policy applies to one of its pods.
@@ -68,60 +65,54 @@ impl PolicyKeeper {
     ///
     /// # Errors
     /// The kernel refuses. Then it still enforces the last verdicts.
-    pub fn enforce(&mut self, wanted: Enforced) -> Result<(), NftError> {
+    pub fn enforce(&mut self, mut wanted: Enforced) -> Result<(), NftError> {
         let Some(state) = &self.state else {
             return self.install(wanted);
         };
-        match state.enforced == wanted {
-            true => Ok(()),
-            false => self.update(
-                state.enforced.verdicts.update_to(wanted.verdicts),
-                wanted.audited,
-                wanted.pods,
-            ),
+        if state.enforced == wanted {
+            return Ok(());
         }
+        let update = state
+            .enforced
+            .verdicts
+            .update_to(mem::take(&mut wanted.verdicts));
+        self.update(update, Some(wanted))
     }
 
-    /// Like [`Self::enforce`], with a change of the last verdicts.
+    /// Like [`Self::enforce`], with a change of the last verdicts. `rest` has all but the verdicts, if
+    /// that may have changed.
     ///
     /// # Errors
     /// The kernel refuses. Then it still enforces the last verdicts.
-    pub fn update(
-        &mut self,
-        update: Update,
-        audited: BTreeSet<IpAddr>,
-        pods: Vec<PodInterface>,
-    ) -> Result<(), NftError> {
+    pub fn update(&mut self, update: Update, rest: Option<Enforced>) -> Result<(), NftError> {
         let Some(mut state) = self.state.take() else {
-            let mut verdicts = Tables::default();
-            verdicts.apply(update);
-            return self.install(Enforced {
-                verdicts,
-                audited,
-                pods,
-            });
+            let mut enforced = rest.unwrap_or_default();
+            enforced.verdicts.apply(update);
+            return self.install(enforced);
         };
         let enforced = &mut state.enforced;
         let (generation, reserved) = match enforced.verdicts.may_forbid(&update) {
             true => self.next(state.generation, state.reserved),
             false => (state.generation, state.reserved),
         };
-        let only_peers = update.rest.is_none()
-            && generation == state.generation
-            && (&audited, &pods) == (&enforced.audited, &enforced.pods);
+        let mut rest = rest.filter(|rest| !rest.differs_only_in_verdicts(enforced));
+        let only_peers = update.rest.is_none() && generation == state.generation && rest.is_none();
         let steps = self.rules.change_peers(&enforced.verdicts, &update);
         let undo = enforced.verdicts.apply(update);
-        let before = (
-            mem::replace(&mut enforced.audited, audited),
-            mem::replace(&mut enforced.pods, pods),
-        );
+        let mut swap_rest = |enforced: &mut Enforced| {
+            if let Some(rest) = &mut rest {
+                mem::swap(rest, enforced);
+                mem::swap(&mut rest.verdicts, &mut enforced.verdicts);
+            }
+        };
+        swap_rest(enforced);
 
         let peers = mem::take(&mut enforced.verdicts.peers);
-        let rest = (!only_peers).then(|| self.tables(enforced, generation));
+        let tables = (!only_peers).then(|| self.tables(enforced, generation));
         enforced.verdicts.peers = peers;
         let changed = self
             .installed
-            .try_change(rest.as_slice().as_flattened(), steps);
+            .try_change(tables.as_slice().as_flattened(), steps);
         // Another program may have changed a table.
         let changed = changed.or_else(|_| {
             self.installed
@@ -132,7 +123,7 @@ impl PolicyKeeper {
             (state.generation, state.reserved) = (generation, reserved);
         } else {
             enforced.verdicts.apply(undo);
-            (enforced.audited, enforced.pods) = before;
+            swap_rest(enforced);
         }
         self.state = Some(state);
         changed

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use control::shortened;
 use policy::{
-    ClusterPolicy, Labels, ManifestError, NAMESPACE_NAME, Namespaces, NetworkPolicy, Selector,
+    ClusterPolicy, DomainName, Labels, ManifestError, NAMESPACE_NAME, Namespaces, NetworkPolicy,
+    Selector,
 };
 use serde_json::Value;
 
@@ -164,6 +165,14 @@ impl Manifests {
         rules
             .flat_map(|rule| &rule.rule.peers)
             .any(|peer| matches!(peer, policy::Peer::Nodes(_)))
+    }
+
+    /// The DNS names in all policies, also in audited ones.
+    pub fn domains(&self) -> BTreeSet<DomainName> {
+        let rules = self
+            .cluster_policies(true)
+            .flat_map(|policy| &policy.egress);
+        rules.flat_map(|one| one.rule.domains()).cloned().collect()
     }
 
     /// Adds or replaces a manifest. Returns whether it is new.

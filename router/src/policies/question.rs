@@ -1,11 +1,15 @@
 //! Connections as users name them, and what policies say about them.
 
+pub mod domains;
+
 use std::net::IpAddr;
 
 use control::{
     AllowingRule, JudgedConnection, PolicyAnswer, PolicyDecision, PolicyEnd, PolicyQuestion,
 };
-use policy::{Closed, Cluster, Connection, Decision, Judgement, Owner, Pod, Protocol, Reason};
+use policy::{
+    Closed, Cluster, Connection, Decision, Judgement, Owner, Pod, Protocol, Reason, Tier,
+};
 
 use super::ISOLATES_UNKNOWN;
 use crate::inventory::{Service, pods_named, protocol_and_port};
@@ -170,17 +174,20 @@ fn answer_for(
 /// A connection with the names of its ends.
 pub fn describe(cluster: &Cluster, connection: &Connection) -> JudgedConnection {
     let end = |address, other| {
-        let local = pod(cluster, other).and_then(|pod| cluster.local_node(&pod.node, address));
-        let (name, node) = match (cluster.owner(address), local) {
-            (Owner::Pod(pod), _) => (Some(pod.to_string()), None),
-            (_, Some(node)) | (Owner::Node(node), _) => {
-                (Some(format!("node {}", node.name)), Some(node.name.clone()))
-            }
-            (Owner::Nobody, None) => (None, None),
+        let (name, node, domain) = match owner_for(cluster, address, other) {
+            Owner::Pod(pod) => (Some(pod.to_string()), None, None),
+            Owner::Node(node) => (
+                Some(format!("node {}", node.name)),
+                Some(node.name.clone()),
+                None,
+            ),
+            Owner::Host(names) => (None, None, names.first().cloned()),
+            Owner::Nobody => (None, None, None),
         };
         PolicyEnd {
             name,
             node,
+            domain,
             address,
         }
     };
@@ -215,6 +222,14 @@ fn pod(cluster: &Cluster, address: IpAddr) -> Option<&Pod> {
     match cluster.owner(address) {
         Owner::Pod(pod) => Some(pod),
         _ => None,
+    }
+}
+
+/// Who has an address, as the other end sees it.
+fn owner_for(cluster: &Cluster, address: IpAddr, other: IpAddr) -> Owner<'_> {
+    match pod(cluster, other) {
+        Some(pod) => cluster.owner_for(pod, address),
+        None => cluster.owner(address),
     }
 }
 
@@ -296,6 +311,9 @@ fn remedies(
             if is_closed(decision, closed) {
                 return None;
             }
+            if let Owner::Host(names) = owner_for(cluster, other, client) {
+                return name_remedy(names.first()?, connection, &decision.reason);
+            }
             let Reason::Isolated(policies) = &decision.reason else {
                 return None;
             };
@@ -319,6 +337,33 @@ fn remedies(
             })
         });
     remedies.collect()
+}
+
+/// The rule that allows a host by its name.
+fn name_remedy(name: &str, connection: &Connection, reason: &Reason<'_>) -> Option<AllowingRule> {
+    let place = match reason {
+        Reason::ClusterPolicy { policy, rule, .. } if policy.tier == Tier::Admin => {
+            format!(
+                "egress of ClusterNetworkPolicy {}, before rule {}",
+                policy.name,
+                rule + 1
+            )
+        }
+        Reason::Isolated(policies) if policies.iter().all(|one| one.name == ISOLATES_UNKNOWN) => {
+            return None;
+        }
+        _ => "egress of a ClusterNetworkPolicy in the Admin tier".to_owned(),
+    };
+    let ports = match connection.protocol {
+        Protocol::Other => String::new(),
+        protocol => format!(
+            ", protocols: [{{{}: {{destinationPort: {{number: {}}}}}}}]",
+            protocol.to_string().to_lowercase(),
+            connection.port
+        ),
+    };
+    let rule = format!("{{action: Accept, to: [{{domainNames: [{name:?}]}}]{ports}}}");
+    Some(AllowingRule { place, rule })
 }
 
 /// An address as a peer of a rule in this namespace, and what else to do.

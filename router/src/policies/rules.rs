@@ -18,9 +18,12 @@
 //!
 //! `node` judges the connections to the node itself, and `recovery` those that conntrack has lost.
 //!
+//! `lookups` copies DNS answers to the router.
+//!
 //! A `bridge` table (`frames`) drops what connection tracking does not see.
 
 mod frames;
+mod lookups;
 mod node;
 mod recovery;
 mod roles;
@@ -36,6 +39,7 @@ use hostnet::nft::{
 use ipnet::IpNet;
 use policy::Tables;
 
+pub use self::lookups::{ANSWER_LEN, ANSWERS_SKIPPED, FOR_NODE, Watch};
 use self::recovery::{RECORD, RECOVER, RESET_UNKNOWN};
 use self::roles::{End, Roles};
 use crate::rules::{
@@ -68,6 +72,14 @@ pub struct Enforced {
     pub audited: BTreeSet<IpAddr>,
     /// The interfaces of this node's pods.
     pub pods: Vec<PodInterface>,
+    /// `None` if no pod's policies need DNS answers.
+    pub watch: Option<Watch>,
+}
+
+impl Enforced {
+    pub(super) fn differs_only_in_verdicts(&self, other: &Self) -> bool {
+        (&self.audited, &self.pods, &self.watch) == (&other.audited, &other.pods, &other.watch)
+    }
 }
 
 /// The settings that the rules depend on.
@@ -197,10 +209,11 @@ impl PolicyRules {
 
     /// The complete tables.
     pub fn tables(&self, enforced: &Enforced, generation: Generation) -> [Table; 2] {
-        [
-            self.connections(enforced, generation),
-            self.frames(&enforced.verdicts, &enforced.pods),
-        ]
+        let mut connections = self.connections(enforced, generation);
+        if let Some(watch) = &enforced.watch {
+            self.watch(&mut connections, watch);
+        }
+        [connections, self.frames(&enforced.verdicts, &enforced.pods)]
     }
 
     /// The generation in the table that the kernel has.
@@ -530,6 +543,10 @@ fn in_port_set(roles: Roles) -> Vec<Expr> {
 /// Matches packets in the direction of their entry's first packet.
 fn is_original() -> Vec<Expr> {
     vec![tracked(Tracked::IsReply, ADDRESS), is(&[0])]
+}
+
+fn is_reply() -> Vec<Expr> {
+    vec![tracked(Tracked::IsReply, ADDRESS), is(&[1])]
 }
 
 fn has_state(any_of: u32) -> Vec<Expr> {

@@ -168,6 +168,10 @@ fn verdicts(
     for judge in judges.iter_mut() {
         judge.pods.clone_from(&pods);
         judge.nodes.clone_from(&nodes);
+        judge.hosts.clear();
+        if let Member::Host(name, address) = members[1] {
+            judge.hosts.insert(address, [name.to_string()].into());
+        }
     }
     let [before, after] = &*judges;
     let [client, server] = members.each_ref().map(Member::address);

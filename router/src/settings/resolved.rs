@@ -115,6 +115,8 @@ pub struct Settings {
     pub network_policy: bool,
     /// Directory with network policies, if any.
     pub policies: Option<PathBuf>,
+    /// The resolvers whose answers count for policies; empty to find them.
+    pub policy_resolvers: Vec<IpAddr>,
     /// The bits of connections' marks for [`PolicyRules`](crate::policies::rules::PolicyRules).
     pub policy_marks: u32,
     /// Whether pods can only send from their own addresses.

@@ -263,6 +263,14 @@ const SECURITY: &[Setting] = &[
         ),
     ),
     see(
+        "dns-policies.md#resolvers",
+        list(
+            "policy_resolvers",
+            "ADDRESS",
+            "DNS servers whose answers count for policies by DNS name, in place of the cluster's and the node's",
+        ),
+    ),
+    see(
         "network-policy.md#how-it-works",
         one(
             "policy_marks",

@@ -9,8 +9,8 @@ use super::table::{self, Form};
 use super::values::{
     IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, ifname,
     ipam_init, listen, log_level, marks, mtu, node_address, parsed, port, queues, rekey_interval,
-    route_table, routed_network, secret, shortcut, socket, spin, subnet, switch, trusted_subnet,
-    worker_nice,
+    resolver, route_table, routed_network, secret, shortcut, socket, spin, subnet, switch,
+    trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use control::{Network, Ranges};
@@ -97,6 +97,7 @@ pub(super) fn validate(
         route_table: v.read("route_table", route_table),
         network_policy: v.read_or("network_policy", judges, switch),
         policies,
+        policy_resolvers: v.list("policy_resolvers", resolver),
         policy_marks: v.read("policy_marks", marks),
         spoof_guard: v.read_or("spoof_guard", judges, switch),
         cni_dirs: v.cni_dirs(),

@@ -191,6 +191,17 @@ pub(super) fn routed_network(text: &str) -> Result<IpNet, String> {
     address.map(IpNet::from).or_else(|_| network(text))
 }
 
+pub(super) fn resolver(text: &str) -> Result<IpAddr, String> {
+    let address = text.parse().ok().or_else(|| {
+        let with_port = text.parse::<SocketAddr>().ok();
+        with_port.filter(|one| one.port() == 53).map(|one| one.ip())
+    });
+    let address = address.filter(|one| !one.is_unspecified() && !one.is_multicast());
+    address.ok_or_else(|| {
+        "must be the address of a DNS server on port 53, such as 10.96.0.10".to_owned()
+    })
+}
+
 pub(super) fn route_table(text: &str) -> Result<Option<u32>, String> {
     match text.parse() {
         _ if text.eq_ignore_ascii_case("off") => Ok(None),

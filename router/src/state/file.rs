@@ -30,6 +30,8 @@ pub enum StateFile {
     Policies,
     /// Their changes since then.
     Journal,
+    /// The DNS answers that policies depend on.
+    Lookups,
     /// The operator's changes of the targets.
     Targets,
     /// The node that has answered at each target.
@@ -56,7 +58,7 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -68,6 +70,7 @@ impl StateFile {
         Self::Attachments,
         Self::Policies,
         Self::Journal,
+        Self::Lookups,
         Self::Targets,
         Self::TargetPeers,
         Self::Peers,
@@ -95,6 +98,7 @@ impl StateFile {
             Self::Attachments => "attachments.json",
             Self::Policies => "policies.json",
             Self::Journal => "policies.journal",
+            Self::Lookups => "lookups.json",
             Self::Targets => "targets.json",
             Self::TargetPeers => "target-peers.json",
             Self::Peers => "peers.json",

@@ -25,7 +25,7 @@ use crate::host::Underlay;
 use crate::inventory::Inventory;
 use crate::kernel_path;
 use crate::policies::enforcement::Enforcement;
-use crate::policies::rules::UNRECORDED;
+use crate::policies::rules::{ANSWERS_SKIPPED, UNRECORDED};
 use crate::reconcile::liveness::Loops;
 use crate::rules::UNTRACKED;
 use crate::rules::packet_rules::PacketRules;
@@ -228,11 +228,12 @@ impl Reporter {
             ("http_connections_dropped", self.http_dropped.load(Relaxed)),
         ]);
         let named = named.chain(self.names.counters());
+        let named = named.chain(self.enforcement.lookup_counters());
         let named = named.chain(self.kernel_paths.borrow().counters.named());
         let of_shortcut = self.settings.shortcut.map(|_| self.shortcut.counters());
         let named = named.chain(of_shortcut.into_iter().flatten());
         counters.extend(named.map(|(name, value)| (name.to_owned(), value)));
-        for name in [UNRECORDED, NOT_FOLLOWED] {
+        for name in [UNRECORDED, ANSWERS_SKIPPED, NOT_FOLLOWED] {
             counters.extend(dropped_by_rules.remove_entry(name));
         }
         let dropped = dropped_by_rules.into_iter();

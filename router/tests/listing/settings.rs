@@ -6,12 +6,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use control::{AttachmentRef, PublishedPorts, Ranges};
+use hostnet::kernel::Feature;
 use hostnet::nft::Table;
 use ipnet::IpNet;
 use mesh::SplitMix64;
 use policy::Cluster;
 use router::dns::rules::{HostAskers, NameRules, SandboxRules, name_hashes};
-use router::policies::rules::{Enforced, Generation, PolicyRules};
+use router::policies::rules::{Enforced, Generation, PolicyRules, Watch};
 use router::rules::capture::CapturedPackets;
 use router::rules::{
     ContainerRules, DockerShare, Edge, ForPods, OuterInterfaces, PeerRoutes, PodInterface,
@@ -236,6 +237,13 @@ impl Sample {
         let enforced = Enforced {
             verdicts: cluster.compile("here"),
             audited: self.some(pods.iter().flat_map(|pod| pod.addresses.clone())),
+            watch: self.flag().then(|| Watch {
+                group: 6841,
+                resolvers: self.some(["10.96.0.10", "fd01::a"].map(|one| one.parse().unwrap())),
+                pods: self.some(pods.iter().flat_map(|pod| pod.addresses.clone())),
+                has_node: self.flag(),
+                held: (!Feature::Queue.is_missing().unwrap()).then(Default::default),
+            }),
             pods,
         };
         rules.tables(&enforced, Generation(self.pick(&[1, 2, 255])))

@@ -23,6 +23,7 @@ mod direct;
 mod disk;
 #[path = "../common/dns.rs"]
 mod dns;
+mod dns_policy;
 mod dual;
 mod edges;
 mod encrypted;
@@ -92,3 +93,5 @@ mod verbs;
 mod vtep;
 mod weft_test;
 mod wrong_password;
+#[path = "../common/zone.rs"]
+mod zone;

@@ -53,7 +53,11 @@ impl Policies {
             "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
              metadata: {{name: {name}, namespace: {namespace}}}, spec: {spec}}}"
         );
-        std::fs::write(self.file(name), text).unwrap();
+        self.write(name, &text);
+    }
+
+    pub(crate) fn write(&self, name: &str, manifest: &str) {
+        std::fs::write(self.file(name), manifest).unwrap();
     }
 
     pub(crate) fn delete(&self, name: &str) {
@@ -109,7 +113,7 @@ fn assert_answers(stream: &mut TcpStream, what: &str) {
 #[track_caller]
 pub(crate) fn establish(from: &NetNs, to: impl Into<IpAddr>) -> TcpStream {
     let (to, mut stream) = (to.into(), None);
-    eventually("a connection opens", || {
+    eventually(&format!("a connection to {to} opens"), || {
         stream = connect(from, to);
         stream.is_some()
     });

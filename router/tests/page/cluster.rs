@@ -412,6 +412,7 @@ impl Cluster {
 
     fn judged(&self, from: usize, to: usize, port: String) -> JudgedConnection {
         let [client, server] = [from, to].map(|pod| PolicyEnd {
+            domain: None,
             name: Some(self.pods[pod].name.clone()),
             node: None,
             address: self.pods[pod].addresses[0],

@@ -238,6 +238,7 @@ impl Node {
             verdicts,
             audited,
             pods,
+            watch: None,
         };
         self.keeper.enforce(enforced).unwrap();
     }

@@ -214,6 +214,7 @@ fn full_connection_table_is_one_problem() {
 #[test]
 fn connections_denied_for_one_reason_are_one_problem() {
     let end = |name: &str, number: u8| crate::PolicyEnd {
+        domain: None,
         name: Some(name.to_owned()),
         node: None,
         address: [10, 32, 0, number].into(),

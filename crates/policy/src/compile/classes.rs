@@ -10,6 +10,7 @@ use super::profile::named_ports;
 use super::rules::{PeersId, Rules};
 use super::work::{ENTRY, PEER, TooLarge, Work};
 use crate::cluster::{Cluster, Owner};
+use crate::domain::DomainName;
 use crate::id::{ClassId, number};
 use crate::labels::{Labels, Selector};
 use crate::ports::NamedPort;
@@ -55,6 +56,7 @@ pub(super) struct Classifier<'a> {
     /// The selectors that can match pods of a namespace.
     pods: BTreeMap<&'a str, Vec<(&'a Selector, usize)>>,
     nodes: Vec<(&'a Selector, usize)>,
+    domains: Vec<(&'a DomainName, usize)>,
     own_node: BTreeSet<IpAddr>,
     own_labels: Option<&'a Labels>,
     /// The names of ports in egress rules.
@@ -95,6 +97,7 @@ impl<'a> Classifier<'a> {
         }
         let peers: Vec<_> = lists.into_iter().collect();
         let (mut blocks, mut pods, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut domains = Vec::new();
         for (number, (peer, _)) in peers.iter().enumerate() {
             match peer {
                 Peer::Pods(selector) => pods.push((selector, number)),
@@ -104,6 +107,7 @@ impl<'a> Classifier<'a> {
                     let (network, except) = (*range, Vec::new());
                     blocks.push((number, Block { network, except }));
                 }
+                Peer::Domain(domain) => domains.push((domain, number)),
                 Peer::Unknown => {}
             }
         }
@@ -133,6 +137,7 @@ impl<'a> Classifier<'a> {
                 .collect(),
             peers,
             nodes,
+            domains,
             own_node: addresses.copied().collect(),
             own_labels: own.next().map(|own| &*own.labels),
             port_names,
@@ -274,6 +279,12 @@ impl<'a> Classifier<'a> {
                 } else {
                     traits.peers.extend(blocks);
                 }
+            }
+            Owner::Host(names) => {
+                let domains = self.domains.iter();
+                let named =
+                    domains.filter(|(domain, _)| names.iter().any(|name| domain.matches(name)));
+                traits.peers = named.map(|(_, number)| *number).chain(blocks).collect();
             }
             // A stranger, which is no new pod.
             Owner::Nobody => traits.peers = blocks.collect(),

@@ -12,11 +12,11 @@ use super::Closed;
 use super::kinds::{Criteria, Kind};
 use super::limit::LIMIT;
 use crate::cluster::{Cluster, Node, Owner, Pod};
+use crate::domain::HostNames;
 use crate::id::ClassId;
 use crate::tables::{Tables, Update};
 
-/// Claims addresses. Of several claimants, a pod has the address before a node, and a node before a
-/// stranger.
+/// Claims addresses. Of several claimants, the earlier kind in this list has the address.
 #[derive(Clone, Debug)]
 pub enum Claimant {
     /// A pod with its rank, which no other pod has. The lowest rank comes first.
@@ -25,6 +25,8 @@ pub enum Claimant {
     Node(Arc<Node>),
     /// See [`Cluster::strangers`].
     Stranger(IpAddr),
+    /// See [`Cluster::hosts`]. Remove an address's claim before you add the next.
+    Host(IpAddr, HostNames),
 }
 
 impl Claimant {
@@ -33,6 +35,7 @@ impl Claimant {
             Self::Pod(rank, _) => (0, *rank, ""),
             Self::Node(node) => (1, 0, &node.name),
             Self::Stranger(_) => (2, 0, ""),
+            Self::Host(..) => (3, 0, ""),
         }
     }
 
@@ -40,7 +43,9 @@ impl Claimant {
         let lists: [&[IpAddr]; 2] = match self {
             Self::Pod(_, pod) => [&pod.addresses, &[]],
             Self::Node(node) => [&node.addresses, &node.overlay_addresses],
-            Self::Stranger(address) => [std::slice::from_ref(address), &[]],
+            Self::Stranger(address) | Self::Host(address, _) => {
+                [std::slice::from_ref(address), &[]]
+            }
         };
         lists.into_iter().flatten().copied()
     }
@@ -50,6 +55,7 @@ impl Claimant {
             Self::Pod(_, pod) => Owner::Pod(pod),
             Self::Node(node) => Owner::Node(node),
             Self::Stranger(_) => Owner::Nobody,
+            Self::Host(_, names) => Owner::Host(names),
         }
     }
 }
@@ -105,7 +111,7 @@ impl Compiler {
         }
     }
 
-    /// Adds the claims of a pod, node or stranger.
+    /// Adds claims.
     pub fn add(&mut self, claimant: &Claimant) {
         for address in claimant.addresses() {
             self.change_claims(address, |all| all.push(claimant.clone()));

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use super::areas::after;
 use super::rules::port_names;
 use crate::cluster::{Cluster, Owner};
+use crate::domain::DomainName;
 use crate::labels::{Labels, Operator, Selector};
 use crate::ports::NamedPort;
 use crate::rules::Peer;
@@ -31,6 +32,7 @@ pub(super) enum Kind {
         outside: Option<BTreeSet<Area>>,
     },
     Stranger(Area),
+    Host(Area, BTreeSet<DomainName>),
 }
 
 /// The last border at or before an address.
@@ -69,6 +71,7 @@ pub(super) struct Criteria {
     pods: Selected,
     nodes: Selected,
     ports: BTreeSet<String>,
+    domains: BTreeSet<DomainName>,
     /// Where address blocks, families and this node's addresses begin and end.
     borders: BTreeSet<IpAddr>,
 }
@@ -90,6 +93,7 @@ impl Criteria {
                     Peer::Pods(selector) => criteria.pods.add(&selector.pods),
                     Peer::Nodes(selector) => criteria.nodes.add(selector),
                     Peer::NewPods(range) => networks.push(*range),
+                    Peer::Domain(name) => drop(criteria.domains.insert(name.clone())),
                     Peer::Block(_) | Peer::Unknown => {}
                 }
             }
@@ -135,6 +139,12 @@ impl Criteria {
                         .contains(&address)
                         .then(|| outside.collect()),
                 }
+            }
+            Owner::Host(names) => {
+                let domains = names
+                    .iter()
+                    .flat_map(|name| DomainName::matching(&self.domains, name));
+                Kind::Host(area, domains.cloned().collect())
             }
             Owner::Nobody => Kind::Stranger(area),
         }

@@ -55,9 +55,10 @@ fn read(root: &Field<'_>) -> ClusterPolicy {
             }
         }
     }
+    let tier = tier.map_or(Tier::Admin, |field| read_tier(&field));
     let rules = |field: Option<Field<'_>>, direction| -> Vec<ClusterRule> {
         let rules = field.iter().flat_map(Field::items);
-        rules.map(|field| rule(direction, &field)).collect()
+        rules.map(|field| rule(tier, direction, &field)).collect()
     };
     let nobody = PodSelector {
         namespaces: Namespaces::Named(String::new()),
@@ -65,7 +66,7 @@ fn read(root: &Field<'_>) -> ClusterPolicy {
     };
     ClusterPolicy {
         name,
-        tier: tier.map_or(Tier::Admin, |field| read_tier(&field)),
+        tier,
         priority: priority.map_or(LAST, |field| read_priority(&field)),
         subject: subject
             .and_then(|field| {
@@ -104,15 +105,21 @@ fn read_priority(field: &Field<'_>) -> u16 {
     priority.unwrap_or(LAST)
 }
 
-fn rule(direction: Direction, field: &Field<'_>) -> ClusterRule {
+fn rule(tier: Tier, direction: Direction, field: &Field<'_>) -> ClusterRule {
     let list = match direction {
         Direction::Ingress => "from",
         Direction::Egress => "to",
     };
     let before = field.problems();
     let [name, action, peers, ports] = field.fields(["name", "action", list, "protocols"]);
+    let written = action.as_ref().and_then(|field| field.value().as_str());
+    let may_name = (tier, direction, written) == (Tier::Admin, Direction::Egress, Some("Accept"));
     let peers: Vec<Peer> = match peers {
-        Some(peers) => peers.items().iter().flat_map(read_peers).collect(),
+        Some(peers) => peers
+            .items()
+            .iter()
+            .flat_map(|field| read_peers(field, may_name))
+            .collect(),
         None => Vec::new(),
     };
     if peers.is_empty() {
@@ -124,7 +131,6 @@ fn rule(direction: Direction, field: &Field<'_>) -> ClusterRule {
         .filter_map(|field| port(&field))
         .collect();
     let is_known = field.problems() == before;
-    let written = action.as_ref().and_then(|field| field.value().as_str());
     let action = match written {
         Some("Accept") => Action::Accept,
         Some("Pass") => Action::Pass,
@@ -153,10 +159,26 @@ fn rule(direction: Direction, field: &Field<'_>) -> ClusterRule {
     }
 }
 
-fn read_peers(field: &Field<'_>) -> Vec<Peer> {
+/// `may_name`: the rule may have DNS names.
+fn read_peers(field: &Field<'_>, may_name: bool) -> Vec<Peer> {
     let before = field.problems();
-    let [namespaces, pods, nodes, networks] =
-        field.fields(["namespaces", "pods", "nodes", "networks"]);
+    let [namespaces, pods, nodes, networks, domains] =
+        field.fields(["namespaces", "pods", "nodes", "networks", "domainNames"]);
+    if let Some(domains) = domains {
+        if !may_name {
+            // A client can reach the same address without a lookup, so a name cannot deny.
+            domains.refuse(
+                "names are only for egress rules with the action Accept, in the tier Admin: accept \
+                 the names, and deny networks in a later rule",
+            );
+        } else if [&namespaces, &pods, &nodes, &networks]
+            .iter()
+            .any(|other| other.is_some())
+        {
+            domains.refuse("cannot be combined with other fields: write a dash before it");
+        }
+        return domains.items().iter().map(domain).collect();
+    }
     if let Some(networks) = networks {
         let networks = networks.items();
         let blocks = networks.iter().filter_map(network).map(|network| {
@@ -170,9 +192,15 @@ fn read_peers(field: &Field<'_>) -> Vec<Peer> {
     }
     let pods = pod_selector(namespaces, pods);
     if pods.is_none() && field.problems() == before {
-        field.refuse("must have namespaces, pods, nodes or networks");
+        field.refuse("must have namespaces, pods, nodes, networks or domainNames");
     }
     vec![pods.map_or(Peer::Unknown, Peer::Pods)]
+}
+
+fn domain(field: &Field<'_>) -> Peer {
+    let parsed = field.text().map(|text| text.trim().parse());
+    let name = parsed.and_then(|name| name.map_err(|remedy| field.refuse(remedy)).ok());
+    name.map_or(Peer::Unknown, Peer::Domain)
 }
 
 fn pod_selector(namespaces: Option<Field<'_>>, pods: Option<Field<'_>>) -> Option<PodSelector> {

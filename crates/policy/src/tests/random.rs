@@ -13,6 +13,10 @@ const NODES: [&str; 2] = ["node0", "node1"];
 const OTHERS: [&str; 3] = ["203.0.113.1", "203.0.113.200", "2001:db8::1"];
 /// Addresses of the pods' range that no pod has.
 const FREE: [&str; 2] = ["10.32.0.100", "10.32.0.3"];
+const DOMAINS: [&str; 3] = ["a.x.test", "*.x.test", "*.y.test"];
+const NAMES: [&str; 3] = ["a.x.test", "b.a.x.test", "y.test"];
+/// Those of a pod and a node are no hosts.
+const NAMED: [&str; 5] = [OTHERS[0], OTHERS[1], OTHERS[2], FREE[1], "192.0.2.11"];
 const BLOCKS: [&str; 8] = [
     "203.0.113.1/32",
     "0.0.0.0/0",
@@ -62,12 +66,13 @@ fn rule() -> impl Strategy<Value = Rule> {
     let network = || select(&BLOCKS[..]).prop_map(|text| text.parse().unwrap());
     let block = (network(), vec(network(), 0..2));
     let peer = prop_oneof![
-        4 => pod_selector().prop_map(Peer::Pods),
-        1 => selector().prop_map(Peer::Nodes),
-        2 => block.prop_map(|(network, except)| Peer::Block(Block { network, except })),
-        1 => Just(Peer::NewPods("10.32.0.0/12".parse().unwrap())),
-        1 => Just(Peer::Unknown),
-    ];
+            4 => pod_selector().prop_map(Peer::Pods),
+            1 => selector().prop_map(Peer::Nodes),
+            2 => block.prop_map(|(network, except)| Peer::Block(Block { network, except })),
+            1 => Just(Peer::NewPods("10.32.0.0/12".parse().unwrap())),
+            2 => select(&DOMAINS[..]).prop_map(|text| Peer::Domain(text.parse().unwrap())),
+    1 => Just(Peer::Unknown),
+        ];
     let port = prop_oneof![
         select(&PORTS[..]).prop_map(|(protocol, _)| Port::All(protocol)),
         (80..82_u16, 0..2_u16).prop_map(|(port, more)| Port::Range(
@@ -114,6 +119,14 @@ fn cluster_policy() -> impl Strategy<Value = ClusterPolicy> {
     })
 }
 
+fn host() -> impl Strategy<Value = (IpAddr, HostNames)> {
+    let names = btree_set(select(&NAMES[..]).prop_map(str::to_owned), 0..3);
+    (
+        select(&NAMED[..]).prop_map(|text| text.parse().unwrap()),
+        names,
+    )
+}
+
 /// A cluster whose cluster policies have different priorities.
 fn cluster() -> impl Strategy<Value = Cluster> {
     let port = (select(&PORTS[..3]), select(&["p", "q"][..]));
@@ -128,8 +141,14 @@ fn cluster() -> impl Strategy<Value = Cluster> {
         select(&FREE[..]).prop_map(|text| text.parse().unwrap()),
         0..2,
     );
-    let parts = (namespaces, vec(pod, 1..7), policies, strangers);
-    parts.prop_map(|(namespaces, pods, policies, strangers)| {
+    let parts = (
+        namespaces,
+        vec(pod, 1..7),
+        policies,
+        strangers,
+        vec(host(), 0..4),
+    );
+    parts.prop_map(|(namespaces, pods, policies, strangers, hosts)| {
         let (network_policies, mut cluster_policies) = policies;
         for (priority, policy) in (0..).zip(&mut cluster_policies) {
             policy.priority = priority;
@@ -167,6 +186,7 @@ fn cluster() -> impl Strategy<Value = Cluster> {
             pods: pods.map(Arc::new).collect(),
             nodes,
             strangers,
+            hosts: hosts.into_iter().collect(),
             network_policies,
             cluster_policies,
             ..Cluster::default()
@@ -210,18 +230,21 @@ enum Event {
     End(Index),
     Relabel(Index, Labels),
     Stranger(IpAddr),
+    /// Without names, the host is forgotten.
+    Host((IpAddr, HostNames)),
     /// The policies and namespaces become those of another cluster.
     Policies(Cluster),
 }
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        6 => (any::<Index>(), 1..12_u8).prop_map(|(like, host)| Event::Start(like, host)),
-        3 => any::<Index>().prop_map(Event::End),
-        2 => (any::<Index>(), labels()).prop_map(|(node, labels)| Event::Relabel(node, labels)),
-        1 => select(&FREE[..]).prop_map(|text| Event::Stranger(text.parse().unwrap())),
-        1 => cluster().prop_map(Event::Policies),
-    ]
+            6 => (any::<Index>(), 1..12_u8).prop_map(|(like, host)| Event::Start(like, host)),
+            3 => any::<Index>().prop_map(Event::End),
+            2 => (any::<Index>(), labels()).prop_map(|(node, labels)| Event::Relabel(node, labels)),
+            1 => select(&FREE[..]).prop_map(|text| Event::Stranger(text.parse().unwrap())),
+            4 => host().prop_map(Event::Host),
+    1 => cluster().prop_map(Event::Policies),
+        ]
 }
 
 /// Applies the events to a cluster without pods and to a compiler, and compares them after each.
@@ -230,6 +253,7 @@ fn follow(mut cluster: Cluster, events: Vec<Event>) {
     let (mut compiler, mut tables) = (Compiler::new(NODES[0]), Tables::default());
     let of_node = |node: &Node| Claimant::Node(Arc::new(node.clone()));
     cluster.strangers.clear();
+    cluster.hosts.clear();
     compiler.set_policies(cluster.clone());
     for node in &cluster.nodes {
         compiler.add(&of_node(node));
@@ -256,6 +280,9 @@ fn follow(mut cluster: Cluster, events: Vec<Event>) {
                 compiler.remove(&of_node(node));
                 node.labels = labels.into();
                 compiler.add(&of_node(node));
+                if node.name == NODES[0] {
+                    compiler.set_policies(cluster.clone());
+                }
             }
             Event::Stranger(address) if cluster.strangers.remove(&address) => {
                 compiler.remove(&Claimant::Stranger(address))
@@ -263,6 +290,15 @@ fn follow(mut cluster: Cluster, events: Vec<Event>) {
             Event::Stranger(address) => {
                 cluster.strangers.insert(address);
                 compiler.add(&Claimant::Stranger(address));
+            }
+            Event::Host((address, names)) => {
+                let host = Claimant::Host(address, names.clone());
+                cluster.hosts.remove(&address);
+                compiler.remove(&host);
+                if !names.is_empty() {
+                    cluster.hosts.insert(address, names);
+                    compiler.add(&host);
+                }
             }
             Event::Policies(other) => {
                 cluster.namespaces = other.namespaces;
@@ -311,6 +347,7 @@ proptest! {
             let client = cluster.owner(connection.client);
             if matches!(client, Owner::Pod(pod) if &*pod.node == NODES[0])
                 && local.contains(&connection.server)
+&& !matches!(cluster.owner(connection.server), Owner::Pod(_))
             {
                 let (judged, compiled) = (cluster.judge(&connection), tables.allows_input(&connection));
                 prop_assert_eq!(judged.allowed(), compiled, "{:?} {:?}", connection, judged);

@@ -8,7 +8,7 @@ use hostnet::nft::{Expr, Table, Tracked};
 use ipnet::IpNet;
 
 use crate::dns::rules::{HostAskers, NameRules};
-use crate::policies::rules::{Enforced, Generation, LOG_GROUP, PolicyRules};
+use crate::policies::rules::{Enforced, Generation, LOG_GROUP, PolicyRules, Watch};
 use crate::rules::capture::CapturedPackets;
 use crate::rules::{ContainerRules, OuterInterfaces, PeerRoutes, PodInterface, RuleSettings, TCP};
 
@@ -59,6 +59,10 @@ impl RuleSettings {
             ..CapturedPackets::default()
         };
         let enforced = Enforced {
+            watch: Some(Watch {
+                has_node: true,
+                ..Watch::default()
+            }),
             audited: addresses,
             pods: vec![pod],
             ..Enforced::default()

@@ -77,7 +77,7 @@ fn each_address_has_the_labels_and_the_name_of_its_last_owner() {
                 let wanted = owners.get(&number).map(|(_, name)| name);
                 let found = match cluster.owner(address(number)) {
                     Owner::Pod(pod) => Some(&pod.name),
-                    Owner::Node(_) | Owner::Nobody => None,
+                    Owner::Node(_) | Owner::Host(_) | Owner::Nobody => None,
                 };
                 assert_eq!(found, wanted, "seed {seed}, step {step}");
                 let named = names

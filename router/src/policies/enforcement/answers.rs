@@ -5,20 +5,22 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use control::{
-    ApiError, ClusterView, DenialCount, DeniedConnections, FlowQuery, Named, PolicyAnswer,
-    PolicyQuestion, PolicyTrial, PolicyTrialResult,
+    ApiError, ClusterView, DenialCount, DeniedConnections, FlowQuery, JudgedConnection, Named,
+    PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult,
 };
 use hostnet::Netlink;
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, Phase, TrackedConnection};
 use ipnet::IpNet;
-use policy::{Cluster, Connection, Protocol};
+use policy::{Cluster, Connection, Owner, Protocol};
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use super::{Enforcement, Progress};
+use crate::conditions::unix_now;
 use crate::inventory::{Service, may_be_service, pods_named};
 use crate::kube::Services;
+use crate::policies::question::domains::{self, AskedName};
 use crate::policies::view::{pod_view, view};
 use crate::policies::{Policies, parse, question, trial};
 use crate::settings::Settings;
@@ -38,7 +40,7 @@ impl Enforcement {
         services: &Services,
     ) -> Result<PolicyAnswer, ApiError> {
         let own = self.clone();
-        let cluster = in_background(move || own.judging(Policies::cluster)).await?;
+        let mut cluster = in_background(move || own.judging(Policies::cluster)).await?;
         let server = service(&cluster, services, &asked.to).await;
         let services = [
             service(&cluster, services, &asked.from).await,
@@ -50,9 +52,22 @@ impl Enforcement {
             (Protocol::Udp, settings.sleeve_port),
             (Protocol::Udp, settings.vxlan_port),
         ];
+        let own = self.clone();
         let answered = in_background(move || {
             let asked = question::about_pods(&cluster, &services, &asked)?;
-            question::answer(&cluster, &asked, &guarded, &closed)
+            let name = AskedName::find(&mut cluster, &own.lookups.lock(), &asked);
+            own.add_hosts(&mut cluster, asked.to.parse());
+            let answer = |to| {
+                let asked = PolicyQuestion {
+                    to,
+                    ..asked.clone()
+                };
+                question::answer(&cluster, &asked, &guarded, &closed)
+            };
+            match name {
+                Some(name) => name.answer(|address| answer(address.to_string())),
+                None => answer(asked.to.clone()).map(|answer| own.with_lookup(&cluster, answer)),
+            }
         });
         let answered = answered.await?;
         let mut answer = answered.map_err(|error| ApiError::bad_request(error, ""))?;
@@ -68,9 +83,49 @@ impl Enforcement {
 
     /// Why policies deny a connection, if they do. Blocks while they are evaluated.
     pub fn denial(&self, connection: &Connection) -> Option<String> {
-        let cluster = self.judging(Policies::cluster);
+        let mut cluster = self.judging(Policies::cluster);
+        self.add_hosts(&mut cluster, [connection.server]);
         let judgement = cluster.judge(connection);
-        (!judgement.allowed()).then(|| question::reason(&judgement))
+        let (_, note) = self.lookup(&cluster, [connection.client, connection.server]);
+        (!judgement.allowed()).then(|| with_note(question::reason(&judgement), note))
+    }
+
+    /// The DNS name of a connection's server, and what a denial has to do with it.
+    pub(super) fn lookup(
+        &self,
+        cluster: &Cluster,
+        [client, server]: [IpAddr; 2],
+    ) -> (Option<String>, Option<String>) {
+        let lookup = self.lookups.lock().behind(client, server);
+        let is_here = matches!(cluster.owner(client), Owner::Pod(pod) if *pod.node == *self.inventory.snapshot().node().as_str());
+        let note = domains::explanation(
+            cluster,
+            [client, server],
+            lookup.as_ref(),
+            (&self.resolvers(), unix_now()),
+        );
+        (lookup.map(|lookup| lookup.name), note.filter(|_| is_here))
+    }
+
+    fn with_lookup(&self, cluster: &Cluster, mut answer: PolicyAnswer) -> PolicyAnswer {
+        let JudgedConnection { client, server, .. } = &mut answer.connection;
+        let note;
+        (server.domain, note) = self.lookup(cluster, [client.address, server.address]);
+        if let Some(egress) = answer.egress.as_mut().filter(|egress| !egress.allowed) {
+            egress.reason = with_note(std::mem::take(&mut egress.reason), note);
+        }
+        answer
+    }
+
+    fn add_hosts(&self, cluster: &mut Cluster, addresses: impl IntoIterator<Item = IpAddr>) {
+        domains::add_hosts(cluster, &self.lookups.lock(), addresses);
+    }
+
+    /// What the kernel's verdicts between these addresses depend on.
+    pub(super) fn judging_around(&self, ends: &BTreeSet<IpAddr>, audited: bool) -> Cluster {
+        let mut cluster = self.judging(|policies| policies.cluster_around(ends, audited));
+        self.add_hosts(&mut cluster, ends.iter().copied());
+        cluster
     }
 
     /// Whether policies let a pod send DNS queries to this server. Blocks while they are evaluated.
@@ -119,6 +174,7 @@ impl Enforcement {
         let is_over = within(TRIAL / 4);
         for cluster in [&mut before, &mut after] {
             self.add_local_networks(cluster);
+            self.add_hosts(cluster, open.iter().map(|one| one.server));
         }
         result.cut = trial::cut(&before, &after, &open, is_over);
         result.truncated |= is_over();
@@ -132,7 +188,7 @@ impl Enforcement {
             return;
         }
         let ends = connections.iter().flat_map(|one| [one.client, one.server]);
-        let cluster = self.judging(|policies| policies.cluster_around(&ends.collect(), false));
+        let cluster = self.judging_around(&ends.collect(), false);
         connections.retain(|connection| cluster.judge(connection).allowed());
     }
 
@@ -149,8 +205,7 @@ impl Enforcement {
             if ends.is_empty() {
                 return DeniedConnections::default();
             }
-            let around = |audited| own.judging(|policies| policies.cluster_around(&ends, audited));
-            denied.list(&[false, true].map(around))
+            denied.list(&[false, true].map(|audited| own.judging_around(&ends, audited)))
         })
         .await
     }
@@ -161,7 +216,7 @@ impl Enforcement {
     }
 
     /// A cluster as the kernel judges it: the policies that are too large are closed.
-    pub(super) fn judging(&self, read: impl FnOnce(&Policies) -> Cluster) -> Cluster {
+    fn judging(&self, read: impl FnOnce(&Policies) -> Cluster) -> Cluster {
         let mut cluster = self.read(read);
         self.closed.lock().clone().apply(&mut cluster);
         self.add_local_networks(&mut cluster);
@@ -211,6 +266,11 @@ impl Enforcement {
     }
 }
 
+pub(super) fn with_note(reason: String, note: Option<String>) -> String {
+    note.into_iter()
+        .fold(reason, |reason, note| format!("{reason}. {note}"))
+}
+
 async fn service(cluster: &Cluster, services: &Services, text: &str) -> Option<Service> {
     match may_be_service(cluster, text) {
         true => services.find(text).await,
@@ -219,14 +279,14 @@ async fn service(cluster: &Cluster, services: &Services, text: &str) -> Option<S
 }
 
 /// The addresses that this node's kernel takes for its own.
-pub(super) fn local_networks() -> Vec<IpNet> {
+pub(in crate::policies) fn local_networks() -> Vec<IpNet> {
     let local = Netlink::open().and_then(|mut netlink| netlink.local_networks());
     local
         .or_warn("cannot list this machine's addresses")
         .unwrap_or_default()
 }
 
-pub(super) fn is_link_local(network: &IpNet) -> bool {
+pub(in crate::policies) fn is_link_local(network: &IpNet) -> bool {
     matches!(network, IpNet::V4(network) if network.addr().is_link_local())
 }
 

@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use wire::Mac;
 
 use super::Enforcement;
+use super::answers::with_note;
 use super::strangers::Places;
 use crate::conditions::unix_now;
 use crate::inventory::workload;
@@ -66,10 +67,11 @@ struct Seen {
 
 impl DeniedLog {
     /// Adds a packet that was logged with `prefix`. For [`AUDITED`], `cluster` has those policies.
+    /// `lookup` is from [`Enforcement::lookup`].
     fn add(
         &mut self,
         cluster: &Cluster,
-        connection: Connection,
+        (connection, lookup): (Connection, (Option<String>, Option<String>)),
         header: &[u8],
         prefix: &str,
         now: u64,
@@ -87,13 +89,17 @@ impl DeniedLog {
         if audited && denial.is_none() {
             return;
         }
-        let key = (describe(cluster, &connection), audited);
+        let (mut key, (domain, note)) = ((describe(cluster, &connection), audited), lookup);
+        key.0.server.domain = domain;
         let before = self.seen.remove(&key);
         let count = before.as_ref().map_or(0, |seen| seen.count) + 1;
         let before = before.filter(|seen| now <= seen.last + DeniedConnection::LASTS);
         let first = before.as_ref().map(|seen| seen.first);
         let (reason, policy) = match (denial, before) {
-            (Some((denial, _)), _) => (reason(&judgement), denial.reason.policies()),
+            (Some((denial, _)), _) => (
+                with_note(reason(&judgement), note),
+                denial.reason.policies(),
+            ),
             (None, _) if prefix == RESET => (LOST.to_owned(), None),
             // The policies have changed since the kernel logged the packet.
             (None, Some(seen)) => (seen.reason, seen.policy),
@@ -254,9 +260,7 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
             };
             let audited = packet.prefix == AUDITED;
             let cluster = &mut clusters[usize::from(audited)];
-            let cluster = cluster.get_or_insert_with(|| {
-                enforcement.judging(|policies| policies.cluster_around(&ends, audited))
-            });
+            let cluster = cluster.get_or_insert_with(|| enforcement.judging_around(&ends, audited));
             // Either end may get a reset. Prefer the roles that policies allow, then the lower port.
             let rank = |one: &Connection| (!cluster.judge(one).allowed(), one.port);
             let (connection, header) = match packet.prefix == RESET && rank(&answered) < rank(&sent)
@@ -264,8 +268,15 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
                 true => (answered, &[][..]),
                 false => (sent, &packet.header[..]),
             };
+            let lookup = enforcement.lookup(cluster, [connection.client, connection.server]);
             let mut denied = enforcement.denied.lock();
-            denied.add(cluster, connection, header, &packet.prefix, unix_now());
+            denied.add(
+                cluster,
+                (connection, lookup),
+                header,
+                &packet.prefix,
+                unix_now(),
+            );
         }
         thread::sleep((thread_time().saturating_sub(began) * PAUSE_FACTOR).min(LONGEST_PAUSE));
     }
@@ -334,13 +345,14 @@ mod tests {
         }
     }
 
-    fn to_first(client: u8, port: u16) -> Connection {
-        Connection {
+    fn to_first(client: u8, port: u16) -> (Connection, (Option<String>, Option<String>)) {
+        let connection = Connection {
             client: [10, 32, 0, client].into(),
             server: [10, 32, 0, 1].into(),
             protocol: Protocol::Tcp,
             port,
-        }
+        };
+        (connection, (None, None))
     }
 
     #[test]

@@ -20,10 +20,10 @@ use crate::shortcuts::Shortcut;
 use crate::state::{PATIENCE, StateDir, StateFile};
 
 /// Shortest and longest pause between two writes.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+pub(super) const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Between them, the pause follows the size of the file.
-const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
+pub(super) const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 
 /// A file up to this size in bytes is written whole for each change.
 const SMALL: usize = 16 << 10;
@@ -77,9 +77,12 @@ impl Enforcement {
     pub async fn save(&self, state: &StateDir) {
         if self.progress() == Progress::Enforcing {
             let (own, state) = (self.clone(), state.clone());
-            spawn_blocking(move || own.store(&state, None))
-                .await
-                .or_warn("cannot save the policies");
+            spawn_blocking(move || {
+                own.end_lookups(&state);
+                own.store(&state, None)
+            })
+            .await
+            .or_warn("cannot save the policies");
         }
     }
 

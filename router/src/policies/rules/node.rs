@@ -9,10 +9,11 @@ use super::roles::{End, Roles};
 use super::{
     ADDRESS, AUDIT, BEFORE_FILTER, CLASS, Direction, EGRESS, Enforced, Generation, IF_PEER,
     NETWORKS, NO_CONNECTION, OWN_NODE, PEERS, PolicyRules, REMEMBER, find_side, has_state,
-    if_saved_copy, pass_discovery, tracked,
+    if_saved_copy, is_protocol, pass_discovery, tracked,
 };
 use crate::rules::{
-    DNS_PORT, DST_NAT, IpFamily, accept, chain, filter, flags, goto, is, is_not, jump, lookup, rule,
+    DNS_PORT, DST_NAT, IpFamily, TCP, UDP, accept, chain, filter, flags, goto, is, is_not, jump,
+    lookup, rule,
 };
 
 pub(super) const TO_NODE: Direction = Direction {
@@ -87,14 +88,10 @@ fn judge_node() -> Vec<Rule> {
             )
         };
         let client = Roles::Tracked.address(family, End::Client, ADDRESS);
+        let may_ask = EGRESS.allows(family, Roles::Asked, NETWORKS);
+        let queries = [UDP, TCP].map(|protocol| [is_redirected_query(protocol), may_ask.clone()]);
+        rules.extend(queries.map(|query| remember(query.concat())));
         rules.extend([
-            remember(
-                [
-                    is_redirected_query(),
-                    EGRESS.allows(family, Roles::Asked, NETWORKS),
-                ]
-                .concat(),
-            ),
             TO_NODE.judge(family, Roles::Tracked),
             remember(TO_NODE.isolates(family, Roles::Tracked)),
             remember(vec![client, lookup(&family.name(AUDIT), false)]),
@@ -104,14 +101,19 @@ fn judge_node() -> Vec<Rule> {
 }
 
 /// Matches the DNS queries that the router takes on their way to a resolver.
-fn is_redirected_query() -> Vec<Expr> {
+fn is_redirected_query(protocol: u8) -> Vec<Expr> {
     let ports = [
         tracked(Tracked::AskedPort, ADDRESS),
         is(&DNS_PORT.to_be_bytes()),
         tracked(Tracked::ServerPort, ADDRESS),
         is_not(&DNS_PORT.to_be_bytes()),
     ];
-    [&flags(Tracked::Status, DST_NAT, is_not)[..], &ports].concat()
+    [
+        &flags(Tracked::Status, DST_NAT, is_not)[..],
+        &is_protocol(protocol),
+        &ports,
+    ]
+    .concat()
 }
 
 /// DNS caches on nodes turn connection tracking off.

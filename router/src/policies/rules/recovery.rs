@@ -18,7 +18,8 @@ use super::node::TO_NODE;
 use super::roles::{End, Roles};
 use super::{
     ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, RESET, RST, UNRECORDED,
-    goto, has_state, is_original, is_protocol, jump, logged, of_isolated_pods, tcp_flags, tracked,
+    goto, has_state, is_original, is_protocol, is_reply, jump, logged, of_isolated_pods, tcp_flags,
+    tracked,
 };
 use crate::rules::{
     ACK, DENIED_STRAY, DST_NAT, ICMP, ICMPV6, IpFamily, SYN, TCP, UDP, accept, chain, drop_as,
@@ -166,10 +167,6 @@ pub(super) fn accept_established(is_allowed: &[Expr]) -> Vec<Rule> {
         // The client's acknowledgement renews the record.
         rule([&is_reply()[..], &is_protocol(TCP), is_allowed, &[accept()]].concat()),
     ]
-}
-
-fn is_reply() -> Vec<Expr> {
-    vec![tracked(Tracked::IsReply, ADDRESS), is(&[1])]
 }
 
 fn record() -> Vec<Rule> {

@@ -115,7 +115,7 @@ fn updates_equal_a_full_compile_after_each_event() {
             for _ in 0..=seed % 3 {
                 random_event(&mut policies.lock(), &mut others, &mut random);
             }
-            tables.apply(compiled.update(&policies, &inventory.snapshot()));
+            tables.apply(compiled.update(&policies, &inventory.snapshot(), &Shared::default()));
             assert_eq!(
                 tables,
                 policies.lock().cluster().compile("n1"),
@@ -230,7 +230,7 @@ fn pod_elsewhere_changes_one_element_and_writes_one_record() {
     let mut compiled = Compiled::new(&inventory.snapshot());
     assert!(
         compiled
-            .update(&policies, &inventory.snapshot())
+            .update(&policies, &inventory.snapshot(), &Shared::default())
             .peers
             .len()
             >= 98 * 30
@@ -238,7 +238,7 @@ fn pod_elsewhere_changes_one_element_and_writes_one_record() {
     for pods in [31, 30, 29] {
         let earlier = inventory.snapshot();
         announce(7, pods);
-        let update = compiled.update(&policies, &inventory.snapshot());
+        let update = compiled.update(&policies, &inventory.snapshot(), &Shared::default());
         assert_eq!((update.peers.len(), update.rest), (1, None));
         assert!(inventory.snapshot().save_changes(1, &earlier, None).len() < 300);
     }

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use control::first_few;
 use ipnet::{IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use policy::{
-    Cluster, Labels, NamedPort, Namespaces, Node, Peer, Pod, Port, Protocol, Rule, Selector, areas,
+    Cluster, DomainName, Labels, NamedPort, Namespaces, Node, Peer, Pod, Port, Protocol, Rule,
+    Selector, areas,
 };
 
+use super::super::question::domains::ordinary_address;
 use super::super::question::is_generated;
 
 /// Most members of a group that are named.
@@ -32,6 +34,8 @@ pub(super) struct End<'a> {
 pub(super) enum Member<'a> {
     Pod(&'a Arc<Pod>, IpAddr),
     Node(&'a Node, IpAddr),
+    /// A host outside whose name matches.
+    Host(&'a DomainName, IpAddr),
     Other(IpAddr),
 }
 
@@ -45,21 +49,24 @@ pub(super) struct Pair<'a> {
 impl<'a> Member<'a> {
     pub(super) const fn address(&self) -> IpAddr {
         match *self {
-            Self::Pod(_, address) | Self::Node(_, address) | Self::Other(address) => address,
+            Self::Pod(_, address)
+            | Self::Node(_, address)
+            | Self::Host(_, address)
+            | Self::Other(address) => address,
         }
     }
 
     pub(super) const fn pod(&self) -> Option<&'a Arc<Pod>> {
         match *self {
             Self::Pod(pod, _) => Some(pod),
-            Self::Node(..) | Self::Other(_) => None,
+            Self::Node(..) | Self::Host(..) | Self::Other(_) => None,
         }
     }
 
     pub(super) const fn node(&self) -> Option<&'a Node> {
         match *self {
             Self::Node(node, _) => Some(node),
-            Self::Pod(..) | Self::Other(_) => None,
+            Self::Pod(..) | Self::Host(..) | Self::Other(_) => None,
         }
     }
 
@@ -68,7 +75,7 @@ impl<'a> Member<'a> {
         match *self {
             Self::Pod(pod, _) => &pod.node,
             Self::Node(node, _) => &node.name,
-            Self::Other(_) => "",
+            Self::Host(..) | Self::Other(_) => "",
         }
     }
 }
@@ -92,6 +99,10 @@ impl<'a> End<'a> {
         let (Some(one), Some(two)) = (self.members.first(), server.members.first()) else {
             return Vec::new();
         };
+        // Names apply only to egress.
+        if matches!(one, Member::Host(..)) {
+            return Vec::new();
+        }
         if std::ptr::eq(self, server) && self.is_pod() {
             let mut pairs = vec![pair(one, one, &self.name, "itself")];
             if let Some(other) = self.members.get(1) {
@@ -199,7 +210,7 @@ pub(super) fn ends<'a>(
                 let labels = selectors.matching(&node.labels);
                 nodes.entry((labels, zone)).or_default().push(member);
             }
-            Member::Other(_) => {}
+            Member::Host(..) | Member::Other(_) => {}
         }
     }
 
@@ -230,6 +241,12 @@ pub(super) fn ends<'a>(
     }
     for (name, address) in zones.others(&owned) {
         ends.push(unchanged(name, vec![Member::Other(address)]));
+    }
+    let domains = BTreeSet::from_iter(rules.iter().flat_map(|rule| rule.domains()));
+    if let Some(address) = ordinary_address(rules.iter().copied(), is_v4) {
+        let host =
+            |name: &'a DomainName| unchanged(name.to_string(), vec![Member::Host(name, address)]);
+        ends.extend(domains.into_iter().map(host));
     }
     ends
 }
@@ -290,7 +307,7 @@ impl<'a> Selectors<'a> {
         let peers = peers.filter_map(|peer| match peer {
             Peer::Pods(selector) => Some(&selector.pods),
             Peer::Nodes(selector) => Some(selector),
-            Peer::Block(_) | Peer::NewPods(_) | Peer::Unknown => None,
+            Peer::Block(_) | Peer::Domain(_) | Peer::NewPods(_) | Peer::Unknown => None,
         });
         let network = clusters
             .iter()

@@ -1,0 +1,224 @@
+//! The thread that reads DNS answers, brings their addresses to the kernel, and then releases the
+//! packets that wait for them. It starts with the first pod that needs it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, thread};
+
+use anyhow::Context as _;
+use hostnet::errors::ResultExt as _;
+use hostnet::kernel::{self, Feature, Missing};
+use hostnet::nft::{LoggedPacket, PacketLog, PacketQueue};
+use hostnet::poll::{PollFd, PollFlags, poll};
+use socket2::Socket;
+use tokio::sync::watch;
+
+use super::Enforcement;
+use crate::conditions::unix_now;
+use crate::handover::{HeldSockets, Labelled};
+use crate::policies::compiled::Compiled;
+use crate::policies::lookups::answer::Answer;
+use crate::policies::lookups::packets::Packets;
+use crate::policies::rules::{ANSWER_LEN, FOR_NODE, Watch};
+use crate::shared::Shared;
+
+/// The numbers of log groups and queues. Each router of a machine takes one.
+const GROUPS: std::ops::RangeInclusive<u16> = 6841..=6872;
+/// The prefix of the sockets' labels in a handover.
+const LABEL: &str = "lookups ";
+/// Answers gather for this long, unless a packet waits. Each transaction is work for others too.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// Answers that are read at once, and the most batches before the next transaction.
+const BATCH: usize = 64;
+const MAX_BATCHES: usize = 256;
+
+/// What the thread and the rules share.
+#[derive(Debug, Default)]
+pub(super) struct Learner {
+    pub(super) resolvers: BTreeSet<IpAddr>,
+    /// See [`Watch::has_node`].
+    pub(super) has_node: bool,
+    /// See [`Compiled::watched`].
+    pub(super) watched: BTreeSet<IpAddr>,
+    /// Whether a pod has a rule by DNS name.
+    pub(super) is_needed: bool,
+    /// `None` in a router that only restores the last rules.
+    pub(super) held: Option<HeldSockets>,
+    /// The thread's group, and whether it has a queue. Or why it does not run.
+    pub(super) started: Option<Result<(u16, bool), String>>,
+    /// The revision of the lookups.
+    pub(super) revision: watch::Sender<u64>,
+    pub(super) streams_evicted: u64,
+    /// Set when the answers belong to the next router. The thread holds it during a turn.
+    pub(super) has_stopped: Shared<bool>,
+}
+
+struct Sockets {
+    group: u16,
+    log: PacketLog,
+    queue: Option<PacketQueue>,
+}
+
+impl Enforcement {
+    /// What the rules have to copy. Starts the thread, so that it misses no answer.
+    pub(super) fn watch(&self, compiled: Option<&Compiled>) -> Option<Watch> {
+        let mut learner = self.learner.lock();
+        learner.watched = compiled.map(|one| one.watched.clone()).unwrap_or_default();
+        learner.is_needed = compiled.is_some_and(|one| !one.naming.is_empty());
+        let compiled = compiled.filter(|one| !one.watched.is_empty())?;
+        if learner.started.is_none() {
+            let started = self.start_learner(learner.held.as_ref()?);
+            learner.started = Some(started.map_err(|error| format!("{error:#}")));
+        }
+        let (group, has_queue) = learner.started.clone()?.ok()?;
+        Some(Watch {
+            group,
+            resolvers: learner.resolvers.clone(),
+            pods: compiled.watched.clone(),
+            has_node: learner.has_node,
+            held: has_queue.then(|| compiled.naming.clone()),
+        })
+    }
+
+    fn start_learner(&self, held: &HeldSockets) -> anyhow::Result<(u16, bool)> {
+        let sockets = Sockets::open(held)?;
+        held.replace(LABEL, sockets.labelled()?);
+        let (own, started) = (self.clone(), (sockets.group, sockets.queue.is_some()));
+        thread::Builder::new()
+            .name("lookups".to_owned())
+            .spawn(move || {
+                if let Err(error) = own.learn(sockets) {
+                    own.learner.lock().started = Some(Err(error.to_string()));
+                }
+            })?;
+        Ok(started)
+    }
+
+    fn learn(&self, mut sockets: Sockets) -> io::Result<()> {
+        let (mut packets, has_stopped) =
+            (Packets::default(), self.learner.lock().has_stopped.clone());
+        loop {
+            sockets.wait(true, None)?;
+            let has_stopped = has_stopped.lock();
+            if *has_stopped {
+                return Ok(());
+            }
+            // The log has each answer before its client does, and so before these packets.
+            let waiting = sockets.queue.as_mut().and_then(PacketQueue::latest);
+            for _ in 0..MAX_BATCHES {
+                let logged = sockets.log.waiting(BATCH);
+                self.read_answers(&mut packets, &logged);
+                if logged.len() < BATCH {
+                    break;
+                }
+            }
+            self.enforce_lookups();
+            if let Some((queue, id)) = sockets.queue.as_ref().zip(waiting) {
+                queue
+                    .release(id)
+                    .or_warn("cannot release the packets that wait for DNS answers");
+            }
+            drop(has_stopped);
+            self.learner.lock().streams_evicted = packets.evicted;
+            sockets.wait(false, Some(BATCH_INTERVAL))?;
+        }
+    }
+
+    fn read_answers(&self, packets: &mut Packets, logged: &[LoggedPacket]) {
+        let (inventory, now) = (self.inventory.snapshot(), unix_now());
+        for packet in logged {
+            let Some((client, messages)) = packets.read(&packet.bytes) else {
+                continue;
+            };
+            for mut answer in messages.iter().filter_map(|message| Answer::parse(message)) {
+                // Whoever controls an allowed name must not open the way to a new pod.
+                answer
+                    .addresses
+                    .retain(|one| !inventory.ranges().contains(*one) && !inventory.is_old(one));
+                let asker = (packet.prefix != FOR_NODE).then_some(client);
+                self.lookups.lock().learn(asker, &answer, now);
+            }
+        }
+    }
+
+    /// Brings the changes of the lookups to the kernel.
+    pub(super) fn enforce_lookups(&self) {
+        let Some(mut keeper) = self.keeper.as_ref().map(Shared::lock) else {
+            return;
+        };
+        let mut compiled = self.compiled.lock();
+        let update = compiled
+            .as_mut()
+            .map(|compiled| compiled.update_hosts(&self.lookups));
+        if let Some(update) = update.filter(|update| *update != policy::Update::default())
+            && keeper
+                .update(update, None)
+                .or_warn("cannot enforce DNS answers")
+                .is_none()
+        {
+            // The next run starts over, and raises the condition if that fails too.
+            *compiled = None;
+            self.inventory.notify();
+        }
+        let revision = self.lookups.lock().revision;
+        let replace = |last: &mut u64| std::mem::replace(last, revision) != revision;
+        self.learner.lock().revision.send_if_modified(replace);
+    }
+}
+
+impl Sockets {
+    /// Continues with the last router's, which have kept what came meanwhile.
+    fn open(held: &HeldSockets) -> anyhow::Result<Self> {
+        let mut missing = kernel::missing([Feature::Log, Feature::Limit, Feature::Queue].into())?;
+        let has_queue = !missing.remove(&Feature::Queue);
+        anyhow::ensure!(missing.is_empty(), Missing(missing));
+        let inherit = |kind, group| -> Option<OwnedFd> {
+            let socket = held.get(&label(kind, group))?.try_clone();
+            socket.or_warn("cannot take over a socket").map(Into::into)
+        };
+        let open = |group| -> anyhow::Result<Self> {
+            let log = inherit("log", group).map(PacketLog::inherit);
+            let queue = inherit("queue", group).map(|socket| PacketQueue::inherit(socket, group));
+            let queue = || queue.map_or_else(|| PacketQueue::bind(group), Ok);
+            Ok(Self {
+                group,
+                log: log.map_or_else(|| PacketLog::bind(group, ANSWER_LEN), Ok)?,
+                queue: has_queue.then(queue).transpose()?,
+            })
+        };
+        let inherited = GROUPS.filter(|group| held.get(&label("log", *group)).is_some());
+        let mut opened = inherited.chain(GROUPS).map(open);
+        let first = opened.next().context("there are no groups")?;
+        first.or_else(|error| opened.find_map(Result::ok).ok_or(error))
+    }
+
+    fn labelled(&self) -> io::Result<Labelled> {
+        let queue = self.queue.iter().map(|queue| ("queue", queue.as_fd()));
+        let labelled = queue
+            .chain([("log", self.log.as_fd())])
+            .map(|(kind, socket)| {
+                Ok((
+                    label(kind, self.group),
+                    Arc::new(Socket::from(socket.try_clone_to_owned()?)),
+                ))
+            });
+        labelled.collect()
+    }
+
+    fn wait(&self, for_answers: bool, limit: Option<Duration>) -> io::Result<()> {
+        let log = for_answers.then(|| self.log.as_fd());
+        let all = self.queue.iter().map(AsFd::as_fd).chain(log);
+        poll(
+            &mut Vec::from_iter(all.map(|socket| PollFd::new(socket, PollFlags::POLLIN))),
+            limit,
+        )
+        .map(drop)
+    }
+}
+
+fn label(kind: &str, group: u16) -> String {
+    format!("{LABEL}{kind} {group}")
+}
