@@ -15,6 +15,7 @@ mod flows;
 mod idle;
 mod ipam;
 mod latency;
+mod lookups;
 mod machine;
 mod mesh;
 mod mtu;
@@ -86,6 +87,8 @@ enum Verb {
     Torture(torture::Args),
     /// Measure network policies: packets between two pods, and nftables updates
     Policy(policy::Args),
+    /// Measure a router's CPU time for DNS answers, under a policy by name
+    Lookups(lookups::Args),
     /// Measure a router's CPU time and memory while a client polls the flows of many connections
     Flows(flows::Args),
     /// Measure a router's CPU time with 16,384 idle connections in the shortcut, in about 90 s
@@ -144,6 +147,7 @@ fn main() -> ExitCode {
             Verb::Torture(args) => torture::run(&args, &interrupt),
             Verb::Policy(args) => policy::run(&args, &interrupt),
             Verb::Idle(args) => idle::run(&args, &interrupt),
+            Verb::Lookups(args) => lookups::run(&args, &interrupt),
             Verb::Flows(args) => flows::run(&args, &interrupt),
             Verb::DockerNames(args) => docker_names::run(&args, &interrupt),
             Verb::Names(args) => names::run(&args, &interrupt),
