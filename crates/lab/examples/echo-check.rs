@@ -8,6 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 const PORT: u16 = 7;
+/// The machines have no DNS server, so a client sends the answer that it wants to get.
+const DNS_PORT: u16 = 53;
 /// An emulated machine can stall for long.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 const STREAM_LEN: usize = 1 << 20;
@@ -23,15 +25,17 @@ fn main() -> io::Result<()> {
 }
 
 fn serve() -> io::Result<()> {
-    let any = (Ipv6Addr::UNSPECIFIED, PORT);
-    let (socket, listener) = (UdpSocket::bind(any)?, TcpListener::bind(any)?);
-    thread::spawn(move || -> io::Result<()> {
-        let mut datagram = [0; 2048];
-        loop {
-            let (len, client) = socket.recv_from(&mut datagram)?;
-            socket.send_to(&datagram[..len], client)?;
-        }
-    });
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT))?;
+    for port in [PORT, DNS_PORT] {
+        let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))?;
+        thread::spawn(move || -> io::Result<()> {
+            let mut datagram = [0; 2048];
+            loop {
+                let (len, client) = socket.recv_from(&mut datagram)?;
+                socket.send_to(&datagram[..len], client)?;
+            }
+        });
+    }
     for stream in listener.incoming() {
         let stream = stream?;
         stream.set_nodelay(true)?;
