@@ -344,6 +344,7 @@ fn show_denied(denied: &DeniedConnections, of_all: bool) -> String {
             "denied"
         };
         let now = match denied.is_allowed_now {
+            true if connection.server.domain.is_some() => ". It is allowed now",
             true => ". The policies have changed since, or the pods",
             false => "",
         };

@@ -39,6 +39,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 const LOST: &str = "reset, because conntrack has lost the connection and this node has no record \
     of which end opened it. Policies allow only this direction";
 
+/// The reason for a denied packet to a name that is allowed by now.
+const EARLY: &str = "it came before the kernel had the address from its DNS answer";
+
 /// See the module.
 #[derive(Debug, Clone, Default)]
 pub(super) struct DeniedLog {
@@ -101,6 +104,9 @@ impl DeniedLog {
                 denial.reason.policies(),
             ),
             (None, _) if prefix == RESET => (LOST.to_owned(), None),
+            (None, None) if matches!(cluster.owner(connection.server), Owner::Host(_)) => {
+                (EARLY.to_owned(), None)
+            }
             // The policies have changed since the kernel logged the packet.
             (None, Some(seen)) => (seen.reason, seen.policy),
             (None, None) => (
