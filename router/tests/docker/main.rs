@@ -7,6 +7,7 @@ mod addresses;
 mod continuity;
 #[path = "../common/dns.rs"]
 mod dns;
+mod dns_policy;
 mod firewalls;
 #[path = "../common/forbidden.rs"]
 mod forbidden;

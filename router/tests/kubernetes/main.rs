@@ -8,6 +8,7 @@
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
 mod addresses;
+mod dns_policy;
 mod helm;
 mod migration;
 mod pages;
@@ -103,6 +104,7 @@ fn later_steps() -> Vec<Trial> {
         step(packets_of_a_pod_can_be_captured),
         step(lasting_problem_is_an_event),
         step(policies_decide_who_reaches_pods),
+        step(dns_policy::sandbox_reaches_only_its_names),
         step(addresses::pods_keep_their_addresses_on_another_node),
         step(a_router_may_change_its_own_node_only),
         step(restart::rolling_restart_loses_no_packet),
