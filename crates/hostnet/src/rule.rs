@@ -39,6 +39,8 @@ pub struct AnyRule {
     pub suppressed: Option<u32>,
     /// The rule is only for packets to this port.
     pub port: Option<u16>,
+    /// The rule is only for packets whose mark has this value in the bits of this mask.
+    pub mark: Option<(u32, u32)>,
     has_more: bool,
 }
 
@@ -57,6 +59,7 @@ impl AnyRule {
             rule,
             suppressed: u32::from(to.prefix_len()).checked_sub(1),
             port: None,
+            mark: None,
             has_more: false,
         }
     }
@@ -75,6 +78,18 @@ impl AnyRule {
             rule,
             suppressed: None,
             port,
+            mark: None,
+            has_more: true,
+        }
+    }
+
+    /// Selects a table for packets with a mark, given as value and mask.
+    pub const fn marked(rule: Rule, mark: (u32, u32)) -> Self {
+        Self {
+            rule,
+            suppressed: None,
+            port: None,
+            mark: Some(mark),
             has_more: true,
         }
     }
@@ -183,6 +198,10 @@ impl AnyRule {
         let mut message = message(&self.rule);
         let suppressed = self.suppressed.map(RuleAttribute::SuppressPrefixLen);
         message.attributes.extend(suppressed);
+        if let Some((value, mask)) = self.mark {
+            let mark = [RuleAttribute::FwMark(value), RuleAttribute::FwMask(mask)];
+            message.attributes.extend(mark);
+        }
         if let Some(port) = self.port {
             message.attributes.extend([
                 RuleAttribute::IpProtocol(IpProtocol::Udp),
@@ -257,7 +276,7 @@ fn read(answer: &Answer<'_>) -> Result<Option<AnyRule>, &'static str> {
     let (mut from, mut to) = (unspecified, unspecified);
     let (mut table, mut priority) = (table.into(), 0);
     let mut has_more = action != FR_ACT_TO_TBL || tos != 0 || flags != [0; 4];
-    let (mut suppressed, mut port) = (None, None);
+    let (mut suppressed, mut port, mut mark, mut mask) = (None, None, 0, None);
     for (kind, value) in answer.attributes(HEADER_LEN) {
         match kind {
             FRA_SRC => from = ip(value).ok_or("source")?,
@@ -268,6 +287,8 @@ fn read(answer: &Answer<'_>) -> Result<Option<AnyRule>, &'static str> {
             FRA_SUPPRESS_PREFIXLEN => suppressed = int(value).filter(|len| *len != u32::MAX),
             FRA_PROTOCOL => {}
             FRA_DPORT_RANGE => (port, has_more) = (field(value, 0).map(u16::from_ne_bytes), true),
+            FRA_FWMARK => mark = int(value).ok_or("mark")?,
+            FRA_FWMASK => (mask, has_more) = (int(value), true),
             _ => has_more = true,
         }
     }
@@ -282,6 +303,7 @@ fn read(answer: &Answer<'_>) -> Result<Option<AnyRule>, &'static str> {
         rule,
         suppressed,
         port,
+        mark: mask.map(|mask| (mark, mask)),
         has_more,
     }))
 }
@@ -293,7 +315,9 @@ const FR_ACT_TO_TBL: u8 = 1;
 const FRA_DST: u16 = 1;
 const FRA_SRC: u16 = 2;
 const FRA_PRIORITY: u16 = 6;
+const FRA_FWMARK: u16 = 10;
 const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
 const FRA_TABLE: u16 = 15;
+const FRA_FWMASK: u16 = 16;
 const FRA_PROTOCOL: u16 = 21;
 const FRA_DPORT_RANGE: u16 = 24;

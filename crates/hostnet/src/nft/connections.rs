@@ -254,6 +254,27 @@ impl Nft {
         keys.iter().try_for_each(|key| self.delete_entry(key))
     }
 
+    /// Forgets the connections for which `select` returns true. It gets the client, the server, and
+    /// the address under which the server sees the client.
+    ///
+    /// # Errors
+    /// As [`Nft::connections`].
+    pub fn forget_by_source(
+        &mut self,
+        select: impl Fn(IpAddr, IpAddr, IpAddr) -> bool,
+    ) -> Result<(), NftError> {
+        let mut keys = Vec::new();
+        self.entries(|entry| {
+            if let Some(original) = Tuple::read(entry.original)
+                && let Some(reply) = Tuple::read(entry.reply)
+                && select(original.source, reply.source, reply.destination)
+            {
+                keys.push(EntryKey::of(entry, original.source));
+            }
+        })?;
+        keys.iter().try_for_each(|key| self.delete_entry(key))
+    }
+
     fn delete_entry(&mut self, connection: &EntryKey) -> Result<(), NftError> {
         let forget = |messages: &mut Messages| {
             messages.add(Kind::DelConnection, NLM_F_ACK, connection.family, |a| {

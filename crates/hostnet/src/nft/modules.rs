@@ -34,7 +34,9 @@ impl Expr {
             Self::Hash(_) => Feature::Hash,
             Self::Limit(_) | Self::LimitEach(..) => Feature::Limit,
             Self::Masquerade => Feature::Masquerade,
-            Self::Translate { .. } | Self::TranslateSource(_) => Feature::Nat,
+            Self::Translate { .. } | Self::TranslateSource(_) | Self::TranslateSourceAndPort(_) => {
+                Feature::Nat
+            }
             Self::Redirect => Feature::Redirect,
             Self::Reset => Feature::Reject,
             Self::ControlGroup(_) => Feature::Socket,

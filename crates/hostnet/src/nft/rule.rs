@@ -161,6 +161,8 @@ pub enum Expr {
     },
     /// Gives the connection the source address in the first register, of this family.
     TranslateSource(Field),
+    /// The same with a random port, as [`Masquerade`](Self::Masquerade) chooses it.
+    TranslateSourceAndPort(Field),
     /// Drops a TCP segment, and sends a reset to its sender.
     Reset,
     /// Ends the rule with a verdict.
@@ -424,7 +426,9 @@ impl Expr {
             Self::ControlGroup(_) => "socket",
             Self::Redirect => "redir",
             Self::Reset => "reject",
-            Self::Translate { .. } | Self::TranslateSource(_) => "nat",
+            Self::Translate { .. } | Self::TranslateSource(_) | Self::TranslateSourceAndPort(_) => {
+                "nat"
+            }
             Self::Mask(_) | Self::MaskAndFlip(..) => "bitwise",
             Self::Compare(..) => "cmp",
             Self::Lookup { .. } | Self::Find { .. } => "lookup",
@@ -518,6 +522,11 @@ impl Expr {
                 data.be32(1, 0);
                 data.be32(2, if *family == Field::Ipv6 { 10 } else { 2 });
                 data.be32(3, FIRST);
+            }
+            Self::TranslateSourceAndPort(family) => {
+                Self::TranslateSource(*family).encode(data);
+                // `NFTA_NAT_FLAGS`.
+                data.be32(7, FULLY_RANDOM);
             }
             Self::WriteLink { offset, len } => {
                 data.be32(2, Base::Link as u32);
