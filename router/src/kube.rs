@@ -22,6 +22,7 @@
 pub(crate) mod annotations;
 pub(crate) mod api;
 mod connection;
+pub(crate) mod egress;
 mod events;
 mod hints;
 mod own_pods;

@@ -3,6 +3,7 @@
 use kube::api::ObjectMeta;
 use strsim::damerau_levenshtein as distance;
 
+use super::egress::Binding;
 use crate::inventory::{MAX_MUTE_LEN, MUTE};
 
 /// Of a pod: its address.
@@ -11,11 +12,15 @@ pub(crate) const ADDRESS: &str = "weft/address";
 pub(crate) const ADDRESSES: &str = "weft/addresses";
 /// Of a Namespace: the subnet of its other pods.
 pub(crate) const SUBNET: &str = "weft/subnet";
+/// Of a Namespace: the addresses under which its pods leave the cluster.
+pub(crate) const EGRESS: &str = "weft/egress";
+/// Of a Namespace: the destinations to which that applies.
+pub(crate) const EGRESS_TO: &str = "weft/egress-to";
 /// With the value `true`, a policy only reports what it would deny.
 pub(crate) const AUDIT: &str = "weft/audit";
 
 /// Names that people use for each annotation.
-const NAMES: [(&str, &[&str]); 5] = [
+const NAMES: [(&str, &[&str]); 7] = [
     (
         ADDRESS,
         &[
@@ -34,6 +39,11 @@ const NAMES: [(&str, &[&str]); 5] = [
         &["addresses", "addrs", "ips", "ipaddrs", "ipaddresses"],
     ),
     (SUBNET, &["subnet", "cidr", "range", "pool", "ippool"]),
+    (
+        EGRESS,
+        &["egress", "egressip", "egressips", "egressgateway"],
+    ),
+    (EGRESS_TO, &["egressto", "egressdestinations"]),
     (AUDIT, &["audit"]),
     (MUTE, &["mute", "silence"]),
 ];
@@ -65,7 +75,13 @@ pub(super) fn mistakes(place: Place, metadata: &ObjectMeta) -> Vec<String> {
         (Place::Pod, MUTE) => mute_mistake(value),
         _ => mistake(place, key, is_label),
     });
-    mistakes.take(MOST).collect()
+    let of_namespace = metadata
+        .annotations
+        .as_ref()
+        .filter(|_| place == Place::Namespace);
+    let invalid = of_namespace.and_then(Binding::read).and_then(Result::err);
+    let invalid = invalid.map(|why| format!("The pod cannot reach the outside: {why}."));
+    invalid.into_iter().chain(mistakes).take(MOST).collect()
 }
 
 fn mute_mistake(value: &str) -> Option<String> {
@@ -84,7 +100,7 @@ fn mute_mistake(value: &str) -> Option<String> {
 fn mistake(place: Place, key: &str, is_label: bool) -> Option<String> {
     let (object, valid): (_, &[&str]) = match place {
         Place::Pod => ("the pod", &[ADDRESS, ADDRESSES]),
-        Place::Namespace => ("its Namespace", &[ADDRESSES, SUBNET]),
+        Place::Namespace => ("its Namespace", &[ADDRESSES, SUBNET, EGRESS, EGRESS_TO]),
         Place::Workload => ("its workload", &[]),
     };
     if !is_label && valid.contains(&key) {
@@ -94,11 +110,13 @@ fn mistake(place: Place, key: &str, is_label: bool) -> Option<String> {
     let remedy = match (meant(key), place) {
         (None, _) if !is_own => return None,
         (None, _) => format!(
-            "pods take {ADDRESS} or {ADDRESSES} and {MUTE}, and Namespaces take {ADDRESSES} and \
-             {SUBNET}"
+            "pods take {ADDRESS} or {ADDRESSES} and {MUTE}, and Namespaces take {ADDRESSES}, \
+             {SUBNET}, {EGRESS} and {EGRESS_TO}"
         ),
         (Some(AUDIT), _) => format!("annotate a network policy with {AUDIT}"),
-        (Some(SUBNET), _) => format!("annotate the Namespace with {SUBNET}"),
+        (Some(right @ (SUBNET | EGRESS | EGRESS_TO)), _) => {
+            format!("annotate the Namespace with {right}")
+        }
         (Some(MUTE), Place::Namespace) => format!("annotate its pods with {MUTE}"),
         (Some(_), Place::Namespace) => {
             format!("annotate the Namespace with {ADDRESSES}, and the pod with {ADDRESS}")
@@ -191,7 +209,7 @@ mod tests {
 
     #[test]
     fn each_dropped_doubled_or_swapped_letter_is_recognised() {
-        for right in [ADDRESS, ADDRESSES, SUBNET] {
+        for right in [ADDRESS, ADDRESSES, SUBNET, EGRESS] {
             for at in (0..right.len() - 1).filter(|at| !right[*at..at + 2].contains('/')) {
                 let (before, after) = (&right[..at], &right[at + 2..]);
                 let (one, next) = (&right[at..=at], &right[at + 1..at + 2]);
@@ -227,6 +245,21 @@ mod tests {
                 found.contains(words) && found.is_empty() == words.is_empty(),
                 "{found}"
             );
+        }
+    }
+
+    #[test]
+    fn invalid_egress_address_is_a_mistake_of_the_namespace() {
+        let found = |value: &str| {
+            let metadata = ObjectMeta {
+                annotations: Some([(EGRESS.to_owned(), value.to_owned())].into()),
+                ..ObjectMeta::default()
+            };
+            mistakes(Place::Namespace, &metadata).concat()
+        };
+        assert_eq!(found("192.0.2.7"), "");
+        for value in ["192.0.2.777", ""] {
+            assert!(found(value).contains(&format!("{EGRESS} {value:?}")));
         }
     }
 
