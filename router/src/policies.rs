@@ -80,6 +80,11 @@ impl Policies {
         &self.manifests
     }
 
+    /// Grows when the manifests may have changed.
+    pub const fn revision(&self) -> u64 {
+        self.revision
+    }
+
     /// See [`manifests`](Self::manifests).
     pub const fn manifests_mut(&mut self) -> &mut Manifests {
         self.revision += 1;

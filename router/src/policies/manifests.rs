@@ -11,7 +11,7 @@ use policy::{
 };
 use serde_json::Value;
 
-use crate::kube::annotations::{ADDRESSES, AUDIT, SUBNET};
+use crate::kube::annotations::{ADDRESSES, AUDIT, EGRESS, EGRESS_TO, SUBNET};
 /// Most problems of a manifest that are named.
 const SHOWN: usize = 5;
 
@@ -257,6 +257,12 @@ impl Manifests {
         Some(all.map(|(key, value)| (key.clone(), text(value))).collect())
     }
 
+    /// The names of the Namespaces.
+    pub fn namespace_names(&self) -> impl Iterator<Item = &str> {
+        let namespaces = self.0.keys().filter(|name| !name.is_policy());
+        namespaces.map(|name| name.name.as_str())
+    }
+
     /// The Namespaces' values of `weft/subnet`.
     pub fn subnets(&self) -> impl Iterator<Item = &str> {
         let namespaces = self
@@ -392,9 +398,10 @@ fn read_annotations(kind: Kind, annotations: &Value) -> (bool, Option<String>) {
     for (name, value) in own {
         let text = text(value);
         let remedy = match (name.as_str(), text.as_str(), value.is_string()) {
-            (ADDRESSES | SUBNET, _, _) if kind == Kind::Namespace => continue,
+            (ADDRESSES | SUBNET | EGRESS | EGRESS_TO, _, _) if kind == Kind::Namespace => continue,
             _ if kind == Kind::Namespace && name != AUDIT => {
-                "a Namespace takes weft/addresses and weft/subnet. It has no effect"
+                "a Namespace takes weft/addresses, weft/subnet, weft/egress and weft/egress-to. It \
+                 has no effect"
             }
             (AUDIT, "true", true) => {
                 is_audited = true;
