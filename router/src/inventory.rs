@@ -55,6 +55,9 @@ pub const MOST_SERVICES: usize = 1024;
 /// Most pods that are remembered after their removal.
 const MOST_REMOVED: usize = 256;
 
+/// The addresses under which a node lets pods leave the cluster, each with whether it works.
+pub type EgressOffer = BTreeMap<IpAddr, bool>;
+
 /// The pods and nodes at one moment. A clone shares all of them with its original.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
@@ -69,6 +72,7 @@ pub struct Snapshot {
     nodes: Arc<Nodes>,
     /// This node's addresses outside the overlay, and on it.
     addresses: [BTreeSet<IpAddr>; 2],
+    egress: EgressOffer,
     /// The pods on this node.
     pods: BTreeMap<AttachmentRef, Arc<OwnPod>>,
     /// The last ones that were removed, the latest first, and the number of all.
@@ -135,6 +139,7 @@ impl Snapshot {
             kubernetes,
             nodes: Arc::default(),
             addresses: <[_; 2]>::default(),
+            egress: EgressOffer::new(),
             pods: BTreeMap::new(),
             removed: Default::default(),
             services: Arc::default(),
@@ -173,6 +178,16 @@ impl Snapshot {
             self.drop_stale(self.addresses.iter().flatten().copied().collect());
         }
         changed
+    }
+
+    /// This node's egress addresses.
+    pub const fn egress(&self) -> &EgressOffer {
+        &self.egress
+    }
+
+    /// Replaces them. Returns whether they have changed.
+    pub fn set_egress(&mut self, offer: EgressOffer) -> bool {
+        std::mem::replace(&mut self.egress, offer) != self.egress
     }
 
     /// Adds a pod to this node. Returns true, for [`Inventory::update`].
@@ -294,7 +309,7 @@ impl Snapshot {
         // In a large cluster, most routers do not watch this one's Node.
         let listed = self.own_node().into_iter().flat_map(|own| &own.addresses);
         addresses.extend(listed.map(|has| has.address));
-        let node = Announcement::node(addresses, overlay_addresses);
+        let node = Announcement::node(addresses, overlay_addresses, Some(self.egress.clone()));
         let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
         let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
         let pods = pods.map(|(pod, names)| Announcement::pod(&pod, names.clone()));

@@ -28,6 +28,9 @@ pub(super) struct AnnouncedNode {
     /// Its addresses on the bridge.
     #[serde(default)]
     pub(super) overlay_addresses: BTreeSet<IpAddr>,
+    /// `None` before weft 0.4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) egress: Option<super::EgressOffer>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,10 +50,12 @@ impl Announcement {
     pub(super) const fn node(
         addresses: BTreeSet<IpAddr>,
         overlay_addresses: BTreeSet<IpAddr>,
+        egress: Option<super::EgressOffer>,
     ) -> Self {
         Self::Node(AnnouncedNode {
             addresses,
             overlay_addresses,
+            egress,
         })
     }
 

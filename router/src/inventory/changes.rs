@@ -69,6 +69,7 @@ impl Snapshot {
         self.has_other_pods(earlier)
             || self.services != earlier.services
             || self.addresses != earlier.addresses
+            || self.egress != earlier.egress
             || !Arc::ptr_eq(&self.nodes, &earlier.nodes)
     }
 

@@ -39,6 +39,8 @@ pub struct Peer {
     pub is_away: bool,
     /// Its addresses outside the overlay, and on its bridge.
     pub addresses: [BTreeSet<IpAddr>; 2],
+    /// Its egress addresses. `None` if its release ignores `weft/egress`.
+    pub egress: Option<super::EgressOffer>,
     /// Its pods.
     pub pods: Vec<Arc<Pod>>,
     /// A hash of each pod's record, so that an unchanged one is not parsed or stored again. Empty if
@@ -227,6 +229,7 @@ impl Snapshot {
             number: self.announced,
             is_away,
             addresses: <[_; 2]>::default(),
+            egress: None,
             pods: Vec::new(),
             hashes: Vec::new(),
             names: NodeNames::default(),
@@ -254,6 +257,7 @@ impl Snapshot {
                     }
                     Some(Announcement::Node(node)) => {
                         peer.addresses = [node.addresses, node.overlay_addresses];
+                        peer.egress = node.egress;
                         continue;
                     }
                     Some(Announcement::Service(service)) => {
