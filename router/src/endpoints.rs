@@ -44,6 +44,7 @@ use wire::Mac;
 
 use crate::driver::NodeHandle;
 use crate::driver::underlay::peers::MtuChoice;
+use crate::egress::Egress;
 use crate::inventory::{Inventory, OwnPod};
 use crate::policies::enforcement::Enforcement;
 use crate::rules::packet_rules::PacketRules;
@@ -75,6 +76,7 @@ pub struct Endpoints {
     rules: PacketRules,
     inventory: Inventory,
     enforcement: Enforcement,
+    pub(crate) egress: Egress,
     shortcut: Shortcut,
     gateway: Gateway,
     attachments: Shared<Attachments>,
@@ -94,6 +96,7 @@ pub(crate) struct Handles {
     pub(crate) rules: PacketRules,
     pub(crate) inventory: Inventory,
     pub(crate) enforcement: Enforcement,
+    pub(crate) egress: Egress,
     pub(crate) shortcut: Shortcut,
 }
 
@@ -113,6 +116,7 @@ impl Endpoints {
             rules: handles.rules,
             inventory: handles.inventory,
             enforcement: handles.enforcement,
+            egress: handles.egress,
             shortcut: handles.shortcut,
             gateway,
             state: attachments.state(),
@@ -195,6 +199,7 @@ impl Endpoints {
             let name = pod.pod.clone();
             self.inventory.update(|all| all.add_pod(attachment, pod));
             self.enforcement.isolate(&name, left(end)).await?;
+            self.egress.admit(&name).await?;
         }
         Ok(self.attachment(addresses, &gateways))
     }

@@ -11,6 +11,7 @@ mod features;
 pub(crate) mod follow;
 mod forwarding;
 mod limits;
+pub mod marked_routes;
 mod monitor;
 mod mtu;
 pub(crate) mod neighbours;

@@ -17,6 +17,7 @@ pub mod daemon;
 pub mod dns;
 pub mod docker;
 pub mod driver;
+pub mod egress;
 pub mod endpoints;
 pub mod flows;
 pub mod handover;

@@ -9,6 +9,7 @@ mod containers;
 mod docker;
 mod drops;
 mod edge;
+pub mod egress;
 pub mod fallback;
 mod family;
 pub mod firewall;
@@ -46,8 +47,9 @@ pub use containers::ContainerRules;
 pub use docker::{DockerShare, is_docker_port};
 pub use drops::{
     CLOSED_NETWORK, DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT,
-    LOOPBACK, OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT, ROUTER_PORT,
-    SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER, UNPUBLISHED, UNTRACKED, drop_texts,
+    LOOPBACK, NO_GATEWAY, OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT,
+    ROUTER_PORT, SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER, UNPUBLISHED, UNTRACKED,
+    drop_texts,
 };
 pub use edge::Edge;
 pub use family::IpFamily;
@@ -161,6 +163,7 @@ impl RuleSettings {
         }
         if self.edge != Edge::Closed {
             self.keep_sources(&mut packets, pods.clone(), outer, &routes.old_ranges);
+            self.steer(&mut packets, routes);
         }
         [
             self.guard(pods.clone(), routes),

@@ -29,7 +29,9 @@ pub use endpoint::{Endpoint, ParseEndpointError};
 pub use given::{Given, Source};
 pub use options::Options;
 use pasted::Position;
-pub use resolved::{CniDirs, DockerChoice, NodeAddressChoice, Settings, kernel_vxlan_port};
+pub use resolved::{
+    CniDirs, DockerChoice, NodeAddressChoice, PodsToNodes, Settings, kernel_vxlan_port,
+};
 use strsim::levenshtein as distance;
 use toml::Spanned;
 pub use variables::{environment_file, skipped_variable, unit_variables};

@@ -237,6 +237,11 @@ impl Client {
         self.call(Method::Get, path::NAMES)
     }
 
+    /// The egress gateways.
+    pub fn egress(&self) -> Result<crate::EgressStatus, ClientError> {
+        self.call(Method::Get, path::EGRESS)
+    }
+
     /// Asks what a DNS name means to a client.
     pub fn look_up(&self, request: &crate::LookupRequest) -> Result<crate::Lookup, ClientError> {
         self.call(Method::Post(&self.encode(request)?), path::LOOKUP)

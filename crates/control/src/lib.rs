@@ -25,6 +25,7 @@
 //! | `GET /v1/cluster` | | [`ClusterView`] |
 //! | `GET /v1/pods?name=..` | | [`Named`] |
 //! | `GET /v1/names` | | a list of [`NameStatus`] |
+//! | `GET /v1/egress` | | [`EgressStatus`] |
 //! | `POST /v1/lookup` | [`LookupRequest`] | [`Lookup`] |
 //! | `POST /v1/test` | [`TestRequest`] | [`TestReport`]; `conflict` while another test runs |
 //! | `POST /v1/trace` | [`TraceRequest`] | [`TraceReport`]; `null` while it runs: repeat the request |
@@ -40,6 +41,7 @@
 
 mod attach;
 mod client;
+mod egress;
 mod error;
 mod failures;
 mod health;
@@ -69,6 +71,7 @@ pub use attach::{
     GcRequest, PodRef, PublishedPorts, ReleasedAttachment,
 };
 pub use client::{Client, ClientError};
+pub use egress::{EgressRoute, EgressStatus};
 pub use error::{ApiError, ErrorCode};
 pub use failures::{
     Attempts, ConnectionCounts, FailedEnd, FailedFlow, FailingServer, Failure, IcmpError,
@@ -159,6 +162,8 @@ pub mod path {
     pub const PODS: &str = "/v1/pods";
     /// `GET`, a list of [`NameStatus`](crate::NameStatus).
     pub const NAMES: &str = "/v1/names";
+    /// `GET`, [`EgressStatus`](crate::EgressStatus).
+    pub const EGRESS: &str = "/v1/egress";
     /// `POST`, [`LookupRequest`](crate::LookupRequest).
     pub const LOOKUP: &str = "/v1/lookup";
     /// `POST`, [`TestRequest`](crate::TestRequest).

@@ -73,6 +73,12 @@ troubles! {
         "health checks fail within this node";
     OutsideCutOff, "outside_cut_off", "pods cannot reach other machines",
         "health checks to other machines fail";
+    EgressStopped, "egress_stopped", "pods of a Namespace cannot reach the outside",
+        "its `weft/egress` is invalid, or no gateway works. Run `weft status egress`";
+    EgressIgnored, "egress_ignored", "",
+        "pods on nodes with weft 0.3 ignore `weft/egress`, and leave under their node's address";
+    EgressRoutes, "egress_routes", "pods cannot reach their gateways or other nodes",
+        "the kernel refuses the routes or routing rules of `weft/egress` or `--pods-to-nodes`";
     NodeCutOff, "node_cut_off", "pods of another node cannot be reached",
         "health checks to a peer fail, although its link is up";
     PathMtu, "path_mtu", "",

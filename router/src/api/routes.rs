@@ -48,6 +48,7 @@ pub fn router(api: Arc<Api>, own_uid: u32, limit: Duration) -> Router {
         .route(path::CLUSTER, get(cluster))
         .route(path::PODS, get(pods))
         .route(path::NAMES, get(names))
+        .route(path::EGRESS, get(egress))
         .route(path::LOOKUP, post(look_up))
         .route(path::TEST, post(test))
         .route(path::TRACE, post(trace));
@@ -195,6 +196,10 @@ async fn look_up(State(api): State<Arc<Api>>, Body(request): Body<LookupRequest>
 
 async fn names(State(api): State<Arc<Api>>) -> Json<Vec<NameStatus>> {
     Json(api.names.directory().list())
+}
+
+async fn egress(State(api): State<Arc<Api>>) -> Json<control::EgressStatus> {
+    Json(api.endpoints.egress.status())
 }
 
 async fn status(State(api): State<Arc<Api>>) -> Answer<Status> {

@@ -1,6 +1,7 @@
 //! `weft status`: prints the state of a node, as text or JSON.
 
 mod cluster;
+mod egress;
 pub(super) mod follow;
 mod names;
 mod network;
@@ -93,6 +94,8 @@ enum Part {
     Ipam,
     /// The DNS records of the containers of all nodes
     Names,
+    /// The egress gateway of each Namespace, and the nodes that pods reach over the overlay
+    Egress,
 }
 
 pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
@@ -204,6 +207,13 @@ fn show(status: &Status, args: &Args) -> Result<String, String> {
             .map_err(|error| error.to_string())?;
         return names::show(&names, args.output.format());
     }
+    if args.part == Some(Part::Egress) {
+        let egress = args.router.client().egress();
+        return egress::show(
+            &egress.map_err(|error| error.to_string())?,
+            args.output.format(),
+        );
+    }
     match args.output.format() {
         Format::Text => Ok(page(status, args.part, args.verbose, has_colour())),
         Format::Json => json(status, args.part)
@@ -221,7 +231,7 @@ fn json(status: &Status, part: Option<Part>) -> serde_json::Result<String> {
         Some(Part::Links) => serde_json::to_string_pretty(&network::links(status)),
         Some(Part::Routes) => serde_json::to_string_pretty(&network::routes(status)),
         Some(Part::Targets) => serde_json::to_string_pretty(&status.targets),
-        Some(Part::Names) | None => serde_json::to_string_pretty(status),
+        Some(Part::Names | Part::Egress) | None => serde_json::to_string_pretty(status),
     }
 }
 
@@ -242,7 +252,7 @@ fn page(status: &Status, part: Option<Part>, verbose: bool, colour: bool) -> Str
         Some(Part::Targets) => network::write_targets(&mut out, status),
         Some(Part::Ipam) => write_plan(&mut out, &status.ipam),
         // They are no part of the status.
-        Some(Part::Names) => Ok(()),
+        Some(Part::Names | Part::Egress) => Ok(()),
     };
     written.ignore("writing to a String does not fail");
     out

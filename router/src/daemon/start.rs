@@ -28,6 +28,7 @@ use crate::driver::questions::{
 use crate::driver::targets::{self, Remembered, Targets};
 use crate::driver::{self, ControlKeys, NodeHandle, Opening, Outlets, UnderlaySockets};
 use crate::driver::{members, names, underlay};
+use crate::egress::Egress;
 use crate::endpoints::addresses;
 use crate::endpoints::range;
 use crate::endpoints::{self, Attachments, Endpoints, Gateway, find_pods};
@@ -502,6 +503,13 @@ impl Base {
             rules: rules.clone(),
             inventory: self.inventory.clone(),
             enforcement: enforcement.clone(),
+            egress: Egress::new(
+                &self.settings,
+                &self.state,
+                &self.inventory,
+                enforcement,
+                rules,
+            ),
             shortcut: self.shortcut.clone(),
         };
         Endpoints::new(handles, facts.mtu, gateway, attachments)

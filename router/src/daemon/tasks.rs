@@ -27,13 +27,13 @@ use crate::password::follow::Keys;
 use crate::password::snapshots::Snapshots;
 use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
-use crate::rules::{DockerShare, TableKind};
+use crate::rules::{DockerShare, IpFamily, TableKind};
 use crate::shared::Shared;
 use crate::state::{StateDir, durable};
 use crate::status::Reporter;
 use crate::{
-    connectivity, dns, docker, driver, endpoints, host, kubernetes, password, policies, shortcuts,
-    survey, trace,
+    connectivity, dns, docker, driver, egress, endpoints, host, kubernetes, password, policies,
+    shortcuts, survey, trace,
 };
 
 /// Queue for failed checks of kernel paths. A check that still fails is reported again.
@@ -200,6 +200,7 @@ async fn keep_paths(
     rules.set_old_ranges(settings.migrate_from.clone()).await;
     rules.set_docker(DockerShare::of(docker.addresses)).await;
     endpoints::follow::before_rules(tasks, &router.endpoints).await;
+    keep_egress(tasks, router, report.subscribe()).await;
     let inventory = base.inventory.clone();
     let pods = move || inventory.snapshot().pod_counts();
     let interfaces = host::follow::follow(tasks, settings, host, rules, &base.tables, pods).await?;
@@ -250,6 +251,17 @@ async fn keep_paths(
     };
     tasks.spawn(vxlan::keep(kernel.handles.clone(), paths.switch, channels));
     Ok((reporter, kernel))
+}
+
+/// Its first result belongs in the first nftables rules.
+async fn keep_egress(tasks: &mut Tasks, router: &Router, paths: watch::Receiver<Arc<Report>>) {
+    let has_kernel_path = move |id| {
+        let view = |family| paths.borrow().view(id, family);
+        let mut views = IpFamily::ALL.into_iter().filter_map(view);
+        views.any(|view| view.hop.is_some())
+    };
+    let (egress, conditions) = (&router.endpoints.egress, &router.base.conditions);
+    egress::follow::follow(tasks, egress, conditions, &router.node, has_kernel_path).await;
 }
 
 fn keep_policies(tasks: &mut Tasks, router: &Router) {

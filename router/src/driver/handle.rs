@@ -10,7 +10,7 @@ use control::{ApiError, IpamStatus, Left, RemoveRequest, Removed, Targets};
 use hostnet::errors::ResultExt as _;
 use ipam::{AllocationKey, HandedOver, NodeBlock, RangeId};
 use ipnet::IpNet;
-use mesh::links::{LinkInput, LinkView};
+use mesh::links::{Activity, LinkInput, LinkView};
 use mesh::noise::{Psk, SessionCounters, SessionView};
 use mesh::{Counters, Input, MAX_GOSSIP, MemberChange, MemberError, PeerView, Target, TargetView};
 use node::addresses::{AddressView, Addresses};
@@ -270,6 +270,13 @@ impl NodeHandle {
     /// Measures the loss of links with traffic more closely for this time.
     pub async fn examine_links(&self, span: Duration) {
         self.tell_links(LinkInput::Examine(span)).await;
+    }
+
+    /// Probes these links for a few seconds like those with traffic, so that a failure shows soon.
+    pub async fn probe_as_busy(&self, ids: BTreeSet<PeerId>) {
+        let (sent, received) = (1, 1);
+        let busy = ids.into_iter().map(|id| Activity { id, sent, received });
+        self.tell_links(LinkInput::Activity(busy.collect())).await;
     }
 
     /// Adds a target.

@@ -179,6 +179,11 @@ impl Endpoints {
             self.rules.remove(attachment.clone()).await;
         }
         for (attachment, pod) in changed {
+            // Until the rules know the container, they keep it from leaving.
+            self.egress
+                .admit(&pod.pod)
+                .await
+                .ignore("the condition says why it failed");
             self.rules.add(attachment.clone(), pod.interface).await;
         }
         self.attachments.lock().replace_docker(entries.clone());

@@ -29,19 +29,22 @@ pub(crate) fn endpoints(machine: &Machine, node: NodeHandle) -> Arc<Endpoints> {
     );
     let inventory = Inventory::new(settings, std::iter::empty());
     let conditions = machine.bench.conditions.clone();
+    let enforcement = Enforcement::new(settings, inventory.clone(), conditions, <_>::default());
+    let state = StateDir::new(&settings.state_dir);
     let handles = Handles {
+        egress: Egress::new(settings, &state, &inventory, &enforcement, &machine.rules),
         shortcut: Shortcut::default(),
         settings: Arc::clone(settings),
         node: node.clone(),
         rules: machine.rules.clone(),
-        inventory: inventory.clone(),
-        enforcement: Enforcement::new(settings, inventory, conditions, <_>::default()),
+        inventory,
+        enforcement,
     };
     Arc::new(Endpoints::new(
         handles,
         1450,
         Gateway::new(settings, mac, host, node, Forwarder::default()),
-        Attachments::load(&StateDir::new(&settings.state_dir)),
+        Attachments::load(&state),
     ))
 }
 

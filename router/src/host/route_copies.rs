@@ -43,7 +43,7 @@ pub enum Traffic {
 }
 
 /// A routing table for this name. Its first byte is weft's protocol number.
-fn table_of(name: &str) -> u32 {
+pub(super) fn table_of(name: &str) -> u32 {
     let mix = |hash: u32, byte: u8| hash.wrapping_mul(131).wrapping_add(byte.into());
     u32::from(PROTOCOL) << 24 | name.bytes().fold(0, mix) & 0x00ff_ffff
 }

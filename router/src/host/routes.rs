@@ -90,7 +90,8 @@ impl Host {
             return Ok(());
         };
         let mut found = self.netlink.routes_through(bridge.index, PROTOCOL)?;
-        found.retain(|route| !USUAL.contains(&route.table));
+        let is_marked = |table| super::marked_routes::has_table(&self.spec.name, table);
+        found.retain(|route| !USUAL.contains(&route.table) && !is_marked(route.table));
         let has: BTreeSet<_> = found.iter().map(|route| (route.table, route.dst)).collect();
         for &(table, network) in wanted.difference(&has) {
             self.netlink.replace_route(&Route {

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use node::kernel_path::direct::{self, Gateway, Table};
 use wire::Mac;
 
-use crate::host::{PROTOCOL, devices, route_copies};
+use crate::host::{PROTOCOL, devices, marked_routes, route_copies};
 use crate::rules::{IpFamily, PeerRoutes};
 
 /// The priority of weft's routes (metric).
@@ -221,5 +221,6 @@ pub fn withdraw(netlink: &mut Netlink, bridge: &str, range: &[IpNet]) -> anyhow:
         }
     }
     route_copies::delete(netlink, route_copies::pod_table(bridge))?;
+    marked_routes::keep(netlink, bridge, &marked_routes::MarkedRoutes::default())?;
     devices::delete(netlink, bridge)
 }

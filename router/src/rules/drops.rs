@@ -27,6 +27,8 @@ pub const OTHER_NETWORK: &str = "other_network";
 pub const CLOSED_NETWORK: &str = "closed_network";
 /// See [`SPOOFED_MAC`].
 pub const UNPUBLISHED: &str = "port_not_published";
+/// See [`SPOOFED_MAC`].
+pub const NO_GATEWAY: &str = "egress_no_gateway";
 /// Counters of packets that policies have dropped, as in the metrics.
 pub const DENIED_EGRESS: &str = "policy_egress";
 /// See [`DENIED_EGRESS`].
@@ -123,6 +125,11 @@ const RULES: &[(&str, &str, &str)] = &[
         "Route that is not weft's",
         "A foreign or outdated route would bypass the overlay or a VPN. `ip route show proto 67` \
         lists weft's.",
+    ),
+    (
+        NO_GATEWAY,
+        "Packet without an egress gateway",
+        "It would have left under a wrong address. New pods cause a few. Run `weft status egress`.",
     ),
     (
         DENIED_EGRESS,

@@ -17,6 +17,7 @@ use shortcut::Routed;
 use wire::NextHop;
 
 use super::capture::log;
+use super::egress::EgressRules;
 use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use super::installed_tables::{InstalledTables, lacks_bridge_tables, replace_elements};
 use super::leftovers::{Flows, clear_portmap, redirect_flows};
@@ -169,6 +170,7 @@ impl RulesKeeper {
                 let error = format!("{error:#}");
                 tracing::debug!(error, "cannot check the connections that have no answer");
             }
+            self.forget_misrouted(&EgressRules::default());
         }
         Ok(is_restored)
     }
@@ -350,6 +352,39 @@ impl RulesKeeper {
         let before = std::mem::replace(&mut self.routes, paths);
         let steps = replace_elements(self.settings.table(), ended.sets(), started.sets());
         self.apply(steps).inspect_err(|_| self.routes = before)
+    }
+
+    /// Changes which packets leave through gateways. Before [`RulesKeeper::assert`], that is only
+    /// noted.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn change_egress(&mut self, egress: EgressRules) -> Result<(), NftError> {
+        let before = self.routes.egress.clone();
+        self.change_paths(|all| all.egress = egress)?;
+        if self.is_installed {
+            self.forget_misrouted(&before);
+        }
+        Ok(())
+    }
+
+    /// Forgets connections whose source NAT does not fit their exit any more. The rules drop their
+    /// packets, and each of these would keep the entry alive.
+    fn forget_misrouted(&mut self, before: &EgressRules) {
+        let (egress, nft) = (&self.routes.egress, &mut self.installed.nft);
+        if egress.has_exits_of(before) {
+            return;
+        }
+        let mut forget = || {
+            let mut inside = Netlink::open()?.local_networks()?;
+            inside.extend(self.settings.ranges.networks());
+            inside.extend(&self.routes.old_ranges);
+            anyhow::Ok(nft.forget_by_source(|client, server, source| {
+                egress.is_misrouted(before, (client, server), source)
+                    && !inside.iter().any(|network| network.contains(&server))
+            })?)
+        };
+        forget().or_warn("cannot forget the connections that have another gateway now");
     }
 
     /// What a kernel path has sent to each network and received from it, since the router started.

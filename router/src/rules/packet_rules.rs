@@ -12,6 +12,7 @@ use hostnet::nft::NftError;
 use ipnet::IpNet;
 use wire::{Mac, NextHop, Trouble};
 
+use super::egress::EgressRules;
 use super::keeper::RulesKeeper;
 use super::route_counters::Totals;
 use crate::conditions::Conditions;
@@ -131,9 +132,11 @@ impl PacketRules {
                 switched,
                 nodes,
                 old_ranges,
+                egress,
                 ..
             } = std::mem::replace(all, routes);
             (all.switched, all.nodes, all.old_ranges) = (switched, nodes, old_ranges);
+            all.egress = egress;
         };
         let changed = self.change(move |rules| rules.change_paths(set)).await;
         changed.is_some()
@@ -167,6 +170,12 @@ impl PacketRules {
         self.change(move |rules| rules.change_paths(set))
             .await
             .is_some()
+    }
+
+    /// Says which packets leave through gateways. Returns whether the rules are in place.
+    pub async fn set_egress(&self, egress: EgressRules) -> bool {
+        let changed = self.change(move |rules| rules.change_egress(egress));
+        changed.await.is_some()
     }
 
     /// See [`RulesKeeper::carried`].

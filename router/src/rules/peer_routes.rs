@@ -63,6 +63,8 @@ pub struct PeerRoutes {
     pub nodes: BTreeSet<IpAddr>,
     /// The ranges of a pod network that weft is replacing, while that is on this node.
     pub old_ranges: Vec<IpNet>,
+    /// The packets that leave through another node, or under a fixed address.
+    pub egress: super::egress::EgressRules,
 }
 
 /// Addresses a frame to the bridge.
@@ -267,7 +269,7 @@ pub(super) fn onto_route(family: IpFamily) -> Vec<Expr> {
 }
 
 /// In the `inet` table, matches if the family's set has this address of the packet.
-fn is_in(family: IpFamily, side: Side, set: &str) -> Vec<Expr> {
+pub(super) fn is_in(family: IpFamily, side: Side, set: &str) -> Vec<Expr> {
     let address = vec![family.load(side), lookup(&family.name(set), false)];
     [family.packets(), address].concat()
 }

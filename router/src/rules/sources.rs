@@ -92,7 +92,7 @@ fn between(from: IpNet, to: IpNet) -> Vec<Expr> {
 }
 
 /// Matches if both addresses are those of one local pod, or with `absent` if they are not.
-fn pair(family: IpFamily, [first, second]: [Side; 2], absent: bool) -> Vec<Expr> {
+pub(super) fn pair(family: IpFamily, [first, second]: [Side; 2], absent: bool) -> Vec<Expr> {
     let (offset, len) = family.place(second);
     let second = Expr::Payload {
         base: Base::Network,
@@ -111,7 +111,7 @@ fn pair(family: IpFamily, [first, second]: [Side; 2], absent: bool) -> Vec<Expr>
     .concat()
 }
 
-fn kept(family: IpFamily, mut condition: Vec<Expr>) -> Rule {
+pub(super) fn kept(family: IpFamily, mut condition: Vec<Expr>) -> Rule {
     condition.extend([family.load(Source), Expr::TranslateSource(family.field())]);
     rule(condition)
 }

@@ -107,6 +107,12 @@ pub struct Settings {
     pub masquerade: bool,
     /// Networks towards which pods keep their addresses.
     pub masquerade_except: Vec<IpNet>,
+    /// This node's addresses in these networks may be the source of Namespaces' traffic.
+    pub egress_addresses: Vec<IpNet>,
+    /// How pods reach other nodes' own addresses.
+    pub pods_to_nodes: PodsToNodes,
+    /// The bits of packets' marks that select the routes to gateways and nodes.
+    pub egress_marks: u32,
     /// The ranges of the pod network that weft is replacing.
     pub migrate_from: Vec<IpNet>,
     /// The routing table with this node's addresses, if any.
@@ -201,6 +207,18 @@ pub fn kernel_vxlan_port(vxlan_port: u16, sleeve_port: u16) -> u16 {
     let mut free = above.into_iter().chain(below).flatten();
     free.find(|port| ![0, sleeve_port].contains(port))
         .unwrap_or_default()
+}
+
+/// How pods reach other nodes' own addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum PodsToNodes {
+    /// Over the overlay if the underlay misses the address.
+    #[default]
+    Auto,
+    /// Always over the overlay.
+    Overlay,
+    /// Like any other machine.
+    Underlay,
 }
 
 impl Settings {

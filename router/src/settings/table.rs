@@ -321,6 +321,29 @@ const PACKETS: &[Setting] = &[
         ),
     ),
     see(
+        "egress-gateways.md",
+        list(
+            "egress_addresses",
+            "CIDR",
+            "addresses that Namespaces may name in weft/egress; a node that has one is their gateway",
+        ),
+    ),
+    see(
+        "egress-gateways.md#from-pods-to-nodes",
+        one(
+            "pods_to_nodes",
+            "auto|overlay|underlay",
+            "auto",
+            "how pods reach other nodes' own addresses; auto takes the overlay to nodes behind NAT",
+        ),
+    ),
+    one(
+        "egress_marks",
+        "MASK",
+        "0xff000000",
+        "bits of the packet mark (meta mark) that route pods' packets to gateways and nodes",
+    ),
+    see(
         "migrate.md",
         list(
             "migrate_from",

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use super::CniDirs;
-use super::resolved::Settings;
+use super::resolved::{PodsToNodes, Settings};
 use super::table::{self, Form};
 use super::values::{
-    IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, ifname,
-    ipam_init, listen, log_level, marks, mtu, node_address, parsed, port, queues, rekey_interval,
-    resolver, route_table, routed_network, secret, shortcut, socket, spin, subnet, switch,
-    trusted_subnet, worker_nice,
+    IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, egress_marks,
+    ifname, ipam_init, listen, log_level, marks, mtu, node_address, parsed, pods_to_nodes, port,
+    queues, rekey_interval, resolver, route_table, routed_network, secret, shortcut, socket, spin,
+    subnet, switch, trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use control::{Network, Ranges};
@@ -94,6 +94,9 @@ pub(super) fn validate(
         masquerade: v.read_or("masquerade", on_if(!is_second), switch),
         migrate_from: v.list("migrate_from", routed_network),
         masquerade_except: v.list("masquerade_except", routed_network),
+        egress_addresses: v.list("egress_addresses", routed_network),
+        pods_to_nodes: v.read("pods_to_nodes", pods_to_nodes),
+        egress_marks: v.read("egress_marks", egress_marks),
         route_table: v.read("route_table", route_table),
         network_policy: v.read_or("network_policy", judges, switch),
         policies,
@@ -416,6 +419,11 @@ impl Validator<'_> {
             ("network_policy", settings.network_policy),
             ("masquerade", settings.masquerade),
             ("masquerade_except", !settings.masquerade_except.is_empty()),
+            ("egress_addresses", !settings.egress_addresses.is_empty()),
+            (
+                "pods_to_nodes",
+                settings.pods_to_nodes == PodsToNodes::Overlay,
+            ),
             ("route_table", settings.route_table.is_some()),
             ("datapath", is_direct),
             ("cni_conf_dir", settings.cni_dirs.is_some()),

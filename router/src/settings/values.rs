@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use tracing_subscriber::EnvFilter;
 use wire::{NextHop, PeerName, vxlan};
 
-use super::resolved::NodeAddressChoice;
+use super::resolved::{NodeAddressChoice, PodsToNodes};
 use super::validate::MAX_LIST;
 
 /// Smallest MTU, which every IPv4 host must be able to receive (RFC 791 §3.1).
@@ -286,6 +286,23 @@ pub(super) fn marks(text: &str) -> Result<u32, String> {
             Ok(marks)
         }
         _ => Err("must be 0, or at least 8 adjacent bits such as 0xffff0000".to_owned()),
+    }
+}
+
+/// Bits of the packet mark. weft's DNS, published ports and kube-proxy use some of the lower 16.
+pub(super) fn egress_marks(text: &str) -> Result<u32, String> {
+    match marks(text) {
+        Ok(marks) if marks != 0 && marks.trailing_zeros() >= 16 => Ok(marks),
+        _ => Err("must be at least 8 adjacent bits of the upper 16, such as 0xff000000".to_owned()),
+    }
+}
+
+pub(super) fn pods_to_nodes(text: &str) -> Result<PodsToNodes, String> {
+    match &text.to_lowercase()[..] {
+        "auto" => Ok(PodsToNodes::Auto),
+        "overlay" => Ok(PodsToNodes::Overlay),
+        "underlay" => Ok(PodsToNodes::Underlay),
+        _ => Err("use auto, overlay or underlay".to_owned()),
     }
 }
 

@@ -54,11 +54,13 @@ pub enum StateFile {
     Offload,
     /// What the machine has lost to weft.
     Displaced,
+    /// The chosen egress gateways, and the nodes that pods reach over the overlay.
+    Egress,
 }
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -82,6 +84,7 @@ impl StateFile {
         Self::Services,
         Self::Offload,
         Self::Displaced,
+        Self::Egress,
     ];
 
     /// The file's name.
@@ -110,6 +113,7 @@ impl StateFile {
             Self::Services => "services.json",
             Self::Offload => "offload.json",
             Self::Displaced => "displaced.json",
+            Self::Egress => "egress.json",
         }
     }
 

@@ -13,7 +13,9 @@ use mesh::SplitMix64;
 use policy::Cluster;
 use router::dns::rules::{HostAskers, NameRules, SandboxRules, name_hashes};
 use router::policies::rules::{Enforced, Generation, PolicyRules, Watch};
+use router::rules::IpFamily;
 use router::rules::capture::CapturedPackets;
+use router::rules::egress::{self, EgressRules, Exit, Steered};
 use router::rules::{
     ContainerRules, DockerShare, Edge, ForPods, OuterInterfaces, PeerRoutes, PodInterface,
     RuleSettings, SwitchedPeers,
@@ -171,6 +173,7 @@ impl Sample {
         PeerRoutes {
             nodes: self.some(["192.0.2.1", "2001:db8::1"].map(|node| node.parse().unwrap())),
             old_ranges: self.some(["10.0.0.0/9", "fd99::/56"].map(|old| old.parse().unwrap())),
+            egress: self.egress(ranges),
             selected: self.some(networks.clone()),
             networks,
             own: ranges.networks().map(|range| block(range, 0)).collect(),
@@ -179,6 +182,30 @@ impl Sample {
                 admitted: self.some(vteps),
                 used: self.some(vteps.map(|vtep| (vtep, PeerId([1, 2, 3, 4, 5, 6, 7, 0xf8])))),
             },
+        }
+    }
+
+    fn egress(&mut self, ranges: Ranges) -> EgressRules {
+        let addresses = ["192.0.2.9", "2001:db8::9"].map(|one| one.parse().unwrap());
+        let mut steered = Vec::new();
+        for (mark, range) in (egress::FIRST_EXIT..).zip(ranges.networks()) {
+            let family = IpFamily::from(range);
+            let own = addresses[family as usize];
+            for exit in [Exit::Closed, Exit::Gateway(mark + 2), Exit::Here(mark, own)] {
+                steered.push(Steered {
+                    family,
+                    pods: Arc::new(self.some([block(range, 0).addr()])),
+                    destinations: self.some(ROUTED.map(|network| network.parse().unwrap())),
+                    exit,
+                });
+            }
+        }
+        EgressRules {
+            marks: self.pick(&[0xff00_0000, 0x00ff_0000]),
+            is_strict: self.flag(),
+            nodes: Arc::new(self.some(addresses)),
+            over_overlay: Arc::new(self.some(addresses)),
+            steered: self.some(steered),
         }
     }
 

@@ -1,0 +1,230 @@
+//! Observes the links to gateways and nodes, and this node's own uplink.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::first_few;
+use hostnet::Netlink;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use wire::{PeerId, Trouble};
+
+use super::choice::Health;
+use super::demand::Group;
+use super::offer::{self, MAX_OFFERED};
+use super::{Egress, State, nodes};
+use crate::conditions::Conditions;
+use crate::driver::NodeHandle;
+use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
+use crate::rules::packet_rules::SLOW_COMMIT;
+use crate::settings::PodsToNodes;
+
+/// Interval between looks at the links to the gateways of this node's pods. It adds to the failover.
+const LINK_INTERVAL: Duration = Duration::from_millis(250);
+/// Shortest interval between looks at all links, and at this machine's addresses and routes.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Most nodes that a condition names.
+const NAMED: usize = 5;
+
+/// Starts the task, and waits for its first run.
+pub(crate) async fn follow(
+    tasks: &mut Tasks,
+    egress: &Egress,
+    conditions: &Conditions,
+    node: &NodeHandle,
+    has_kernel_path: impl Fn(PeerId) -> bool + Send + Sync + 'static,
+) {
+    if egress.settings.is_second_network() {
+        return;
+    }
+    let follower = Follower {
+        egress: egress.clone(),
+        conditions: conditions.clone(),
+        node: node.clone(),
+        has_kernel_path,
+        changes: egress.inventory.changes(),
+        interval: IDLE_INTERVAL,
+        pace: Duration::ZERO,
+        surveyed: None,
+    };
+    tasks.keep_now(follower).await;
+}
+
+struct Follower<F> {
+    egress: Egress,
+    conditions: Conditions,
+    node: NodeHandle,
+    has_kernel_path: F,
+    changes: watch::Receiver<u64>,
+    interval: Duration,
+    /// See [`node::pace`].
+    pace: Duration,
+    surveyed: Option<Instant>,
+}
+
+impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
+    const NAME: &str = "the egress gateways";
+    const WAITS: Duration = SLOW_COMMIT;
+
+    fn interval(&self) -> Duration {
+        self.interval
+    }
+
+    async fn woken(&mut self) {
+        changed(&mut self.changes).await;
+        tokio::time::sleep(self.pace).await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        let egress = self.egress.clone();
+        let mut state = egress.state.lock().await;
+        egress.refresh(&mut state);
+        // A timer may be a little early.
+        let pause = SURVEY_INTERVAL - LINK_INTERVAL / 2 + self.pace * 2;
+        let mut surveyed = Ok(());
+        if self.surveyed.is_none_or(|last| last.elapsed() >= pause) {
+            (self.surveyed, self.pace) = (Some(Instant::now()), self.node.pace().await);
+            surveyed = self.survey(&mut state).await;
+            egress.refresh(&mut state);
+        }
+        let is_watching = self.observe_gateways(&mut state).await;
+        egress.apply(&mut state).await;
+        self.interval = match (is_watching, state.is_used) {
+            (true, _) => LINK_INTERVAL,
+            (false, true) => SURVEY_INTERVAL,
+            (false, false) => IDLE_INTERVAL,
+        };
+        surveyed.map(|()| findings(&state))
+    }
+}
+
+impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
+    /// Finds the peers that the underlay misses, and this node's egress addresses.
+    async fn survey(&self, state: &mut State) -> anyhow::Result<()> {
+        let (settings, inventory) = (&self.egress.settings, &self.egress.inventory);
+        // Another program may have deleted routes, or put a routing rule before them.
+        let has_error = state.route_error.is_some();
+        state
+            .routes
+            .take_if(|routes| has_error || !routes.next_hops.is_empty());
+        let links = self.node.read(|node, _| {
+            let links = node
+                .links()
+                .peers()
+                .iter()
+                .map(|(id, (_, link))| (*id, link.relay.is_none().then(|| link.endpoint.ip())));
+            links.collect()
+        });
+        let hidden = match settings.pods_to_nodes {
+            PodsToNodes::Underlay => BTreeSet::new(),
+            _ => nodes::hidden(
+                &inventory.snapshot(),
+                &links.await.unwrap_or_default(),
+                &state.hidden,
+            ),
+        };
+        let needs_addresses = !hidden.is_empty()
+            || !settings.egress_addresses.is_empty()
+            || settings.pods_to_nodes == PodsToNodes::Overlay;
+        let own = match needs_addresses {
+            true => spawn_blocking(|| Netlink::open()?.global_addresses(None)).await??,
+            false => Vec::new(),
+        };
+        if (&hidden, &own) != (&state.hidden, &state.own) {
+            (state.hidden, state.own, state.change) = (hidden, own, None);
+        }
+        match settings.egress_addresses.is_empty() {
+            true => Ok(()),
+            false => self.announce(state).await,
+        }
+    }
+
+    async fn announce(&self, state: &State) -> anyhow::Result<()> {
+        let (settings, inventory) = (&self.egress.settings, &self.egress.inventory);
+        let allowed = state.own.iter().map(|own| own.addr()).filter(|address| {
+            let mut allowed = settings.egress_addresses.iter();
+            allowed.any(|net| net.contains(address)) && !settings.ranges.contains(*address)
+        });
+        let mut addresses: Vec<_> = allowed.collect();
+        // If there are too many, those in use come first.
+        let valid = || state.bindings.values().flatten();
+        addresses.sort_by_cached_key(|own| !valid().any(|one| one.sources.contains(own)));
+        addresses.truncate(MAX_OFFERED);
+        let bindings = Arc::clone(&state.bindings);
+        let check = move || offer::check(&mut Netlink::open()?, &addresses, &bindings);
+        let mut offer = spawn_blocking(check).await??;
+        let is_cut_off = |subject| {
+            let kinds = [
+                Trouble::OutsideCutOff,
+                Trouble::ForwardingOff,
+                Trouble::PacketRules,
+            ];
+            kinds.iter().any(|kind| self.conditions.has(*kind, subject))
+        };
+        for (address, works) in &mut offer {
+            *works &= !(is_cut_off("") || address.is_ipv6() && is_cut_off("IPv6"));
+        }
+        if *inventory.snapshot().egress() != offer {
+            inventory.update(|all| all.set_egress(offer));
+        }
+        Ok(())
+    }
+
+    /// Returns whether pods on this node depend on a link.
+    async fn observe_gateways(&self, state: &mut State) -> bool {
+        let groups = || state.demand.groups.iter();
+        let needed = peers(groups().filter(|group| !group.local.is_empty()));
+        let all = peers(groups());
+        if all.is_empty() {
+            return false;
+        }
+        let links = self.node.read(move |node, now| {
+            let link = |id| node.probed_links()?.view(id, now);
+            let states = all
+                .into_iter()
+                .map(|id| (id, link(id).map(|it| (it.state, it.since))));
+            Vec::from_iter(states)
+        });
+        let now = self.egress.started.elapsed();
+        let health = links.await.into_iter().flatten();
+        let health =
+            health.map(|(id, link)| (id, Health::new(link, (self.has_kernel_path)(id), now)));
+        state.chooser.observe(health.collect(), now);
+        let is_watching = !needed.is_empty();
+        if is_watching {
+            self.node.probe_as_busy(needed).await;
+        }
+        is_watching
+    }
+}
+
+/// The other nodes that could be the gateway of these groups.
+fn peers<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<PeerId> {
+    let candidates = groups.flat_map(|group| &group.candidates);
+    candidates.filter_map(|one| Some(one.peer?.0)).collect()
+}
+
+fn findings(state: &State) -> Vec<Finding> {
+    let outdated = &state.demand.outdated;
+    let ignored = (!outdated.is_empty()).then(|| {
+        format!(
+            "pods on {} ignore their Namespace's weft/egress, and leave under their node's \
+             address: update weft there",
+            first_few(outdated, NAMED)
+        )
+    });
+    let refused = state.route_error.as_ref();
+    let refused = refused.map(|error| format!("{error}. The router tries again"));
+    let mut findings = found([
+        (Trouble::EgressIgnored, ignored),
+        (Trouble::EgressRoutes, refused),
+    ]);
+    findings.extend(state.faults.iter().map(|(namespace, why)| Finding {
+        kind: Trouble::EgressStopped,
+        subject: namespace.clone(),
+        message: format!("Namespace {namespace:?}: {why}"),
+    }));
+    findings
+}
