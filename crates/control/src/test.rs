@@ -67,6 +67,10 @@ pub struct TestResult {
     /// Why there was no answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// With [`TestCheck::Host`]: the node's own addresses that answer no ping of a pod. They fail no
+    /// test, because a firewall may be meant to drop these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missed: Vec<IpAddr>,
 }
 
 /// The kind of a check.
@@ -83,6 +87,8 @@ pub enum TestCheck {
     Dns,
     /// A TCP segment to the other endpoint. As in pods, the network card completes its checksum.
     Tcp,
+    /// A ping to one of the other node's own addresses. Reports have it in [`TestResult::missed`].
+    Node,
     /// A check from a later version.
     #[serde(other)]
     Other,

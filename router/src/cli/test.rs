@@ -94,9 +94,16 @@ impl fmt::Display for Page<'_> {
                 write!(f, "{title}\n{}", Section(&part))?;
             }
         }
+        let missed = missed(report);
+        for note in missed.iter().take(FAILURES) {
+            f.write_str(&wrapped(note))?;
+        }
         if report.passed {
             let has = |check| report.results.iter().any(|result| result.check == check);
             f.write_str(match (has(TestCheck::Host), has(TestCheck::Pod)) {
+                _ if !missed.is_empty() => {
+                    "passed: ping, full-size packets, TCP, DNS-sized UDP, and from pods to bridges\n"
+                }
                 (true, _) => {
                     "passed: ping, full-size packets, TCP, DNS-sized UDP, and from pods to nodes\n"
                 }
@@ -107,6 +114,27 @@ impl fmt::Display for Page<'_> {
         }
         Ok(())
     }
+}
+
+/// A note for each own address of a node that pods miss, although they reach its bridge.
+fn missed(report: &TestReport) -> Vec<String> {
+    let mut clients = BTreeMap::<_, Vec<_>>::new();
+    for result in report.results.iter().filter(|one| one.error.is_none()) {
+        for address in &result.missed {
+            clients
+                .entry((&result.to, address))
+                .or_default()
+                .push(&result.from);
+        }
+    }
+    let notes = clients.into_iter().map(|((node, address), from)| {
+        format!(
+            "note: {address} of {node} answers no ping of pods on {}. If they need it, check the \
+             firewalls, or set --pods-to-nodes overlay",
+            control::first_few(from, 3)
+        )
+    });
+    notes.collect()
 }
 
 /// Formats the results of one family.
@@ -248,7 +276,7 @@ pub(super) fn failures(report: &TestReport) -> Vec<String> {
         }
         let what = match result.check {
             TestCheck::Pod | TestCheck::Tcp | TestCheck::Other => "",
-            TestCheck::Host => "from pod to node: ",
+            TestCheck::Host | TestCheck::Node => "from pod to node: ",
             TestCheck::FullSize => "full-size packets: ",
             TestCheck::Dns => "DNS-sized UDP: ",
         };
@@ -307,6 +335,7 @@ mod tests {
                     rtt_us: (!failed).then_some(1234),
                     error: failed.then(|| "no answer to 5 pings".to_owned()),
                     ipv6: false,
+                    missed: Vec::new(),
                 });
             }
         }

@@ -206,6 +206,7 @@ impl Check {
         Self {
             port: match probe.check {
                 TestCheck::Dns => Some(DNS_PORT),
+                TestCheck::Node => None,
                 _ if probe.via != probe.address => Some(CLOSED_PORT),
                 _ if probe.tcp => Some(ECHO_PORT),
                 _ => None,
@@ -543,6 +544,10 @@ impl Checks {
                 ipv6: self.me.ip.is_ipv6(),
                 rtt_us: check.passed().map(micros),
                 error: check.passed().is_none().then(|| check.error()),
+                missed: match (check.probe.check, check.passed()) {
+                    (TestCheck::Node, None) => vec![check.probe.address],
+                    _ => Vec::new(),
+                },
             },
             lost: check.answer.map_or(0, |(number, _)| number),
         });

@@ -28,6 +28,8 @@ const IDENTIFIERS: [u16; 2] = [0x7765, 0x7766];
 /// First source ports of both runs, in the dynamic range (RFC 6335 §6).
 const FIRST_PORTS: [u16; 2] = [49_152, 57_344];
 
+/// Most own addresses of a node that a test checks, in each family.
+pub(super) const MAX_ADDRESSES: usize = 4;
 /// A test of 100 nodes leaves this many of its ports unused.
 const TEST_PORT_OFFSETS: u16 = 192;
 /// Sets of flows for [`Endpoint::watch`], and the ports of each. Connection tracking forgets a flow
@@ -89,7 +91,7 @@ impl Endpoint {
         now: Duration,
     ) {
         let mut probes = Vec::new();
-        for Target { name, ready } in targets {
+        for Target { name, ready, .. } in targets {
             let Some(ready) = ready.for_family(self.me.ip) else {
                 continue;
             };
@@ -115,10 +117,29 @@ impl Endpoint {
                 add(TestCheck::Tcp, ready.address);
             }
         }
+        probes.extend(self.to_nodes(targets, rtts));
         // conntrack would repeat the last test's NAT, although the rules have changed.
         self.test.first_port = FIRST_PORTS[0] + self.tests;
         self.tests = (self.tests + 1) % TEST_PORT_OFFSETS;
         self.test.start(probes, self.mtu, now);
+    }
+
+    /// Pings to the other nodes' own addresses, by way of this node's bridge.
+    fn to_nodes(&self, targets: &[Target], rtts: &BTreeMap<PeerName, Duration>) -> Vec<Probe> {
+        let (own, others): (Vec<_>, Vec<_>) = targets.iter().partition(|to| to.name == self.name);
+        let own = own.first().and_then(|own| own.ready.for_family(self.me.ip));
+        let Some(own) = own.filter(|own| own.has_host()) else {
+            return Vec::new();
+        };
+        let probes = others.into_iter().flat_map(|to| {
+            let addresses = to.addresses.iter().filter(|address| self.serves(**address));
+            addresses.take(MAX_ADDRESSES).map(move |address| Probe {
+                via: own.host,
+                rtt: rtts.get(&to.name).copied().unwrap_or_default(),
+                ..Probe::new(&to.name, TestCheck::Node, *address)
+            })
+        });
+        probes.collect()
     }
 
     /// Starts other checks, which do not disturb those of `weft test`.
@@ -242,7 +263,18 @@ impl Endpoint {
     /// Returns the results of `weft test` once, when all checks are decided.
     pub fn take_results(&mut self) -> Option<Vec<TestResult>> {
         let outcomes = self.test.outcomes.take()?.into_iter();
-        Some(outcomes.map(|outcome| outcome.result).collect())
+        let all = outcomes.map(|outcome| outcome.result);
+        // weft 0.3 would fail the test for a result that it does not know.
+        let (nodes, mut results): (Vec<_>, Vec<_>) =
+            all.partition(|one| one.check == TestCheck::Node);
+        for host in results
+            .iter_mut()
+            .filter(|one| one.check == TestCheck::Host)
+        {
+            let of_node = nodes.iter().filter(|one| one.to == host.to);
+            host.missed = of_node.flat_map(|one| one.missed.clone()).collect();
+        }
+        Some(results)
     }
 
     /// Returns the results of [`watch`](Self::watch) once, when all checks are decided.

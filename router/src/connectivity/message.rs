@@ -1,5 +1,7 @@
 //! Messages between nodes about a test, sent as JSON in the mesh's gossip.
 
+use std::net::IpAddr;
+
 use control::TestResult;
 use node::kernel_path::TestEndpoint;
 use serde::{Deserialize, Serialize};
@@ -69,6 +71,9 @@ pub struct Target {
     /// Its endpoint.
     #[serde(flatten)]
     pub ready: TestEndpoint,
+    /// Its own addresses. Each node takes them from its inventory.
+    #[serde(skip)]
+    pub addresses: Vec<IpAddr>,
 }
 
 impl Message {

@@ -6,7 +6,7 @@ mod endpoint;
 mod offload;
 mod watch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,6 +33,7 @@ use crate::connectivity::watch::{Own, Turn};
 use crate::driver::questions::TestEvent;
 use crate::driver::{NodeHandle, reports};
 use crate::endpoints::Endpoints;
+use crate::inventory::Inventory;
 use crate::reconcile::liveness::Loops;
 use crate::rules::IpFamily;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
@@ -95,6 +96,7 @@ pub(crate) struct Handles {
     pub(crate) node: NodeHandle,
     pub(crate) rules: PacketRules,
     pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) inventory: Inventory,
     pub(crate) failed: broadcast::Sender<CutOff>,
     pub(crate) state: StateDir,
     pub(crate) shortcut: Shortcut,
@@ -184,7 +186,14 @@ async fn decide(
                     continue;
                 }
                 Output::Attach { run } => Command::Attach(run),
-                Output::Check { targets } => {
+                Output::Check { mut targets } => {
+                    for node in handles.inventory.snapshot().nodes() {
+                        if let Some(to) =
+                            targets.iter_mut().find(|to| to.name.as_str() == node.name)
+                        {
+                            to.addresses = Vec::from_iter(BTreeSet::from_iter(node.addresses));
+                        }
+                    }
                     let links = links(&handles.node).await;
                     let rtts = links
                         .iter()
@@ -359,6 +368,7 @@ mod tests {
     fn stuck_test_fails_the_liveness_probe_and_a_missing_address_does_not() {
         on_machine("stuck-test", &[], async |mut machine| {
             let handles = Handles {
+                inventory: Inventory::new(&machine.settings, std::iter::empty()),
                 shortcut: Shortcut::default(),
                 endpoints: endpoints(&machine, stuck_node()),
                 state: StateDir::new(&machine.settings.state_dir),

@@ -8,6 +8,7 @@ use control::{ApiError, TestReport, TestRequest, TestResult, TestedNode};
 use node::kernel_path::TestEndpoint;
 use wire::{PeerId, PeerName};
 
+use super::endpoint::MAX_ADDRESSES;
 use super::message::{Message, Target};
 
 /// Time limit for attaching the endpoints, on a fast network and on any.
@@ -391,7 +392,11 @@ impl Lead {
     fn targets(&self) -> Vec<Target> {
         let targets = self.nodes.values().filter_map(|node| {
             let name = node.candidate.name.clone();
-            node.ready.map(|ready| Target { name, ready })
+            node.ready.map(|ready| Target {
+                name,
+                ready,
+                addresses: Vec::new(),
+            })
         });
         targets.collect()
     }
@@ -443,6 +448,7 @@ impl Participant {
                 for result in &mut results {
                     result.from = self.candidate.name.clone();
                     result.error = result.error.as_deref().map(sanitized);
+                    result.missed.truncate(MAX_ADDRESSES);
                 }
                 self.results = Some(results);
             }

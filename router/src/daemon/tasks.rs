@@ -312,6 +312,7 @@ fn keep_checks(
         node: router.node.clone(),
         rules: router.rules.clone(),
         endpoints: Arc::clone(&router.endpoints),
+        inventory: router.base.inventory.clone(),
         failed: kernel.failed,
         state: router.base.state.clone(),
         broken: kernel.broken,

@@ -27,6 +27,7 @@ fn endpoint(n: u8) -> Endpoint {
 
 fn target(n: u8) -> Target {
     Target {
+        addresses: Vec::new(),
         name: name(n),
         ready: TestEndpoint {
             address: station(n).ip,

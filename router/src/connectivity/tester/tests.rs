@@ -93,6 +93,7 @@ impl Cluster {
                     rtt_us: Some(100),
                     error: None,
                     ipv6: false,
+                    missed: Vec::new(),
                 });
                 let results = results.collect();
                 (at, Input::Checked { run, results })

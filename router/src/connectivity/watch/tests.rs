@@ -123,6 +123,7 @@ impl Network {
                 rtt_us: passes.then_some(1),
                 error: (!passes).then(|| "lost".to_owned()),
                 ipv6: false,
+                missed: Vec::new(),
             }
         });
         let outcomes = results.map(|result| {
