@@ -26,6 +26,7 @@ mod dns;
 mod dns_policy;
 mod dual;
 mod edges;
+mod egress;
 mod encrypted;
 mod families;
 mod firewalls;

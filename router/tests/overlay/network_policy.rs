@@ -64,7 +64,7 @@ impl Policies {
         std::fs::remove_file(self.file(name)).unwrap();
     }
 
-    fn file(&self, name: &str) -> std::path::PathBuf {
+    pub(crate) fn file(&self, name: &str) -> std::path::PathBuf {
         self.0.path().join(format!("{name}.yaml"))
     }
 }
