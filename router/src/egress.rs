@@ -243,11 +243,14 @@ impl Egress {
         let gateways = gateways.map(|(mark, via)| ((*mark, everywhere(*via)), Some(*via)));
         let nodes = nodes.map(|(node, via)| ((TO_NODES, IpNet::from(*node)), Some(*via)));
         let serves = state.demand.groups.iter().any(|one| one.own().is_some());
-        let ranges = self.settings.ranges.networks().filter(|_| serves);
-        let pods = ranges.map(|range| ((TO_PODS, range.trunc()), None));
+        let ranges = self.settings.ranges.networks().map(|range| range.trunc());
+        let ranges: Vec<_> = ranges.collect();
+        let pods = ranges.iter().filter(|_| serves);
+        let pods = pods.map(|range| ((TO_PODS, *range), None));
         MarkedRoutes {
             marks: self.settings.egress_marks,
             next_hops: gateways.chain(nodes).chain(pods).collect(),
+            ranges,
         }
     }
 

@@ -18,6 +18,8 @@ use crate::rules::egress::{TO_PODS, mark_value};
 pub struct MarkedRoutes {
     /// The bits of the packet mark.
     pub marks: u32,
+    /// The pods' ranges.
+    pub ranges: Vec<IpNet>,
     /// For each mark and destination, another node's bridge. `None`: the destination is on the link.
     pub next_hops: BTreeMap<(u8, IpNet), Option<IpAddr>>,
 }
@@ -89,24 +91,34 @@ fn keep_rules(
     wanted: &MarkedRoutes,
 ) -> Result<(), NetlinkError> {
     let all = netlink.all_rules()?;
-    let routes = wanted.next_hops.keys();
-    let used: BTreeSet<_> = routes
-        .map(|(mark, to)| (*mark, everywhere(to.addr())))
-        .collect();
+    let used = wanted.next_hops.keys().filter_map(|(mark, to)| {
+        let mut ranges = wanted.ranges.iter();
+        Some((
+            *mark,
+            *ranges.find(|range| IpFamily::from(*to).has(range.addr()))?,
+        ))
+    });
     let mut rules = Vec::new();
-    for (mark, any) in used {
+    for (mark, range) in BTreeSet::from_iter(used) {
+        // The range keeps other programs and networks with the same marks out of the table.
+        let any = everywhere(range.addr());
+        let (from, to) = if mark == TO_PODS {
+            (any, range)
+        } else {
+            (range, any)
+        };
         let others = all.iter().filter(|other| !selects_copies(other));
-        let others = others.filter(|other| IpFamily::from(any).has(other.rule.to.addr()));
+        let others = others.filter(|other| IpFamily::from(range).has(other.rule.to.addr()));
         let first = others.map(|other| other.rule.priority).find(|at| *at > 0);
         let rule = Rule {
-            from: any,
-            to: any,
+            from,
+            to,
             table: table(bridge, mark),
             priority: first.unwrap_or_default().saturating_sub(2).max(1),
         };
         let rule = AnyRule::marked(rule, (mark_value(wanted.marks, mark), wanted.marks));
         if !all.contains(&rule) {
-            netlink.add_any_rule(&rule, (mark != TO_PODS).then_some(bridge))?;
+            netlink.add_any_rule(&rule, None)?;
         }
         rules.push(rule);
     }

@@ -1,7 +1,9 @@
 //! Sends pods' packets through egress gateways, and over the overlay to nodes (`egress`).
 //!
 //! - After the NAT of Services, a packet that leaves the range gets the mark of its [`Exit`].
-//!   Answers get none, so they return the way that their request came.
+//!   A pod's answers get none, so they return the way that their request came.
+//! - Answers to such a packet get its mark too. firewalld looks up the route back with it, and would
+//!   otherwise drop an outside source on the bridge.
 //! - The mark selects a routing table (`host::marked_routes`), or the source NAT.
 //! - The last chain drops a marked packet that would leave in any other way. So a missing route or
 //!   an outdated conntrack entry stops traffic, and reveals no other address.
@@ -188,7 +190,12 @@ impl RuleSettings {
             chain(
                 "egress_marks",
                 filter(HookPoint::PreRouting, AFTER_DSTNAT),
-                [self.unsteered(routes), self.exits(egress)].concat(),
+                [
+                    self.to_pods(routes),
+                    self.unsteered(routes),
+                    self.exits(egress),
+                ]
+                .concat(),
             ),
             chain(
                 "egress_sources",
@@ -203,22 +210,32 @@ impl RuleSettings {
         ]);
     }
 
-    /// The rules for packets that take no exit.
+    /// The rules for packets to pods.
+    fn to_pods(&self, routes: &PeerRoutes) -> Vec<Rule> {
+        let (egress, mut rules) = (&routes.egress, Vec::new());
+        for range in self.ranges.networks() {
+            let (family, to_pod) = (IpFamily::from(range), Destination.within(range, is));
+            rules.push(accepted(&[to_pod.clone(), Source.within(range, is)]));
+            if !routes.networks.is_empty() && !egress.own().is_empty() {
+                let answer = [self.not_of_bridge(), to_pod.clone(), is_reply()];
+                rules.push(egress.marking(&answer, TO_PODS));
+            }
+            let of_node = is_in(family, Source, OVER_OVERLAY);
+            rules.push(egress.marking(&[self.of_bridge(), to_pod, of_node, is_reply()], TO_NODES));
+        }
+        for (number, one) in egress.steered.iter().enumerate() {
+            if let Exit::Gateway(mark) = one.exit {
+                let [pods, _] = set_names(number);
+                let to_pod = is_in(one.family, Destination, &pods);
+                rules.push(egress.marking(&[self.of_bridge(), to_pod, is_reply()], mark));
+            }
+        }
+        rules
+    }
+
+    /// The rules for other packets that take no exit.
     fn unsteered(&self, routes: &PeerRoutes) -> Vec<Rule> {
         let (egress, mut rules) = (&routes.egress, Vec::new());
-        let to = Register::FIRST;
-        let key = Tracked::IsReply;
-        let is_reply = vec![Expr::Tracked { key, to }, is(&[1])];
-        let has_direct_routes = !routes.networks.is_empty() && !egress.own().is_empty();
-        for range in self.ranges.networks().filter(|_| has_direct_routes) {
-            let answer = [
-                self.not_of_bridge(),
-                Destination.within(range, is),
-                Source.within(range, is_not),
-                is_reply.clone(),
-            ];
-            rules.push(egress.marking(&answer, TO_PODS));
-        }
         let multicast = [
             IpNet::new_assert([224, 0, 0, 0].into(), 3),
             IpNet::new_assert([0xff00, 0, 0, 0, 0, 0, 0, 0].into(), 8),
@@ -227,7 +244,7 @@ impl RuleSettings {
         let inside = inside.chain(multicast);
         let mut passed = vec![self.not_of_bridge()];
         passed.extend(inside.map(|network| Destination.within(network, is)));
-        passed.push(is_reply);
+        passed.push(is_reply());
         passed.push(vec![Expr::DestinationType, is(&RTN_LOCAL.to_ne_bytes())]);
         rules.extend(passed.into_iter().map(|condition| accepted(&[condition])));
         for range in self.ranges.networks() {
@@ -330,6 +347,11 @@ fn addresses(family: IpFamily, name: &str, all: &BTreeSet<IpAddr>) -> Set {
     let own = all.iter().filter(|address| family.has(**address));
     let elements = own.map(|address| octets(*address).into());
     set(&family.name(name), &[family.field()], elements.collect())
+}
+
+fn is_reply() -> Vec<Expr> {
+    let (key, to) = (Tracked::IsReply, Register::FIRST);
+    vec![Expr::Tracked { key, to }, is(&[1])]
 }
 
 fn accepted(condition: &[Vec<Expr>]) -> Rule {

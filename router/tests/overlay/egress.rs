@@ -540,7 +540,7 @@ fn i7_restarts_and_other_programs_move_no_connection() {
     let node = &site.world.nodes[0].netns;
     sh(
         node,
-        "ip rule del iif weft; ip route flush proto 67 table all",
+        "ip rule del from 10.32.0.0/12; ip route flush proto 67 table all",
     );
     site.await_flows(&flows, SECOND);
     // As wg-quick does, before the first rule.
