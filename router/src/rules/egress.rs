@@ -249,10 +249,12 @@ impl RuleSettings {
         rules.extend(passed.into_iter().map(|condition| accepted(&[condition])));
         for range in self.ranges.networks() {
             let family = IpFamily::from(range);
-            // A connection that began on the underlay stays there.
-            let is_new = flags(Tracked::Status, SRC_NAT, is).to_vec();
+            // A connection that began on the underlay stays there. A packet that conntrack calls
+            // invalid has no status, and takes the overlay.
+            let is_masqueraded = flags(Tracked::Status, SRC_NAT, is_not).to_vec();
             let to_node = is_in(family, Destination, OVER_OVERLAY);
-            rules.push(egress.marking(&[to_node, Source.within(range, is), is_new], TO_NODES));
+            rules.push(accepted(&[to_node.clone(), is_masqueraded]));
+            rules.push(egress.marking(&[to_node, Source.within(range, is)], TO_NODES));
             rules.push(accepted(&[is_in(family, Destination, NODES)]));
         }
         rules
