@@ -24,7 +24,6 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-use wire::PeerId;
 
 use crate::host::marked_routes::{self, MarkedRoutes, everywhere};
 use crate::inventory::{Inventory, Snapshot};
@@ -57,7 +56,7 @@ pub struct Egress {
 #[serde(default)]
 struct Saved {
     choices: Choices,
-    hidden: BTreeSet<PeerId>,
+    hidden: BTreeSet<IpAddr>,
     /// Whether a Namespace had the annotations.
     is_used: bool,
 }
@@ -67,9 +66,8 @@ struct State {
     /// The annotated Namespaces, and the revision of the manifests that they are from.
     bindings: Arc<Bindings>,
     revision: Option<u64>,
-    /// The peers that the underlay misses, and this machine's addresses.
-    hidden: BTreeSet<PeerId>,
-    own: Vec<IpNet>,
+    /// The addresses of nodes that the underlay misses.
+    hidden: BTreeSet<IpAddr>,
     /// The change of the inventory that the next three follow from. `None` if they are outdated.
     change: Option<(u64, Progress)>,
     is_used: bool,
@@ -174,7 +172,7 @@ impl Egress {
         }
         state.demand = Demand::new(&inventory, &bindings);
         let mode = self.settings.pods_to_nodes;
-        state.to_nodes = nodes::routes(&inventory, mode, &state.hidden, &state.own);
+        state.to_nodes = nodes::routes(&inventory, mode, &state.hidden);
     }
 
     /// The Namespaces of this node's pods that may have annotations which are not known.

@@ -1,6 +1,7 @@
 //! Observes the links to gateways and nodes, and this node's own uplink.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,14 +9,14 @@ use control::first_few;
 use hostnet::Netlink;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use wire::{PeerId, Trouble};
+use wire::{Link, PeerId, Trouble};
 
 use super::choice::Health;
-use super::demand::Group;
-use super::offer::{self, MAX_OFFERED};
-use super::{Egress, State, nodes};
+use super::demand::{Bindings, Group};
+use super::{Egress, State, nodes, offer};
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
+use crate::host::marked_routes::MarkedRoutes;
 use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::PodsToNodes;
@@ -101,60 +102,58 @@ impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
 }
 
 impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
-    /// Finds the peers that the underlay misses, and this node's egress addresses.
+    /// Looks at all links, and at this machine.
     async fn survey(&self, state: &mut State) -> anyhow::Result<()> {
-        let (settings, inventory) = (&self.egress.settings, &self.egress.inventory);
+        let settings = &self.egress.settings;
         // Another program may have deleted routes, or put a routing rule before them.
         let has_error = state.route_error.is_some();
-        state
-            .routes
-            .take_if(|routes| has_error || !routes.next_hops.is_empty());
-        let links = self.node.read(|node, _| {
-            let links = node
-                .links()
-                .peers()
-                .iter()
-                .map(|(id, (_, link))| (*id, link.relay.is_none().then(|| link.endpoint.ip())));
-            links.collect()
-        });
+        let needs_check = |routes: &mut MarkedRoutes| has_error || !routes.next_hops.is_empty();
+        state.routes.take_if(needs_check);
+        if !settings.egress_addresses.is_empty() {
+            self.announce(Arc::clone(&state.bindings)).await?;
+        }
         let hidden = match settings.pods_to_nodes {
-            PodsToNodes::Underlay => BTreeSet::new(),
-            _ => nodes::hidden(
-                &inventory.snapshot(),
-                &links.await.unwrap_or_default(),
-                &state.hidden,
-            ),
+            PodsToNodes::Auto => self.hidden(&state.hidden).await?,
+            PodsToNodes::Overlay | PodsToNodes::Underlay => BTreeSet::new(),
         };
-        let needs_addresses = !hidden.is_empty()
-            || !settings.egress_addresses.is_empty()
-            || settings.pods_to_nodes == PodsToNodes::Overlay;
-        let own = match needs_addresses {
-            true => spawn_blocking(|| Netlink::open()?.global_addresses(None)).await??,
-            false => Vec::new(),
-        };
-        if (&hidden, &own) != (&state.hidden, &state.own) {
-            (state.hidden, state.own, state.change) = (hidden, own, None);
+        if hidden != state.hidden {
+            (state.hidden, state.change) = (hidden, None);
         }
-        match settings.egress_addresses.is_empty() {
-            true => Ok(()),
-            false => self.announce(state).await,
-        }
+        Ok(())
     }
 
-    async fn announce(&self, state: &State) -> anyhow::Result<()> {
-        let (settings, inventory) = (&self.egress.settings, &self.egress.inventory);
-        let allowed = state.own.iter().map(|own| own.addr()).filter(|address| {
-            let mut allowed = settings.egress_addresses.iter();
-            allowed.any(|net| net.contains(address)) && !settings.ranges.contains(*address)
+    /// The addresses of nodes that the underlay misses. This machine may have a route to one, or to
+    /// another machine with the same address: two homes often use the same subnet.
+    async fn hidden(&self, before: &BTreeSet<IpAddr>) -> anyhow::Result<BTreeSet<IpAddr>> {
+        let links = self.node.read(|node, _| {
+            let direct = |link: &Link| link.relay.is_none().then(|| link.endpoint.ip());
+            let links = node.links().peers().iter();
+            links.map(|(id, (_, link))| (*id, direct(link))).collect()
         });
-        let mut addresses: Vec<_> = allowed.collect();
-        // If there are too many, those in use come first.
-        let valid = || state.bindings.values().flatten();
-        addresses.sort_by_cached_key(|own| !valid().any(|one| one.sources.contains(own)));
-        addresses.truncate(MAX_OFFERED);
-        let bindings = Arc::clone(&state.bindings);
-        let check = move || offer::check(&mut Netlink::open()?, &addresses, &bindings);
-        let mut offer = spawn_blocking(check).await??;
+        let links = links.await.unwrap_or_default();
+        let mut hidden = nodes::hidden(&self.egress.inventory.snapshot(), &links, before);
+        if hidden.is_empty() {
+            return Ok(hidden);
+        }
+        let unrouted = move || {
+            let mut netlink = Netlink::open()?;
+            for address in hidden.clone() {
+                // Some VPNs replace the default route by its two halves.
+                let route = netlink.next_hops(address, None)?;
+                if route.is_some_and(|(route, _)| route.dst.prefix_len() > 1) {
+                    hidden.remove(&address);
+                }
+            }
+            Ok(hidden)
+        };
+        spawn_blocking(unrouted).await?
+    }
+
+    /// Puts this node's egress addresses into the inventory.
+    async fn announce(&self, bindings: Arc<Bindings>) -> anyhow::Result<()> {
+        let (settings, inventory) = (Arc::clone(&self.egress.settings), &self.egress.inventory);
+        let find = move || offer::find(&mut Netlink::open()?, &settings, &bindings);
+        let mut offer = spawn_blocking(find).await??;
         let is_cut_off = |subject| {
             let kinds = [
                 Trouble::OutsideCutOff,

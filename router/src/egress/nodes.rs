@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use wire::PeerId;
 
-use crate::inventory::{Peer, Snapshot};
+use crate::inventory::Snapshot;
 use crate::settings::PodsToNodes;
 
 /// Whether an address is not routed on the internet. RFC 6598 adds 100.64.0.0/10.
@@ -17,64 +16,51 @@ const fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// The peers whose private addresses the underlay misses, because their link does not go straight
-/// to one. `links` has the address of each working link, or `None` if that is relayed. A peer
-/// without a link stays as it was.
+/// The private addresses that the default route would miss: their node's link is relayed, passes
+/// NAT, or goes to a public address of the same family.
+///
+/// `links` has the address of each working link, or `None` if that is relayed. The addresses of a
+/// peer without a link stay as they were.
 pub(super) fn hidden(
     inventory: &Snapshot,
     links: &BTreeMap<PeerId, Option<IpAddr>>,
-    before: &BTreeSet<PeerId>,
-) -> BTreeSet<PeerId> {
-    let is_hidden = |(id, peer): &(PeerId, &Peer)| {
-        let mut private = peer.addresses[0].iter().filter(|own| is_private(**own));
-        match links.get(id) {
-            Some(link) => {
-                private.clone().next().is_some() && private.all(|own| Some(*own) != *link)
+    before: &BTreeSet<IpAddr>,
+) -> BTreeSet<IpAddr> {
+    let mut hidden = BTreeSet::new();
+    for (id, peer) in inventory.peers() {
+        let own = &peer.addresses[0];
+        let is_hidden = |address: &&IpAddr| match links.get(&id) {
+            None => before.contains(address),
+            Some(Some(link)) if own.contains(link) => {
+                !is_private(*link) && link.is_ipv4() == address.is_ipv4()
             }
-            None => before.contains(id),
-        }
-    };
-    inventory
-        .peers()
-        .filter(is_hidden)
-        .map(|(id, _)| id)
-        .collect()
+            Some(_) => true,
+        };
+        hidden.extend(own.iter().filter(|it| is_private(**it)).filter(is_hidden));
+    }
+    hidden
 }
 
-/// The addresses, each with its node's bridge. `own` are this machine's addresses with their
-/// prefixes.
-///
-/// An address gets no route if two nodes have it. Neither does that of a hidden peer if it is in a
-/// network of this machine: two homes often have the same.
+/// The addresses that take the overlay, each with its node's bridge. One that two nodes have gets no
+/// route.
 pub(super) fn routes(
     inventory: &Snapshot,
     mode: PodsToNodes,
-    hidden: &BTreeSet<PeerId>,
-    own: &[IpNet],
+    hidden: &BTreeSet<IpAddr>,
 ) -> BTreeMap<IpAddr, IpAddr> {
     if mode == PodsToNodes::Underlay || mode == PodsToNodes::Auto && hidden.is_empty() {
         return BTreeMap::new();
     }
     let ranges = inventory.ranges();
+    let is_wanted = |address: &&IpAddr| mode == PodsToNodes::Overlay || hidden.contains(address);
     let mut routes = BTreeMap::new();
-    for (id, peer) in inventory.peers() {
+    for (_, peer) in inventory.peers() {
         let [outside, bridge] = &peer.addresses;
-        for &address in outside {
-            let is_wanted = match hidden.contains(&id) && is_private(address) {
-                true => !own.iter().any(|network| network.contains(&address)),
-                false => mode == PodsToNodes::Overlay,
-            };
-            let is_foreign = !ranges.contains(address) && own.iter().all(|it| it.addr() != address);
-            let is_usable =
-                |via: &&IpAddr| via.is_ipv4() == address.is_ipv4() && ranges.contains(**via);
-            let via = bridge
-                .iter()
-                .find(is_usable)
-                .filter(|_| is_wanted && is_foreign);
-            routes
-                .entry(address)
-                .and_modify(|twice| *twice = None)
-                .or_insert(via);
+        for &address in outside.iter().filter(is_wanted) {
+            let mut usable = bridge.iter().filter(|via| ranges.contains(**via));
+            let via = usable.find(|via| via.is_ipv4() == address.is_ipv4());
+            let route = routes.entry(address);
+            route.and_modify(|twice| *twice = None).or_insert(via);
         }
     }
     let routes = routes.into_iter();

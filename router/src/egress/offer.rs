@@ -8,19 +8,28 @@ use ipnet::IpNet;
 use super::demand::Bindings;
 use crate::inventory::EgressOffer;
 use crate::rules::probes::beyond;
+use crate::settings::Settings;
 
-/// Most addresses that a node announces.
-pub(super) const MAX_OFFERED: usize = 252;
+/// Most addresses that a node announces. It has no marks for more.
+const MAX_OFFERED: usize = 252;
 
-/// Says for each address whether a running interface leads to a destination of its Namespaces.
-pub(super) fn check(
+/// This machine's allowed addresses. One works if a running interface leads to a destination of its
+/// Namespaces.
+pub(super) fn find(
     netlink: &mut Netlink,
-    addresses: &[IpAddr],
+    settings: &Settings,
     bindings: &Bindings,
 ) -> Result<EgressOffer, NetlinkError> {
+    let own = netlink.global_addresses(None)?;
+    let allowed = own.iter().map(IpNet::addr).filter(|address| {
+        let mut allowed = settings.egress_addresses.iter();
+        allowed.any(|net| net.contains(address)) && !settings.ranges.contains(*address)
+    });
+    let mut allowed = Vec::from_iter(allowed.map(|own| (own, destinations(own, bindings))));
+    // If there are too many, those in use come first.
+    allowed.sort_by_key(|(_, hosts)| hosts.is_empty());
     let mut offer = EgressOffer::new();
-    for &address in addresses {
-        let hosts = destinations(address, bindings);
+    for (address, hosts) in allowed.into_iter().take(MAX_OFFERED) {
         let mut works = hosts.is_empty();
         for host in hosts {
             works = works || has_uplink(netlink, host)?;

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use mesh::links::LinkState;
 use proptest::prelude::*;
+use wire::PeerId;
 
 use super::choice::{GRACE_PERIOD, Health};
 use super::*;
@@ -184,36 +185,39 @@ fn namespaces_beyond_the_last_mark_are_closed() {
 #[test]
 fn pods_take_the_overlay_to_unambiguous_addresses_that_the_underlay_misses() {
     let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-    let peers = [
-        ("in the LAN", "192.168.1.2", Some("192.168.1.2")),
-        ("routed", "10.1.0.3", Some("10.1.0.3")),
-        ("behind NAT", "192.168.7.4", Some("198.51.100.4")),
-        ("relayed", "192.168.8.5", None),
-        (
-            "in a LAN like this one",
-            "192.168.1.6",
-            Some("198.51.100.6"),
-        ),
-        ("public and relayed", "203.0.113.7", None),
-        ("a twin", "192.168.9.9", Some("198.51.100.8")),
-        ("its twin", "192.168.9.9", Some("198.51.100.9")),
+    let peers: [(&[&str], _); 8] = [
+        (&["10.1.0.2", "203.0.113.2"], Some("10.1.0.2")),
+        // A cloud whose links use IPv6.
+        (&["10.1.0.3", "2001:db8::3"], Some("2001:db8::3")),
+        // Behind NAT, and with its public address in the Node.
+        (&["192.168.7.4"], Some("198.51.100.4")),
+        (&["192.168.7.5", "198.51.100.5"], Some("198.51.100.5")),
+        // Relayed.
+        (&["192.168.8.6"], None),
+        (&["203.0.113.7"], None),
+        // Two homes.
+        (&["192.168.9.9"], Some("198.51.100.8")),
+        (&["192.168.9.9"], Some("198.51.100.9")),
     ];
     let (mut inventory, mut links) = (node(1, &[], &[]), BTreeMap::new());
-    for (number, (_, address, link)) in (2..).zip(peers) {
-        meet(&mut inventory, number, &node(number, &[ip(address)], &[]));
+    for (number, (addresses, link)) in (2..).zip(peers) {
+        let addresses = Vec::from_iter(addresses.iter().copied().map(ip));
+        meet(&mut inventory, number, &node(number, &addresses, &[]));
         links.insert(id(number), link.map(ip));
     }
     let hidden = nodes::hidden(&inventory, &links, &BTreeSet::new());
     let without_links = nodes::hidden(&inventory, &BTreeMap::new(), &hidden);
     assert_eq!(without_links, hidden);
-    let own = ["192.168.1.1/24".parse().unwrap()];
-    for (mode, expected) in [
-        (PodsToNodes::Underlay, &[][..]),
-        (PodsToNodes::Auto, &[4, 5]),
-        (PodsToNodes::Overlay, &[2, 3, 4, 5, 7]),
-    ] {
-        let route = |number: &u8| (ip(peers[usize::from(number - 2)].1), bridge(*number));
-        let expected: BTreeMap<_, _> = expected.iter().map(route).collect();
-        assert_eq!(nodes::routes(&inventory, mode, &hidden, &own), expected);
-    }
+    let routes = |mode| nodes::routes(&inventory, mode, &hidden);
+    let first = |number: u8| (ip(peers[usize::from(number - 2)].0[0]), bridge(number));
+    assert_eq!(routes(PodsToNodes::Underlay), [].into());
+    assert_eq!(routes(PodsToNodes::Auto), [4, 5, 6].map(first).into());
+    let public = [
+        (ip("203.0.113.2"), bridge(2)),
+        (ip("198.51.100.5"), bridge(5)),
+    ];
+    assert_eq!(
+        routes(PodsToNodes::Overlay),
+        (2..8).map(first).chain(public).collect()
+    );
 }

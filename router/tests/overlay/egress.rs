@@ -58,6 +58,8 @@ impl Site {
         let args = [&policies.args(), args, &["--range=dual", allowed]].concat();
         let world = build(&WorldOptions {
             encrypted,
+            // Encrypted traffic needs a handover.
+            supervised: encrypted,
             ..options(Families::Dual, (3, 1), 1500, &args)
         });
         let outside = Stranger::join(&world, 200);
@@ -559,4 +561,33 @@ fn i7_restarts_and_other_programs_move_no_connection() {
         "ip rule; ip -6 rule; nft list tables",
     );
     assert!(!left.contains("fwmark") && !left.contains("weft"), "{left}");
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn reloads_move_no_connection_and_flows_outlast_a_flush() {
+    let site = Site::bound(true, &[]);
+    let (flows, forbidden) = (site.flows(0), site.only_from(&[FIRST]));
+    let open = Connection::open(&site.world.pods[0].netns, &site.outside.netns, server(0));
+    for number in [1, 0, 2] {
+        let node = &site.world.nodes[number];
+        let before = node.supervised_pid();
+        site.world.signal_router(number, Signal::SIGUSR2).unwrap();
+        eventually("the next router has met the gateways", || {
+            site.await_flows(&flows, FIRST);
+            let is_next = node.supervised_pid().is_some_and(|now| Some(now) != before);
+            is_next
+                && site
+                    .routes(number)
+                    .first()
+                    .is_some_and(|one| one.standby == ["node3"])
+        });
+        open.assert_carries();
+    }
+    forbidden.assert_none();
+    for node in &site.world.nodes[..2] {
+        nft(&node.netns, "flush ruleset");
+        site.await_flows(&site.flows(0), FIRST);
+        site.await_flows(&flows, FIRST);
+    }
 }

@@ -44,6 +44,17 @@ fn pod_reaches_a_node_behind_nat() {
         weft(&world.nodes[0], &["test"]).contains("from pods to nodes")
     });
 
+    // The address may be that of another machine in this node's own network.
+    for (verb, is_routed) in [("add", false), ("del", true)] {
+        sh(
+            &world.nodes[0].netns,
+            &format!("ip route {verb} 192.168.7.0/24 dev eth0"),
+        );
+        eventually("the overlay yields to the route", || {
+            weft(&world.nodes[0], &["status", "egress"]).contains("overlay to") == is_routed
+        });
+    }
+
     world.end_router(0, Signal::SIGTERM).unwrap();
     let args = vec!["--pods-to-nodes=underlay".into()];
     world.start_router_as(0, WEFT.as_ref(), args).unwrap();
@@ -77,8 +88,14 @@ fn nodes_see_the_pod(world: &World) {
 fn i4_no_segment_from_a_pod_to_a_node_is_readable() {
     let world = over_overlay(true, "--datapath=auto");
     nodes_see_the_pod(&world);
-    let clear = ["iifname eth0 tcp sport != 6783 tcp dport != 6783"];
+    // nft 1.0 would merge the comparisons of both ports with single numbers into one.
+    let clear = ["iifname eth0 tcp sport != 6783-6784 tcp dport != 6783-6784"];
     let forbidden = Forbidden::matching(&world.nodes[1].netns, clear);
+    nodes_see_the_pod(&world);
+    // Like segments that conntrack calls invalid, these have no entry.
+    let untracked = "table inet raw { chain pre { type filter hook prerouting priority -300
+        iifname weft tcp dport != 6783 notrack; }; }";
+    nft(&world.nodes[0].netns, untracked);
     nodes_see_the_pod(&world);
     forbidden.assert_none();
 }
