@@ -220,6 +220,30 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach other machines'
             description: 'health checks to other machines fail. `weft status` on the node has the details.'
+        - alert: WeftEgressStopped
+          expr: weft_conditions{condition="egress_stopped"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: pods of a Namespace cannot reach the outside'
+            description: 'its `weft/egress` is invalid, or no gateway works. Run `weft status egress`. `weft status` on the node has the details.'
+        - alert: WeftEgressIgnored
+          expr: weft_conditions{condition="egress_ignored"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: egress ignored'
+            description: 'pods on nodes with weft 0.3 ignore `weft/egress`, and leave under their node''s address. `weft status` on the node has the details.'
+        - alert: WeftEgressRoutes
+          expr: weft_conditions{condition="egress_routes"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: pods cannot reach their gateways or other nodes'
+            description: 'the kernel refuses the routes or routing rules of `weft/egress` or `--pods-to-nodes`. `weft status` on the node has the details.'
         - alert: WeftNodeCutOff
           expr: weft_conditions{condition="node_cut_off"} > 0
           for: 5m
