@@ -54,6 +54,8 @@ pub(crate) struct Cluster {
     pub(crate) world: World,
     /// The executable with which each node's router starts.
     pub(crate) executables: [PathBuf; 3],
+    /// The further arguments of each node's router, from its next start on.
+    pub(crate) further: [Vec<OsString>; 3],
     /// The executable under test.
     pub(crate) tested: PathBuf,
     /// Whether routers start with encryption.
@@ -117,6 +119,7 @@ impl Cluster {
             case,
             world: World::build_on(&options, prepare, &interrupt, &mut progress)?,
             executables: [weft.clone(), weft.clone(), weft],
+            further: Default::default(),
             tested,
             encrypts: case.begins_encrypted(),
             line,
@@ -165,7 +168,11 @@ impl Cluster {
 
     /// Starts a router that has ended.
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
-        let arguments = arguments(self.case, self.encrypts);
+        let arguments = [
+            arguments(self.case, self.encrypts),
+            self.further[node].clone(),
+        ]
+        .concat();
         self.world
             .start_router_as(node, &self.executables[node], arguments)
     }

@@ -7,6 +7,7 @@ mod cluster;
 mod datagrams;
 #[path = "../common/dns.rs"]
 mod dns;
+mod egress;
 mod flow;
 mod history;
 mod line;
@@ -70,6 +71,9 @@ fn main() -> anyhow::Result<ExitCode> {
         trials.push(trial(format!("removal::{case}"), move || {
             removal::run(case)
         }));
+    }
+    for case in egress::cases(seed() == "short") {
+        trials.push(trial(format!("egress::{case}"), move || egress::run(case)));
     }
     for number in histories(&arguments) {
         trials.push(trial(format!("history::{number}"), move || {

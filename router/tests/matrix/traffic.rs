@@ -1,7 +1,7 @@
 //! The kinds of traffic, one line each. Every case sends all of them, in each of its families.
 
 #[path = "../common/forbidden.rs"]
-mod forbidden;
+pub(crate) mod forbidden;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread::sleep;
