@@ -8,6 +8,7 @@ mod continuity;
 #[path = "../common/dns.rs"]
 mod dns;
 mod dns_policy;
+mod egress;
 mod firewalls;
 #[path = "../common/forbidden.rs"]
 mod forbidden;
