@@ -9,6 +9,7 @@
 
 mod addresses;
 mod dns_policy;
+mod egress;
 mod helm;
 mod migration;
 mod pages;
@@ -106,6 +107,7 @@ fn later_steps() -> Vec<Trial> {
         step(policies_decide_who_reaches_pods),
         step(dns_policy::sandbox_reaches_only_its_names),
         step(addresses::pods_keep_their_addresses_on_another_node),
+        step(egress::pods_leave_through_a_gateway),
         step(a_router_may_change_its_own_node_only),
         step(restart::rolling_restart_loses_no_packet),
         step(frames_are_encrypted_on_request),
