@@ -10,6 +10,7 @@ mod cost;
 mod cpu;
 mod crowd;
 mod docker_names;
+mod egress;
 mod events;
 mod flows;
 mod idle;
@@ -89,6 +90,8 @@ enum Verb {
     Policy(policy::Args),
     /// Measure a router's CPU time for DNS answers, under a policy by name
     Lookups(lookups::Args),
+    /// Measure what an egress gateway costs, and how soon the next one takes over
+    Egress(egress::Args),
     /// Measure a router's CPU time and memory while a client polls the flows of many connections
     Flows(flows::Args),
     /// Measure a router's CPU time with 16,384 idle connections in the shortcut, in about 90 s
@@ -150,6 +153,7 @@ fn main() -> ExitCode {
             Verb::Lookups(args) => lookups::run(&args, &interrupt),
             Verb::Flows(args) => flows::run(&args, &interrupt),
             Verb::DockerNames(args) => docker_names::run(&args, &interrupt),
+            Verb::Egress(args) => egress::run(&args, &interrupt),
             Verb::Names(args) => names::run(&args, &interrupt),
             Verb::Tap(args) => tap::run(&args, &interrupt),
         });

@@ -34,7 +34,7 @@ const CASES: [(Overlay, bool); 8] = [
 type Burst = fn(&mut Bursts<'_>) -> anyhow::Result<Duration>;
 
 /// The UDP flow comes first, because conntrack forgets it while it is idle.
-const COLUMNS: [(&str, Burst); 4] = [
+pub(crate) const COLUMNS: [(&str, Burst); 4] = [
     ("small packet", |bursts| bursts.packet()),
     ("request", |bursts| bursts.request()),
     ("stream", |bursts| bursts.stream()),
@@ -188,7 +188,7 @@ fn each(testbeds: &[Testbed], call: impl Fn(&Testbed) -> anyhow::Result<()>) -> 
 }
 
 /// Measures all in random order, again and again. Returns the microseconds of each, by turn.
-fn alternate(
+pub(crate) fn alternate(
     all: &mut [Bursts<'_>],
     seconds: f64,
     interrupt: &Interrupt,
@@ -210,7 +210,7 @@ fn alternate(
 }
 
 /// The median time, and the median of the ratios within each turn.
-fn cell(times: &[f64], baseline: &[f64]) -> Option<String> {
+pub(crate) fn cell(times: &[f64], baseline: &[f64]) -> Option<String> {
     let ratios = times.iter().zip(baseline).map(|(time, base)| time / base);
     let ratio = Spread::of(&Vec::from_iter(ratios))?.median;
     Some(format!("{} ({ratio:.2})", Short(Spread::of(times)?.median)))
