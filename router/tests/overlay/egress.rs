@@ -532,7 +532,7 @@ fn i7_restarts_and_other_programs_move_no_connection() {
         site.await_flows(&flows, SECOND);
         site.world.start_router_again(node, &[]).unwrap();
         eventually("the router is back", || {
-            flows.iter().for_each(|flow| drop(flow.exchange(100)));
+            site.await_flows(&flows, SECOND);
             site.routes(node)
                 .first()
                 .is_some_and(|one| one.standby == ["node2"])
