@@ -7,6 +7,7 @@ mod cluster;
 mod datagrams;
 #[path = "../common/dns.rs"]
 mod dns;
+mod dns_policy;
 mod egress;
 mod flow;
 mod history;
@@ -20,6 +21,8 @@ mod successor;
 mod traffic;
 mod underlay;
 mod values;
+#[path = "../common/zone.rs"]
+mod zone;
 
 use std::collections::BTreeSet;
 use std::panic::{UnwindSafe, catch_unwind};
@@ -70,6 +73,11 @@ fn main() -> anyhow::Result<ExitCode> {
     for case in removal::cases(seed() == "short") {
         trials.push(trial(format!("removal::{case}"), move || {
             removal::run(case)
+        }));
+    }
+    for case in dns_policy::cases(seed() == "short") {
+        trials.push(trial(format!("dns_policy::{case}"), move || {
+            dns_policy::run(case)
         }));
     }
     for case in egress::cases(seed() == "short") {
