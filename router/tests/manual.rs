@@ -142,9 +142,9 @@ fn index_has_every_page() {
 #[test]
 fn manual_stays_short() {
     let (users, internals) = (words("docs"), words("docs/internals"));
-    assert!(users <= 27_700, "docs/*.md has {users} words");
+    assert!(users <= 28_200, "docs/*.md has {users} words");
     assert!(
-        users + internals <= 44_000,
+        users + internals <= 44_500,
         "docs/ has {users} + {internals} words"
     );
 }

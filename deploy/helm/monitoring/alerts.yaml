@@ -404,6 +404,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: a network policy is too large to be enforced'
             description: 'a policy''s rules cannot be computed in time. `weft status` on the node has the details.'
+        - alert: WeftPolicyLookups
+          expr: weft_conditions{condition="policy_lookups"} > 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: '{{ $labels.instance }}: pods cannot reach the DNS names that policies allow'
+            description: 'the router cannot read DNS answers, knows no resolver, or has no room for a pod''s answers. `weft status` on the node has the details.'
         - alert: WeftPolicyFiles
           expr: weft_conditions{condition="policy_files"} > 0
           for: 5m
