@@ -45,7 +45,7 @@ pub enum Reason<'a> {
     NoPolicy,
     /// NetworkPolicies do not apply between a pod and its own node.
     OwnNode,
-    /// A DNS query to a local address of the pod's node, which no rule denies by that address.
+    /// A DNS query to a local address of the pod's node, which no rule denies expressly.
     LocalDns,
     /// NetworkPolicies do not apply to a pod that reaches itself.
     Itself,
@@ -99,7 +99,7 @@ impl fmt::Display for Reason<'_> {
             }
             Self::LocalDns => f.write_str(
                 "a pod reaches its node's DNS cache, unless a ClusterNetworkPolicy denies exactly \
-                 that address",
+                 that address, or port 53 of nodes",
             ),
             Self::Itself => f.write_str("NetworkPolicies do not apply between a pod and itself"),
             Self::Isolated(_) => write!(f, "no rule of {policies} allows it"),
@@ -221,7 +221,7 @@ impl<'a> Side<'a, '_> {
             && PortSet::dns().contains(self.connection.protocol, self.connection.port)
             && !rules.any(|one| {
                 one.action == Action::Deny
-                    && one.rule.peers.iter().any(is_address)
+                    && (one.rule.peers.iter().any(is_address) || one.rule.is_for_dns_of_nodes())
                     && self.matches(&one.rule)
             })
     }

@@ -160,6 +160,15 @@ impl ClusterPolicy {
 }
 
 impl Rule {
+    /// Whether it is about the DNS servers of nodes: it selects nodes, and lists port 53 by itself.
+    pub(crate) fn is_for_dns_of_nodes(&self) -> bool {
+        self.peers.iter().any(|peer| matches!(peer, Peer::Nodes(_)))
+            && self
+                .ports
+                .iter()
+                .any(|port| matches!(port, Port::Range(_, 53, 53)))
+    }
+
     /// The DNS names among its peers.
     pub fn domains(&self) -> impl Iterator<Item = &DomainName> {
         self.peers.iter().filter_map(|peer| match peer {

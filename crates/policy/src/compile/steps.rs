@@ -120,6 +120,8 @@ impl<'a> Steps<'a> {
         if let Some(exact) = &class.exact {
             let exact = exact.iter().filter_map(|peers| self.by_peers.get(peers));
             let steps = exact.flatten().map(|index| &self.all[*index]);
+            let matching = matching.iter().map(|index| &self.all[*index]);
+            let steps = steps.chain(matching.filter(|step| step.rule.rule.is_for_dns_of_nodes()));
             let denying = steps.filter(|step| step.action == Action::Deny);
             allowed.add(&denying.fold(PortSet::dns(), |dns, step| dns.without(&step.ports(&[]))));
         }

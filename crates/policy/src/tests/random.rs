@@ -80,6 +80,7 @@ fn rule() -> impl Strategy<Value = Rule> {
             port,
             port + more
         )),
+        Just(Port::Range(Protocol::Udp, 53, 53)),
         option::of(Just(Protocol::Tcp)).prop_map(|protocol| Port::Named("p".to_owned(), protocol)),
     ];
     (vec(peer, 0..3), vec(port, 0..3)).prop_map(|(peers, ports)| Rule { peers, ports })

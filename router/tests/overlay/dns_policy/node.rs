@@ -67,6 +67,14 @@ fn verdicts_and_packets_agree_at_each_local_address() {
         (deny(ALL), "dd--d"),
         (deny("[{nodes: {}}]"), "dd--d"),
         (
+            format!(
+                "{}, {}",
+                deny(&format!("[{{nodes: {{}}}}], protocols: {DNS}")),
+                deny(ALL)
+            ),
+            "-----",
+        ),
+        (
             deny("[{networks: [169.254.20.10/32, 'fd17::1/128']}]"),
             "+-++-",
         ),
@@ -143,7 +151,8 @@ fn sandbox_of_the_manual_reaches_three_names_and_nothing_else() {
     scene.assert_denied(scene.look_up(CACHE, "h8.example.com"));
     echo(&scene.world.pods[1].netns);
     assert!(connect(pod, v4(&scene.world.pods[1])).is_none());
-    for to in ways {
+    let resolvers = INNER.map(|address| SocketAddr::new(address.parse().unwrap(), 53));
+    for to in ways.into_iter().chain(resolvers) {
         assert!(!scene.reaches_node(to), "{to}");
     }
     // kubelet's probes go on.
