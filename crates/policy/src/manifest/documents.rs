@@ -203,7 +203,11 @@ fn syntax_error(text: &str, error: &Error, has_merges: bool) -> SyntaxError {
         (error, None) => {
             let text = error.to_string();
             let (text, _) = text.split_once(" at line ").unwrap_or((&text, ""));
-            (line, text.to_owned())
+            let remedy = match text.contains("unknown anchor") {
+                true => ": write a text that begins with * in quotes",
+                false => "",
+            };
+            (line, format!("{text}{remedy}"))
         }
     };
     SyntaxError { line, problem }
