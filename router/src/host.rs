@@ -11,6 +11,7 @@ mod features;
 pub(crate) mod follow;
 mod forwarding;
 mod limits;
+pub(crate) mod local;
 pub mod marked_routes;
 mod monitor;
 mod mtu;

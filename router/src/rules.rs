@@ -310,6 +310,19 @@ pub(crate) fn flags(key: Tracked, bits: u32, compare: fn(&[u8]) -> Expr) -> [Exp
     ]
 }
 
+/// Matches the packets of a connection's server.
+pub(crate) fn is_reply() -> Vec<Expr> {
+    let (key, to) = (Tracked::IsReply, Register::FIRST);
+    vec![Expr::Tracked { key, to }, is(&[1])]
+}
+
+/// The family's set with those of these addresses that belong to it.
+pub(crate) fn address_set(family: IpFamily, name: &str, all: &BTreeSet<IpAddr>) -> Set {
+    let own = all.iter().filter(|address| family.has(**address));
+    let elements = own.map(|address| octets(*address).into());
+    set(&family.name(name), &[family.field()], elements.collect())
+}
+
 pub(crate) fn jump(chain: &str) -> Expr {
     Expr::Verdict(Verdict::Jump(chain.to_owned()))
 }

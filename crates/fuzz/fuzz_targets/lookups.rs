@@ -48,4 +48,8 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         messages.for_each(|message| check(&message));
     }
     assert_eq!(packets.evicted, 0);
+    assert_eq!(
+        Packets::resume(packets.positions()).positions(),
+        packets.positions()
+    );
 });

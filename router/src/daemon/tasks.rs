@@ -362,7 +362,7 @@ fn keep_surveys(
     let tables = (&base.settings.bridge[..], base.tables.lost.subscribe());
     let sources = (base.inventory.clone(), base.shortcut.clone());
     let policies = router.enforcement.clone();
-    flows.name_servers(policies.lookups());
+    flows.set_lookups(policies.lookups());
     flows.read(tasks, tables, sources, move |all| {
         policies.keep_allowed(all)
     });

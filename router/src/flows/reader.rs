@@ -112,7 +112,7 @@ impl FlowReader {
     }
 
     /// Shows servers outside the cluster by their DNS names. Call it before [`Self::read`].
-    pub fn name_servers(&self, lookups: Shared<Lookups>) {
+    pub fn set_lookups(&self, lookups: Shared<Lookups>) {
         self.table.lock().sums.lookups = lookups;
     }
 

@@ -8,6 +8,7 @@ mod answers;
 mod denied;
 mod learner;
 mod lookups;
+mod recent;
 mod saved;
 mod strangers;
 
@@ -35,7 +36,7 @@ use crate::rules::TableKind;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
-pub(super) use answers::{is_link_local, local_networks};
+
 use denied::DeniedLog;
 pub use denied::follow as follow_denied;
 use learner::Learner;

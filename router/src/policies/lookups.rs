@@ -20,9 +20,11 @@ use answer::Answer;
 /// and any number of shares leave room for another.
 pub const CAPACITY: usize = 1 << 16;
 /// Most names of one address in a share. A wildcard record gives it any number.
-const MAX_NAMES: usize = 8;
+const MAX_NAMES: usize = 64;
 /// The least lifetime, in seconds. Clients keep short answers longer than they should.
 const MIN_TTL: u64 = 60;
+/// The longest, as in Unbound's cache.
+const MAX_TTL: u64 = 86_400;
 /// How long an expired entry explains denials, in seconds.
 const REMEMBERED: u64 = 3600;
 
@@ -44,8 +46,10 @@ pub struct Lookups {
     changed: BTreeSet<IpAddr>,
     /// Grows when [`Self::save`] has something new.
     pub revision: u64,
-    /// Entries that have found no room, and the share and time of the last.
-    pub refused: (u64, Option<(Share, u64)>),
+    /// Entries that have found no room.
+    pub refused: u64,
+    /// The share of the last one, and its time.
+    pub last_refused: Option<(Share, u64)>,
     /// Entries that were removed before their time.
     pub evicted: u64,
 }
@@ -85,7 +89,10 @@ impl Lookups {
     pub fn restore(saved: Vec<SavedLookup>, now: u64) -> Self {
         let mut lookups = Self::default();
         for SavedLookup(address, name, asker, expires) in saved.into_iter().take(CAPACITY) {
-            lookups.insert(address, name, (asker, None), expires.max(now + MIN_TTL));
+            let mut known = lookups.entries.get(&address).into_iter().flatten();
+            if !known.any(|entry| entry.name == name && entry.share.0 == asker) {
+                lookups.insert(address, name, (asker, None), expires.max(now + MIN_TTL));
+            }
         }
         lookups
     }
@@ -119,9 +126,11 @@ impl Lookups {
         self.revision += 1;
     }
 
-    /// Adds an answer. Of its aliases, only those that policies name are kept.
-    pub(crate) fn learn(&mut self, asker: Asker, answer: &Answer, now: u64) {
-        let expires = now + u64::from(answer.ttl).max(MIN_TTL);
+    /// Adds an answer. Of its aliases, only those that policies name are kept. Returns the
+    /// entries that are newly allowed.
+    pub(crate) fn learn(&mut self, asker: Asker, answer: &Answer, now: u64) -> Vec<SavedLookup> {
+        let mut new = Vec::new();
+        let expires = now + u64::from(answer.ttl).clamp(MIN_TTL, MAX_TTL);
         // CoreDNS's `autopath` answers a name with a search domain by an alias to the plain one.
         let is_searched = |names: &[String]| {
             matches!(names, [asked, plain, ..]
@@ -133,28 +142,37 @@ impl Lookups {
             if domain.is_some() || index == meant {
                 let share = (asker, domain);
                 for address in &answer.addresses {
-                    self.add(*address, name, &share, (expires, now));
+                    if self.add(*address, name, &share, (expires, now)) {
+                        self.changed.insert(*address);
+                        new.push(SavedLookup(*address, name.clone(), asker, expires));
+                    }
                 }
             }
         }
+        new
     }
 
-    fn add(&mut self, address: IpAddr, name: &str, share: &Share, (expires, now): (u64, u64)) {
+    /// Returns whether the entry is newly allowed.
+    fn add(
+        &mut self,
+        address: IpAddr,
+        name: &str,
+        share: &Share,
+        (expires, now): (u64, u64),
+    ) -> bool {
         let all = self.entries.get_mut(&address).into_iter().flatten();
-        let mut own = Vec::from_iter(all.filter(|entry| entry.share == *share));
+        let own = Vec::from_iter(all.filter(|entry| entry.share == *share));
         let is_full = own.len() >= MAX_NAMES;
-        own.sort_by_key(|entry| (entry.name != name, entry.expires));
-        let is_new = match own
+        let replaced = own
             .into_iter()
-            .next()
-            .filter(|entry| is_full || entry.name == name)
-        {
+            .min_by_key(|entry| (entry.name != name, entry.expires));
+        let is_new = match replaced.filter(|entry| is_full || entry.name == name) {
             Some(entry) => {
                 let is_new = mem::take(&mut entry.has_expired) || entry.name != name;
                 name.clone_into(&mut entry.name);
                 entry.expires = entry.expires.max(expires);
                 if !is_new && entry.expires < entry.saved + MIN_TTL {
-                    return;
+                    return false;
                 }
                 entry.saved = entry.expires;
                 is_new
@@ -164,14 +182,13 @@ impl Lookups {
                 true
             }
             None => {
-                self.refused = (self.refused.0 + 1, Some((share.clone(), now)));
-                return;
+                self.refused += 1;
+                self.last_refused = Some((share.clone(), now));
+                return false;
             }
         };
-        if share.1.is_some() {
-            self.changed.extend(is_new.then_some(address));
-            self.revision += 1;
-        }
+        self.revision += u64::from(share.1.is_some());
+        is_new && share.1.is_some()
     }
 
     fn insert(&mut self, address: IpAddr, name: String, share: Share, expires: u64) {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use wire::Trouble;
+use wire::{Trouble, kernel_probe};
 
-use super::enforcement::{Enforcement, is_link_local, local_networks};
+use super::enforcement::Enforcement;
+use crate::host::local::{is_link_local, local_networks};
 use crate::kube::Services;
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Tasks, changed};
 use crate::settings::Settings;
@@ -145,7 +146,11 @@ impl Resolvers {
             let caches = local_networks().into_iter().filter(is_link_local);
             configured()
                 .into_iter()
-                .chain(caches.map(|one| one.addr()))
+                .chain(
+                    caches
+                        .map(|one| one.addr())
+                        .filter(|one| *one != kernel_probe::ADDRESS),
+                )
                 .collect::<BTreeSet<_>>()
         })
         .await?;

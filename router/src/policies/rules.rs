@@ -213,7 +213,7 @@ impl PolicyRules {
         if let Some(watch) = &enforced.watch {
             self.watch(&mut connections, watch);
         }
-        [connections, self.frames(&enforced.verdicts, &enforced.pods)]
+        [connections, self.frames(enforced)]
     }
 
     /// The generation in the table that the kernel has.
@@ -543,10 +543,6 @@ fn in_port_set(roles: Roles) -> Vec<Expr> {
 /// Matches packets in the direction of their entry's first packet.
 fn is_original() -> Vec<Expr> {
     vec![tracked(Tracked::IsReply, ADDRESS), is(&[0])]
-}
-
-fn is_reply() -> Vec<Expr> {
-    vec![tracked(Tracked::IsReply, ADDRESS), is(&[1])]
 }
 
 fn has_state(any_of: u32) -> Vec<Expr> {

@@ -89,6 +89,7 @@ fn first_steps() -> impl Iterator<Item = Trial> {
 
 fn later_steps() -> Vec<Trial> {
     vec![
+        step(dns_policy::sandbox_reaches_only_its_names),
         step(helm::password_is_changed_and_rolled_back),
         step(helm::only_a_sudden_password_change_restarts_all_routers),
         step(helm::forgotten_range_is_refused),
@@ -105,7 +106,6 @@ fn later_steps() -> Vec<Trial> {
         step(packets_of_a_pod_can_be_captured),
         step(lasting_problem_is_an_event),
         step(policies_decide_who_reaches_pods),
-        step(dns_policy::sandbox_reaches_only_its_names),
         step(addresses::pods_keep_their_addresses_on_another_node),
         step(egress::pods_leave_through_a_gateway),
         step(a_router_may_change_its_own_node_only),

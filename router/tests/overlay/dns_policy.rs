@@ -415,10 +415,35 @@ fn lookups_and_connections_outlast_a_hang_a_reload_and_a_crash() {
     let scene = Scene::new(true);
     scene.allow("'*.shop.test'");
     let mut stream = establish(scene.pod(), scene.look_up(SERVICE, "h1.shop.test"));
+    let mut resolver = scene
+        .pod()
+        .run(|| TcpStream::connect((SERVICE, 53)))
+        .unwrap()
+        .unwrap();
+    let mut ask_again = |number| {
+        let (query, mut len) = (query(&format!("h{number}.shop.test"), 0), [0; 2]);
+        resolver
+            .write_all(&[&[0, query.len().try_into().unwrap()], &query[..]].concat())
+            .unwrap();
+        resolver.read_exact(&mut len).unwrap();
+        resolver
+            .read_exact(&mut vec![0; u16::from_be_bytes(len).into()])
+            .unwrap();
+        establish(scene.pod(), host(number)[0]);
+    };
+    ask_again(7);
     reload(&scene.world, 0);
+    ask_again(8);
     scene.allow("'*.shop.test', other.test");
     assert_open(&mut stream, "in a reload");
 
+    // The state directory gets the first of them at once, and the others later.
+    let mut latest = [4, 5, 6].map(|number| {
+        establish(
+            scene.pod(),
+            scene.look_up(SERVICE, &format!("h{number}.shop.test")),
+        )
+    });
     scene.signal(Signal::SIGSTOP);
     let during_hang = scene.look_up(SERVICE, "h2.shop.test");
     scene.assert_denied(during_hang);
@@ -426,7 +451,9 @@ fn lookups_and_connections_outlast_a_hang_a_reload_and_a_crash() {
     scene.signal(Signal::SIGKILL);
     // The next router reads the answer that has waited.
     establish(scene.pod(), during_hang);
-    assert_open(&mut stream, "in a crash");
+    for stream in latest.iter_mut().chain([&mut stream]) {
+        assert_open(stream, "in a crash");
+    }
 }
 
 #[test]

@@ -18,6 +18,8 @@ use crate::netlink::text;
 #[derive(Debug)]
 pub struct PacketLog {
     socket: Socket,
+    /// How often [`Self::waiting`] has found that the kernel has lost packets.
+    pub overflows: u64,
 }
 
 /// A packet that [`Expr::Log`](super::Expr::Log) has sent.
@@ -59,13 +61,19 @@ impl PacketLog {
             a.be32(5, 1);
         });
         let socket = subscribe("read logged packets", &messages, BUFFER)?;
-        Ok(Self { socket })
+        Ok(Self {
+            socket,
+            overflows: 0,
+        })
     }
 
     /// Continues with the descriptor of another process's log.
     pub fn inherit(socket: OwnedFd) -> Self {
         let socket = Socket::inherit(socket, BUFFER);
-        Self { socket }
+        Self {
+            socket,
+            overflows: 0,
+        }
     }
 
     /// Waits for packets.
@@ -82,7 +90,7 @@ impl PacketLog {
         while packets.len() < most {
             match self.receive(Wait::No) {
                 Ok(more) => packets.extend(more),
-                Err(error) if is_overflow(&error) => {}
+                Err(error) if is_overflow(&error) => self.overflows += 1,
                 // The queue is empty.
                 Err(_) => break,
             }

@@ -8,16 +8,16 @@ use control::{
     ApiError, ClusterView, DenialCount, DeniedConnections, FlowQuery, JudgedConnection, Named,
     PolicyAnswer, PolicyQuestion, PolicyTrial, PolicyTrialResult,
 };
-use hostnet::Netlink;
-use hostnet::errors::ResultExt as _;
+
 use hostnet::nft::{Nft, Phase, TrackedConnection};
-use ipnet::IpNet;
+
 use policy::{Cluster, Connection, Owner, Protocol};
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use super::{Enforcement, Progress};
 use crate::conditions::unix_now;
+use crate::host::local::{is_link_local, local_networks};
 use crate::inventory::{Service, may_be_service, pods_named};
 use crate::kube::Services;
 use crate::policies::question::domains::{self, AskedName};
@@ -27,6 +27,15 @@ use crate::settings::Settings;
 
 /// Time limit for comparing verdicts. Shorter than that of a request.
 const TRIAL: Duration = Duration::from_secs(5);
+
+/// What DNS says about a connection.
+#[derive(Debug, Default)]
+pub(super) struct DnsFacts {
+    /// The server's name.
+    pub(super) domain: Option<String>,
+    /// What a denial has to do with it.
+    pub(super) note: Option<String>,
+}
 
 impl Enforcement {
     /// Says whether policies allow a connection, and why.
@@ -86,31 +95,38 @@ impl Enforcement {
         let mut cluster = self.judging(Policies::cluster);
         self.add_hosts(&mut cluster, [connection.server]);
         let judgement = cluster.judge(connection);
-        let (_, note) = self.lookup(&cluster, [connection.client, connection.server]);
+        let note = self
+            .lookup(&cluster, [connection.client, connection.server])
+            .note;
         (!judgement.allowed()).then(|| with_note(question::reason(&judgement), note))
     }
 
-    /// The DNS name of a connection's server, and what a denial has to do with it.
-    pub(super) fn lookup(
-        &self,
-        cluster: &Cluster,
-        [client, server]: [IpAddr; 2],
-    ) -> (Option<String>, Option<String>) {
+    pub(super) fn lookup(&self, cluster: &Cluster, [client, server]: [IpAddr; 2]) -> DnsFacts {
         let lookup = self.lookups.lock().behind(client, server);
-        let is_here = matches!(cluster.owner(client), Owner::Pod(pod) if *pod.node == *self.inventory.snapshot().node().as_str());
+        let elsewhere = match cluster.owner(client) {
+            Owner::Pod(pod) if *pod.node != *self.inventory.snapshot().node().as_str() => Some(pod),
+            _ => None,
+        };
+        if let Some(pod) = elsewhere {
+            let note = domains::ask_own_node(cluster, pod, server);
+            return DnsFacts { domain: None, note };
+        }
         let note = domains::explanation(
             cluster,
             [client, server],
             lookup.as_ref(),
             (&self.resolvers(), unix_now()),
         );
-        (lookup.map(|lookup| lookup.name), note.filter(|_| is_here))
+        DnsFacts {
+            domain: lookup.map(|lookup| lookup.name),
+            note,
+        }
     }
 
     fn with_lookup(&self, cluster: &Cluster, mut answer: PolicyAnswer) -> PolicyAnswer {
         let JudgedConnection { client, server, .. } = &mut answer.connection;
-        let note;
-        (server.domain, note) = self.lookup(cluster, [client.address, server.address]);
+        let DnsFacts { domain, note } = self.lookup(cluster, [client.address, server.address]);
+        server.domain = domain;
         if let Some(egress) = answer.egress.as_mut().filter(|egress| !egress.allowed) {
             egress.reason = with_note(std::mem::take(&mut egress.reason), note);
         }
@@ -276,18 +292,6 @@ async fn service(cluster: &Cluster, services: &Services, text: &str) -> Option<S
         true => services.find(text).await,
         false => None,
     }
-}
-
-/// The addresses that this node's kernel takes for its own.
-pub(in crate::policies) fn local_networks() -> Vec<IpNet> {
-    let local = Netlink::open().and_then(|mut netlink| netlink.local_networks());
-    local
-        .or_warn("cannot list this machine's addresses")
-        .unwrap_or_default()
-}
-
-pub(in crate::policies) fn is_link_local(network: &IpNet) -> bool {
-    matches!(network, IpNet::V4(network) if network.addr().is_link_local())
 }
 
 /// The connections that this node tracks.

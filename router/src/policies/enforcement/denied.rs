@@ -14,7 +14,8 @@ use tokio::task::spawn_blocking;
 use wire::Mac;
 
 use super::Enforcement;
-use super::answers::with_note;
+use super::answers::{DnsFacts, with_note};
+use super::learner::BATCH_INTERVAL;
 use super::strangers::Places;
 use crate::conditions::unix_now;
 use crate::inventory::workload;
@@ -70,11 +71,10 @@ struct Seen {
 
 impl DeniedLog {
     /// Adds a packet that was logged with `prefix`. For [`AUDITED`], `cluster` has those policies.
-    /// `lookup` is from [`Enforcement::lookup`].
     fn add(
         &mut self,
         cluster: &Cluster,
-        (connection, lookup): (Connection, (Option<String>, Option<String>)),
+        (connection, dns): (Connection, DnsFacts),
         header: &[u8],
         prefix: &str,
         now: u64,
@@ -92,15 +92,15 @@ impl DeniedLog {
         if audited && denial.is_none() {
             return;
         }
-        let (mut key, (domain, note)) = ((describe(cluster, &connection), audited), lookup);
-        key.0.server.domain = domain;
+        let mut key = (describe(cluster, &connection), audited);
+        key.0.server.domain = dns.domain;
         let before = self.seen.remove(&key);
         let count = before.as_ref().map_or(0, |seen| seen.count) + 1;
         let before = before.filter(|seen| now <= seen.last + DeniedConnection::LASTS);
         let first = before.as_ref().map(|seen| seen.first);
         let (reason, policy) = match (denial, before) {
             (Some((denial, _)), _) => (
-                with_note(reason(&judgement), note),
+                with_note(reason(&judgement), dns.note),
                 denial.reason.policies(),
             ),
             (None, _) if prefix == RESET => (LOST.to_owned(), None),
@@ -255,6 +255,10 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
                 return Ok(());
             }
         };
+        // Without a queue, a packet may be here before its DNS answer is read.
+        if enforcement.learner.lock().is_needed {
+            thread::sleep(2 * BATCH_INTERVAL);
+        }
         let began = thread_time();
         packets.extend(log.waiting(4 * CAPACITY));
         let logged = packets.iter().filter_map(|packet| ip_packet(&packet.bytes));
@@ -351,14 +355,14 @@ mod tests {
         }
     }
 
-    fn to_first(client: u8, port: u16) -> (Connection, (Option<String>, Option<String>)) {
+    fn to_first(client: u8, port: u16) -> (Connection, DnsFacts) {
         let connection = Connection {
             client: [10, 32, 0, client].into(),
             server: [10, 32, 0, 1].into(),
             protocol: Protocol::Tcp,
             port,
         };
-        (connection, (None, None))
+        (connection, DnsFacts::default())
     }
 
     #[test]

@@ -17,6 +17,7 @@ use socket2::Socket;
 use tokio::sync::watch;
 
 use super::Enforcement;
+use super::recent::Recent;
 use crate::conditions::unix_now;
 use crate::handover::{HeldSockets, Labelled};
 use crate::policies::compiled::Compiled;
@@ -30,7 +31,7 @@ const GROUPS: std::ops::RangeInclusive<u16> = 6841..=6872;
 /// The prefix of the sockets' labels in a handover.
 const LABEL: &str = "lookups ";
 /// Answers gather for this long, unless a packet waits. Each transaction is work for others too.
-const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// Answers that are read at once, and the most batches before the next transaction.
 const BATCH: usize = 64;
 const MAX_BATCHES: usize = 256;
@@ -45,15 +46,25 @@ pub(super) struct Learner {
     pub(super) watched: BTreeSet<IpAddr>,
     /// Whether a pod has a rule by DNS name.
     pub(super) is_needed: bool,
+    pub(super) recent: Recent,
     /// `None` in a router that only restores the last rules.
     pub(super) held: Option<HeldSockets>,
-    /// The thread's group, and whether it has a queue. Or why it does not run.
-    pub(super) started: Option<Result<(u16, bool), String>>,
+    /// The error says why the thread does not run.
+    pub(super) started: Option<Result<Started, String>>,
     /// The revision of the lookups.
     pub(super) revision: watch::Sender<u64>,
     pub(super) streams_evicted: u64,
-    /// Set when the answers belong to the next router. The thread holds it during a turn.
-    pub(super) has_stopped: Shared<bool>,
+    /// How often the log was full, and when it last was.
+    pub(super) overflows: u64,
+    pub(super) overflowed: u64,
+    /// `None` once the answers belong to the next router. The thread holds it during a turn.
+    pub(super) packets: Shared<Option<Packets>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Started {
+    group: u16,
+    pub(super) has_queue: bool,
 }
 
 struct Sockets {
@@ -73,7 +84,7 @@ impl Enforcement {
             let started = self.start_learner(learner.held.as_ref()?);
             learner.started = Some(started.map_err(|error| format!("{error:#}")));
         }
-        let (group, has_queue) = learner.started.clone()?.ok()?;
+        let Started { group, has_queue } = learner.started.clone()?.ok()?;
         Some(Watch {
             group,
             resolvers: learner.resolvers.clone(),
@@ -83,10 +94,16 @@ impl Enforcement {
         })
     }
 
-    fn start_learner(&self, held: &HeldSockets) -> anyhow::Result<(u16, bool)> {
+    fn start_learner(&self, held: &HeldSockets) -> anyhow::Result<Started> {
         let sockets = Sockets::open(held)?;
         held.replace(LABEL, sockets.labelled()?);
-        let (own, started) = (self.clone(), (sockets.group, sockets.queue.is_some()));
+        let (own, started) = (
+            self.clone(),
+            Started {
+                group: sockets.group,
+                has_queue: sockets.queue.is_some(),
+            },
+        );
         thread::Builder::new()
             .name("lookups".to_owned())
             .spawn(move || {
@@ -98,19 +115,18 @@ impl Enforcement {
     }
 
     fn learn(&self, mut sockets: Sockets) -> io::Result<()> {
-        let (mut packets, has_stopped) =
-            (Packets::default(), self.learner.lock().has_stopped.clone());
+        let shared = self.learner.lock().packets.clone();
         loop {
             sockets.wait(true, None)?;
-            let has_stopped = has_stopped.lock();
-            if *has_stopped {
+            let mut turn = shared.lock();
+            let Some(packets) = &mut *turn else {
                 return Ok(());
-            }
+            };
             // The log has each answer before its client does, and so before these packets.
             let waiting = sockets.queue.as_mut().and_then(PacketQueue::latest);
             for _ in 0..MAX_BATCHES {
                 let logged = sockets.log.waiting(BATCH);
-                self.read_answers(&mut packets, &logged);
+                self.read_answers(packets, &logged);
                 if logged.len() < BATCH {
                     break;
                 }
@@ -121,14 +137,20 @@ impl Enforcement {
                     .release(id)
                     .or_warn("cannot release the packets that wait for DNS answers");
             }
-            drop(has_stopped);
-            self.learner.lock().streams_evicted = packets.evicted;
+            let mut learner = self.learner.lock();
+            learner.streams_evicted = packets.evicted;
+            if std::mem::replace(&mut learner.overflows, sockets.log.overflows) < learner.overflows
+            {
+                learner.overflowed = unix_now();
+            }
+            drop((learner, turn));
             sockets.wait(false, Some(BATCH_INTERVAL))?;
         }
     }
 
     fn read_answers(&self, packets: &mut Packets, logged: &[LoggedPacket]) {
         let (inventory, now) = (self.inventory.snapshot(), unix_now());
+        let mut new = Vec::new();
         for packet in logged {
             let Some((client, messages)) = packets.read(&packet.bytes) else {
                 continue;
@@ -139,8 +161,14 @@ impl Enforcement {
                     .addresses
                     .retain(|one| !inventory.ranges().contains(*one) && !inventory.is_old(one));
                 let asker = (packet.prefix != FOR_NODE).then_some(client);
-                self.lookups.lock().learn(asker, &answer, now);
+                new.extend(self.lookups.lock().learn(asker, &answer, now));
             }
+        }
+        if !new.is_empty() {
+            let recent = self.learner.lock().recent.clone();
+            recent
+                .append(&new, now)
+                .or_warn("a crash may end the connections to new addresses");
         }
     }
 

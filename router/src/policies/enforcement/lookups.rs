@@ -14,10 +14,12 @@ use tokio::time::{Instant, sleep};
 use wire::Trouble;
 
 use super::learner::Learner;
-use super::saved::{PAUSE_PER_BYTE, PAUSES};
+use super::recent::Recent;
+use super::saved::PAUSE_PER_BYTE;
 use super::{Enforcement, Progress};
 use crate::conditions::unix_now;
 use crate::handover::HeldSockets;
+use crate::policies::lookups::packets::{Packets, Position};
 use crate::policies::lookups::{CAPACITY, Lookups, SavedLookup};
 use crate::policies::resolvers;
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, changed, found};
@@ -31,23 +33,31 @@ use crate::state::{StateDir, StateFile};
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a sweep is at least this many times as long as the sweep.
 const PAUSE_FACTOR: u32 = 100;
-/// How long a refused answer is a condition, in seconds.
+/// How long a refused or lost answer is a condition, in seconds.
 const REFUSAL_SHOWN: u64 = 120;
 
 /// The file.
 #[derive(Default, Serialize, Deserialize)]
 struct Saved {
+    /// In seconds since 1970.
+    written: u64,
     /// They count until the API server answers.
     resolvers: BTreeSet<IpAddr>,
     lookups: Vec<SavedLookup>,
+    /// Only after an orderly end.
+    streams: Vec<Position>,
 }
 
 /// What the last run has saved.
 pub(super) fn load(settings: &Settings) -> (Lookups, Learner) {
-    let saved: Saved = StateFile::Lookups.load(&settings.state_dir);
+    let mut saved: Saved = StateFile::Lookups.load(&settings.state_dir);
+    let recent = Recent::beside(&settings.socket);
+    saved.lookups.extend(recent.since(saved.written));
     let learner = Learner {
         resolvers: resolvers::at_start(settings, saved.resolvers),
         has_node: !settings.kubernetes,
+        packets: Shared::new(Some(Packets::resume(saved.streams))),
+        recent,
         ..Learner::default()
     };
     (Lookups::restore(saved.lookups, unix_now()), learner)
@@ -79,42 +89,51 @@ impl Enforcement {
     }
 
     /// What has found no room.
-    pub fn lookup_counters(&self) -> [(&'static str, u64); 3] {
-        let streams = self.learner.lock().streams_evicted;
+    pub fn lookup_counters(&self) -> [(&'static str, u64); 4] {
+        let learner = self.learner.lock();
+        let (streams, overflows) = (learner.streams_evicted, learner.overflows);
+        drop(learner);
         let lookups = self.lookups.lock();
         [
-            ("policy_addresses_refused", lookups.refused.0),
+            ("policy_addresses_refused", lookups.refused),
             ("policy_addresses_evicted", lookups.evicted),
             ("policy_streams_evicted", streams),
+            ("policy_log_overflows", overflows),
         ]
     }
 
-    /// Saves each change soon: without an address, the next router would end its connections. Never
-    /// returns.
+    /// Saves the changes: without an address, the next router would end its connections. Never returns.
     pub async fn keep_lookups_saved(&self, state: &StateDir) {
         let mut revision = self.learner.lock().revision.subscribe();
         loop {
             changed(&mut revision).await;
             let (own, dir) = (self.clone(), state.clone());
-            let size = spawn_blocking(move || own.store_lookups(&dir)).await;
+            let size = spawn_blocking(move || own.store_lookups(&dir, Vec::new())).await;
             let size = size.or_warn("cannot save DNS answers").unwrap_or(0);
-            sleep(PAUSE_PER_BYTE.mul_f64(size as f64).max(PAUSES[0])).await;
+            sleep(PAUSE_PER_BYTE.mul_f64(size as f64).max(SWEEP_INTERVAL)).await;
         }
     }
 
     /// Leaves further answers to the next router, and saves those so far.
     pub(super) fn end_lookups(&self, state: &StateDir) {
-        let has_stopped = self.learner.lock().has_stopped.clone();
-        *has_stopped.lock() = true;
-        if self.lookups.lock().revision > 0 {
-            self.store_lookups(state);
+        let packets = self.learner.lock().packets.clone();
+        let streams = packets.lock().take().unwrap_or_default().positions();
+        if self.lookups.lock().revision > 0 || !streams.is_empty() {
+            self.store_lookups(state, streams);
         }
     }
 
     /// Returns the file's size.
-    fn store_lookups(&self, state: &StateDir) -> usize {
-        let (resolvers, lookups) = (self.resolvers(), self.lookups.lock().save());
-        let content = serde_json::to_vec(&Saved { resolvers, lookups }).unwrap_or_default();
+    fn store_lookups(&self, state: &StateDir, streams: Vec<Position>) -> usize {
+        let (written, resolvers) = (unix_now(), self.resolvers());
+        let lookups = self.lookups.lock().save();
+        let content = serde_json::to_vec(&Saved {
+            written,
+            resolvers,
+            lookups,
+            streams,
+        })
+        .unwrap_or_default();
         let size = content.len();
         state.store(StateFile::Lookups, content);
         size
@@ -136,7 +155,7 @@ impl Enforcement {
 
     /// Why pods do not reach the names that policies allow.
     fn hindrance(&self) -> Option<String> {
-        let refused = self.lookups.lock().refused.1.clone();
+        let refused = self.lookups.lock().last_refused.clone();
         let learner = self.learner.lock();
         if let Some(Err(error)) = &learner.started {
             return Some(format!("cannot read DNS answers: {error}"));
@@ -144,6 +163,13 @@ impl Enforcement {
         if learner.resolvers.is_empty() {
             return Some(
                 "no resolver is trusted: set --policy-resolvers to the one that pods ask"
+                    .to_owned(),
+            );
+        }
+        if unix_now() < learner.overflowed + REFUSAL_SHOWN {
+            return Some(
+                "DNS answers came faster than the router read them, so their addresses are \
+                denied until the next lookup: give the router more CPU"
                     .to_owned(),
             );
         }
@@ -215,7 +241,7 @@ impl Reconciler for LookupUpkeep {
             hindrance.filter(|_| learner.is_needed),
         )]);
         match learner.started {
-            Some(Ok((_, false))) if learner.is_needed => findings.push(Finding {
+            Some(Ok(started)) if learner.is_needed && !started.has_queue => findings.push(Finding {
                 kind: Trouble::KernelFeature,
                 subject: Feature::Queue.names().to_owned(),
                 message: format!(

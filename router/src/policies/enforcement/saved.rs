@@ -20,7 +20,7 @@ use crate::shortcuts::Shortcut;
 use crate::state::{PATIENCE, StateDir, StateFile};
 
 /// Shortest and longest pause between two writes.
-pub(super) const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
 /// Between them, the pause follows the size of the file.
 pub(super) const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);

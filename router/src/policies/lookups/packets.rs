@@ -37,7 +37,38 @@ struct Stream {
     used: u64,
 }
 
+/// A stream between two messages: its ends, and the next sequence number.
+pub(crate) type Position = ([SocketAddr; 2], u32);
+
 impl Packets {
+    /// Continues the streams of another router.
+    pub(crate) fn resume(positions: Vec<Position>) -> Self {
+        let stream = |(ends, next)| {
+            (
+                ends,
+                Stream {
+                    next,
+                    ..Stream::default()
+                },
+            )
+        };
+        let streams = positions
+            .into_iter()
+            .take(MAX_STREAMS)
+            .map(stream)
+            .collect();
+        Self {
+            streams,
+            ..Self::default()
+        }
+    }
+
+    /// The streams that another router can continue.
+    pub(crate) fn positions(&self) -> Vec<Position> {
+        let streams = self.streams.iter().filter(|(_, one)| one.bytes.is_empty());
+        streams.map(|(ends, one)| (*ends, one.next)).collect()
+    }
+
     /// The receiver of an IP packet, and the messages that the packet completes.
     pub(crate) fn read(&mut self, packet: &[u8]) -> Option<(IpAddr, Vec<Vec<u8>>)> {
         let packet = LaxSlicedPacket::from_ip(packet).ok()?;

@@ -161,7 +161,7 @@ fn i6_floods_take_no_address_from_others_or_from_connections() {
         assert!(node.allowed[&host(1)].contains("api.shop.test"));
         assert!(node.lookups.size() < CAPACITY && node.allowed[&host(1)].len() <= MAX_NAMES + 1);
     }
-    assert!(node.lookups.refused.0 > 0 && node.lookups.evicted > 0);
+    assert!(node.lookups.refused > 0 && node.lookups.evicted > 0);
     // The sweep has made room for the flooding pod too.
     node.learn(3, &answer(&["a.flood.test"], [next], 0), NOW + 6);
     assert!(node.allows(next));

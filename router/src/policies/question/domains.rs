@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use control::{PolicyAnswer, PolicyQuestion, first_few};
-use policy::{Cluster, DomainName, Owner, Peer, Rule, areas};
+use policy::{Cluster, DomainName, Owner, Peer, Pod, Rule, areas};
 
 use super::{addresses, pod};
 use crate::policies::lookups::{Lookup, Lookups};
@@ -85,8 +85,12 @@ impl AskedName {
         server.domain = Some(self.name.clone());
         if !self.is_known {
             server.address = Ipv4Addr::UNSPECIFIED.into();
-            if let Some(egress) = worst.egress.as_mut().filter(|egress| !egress.no_policy) {
-                egress.reason += ". This node has seen no answer for the name, so rules for its networks may differ";
+            if let Some(egress) = worst
+                .egress
+                .as_mut()
+                .filter(|egress| egress.allowed && !egress.no_policy)
+            {
+                egress.reason += ". That holds after a lookup at a trusted resolver, and this node has no current answer";
             }
         }
         Ok(worst)
@@ -123,14 +127,14 @@ pub fn ordinary_address<'a>(rules: impl Iterator<Item = &'a Rule>, is_v4: bool) 
 /// What a denial has to do with DNS, if the client has rules by name.
 pub fn explanation(
     cluster: &Cluster,
-    [client, server]: [IpAddr; 2],
+    [client, server_address]: [IpAddr; 2],
     lookup: Option<&Lookup>,
     (resolvers, now): (&BTreeSet<IpAddr>, u64),
 ) -> Option<String> {
     let rules = cluster.egress_rules(pod(cluster, client)?);
     let domains = Vec::from_iter(rules.flat_map(|rule| rule.domains()));
     let is_allowed = |lookup: &&Lookup| domains.iter().any(|domain| domain.matches(&lookup.name));
-    let server = super::owner_for(cluster, server, client);
+    let server = super::owner_for(cluster, server_address, client);
     Some(match (server, lookup.filter(is_allowed)) {
         (Owner::Node(_), Some(Lookup { name, .. })) => {
             format!("{name} is a node, and domainNames match only hosts outside the cluster")
@@ -145,10 +149,35 @@ pub fn explanation(
             "The answer for {name} expired {} s ago: the client has to look it up again",
             now.saturating_sub(*at)
         ),
-        (Owner::Nobody, _) if lookup.is_none() && !domains.is_empty() => format!(
-            "No trusted resolver has given this address to a pod here (--policy-resolvers: {})",
-            first_few(resolvers, 8)
-        ),
+        (Owner::Nobody, _)
+            if lookup.is_none() && !domains.is_empty() && !resolvers.contains(&server_address) =>
+        {
+            format!(
+                "No trusted resolver has given this address to a pod here (--policy-resolvers: {})",
+                first_few(resolvers, 8)
+            )
+        }
         _ => return None,
+    })
+}
+
+/// The note for the denial of a pod on another node, if that node knows more.
+pub fn ask_own_node(cluster: &Cluster, pod: &Pod, server: IpAddr) -> Option<String> {
+    let has_names = cluster
+        .egress_rules(pod)
+        .any(|rule| rule.domains().next().is_some());
+    let may_be_local = match server {
+        IpAddr::V4(address) => address.is_private() || address.is_link_local(),
+        IpAddr::V6(address) => address.is_unique_local(),
+    };
+    let is_outside = matches!(
+        cluster.owner_for(pod, server),
+        Owner::Host(_) | Owner::Nobody
+    );
+    (is_outside && (has_names || may_be_local)).then(|| {
+        format!(
+            "Ask on {}: only the pod's node knows its local addresses and DNS answers",
+            pod.node
+        )
     })
 }

@@ -5,9 +5,8 @@ use std::net::IpAddr;
 
 use hostnet::kernel::{Feature, Features};
 use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Set, Table, Verdict, padded};
-use policy::Tables;
 
-use super::{NEIGHBOUR_SOLICIT, PolicyRules, is_icmpv6, jump};
+use super::{Enforced, NEIGHBOUR_SOLICIT, PolicyRules, is_icmpv6, jump};
 use crate::rules::{
     DENIED_FRAME, IpFamily, NEIGHBOUR_ADVERT, PodInterface, SECOND, Side, chain, drop_as, filter,
     is, is_ipv6, is_not, load, lookup, octets, rule, set, vxlan_device_of,
@@ -58,7 +57,15 @@ impl PolicyRules {
         }
     }
 
-    pub(super) fn frames(&self, verdicts: &Tables, pods: &[PodInterface]) -> Table {
+    pub(super) fn frames(
+        &self,
+        Enforced {
+            verdicts,
+            pods,
+            watch,
+            ..
+        }: &Enforced,
+    ) -> Table {
         let receivers = interfaces(RECEIVERS, pods, |pod| {
             verdicts.ingress.pods.contains_key(pod)
         });
@@ -101,7 +108,7 @@ impl PolicyRules {
             ));
         }
         // Policies do not know a pod by its link-local address.
-        if !kept.elements.is_empty() {
+        if !kept.elements.is_empty() || watch.is_some() {
             let rules = vec![rule([
                 Expr::Meta(Meta::InName),
                 lookup(KEPT_FROM_NODE, false),

@@ -10,12 +10,10 @@ use std::time::Duration;
 use hostnet::nft::{Base, Chain, Expr, HookPoint, Meta, Rule, Set, Table, Tracked, padded};
 
 use super::roles::{End, Roles};
-use super::{
-    ADDRESS, BEFORE_FILTER, Direction, EGRESS, NEW_CONNECTION, PolicyRules, is_protocol, is_reply,
-};
+use super::{ADDRESS, BEFORE_FILTER, Direction, EGRESS, NEW_CONNECTION, PolicyRules, is_protocol};
 use crate::rules::{
-    ANSWERED, DNS_PORT, IpFamily, Side, TCP, UDP, accept, chain, filter, flags, goto, is, is_not,
-    load, lookup, octets, rule, set,
+    ANSWERED, DNS_PORT, IpFamily, Side, TCP, UDP, accept, address_set, chain, filter, flags, goto,
+    is, is_not, is_reply, load, lookup, rule,
 };
 
 /// The text of a logged answer to the node itself.
@@ -200,14 +198,7 @@ fn answers(rest: impl Fn(IpFamily) -> Vec<Expr>) -> Vec<Rule> {
 }
 
 fn addresses(name: &str, all: &BTreeSet<IpAddr>) -> [Set; 2] {
-    IpFamily::ALL.map(|family| {
-        let own = all.iter().filter(|address| family.has(**address));
-        set(
-            &family.name(name),
-            &[family.field()],
-            own.map(|one| octets(*one).into()).collect(),
-        )
-    })
+    IpFamily::ALL.map(|family| address_set(family, name, all))
 }
 
 fn rates(name: &str) -> [Set; 2] {

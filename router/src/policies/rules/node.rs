@@ -57,7 +57,9 @@ impl PolicyRules {
             // Also without egress policies, because a later one needs the recorded roles.
             input("input", BEFORE_FILTER, JUDGE_KNOWN),
         ]);
-        if !enforced.audited.is_empty() || !enforced.verdicts.kept_from_node().is_empty() {
+        // The removal of any hook drops the packets that wait for DNS answers.
+        let is_needed = enforced.watch.is_some() || !enforced.audited.is_empty();
+        if is_needed || !enforced.verdicts.kept_from_node().is_empty() {
             chains.push(input("input_after_ipvs", AFTER_IPVS, JUDGE_NODE));
         }
         chains

@@ -18,12 +18,11 @@ use super::node::TO_NODE;
 use super::roles::{End, Roles};
 use super::{
     ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, RESET, RST, UNRECORDED,
-    goto, has_state, is_original, is_protocol, is_reply, jump, logged, of_isolated_pods, tcp_flags,
-    tracked,
+    goto, has_state, is_original, is_protocol, jump, logged, of_isolated_pods, tcp_flags, tracked,
 };
 use crate::rules::{
     ACK, DENIED_STRAY, DST_NAT, ICMP, ICMPV6, IpFamily, SYN, TCP, UDP, accept, chain, drop_as,
-    flags, is, is_not, load, lookup, rule, set, transport_bits,
+    flags, is, is_not, is_reply, load, lookup, rule, set, transport_bits,
 };
 
 /// The chain that records the roles of the packet's entry.
