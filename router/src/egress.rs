@@ -29,7 +29,7 @@ use crate::host::marked_routes::{self, MarkedRoutes, everywhere};
 use crate::inventory::{Inventory, Snapshot};
 use crate::kube::egress::Binding;
 use crate::policies::enforcement::{Enforcement, Progress};
-use crate::rules::egress::{EgressRules, TO_NODES, TO_PODS};
+use crate::rules::egress::{EgressRules, TO_NODES, TO_PODS, own_addresses};
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -132,7 +132,13 @@ impl Egress {
             return Ok(());
         }
         self.apply(&mut state).await;
-        match state.rules.is_none() && state.bindings.contains_key(&pod.namespace) {
+        let is_unknown = || {
+            self.enforcement
+                .read(|all| all.manifests().annotations(&pod.namespace).is_none())
+        };
+        let may_be_bound =
+            state.bindings.contains_key(&pod.namespace) || self.settings.kubernetes && is_unknown();
+        match state.rules.is_none() && may_be_bound {
             true => Err(ApiError::not_ready(
                 format!("the nftables rules for the egress gateway of {pod} are not in place"),
                 "see weft status",
@@ -152,20 +158,23 @@ impl Egress {
             if state.revision.replace(policies.revision()) != Some(policies.revision()) {
                 let manifests = policies.manifests();
                 let bindings = manifests.namespace_names().filter_map(|name| {
-                    Some((
-                        name.to_owned(),
-                        Binding::read(&manifests.annotations(name)?)?,
-                    ))
+                    let misplaced =
+                        || Some(Err(Binding::misplaced(manifests.misplaced_egress(name)?)));
+                    let binding =
+                        Binding::read(&manifests.annotations(name)?).or_else(misplaced)?;
+                    Some((name.to_owned(), binding))
                 });
                 state.bindings = Arc::new(bindings.collect());
             }
         });
         let has_source = self.settings.kubernetes || self.settings.policies.is_some();
         let is_reading = has_source && progress == Progress::Reading;
+        let inventory = self.inventory.snapshot();
+        let mut offers = inventory.peers().flat_map(|(_, peer)| &peer.egress);
         state.is_used = !state.bindings.is_empty()
             || !self.settings.egress_addresses.is_empty()
-            || state.is_used && is_reading;
-        let inventory = self.inventory.snapshot();
+            || state.is_used && is_reading
+            || has_source && offers.any(|offer| !offer.is_empty());
         let mut bindings = Bindings::clone(&state.bindings);
         if state.is_used {
             bindings.extend(self.unknown_namespaces(&inventory, is_reading));
@@ -246,6 +255,7 @@ impl Egress {
         let pods = ranges.iter().filter(|_| serves);
         let pods = pods.map(|range| ((TO_PODS, *range), None));
         MarkedRoutes {
+            sources: own_addresses(&plan.steered),
             marks: self.settings.egress_marks,
             next_hops: gateways.chain(nodes).chain(pods).collect(),
             ranges,

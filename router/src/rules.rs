@@ -168,7 +168,7 @@ impl RuleSettings {
         [
             self.guard(pods.clone(), routes),
             self.with_edge(packets, pods.clone(), &routes.nodes),
-            self.docker_guard(containers.docker, pods.clone()),
+            self.docker_guard(containers.docker, pods.clone(), routes.egress.is_strict),
             self.ports(pods, containers),
         ]
     }

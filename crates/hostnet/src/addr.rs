@@ -55,6 +55,15 @@ impl Netlink {
     /// The global addresses of all interfaces, in this namespace or in a [`Link::peer_netns`]. This
     /// does not enter it. Returns an empty list if it is gone.
     pub fn global_addresses(&mut self, netns: Option<i32>) -> Result<Vec<IpNet>, NetlinkError> {
+        let all = self.indexed_addresses(netns)?.into_iter();
+        Ok(all.map(|(_, address)| address).collect())
+    }
+
+    /// The same, each with the index of its interface.
+    pub fn indexed_addresses(
+        &mut self,
+        netns: Option<i32>,
+    ) -> Result<Vec<(u32, IpNet)>, NetlinkError> {
         let mut message = AddressMessage::default();
         let target = netns.map(AddressAttribute::TargetNetNsId);
         message.attributes.extend(target);
@@ -63,7 +72,9 @@ impl Netlink {
         let global = |answer: &Answer<'_>| {
             let index = field(answer.payload, 4).map_or(0, u32::from_ne_bytes);
             let is_global = answer.payload.get(3) == Some(&libc::RT_SCOPE_UNIVERSE);
-            Ok(read(answer, index)?.filter(|_| is_global))
+            Ok(read(answer, index)?
+                .filter(|_| is_global)
+                .map(|address| (index, address)))
         };
         match self.dump(operation, &message, global) {
             Err(e) if e.is_missing() || e.errno() == Some(Errno::EINVAL) => Ok(Vec::new()),

@@ -391,6 +391,20 @@ impl Netlink {
         Ok(found)
     }
 
+    /// The same for a packet from one of this machine's addresses.
+    pub fn route_from(
+        &mut self,
+        source: IpAddr,
+        destination: IpAddr,
+    ) -> Result<Option<RouteTo>, NetlinkError> {
+        let (from, mut found) = ([RouteAttribute::Source(source.into())], None);
+        self.look_up(destination, RouteFlags::empty(), &from, |answer| {
+            found = read_choice(answer)?;
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
     /// Why routing drops a packet that arrives on an interface. `None` if it has a route.
     pub fn route_refusal(
         &mut self,

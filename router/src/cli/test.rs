@@ -130,7 +130,7 @@ fn missed(report: &TestReport) -> Vec<String> {
     let notes = clients.into_iter().map(|((node, address), from)| {
         format!(
             "note: {address} of {node} answers no ping of pods on {}. If they need it, check the \
-             firewalls, or set --pods-to-nodes overlay",
+             firewalls, or set --pods-to-nodes overlay unless `weft status egress` lists it",
             control::first_few(from, 3)
         )
     });

@@ -64,6 +64,8 @@ pub(super) struct Chooser {
     pub(super) choices: Choices,
     /// Each with the time of its last change.
     health: BTreeMap<PeerId, (Health, Duration)>,
+    /// Until when each listed address may be unknown to its gateway. `None` before the first plan.
+    listed: Option<BTreeMap<IpAddr, Duration>>,
 }
 
 /// The result of the choices.
@@ -79,8 +81,10 @@ pub(super) struct Plan {
 
 impl Chooser {
     pub(super) fn new(choices: Choices) -> Self {
-        let health = BTreeMap::new();
-        Self { choices, health }
+        Self {
+            choices,
+            ..Self::default()
+        }
     }
 
     /// Replaces the health of all peers.
@@ -93,6 +97,15 @@ impl Chooser {
     }
 
     pub(super) fn plan(&mut self, groups: &[Group], now: Duration) -> Plan {
+        let before = self.listed.take();
+        let until = |address| match &before {
+            Some(before) => *before.get(address).unwrap_or(&(now + GRACE_PERIOD)),
+            None => now,
+        };
+        let listed = groups
+            .iter()
+            .flat_map(|group| group.sources.iter().flatten());
+        self.listed = Some(listed.map(|address| (*address, until(address))).collect());
         let (mut next, mut plan) = (Choices::default(), Plan::default());
         for group in groups {
             let chosen = self.choose(group, now);
@@ -130,8 +143,13 @@ impl Chooser {
 
     /// The health of a candidate, and whether it has only just become unknown.
     fn health(&self, candidate: &Candidate, now: Duration) -> (Health, bool) {
+        let until = self
+            .listed
+            .as_ref()
+            .and_then(|all| all.get(&candidate.address));
+        let is_new = until.is_some_and(|until| now < *until);
         let (health, since) = match candidate.peer {
-            _ if !candidate.has_uplink => (Health::Failed, now),
+            _ if !candidate.has_uplink && !is_new => (Health::Failed, now),
             None => (Health::Working, now),
             Some((id, _)) => *self.health.get(&id).unwrap_or(&(Health::Unknown, now)),
         };
@@ -180,7 +198,10 @@ impl Chooser {
         }
         let failed = group.candidates.iter().map(|one| match one.has_uplink {
             true => format!("{} is unreachable", one.name),
-            false => format!("{} has no working uplink", one.name),
+            false => format!(
+                "{} has no working uplink, or lacks the Namespace's manifest",
+                one.name
+            ),
         });
         Some(match &group.sources {
             Err(invalid) => invalid.clone(),

@@ -49,6 +49,8 @@ pub(crate) async fn follow(
         interval: IDLE_INTERVAL,
         pace: Duration::ZERO,
         surveyed: None,
+        failure: None,
+        relays: nodes::Relays::default(),
     };
     tasks.keep_now(follower).await;
 }
@@ -63,6 +65,9 @@ struct Follower<F> {
     /// See [`node::pace`].
     pace: Duration,
     surveyed: Option<Instant>,
+    /// Why the last survey has failed.
+    failure: Option<String>,
+    relays: nodes::Relays,
 }
 
 impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
@@ -84,10 +89,13 @@ impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
         egress.refresh(&mut state);
         // A timer may be a little early.
         let pause = SURVEY_INTERVAL - LINK_INTERVAL / 2 + self.pace * 2;
-        let mut surveyed = Ok(());
         if self.surveyed.is_none_or(|last| last.elapsed() >= pause) {
             (self.surveyed, self.pace) = (Some(Instant::now()), self.node.pace().await);
-            surveyed = self.survey(&mut state).await;
+            self.failure = self
+                .survey(&mut state)
+                .await
+                .err()
+                .map(|error| format!("{error:#}"));
             egress.refresh(&mut state);
         }
         let is_watching = self.observe_gateways(&mut state).await;
@@ -97,17 +105,22 @@ impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
             (false, true) => SURVEY_INTERVAL,
             (false, false) => IDLE_INTERVAL,
         };
-        surveyed.map(|()| findings(&state))
+        match &self.failure {
+            Some(failure) => Err(anyhow::anyhow!("{failure}")),
+            None => Ok(findings(&state)),
+        }
     }
 }
 
 impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
     /// Looks at all links, and at this machine.
-    async fn survey(&self, state: &mut State) -> anyhow::Result<()> {
-        let settings = &self.egress.settings;
+    async fn survey(&mut self, state: &mut State) -> anyhow::Result<()> {
+        let settings = Arc::clone(&self.egress.settings);
         // Another program may have deleted routes, or put a routing rule before them.
         let has_error = state.route_error.is_some();
-        let needs_check = |routes: &mut MarkedRoutes| has_error || !routes.next_hops.is_empty();
+        let needs_check = |routes: &mut MarkedRoutes| {
+            has_error || !routes.next_hops.is_empty() || !routes.sources.is_empty()
+        };
         state.routes.take_if(needs_check);
         if !settings.egress_addresses.is_empty() {
             self.announce(Arc::clone(&state.bindings)).await?;
@@ -124,13 +137,14 @@ impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
 
     /// The addresses of nodes that the underlay misses. This machine may have a route to one, or to
     /// another machine with the same address: two homes often use the same subnet.
-    async fn hidden(&self, before: &BTreeSet<IpAddr>) -> anyhow::Result<BTreeSet<IpAddr>> {
+    async fn hidden(&mut self, before: &BTreeSet<IpAddr>) -> anyhow::Result<BTreeSet<IpAddr>> {
         let links = self.node.read(|node, _| {
             let direct = |link: &Link| link.relay.is_none().then(|| link.endpoint.ip());
             let links = node.links().peers().iter();
             links.map(|(id, (_, link))| (*id, direct(link))).collect()
         });
         let links = links.await.unwrap_or_default();
+        let links = self.relays.settled(links, self.egress.started.elapsed());
         let mut hidden = nodes::hidden(&self.egress.inventory.snapshot(), &links, before);
         if hidden.is_empty() {
             return Ok(hidden);
@@ -161,6 +175,10 @@ impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
                 Trouble::PacketRules,
             ];
             kinds.iter().any(|kind| self.conditions.has(*kind, subject))
+                || self
+                    .conditions
+                    .kinds()
+                    .contains(&Trouble::ForwardingBlocked)
         };
         for (address, works) in &mut offer {
             *works &= !(is_cut_off("") || address.is_ipv6() && is_cut_off("IPv6"));

@@ -2,11 +2,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use wire::PeerId;
 
 use crate::inventory::Snapshot;
 use crate::settings::PodsToNodes;
+
+/// How long a link is relayed until that counts: after a direct path, and from the start.
+const RELAY_HOLD_DOWN: Duration = Duration::from_secs(60);
+const FIRST_RELAY_HOLD_DOWN: Duration = Duration::from_secs(5);
+
+/// From when on each peer's relay counts. Each change of the way to a node ends connections.
+#[derive(Debug, Default)]
+pub(super) struct Relays(BTreeMap<PeerId, Duration>);
+
+impl Relays {
+    /// The links for [`hidden`], without those that are relayed only since lately.
+    pub(super) fn settled(
+        &mut self,
+        mut links: BTreeMap<PeerId, Option<IpAddr>>,
+        now: Duration,
+    ) -> BTreeMap<PeerId, Option<IpAddr>> {
+        self.0
+            .retain(|id, from| now < *from || links.contains_key(id));
+        links.retain(|id, direct| {
+            let from = self.0.entry(*id).or_insert(now + FIRST_RELAY_HOLD_DOWN);
+            if direct.is_some() {
+                *from = now + RELAY_HOLD_DOWN;
+            }
+            direct.is_some() || *from <= now
+        });
+        links
+    }
+}
 
 /// Whether an address is not routed on the internet. RFC 6598 adds 100.64.0.0/10.
 const fn is_private(address: IpAddr) -> bool {

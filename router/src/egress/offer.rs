@@ -13,28 +13,36 @@ use crate::settings::Settings;
 /// Most addresses that a node announces. It has no marks for more.
 const MAX_OFFERED: usize = 252;
 
-/// This machine's allowed addresses. One works if a running interface leads to a destination of its
-/// Namespaces.
+/// This machine's allowed addresses. One works if its interface runs, and a running interface leads
+/// from it to a destination of its Namespaces. Without a Namespace, this node forwards for nobody.
 pub(super) fn find(
     netlink: &mut Netlink,
     settings: &Settings,
     bindings: &Bindings,
 ) -> Result<EgressOffer, NetlinkError> {
-    let own = netlink.global_addresses(None)?;
-    let allowed = own.iter().map(IpNet::addr).filter(|address| {
-        let mut allowed = settings.egress_addresses.iter();
-        allowed.any(|net| net.contains(address)) && !settings.ranges.contains(*address)
-    });
-    let mut allowed = Vec::from_iter(allowed.map(|own| (own, destinations(own, bindings))));
+    let own = netlink.indexed_addresses(None)?.into_iter();
+    let allowed = own
+        .map(|(index, own)| (index, own.addr()))
+        .filter(|(_, address)| {
+            let mut allowed = settings.egress_addresses.iter();
+            allowed.any(|net| net.contains(address)) && !settings.ranges.contains(*address)
+        });
+    let mut allowed =
+        Vec::from_iter(allowed.map(|(index, own)| (index, own, destinations(own, bindings))));
     // If there are too many, those in use come first.
-    allowed.sort_by_key(|(_, hosts)| hosts.is_empty());
+    allowed.sort_by_key(|(.., hosts)| hosts.is_empty());
     let mut offer = EgressOffer::new();
-    for (address, hosts) in allowed.into_iter().take(MAX_OFFERED) {
-        let mut works = hosts.is_empty();
+    for (index, address, hosts) in allowed.into_iter().take(MAX_OFFERED) {
+        let mut works = false;
         for host in hosts {
-            works = works || has_uplink(netlink, host)?;
+            works = works
+                || match netlink.route_from(address, host)? {
+                    Some(route) => is_running(netlink, route.oif)?,
+                    None => false,
+                };
         }
-        offer.insert(address, works);
+        // An interface that is down keeps its IPv4 addresses.
+        offer.insert(address, works && is_running(netlink, index)?);
     }
     Ok(offer)
 }
@@ -56,10 +64,8 @@ fn destinations(source: IpAddr, bindings: &Bindings) -> Vec<IpAddr> {
     hosts
 }
 
-fn has_uplink(netlink: &mut Netlink, host: IpAddr) -> Result<bool, NetlinkError> {
-    let Some(route) = netlink.route_to(host)? else {
-        return Ok(false);
-    };
-    let link = netlink.link_by_index(route.oif)?;
-    Ok(link.is_some_and(|link| link.running))
+fn is_running(netlink: &mut Netlink, index: u32) -> Result<bool, NetlinkError> {
+    Ok(netlink
+        .link_by_index(index)?
+        .is_some_and(|link| link.running))
 }

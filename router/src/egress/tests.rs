@@ -8,6 +8,7 @@ use super::choice::{GRACE_PERIOD, Health};
 use super::*;
 use crate::inventory::News;
 use crate::inventory::tests::{own_pod, range};
+use crate::policies::{Manifests, parse};
 use crate::rules::egress::Exit;
 use crate::settings::PodsToNodes;
 
@@ -220,4 +221,48 @@ fn pods_take_the_overlay_to_unambiguous_addresses_that_the_underlay_misses() {
         routes(PodsToNodes::Overlay),
         (2..8).map(first).chain(public).collect()
     );
+}
+
+#[test]
+fn relay_counts_only_after_a_while() {
+    let (mut relays, direct) = (nodes::Relays::default(), Some(IpAddr::from([10, 0, 0, 2])));
+    for (secs, link, counts) in [
+        (0, None, false),
+        (5, None, true),
+        (6, direct, true),
+        (7, None, false),
+        (65, None, false),
+        (66, None, true),
+    ] {
+        let settled = relays.settled([(id(2), link)].into(), Duration::from_secs(secs));
+        assert_eq!(!settled.is_empty(), counts, "{secs}");
+    }
+}
+
+#[test]
+fn slips_in_a_namespace_resemble_the_annotation() {
+    for (rest, is_slip) in [
+        ("annotations: 'weft/egress:192.0.2.7'}", true),
+        ("annotations: {weft/egress=192.0.2.7}}", true),
+        ("labels: {weft/egress: 192.0.2.7}}", true),
+        ("}, annotations: {weft/egress: 192.0.2.7}", true),
+        ("annotations: {weft.io/egress: 192.0.2.7}}", true),
+        ("annotations: {Weft/Egres: 192.0.2.7}}", true),
+        (
+            "annotations: {weft/egress-to: '', note: 'had weft/egress'}}",
+            false,
+        ),
+        ("labels: {app: weft-egress}}", false),
+    ] {
+        let text = format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: pay, {rest}}}");
+        let (mut manifests, parsed) = (Manifests::default(), parse(&text).unwrap().0);
+        for (name, manifest) in parsed {
+            manifests.apply(name, manifest);
+        }
+        assert_eq!(
+            manifests.misplaced_egress("pay").is_some(),
+            is_slip,
+            "{rest}"
+        );
+    }
 }

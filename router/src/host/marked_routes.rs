@@ -1,4 +1,7 @@
 //! The routing tables that the marks of `rules::egress` select. All their routes lead to the bridge.
+//!
+//! The kernel routes a pod's packet before the source NAT. So the machine's routing rules for an egress
+//! address, as on a second network card, get a copy for its mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,6 +25,8 @@ pub struct MarkedRoutes {
     pub ranges: Vec<IpNet>,
     /// For each mark and destination, another node's bridge. `None`: the destination is on the link.
     pub next_hops: BTreeMap<(u8, IpNet), Option<IpAddr>>,
+    /// This node's egress addresses by their marks.
+    pub sources: BTreeMap<u8, IpAddr>,
 }
 
 /// The last byte of a table's number is its mark.
@@ -91,13 +96,34 @@ fn keep_rules(
     wanted: &MarkedRoutes,
 ) -> Result<(), NetlinkError> {
     let all = netlink.all_rules()?;
-    let used = wanted.next_hops.keys().filter_map(|(mark, to)| {
-        let mut ranges = wanted.ranges.iter();
-        Some((
-            *mark,
-            *ranges.find(|range| IpFamily::from(*to).has(range.addr()))?,
-        ))
-    });
+    let selectors = netlink.rules()?;
+    let selectors = |mark| {
+        let source = wanted.sources.get(&mark);
+        let has_source =
+            move |rule: &&Rule| source.is_some_and(|source| rule.from.contains(source));
+        selectors
+            .iter()
+            .filter(|rule| rule.from.prefix_len() > 0)
+            .filter(has_source)
+    };
+    // The mark of a copy also gets a rule for its empty table, by which the copy is known as weft's.
+    let copied = wanted
+        .sources
+        .iter()
+        .filter(|(mark, _)| selectors(**mark).next().is_some());
+    let copied = copied.map(|(mark, source)| (*mark, IpNet::from(*source)));
+    let used = wanted
+        .next_hops
+        .keys()
+        .copied()
+        .chain(copied)
+        .filter_map(|(mark, to)| {
+            let mut ranges = wanted.ranges.iter();
+            Some((
+                mark,
+                *ranges.find(|range| IpFamily::from(to).has(range.addr()))?,
+            ))
+        });
     let mut rules = Vec::new();
     for (mark, range) in BTreeSet::from_iter(used) {
         // The range keeps other programs and networks with the same marks out of the table.
@@ -116,13 +142,21 @@ fn keep_rules(
             table: table(bridge, mark),
             priority: first.unwrap_or_default().saturating_sub(2).max(1),
         };
-        let rule = AnyRule::marked(rule, (mark_value(wanted.marks, mark), wanted.marks));
-        if !all.contains(&rule) {
-            netlink.add_any_rule(&rule, None)?;
+        let copies = selectors(mark).map(|selector| Rule { from, ..*selector });
+        for rule in [rule].into_iter().chain(copies) {
+            let rule = AnyRule::marked(rule, (mark_value(wanted.marks, mark), wanted.marks));
+            if !all.contains(&rule) {
+                netlink.add_any_rule(&rule, None)?;
+            }
+            rules.push(rule);
         }
-        rules.push(rule);
     }
     let own = all.iter().filter(|any| has_table(bridge, any.rule.table));
+    let own = BTreeSet::from_iter(own.map(|any| (any.rule.from, any.mark)));
+    let own = all
+        .iter()
+        .rev()
+        .filter(|any| own.contains(&(any.rule.from, any.mark)));
     let mut outdated = own.filter(|any| !rules.contains(any));
     outdated.try_for_each(|old| netlink.del_rule(&old.rule))
 }

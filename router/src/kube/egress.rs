@@ -37,6 +37,14 @@ impl Binding {
             })
         }))
     }
+
+    /// Why the traffic of a Namespace stops that has this text in place of the annotation.
+    pub(crate) fn misplaced(text: &str) -> String {
+        control::shortened(format!(
+            "the Namespace has {text:?}, but no annotation {EGRESS}: write `{EGRESS}: ADDRESS` under \
+             metadata.annotations"
+        ))
+    }
 }
 
 fn list<T>(key: &str, value: &str, read: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {

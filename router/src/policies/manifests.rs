@@ -247,12 +247,7 @@ impl Manifests {
 
     /// The annotations of a Namespace, if it is known.
     pub fn annotations(&self, namespace: &str) -> Option<Labels> {
-        let manifest = self.0.get(&Name {
-            kind: Kind::Namespace,
-            namespace: String::new(),
-            name: namespace.to_owned(),
-        })?;
-        let all = manifest.value["metadata"]["annotations"].as_object();
+        let all = self.namespace(namespace)?["metadata"]["annotations"].as_object();
         let all = all.into_iter().flatten();
         Some(all.map(|(key, value)| (key.clone(), text(value))).collect())
     }
@@ -261,6 +256,44 @@ impl Manifests {
     pub fn namespace_names(&self) -> impl Iterator<Item = &str> {
         let namespaces = self.0.keys().filter(|name| !name.is_policy());
         namespaces.map(|name| name.name.as_str())
+    }
+
+    /// A text in a Namespace that resembles `weft/egress`, but is no such annotation.
+    pub fn misplaced_egress(&self, namespace: &str) -> Option<&str> {
+        fn find(value: &Value) -> Option<&str> {
+            let resembles = |text: &&str| {
+                let text = text.trim().to_lowercase();
+                text.starts_with("weft") && text.contains("/egres")
+            };
+            match value {
+                Value::String(text) => Some(&text[..]).filter(resembles),
+                Value::Array(items) => items.iter().find_map(find),
+                Value::Object(fields) => fields.iter().find_map(|(key, value)| {
+                    let is_set = !value
+                        .as_str()
+                        .is_some_and(|text| key == EGRESS_TO && text.trim().is_empty());
+                    Some(&key[..])
+                        .filter(|key| is_set && resembles(key))
+                        .or_else(|| find(value))
+                }),
+                Value::Null | Value::Bool(_) | Value::Number(_) => None,
+            }
+        }
+        find(self.namespace(namespace)?)
+    }
+
+    fn namespace(&self, name: &str) -> Option<&Value> {
+        let (kind, namespace, name) = (Kind::Namespace, String::new(), name.to_owned());
+        Some(
+            &self
+                .0
+                .get(&Name {
+                    kind,
+                    namespace,
+                    name,
+                })?
+                .value,
+        )
     }
 
     /// The Namespaces' values of `weft/subnet`.

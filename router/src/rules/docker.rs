@@ -4,13 +4,14 @@
 //! A container that the router has admitted may also use its own address, and add fixed ones, as
 //! keepalived does.
 
-use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Table, padded};
+use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Table, padded};
 use ipnet::IpNet;
 
 use super::guard::{of_interface, router_advertisements};
 use super::{
-    PodInterface, ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, TableKind, accept, chain,
-    drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, lookup, octets, rule, set, within,
+    ACK, NO_GATEWAY, PodInterface, ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, TCP,
+    TableKind, accept, chain, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, lookup, octets,
+    rule, set, transport_bits, within,
 };
 
 /// Docker calls its ports `veth` and seven hexadecimal digits. Other programs have other lengths.
@@ -54,10 +55,12 @@ pub fn is_docker_port(name: &str) -> bool {
 }
 
 impl RuleSettings {
+    /// `is_strict`: see [`EgressRules`](super::egress::EgressRules).
     pub(super) fn docker_guard<'a>(
         &self,
         share: DockerShare,
         pods: impl Iterator<Item = &'a PodInterface>,
+        is_strict: bool,
     ) -> Table {
         let mut ports = set(ADMITTED, &[Field::Interface], [].into());
         let mut addresses = set(ADDRESSES, &[Field::Interface, Field::Ipv4], [].into());
@@ -81,7 +84,11 @@ impl RuleSettings {
         ];
         // The rules cannot tell the bridge of a port. But Docker has no other network in the range.
         let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
-        let mut of_ipv4 = Vec::new();
+        let mut of_ipv4 = if is_strict {
+            self.awaiting_exit()
+        } else {
+            Vec::new()
+        };
         for (protocol, offset) in [(is_arp, 14), (is_ipv4(), 12)] {
             let others = share.addresses().map(|own| within(offset, own, is_not));
             let in_range = within(offset, self.ranges.ring(), is);
@@ -127,8 +134,10 @@ impl RuleSettings {
             family: Family::Bridge,
             name: TableKind::Containers.name(&self.bridge),
             counters: [SPOOFED_ADDRESS, ROUTER_ADVERTISEMENT]
+                .into_iter()
+                .chain(is_strict.then_some(NO_GATEWAY))
                 .map(str::to_owned)
-                .to_vec(),
+                .collect(),
             sets: vec![ports, addresses],
             chains: if share == DockerShare::NoNetwork {
                 Vec::new()
@@ -136,5 +145,24 @@ impl RuleSettings {
                 chains
             },
         }
+    }
+
+    /// A new container may have the address of one that has ended, but another gateway. So it opens no
+    /// connection to the outside until it is admitted.
+    fn awaiting_exit(&self) -> Vec<Rule> {
+        let range = self.ranges.ring();
+        let is_new = vec![Expr::Meta(Meta::InName), lookup(ADMITTED, true)];
+        let leaves = [
+            is_ipv4(),
+            within(12, range, is),
+            within(16, range, is_not),
+            is_new,
+        ]
+        .concat();
+        let protocol =
+            |compare: fn(&[u8]) -> Expr| vec![Expr::Meta(Meta::L4Proto), compare(&[TCP])];
+        let opens = [protocol(is), transport_bits(12, [0, ACK, 0, 0], is)].concat();
+        let dropped = |kind| rule([leaves.clone(), kind, drop_as(NO_GATEWAY)].concat());
+        [protocol(is_not), opens].map(dropped).into()
     }
 }

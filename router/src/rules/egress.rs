@@ -15,15 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hostnet::nft::{Base, Expr, HookPoint, Meta, Register, Rule, Set, Table, Tracked, Verdict};
+use hostnet::nft::{Base, Expr, HookPoint, Meta, Rule, Table, Tracked, Verdict};
 use ipnet::IpNet;
 
 use super::Side::{Destination, Source};
 use super::peer_routes::{is_in, set_of};
 use super::sources::{kept, pair};
 use super::{
-    FIRST_NAT, ICMP, ICMPV6, IpFamily, NO_GATEWAY, PeerRoutes, RTN_LOCAL, RuleSettings, accept,
-    chain, constant, drop_as, filter, flags, is, is_not, load, nat, octets, rule, set,
+    DST_NAT, FIRST_NAT, ICMP, ICMPV6, IpFamily, NO_GATEWAY, PeerRoutes, RTN_LOCAL, RuleSettings,
+    accept, address_set, chain, constant, drop_as, filter, flags, is, is_not, is_reply, load, nat,
+    octets, rule,
 };
 
 /// The mark of a gateway's answers to pods. They take the bridge, because a direct route would
@@ -89,6 +90,15 @@ pub const fn mark_value(marks: u32, mark: u8) -> u32 {
     (mark as u32) << (marks.trailing_zeros() % u32::BITS)
 }
 
+/// This node's egress addresses by their marks.
+pub fn own_addresses(steered: &[Steered]) -> BTreeMap<u8, IpAddr> {
+    let own = steered.iter().filter_map(|one| match one.exit {
+        Exit::Here(mark, address) => Some((mark, address)),
+        Exit::Closed | Exit::Gateway(_) => None,
+    });
+    own.collect()
+}
+
 impl EgressRules {
     /// Whether no rule is needed.
     pub fn is_empty(&self) -> bool {
@@ -98,7 +108,9 @@ impl EgressRules {
     /// Whether at most pods and nodes have come and gone since the earlier rules.
     pub(super) fn has_exits_of(&self, earlier: &Self) -> bool {
         let is_same = |(new, old): (&Steered, &Steered)| {
-            (new.exit, &new.destinations) == (old.exit, &old.destinations)
+            // Otherwise the annotation may have moved to another Namespace.
+            let has_old_pods = new.pods == old.pods || !new.pods.is_disjoint(&old.pods);
+            has_old_pods && (new.exit, &new.destinations) == (old.exit, &old.destinations)
         };
         self.steered.len() == earlier.steered.len()
             && self.steered.iter().zip(&earlier.steered).all(is_same)
@@ -135,15 +147,6 @@ impl EgressRules {
         (!self.nodes.contains(&server)).then_some(steered.exit)
     }
 
-    /// This node's egress addresses by their marks.
-    fn own(&self) -> BTreeMap<u8, IpAddr> {
-        let own = self.steered.iter().filter_map(|one| match one.exit {
-            Exit::Here(mark, address) => Some((mark, address)),
-            Exit::Closed | Exit::Gateway(_) => None,
-        });
-        own.collect()
-    }
-
     /// Compares the packet's mark with one of these, by `is` or `is_not`. Unmarked packets have 0.
     fn has(&self, mark: u8, compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
         vec![
@@ -176,13 +179,13 @@ impl RuleSettings {
         }
         for family in self.families() {
             table.sets.extend([
-                addresses(family, NODES, &egress.nodes),
-                addresses(family, OVER_OVERLAY, &egress.over_overlay),
+                address_set(family, NODES, &egress.nodes),
+                address_set(family, OVER_OVERLAY, &egress.over_overlay),
             ]);
         }
         for (number, one) in egress.steered.iter().enumerate() {
             let [pods, to] = set_names(number);
-            table.sets.push(addresses(one.family, &pods, &one.pods));
+            table.sets.push(address_set(one.family, &pods, &one.pods));
             table.sets.push(set_of(one.family, &to, &one.destinations));
         }
         table.counters.push(NO_GATEWAY.to_owned());
@@ -216,7 +219,7 @@ impl RuleSettings {
         for range in self.ranges.networks() {
             let (family, to_pod) = (IpFamily::from(range), Destination.within(range, is));
             rules.push(accepted(&[to_pod.clone(), Source.within(range, is)]));
-            if !routes.networks.is_empty() && !egress.own().is_empty() {
+            if !routes.networks.is_empty() && !own_addresses(&egress.steered).is_empty() {
                 let answer = [self.not_of_bridge(), to_pod.clone(), is_reply()];
                 rules.push(egress.marking(&answer, TO_PODS));
             }
@@ -244,7 +247,7 @@ impl RuleSettings {
         let inside = inside.chain(multicast);
         let mut passed = vec![self.not_of_bridge()];
         passed.extend(inside.map(|network| Destination.within(network, is)));
-        passed.push(is_reply());
+        passed.extend(self.answers());
         passed.push(vec![Expr::DestinationType, is(&RTN_LOCAL.to_ne_bytes())]);
         rules.extend(passed.into_iter().map(|condition| accepted(&[condition])));
         for range in self.ranges.networks() {
@@ -258,6 +261,28 @@ impl RuleSettings {
             rules.push(accepted(&[is_in(family, Destination, NODES)]));
         }
         rules
+    }
+
+    /// Match a pod's answers to clients that can have reached it. Any other answer is a client's packet:
+    /// conntrack has lost the connection, and has picked it up from the server's packet.
+    fn answers(&self) -> Vec<Vec<Expr>> {
+        let mut clients = vec![flags(Tracked::Status, DST_NAT, is_not).to_vec()];
+        clients.extend(
+            self.edge
+                .routed()
+                .iter()
+                .map(|net| Destination.within(*net, is)),
+        );
+        for family in self.families() {
+            clients.extend([NODES, OVER_OVERLAY].map(|set| is_in(family, Destination, set)));
+        }
+        match self.masquerade {
+            true => clients
+                .into_iter()
+                .map(|one| [is_reply(), one].concat())
+                .collect(),
+            false => vec![is_reply()],
+        }
     }
 
     /// The rules that mark the other packets.
@@ -290,22 +315,24 @@ impl RuleSettings {
             ];
             kept(range.into(), parts.concat())
         });
-        let own = egress.own().into_iter().map(|(mark, address)| {
-            let family = IpFamily::of(address);
-            let translate = vec![
-                constant(&octets(address)),
-                Expr::TranslateSourceAndPort(family.field()),
-            ];
-            rule(
-                [
-                    egress.has(mark, is),
-                    self.of_bridge(),
-                    family.packets(),
-                    translate,
-                ]
-                .concat(),
-            )
-        });
+        let own = own_addresses(&egress.steered)
+            .into_iter()
+            .map(|(mark, address)| {
+                let family = IpFamily::of(address);
+                let translate = vec![
+                    constant(&octets(address)),
+                    Expr::TranslateSourceAndPort(family.field()),
+                ];
+                rule(
+                    [
+                        egress.has(mark, is),
+                        self.of_bridge(),
+                        family.packets(),
+                        translate,
+                    ]
+                    .concat(),
+                )
+            });
         over_overlay.chain(own).collect()
     }
 
@@ -321,7 +348,7 @@ impl RuleSettings {
         });
         let mut rules = Vec::from(redirects);
         rules.push(accepted(&[egress.has(0, is)]));
-        for (mark, address) in egress.own() {
+        for (mark, address) in own_addresses(&egress.steered) {
             // A frame that is flooded to another gateway would leave an entry without NAT here.
             rules.push(dropped(&[egress.has(mark, is), self.out_by_bridge()]));
             let is_translated = Source.within(address.into(), is);
@@ -343,17 +370,6 @@ impl RuleSettings {
 /// The sets with the pods and the destinations of an entry in [`EgressRules::steered`].
 fn set_names(number: usize) -> [String; 2] {
     ["pods", "to"].map(|part| format!("egress_{number}_{part}"))
-}
-
-fn addresses(family: IpFamily, name: &str, all: &BTreeSet<IpAddr>) -> Set {
-    let own = all.iter().filter(|address| family.has(**address));
-    let elements = own.map(|address| octets(*address).into());
-    set(&family.name(name), &[family.field()], elements.collect())
-}
-
-fn is_reply() -> Vec<Expr> {
-    let (key, to) = (Tracked::IsReply, Register::FIRST);
-    vec![Expr::Tracked { key, to }, is(&[1])]
 }
 
 fn accepted(condition: &[Vec<Expr>]) -> Rule {

@@ -427,7 +427,7 @@ fn invalid_values() {
         ("--trusted-subnets", "10.0.0.0", "write it as 10.0.0.0/8"),
         ("--trusted-subnets", "10.0.0.1/8", "write 10.0.0.0/8"),
         ("--masquerade-except", "10.0.0.1/8", "write 10.0.0.0/8"),
-        ("--egress-addresses", "192.0.2.7/24", "write 192.0.2.0/24"),
+        ("--egress-addresses", "192.0.2.7/24", "write 192.0.2.7, or"),
         ("--egress-marks", "0xff00", "of the upper 16"),
         ("--pods-to-nodes", "on", "use auto, overlay or underlay"),
         ("--mute", "db:http", "such as shop/db:5432"),

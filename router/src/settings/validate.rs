@@ -8,9 +8,9 @@ use super::resolved::{PodsToNodes, Settings};
 use super::table::{self, Form};
 use super::values::{
     IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, egress_marks,
-    ifname, ipam_init, listen, log_level, marks, mtu, node_address, parsed, pods_to_nodes, port,
-    queues, rekey_interval, resolver, route_table, routed_network, secret, shortcut, socket, spin,
-    subnet, switch, trusted_subnet, worker_nice,
+    egress_network, ifname, ipam_init, listen, log_level, marks, mtu, node_address, parsed,
+    pods_to_nodes, port, queues, rekey_interval, resolver, route_table, routed_network, secret,
+    shortcut, socket, spin, subnet, switch, trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use control::{Network, Ranges};
@@ -94,7 +94,7 @@ pub(super) fn validate(
         masquerade: v.read_or("masquerade", on_if(!is_second), switch),
         migrate_from: v.list("migrate_from", routed_network),
         masquerade_except: v.list("masquerade_except", routed_network),
-        egress_addresses: v.list("egress_addresses", routed_network),
+        egress_addresses: v.list("egress_addresses", egress_network),
         pods_to_nodes: v.read("pods_to_nodes", pods_to_nodes),
         egress_marks: v.read("egress_marks", egress_marks),
         route_table: v.read("route_table", route_table),

@@ -191,6 +191,17 @@ pub(super) fn routed_network(text: &str) -> Result<IpNet, String> {
     address.map(IpNet::from).or_else(|_| network(text))
 }
 
+pub(super) fn egress_network(text: &str) -> Result<IpNet, String> {
+    match text.parse::<IpNet>() {
+        Ok(own) if own != own.trunc() => Err(format!(
+            "has host bits set: write {}, or {} to allow all of these",
+            own.addr(),
+            own.trunc()
+        )),
+        _ => routed_network(text),
+    }
+}
+
 pub(super) fn resolver(text: &str) -> Result<IpAddr, String> {
     let address = text.parse().ok().or_else(|| {
         let with_port = text.parse::<SocketAddr>().ok();

@@ -41,4 +41,18 @@ fn containers_leave_through_a_gateway_from_their_first_packet() {
     let project = "--label com.docker.compose.project=shop";
     let seen = hosts[0].run(&format!("docker run --rm --network weft {project} {ask}"));
     assert_eq!(seen, "192.0.2.1");
+
+    // Docker gives the next container that one's address, and no router tells them apart.
+    let address = "docker inspect -f '{{.NetworkSettings.Networks.weft.IPAddress}}'";
+    hosts[0].run(&format!(
+        "docker run -d --name old --network weft {project} box"
+    ));
+    hosts[0].until("docker exec old sh -c 'sleep 1 | nc -w 2 192.0.2.254 80' | grep .");
+    let forbidden = Forbidden::matching(&lan.netns(), ["tcp dport 81 ip saddr != 192.0.2.102"]);
+    hosts[0].run(&format!(
+        "old=$({address} old); systemctl kill -s STOP weft; docker rm -f old
+        docker run -d --name new --network weft --ip $old box
+        not docker exec new nc -w 2 192.0.2.254 81; systemctl kill -s CONT weft"
+    ));
+    forbidden.assert_none();
 }

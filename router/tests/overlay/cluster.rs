@@ -103,7 +103,7 @@ pub(crate) fn unique(prefix: &str) -> String {
 /// Another machine on the cluster's underlay: a namespace with `eth0` at 10.99.0.`host`, or at
 /// the IPv6 address with this number.
 pub(crate) struct Stranger {
-    name: String,
+    pub(crate) name: String,
     pub(crate) netns: NetNs,
     pub(crate) address: Ipv4Addr,
 }

@@ -510,6 +510,91 @@ fn annotations_move_open_flows_and_a_mistake_stops_them() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn flow_that_its_server_revives_keeps_the_gateway() {
+    let site = Site::bound(false, &[]);
+    let (pod, forbidden) = (&site.world.pods[0].netns, site.only_from(&[FIRST]));
+    site.await_source(pod, FIRST);
+    for family in 0..2 {
+        let (client, outside) = (
+            udp(pod, ([0_u8; 16], 0)),
+            udp(&site.outside.netns, (server(family), 0)),
+        );
+        let ask = || {
+            client.send_to(b"?", outside.local_addr().unwrap()).unwrap();
+            outside.recv_from(&mut [0]).unwrap().1
+        };
+        let source = ask();
+        sh(&site.world.nodes[0].netns, "conntrack -F 2>&1");
+        outside.send_to(b"!", source).unwrap();
+        client.recv(&mut [0]).unwrap();
+        assert_eq!(ask(), source);
+    }
+    forbidden.assert_none();
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn address_on_a_second_card_has_its_routes_and_fails_with_it() {
+    let site = Site::bound(false, &[]);
+    let (gateway, pod) = (&site.world.nodes[1].netns, &site.world.pods[0].netns);
+    let [own, via] = [FIRST, 201].map(|host| address(&site.world, host, 0));
+    sh(gateway, &format!(
+        "ip link add eth1 up type veth peer name second netns {}
+        ip address del {own}/32 dev eth0; ip address add {own} dev eth1
+        echo 2 >/proc/sys/net/ipv4/conf/all/rp_filter
+        ip route add default via {via} dev eth1 onlink table 100; ip rule add from {own} lookup 100",
+        site.outside.name
+    ));
+    sh(
+        &site.outside.netns,
+        &format!(
+            "ip link set second up; ip address add {via} dev second; ip route add {own} dev second"
+        ),
+    );
+    site.bind(&[FIRST], "");
+    eventually("the rule has its copy", || {
+        sh(gateway, "ip rule").matches("lookup 100\n").count() == 2
+    });
+    let by_first_card = Forbidden::matching(
+        &site.outside.netns,
+        [format!("iifname eth0 ip saddr {own}")],
+    );
+    site.await_source(pod, FIRST);
+    by_first_card.assert_none();
+
+    site.bind(&[FIRST, SECOND], "");
+    sh(gateway, "ip link set eth1 down");
+    eventually("the standby takes over", || {
+        seen_as(pod, &site.outside.netns, server(0)) == Some(address(&site.world, SECOND, 0))
+    });
+    site.bind(&[SECOND], "");
+    eventually("the copy is gone", || {
+        sh(gateway, "ip rule").matches("lookup 100\n").count() == 1
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn gateway_without_the_manifest_or_with_a_closed_firewall_is_replaced() {
+    let mut site = Site::bound(false, &[]);
+    let empty = Policies::new();
+    site.world.end_router(1, Signal::SIGTERM).unwrap();
+    let args = [
+        &empty.args()[..],
+        &["--range=dual", "--egress-addresses=10.99.0.96/28,::/0"],
+    ]
+    .concat();
+    let args = args.into_iter().map(Into::into).collect();
+    site.world.start_router_as(1, WEFT.as_ref(), args).unwrap();
+    site.await_source(&site.world.pods[0].netns, SECOND);
+    let closed = "table inet closed { chain forward { type filter hook forward priority 0; policy drop; }; }";
+    nft(&site.world.nodes[2].netns, closed);
+    site.await_condition("node2 has no working uplink, or lacks the Namespace's manifest");
+    site.await_gateway(&[0], None);
+}
+
+#[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn i7_restarts_and_other_programs_move_no_connection() {
     let mut site = Site::bound(false, &[]);
@@ -523,22 +608,27 @@ fn i7_restarts_and_other_programs_move_no_connection() {
     await_next_hop(&site.world, NextHop::Vxlan);
     let (flows, forbidden) = (site.flows(0), site.only_from(&[SECOND]));
     let open = Connection::open(&site.world.pods[0].netns, &site.outside.netns, server(0));
-    for (node, signal) in [
-        (0, Signal::SIGTERM),
-        (0, Signal::SIGKILL),
-        (2, Signal::SIGTERM),
-    ] {
-        site.world.end_router(node, signal).unwrap();
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        site.world.end_router(0, signal).unwrap();
         site.await_flows(&flows, SECOND);
-        site.world.start_router_again(node, &[]).unwrap();
+        site.world.start_router_again(0, &[]).unwrap();
         eventually("the router is back", || {
             site.await_flows(&flows, SECOND);
-            site.routes(node)
+            site.routes(0)
                 .first()
                 .is_some_and(|one| one.standby == ["node2"])
         });
         open.assert_carries();
     }
+    // A standby would take over from a slow start.
+    site.bind(&[SECOND], "");
+    eventually("there is no standby", || {
+        site.routes(0).iter().all(|one| one.standby.is_empty())
+    });
+    site.world.end_router(2, Signal::SIGTERM).unwrap();
+    site.world.start_router_again(2, &[]).unwrap();
+    site.await_gateway(&[0, 2], Some("node3"));
+    open.assert_carries();
     let node = &site.world.nodes[0].netns;
     sh(
         node,

@@ -45,7 +45,10 @@ fn write(out: &mut String, egress: &EgressStatus) -> fmt::Result {
         cells.map(|text| shown(&text))
     }));
     match egress.namespaces.is_empty() {
-        true => writeln!(out, "no Namespace has the annotation weft/egress")?,
+        true => writeln!(
+            out,
+            "no Namespace has the annotation weft/egress for the pods' families"
+        )?,
         false => write_table(out, &rows)?,
     }
     for route in &egress.namespaces {
@@ -58,7 +61,7 @@ fn write(out: &mut String, egress: &EgressStatus) -> fmt::Result {
         let state = if *works {
             ""
         } else {
-            ", but no working uplink"
+            ", but no Namespace for it, or no working uplink"
         };
         writeln!(out, "this node has {address}{state}")?;
     }
