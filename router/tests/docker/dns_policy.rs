@@ -11,7 +11,7 @@ metadata: {name: sandbox}
 spec:
   tier: Admin
   priority: 10
-  subject: {pods: {namespaceSelector: {}, podSelector: {matchLabels: {app: job}}}}
+  subject: {namespaces: {}}
   egress:
     - action: Accept
       to: [{networks: [192.0.2.254/32]}]
@@ -38,7 +38,7 @@ fn containers_reach_only_the_names_of_their_policy() {
     ] {
         host.until(&format!("{runtime} network inspect weft"));
         host.run(&format!(
-            "{runtime} run -d --network weft --name job-{runtime} -l app=job --cap-add NET_RAW box"
+            "{runtime} run -d --network weft --name job-{runtime} --cap-add NET_RAW box"
         ));
         let ping = format!("{runtime} exec job-{runtime} ping -c 2 -W 2");
         host.run(&format!(

@@ -40,7 +40,7 @@ pub(crate) fn sandbox_reaches_only_its_names() {
          kubectl -n kube-system rollout status deployment coredns --timeout=5m
          echo '{CRD}' | kubectl apply -f -
          kubectl wait --for=condition=Established crd --all
-         echo '{policy}' | kubectl apply -f -",
+         kubectl apply -f - <<'END'\n{policy}\nEND",
         hosts.replace('\\', "\\\\")
     ));
     for pod in names("weft-test", "app=pod") {
@@ -69,5 +69,5 @@ pub(crate) fn sandbox_reaches_only_its_names() {
         assert!(reaches(outside));
     }
     sh("kubectl delete clusternetworkpolicy sandbox");
-    crate::pods_reach_a_service();
+    crate::pods_reach_pods();
 }
