@@ -126,8 +126,10 @@ impl Resolvers {
     async fn read(&mut self, now: Instant) -> anyhow::Result<()> {
         if let Some(services) = self.services.as_ref().filter(|_| now >= self.next_listing) {
             self.next_listing = now + 6 * INTERVAL;
-            self.problem = match services.resolvers().await {
-                Ok(found) if found.is_empty() => Some("kube-system has no Service kube-dns".to_owned()),
+            let failure = match services.resolvers().await {
+                Ok(found) if found.is_empty() => {
+                    Some("kube-system has no Service kube-dns".to_owned())
+                }
                 Ok(found) => {
                     (self.of_cluster, self.next_listing) = (found, now + SERVICE_INTERVAL);
                     None
@@ -138,8 +140,10 @@ impl Resolvers {
                     None
                 }
                 Err(error) => Some(error.to_string()),
-            }
-            .map(|why| format!("the cluster's resolver is not known: {why}. Set --policy-resolvers to its address"));
+            };
+            self.problem = failure.map(|why| {
+                format!("the cluster's resolver is not known: {why}. Set --policy-resolvers")
+            });
         }
         let mut all = spawn_blocking(|| {
             // NodeLocal DNS has a link-local address.

@@ -90,7 +90,8 @@ impl AskedName {
                 .as_mut()
                 .filter(|egress| egress.allowed && !egress.no_policy)
             {
-                egress.reason += ". That holds after a lookup at a trusted resolver, and this node has no current answer";
+                egress.reason += ". That holds after a lookup at a trusted resolver, and this \
+                    node has no current answer";
             }
         }
         Ok(worst)
