@@ -36,7 +36,6 @@ spec:
 /// The cases, all dual-stack. The short form has the first.
 pub(crate) fn cases(is_short: bool) -> Vec<Case> {
     let all = [
-        ("shortcut", "docker::flat::old_peer"),
         ("userspace", "ufw::flat::restart"),
         ("encrypted", "docker::flat::reload"),
         ("relayed", "firewalld::flat::kill"),
@@ -44,6 +43,7 @@ pub(crate) fn cases(is_short: bool) -> Vec<Case> {
         ("kernel", "masquerade::flat::pause"),
         ("shortcut_encrypted", "clean::flat::crash"),
         ("shortcut_direct", "clean::lossy::outage"),
+        ("shortcut", "docker::flat::old_peer"),
     ];
     let names = all.map(|(path, rest)| format!("{path}::dual_manifest::{rest}"));
     let named = |name: &String| Case::named(name).expect("the values exist");

@@ -26,7 +26,6 @@ const LIMIT: Duration = Duration::from_secs(2);
 /// The cases, all dual-stack. The short form has the first.
 pub(crate) fn cases(is_short: bool) -> Vec<Case> {
     let all = [
-        ("kernel", "docker::flat::old_peer"),
         ("userspace", "ufw::flat::restart"),
         ("encrypted", "docker::nat::reload"),
         ("relayed", "firewalld::flat::kill"),
@@ -34,6 +33,7 @@ pub(crate) fn cases(is_short: bool) -> Vec<Case> {
         ("shortcut", "masquerade::flat::pause"),
         ("shortcut_encrypted", "only_ports::gateway::crash"),
         ("shortcut_direct", "clean::flat::outage"),
+        ("kernel", "docker::flat::old_peer"),
     ];
     let names = all.map(|(path, rest)| format!("{path}::dual_manifest::{rest}"));
     let named = |name: &String| Case::named(name).expect("the values exist");

@@ -173,6 +173,17 @@ impl Scene {
         let node = &self.world.nodes[0];
         let pid = node.supervised_pid().or(node.router_pid()).unwrap();
         kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+        // The threads stop one by one.
+        let is_stopped = |thread: std::fs::DirEntry| {
+            let status = std::fs::read_to_string(thread.path().join("status"));
+            status.map_or(true, |status| status.contains("T (stopped)"))
+        };
+        eventually("the router has stopped", || {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+                .into_iter()
+                .flatten();
+            signal != Signal::SIGSTOP || threads.flatten().all(is_stopped)
+        });
     }
 }
 
