@@ -117,9 +117,17 @@ pub struct UnderlaySockets {
 
 /// The state of the address pool is being read. Requests wait until that is done.
 #[derive(Debug)]
-pub struct Opening(oneshot::Receiver<Result<(), RequestError>>);
+pub struct Opening(
+    oneshot::Receiver<Result<(), RequestError>>,
+    disk::StoreCheck,
+);
 
 impl Opening {
+    /// The task that restores the file if it is deleted.
+    pub fn store_check(&self) -> impl crate::reconcile::Reconciler + use<> {
+        self.1.clone()
+    }
+
     /// Waits until the address pool answers requests.
     ///
     /// # Errors
@@ -168,6 +176,7 @@ pub fn start(
         }
         None => None,
     };
+    let store_check = disk.as_ref().map(Disk::check).unwrap_or_default();
     let targets = config.targets.changes().clone();
     let (opened, opening) = oneshot::channel();
     let (owners_sender, owners) = watch::channel(Vec::new());
@@ -234,7 +243,7 @@ pub fn start(
         revision,
         manual_removal: Default::default(),
     };
-    Ok((handle, Opening(opening)))
+    Ok((handle, Opening(opening, store_check)))
 }
 
 /// What the task waits for.

@@ -4,23 +4,29 @@
 //! The runner decides when they run, turns their findings into conditions, logs their errors, and
 //! shows the liveness probe a run that does not end.
 
+pub mod changes;
+pub mod files;
 pub mod liveness;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::collections::BTreeSet;
 use std::future::pending;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hostnet::errors::ResultExt as _;
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until, timeout};
 use wire::Trouble;
 
 use crate::conditions::Conditions;
+use changes::Changes;
+pub use changes::Source;
+use files::FileWatch;
 use liveness::{Loops, STALL_TIMEOUT, Ticker};
 
 /// The interval of a reconciler that is woken for everything.
@@ -67,10 +73,23 @@ pub trait Reconciler: Send + 'static {
     const WAITS: Duration = Duration::ZERO;
     /// Conditions that the start may have raised. From the first run on, they follow the findings.
     const INHERITS: &[Trouble] = &[];
+    /// What announces the changes that it has to find. It rests while there are none, if its last
+    /// run has had no finding and no error.
+    const SOURCE: Source = Source::Timer;
 
-    /// Longest time until the next run.
+    /// Longest time until the next run, unless it rests.
     fn interval(&self) -> Duration {
         Duration::from_secs(5)
+    }
+
+    /// False while it has work that [`Self::SOURCE`] does not announce.
+    fn may_rest(&self) -> bool {
+        true
+    }
+
+    /// The files and directories to watch, if they are its source.
+    fn files(&self) -> Vec<PathBuf> {
+        Vec::new()
     }
 
     /// Returns when there is a reason to run earlier. Has to be cancel safe.
@@ -127,6 +146,10 @@ impl From<&'static str> for Ended {
 /// The tasks. They end when this is dropped.
 #[derive(Debug)]
 pub struct Tasks {
+    /// Ends the tasks' rest.
+    pub changes: Changes,
+    /// Has no effect before [`Self::follow_files`].
+    pub files: FileWatch,
     running: JoinSet<Ended>,
     stop_lock: Arc<Mutex<()>>,
     conditions: Conditions,
@@ -137,6 +160,8 @@ impl Tasks {
     /// No tasks yet.
     pub fn new(conditions: Conditions, loops: Loops) -> Self {
         Self {
+            changes: Changes::default(),
+            files: FileWatch::default(),
             running: JoinSet::new(),
             stop_lock: Arc::default(),
             conditions,
@@ -147,6 +172,11 @@ impl Tasks {
     /// Starts a task that has its own loop.
     pub fn spawn(&mut self, task: impl Future<Output: Into<Ended>> + Send + 'static) {
         self.running.spawn(async { task.await.into() });
+    }
+
+    /// Lets the tasks rest that follow files.
+    pub fn follow_files(&mut self) {
+        self.spawn(self.files.clone().listen(self.changes.clone()));
     }
 
     /// Starts a reconciler.
@@ -176,6 +206,10 @@ impl Tasks {
                 .map(|kind| (*kind, String::new()))
                 .collect(),
             error: None,
+            changes: self.changes.clone(),
+            files: self.files.clone(),
+            source: R::SOURCE,
+            begun: Instant::now(),
         }
     }
 
@@ -209,6 +243,12 @@ struct Runner<R> {
     raised: BTreeSet<(Trouble, String)>,
     /// The error of the last run. It is logged once.
     error: Option<String>,
+    changes: Changes,
+    files: FileWatch,
+    /// [`Reconciler::SOURCE`], unless the files cannot be watched.
+    source: Source,
+    /// When the last run began.
+    begun: Instant,
 }
 
 impl<R: Reconciler> Runner<R> {
@@ -217,10 +257,18 @@ impl<R: Reconciler> Runner<R> {
             if let Some(ended) = last {
                 return ended;
             }
-            let (now, due) = (Instant::now(), self.loops.next(self.reconciler.interval()));
+            let (earliest, interval) = (Instant::now() + R::PAUSE, self.reconciler.interval());
+            let is_clean = self.raised.is_empty() && self.error.is_none();
+            let source = match is_clean && self.reconciler.may_rest() {
+                true => self.source,
+                false => Source::Timer,
+            };
             tokio::select! {
-                () = self.reconciler.woken() => sleep_until(now + R::PAUSE).await,
-                () = sleep_until(due.max(now + R::PAUSE)) => {}
+                () = self.reconciler.woken() => {}
+                () = self.changes.due(source, &self.loops, interval, self.begun) => {}
+            }
+            if Instant::now() < earliest {
+                sleep_until(earliest).await;
             }
             last = self.run().await;
         }
@@ -255,7 +303,15 @@ impl<R: Reconciler> Runner<R> {
 
     /// One run, which the liveness probe or a condition shows if it hangs.
     async fn watched(&mut self) -> Findings {
-        let mut run = pin!(self.reconciler.run());
+        self.begun = Instant::now();
+        let mut run = pin!(async {
+            let paths = self.reconciler.files();
+            if !paths.is_empty() {
+                let files = self.files.clone();
+                self.source = spawn_blocking(move || files.watch(R::SOURCE, &paths)).await?;
+            }
+            self.reconciler.run().await
+        });
         let Some(kind) = R::ON_HANG else {
             self.ticker.tick_in(R::WAITS);
             let result = run.await;

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use shortcut::{
     Attached, Bypassed, Connections, Generation, Obstacles, Peers, Routed, Totals, Underlay,
 };
+use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::{NextHop, PeerId};
 
@@ -28,6 +29,8 @@ pub struct Shortcut {
     peers: Shared<Option<Peers>>,
     wanted: Shared<Wanted>,
     report: Shared<Report>,
+    /// Whether there are connections to sweep. Also wakes the tasks when the underlay changes.
+    is_busy: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -76,15 +79,25 @@ impl Shortcut {
         self.generation.lock().as_ref().map(Generation::number)
     }
 
+    /// Call it with the lock of the connections.
+    fn note_busy(&self, connections: &Connections) {
+        let now = !connections.is_empty();
+        self.is_busy
+            .send_if_modified(|last| std::mem::replace(last, now) != now);
+    }
+
     /// Says by which interfaces direct routes leave.
     pub fn set_routes(&self, interfaces: BTreeSet<String>) {
-        self.wanted.lock().underlay.routes = interfaces;
+        let before = std::mem::replace(&mut self.wanted.lock().underlay.routes, interfaces.clone());
+        self.is_busy.send_if_modified(|_| before != interfaces);
     }
 
     /// Says by which interface the VXLAN devices reach each of some peers, and how many they have.
     pub fn set_tunnels(&self, cards: &BTreeMap<IpAddr, u32>, peers: usize) {
         self.report.lock().lacks_cards = cards.is_empty() && peers > 0;
         let mut wanted = self.wanted.lock();
+        let is_first = wanted.underlay.tunnels.is_empty() && !cards.is_empty();
+        self.is_busy.send_if_modified(|_| is_first);
         wanted.underlay.tunnels = cards.values().copied().collect();
         wanted.peers = Some(cards.keys().copied().collect());
     }

@@ -248,6 +248,11 @@ impl Connections {
         Ok(totals)
     }
 
+    /// Whether there is nothing to sweep.
+    pub fn is_empty(&self) -> bool {
+        self.admitted.is_empty()
+    }
+
     const fn is_crowded(&self) -> bool {
         self.totals.connections > MOST_CONNECTIONS as usize / 2
     }

@@ -11,9 +11,9 @@ use nix::time::{ClockId, clock_getres};
 use crate::layout::{Control, Settings};
 use crate::{Error, Mode, Opaque, TICK, now};
 
-/// How long a [`Permit`] lasts. Without a router, nobody would notice a new rule, and an earlier
-/// release cannot remove the program.
-const LEASE: Duration = TICK.saturating_mul(5);
+/// How long a [`Permit`] outlasts its renewal's due time. Without a router, nobody would notice a
+/// new rule, and an earlier release cannot remove the program.
+const LEASE: Duration = TICK.saturating_mul(4);
 
 /// The program repeats only what it has recorded in the current generation.
 #[derive(Debug)]
@@ -73,14 +73,14 @@ impl Generation {
         Ok(self.control.0.set(0, control, 0)?)
     }
 
-    /// Lets the shortcut run for some seconds, or stops it.
-    pub fn permit(&mut self, permit: Option<Permit>) -> Result<(), Error> {
+    /// Lets the shortcut run for some seconds, or stops it. The next call follows within `tick`.
+    pub fn permit(&mut self, permit: Option<Permit>, tick: Duration) -> Result<(), Error> {
         if permit.is_some_and(|permit| permit.tunnel.is_some()) {
             let range = sysctl::read("net/ipv4/ip_local_port_range")?;
             let mut ports = range.split_whitespace().flat_map(str::parse);
             self.settings.source_ports = [(); 2].map(|()| ports.next().unwrap_or(0));
         }
-        self.settings.lease = now() + LEASE;
+        self.settings.lease = now() + tick + LEASE;
         match std::mem::replace(&mut self.permit, permit) == permit {
             true => self.write(),
             false => self.advance(),

@@ -54,6 +54,8 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!("../bpf/shortcut.o");
 
 /// The longest pause between calls of [`Hooks::look`], [`Search::run`] and [`Generation::permit`].
 pub const TICK: Duration = Duration::from_secs(1);
+/// The same while no connection is admitted and there is no tunnel. The program carries nothing then.
+pub const IDLE_TICK: Duration = Duration::from_secs(5);
 /// How often they read what the kernel does not report. Shorter, so that no tick skips it.
 const POLL_INTERVAL: Duration = TICK.saturating_sub(Duration::from_millis(100));
 

@@ -50,6 +50,8 @@ pub(super) async fn start(
 ) -> anyhow::Result<Api> {
     let Router { base, node, .. } = router;
     let (settings, conditions) = (&base.settings, &base.conditions);
+    tasks.follow_files();
+    tasks.spawn(tasks.changes.clone().relay(base.inventory.changes()));
     tasks.spawn(shortcuts::keep::keep(
         base.shortcut.clone(),
         (Arc::clone(settings), TableKind::is_of_weft),
@@ -59,7 +61,9 @@ pub(super) async fn start(
     let (reporter, kernel) = keep_paths(tasks, router, started.paths, &started.docker).await?;
     keep_policies(tasks, router);
     tasks.spawn(show_crash(conditions.clone(), crash));
-    tasks.spawn(base.state.clone().keep(conditions.clone()));
+    let (state, changes) = (base.state.clone(), tasks.changes.clone());
+    tasks.spawn(state.keep(conditions.clone(), changes, base.loops.clone()));
+    tasks.keep(started.opening.store_check());
 
     // From here on frames are forwarded, even while the address store is still opening.
     open_store(&base.state, started.opening).await?;

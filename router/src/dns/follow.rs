@@ -34,7 +34,7 @@ use crate::handover::{HeldSockets, Supervisor};
 use crate::host::Host;
 use crate::inventory::{Inventory, MOST_SERVICES, Snapshot};
 use crate::policies::enforcement::Enforcement;
-use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
+use crate::reconcile::{Finding, Findings, Reconciler, Source, Tasks, changed, found};
 use crate::rules::HostAccess;
 use crate::rules::firewall::Effect;
 use crate::rules::keeper::firewalls;
@@ -121,11 +121,18 @@ struct NameService {
     losses: [Losses; 2],
     /// Whether a server or the rules are missing.
     is_incomplete: bool,
+    /// Whether it has clients. Nothing announces their other addresses or a firewall's drops.
+    is_served: bool,
 }
 
 impl Reconciler for NameService {
     const NAME: &str = "the names of containers";
     const WAITS: Duration = SLOW_COMMIT;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        !self.is_served
+    }
 
     fn interval(&self) -> Duration {
         match Instant::now() < self.settled {
@@ -152,6 +159,7 @@ impl Reconciler for NameService {
         self.handles.rules.set_containers_used(is_used).await;
         let docker = &directory.docker;
         let is_served = is_used || docker.host != HostAskers::Nobody;
+        self.is_served = is_served;
         let members = self.read_members().await?;
         let listening = self.listen(is_served);
         let rules = (is_served && listening.is_ok()).then(|| self.rules(docker.host, members));
@@ -222,6 +230,7 @@ impl NameService {
             services: Arc::new(services),
             losses: <_>::default(),
             is_incomplete: false,
+            is_served: false,
             handles,
         }
     }

@@ -31,7 +31,7 @@ use super::resolver::Coverage;
 use super::service::Service;
 use crate::handover::{HeldSockets, Supervisor};
 use crate::host::Dockerd;
-use crate::reconcile::{Findings, Reconciler, changed, found};
+use crate::reconcile::{Findings, Reconciler, Source, changed, found};
 use crate::rules::TableKind;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::{DockerChoice, Settings};
@@ -144,6 +144,11 @@ impl Reconciler for Sandboxes {
     const NAME: &str = "the DNS server in Docker's containers";
     const PAUSE: Duration = Duration::from_millis(5);
     const WAITS: Duration = SLOW_COMMIT;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.arrivals.is_none()
+    }
 
     async fn woken(&mut self) {
         let Some(arrivals) = &mut self.arrivals else {

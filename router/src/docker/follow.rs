@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep;
 use wire::Trouble;
 
 use super::api::{Docker, DockerError, SOCKET};
@@ -26,8 +26,10 @@ use crate::dns::rules::HostAskers;
 use crate::driver::NodeHandle;
 use crate::endpoints::Endpoints;
 use crate::host::{Dockerd, Host};
-use crate::reconcile::Tasks;
+use crate::reconcile::changes::Changes;
+use crate::reconcile::files::FileWatch;
 use crate::reconcile::liveness::{Loops, Ticker};
+use crate::reconcile::{Source, Tasks};
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::{DockerChoice, Settings};
 use crate::shared::Shared;
@@ -109,10 +111,10 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, state: DockerState) {
         let awaits = follower.state.addresses.is_none();
         follower.handles.awaits_docker.store(awaits, Relaxed);
     }
-    tasks.spawn(run(follower));
+    tasks.spawn(run(follower, tasks.changes.clone(), tasks.files.clone()));
 }
 
-async fn run(mut follower: Follower) -> &'static str {
+async fn run(mut follower: Follower, changes: Changes, files: FileWatch) -> &'static str {
     let (socket, needs_process) = match &follower.handles.settings.docker {
         DockerChoice::Auto => (PathBuf::from(SOCKET), true),
         // The router may be in a container, and not see the host's processes.
@@ -129,7 +131,11 @@ async fn run(mut follower: Follower) -> &'static str {
     let mut has_containers = true;
     loop {
         follower.ticker.tick();
-        let path = socket.clone();
+        let (path, begun) = (socket.clone(), tokio::time::Instant::now());
+        let mut source = Source::Timer;
+        if needs_process && !has_containers && !socket.exists() {
+            source = files.watch(Source::Files, std::slice::from_ref(&socket));
+        }
         // `/run` is in memory, so a host without Docker needs no thread for this.
         let found = match needs_process && !socket.exists() {
             true => None,
@@ -178,7 +184,9 @@ async fn run(mut follower: Follower) -> &'static str {
         }
         follower.handles.awaits_docker.store(false, Relaxed);
         has_containers = has_containers && follower.forget_ended().await;
-        sleep_until(follower.handles.loops.next(SEARCH)).await;
+        let source = found.map_or(source, |_| Source::Timer);
+        let due = changes.due(source, &follower.handles.loops, SEARCH, begun);
+        follower.ticker.idle(due).await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! The thread of the address store. Everything else goes on while the disk is slow.
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -16,16 +16,16 @@ use wire::PeerName;
 
 use super::Report;
 use super::ipam_store::{FILE, Store, StoreError};
+use crate::reconcile::{Findings, Reconciler, Source};
 use crate::state::{PATIENCE, durable};
-
-/// Interval between checks that nobody has deleted the file, and between attempts to restore it.
-const LOOK: Duration = Duration::from_secs(1);
 
 /// What the thread is asked to do.
 #[derive(Debug)]
 pub(super) enum Job {
     Load,
     Store(Batch),
+    /// Restores the file if it was deleted, and then drops the sender.
+    Check(oneshot::Sender<()>),
     /// Closes the file, and then answers.
     Close(oneshot::Sender<()>),
 }
@@ -49,7 +49,8 @@ pub(super) struct Location {
 
 /// The thread. It ends with this handle.
 pub(super) struct Disk {
-    jobs: Sender<Job>,
+    jobs: Arc<Sender<Job>>,
+    file: PathBuf,
     thread: JoinHandle<()>,
     /// The error of a job that takes too long.
     hangs: RequestError,
@@ -88,11 +89,16 @@ impl Disk {
             .spawn(move || worker.run(&queue))
             .context("cannot start the thread for the disk")?;
         Ok(Self {
-            jobs,
+            jobs: Arc::new(jobs),
+            file,
             thread,
             hangs: RequestError::Disk(hangs.into()),
             progress: Progress::Idle,
         })
+    }
+
+    pub(super) fn check(&self) -> StoreCheck {
+        StoreCheck(Arc::downgrade(&self.jobs), self.file.clone())
     }
 
     /// Queues a job, or returns its result at once. After a failure, the node only asks to load.
@@ -144,6 +150,33 @@ impl Disk {
     }
 }
 
+/// Makes the thread check that nobody has deleted the file.
+#[derive(Debug, Clone, Default)]
+pub(super) struct StoreCheck(Weak<Sender<Job>>, PathBuf);
+
+impl Reconciler for StoreCheck {
+    const NAME: &str = "the check of the address store";
+    /// The check of the state directory reports a disk that hangs.
+    const WAITS: Duration = Duration::MAX;
+    const SOURCE: Source = Source::FileNames;
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        vec![self.1.clone()]
+    }
+
+    async fn run(&mut self) -> Findings {
+        let (done, ended) = oneshot::channel();
+        let sent = self.0.upgrade().map(|jobs| jobs.send(Job::Check(done)));
+        sent.transpose().ignore("the driver checks the thread");
+        ended.await.ignore("the thread only drops the sender");
+        Ok(Vec::new())
+    }
+}
+
 struct Worker {
     location: Location,
     store: Option<Store>,
@@ -157,19 +190,14 @@ struct Worker {
 
 impl Worker {
     fn run(&mut self, queue: &Receiver<Job>) {
-        let mut look_at = Instant::now() + LOOK;
-        loop {
-            let now = Instant::now();
-            if now >= look_at {
-                look_at = now + LOOK;
-                self.keep_file();
-            }
-            match queue.recv_timeout(look_at.saturating_duration_since(now)) {
-                Ok(Job::Load) => {
+        for job in queue {
+            match job {
+                Job::Check(_done) => self.keep_file(),
+                Job::Load => {
                     let loaded = self.load().map_err(|error| failed(&error));
                     self.report(DiskReport::Done(Input::Loaded(loaded)));
                 }
-                Ok(Job::Store(batch)) => {
+                Job::Store(batch) => {
                     let stored = match &self.store {
                         Some(store) => self.write(store, &batch).map_err(|error| failed(&error)),
                         None => Err(RequestError::Disk("its file is not open".into())),
@@ -180,13 +208,11 @@ impl Worker {
                     }
                     self.report(DiskReport::Done(Input::Stored(stored)));
                 }
-                Ok(Job::Close(closed)) => {
+                Job::Close(closed) => {
                     self.store = None;
                     closed.send(()).ignore("the caller may have given up");
                     return;
                 }
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }

@@ -57,6 +57,9 @@ pub(crate) async fn follow(
         underlay: handles.underlay,
     };
     tasks.keep_now(underlay).await;
+    tasks.spawn(tasks.changes.clone().relay(node.revision.clone()));
+    tasks.spawn(tasks.changes.clone().relay(node.owners()));
+    tasks.spawn(tasks.changes.clone().relay(node.blocks()));
     tasks.keep(TrafficMonitor {
         forwarder: handles.forwarder.clone(),
         node: node.clone(),

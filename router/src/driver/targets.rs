@@ -14,7 +14,7 @@ use wire::Trouble;
 
 use super::NodeHandle;
 use crate::conditions::Conditions;
-use crate::reconcile::{Findings, Reconciler};
+use crate::reconcile::{Findings, Reconciler, Source};
 use crate::settings::Endpoint;
 use crate::shared::Shared;
 pub use remembered::Remembered;
@@ -33,6 +33,7 @@ pub(super) struct PeerRecord(pub(super) Arc<Targets>, pub(super) PeerReader);
 
 impl Reconciler for PeerRecord {
     const NAME: &str = "the record of peers";
+    const SOURCE: Source = Source::Network;
 
     /// A crash loses the members that are not stored yet.
     async fn woken(&mut self) {

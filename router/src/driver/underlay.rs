@@ -13,7 +13,7 @@ use wire::{Trouble, vxlan};
 
 use super::NodeHandle;
 use crate::host::{Host, MtuInUse, Underlay};
-use crate::reconcile::{Findings, Reconciler, changed, found};
+use crate::reconcile::{Findings, Reconciler, Source, changed, found};
 use crate::settings::Settings;
 use crate::shared::Shared;
 
@@ -105,6 +105,7 @@ pub(super) struct UnderlayMonitor {
 
 impl Reconciler for UnderlayMonitor {
     const NAME: &str = "the underlay monitor";
+    const SOURCE: Source = Source::Network;
 
     /// Each run looks up the routes to all peers.
     fn interval(&self) -> std::time::Duration {

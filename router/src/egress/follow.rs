@@ -17,7 +17,7 @@ use super::{Egress, State, nodes, offer};
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::host::marked_routes::MarkedRoutes;
-use crate::reconcile::{Finding, Findings, Reconciler, Tasks, changed, found};
+use crate::reconcile::{Finding, Findings, Reconciler, Source, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::PodsToNodes;
 
@@ -73,6 +73,12 @@ struct Follower<F> {
 impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
     const NAME: &str = "the egress gateways";
     const WAITS: Duration = SLOW_COMMIT;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        let has_offer = !self.egress.settings.egress_addresses.is_empty();
+        self.interval == IDLE_INTERVAL && !has_offer && !self.relays.is_waiting
+    }
 
     fn interval(&self) -> Duration {
         self.interval
@@ -90,6 +96,10 @@ impl<F: Fn(PeerId) -> bool + Send + Sync + 'static> Reconciler for Follower<F> {
         // A timer may be a little early.
         let pause = SURVEY_INTERVAL - LINK_INTERVAL / 2 + self.pace * 2;
         if self.surveyed.is_none_or(|last| last.elapsed() >= pause) {
+            if let Some(last) = self.surveyed.filter(|_| self.may_rest()) {
+                let time = last.elapsed().saturating_sub(IDLE_INTERVAL);
+                self.relays.rested(last - egress.started, time);
+            }
             (self.surveyed, self.pace) = (Some(Instant::now()), self.node.pace().await);
             self.failure = self
                 .survey(&mut state)

@@ -15,7 +15,11 @@ const FIRST_RELAY_HOLD_DOWN: Duration = Duration::from_secs(5);
 
 /// From when on each peer's relay counts. Each change of the way to a node ends connections.
 #[derive(Debug, Default)]
-pub(super) struct Relays(BTreeMap<PeerId, Duration>);
+pub(super) struct Relays {
+    from: BTreeMap<PeerId, Duration>,
+    /// Whether a relay will count later.
+    pub(super) is_waiting: bool,
+}
 
 impl Relays {
     /// The links for [`hidden`], without those that are relayed only since lately.
@@ -24,16 +28,24 @@ impl Relays {
         mut links: BTreeMap<PeerId, Option<IpAddr>>,
         now: Duration,
     ) -> BTreeMap<PeerId, Option<IpAddr>> {
-        self.0
+        let count = links.len();
+        self.from
             .retain(|id, from| now < *from || links.contains_key(id));
         links.retain(|id, direct| {
-            let from = self.0.entry(*id).or_insert(now + FIRST_RELAY_HOLD_DOWN);
+            let from = self.from.entry(*id).or_insert(now + FIRST_RELAY_HOLD_DOWN);
             if direct.is_some() {
                 *from = now + RELAY_HOLD_DOWN;
             }
             direct.is_some() || *from <= now
         });
+        self.is_waiting = links.len() < count;
         links
+    }
+
+    /// Notes that no link has changed for this time after the call of [`Self::settled`] at `last`.
+    pub(super) fn rested(&mut self, last: Duration, time: Duration) {
+        let running = self.from.values_mut().filter(|from| **from > last);
+        running.for_each(|from| *from += time);
     }
 }
 

@@ -240,6 +240,21 @@ fn relay_counts_only_after_a_while() {
 }
 
 #[test]
+fn rest_does_not_shorten_the_hold_down_of_a_relay() {
+    let (direct, at) = (Some(IpAddr::from([10, 0, 0, 2])), Duration::from_secs);
+    for rest in [0, 10, 55] {
+        let mut relays = nodes::Relays::default();
+        relays.settled([(id(2), direct)].into(), at(0));
+        assert!(!relays.is_waiting);
+        relays.rested(at(0), at(rest));
+        for (secs, counts) in [(5, false), (59, false), (60, true)] {
+            let settled = relays.settled([(id(2), None)].into(), at(rest + secs));
+            assert_eq!((!settled.is_empty(), relays.is_waiting), (counts, !counts));
+        }
+    }
+}
+
+#[test]
 fn slips_in_a_namespace_resemble_the_annotation() {
     for (rest, is_slip) in [
         ("annotations: 'weft/egress:192.0.2.7'}", true),

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::Endpoints;
 use crate::host::{Host, Underlay};
 use crate::inventory::Inventory;
-use crate::reconcile::{Findings, RARELY, Reconciler, changed};
+use crate::reconcile::{Findings, RARELY, Reconciler, Source, changed};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shared::random;
@@ -176,6 +176,7 @@ pub(super) struct OwnAddresses {
 
 impl Reconciler for OwnAddresses {
     const NAME: &str = "the node's addresses";
+    const SOURCE: Source = Source::Network;
 
     async fn woken(&mut self) {
         tokio::select! {

@@ -16,7 +16,7 @@ use super::fixed::{Plan, Wanted};
 use super::{Endpoints, left};
 use crate::inventory::MUTE;
 use crate::kube::annotations::ADDRESSES;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::shared::kubernetes::in_pod_or;
 
 /// The interface of the pod network. Multus gives others to further attachments.
@@ -157,6 +157,7 @@ pub(super) struct AnnotationCheck(pub(super) Arc<Endpoints>);
 
 impl Reconciler for AnnotationCheck {
     const NAME: &str = "the check of pods' annotations";
+    const SOURCE: Source = Source::Network;
 
     fn interval(&self) -> Duration {
         Duration::from_secs(10)
@@ -190,6 +191,13 @@ impl Reconciler for SubnetSpread {
     const NAME: &str = "the spread of subnets";
     /// The address pool answers each request in time, if only with an error.
     const WAITS: Duration = Duration::from_secs(60);
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.0
+            .enforcement
+            .read(|all| all.manifests().subnets().next().is_none())
+    }
 
     fn interval(&self) -> Duration {
         Duration::from_secs(2)

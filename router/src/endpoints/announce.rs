@@ -20,7 +20,7 @@ use node::timing::TICK_INTERVAL;
 use wire::{Mac, PeerId, arp, ndp};
 
 use super::{Endpoints, found};
-use crate::reconcile::{Findings, Reconciler};
+use crate::reconcile::{Findings, Reconciler, Source};
 use crate::rules::PodInterface;
 use schedule::Schedule;
 
@@ -66,6 +66,11 @@ impl Announcer {
 
 impl Reconciler for Announcer {
     const NAME: &str = "the announcement of pods' addresses";
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.schedule.is_idle(self.started.elapsed())
+    }
 
     fn interval(&self) -> Duration {
         TICK_INTERVAL

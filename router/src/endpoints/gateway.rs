@@ -21,7 +21,7 @@ use super::{Attachments, Endpoints, key, left};
 use crate::driver::forwarder::Forwarder;
 use crate::driver::{NodeHandle, reports};
 use crate::host::Host;
-use crate::reconcile::{Findings, RARELY, Reconciler};
+use crate::reconcile::{Findings, RARELY, Reconciler, Source};
 use crate::rules::IpFamily;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -221,6 +221,7 @@ impl Reconciler for GatewayUpkeep {
     const NAME: &str = "the bridge's address";
     /// The address pool answers each request in time, if only with an error.
     const WAITS: Duration = Duration::from_secs(60);
+    const SOURCE: Source = Source::Network;
 
     fn interval(&self) -> Duration {
         match self.failure {

@@ -13,7 +13,7 @@ use wire::ethernet::IPV6_MIN_MTU;
 
 use super::{Endpoints, find_pods};
 use crate::inventory::Inventory;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::settings::Settings;
 
 /// Fits the ranges to this machine. A kernel without IPv6 serves IPv4 alone. If the IPv6 range was
@@ -62,6 +62,7 @@ pub(super) struct Ipv6Check {
 
 impl Reconciler for Ipv6Check {
     const NAME: &str = "the check of IPv6";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         let endpoints = &self.endpoints;

@@ -12,7 +12,7 @@ use wire::ethernet::IPV6_MIN_MTU;
 use super::{Endpoints, find_pods};
 use crate::driver::underlay::peers::MtuChoice;
 use crate::host::Host;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::shared::Shared;
 
 /// Most pods that the condition names.
@@ -51,6 +51,7 @@ pub(super) struct MtuCheck {
 
 impl Reconciler for MtuCheck {
     const NAME: &str = "the check of the pods' MTU";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         let mtu = self.endpoints.mtu;

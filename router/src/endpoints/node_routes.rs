@@ -7,7 +7,7 @@ use hostnet::Netlink;
 
 use crate::host::route_copies::{RouteCopies, Traffic};
 use crate::inventory::Inventory;
-use crate::reconcile::{Findings, RARELY, Reconciler};
+use crate::reconcile::{Findings, RARELY, Reconciler, Source};
 use crate::settings::Settings;
 use crate::shared::Shared;
 
@@ -31,6 +31,7 @@ impl NodeRoutes {
 
 impl Reconciler for NodeRoutes {
     const NAME: &str = "the pods' routes to other nodes";
+    const SOURCE: Source = Source::Network;
 
     fn interval(&self) -> Duration {
         self.inventory

@@ -15,7 +15,7 @@ use wire::Trouble;
 use super::annotations::PRIMARY;
 use super::{Endpoints, sockets};
 use crate::host::forwarding_off;
-use crate::reconcile::{Finding, Findings, Reconciler, found};
+use crate::reconcile::{Finding, Findings, Reconciler, Source, found};
 use crate::rules::{TCP, UDP};
 use crate::settings::Settings;
 
@@ -129,6 +129,11 @@ impl MissedPorts {
 impl Reconciler for MissedPorts {
     const NAME: &str = "the check of pods' host ports";
     const ON_HANG: Option<Trouble> = Some(Trouble::CniInstall);
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.pods().is_empty()
+    }
 
     async fn run(&mut self) -> Findings {
         let pods = self.pods();
@@ -184,10 +189,9 @@ fn host_servers() -> io::Result<Vec<PublishedPorts>> {
 #[derive(Debug)]
 pub(super) struct HiddenServers(pub(super) Arc<Endpoints>);
 
-impl Reconciler for HiddenServers {
-    const NAME: &str = "the comparison of host ports with this machine's servers";
-
-    async fn run(&mut self) -> Findings {
+impl HiddenServers {
+    /// The pods with host ports.
+    fn pods(&self) -> Vec<(String, Vec<PublishedPorts>)> {
         let (known, mut pods) = (self.0.inventory.snapshot(), Vec::new());
         for (of, entry) in self.0.attachments.lock().iter() {
             if let Some(pod) = entry.pod.as_ref().filter(|_| of.ifname == PRIMARY)
@@ -196,6 +200,20 @@ impl Reconciler for HiddenServers {
                 pods.push((pod.to_string(), ports.to_vec()));
             }
         }
+        pods
+    }
+}
+
+impl Reconciler for HiddenServers {
+    const NAME: &str = "the comparison of host ports with this machine's servers";
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.pods().is_empty()
+    }
+
+    async fn run(&mut self) -> Findings {
+        let pods = self.pods();
         if pods.is_empty() {
             return Ok(Vec::new());
         }
@@ -228,6 +246,7 @@ pub(super) struct PortForwarding(pub(super) Arc<Endpoints>);
 
 impl Reconciler for PortForwarding {
     const NAME: &str = "the check of forwarding for published ports";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         let is_public = |ports: &PublishedPorts| ports.address.is_none_or(|own| !own.is_loopback());

@@ -12,7 +12,7 @@ use crate::driver::NodeHandle;
 use crate::driver::names::STARTUP_TIMEOUT;
 use crate::host::Host;
 use crate::kube::Cluster;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::settings::Settings;
 use crate::shared::Shared;
 
@@ -64,6 +64,7 @@ pub(super) struct RangeCheck {
 
 impl Reconciler for RangeCheck {
     const NAME: &str = "the check of the range";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         let mut nodes = self.peers.clone();

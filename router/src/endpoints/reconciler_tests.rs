@@ -66,6 +66,7 @@ fn a_bridge_returns_or_is_reported() {
             ),
             ("ip link delete dev br", false),
         ] {
+            crate::reconcile::tests::come_to_rest(&machine.bench.loops).await;
             shell(change);
             pass(5000).await;
             let has_tap = shell("ip link show tap").contains("master br");

@@ -13,7 +13,7 @@ use crate::driver::NodeHandle;
 use crate::driver::targets::Targets;
 use crate::host::Host;
 use crate::inventory::{Inventory, Snapshot};
-use crate::reconcile::{Findings, RARELY, Reconciler, changed, found};
+use crate::reconcile::{Findings, RARELY, Reconciler, Source, changed, found};
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -33,6 +33,7 @@ pub(super) struct ExportedRoutes {
 
 impl Reconciler for ExportedRoutes {
     const NAME: &str = "the routes of --route-table";
+    const SOURCE: Source = Source::Network;
 
     fn interval(&self) -> Duration {
         let table = self.settings.route_table;
@@ -112,6 +113,11 @@ impl RoutedNodes {
 impl Reconciler for RoutedNodes {
     const NAME: &str = "the nodes in --masquerade-except";
     const WAITS: Duration = SLOW_COMMIT;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.applied.is_some()
+    }
 
     async fn woken(&mut self) {
         changed(&mut self.changes).await;

@@ -6,11 +6,11 @@ use wire::Trouble;
 
 use super::Endpoints;
 use crate::host::Host;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::shared::Shared;
 
-/// See the module. Notifications do not wake it, because a plugin or Docker that is setting up a
-/// port would look like damage.
+/// See the module. It waits for its tick after a notification, because a plugin or Docker that is
+/// setting up a port would look like damage.
 #[derive(Debug)]
 pub(super) struct Upkeep {
     pub(super) host: Shared<Host>,
@@ -21,6 +21,7 @@ pub(super) struct Upkeep {
 
 impl Reconciler for Upkeep {
     const NAME: &str = "the upkeep of the bridge";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         let (endpoints, last) = (Arc::clone(&self.endpoints), self.last.clone());

@@ -12,7 +12,7 @@ use control::{
 };
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{self, Nft, NftError, PacketLog};
-use hostnet::{Netlink, NetlinkError};
+use hostnet::{LinkKind, Netlink, NetlinkError};
 use policy::Connection;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -22,6 +22,7 @@ use wire::Mac;
 use super::{Sums, Table};
 use crate::inventory::Inventory;
 use crate::policies::lookups::Lookups;
+use crate::reconcile::changes::REST_INTERVAL;
 use crate::reconcile::{Findings, Reconciler, Tasks, changed};
 use crate::rules::TableKind;
 use crate::rules::installed_tables::InstalledTables;
@@ -143,6 +144,8 @@ impl FlowReader {
             reader: self.clone(),
             questions: self.asked.subscribe(),
             drops,
+            sent: [None; 2],
+            read: Instant::now(),
             inventory,
             shortcut,
             keep_allowed: Arc::new(keep_allowed),
@@ -238,12 +241,41 @@ struct Readings {
     reader: FlowReader,
     questions: watch::Receiver<Asked>,
     drops: watch::Sender<Drops>,
+    /// The results of [`packets_of_pods`] at the last two turns, and the time of the last reading.
+    sent: [Option<u64>; 2],
+    read: Instant,
     inventory: Inventory,
     shortcut: Shortcut,
     keep_allowed: Arc<KeepAllowed>,
 }
 
 type KeepAllowed = dyn Fn(&mut Vec<Connection>) + Send + Sync;
+
+impl Readings {
+    /// Whether a reading can wait for the slow tick, because the pods are silent and nothing fails.
+    /// It walks all buckets of conntrack, also if they are empty.
+    async fn is_quiet(&mut self, last: &Latest) -> anyhow::Result<bool> {
+        let bridge = self.bridge.clone();
+        let sent = spawn_blocking(move || packets_of_pods(&bridge)).await?;
+        let sent = sent.or_warn("cannot read the traffic of pods").flatten();
+        let before = self.sent;
+        self.sent = [sent, before[0]];
+        let is_silent = sent.is_some() && before == [sent; 2];
+        let works = last.sums.episodes.is_empty() && last.problem.is_none();
+        Ok(is_silent && works && self.read.elapsed() + UNASKED.0 / 2 < REST_INTERVAL)
+    }
+}
+
+/// The packets that the pods have sent. `None` if the bridge is missing.
+fn packets_of_pods(bridge: &str) -> Result<Option<u64>, NetlinkError> {
+    let links = Netlink::open()?.links()?;
+    let bridge = links.iter().find(|link| link.name == bridge);
+    Ok(bridge.map(|bridge| {
+        let ports = links.iter().filter(|it| it.master == Some(bridge.index));
+        let pods = ports.filter(|port| port.kind == Some(LinkKind::Veth));
+        pods.map(|pod| pod.stats.rx_packets).sum()
+    }))
+}
 
 impl Reconciler for Readings {
     const NAME: &str = "the reading of connections";
@@ -266,9 +298,10 @@ impl Reconciler for Readings {
         // The runner's turns do not follow the readings.
         let is_due = now + UNASKED.0 / 2 >= last.next[1];
         let is_wanted = asked.any.is_some_and(|at| last.is_stale(at, counts));
-        if !is_wanted && !is_due && counts == last.counts {
+        if !is_wanted && counts == last.counts && (!is_due || self.is_quiet(&last).await?) {
             return Ok(Vec::new());
         }
+        self.read = now;
         let (keep_allowed, started) = (Arc::clone(&self.keep_allowed), self.reader.started);
         let (shortcut, bridge) = (self.shortcut.clone(), self.bridge.clone());
         let drops = self.drops.clone();

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::features::KernelFeatures;
 use super::forwarding::keep::Forwarding;
 use super::limits::Limits;
-use super::monitor::Monitor;
+use super::monitor::{Monitor, announce_changes};
 use super::neighbours::{Neighbours, PodCounts};
 use super::{Host, conntrack};
 use crate::reconcile::Tasks;
@@ -27,6 +27,7 @@ pub(crate) async fn follow(
     pods: impl Fn() -> PodCounts + Send + Sync + 'static,
 ) -> io::Result<watch::Receiver<()>> {
     let monitor = Monitor::open(host.clone())?;
+    announce_changes(tasks, host)?;
     let interfaces = monitor.changes();
     let forwarding = Forwarding {
         settings: Arc::clone(settings),
@@ -38,7 +39,7 @@ pub(crate) async fn follow(
     tasks.keep_now(forwarding).await;
     tasks.keep(KernelFeatures::new(settings));
     // Without nftables, the rules have raised a condition.
-    if let Ok(tables) = LostTables::open(&settings.bridge, tables.clone()) {
+    if let Ok(tables) = LostTables::open(&settings.bridge, tables.clone(), tasks.changes.clone()) {
         tasks.keep(tables);
     }
     tasks.keep(monitor);

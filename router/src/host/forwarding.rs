@@ -174,7 +174,7 @@ fn restore_accept_ra(links: &[Link]) {
 }
 
 /// The interfaces that accept router advertisements only without forwarding.
-fn accepting_advertisements(links: &[Link]) -> Vec<String> {
+pub(super) fn accepting_advertisements(links: &[Link]) -> Vec<String> {
     let outer = links.iter().filter(|link| !is_of_weft(link));
     let names = names_and_default(outer).filter(|name| is(&of_v6(name, "accept_ra"), "1"));
     names.map(str::to_owned).collect()

@@ -4,7 +4,7 @@ use hostnet::link::BRIDGE_PORTS;
 use wire::Trouble;
 
 use super::Host;
-use crate::reconcile::{Finding, Findings, Reconciler, found};
+use crate::reconcile::{Finding, Findings, Reconciler, Source, found};
 use crate::shared::Shared;
 
 /// Above this part of the ports, in percent, the bridge is nearly full.
@@ -16,6 +16,7 @@ pub(super) struct Limits(pub(super) Shared<Host>);
 
 impl Reconciler for Limits {
     const NAME: &str = "the check of the bridge's size";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         Ok(of_bridge(self.0.blocking(Host::count_ports).await??))

@@ -1,16 +1,19 @@
-//! Follows the kernel's notifications about interfaces and addresses, so that nothing polls them.
+//! Follows the kernel's notifications about the network, so that nothing polls them.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hostnet::{Link, LinkEvents, NetlinkError};
+use hostnet::kernel::Feature;
+use hostnet::sysctl::{self, Family};
+use hostnet::{Link, LinkEvents, NetlinkError, iptables};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Host;
-use crate::reconcile::{Findings, Reconciler};
+use crate::reconcile::changes::{Changes, NOTICE_PAUSE};
+use crate::reconcile::{Findings, RARELY, Reconciler, Tasks};
 use crate::shared::Shared;
 use crate::shared::readable::Readable;
 
@@ -59,6 +62,30 @@ impl Host {
             })
         });
         outer.collect()
+    }
+
+    /// The state that the router keeps or checks, and whose changes the kernel does not announce.
+    fn unannounced(&mut self) -> Result<String, NetlinkError> {
+        let mut names = Vec::from_iter(self.settings().into_iter().map(|(name, _)| name));
+        names.push(sysctl::interface(
+            Family::V4,
+            &self.spec.name,
+            "route_localnet",
+        ));
+        if self.spec.addresses.iter().any(|net| net.addr().is_ipv6()) {
+            let accepting = super::forwarding::accepting_advertisements(&self.links()?);
+            let setting = |name: &String| sysctl::interface(Family::V6, name, "accept_ra");
+            names.extend(accepting.iter().map(setting));
+        }
+        let settings = Vec::from_iter(names.iter().map(|name| sysctl::read(name).ok()));
+        let legacy = |net: &IpNet| iptables::forward(&self.spec.name, net.trunc()).ok();
+        let legacy = Vec::from_iter(self.spec.addresses.iter().map(legacy));
+        let mut tables = self.netlink.neighbour_tables()?;
+        for table in &mut tables {
+            table.used = table.used * 8 / table.limit.max(1);
+        }
+        let module = Feature::BridgeNetfilter.is_missing().ok();
+        Ok(format!("{settings:?} {legacy:?} {tables:?} {module:?}"))
     }
 }
 
@@ -116,6 +143,63 @@ impl Reconciler for Monitor {
         if outer != self.outer {
             self.outer = outer;
             self.changes.send_replace(());
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Lets the tasks rest that follow the network, in the calling thread's network namespace.
+pub(super) fn announce_changes(tasks: &mut Tasks, host: &Shared<Host>) -> io::Result<()> {
+    let events = Readable::new(LinkEvents::of_configuration()?)?;
+    tasks.keep(Notifications(events, tasks.changes.clone()));
+    tasks.keep(Unannounced {
+        host: host.clone(),
+        last: None,
+        changes: tasks.changes.clone(),
+    });
+    Ok(())
+}
+
+/// Passes the kernel's notifications on. An overflow of their queue counts as one.
+struct Notifications(Readable<LinkEvents>, Changes);
+
+impl Reconciler for Notifications {
+    const NAME: &str = "the network monitor";
+    const PAUSE: Duration = NOTICE_PAUSE;
+
+    fn interval(&self) -> Duration {
+        RARELY
+    }
+
+    async fn woken(&mut self) {
+        self.0.wait().await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        self.0.get_mut().take();
+        self.1.of_network();
+        Ok(Vec::new())
+    }
+}
+
+/// Polls [`Host::unannounced`], which is much cheaper than the tasks that depend on it.
+struct Unannounced {
+    host: Shared<Host>,
+    last: Option<String>,
+    changes: Changes,
+}
+
+impl Reconciler for Unannounced {
+    const NAME: &str = "the check of the kernel's settings";
+
+    async fn run(&mut self) -> Findings {
+        let now = self.host.blocking(Host::unannounced).await??;
+        if self
+            .last
+            .replace(now.clone())
+            .is_some_and(|last| last != now)
+        {
+            self.changes.overdue();
         }
         Ok(Vec::new())
     }

@@ -12,7 +12,7 @@ use hostnet::{NeighbourTable, memory};
 use wire::Trouble;
 
 use super::Host;
-use crate::reconcile::{Finding, Findings, Reconciler};
+use crate::reconcile::{Finding, Findings, Reconciler, Source};
 use crate::settings::Settings;
 use crate::shared::Shared;
 
@@ -54,6 +54,7 @@ impl PodCounts {
 
 impl<F: Fn() -> PodCounts + Send + Sync + 'static> Reconciler for Neighbours<F> {
     const NAME: &str = "the check of the neighbour tables";
+    const SOURCE: Source = Source::Network;
 
     async fn run(&mut self) -> Findings {
         let read =

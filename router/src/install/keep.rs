@@ -4,6 +4,7 @@
 //! A host without Kubernetes may have containers in another network. There the router waits for
 //! `weft install-cni` before it installs a configuration.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::task::spawn_blocking;
 use wire::Trouble;
 
 use crate::install::{CniDirs, InstallError, Installer, podman};
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::status::Reporter;
@@ -23,6 +24,7 @@ use crate::status::Reporter;
 #[derive(Debug)]
 pub(crate) struct Plugin {
     installer: Shared<Installer>,
+    dirs: CniDirs,
     is_only_network: bool,
     /// A migration decides itself which configuration comes first.
     checks_precedence: bool,
@@ -33,7 +35,8 @@ pub(crate) struct Plugin {
 impl Plugin {
     pub(crate) fn new(settings: &Settings, dirs: CniDirs, reporter: Arc<Reporter>) -> Self {
         Self {
-            installer: Shared::new(Installer::new(dirs, &settings.socket)),
+            installer: Shared::new(Installer::new(dirs.clone(), &settings.socket)),
+            dirs,
             is_only_network: settings.kubernetes,
             checks_precedence: settings.kubernetes && settings.migrate_from.is_empty(),
             awaited: Some(reporter),
@@ -44,6 +47,15 @@ impl Plugin {
 impl Reconciler for Plugin {
     const NAME: &str = "the installation of the CNI plugin";
     const ON_HANG: Option<Trouble> = Some(Trouble::CniInstall);
+    const SOURCE: Source = Source::Files;
+
+    fn may_rest(&self) -> bool {
+        self.awaited.is_none()
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        vec![self.dirs.bin.clone(), self.dirs.conf.clone()]
+    }
 
     fn interval(&self) -> Duration {
         Duration::from_secs(if self.awaited.is_some() { 1 } else { 5 })
@@ -85,6 +97,11 @@ pub(crate) struct PodmanNetwork(pub(crate) Network);
 impl Reconciler for PodmanNetwork {
     const NAME: &str = "the installation in Podman";
     const ON_HANG: Option<Trouble> = Some(Trouble::CniInstall);
+    const SOURCE: Source = Source::Files;
+
+    fn files(&self) -> Vec<PathBuf> {
+        podman::files(&self.0)
+    }
 
     async fn run(&mut self) -> Findings {
         let network = self.0.clone();
@@ -135,6 +152,7 @@ mod tests {
             conf: conf.clone(),
         };
         bench.tasks.keep(Plugin {
+            dirs: dirs.clone(),
             installer: Shared::new(Installer::new(dirs, control::DEFAULT_SOCKET.as_ref())),
             is_only_network: true,
             checks_precedence: true,

@@ -51,6 +51,13 @@ pub fn install(network: &Network) -> Result<bool, InstallError> {
     written.map(|()| true).map_err(error("write", &file))
 }
 
+/// The paths that [`install`] looks at.
+pub fn files(network: &Network) -> Vec<PathBuf> {
+    let links = PLUGINS.map(|dir| Path::new(dir).join(DRIVER));
+    let all = PODMAN.map(PathBuf::from).into_iter().chain(links);
+    all.chain([file(network)]).collect()
+}
+
 /// Removes the network, and with the last one the link. Returns whether there was one.
 ///
 /// # Errors

@@ -14,7 +14,7 @@ use super::MAX_NAMED;
 use crate::driver::reports;
 use crate::inventory::Snapshot;
 use crate::old_networks::OldNetwork;
-use crate::reconcile::{Finding, Findings, Reconciler};
+use crate::reconcile::{Finding, Findings, Reconciler, Source};
 use crate::state::{StateDir, StateFile};
 use crate::status::Reporter;
 
@@ -175,6 +175,11 @@ fn has_old_route(
 
 impl Reconciler for StrandedPods {
     const NAME: &str = "the check of other networks' pods";
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.suspects.is_empty() && !self.state.is_deferred(StateFile::Settings)
+    }
 
     async fn run(&mut self) -> Findings {
         let inventory = self.reporter.inventory.snapshot();

@@ -15,7 +15,7 @@ use super::{PasswordError, Passwords, host, secret};
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::kube::Cluster;
-use crate::reconcile::{Findings, RARELY, Reconciler, Tasks, found};
+use crate::reconcile::{Findings, RARELY, Reconciler, Source, Tasks, found};
 use crate::settings::Settings;
 use crate::shared::random;
 use crate::state::StateDir;
@@ -181,6 +181,11 @@ impl Reconciler for Given {
     const NAME: &str = "the password file";
     const ON_HANG: Option<Trouble> = Some(Trouble::PasswordMissing);
     const INHERITS: &[Trouble] = &[Trouble::PasswordMissing];
+    const SOURCE: Source = Source::Files;
+
+    fn files(&self) -> Vec<PathBuf> {
+        Vec::from_iter(self.file.clone())
+    }
 
     fn interval(&self) -> Duration {
         self.file.as_ref().map_or(RARELY, |_| INTERVAL)

@@ -209,6 +209,13 @@ impl Enforcement {
         has_labels && self.has_checked_pods.load(Relaxed)
     }
 
+    /// Whether the kernel has refused the last rules.
+    pub fn has_failed(&self) -> bool {
+        self.conditions
+            .message(Trouble::PoliciesNotEnforced)
+            .is_some()
+    }
+
     /// How much is known.
     pub fn progress(&self) -> Progress {
         *self.progress.borrow()
@@ -377,11 +384,7 @@ impl Enforcement {
 
     /// Restores the kernel's rules if another program has changed them.
     pub async fn restore(&self) {
-        if self
-            .conditions
-            .message(Trouble::PoliciesNotEnforced)
-            .is_some()
-        {
+        if self.has_failed() {
             self.enforce()
                 .await
                 .ignore("the condition says why it failed");

@@ -48,10 +48,10 @@ const COPIES: [&str; 14] = [
 /// The directory.
 #[derive(Debug)]
 pub struct PolicyFiles {
-    directory: PathBuf,
+    pub(super) directory: PathBuf,
     files: BTreeMap<PathBuf, File>,
     /// Whether the manifests of these files apply.
-    is_applied: bool,
+    pub(super) is_applied: bool,
     /// Whether each file was valid once. Until then, the policies of the last run stay.
     was_complete: bool,
     /// The files with a condition.

@@ -1,6 +1,7 @@
 //! Keeps the network policies: reads them, announces this node's pods, and brings the kernel's
 //! rules up to date. Each has its own task, so that a slow disk delays no rule.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
 use crate::inventory::{Inventory, Snapshot};
-use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Tasks, changed, found};
+use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Source, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::Settings;
 
@@ -87,6 +88,15 @@ struct Files {
 impl Reconciler for Files {
     const NAME: &str = "the directory of policies";
     const ON_HANG: Option<Trouble> = Some(Trouble::PolicyFiles);
+    const SOURCE: Source = Source::Files;
+
+    fn may_rest(&self) -> bool {
+        self.files.is_applied
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        vec![self.files.directory.clone()]
+    }
 
     fn interval(&self) -> Duration {
         INTERVAL
@@ -263,6 +273,11 @@ struct Upkeep {
 impl Reconciler for Upkeep {
     const NAME: &str = "the upkeep of policies";
     const WAITS: Duration = SLOW_COMMIT;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        !self.enforcement.has_failed()
+    }
 
     async fn woken(&mut self) {
         changed(&mut self.lost_tables).await;

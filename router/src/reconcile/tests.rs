@@ -49,7 +49,7 @@ pub(crate) fn paused<T>(test: impl Future<Output = T>) -> T {
 /// Holds the paused clock while a future waits for a thread, such as that of a disk.
 pub(crate) async fn held<T>(future: impl Future<Output = T>) -> T {
     let (_hold, released) = std::sync::mpsc::channel::<()>();
-    drop(tokio::task::spawn_blocking(move || released.recv()));
+    drop(spawn_blocking(move || released.recv()));
     future.await
 }
 
@@ -202,6 +202,173 @@ proptest! {
         for pair in runs.windows(2) {
             prop_assert!((MS(100)..=MS(takes + 5100)).contains(&(pair[1] - pair[0])));
         }
+    }
+}
+
+/// Notes its runs, and has a finding while the script has a subject.
+struct Resting<const FILES: bool>(Shared<Script>, Vec<PathBuf>);
+
+impl<const FILES: bool> Reconciler for Resting<FILES> {
+    const NAME: &str = "the resting task";
+    const SOURCE: Source = if FILES {
+        Source::Files
+    } else {
+        Source::Network
+    };
+
+    fn files(&self) -> Vec<PathBuf> {
+        self.1.clone()
+    }
+
+    async fn run(&mut self) -> Findings {
+        let mut script = self.0.lock();
+        script.runs.push(Instant::now());
+        let message = script.subjects.first().map(ToString::to_string);
+        Ok(found([(Trouble::PolicyProblem, message)]))
+    }
+}
+
+/// The number of runs from now on in this many seconds.
+async fn runs_within(script: &Shared<Script>, seconds: u64) -> usize {
+    script.lock().runs.clear();
+    sleep(S(seconds)).await;
+    script.lock().runs.len()
+}
+
+/// Waits until the tasks rest, and the slow tick has just passed.
+pub(crate) async fn come_to_rest(loops: &Loops) {
+    sleep(2 * changes::SETTLING_TIME).await;
+    sleep_until(loops.next(changes::REST_INTERVAL) + MS(100)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_rests_only_with_a_source_and_without_findings() {
+    let (mut bench, script) = (Bench::new(), Shared::<Script>::default());
+    bench
+        .tasks
+        .keep(Resting::<false>(script.clone(), Vec::new()));
+    come_to_rest(&bench.loops).await;
+    assert_eq!(runs_within(&script, 120).await, 24);
+    bench.tasks.changes.of_network();
+    come_to_rest(&bench.loops).await;
+    assert_eq!(runs_within(&script, 120).await, 2);
+    script.lock().subjects = vec!["wrong"];
+    bench.tasks.changes.overdue();
+    assert_eq!(runs_within(&script, 1).await, 1);
+    come_to_rest(&bench.loops).await;
+    assert_eq!(runs_within(&script, 120).await, 24);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn rest_delays_no_repair_and_changes_add_no_runs(
+        pauses in prop::collection::vec(prop_oneof![0..150_u64, 0..100_000_u64], 1..30),
+    ) {
+        let (changes, runs) = paused(async {
+            let (mut bench, script) = (Bench::new(), Shared::<Script>::default());
+            bench.tasks.keep_now(Resting::<false>(script.clone(), Vec::new())).await;
+            let mut changes = Vec::new();
+            for pause in pauses {
+                sleep(MS(pause)).await;
+                changes.push(Instant::now());
+                bench.tasks.changes.of_network();
+            }
+            sleep(S(20)).await;
+            let runs = script.lock().runs.clone();
+            (changes, runs)
+        });
+        for change in changes {
+            for from in [change, change + changes::SETTLING_TIME] {
+                prop_assert!(runs.iter().any(|run| (from..=from + S(5)).contains(run)));
+            }
+        }
+        for pair in runs.windows(2) {
+            prop_assert!((S(5)..=changes::REST_INTERVAL).contains(&(pair[1] - pair[0])));
+        }
+    }
+}
+
+/// Each case has the script that prepares a directory, and changes to the path `a/b` in it.
+#[test]
+fn each_way_to_change_a_file_ends_the_rest() {
+    let cases: [(&str, &[&str]); 5] = [
+        (
+            "mkdir a; touch a/b",
+            &[
+                "echo 1 >>a/b",
+                "touch a/c; mv a/c a/b",
+                "chmod 400 a/b",
+                "mv a z",
+            ],
+        ),
+        (
+            "true",
+            &[
+                "mkdir a",
+                "touch a/b",
+                "rm a/b",
+                "ln -s ../c a/b",
+                "touch c",
+            ],
+        ),
+        (
+            "mkdir -p a/..1 a/..2; touch a/..1/b a/..2/b; ln -s ..1 a/..data; ln -s ..data/b a/b",
+            &["ln -s ..2 a/new; mv -T a/new a/..data", "echo 1 >a/..2/b"],
+        ),
+        (
+            "mkdir -p a/b",
+            &[
+                "mkdir a/b/c",
+                "touch a/b/c/d",
+                "echo 1 >a/b/c/d",
+                "rm a/b/c/d",
+            ],
+        ),
+        (
+            "mkdir -p a/b x; touch x/c; ln -s ../../x/c a/b/c",
+            &["echo 1 >x/c", "mv x y", "mv y x"],
+        ),
+    ];
+    for (start, changes) in cases {
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let shell = |script: &str| {
+            let mut shell = std::process::Command::new("sh");
+            let status = shell.args(["-ec", script]).current_dir(&dir).status();
+            assert!(status.unwrap().success(), "{script}");
+        };
+        shell(start);
+        paused(async {
+            let (mut bench, script) = (Bench::new(), Shared::<Script>::default());
+            bench.tasks.follow_files();
+            let paths = vec![dir.path().join("a/b")];
+            bench.tasks.keep(Resting::<true>(script.clone(), paths));
+            for change in changes {
+                come_to_rest(&bench.loops).await;
+                assert_eq!(runs_within(&script, 20).await, 0, "before {change}");
+                shell(change);
+                // The runtime sees the event before the paused clock advances.
+                tokio::task::yield_now().await;
+                assert_eq!(runs_within(&script, 5).await, 1, "{change}");
+            }
+        });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_that_cannot_be_watched_are_polled() {
+    let dir = tempfile::tempdir().unwrap();
+    let circle = dir.path().join("circle");
+    std::os::unix::fs::symlink(&circle, &circle).unwrap();
+    for path in [circle, "/proc/version".into()] {
+        let (mut bench, script) = (Bench::new(), Shared::<Script>::default());
+        bench.tasks.follow_files();
+        bench
+            .tasks
+            .keep(Resting::<true>(script.clone(), vec![path]));
+        come_to_rest(&bench.loops).await;
+        assert_eq!(runs_within(&script, 60).await, 12);
     }
 }
 

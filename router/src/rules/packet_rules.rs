@@ -98,6 +98,16 @@ impl PacketRules {
         restored.is_some()
     }
 
+    /// Whether another [`Self::restore`] is of no use until something changes.
+    pub fn are_complete(&self) -> bool {
+        let kinds = [
+            Trouble::PacketRules,
+            Trouble::ForwardingUnclear,
+            Trouble::KernelFeature,
+        ];
+        self.conditions.first_of(&kinds).is_none()
+    }
+
     /// Adds the rules of a pod. They have to exist before its interface, so that its first frame is
     /// already checked.
     pub async fn add(&self, attachment: AttachmentRef, pod: PodInterface) {

@@ -1,18 +1,25 @@
 //! Notices that another program has deleted tables of the router, for example with `nft flush
 //! ruleset`, or has loaded saved copies of them.
 //!
-//! The kernel could send a message about each change, but would need memory for every element that
-//! any program adds. Its number of the last transaction costs some microseconds.
+//! The kernel could send a message about each change, but would need 8 kB for every element that any
+//! program adds in a transaction. Its number of the last transaction costs some microseconds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hostnet::nft::{Family, Nft, NftError, TableRef};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::TableKind;
+use crate::reconcile::changes::{Changes, SETTLING_TIME};
 use crate::reconcile::{Findings, Reconciler};
 use crate::shared::Shared;
+use crate::shortcuts::keep::CAPTURE_TABLE;
+
+/// Interval between polls after a transaction, and while there are policies, which fail open.
+const INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The tables.
 #[derive(Debug)]
@@ -23,6 +30,8 @@ pub struct TableWatch {
     generation: Option<u32>,
     /// The tables that existed after it, with their handles.
     present: BTreeMap<TableRef, u64>,
+    /// Whether `weft capture` has a table. Its end may cause no transaction.
+    has_capture: bool,
 }
 
 impl TableWatch {
@@ -36,6 +45,7 @@ impl TableWatch {
             names,
             generation: None,
             present: BTreeMap::new(),
+            has_capture: false,
         })
     }
 
@@ -45,18 +55,22 @@ impl TableWatch {
     /// The kernel does not answer.
     pub fn lost(&mut self) -> Result<bool, NftError> {
         let generation = self.nft.generation()?;
-        if self.generation == Some(generation) {
+        if self.generation == Some(generation) && !self.has_capture {
             return Ok(false);
         }
         let mut present = BTreeMap::new();
+        let mut has_capture = false;
         for family in [Family::Inet, Family::Bridge] {
-            let tables = self.nft.tables(family)?.into_iter();
+            let tables = self.nft.tables(family)?;
+            has_capture |= tables.keys().any(|name| name.starts_with(CAPTURE_TABLE));
+            let tables = tables.into_iter();
             let own = tables.filter(|(name, _)| self.names.contains(name));
             present.extend(own.map(|(name, handle)| (TableRef { family, name }, handle)));
         }
         let mut before = self.present.iter();
         let lost = before.any(|(table, handle)| present.get(table) != Some(handle));
         (self.generation, self.present) = (Some(generation), present);
+        self.has_capture = has_capture;
         Ok(lost)
     }
 }
@@ -75,14 +89,27 @@ pub(crate) struct TableEvents {
 pub(crate) struct LostTables {
     tables: Shared<TableWatch>,
     events: TableEvents,
+    changes: Changes,
+    policies: String,
+    changed: Instant,
 }
 
 impl LostTables {
     /// Watches all tables of the router with this bridge.
-    pub(crate) fn open(bridge: &str, events: TableEvents) -> Result<Self, NftError> {
+    pub(crate) fn open(
+        bridge: &str,
+        events: TableEvents,
+        changes: Changes,
+    ) -> Result<Self, NftError> {
         let names = TableKind::restored().map(|kind| kind.name(bridge));
         let tables = Shared::new(TableWatch::open(names.collect())?);
-        Ok(Self { tables, events })
+        Ok(Self {
+            tables,
+            events,
+            changes,
+            policies: TableKind::Policy.name(bridge),
+            changed: Instant::now(),
+        })
     }
 }
 
@@ -90,7 +117,12 @@ impl Reconciler for LostTables {
     const NAME: &str = "the nftables monitor";
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(250)
+        let tables = self.tables.lock();
+        let has_policies = tables.present.keys().any(|it| it.name == self.policies);
+        match has_policies || self.changed.elapsed() < SETTLING_TIME {
+            true => INTERVAL,
+            false => IDLE_INTERVAL,
+        }
     }
 
     async fn run(&mut self) -> Findings {
@@ -99,7 +131,12 @@ impl Reconciler for LostTables {
         let replace = |last: &mut u32| std::mem::replace(last, generation) != generation;
         self.events.generation.send_if_modified(replace);
         let is_same = self.tables.lock().generation == Some(generation);
-        if !is_same && self.tables.blocking(TableWatch::lost).await?? {
+        if is_same && !self.tables.lock().has_capture {
+            return Ok(Vec::new());
+        }
+        self.changed = Instant::now();
+        self.changes.of_network();
+        if self.tables.blocking(TableWatch::lost).await?? {
             self.events.lost.send_replace(());
         }
         Ok(Vec::new())

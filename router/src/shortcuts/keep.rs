@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::Shortcut;
+use crate::reconcile::changes::REST_INTERVAL;
 use crate::reconcile::{Findings, RARELY, Reconciler, Tasks, changed};
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -82,10 +83,12 @@ pub(crate) async fn start(
     tasks.keep_now(changes).await;
     spawn_blocking(move || remove_last(&settings)).await?;
     tasks.keep(admission);
-    tasks.keep(Sweep(shortcut.clone()));
+    tasks.keep(Sweep(shortcut.clone(), shortcut.is_busy.subscribe()));
     tasks.keep(Upkeep {
         events: Readable::new(LinkEvents::open()?.with_qdiscs()?)?,
         transactions,
+        is_busy: shortcut.is_busy.subscribe(),
+        tick: shortcut::TICK,
         keeper: Shared::new(Keeper {
             shortcut: shortcut.clone(),
             hooks: parts.hooks,
@@ -134,7 +137,10 @@ impl Reconciler for Changes {
     const PAUSE: Duration = Duration::from_millis(1);
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(250)
+        match self.transaction == Some(*self.transactions.borrow()) {
+            true => RARELY,
+            false => Duration::from_millis(250),
+        }
     }
 
     async fn woken(&mut self) {
@@ -184,8 +190,11 @@ impl Reconciler for Admission {
         // The kernel signals a request only if all earlier ones are read.
         let requests = self.requests.get_mut().take();
         if !requests.is_empty() {
+            let shortcut = self.shortcut.clone();
             let admit = move |all: &mut Option<Connections>| {
-                all.as_mut().map_or(Ok(()), |all| all.admit(&requests))
+                let admitted = all.as_mut().map_or(Ok(()), |all| all.admit(&requests));
+                all.iter().for_each(|all| shortcut.note_busy(all));
+                admitted
             };
             let admitted = self.shortcut.connections.blocking(admit).await?;
             let admitted = admitted.context("cannot admit connections");
@@ -201,6 +210,8 @@ impl Reconciler for Admission {
 struct Upkeep {
     events: Readable<LinkEvents>,
     transactions: watch::Receiver<u32>,
+    is_busy: watch::Receiver<bool>,
+    tick: Duration,
     keeper: Shared<Keeper>,
 }
 
@@ -221,11 +232,12 @@ impl Reconciler for Upkeep {
     const WAITS: Duration = Duration::from_secs(60);
 
     fn interval(&self) -> Duration {
-        shortcut::TICK
+        self.tick
     }
 
     async fn woken(&mut self) {
         tokio::select! {
+            () = changed(&mut self.is_busy) => {}
             () = self.events.wait() => {}
             () = changed(&mut self.transactions) => {}
         }
@@ -233,16 +245,24 @@ impl Reconciler for Upkeep {
 
     async fn run(&mut self) -> Findings {
         self.events.get_mut().take();
-        self.keeper.blocking(Keeper::run).await??;
+        self.tick = shortcut::TICK;
+        self.tick = self.keeper.blocking(Keeper::run).await??;
         Ok(Vec::new())
     }
 }
 
 impl Keeper {
-    fn run(&mut self) -> Result<(), shortcut::Error> {
+    /// Returns the interval until the next run.
+    fn run(&mut self) -> Result<Duration, shortcut::Error> {
         let Shortcut { report, wanted, .. } = &self.shortcut;
         let underlay = wanted.lock().underlay.clone();
         let has_tunnels = !underlay.tunnels.is_empty();
+        let is_idle = !has_tunnels && !*self.shortcut.is_busy.borrow();
+        let tick = if is_idle {
+            shortcut::IDLE_TICK
+        } else {
+            shortcut::TICK
+        };
         let layout = self.hooks.look(underlay)?;
         let is_own = |table: &str| is_watching(table) || (self.is_own)(&self.bridge, table);
         let obstacles = self.search.run(layout, &is_own);
@@ -266,26 +286,40 @@ impl Keeper {
                     .all
                     .is_none()
                     .then_some(Permit { tunnel, has_routes }),
+                tick,
             )?;
         }
         let attached = self.hooks.keep(&obstacles)?;
+        // No notification shows that a new pod has begun to send.
+        let has_new_pods = attached.waiting > 0;
         report.lock().attached = attached;
-        Ok(())
+        Ok(if has_new_pods { shortcut::TICK } else { tick })
     }
 }
 
 /// Sweeps the connections.
-struct Sweep(Shortcut);
+struct Sweep(Shortcut, watch::Receiver<bool>);
 
 impl Reconciler for Sweep {
     const NAME: &str = "the shortcut's upkeep";
 
     fn interval(&self) -> Duration {
-        Duration::from_secs(1)
+        match *self.1.borrow() {
+            true => Duration::from_secs(1),
+            false => REST_INTERVAL,
+        }
+    }
+
+    async fn woken(&mut self) {
+        changed(&mut self.1).await;
     }
 
     async fn run(&mut self) -> Findings {
-        let sweep = |all: &mut Option<Connections>| all.as_mut().map(Connections::sweep);
+        let shortcut = self.0.clone();
+        let sweep = move |all: &mut Option<Connections>| {
+            let all = all.as_mut()?;
+            Some(all.sweep().inspect(|_| shortcut.note_busy(all)))
+        };
         let totals = self.0.connections.blocking(sweep).await?.transpose()?;
         self.0.report.lock().totals = totals.unwrap_or_default();
         Ok(Vec::new())

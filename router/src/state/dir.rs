@@ -17,18 +17,23 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep_until, timeout};
 use wire::Trouble;
 use zeroize::Zeroizing;
 
 use super::lock::Lock;
 use super::{PATIENCE, StateFile, durable};
 use crate::conditions::Conditions;
+use crate::reconcile::changes::{Changes, Source};
+use crate::reconcile::liveness::Loops;
 
-/// Interval between checks of the directory, and between attempts to write a file.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between checks of the directory, and between attempts to write a file. Nothing announces
+/// that a disk has become read-only.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The same after an error, or after the directory was deleted.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between checks for free space, in turns. They write to the disk.
-const PROBE_TURNS: u32 = 30;
+const PROBE_TURNS: u32 = 12;
 
 /// The state directory. Clones share it.
 #[derive(Debug, Clone)]
@@ -169,11 +174,25 @@ impl StateDir {
 
     /// Restores deleted files, repeats failed writes, and raises the `state_*` conditions. Never
     /// returns.
-    pub async fn keep(self, conditions: Conditions) -> &'static str {
+    pub async fn keep(
+        self,
+        conditions: Conditions,
+        changes: Changes,
+        loops: Loops,
+    ) -> &'static str {
         let mut check = Check::default();
         loop {
+            let begun = tokio::time::Instant::now();
             check = self.take_turn(check, &conditions, PATIENCE).await;
-            sleep(INTERVAL).await;
+            // The address store's task watches a file of this directory.
+            let source = match conditions.first_of(&[Trouble::StateLost, Trouble::StateFull]) {
+                Some(_) => Source::Timer,
+                None => Source::FileNames,
+            };
+            tokio::select! {
+                () = changes.due(source, &loops, REPAIR_INTERVAL, begun) => {}
+                () = sleep_until(loops.next(INTERVAL)) => {}
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout_at};
+use tokio::time::{interval, sleep, sleep_until, timeout_at};
 use wire::{PeerId, PeerName};
 
 use crate::conditions::unix_now;
@@ -100,10 +100,12 @@ pub(crate) async fn take_part(
             .fetch_add(1, Relaxed)
     };
     let (mut looks, mut numbers) = (interval(LOOK), (0..LOOKS).cycle());
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = looks.tick() => surveys.look(numbers.next() == Some(0)).await,
+            _ = looks.tick() => {
+                surveys.look(numbers.next() == Some(0)).await;
+                looks.reset_at(surveys.handles.loops.next(LOOK));
+            }
             Some(_) = tasks.join_next() => {}
             Some(ended) = answers.join_next_with_id() => {
                 askers.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));

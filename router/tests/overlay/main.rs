@@ -70,6 +70,7 @@ mod removed_node;
 mod replaced;
 mod report;
 mod resolving;
+mod rest;
 mod restart;
 mod roaming;
 mod routed;

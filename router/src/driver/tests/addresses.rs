@@ -58,6 +58,9 @@ pub(crate) async fn open(pool: AddressConfig, dir: &Path) -> anyhow::Result<Node
         ..config(1, &[]).into()
     };
     let bare = start_bare(config, ANY_PORT, dir, None)?;
+    let mut tasks = crate::reconcile::tests::Bench::new().tasks;
+    tasks.keep(bare.opening.store_check());
+    tokio::spawn(async move { tasks.ended().await });
     bare.opening.finish().await?;
     Ok(bare.handle)
 }

@@ -14,7 +14,7 @@ use super::automatic_mtu;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::host::{Host, SettledUnderlay, Underlay};
-use crate::reconcile::{Ended, Findings, Reconciler, found};
+use crate::reconcile::{Ended, Findings, Reconciler, Source, found};
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::state::{PATIENCE, StateDir, StateFile};
@@ -74,6 +74,12 @@ pub(crate) struct PeerMonitor {
 impl Reconciler for PeerMonitor {
     const NAME: &str = "the check of the links' MTU";
     const WAITS: Duration = PATIENCE;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        let has_read_all = self.changes.revision() == *self.node.revision.borrow();
+        has_read_all && self.suspected.is_empty() && self.pending.is_empty()
+    }
 
     /// The first pod may follow soon after `weft connect`.
     fn interval(&self) -> Duration {

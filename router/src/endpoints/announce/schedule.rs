@@ -97,6 +97,11 @@ impl Schedule {
         due
     }
 
+    /// Whether nothing is due before a pod or a link changes.
+    pub(super) fn is_idle(&self, now: Duration) -> bool {
+        self.changed.is_empty() && self.pods.values().all(|until| now >= *until)
+    }
+
     fn next_in_turn(&mut self, now: Duration) -> BTreeSet<PeerId> {
         if now < self.repeated_at + REPEAT_INTERVAL {
             return BTreeSet::new();

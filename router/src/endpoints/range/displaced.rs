@@ -20,7 +20,7 @@ use crate::conditions::Conditions;
 use crate::endpoints::sockets;
 use crate::host::{PROTOCOL, devices};
 use crate::inventory::Inventory;
-use crate::reconcile::{Findings, Reconciler, found};
+use crate::reconcile::{Findings, Reconciler, Source, found};
 use crate::rules::TableKind;
 use crate::settings::Settings;
 use crate::state::{StateDir, StateFile, named_file};
@@ -111,6 +111,7 @@ pub(crate) struct Displacement {
 impl Reconciler for Displacement {
     const NAME: &str = "the check of name servers, routing tables and ports";
     const ON_HANG: Option<Trouble> = Some(Trouble::HostDisplaced);
+    const SOURCE: Source = Source::Network;
 
     fn interval(&self) -> Duration {
         Duration::from_secs(15)

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use wire::Trouble;
 
 use crate::host::{Host, advertised_settings, dotted};
-use crate::reconcile::{Findings, Reconciler, changed, found};
+use crate::reconcile::{Findings, Reconciler, Source, changed, found};
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -29,6 +29,11 @@ pub(in crate::host) struct Forwarding {
 impl Reconciler for Forwarding {
     const NAME: &str = "the upkeep of nftables rules";
     const WAITS: Duration = SLOW_COMMIT;
+    const SOURCE: Source = Source::Network;
+
+    fn may_rest(&self) -> bool {
+        self.rules.are_complete()
+    }
 
     async fn woken(&mut self) {
         tokio::select! {

@@ -8,8 +8,9 @@ use wire::Trouble;
 
 use super::*;
 use crate::host::forwarding::keep::Forwarding;
-use crate::host::monitor::Monitor;
-use crate::reconcile::tests::{Bench, paused};
+use crate::host::monitor::{Monitor, announce_changes};
+use crate::reconcile::tests::{Bench, come_to_rest, paused};
+use crate::reconcile::{Findings, Reconciler, Source};
 use crate::rules::packet_rules::PacketRules;
 use crate::rules::table_watch::{LostTables, TableEvents};
 use crate::shared::Shared;
@@ -61,7 +62,10 @@ pub(crate) fn on_machine(name: &str, flags: &[&str], test: impl AsyncFnOnce(Mach
             let lost_tables = tables.lost.subscribe();
             let transactions = tables.generation.subscribe();
             bench.tasks.keep_now(monitor).await;
-            bench.tasks.keep(LostTables::open("br", tables).unwrap());
+            let tables = LostTables::open("br", tables, bench.tasks.changes.clone());
+            bench.tasks.keep(tables.unwrap());
+            announce_changes(&mut bench.tasks, &host).unwrap();
+            bench.tasks.follow_files();
             interfaces.mark_unchanged();
             let machine = Machine {
                 bench,
@@ -133,6 +137,60 @@ fn interfaces_are_read_after_a_change_and_rarely_otherwise() {
     });
 }
 
+/// Counts its runs.
+struct Counter(Shared<u32>);
+
+impl Reconciler for Counter {
+    const NAME: &str = "the counter";
+    const SOURCE: Source = Source::Network;
+
+    async fn run(&mut self) -> Findings {
+        *self.0.lock() += 1;
+        Ok(Vec::new())
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn changes_of_the_configuration_end_the_rest_and_traffic_does_not() {
+    on_machine("rest", &[], async |mut machine| {
+        let runs = Shared::default();
+        machine.bench.tasks.keep(Counter(runs.clone()));
+        // The kernel reports new carriers in its own time, and the bridge's ports after them.
+        std::thread::sleep(Duration::from_millis(1200));
+        for (change, wakes) in [
+            ("true", false),
+            (
+                "ip neigh add 192.0.2.7 lladdr 2:0:0:0:0:7 dev eth0 nud stale",
+                false,
+            ),
+            (
+                "ip neigh add 192.0.2.8 lladdr 2:0:0:0:0:8 dev eth0 nud permanent",
+                true,
+            ),
+            ("ip link set eth0 mtu 1400", true),
+            ("ip address add 192.0.2.2/24 dev eth0", true),
+            ("ip route add blackhole 198.51.100.0/24", true),
+            (
+                "for i in $(seq 2000); do echo route add blackhole 198.51.100.0/24 metric $i; done | ip -b -",
+                true,
+            ),
+            ("ip rule add table 7", true),
+            ("nft add table ip other", true),
+            ("echo 1 >/proc/sys/net/ipv4/conf/eth0/forwarding", true),
+            ("echo 1 >/proc/sys/net/ipv4/conf/br/proxy_arp", true),
+            ("echo 1 >/proc/sys/net/ipv4/conf/br/proxy_arp_pvlan", true),
+            ("echo 1 >/proc/sys/net/ipv4/conf/br/route_localnet", true),
+        ] {
+            come_to_rest(&machine.bench.loops).await;
+            *runs.lock() = 0;
+            shell(change);
+            pass(5000).await;
+            assert_eq!(*runs.lock() > 0, wakes, "{change}");
+        }
+    });
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
 fn rules_and_forwarding_follow_the_machine() {
@@ -152,7 +210,7 @@ fn rules_and_forwarding_follow_the_machine() {
         for (change, milliseconds, question, answer) in [
             (
                 "nft flush ruleset",
-                300,
+                1000,
                 "nft list tables | sort",
                 &tables[..],
             ),
@@ -175,6 +233,7 @@ fn rules_and_forwarding_follow_the_machine() {
                 "2\n",
             ),
         ] {
+            come_to_rest(&machine.bench.loops).await;
             shell(change);
             pass(milliseconds).await;
             assert_eq!(shell(question), answer, "{change}");
