@@ -38,6 +38,8 @@ pub(crate) enum Timer {
     Answer,
     /// A requested entry has not arrived: request it from another peer.
     Request,
+    /// An offered broadcast has not arrived: fetch it from another peer.
+    Fetch,
     /// Publish this node's entry.
     Publish,
     /// Compare the roster with a neighbour's.

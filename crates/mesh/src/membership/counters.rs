@@ -73,11 +73,15 @@ pub struct Counters {
     pub gossip_refused: u64,
     /// Gossip messages not sent because they exceed [`MAX_GOSSIP`](crate::MAX_GOSSIP).
     pub gossip_too_large: u64,
+    /// Fetched broadcasts that did not arrive in time. Another neighbour was asked.
+    pub gossip_late: u64,
+    /// Offered broadcasts that were dropped early, to make room for newer ones.
+    pub gossip_evicted: u64,
 }
 
 impl Counters {
     /// Names as in metrics and status, with values.
-    pub fn named(&self) -> [(&'static str, u64); 34] {
+    pub fn named(&self) -> [(&'static str, u64); 36] {
         [
             ("mesh_dials", self.dials),
             ("mesh_dials_failed", self.dials_failed),
@@ -113,6 +117,8 @@ impl Counters {
             ("mesh_gossip_unknown", self.gossip_unknown),
             ("mesh_gossip_refused", self.gossip_refused),
             ("mesh_gossip_too_large", self.gossip_too_large),
+            ("mesh_gossip_late", self.gossip_late),
+            ("mesh_gossip_evicted", self.gossip_evicted),
         ]
     }
 }

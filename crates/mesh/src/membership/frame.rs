@@ -167,7 +167,9 @@ const fn limit(kind: u8, stage: Stage) -> usize {
             | kind::DIGEST
             | kind::BUCKETS
             | kind::NEED
-            | kind::DOUBT,
+            | kind::DOUBT
+            | kind::OFFER
+            | kind::FETCH,
         ) => MAX_SMALL,
         // Gossip, and kinds of newer versions, which are skipped.
         (Stage::Established, _) => MAX_MESSAGE,

@@ -287,7 +287,7 @@ impl Mesh {
         let mut mesh = Self {
             dialler: Dialler::new(config.me.id),
             exchange: Exchange::new(&config),
-            transport: Transport::new(config.first_version),
+            transport: Transport::new(&config),
             core: Core::new(config, own.draft().clone()),
             own,
             admission: AdmissionState::default(),
@@ -398,6 +398,7 @@ impl Mesh {
                 Timer::Flush => self.exchange.flush(&mut self.core, now),
                 Timer::Answer => Exchange::send_queued(&mut self.core, now),
                 Timer::Request => self.exchange.ask_others(&mut self.core, now),
+                Timer::Fetch => self.transport.offers.fetch_from_others(&mut self.core, now),
                 Timer::Publish => self.publish(now),
                 Timer::Digest => Exchange::compare_digests(&mut self.core, now),
                 Timer::Revive => self.dialler.revive(&mut self.core, now),

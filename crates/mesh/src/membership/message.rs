@@ -57,6 +57,11 @@ pub enum Message {
     Parcel(Parcel),
     /// Gossip for all nodes.
     Broadcast(Broadcast),
+    /// Large broadcasts that the receiver may fetch. An empty list says that the sender takes
+    /// offers.
+    Offer(Vec<BroadcastId>),
+    /// Request for offered broadcasts.
+    Fetch(Vec<BroadcastId>),
     /// Request to check whether a neighbour is still running.
     Doubt(Doubt),
     /// A kind of a newer version, to be ignored.
@@ -100,6 +105,15 @@ pub struct Broadcast {
     pub channel: u8,
     /// The payload and the sender's signature.
     pub payload: Vec<u8>,
+}
+
+/// The origin and the sequence number of a broadcast.
+pub type BroadcastId = (PeerId, u64);
+
+impl Broadcast {
+    pub(crate) const fn id(&self) -> BroadcastId {
+        (self.origin, self.sequence)
+    }
 }
 
 /// A request to a neighbour of a node that may have failed, forwarded hop by hop.
@@ -146,6 +160,8 @@ impl Message {
             Self::Need(_) => "need",
             Self::Parcel(_) => "parcel",
             Self::Broadcast(_) => "broadcast",
+            Self::Offer(_) => "offer",
+            Self::Fetch(_) => "fetch",
             Self::Doubt(_) => "doubt",
             Self::Unknown(_) => "unknown",
         }
@@ -153,7 +169,8 @@ impl Message {
 
     /// Whether it is gossip, whose senders repair losses.
     pub(crate) const fn is_cargo(&self) -> bool {
-        matches!(self, Self::Parcel(_) | Self::Broadcast(_))
+        matches!(self, Self::Parcel(_) | Self::Broadcast(_) | Self::Fetch(_))
+            || matches!(self, Self::Offer(ids) if !ids.is_empty())
     }
 
     /// Encodes kind and body, without the length.
@@ -175,6 +192,8 @@ impl Message {
             | Self::Need(_)
             | Self::Parcel(_)
             | Self::Broadcast(_)
+            | Self::Offer(_)
+            | Self::Fetch(_)
             | Self::Doubt(_) => self.encode_bulk(out),
         }
     }

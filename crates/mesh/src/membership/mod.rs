@@ -28,6 +28,7 @@ mod names;
 mod needs;
 mod neighbours;
 mod observed;
+mod offers;
 mod own_entry;
 mod pace;
 mod peer;
@@ -57,7 +58,9 @@ pub use hello::{Hello, HelloError};
 pub use member_list::{Admission, Invitation, MemberList};
 pub use members::{Access, Credentials, Members};
 pub use mesh::{ConditionChange, Input, MemberChange, MemberError, Mesh, Output};
-pub use message::{Broadcast, Doubt, EntryUpdate, MAX_GOSSIP, Message, MessageError, Parcel};
+pub use message::{
+    Broadcast, BroadcastId, Doubt, EntryUpdate, MAX_GOSSIP, Message, MessageError, Parcel,
+};
 pub use peer::{PeerState, PeerView};
 pub use signature::Signer;
 pub use target::{DEFAULT_PORT, ParseTargetError, Target};

@@ -1,4 +1,4 @@
-//! Pending requests for entries.
+//! Pending requests for entries or broadcasts.
 //!
 //! Several neighbours announce the same version at about the same time. One of them is asked for
 //! it. The others are kept as alternatives in case it does not answer.
@@ -6,20 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wire::PeerId;
-
 use super::connection::ConnId;
 use crate::timers::Timers;
 
-/// Alternatives kept per entry. If none of them answers, the next digest comparison repairs the
-/// loss.
+/// Alternatives kept per request. If none of them answers, the next digest comparison or the gossip
+/// channel repairs the loss.
 const OTHERS: usize = 3;
 
 /// Requests without an answer yet.
 #[derive(Debug)]
-pub(crate) struct PendingRequests {
-    requests: BTreeMap<PeerId, Request>,
-    deadlines: Timers<PeerId>,
+pub(crate) struct PendingRequests<K> {
+    requests: BTreeMap<K, Request>,
+    deadlines: Timers<K>,
     /// Limit for pending requests. Further ones are sent but not repeated.
     limit: usize,
     /// Time limit for an answer.
@@ -34,7 +32,7 @@ struct Request {
     others: Vec<ConnId>,
 }
 
-impl PendingRequests {
+impl<K: Ord + Copy> PendingRequests<K> {
     pub(crate) fn new(limit: usize, patience: Duration) -> Self {
         Self {
             requests: BTreeMap::new(),
@@ -46,13 +44,7 @@ impl PendingRequests {
 
     /// Handles an announcement of a version that this node lacks. Returns whether to request it
     /// from this neighbour.
-    pub(crate) fn announced(
-        &mut self,
-        conn: ConnId,
-        id: PeerId,
-        version: u64,
-        now: Duration,
-    ) -> bool {
+    pub(crate) fn announced(&mut self, conn: ConnId, id: K, version: u64, now: Duration) -> bool {
         let full = self.requests.len() >= self.limit;
         match self.requests.get_mut(&id) {
             // Keep neighbours with an older version too, in case the newer one never arrives.
@@ -77,7 +69,7 @@ impl PendingRequests {
     }
 
     /// Removes the request for a version that arrived.
-    pub(crate) fn arrived(&mut self, id: PeerId, version: u64) {
+    pub(crate) fn arrived(&mut self, id: K, version: u64) {
         let request = self.requests.get(&id);
         if request.is_some_and(|request| request.version <= version) {
             self.requests.remove(&id);
@@ -96,8 +88,8 @@ impl PendingRequests {
     }
 
     /// Overdue requests, grouped by the neighbour to ask next.
-    pub(crate) fn overdue(&mut self, now: Duration) -> BTreeMap<ConnId, Vec<PeerId>> {
-        let mut again: BTreeMap<ConnId, Vec<PeerId>> = BTreeMap::new();
+    pub(crate) fn overdue(&mut self, now: Duration) -> BTreeMap<ConnId, Vec<K>> {
+        let mut again: BTreeMap<ConnId, Vec<K>> = BTreeMap::new();
         while let Some(id) = self.deadlines.pop_due(now) {
             let Some(request) = self.requests.get_mut(&id) else {
                 continue;
@@ -127,6 +119,8 @@ impl PendingRequests {
 
 #[cfg(test)]
 mod tests {
+    use wire::PeerId;
+
     use super::*;
 
     const S: fn(u64) -> Duration = Duration::from_secs;

@@ -1,7 +1,7 @@
 //! Forwards gossip for other components: to one node along the shortest known path, or to all nodes
-//! by flooding.
+//! by flooding. Large broadcasts are [offered](super::offers) instead.
 //!
-//! Nothing is stored or retransmitted: the components repair losses.
+//! Nothing is retransmitted: the components repair losses.
 //!
 //! Senders sign their messages. A broadcast is verified by each node before forwarding, and a
 //! message to one node by its receiver. Nodes running an older release do not sign, which their
@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use wire::PeerId;
 
+use super::config::Config;
 use super::connection::ConnId;
 use super::core::Core;
 use super::dedup::DedupWindows;
 use super::mesh::Output;
-use super::message::{Broadcast, Doubt, MAX_GOSSIP, Message, Parcel};
+use super::message::{Broadcast, BroadcastId, Doubt, MAX_GOSSIP, Message, Parcel};
+use super::offers::{MAX_PUSHED_LEN, Offers};
 use super::signature;
 
 /// Connections that a message may cross: several times the diameter of a network of 5,000 nodes.
@@ -25,6 +27,7 @@ const MAX_HOPS: u8 = 32;
 #[derive(Debug)]
 pub(crate) struct Transport {
     dedup: DedupWindows,
+    pub(crate) offers: Offers,
     /// Sequence number of the next broadcast.
     sequence: u64,
     /// The last peer whose neighbours were asked to check it, and when.
@@ -32,17 +35,18 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// `version` is that of this node's first entry.
-    pub(crate) fn new(version: u64) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
             dedup: DedupWindows::default(),
-            sequence: first_broadcast(version),
+            offers: Offers::new(config),
+            sequence: first_broadcast(config.first_version),
             doubted: None,
         }
     }
 
-    /// Drops the state of nodes that are no longer known.
-    pub(crate) fn sweep(&mut self, core: &Core) {
+    /// Drops the state of nodes that are no longer known, and expired offers.
+    pub(crate) fn sweep(&mut self, core: &Core, now: Duration) {
+        self.offers.sweep(now);
         self.dedup.retain(|id| core.roster.get(id).is_some());
     }
 
@@ -76,7 +80,7 @@ impl Transport {
                 payload,
             };
             core.counters.gossip_sent += 1;
-            return flood(core, broadcast, None);
+            return self.flood(core, broadcast, None, now);
         };
         match core.next_conn(to) {
             Some(conn) if !core.muted => {
@@ -119,7 +123,13 @@ impl Transport {
     }
 
     /// Handles a broadcast.
-    pub(crate) fn broadcast(&mut self, core: &mut Core, conn: ConnId, mut broadcast: Broadcast) {
+    pub(crate) fn broadcast(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        mut broadcast: Broadcast,
+        now: Duration,
+    ) {
         let Broadcast {
             origin,
             sequence,
@@ -137,12 +147,61 @@ impl Transport {
             return;
         };
         self.dedup.note(origin, sequence);
+        self.offers.arrived(core, broadcast.id());
         broadcast.hops = broadcast.hops.min(MAX_HOPS).saturating_sub(1);
         if broadcast.hops > 0 {
-            flood(core, broadcast.clone(), Some(conn));
+            self.flood(core, broadcast.clone(), Some(conn), now);
         }
         broadcast.payload.truncate(len);
         deliver(core, origin, channel, broadcast.payload);
+    }
+
+    /// Handles a neighbour's offer.
+    pub(crate) fn offered(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        ids: Vec<BroadcastId>,
+        now: Duration,
+    ) {
+        if let Some(connection) = core.neighbours.get_mut(conn) {
+            connection.takes_offers = true;
+        }
+        for (origin, sequence) in ids {
+            if !core.is_known(origin) {
+                core.counters.gossip_unknown += 1;
+            } else if !self.dedup.has(origin, sequence) {
+                self.offers.fetch(core, conn, (origin, sequence), now);
+            }
+        }
+    }
+
+    /// Sends or offers a broadcast to all neighbours except the one it came from. The origin offers
+    /// nothing, because no neighbour can have it.
+    fn flood(
+        &mut self,
+        core: &mut Core,
+        broadcast: Broadcast,
+        from: Option<ConnId>,
+        now: Duration,
+    ) {
+        if from.is_none() && core.muted {
+            return;
+        }
+        let to = core.neighbours.iter();
+        let to = to.filter(|(id, conn)| *id != broadcast.origin && Some(*conn) != from);
+        let may_offer = from.is_some() && broadcast.payload.len() > MAX_PUSHED_LEN;
+        let (offered, pushed): (Vec<_>, _) = to.map(|(_, conn)| conn).partition(|conn| {
+            may_offer && core.neighbours.get(*conn).is_some_and(|it| it.takes_offers)
+        });
+        if !offered.is_empty() {
+            self.offers.offer(core, &broadcast, offered, now);
+        }
+        let message = Message::Broadcast(broadcast);
+        for conn in pushed {
+            core.counters.gossip_carried += u64::from(from.is_some());
+            core.send(conn, &message);
+        }
     }
 
     /// Asks a node's neighbours whether it is still running, because another node claims its name.
@@ -256,22 +315,6 @@ fn forward(core: &mut Core, conn: ConnId, parcel: Parcel, now: Duration) {
     }
 }
 
-/// Sends a broadcast to all neighbours except the one it came from.
-fn flood(core: &mut Core, broadcast: Broadcast, from: Option<ConnId>) {
-    if from.is_none() && core.muted {
-        return;
-    }
-    let origin = broadcast.origin;
-    let to = core.neighbours.iter();
-    let to = to.filter(|(id, conn)| *id != origin && Some(*conn) != from);
-    let to: Vec<ConnId> = to.map(|(_, conn)| conn).collect();
-    let message = Message::Broadcast(broadcast);
-    for conn in to {
-        core.counters.gossip_carried += u64::from(from.is_some());
-        core.send(conn, &message);
-    }
-}
-
 fn deliver(core: &mut Core, from: PeerId, channel: u8, payload: Vec<u8>) {
     let heard = core
         .roster
@@ -308,13 +351,20 @@ const fn first_broadcast(version: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::entry::tests::node;
+
+    fn transport(first_version: u64) -> Transport {
+        let mut config = Config::new(node(5, 1), 1);
+        config.first_version = first_version;
+        Transport::new(&config)
+    }
 
     /// Otherwise, other nodes would drop them as repeated.
     #[test]
     fn broadcasts_continue_after_those_of_an_earlier_start() {
-        let mut before = Transport::new(1000);
+        let mut before = transport(1000);
         let last = [(); 100].map(|()| before.next_sequence())[99];
-        let mut after = Transport::new(7);
+        let mut after = transport(7);
         assert!(after.next_sequence() < last);
         after.continue_from(1001);
         assert!(after.next_sequence() > last);

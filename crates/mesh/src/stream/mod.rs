@@ -43,6 +43,8 @@ pub(crate) mod kind {
     pub(crate) const BROADCAST: u8 = 17;
     pub(crate) const DOUBT: u8 = 18;
     pub(crate) const CREDENTIALS: u8 = 19;
+    pub(crate) const OFFER: u8 = 20;
+    pub(crate) const FETCH: u8 = 21;
     /// Handshake of a [`Channel`](crate::noise::Channel), before any other message. A node without
     /// a password ignores it and waits for the refusal that follows.
     pub(crate) const NOISE: u8 = 32;

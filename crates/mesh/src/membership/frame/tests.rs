@@ -101,8 +101,10 @@ fn message() -> impl Strategy<Value = Message> {
         any::<bool>().prop_map(Message::Need),
         parcel.prop_map(Message::Parcel),
         broadcast.prop_map(Message::Broadcast),
+        prop::collection::vec((id(), any::<u64>()), 0..20).prop_map(Message::Offer),
+        prop::collection::vec((id(), any::<u64>()), 0..20).prop_map(Message::Fetch),
         doubt.prop_map(Message::Doubt),
-        (19u8..).prop_map(Message::Unknown),
+        (22u8..).prop_map(Message::Unknown),
     ]
 }
 

@@ -70,6 +70,8 @@ impl Mesh {
                 | Message::Need(_)
                 | Message::Parcel(_)
                 | Message::Broadcast(_)
+                | Message::Offer(_)
+                | Message::Fetch(_)
                 | Message::Doubt(_)),
             ) => {
                 self.core.counters.malformed += 1;
@@ -101,7 +103,14 @@ impl Mesh {
             Message::Need(need) => needs::told(&mut self.core, conn, need, now),
             Message::Parcel(parcel) => Transport::parcel(&mut self.core, conn, parcel, now),
             Message::Broadcast(broadcast) => {
-                self.transport.broadcast(&mut self.core, conn, broadcast)
+                self.transport
+                    .broadcast(&mut self.core, conn, broadcast, now)
+            }
+            Message::Offer(ids) => self.transport.offered(&mut self.core, conn, ids, now),
+            Message::Fetch(ids) => {
+                for id in ids {
+                    self.transport.offers.serve(&mut self.core, conn, id);
+                }
             }
             Message::Doubt(doubt) => Transport::doubt(&mut self.core, conn, doubt, now),
             Message::Hello(_)
@@ -218,6 +227,7 @@ impl Mesh {
         };
         self.core.timers.cancel(&Timer::Connection(conn));
         self.exchange.closed(&mut self.core, conn, now);
+        self.transport.offers.closed(&mut self.core, conn, now);
         if connection.phase == Phase::Dialling {
             self.dialler.dial_ended();
         }

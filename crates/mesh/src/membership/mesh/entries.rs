@@ -397,7 +397,7 @@ impl Mesh {
         for id in removed {
             self.core.roster.remove(id);
         }
-        self.transport.sweep(&self.core);
+        self.transport.sweep(&self.core, now);
         // Renew the duplicate-name condition while it persists.
         if self.core.muted {
             shadowed.push(self.core.config.me.name.clone());

@@ -209,6 +209,7 @@ impl Mesh {
             self.send_credentials(conn);
         }
         let i_choose = self.core.me() < id;
+        self.core.send(conn, &Message::Offer(Vec::new()));
         Exchange::begin(&mut self.core, conn, i_choose, now);
     }
 

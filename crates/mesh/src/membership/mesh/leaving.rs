@@ -9,6 +9,7 @@ use crate::membership::core::Timer;
 use crate::membership::entry::{EncodedEntry, Entry};
 use crate::membership::exchange::Exchange;
 use crate::membership::message::{EntryUpdate, Message};
+use crate::membership::offers::Offers;
 use crate::membership::roster::Roster;
 use crate::stream::{Refusal, RefusalCode};
 use crate::timers::Timers;
@@ -70,6 +71,7 @@ impl Mesh {
         }
         self.dialler.clear();
         self.exchange.clear();
+        self.transport.offers = Offers::new(&self.core.config);
         self.core.muted = false;
         self.own.reset(self.core.roster.own().version, now);
         self.core.timers = Timers::default();

@@ -30,10 +30,7 @@ impl Message {
             Self::Versions { buckets, known } => {
                 out.push(kind::VERSIONS);
                 out.extend_from_slice(&buckets.to_be_bytes());
-                for (id, version) in known {
-                    out.extend_from_slice(&id.0);
-                    out.extend_from_slice(&version.to_be_bytes());
-                }
+                put_pairs(out, known);
             }
             Self::Ask(ids) => {
                 out.push(kind::ASK);
@@ -53,6 +50,14 @@ impl Message {
                 out.extend_from_slice(&broadcast.sequence.to_be_bytes());
                 out.extend([broadcast.hops, broadcast.channel]);
                 out.extend_from_slice(&broadcast.payload);
+            }
+            Self::Offer(ids) => {
+                out.push(kind::OFFER);
+                put_pairs(out, ids);
+            }
+            Self::Fetch(ids) => {
+                out.push(kind::FETCH);
+                put_pairs(out, ids);
             }
             Self::Doubt(doubt) => {
                 out.push(kind::DOUBT);
@@ -98,18 +103,10 @@ impl Message {
                 }
                 Self::Buckets(sums)
             }
-            kind::VERSIONS => {
-                let buckets = body.number()?;
-                let pairs = body.0.as_chunks::<16>().0.iter().take(MAX_IDS);
-                let known = pairs.filter_map(|pair| {
-                    let [id, version] = pair.as_chunks::<8>().0 else {
-                        return None;
-                    };
-                    Some((PeerId(*id), u64::from_be_bytes(*version)))
-                });
-                let known = known.collect();
-                Self::Versions { buckets, known }
-            }
+            kind::VERSIONS => Self::Versions {
+                buckets: body.number()?,
+                known: body.pairs(),
+            },
             kind::ASK => {
                 let ids = body.0.as_chunks::<8>().0.iter().take(MAX_IDS);
                 Self::Ask(ids.copied().map(PeerId).collect())
@@ -129,6 +126,8 @@ impl Message {
                 channel: body.byte()?,
                 payload: body.0.to_vec(),
             }),
+            kind::OFFER => Self::Offer(body.pairs()),
+            kind::FETCH => Self::Fetch(body.pairs()),
             kind::DOUBT => Self::Doubt(Doubt {
                 to: PeerId(body.take()?),
                 hops: body.byte()?,
@@ -136,6 +135,13 @@ impl Message {
             }),
             other => Self::Unknown(other),
         })
+    }
+}
+
+fn put_pairs(out: &mut Vec<u8>, pairs: &[(PeerId, u64)]) {
+    for (id, number) in pairs {
+        out.extend_from_slice(&id.0);
+        out.extend_from_slice(&number.to_be_bytes());
     }
 }
 
@@ -151,6 +157,12 @@ impl Body<'_> {
 
     fn number(&mut self) -> Result<u64, MessageError> {
         Ok(u64::from_be_bytes(self.take()?))
+    }
+
+    /// All remaining identities, each with its number.
+    fn pairs(&mut self) -> Vec<(PeerId, u64)> {
+        let next = || Some((PeerId(self.take().ok()?), self.number().ok()?));
+        std::iter::from_fn(next).take(MAX_IDS).collect()
     }
 
     fn byte(&mut self) -> Result<u8, MessageError> {

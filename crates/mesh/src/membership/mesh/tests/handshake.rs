@@ -12,7 +12,12 @@ fn the_smaller_identity_waits_for_ready_and_sends_welcome() {
     assert!(
         matches!(
             messages[..],
-            [Message::Welcome, Message::Entries(_), Message::Digest(_)]
+            [
+                Message::Welcome,
+                Message::Offer(_),
+                Message::Entries(_),
+                Message::Digest(_)
+            ]
         ),
         "{messages:?}"
     );
@@ -31,7 +36,10 @@ fn the_larger_identity_sends_ready_and_waits_for_welcome() {
     ));
     assert_eq!(bench.reachability(), [""; 0]);
     bench.say(conn, &Message::Welcome);
-    assert!(matches!(bench.messages(conn)[..], [Message::Entries(_)]));
+    assert!(matches!(
+        bench.messages(conn)[..],
+        [Message::Offer(_), Message::Entries(_)]
+    ));
     bench.tell(conn, [entry(1, 1, &[])]);
     assert_eq!(bench.reachability(), ["n1 reachable"]);
     let view = bench.view(1).unwrap();

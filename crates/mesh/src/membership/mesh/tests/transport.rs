@@ -247,3 +247,96 @@ fn a_doubt_makes_a_neighbour_ping() {
     });
     assert_eq!(bench.messages(b), [handed]);
 }
+
+fn large(origin: u8, sequence: u64, hops: u8, len: usize) -> Message {
+    Message::Broadcast(Broadcast {
+        payload: vec![1; len],
+        ..broadcast(origin, sequence, hops)
+    })
+}
+
+/// The broadcasts that were fetched on a connection.
+fn fetched(bench: &mut Bench, conn: ConnId) -> Vec<(PeerId, u64)> {
+    let ids = |message| match message {
+        Message::Fetch(ids) => ids,
+        _ => Vec::new(),
+    };
+    bench.messages(conn).into_iter().flat_map(ids).collect()
+}
+
+#[test]
+fn large_broadcasts_are_offered_to_neighbours_that_take_offers() {
+    let (mut bench, a, b) = three();
+    let old = bench.peer(&node(11, 1));
+    assert!(bench.messages(old).contains(&Message::Offer(vec![])));
+    bench.say(a, &Message::Offer(vec![]));
+    bench.say(b, &large(20, 1, 9, 2000));
+    let ids = vec![(id(20), 1)];
+    assert_eq!(cargo(&mut bench, a), [Message::Offer(ids.clone())]);
+    assert_eq!(cargo(&mut bench, old), [large(20, 1, 8, 2000)]);
+    // It is sent once, and only where it was offered.
+    for conn in [a, a, b] {
+        bench.say(conn, &Message::Fetch(ids.clone()));
+    }
+    assert_eq!(cargo(&mut bench, a), [large(20, 1, 8, 2000)]);
+    assert_eq!(cargo(&mut bench, b), []);
+    bench.say(b, &large(20, 2, 9, 500));
+    assert_eq!(cargo(&mut bench, a), [large(20, 2, 8, 500)]);
+    bench.input(Input::SendGossip {
+        to: None,
+        channel: 3,
+        payload: vec![1; 2000],
+    });
+    assert_eq!(cargo(&mut bench, a), [large(5, 1 << 16, 32, 2000)]);
+}
+
+#[test]
+fn an_offered_broadcast_is_fetched_from_the_next_neighbour_if_the_first_fails() {
+    for failure in ["silent", "closed", "forged"] {
+        let (mut bench, a, b) = three();
+        let ids = vec![(id(20), 1)];
+        for conn in [a, b] {
+            bench.say(conn, &Message::Offer(ids.clone()));
+        }
+        assert_eq!(fetched(&mut bench, a), ids);
+        assert_eq!(fetched(&mut bench, b), []);
+        if failure == "forged" {
+            bench.say_forged(a, &signed_by(7, large(20, 1, 9, 2000)));
+        }
+        if failure == "closed" {
+            let (conn, reason) = (a, "reset".to_owned());
+            bench.input(Input::Closed { conn, reason });
+        } else {
+            bench.wait(S(2));
+        }
+        assert_eq!(fetched(&mut bench, b), ids, "{failure}");
+        assert_eq!(bench.mesh.counters().gossip_late, 1);
+        bench.say(b, &large(20, 1, 9, 2000));
+        assert_eq!(gossip_of(&bench.take()), ["n20 3"]);
+        // Nothing is fetched twice, or of an unknown node.
+        bench.say(b, &Message::Offer(vec![(id(20), 1), (id(99), 1)]));
+        bench.wait(S(3));
+        assert_eq!(fetched(&mut bench, b), []);
+    }
+}
+
+#[test]
+fn i6_offered_broadcasts_are_limited_in_size_and_time() {
+    let (mut bench, a, b) = three();
+    bench.say(a, &Message::Offer(vec![]));
+    for sequence in 1..=10 {
+        bench.say(b, &large(20, sequence, 9, crate::MAX_GOSSIP));
+    }
+    assert_eq!(bench.mesh.counters().gossip_evicted, 2);
+    let is_served = |bench: &mut Bench, sequence| {
+        bench.messages(a);
+        bench.say(a, &Message::Fetch(vec![(id(20), sequence)]));
+        !cargo(bench, a).is_empty()
+    };
+    assert!(!is_served(&mut bench, 2) && is_served(&mut bench, 3));
+    for _ in 0..7 {
+        bench.say(a, &Message::Ping(1));
+        bench.wait(S(10));
+    }
+    assert!(bench.view(7).unwrap().connected && !is_served(&mut bench, 4));
+}
