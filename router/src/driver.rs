@@ -184,9 +184,10 @@ pub fn start(
     let (revision_sender, revision) = watch::channel(0);
     let mut node = Node::start(config, Duration::ZERO)?;
     if let Some(inventory) = &outlets.inventory {
-        let saved = inventory.snapshot();
-        let saved = saved.peers().map(|(id, peer)| (id, peer.name.clone()));
-        node.handle(node::Input::Recall(saved.collect()), Duration::ZERO);
+        for (id, peer) in inventory.snapshot().peers() {
+            let saved = node::Input::Recall(id, peer.name.clone(), peer.encoded_records());
+            node.handle(saved, Duration::ZERO);
+        }
     }
     if let Some(links) = outlets.forwarder.with(Datapath::inherited) {
         node.handle(node::Input::Inherit(links), Duration::ZERO);

@@ -5,6 +5,10 @@
 //! lost or repeated: a node that missed something asks the owner for what follows the last number
 //! that it has.
 //!
+//! Each run of a router numbers its records anew. So a set of records also has a version, a hash of
+//! its content. A node that has this version, from the owner's last run or from its own disk, gets
+//! only the new numbers.
+//!
 //! Pods outlive their router. So records stay valid until their owner replaces them, leaves the
 //! network, is removed, or is lost while another node runs under its name. A router is silent until
 //! it knows its records, and the caller gets only complete sets.
@@ -17,6 +21,7 @@ use std::time::Duration;
 
 use mesh::{MAX_GOSSIP, SplitMix64, Timers};
 use prost::Message as _;
+use ring::digest::{Context, SHA256};
 use wire::{PeerId, PeerName};
 
 use packed::Packed;
@@ -26,10 +31,20 @@ const REPEAT: Duration = Duration::from_secs(30);
 const SHARE: Duration = Duration::from_millis(50);
 
 /// Most of these intervals between two repetitions.
-const QUIET: u32 = 8;
+const QUIET: u32 = 64;
+/// Intervals after a change in which a small, unsettled cluster gets each repetition.
+const UNSETTLED_INTERVALS: u32 = 8;
 /// Longest time from meeting a peer until it is asked, plus a part of [`SHARE`] for each peer.
 /// Usually it announces its records first.
 const FIRST: Duration = Duration::from_millis(500);
+/// Longest time until a restarted peer with unknown records is asked, for each peer of this node.
+const RESTART_ASK_SPACING: Duration = Duration::from_millis(5);
+/// After a start, the records are broadcast once one in this many peers has asked for all of them.
+const BROADCAST_PEER_RATIO: usize = 16;
+/// Most bytes of records that a start broadcasts in place of their version.
+const MAX_UNASKED_LEN: usize = 512;
+/// Bytes of SHA-256 in a version. Users choose the labels, so collisions must be hard to find.
+const VERSION_LEN: usize = 16;
 /// First and longest pause before a peer is asked again. Older releases never answer.
 const AGAIN: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Shortest interval between two answers to a peer.
@@ -63,10 +78,21 @@ pub fn left_out(records: &BTreeSet<Vec<u8>>) -> usize {
 }
 
 /// Whether a node repeats its last number after this many intervals without a change. Every node
-/// verifies and forwards each repetition, so they become rarer in a large cluster.
+/// verifies and forwards each repetition, so they become rarer.
 pub fn repeats_announcement(intervals: u32, peers: usize) -> bool {
-    let is_due = intervals.is_power_of_two() || intervals.is_multiple_of(QUIET);
-    peers > 0 && (is_due || crate::pace(peers).is_zero())
+    peers > 0 && (intervals.is_power_of_two() || intervals.is_multiple_of(QUIET))
+}
+
+/// The version of these records, and their numbers in the order of their content.
+fn version(records: &BTreeMap<u64, Record>) -> (Vec<u8>, Vec<u64>) {
+    let sorted: BTreeSet<_> = records.iter().map(|(at, record)| (record, *at)).collect();
+    let mut hash = Context::new(&SHA256);
+    for (record, _) in &sorted {
+        hash.update(&(record.len() as u64).to_be_bytes());
+        hash.update(record);
+    }
+    let numbers = sorted.into_iter().map(|(_, number)| number).collect();
+    (hash.finish().as_ref()[..VERSION_LEN].to_vec(), numbers)
 }
 
 /// An action for the caller.
@@ -95,12 +121,20 @@ pub(crate) struct Announcements {
     /// Distinguishes this run of the router from earlier ones, which counted from 1 too.
     run: u64,
     own: BTreeMap<u64, Record>,
+    /// Their [`version`].
+    version: (Vec<u8>, Vec<u64>),
     /// The number of the last change. Zero until this node's records are known.
     last: u64,
     /// The number before that change.
     previous: u64,
     /// The intervals of [`REPEAT`] since that change.
     quiet: u32,
+    /// Whether a peer or a connection has come or gone in this interval.
+    is_unsettled: bool,
+    /// The records up to this change were not broadcast at the start, only their version.
+    unsent: u64,
+    /// The number of questions for all records, while only their version has been broadcast.
+    lacking: Option<usize>,
     /// The changes after this number go out again on the next connection.
     resend: Option<u64>,
     peers: BTreeMap<PeerId, Peer>,
@@ -175,12 +209,19 @@ struct Message {
     /// The last change.
     #[prost(uint64, tag = "4")]
     last: u64,
-    /// The records up to `since` that still exist.
+    /// The records up to `since` that still exist. With `version`, in the order of their content.
     #[prost(uint64, repeated, tag = "5")]
     kept: Vec<u64>,
     /// The newer ones.
     #[prost(message, repeated, tag = "6")]
     new: Vec<Numbered>,
+    /// The version of the owner's records, if `since` is the last change. In a question, that of
+    /// the sender's copy. 0.3.0 sends none.
+    #[prost(bytes = "vec", tag = "7")]
+    version: Vec<u8>,
+    /// In a question, the sender's own run.
+    #[prost(fixed64, tag = "8")]
+    sender_run: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -200,9 +241,13 @@ impl Announcements {
         Self {
             run: random.next_u64(),
             own: BTreeMap::new(),
+            version: Default::default(),
             last: 0,
             previous: 0,
             quiet: 0,
+            is_unsettled: false,
+            unsent: 0,
+            lacking: None,
             resend: None,
             peers: BTreeMap::new(),
             named: BTreeSet::new(),
@@ -228,8 +273,18 @@ impl Announcements {
             self.last += 1;
             self.own.insert(self.last, record.into());
         }
-        if self.last > before {
-            (self.previous, self.quiet) = (before, 0);
+        if self.last == before {
+            return;
+        }
+        (self.previous, self.version) = (before, version(&self.own));
+        let len: usize = self.own.values().map(|record| record.len()).sum();
+        if before == 0 && len > MAX_UNASKED_LEN {
+            // Peers probably have the records. They ask until they know this run, so one
+            // repetition is enough.
+            (self.unsent, self.lacking, self.quiet) = (self.last, Some(0), QUIET - 1);
+            self.send(None, self.last);
+        } else {
+            self.quiet = 0;
             self.send(None, before);
         }
     }
@@ -241,8 +296,12 @@ impl Announcements {
 
     /// There is a new connection with a peer. It may replace one that has lost messages.
     pub(crate) fn connected(&mut self, id: PeerId, now: Duration) {
+        self.is_unsettled = true;
         if let Some(since) = self.resend.take().filter(|since| *since < self.last) {
-            self.send(None, since);
+            let since = since.max(self.unsent);
+            if since < self.last {
+                self.send(None, since);
+            }
             // Earlier releases keep what has ended since then, unless a message begins after it.
             self.send(None, self.last);
         }
@@ -252,8 +311,16 @@ impl Announcements {
     }
 
     /// The caller has records of this peer from its last run.
-    pub(crate) fn recall(&mut self, id: PeerId, name: PeerName, now: Duration) {
-        self.peer(id, name, now).is_held = true;
+    pub(crate) fn recall(
+        &mut self,
+        id: PeerId,
+        name: PeerName,
+        records: Vec<Record>,
+        now: Duration,
+    ) {
+        let peer = self.peer(id, name, now);
+        peer.records = Packed::new(&(1..).zip(records).collect());
+        peer.is_held = true;
     }
 
     /// Gossip reaches a peer from now on.
@@ -262,6 +329,7 @@ impl Announcements {
         if self.last > 0 && self.is_isolated() {
             self.send(None, self.last);
         }
+        self.is_unsettled = true;
         let wait = FIRST + SHARE * u32::try_from(self.peers.len()).unwrap_or(u32::MAX) / 20;
         let at = now + FIRST / 2 + self.random.up_to(wait);
         let peer = self.peer(id, name, now);
@@ -281,6 +349,7 @@ impl Announcements {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
         };
+        self.is_unsettled = true;
         if peer.presence == Presence::Reachable {
             (peer.presence, peer.is_current) = (Presence::Unreachable, false);
             self.outputs
@@ -410,8 +479,13 @@ impl Announcements {
         if message.upto == 0 {
             return self.answer(from, &message, now);
         }
-        let was_current = peer.is_current;
+        let (was_current, has_restarted) = (peer.is_current, message.run != peer.run);
         match peer.update(message) {
+            Update::Missed if has_restarted => {
+                let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
+                let at = now + self.random.up_to(FIRST.min(RESTART_ASK_SPACING * count));
+                return self.timers.bring_forward(Timer::Ask(from), at);
+            }
             Update::Missed => return self.ask_soon(from, now),
             Update::Old => return,
             Update::Done { changed } => peer.is_current &= !changed,
@@ -456,10 +530,22 @@ impl Announcements {
         let knows = question.run == self.run && question.since <= self.last;
         // A router that restarts quickly stays reachable, and its first message may reach nobody.
         // A longer pause means an unanswered question. A peer that asks can answer the next one.
-        if !knows && (peer.is_current || peer.pause > AGAIN[0]) {
+        let may_be_outdated = peer.is_current && question.sender_run != peer.run;
+        if !knows && (may_be_outdated || peer.pause > AGAIN[0]) {
             self.ask_soon(to, now);
         }
+        if question.version == self.version.0 {
+            return self.send(Some(to), self.last);
+        }
         self.send(Some(to), if knows { question.since } else { 0 });
+        if !knows && let Some(lacking) = &mut self.lacking {
+            *lacking += 1;
+            // An answer crosses several connections, and a broadcast one for each node.
+            if *lacking > (self.peers.len() / BROADCAST_PEER_RATIO).max(1) {
+                (self.lacking, self.quiet) = (None, 0);
+                self.send(None, 0);
+            }
+        }
     }
 
     fn ask_soon(&mut self, id: PeerId, now: Duration) {
@@ -482,20 +568,26 @@ impl Announcements {
     pub(crate) fn timeout(&mut self, now: Duration) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
-                Timer::Repeat => {
-                    self.quiet = self.quiet.wrapping_add(1);
-                    if self.last > 0 && repeats_announcement(self.quiet, self.peers.len()) {
-                        self.send(None, self.last);
-                    }
-                    self.inquire();
-                    let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-                    let next = now + self.random.around(REPEAT + SHARE * count);
-                    self.timers.set(Timer::Repeat, next);
-                }
+                Timer::Repeat => self.repeat(now),
                 Timer::Ask(id) => self.ask(id, now),
                 Timer::Forget(id) => self.end(id),
             }
         }
+    }
+
+    fn repeat(&mut self, now: Duration) {
+        (self.quiet, self.lacking) = (self.quiet.wrapping_add(1), None);
+        // Gossip is lost when connections end. In a large cluster, some always do.
+        let may_be_lost = std::mem::take(&mut self.is_unsettled)
+            && self.quiet < UNSETTLED_INTERVALS
+            && crate::pace(self.peers.len()).is_zero();
+        if self.last > 0 && (may_be_lost || repeats_announcement(self.quiet, self.peers.len())) {
+            self.send(None, self.last);
+        }
+        self.inquire();
+        let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
+        let next = now + self.random.around(REPEAT + SHARE * count);
+        self.timers.set(Timer::Repeat, next);
     }
 
     /// A peer may have left while this router was stopped or cut off.
@@ -525,6 +617,8 @@ impl Announcements {
         let question = Message {
             run: peer.run,
             since: peer.last,
+            version: version(&peer.records.unpack()).0,
+            sender_run: self.run,
             ..Message::default()
         };
         let again = now + self.random.around(peer.pause);
@@ -549,8 +643,11 @@ impl Announcements {
                     .range(..=since)
                     .map(|(number, _)| *number)
                     .collect(),
-                new: Vec::new(),
+                ..Message::default()
             };
+            if since == self.last {
+                (message.version, message.kept) = self.version.clone();
+            }
             let mut room = MAX_GOSSIP.saturating_sub(OVERHEAD);
             for (&number, record) in self.own.range(since + 1..) {
                 let Some(rest) = room.checked_sub(record.len() + 16) else {
@@ -606,7 +703,21 @@ impl Peer {
             .is_some_and(|missed| missed.run == self.run && missed.number > self.last)
     }
 
+    /// Takes the run and the numbers of a message, if it has the version of these records.
+    fn recognise(&mut self, message: &Message) {
+        let records = self.records.unpack();
+        let (version, numbers) = version(&records);
+        if version == message.version {
+            let sorted = numbers.iter().map(|number| Arc::clone(&records[number]));
+            self.records = Packed::new(&message.kept.iter().copied().zip(sorted).collect());
+            (self.run, self.last) = (message.run, message.since);
+        }
+    }
+
     fn update(&mut self, message: Message) -> Update {
+        if !message.version.is_empty() && (message.run != self.run || message.since > self.last) {
+            self.recognise(&message);
+        }
         let restarted = message.run != self.run;
         if message.since > if restarted { 0 } else { self.last } {
             let of_run = self.missed.filter(|missed| missed.run == message.run);

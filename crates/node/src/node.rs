@@ -108,9 +108,9 @@ pub enum Input {
     GroupMessages(Vec<Vec<u8>>),
     /// All records that this node announces. Until the first, peers keep those of the last run.
     Announce(BTreeSet<Vec<u8>>),
-    /// The peers whose records the caller has kept from its last run. They count as
-    /// [away](Output::Away), and [`Output::Announced`] replaces or ends their records.
-    Recall(Vec<(PeerId, PeerName)>),
+    /// A peer's records that the caller has kept from its last run. They are fetched again unless
+    /// they are exact. The peer is [away](Output::Away) until [`Output::Announced`].
+    Recall(PeerId, PeerName, Vec<Record>),
     /// The links that the last router has handed over. They go on without the mesh.
     Inherit(Vec<Link>),
     /// A request to the address pool. [`Output::Answer`] answers it.
@@ -293,7 +293,7 @@ impl Node {
             }
             Input::Timeout => {}
             Input::Announce(records) => self.with_announcements(|all| all.set_own(records)),
-            Input::Recall(peers) => self.recall(peers, now),
+            Input::Recall(id, name, records) => self.recall(id, name, records, now),
             Input::Inherit(links) => self.inherit(&links, now),
             Input::Request(ticket, request) => self.request(ticket, request),
             Input::Cancelled(ticket) => {
@@ -343,10 +343,8 @@ impl Node {
         Ok(())
     }
 
-    fn recall(&mut self, peers: Vec<(PeerId, PeerName)>, now: Duration) {
-        for (id, name) in peers {
-            self.with_announcements(|all| all.recall(id, name, now));
-        }
+    fn recall(&mut self, id: PeerId, name: PeerName, records: Vec<Record>, now: Duration) {
+        self.with_announcements(|all| all.recall(id, name, records, now));
         if self.mesh.has_left() {
             self.with_announcements(Announcements::end_all);
         }

@@ -1,5 +1,7 @@
 //! The records that nodes announce, kept as the router keeps them.
 
+use std::collections::BTreeSet;
+
 use node::{Input, Record};
 use wire::{PeerId, PeerName};
 
@@ -19,7 +21,12 @@ pub struct Announced {
 impl Cluster {
     /// Announces a record instead of the last one.
     pub fn announce(&mut self, number: usize, record: Vec<u8>) {
-        self.node_input(number, Input::Announce([record].into()));
+        self.announce_all(number, [record].into());
+    }
+
+    /// Announces these records instead of the last ones.
+    pub fn announce_all(&mut self, number: usize, records: BTreeSet<Vec<u8>>) {
+        self.node_input(number, Input::Announce(records));
     }
 
     /// Tells a router that has started whose records the machine has kept.
@@ -27,9 +34,12 @@ impl Cluster {
         let mut peers = Vec::new();
         for (id, announced) in &mut self.node(number).announced {
             announced.is_away = true;
-            peers.push((*id, announced.name.clone()));
+            let Announced { name, records, .. } = announced.clone();
+            peers.push(Input::Recall(*id, name, records));
         }
-        self.node_input(number, Input::Recall(peers));
+        for peer in peers {
+            self.node_input(number, peer);
+        }
     }
 
     pub(crate) fn announced(

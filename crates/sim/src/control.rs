@@ -147,7 +147,7 @@ impl Cluster {
         }
         let second = self.now().as_secs();
         self.peak.message(second);
-        self.node(number).traffic.message(bytes.len());
+        self.node(number).traffic.message(bytes.len(), cargo);
         // TCP does not preserve message boundaries.
         let cut = if self.thorough {
             self.rng.below(2 * bytes.len() as u64)

@@ -10,6 +10,8 @@ pub struct Traffic {
     pub messages: u64,
     /// Their size in bytes, including headers.
     pub message_bytes: u64,
+    /// The part of that which is gossip.
+    pub gossip_bytes: u64,
     /// Probes and their answers.
     pub probes: u64,
     /// Their size in bytes, including headers.
@@ -17,9 +19,10 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    pub(crate) fn message(&mut self, bytes: usize) {
+    pub(crate) fn message(&mut self, bytes: usize, is_gossip: bool) {
         self.messages += 1;
         self.message_bytes += bytes as u64 + TCP;
+        self.gossip_bytes += u64::from(is_gossip) * (bytes as u64 + TCP);
     }
 
     pub(crate) fn probe(&mut self, bytes: u16) {
@@ -33,6 +36,7 @@ impl Traffic {
         Self {
             messages: self.messages - earlier.messages,
             message_bytes: self.message_bytes - earlier.message_bytes,
+            gossip_bytes: self.gossip_bytes - earlier.gossip_bytes,
             probes: self.probes - earlier.probes,
             probe_bytes: self.probe_bytes - earlier.probe_bytes,
         }

@@ -59,7 +59,9 @@ impl Announcement {
         })
     }
 
-    pub(super) fn pod(pod: &Pod, names: Vec<String>) -> Self {
+    pub(super) fn pod(pod: &Pod, mut names: Vec<String>) -> Self {
+        // Peers keep the names sorted, and their saved copy must have the same bytes.
+        names.sort_unstable();
         let ports = pod.ports.iter();
         let ports = ports.map(|port| (port.name.clone(), port.protocol.to_string(), port.port));
         Self::Pod(AnnouncedPod {

@@ -63,6 +63,12 @@ impl<I: Iterator<Item: Serialize> + Clone> Serialize for Streamed<I> {
 }
 
 impl Peer {
+    /// Its records as they were announced, unless it has lost an address or something is not saved.
+    pub fn encoded_records(&self) -> Vec<node::Record> {
+        let records = self.records(&BTreeSet::new());
+        records.iter().map(|it| it.encode().into()).collect()
+    }
+
     /// Without the pods whose records have these hashes.
     fn records(&self, except: &BTreeSet<u64>) -> Vec<Announcement> {
         let [addresses, overlay_addresses] = self.addresses.clone();

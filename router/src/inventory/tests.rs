@@ -102,3 +102,30 @@ fn own_pod_takes_its_address_from_a_node_that_is_away() {
     let pods = inventory.cluster().pods;
     assert!(pods.iter().map(|pod| &pod.name).eq(["server"]), "{pods:?}");
 }
+
+/// Otherwise a restarted router fetches them again.
+#[test]
+fn saved_records_of_a_peer_are_exact() {
+    for names in [&[][..], &["web", "client", "db"]] {
+        let mut other = Snapshot::new("n2".parse().unwrap(), range(), true);
+        other.set_addresses([["192.0.2.1".parse().unwrap()].into(), BTreeSet::new()]);
+        let mut inventory = Snapshot::new("n1".parse().unwrap(), range(), true);
+        let (file, mut journal) = (inventory.save(1, Vec::new()), Vec::new());
+        for (name, address) in [("client", CLIENT), ("server", SERVER)] {
+            let (attachment, mut pod) = own_pod("shop", name, address);
+            pod.names = valid_names(names);
+            other.add_pod(attachment, pod);
+            other.describe("shop", name, Some(description(name)));
+            let earlier = inventory.clone();
+            inventory.update_peers([announced(2, other.announcements())]);
+            journal.extend(inventory.save_changes(1, &earlier, None));
+        }
+        for (file, journal) in [(file, journal), (inventory.save(2, Vec::new()), Vec::new())] {
+            let mut after = Snapshot::new("n1".parse().unwrap(), range(), true);
+            after.restore(&file, &journal).unwrap();
+            let saved = after.peer(PeerId([2; 8])).unwrap().encoded_records();
+            let saved: BTreeSet<_> = saved.iter().map(|record| record.to_vec()).collect();
+            assert_eq!(saved, other.announcements());
+        }
+    }
+}

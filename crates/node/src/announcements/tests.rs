@@ -19,6 +19,10 @@ struct Pair {
     nodes: [Announcements; 2],
     known: [BTreeSet<Vec<u8>>; 2],
     now: Duration,
+    /// The number of records that were sent.
+    sent: usize,
+    /// Whether messages lose the fields that 0.3.0 neither writes nor reads.
+    is_mixed: bool,
 }
 
 impl Pair {
@@ -27,6 +31,8 @@ impl Pair {
             nodes: [1, 2].map(|seed| Announcements::new(seed, S(0))),
             known: Default::default(),
             now: S(0),
+            sent: 0,
+            is_mixed: false,
         };
         pair.meet();
         pair
@@ -35,6 +41,17 @@ impl Pair {
     fn meet(&mut self) {
         self.nodes[0].reachable(id(1), name(1), self.now);
         self.nodes[1].reachable(id(0), name(0), self.now);
+    }
+
+    /// Restarts a node, which has saved what it knows.
+    fn restart(&mut self, at: u8, seed: u64) {
+        let mut node = Announcements::new(seed, self.now);
+        let saved = self.known[usize::from(at)].iter().rev();
+        let saved = saved.map(|record| record[..].into()).collect();
+        node.recall(id(1 - at), name(1 - at), saved, self.now);
+        node.reachable(id(1 - at), name(1 - at), self.now);
+        node.moved();
+        self.nodes[usize::from(at)] = node;
     }
 
     /// Runs until a time. `is_lost` decides about each message.
@@ -48,6 +65,12 @@ impl Pair {
                     match output {
                         Output::Gossip { payload, .. } => {
                             assert!(payload.len() <= MAX_GOSSIP);
+                            let mut message = Message::decode(&payload[..]).unwrap();
+                            self.sent += message.new.len();
+                            if self.is_mixed {
+                                (message.version, message.sender_run) = (Vec::new(), 0);
+                            }
+                            let payload = message.encode_to_vec();
                             if !is_lost() {
                                 self.nodes[1 - at].gossip(id(from), name(from), &payload, self.now);
                             }
@@ -215,8 +238,8 @@ fn i6_records_of_a_peer_are_limited() {
         since: 0,
         upto: 10_000,
         last: 10_000,
-        kept: Vec::new(),
         new: new.collect(),
+        ..Message::default()
     };
     node.gossip(id(1), name(1), &message.encode_to_vec(), S(0));
     let Some(Output::Announced { records, .. }) = node.poll_output() else {
@@ -265,7 +288,7 @@ fn i6_peers_that_are_away_are_limited_in_number_and_time() {
     let numbered = |number: u64| PeerId(number.to_le_bytes());
     let mut node = Announcements::new(1, S(0));
     for number in 0..MAX_PEERS as u64 + 2 {
-        node.recall(numbered(number), name(1), S(number));
+        node.recall(numbered(number), name(1), Vec::new(), S(number));
         if number == 0 {
             node.reachable(numbered(0), name(1), S(0));
         }
@@ -277,24 +300,82 @@ fn i6_peers_that_are_away_are_limited_in_number_and_time() {
 }
 
 #[test]
-fn repetitions_become_rare_in_a_large_cluster_until_the_next_change() {
-    for (peers, expected) in [
-        (10, Vec::from_iter(1..=24)),
-        (200, vec![1, 2, 4, 8, 16, 24]),
+fn repetitions_become_rare_but_later_while_connections_change_in_a_small_cluster() {
+    let rare = vec![1, 2, 4, 8, 16, 32, 64, 128, 192];
+    for (peers, connects, expected) in [
+        (10, false, rare.clone()),
+        (10, true, (1..8).chain(rare[3..].iter().copied()).collect()),
+        (200, true, rare),
     ] {
         let (mut node, mut now) = (Announcements::new(1, S(0)), S(0));
-        (0..peers).for_each(|peer| node.recall(id(peer), name(peer), now));
+        (0..peers).for_each(|peer| node.recall(id(peer), name(peer), Vec::new(), now));
         for text in ["a", "b"] {
             node.set_own(records(&[text]));
             let repeats = |_: &u32| {
                 node.outputs.clear();
+                if connects {
+                    node.connected(id(0), now);
+                }
                 now = node.poll_timeout().unwrap();
                 node.timeout(now);
                 matches!(node.poll_output(), Some(Output::Gossip { to: None, .. }))
             };
-            assert_eq!(Vec::from_iter((1..=24).filter(repeats)), expected);
+            assert_eq!(Vec::from_iter((1..=200).filter(repeats)), expected);
         }
     }
+}
+
+/// Each run numbers the records in another order. 0.3.0 gets and sends all of them.
+#[test]
+fn restarts_send_only_records_that_the_other_side_lacks() {
+    for seed in 0..50 {
+        let (mut pair, mut random) = (Pair::new(), SplitMix64::new(seed));
+        pair.is_mixed = seed % 5 == 0;
+        let mut record = || format!("{:x<300}", random.next_u64()).into_bytes();
+        let mut own = [(); 2].map(|()| BTreeSet::from([(); 5].map(|()| record())));
+        let settle = |pair: &mut Pair, own: &[BTreeSet<Vec<u8>>; 2]| {
+            for (node, own) in pair.nodes.iter_mut().zip(own) {
+                node.set_own(own.clone());
+                node.connected(id(9), pair.now);
+            }
+            pair.run(pair.now + S(4), || false);
+            assert!(pair.known.iter().eq(own.iter().rev()), "seed {seed}");
+            assert!(pair.nodes.iter().all(|node| node.unknown().count() == 0));
+            std::mem::take(&mut pair.sent)
+        };
+        settle(&mut pair, &own);
+        for round in 0..8u8 {
+            let at = usize::from(round % 2);
+            let is_damaged = round % 3 == 2;
+            if is_damaged {
+                pair.known[at].pop_last();
+            }
+            pair.restart(round % 2, 100 + u64::from(round));
+            let sent = settle(&mut pair, &own);
+            assert!(
+                pair.is_mixed || sent == if is_damaged { 5 } else { 0 },
+                "seed {seed}: {sent}"
+            );
+            for own in &mut own {
+                own.pop_first();
+                own.insert(record());
+            }
+            assert_eq!(settle(&mut pair, &own), 2, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn versions_depend_on_content_and_not_on_numbers() {
+    let of = |texts: &[&str]| {
+        version(
+            &(1..)
+                .zip(texts.iter().map(|it| it.as_bytes().into()))
+                .collect(),
+        )
+    };
+    assert_eq!(of(&["b", "a"]), (of(&["a", "b"]).0, vec![2, 1]));
+    assert_ne!(of(&["ab", "c"]).0, of(&["a", "bc"]).0);
 }
 
 #[test]
@@ -303,7 +384,7 @@ fn the_index_of_names_follows_renamed_and_ended_peers() {
     for _ in 0..500 {
         let [step, peer, called, ..] = random.next_u64().to_le_bytes().map(|byte| byte % 4);
         match step {
-            0 => node.recall(id(peer), name(called), S(0)),
+            0 => node.recall(id(peer), name(called), Vec::new(), S(0)),
             1 => node.reachable(id(peer), name(called), S(0)),
             2 => node.stopped(id(peer), S(0)),
             _ => node.end(id(peer)),

@@ -3,6 +3,7 @@
 mod announcements;
 mod data;
 mod first_start;
+mod gossip;
 mod kernel_paths;
 mod members;
 mod mesh;
