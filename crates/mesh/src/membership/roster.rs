@@ -44,6 +44,8 @@ pub(crate) struct Roster {
     /// Peers with an established control connection.
     direct: BTreeSet<PeerId>,
     reachable: usize,
+    /// Whether the tree was repaired since its paths were last the shortest.
+    has_detours: bool,
     /// Peers that became reachable (true) or unreachable (false).
     changes: Vec<(PeerId, bool)>,
 }
@@ -56,6 +58,7 @@ impl Roster {
             sums: Box::new([0; BUCKETS]),
             direct: BTreeSet::new(),
             reachable: 0,
+            has_detours: false,
             changes: Vec::new(),
             own,
         };

@@ -22,6 +22,8 @@ use super::signature;
 
 /// Connections that a message may cross: several times the diameter of a network of 5,000 nodes.
 const MAX_HOPS: u8 = 32;
+/// Shortest interval between two searches for the shortest paths, for each 100 nodes.
+const ROUTING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Which broadcasts this node has sent and seen.
 #[derive(Debug)]
@@ -32,6 +34,8 @@ pub(crate) struct Transport {
     sequence: u64,
     /// The last peer whose neighbours were asked to check it, and when.
     doubted: Option<(PeerId, Duration)>,
+    /// The earliest time for the next search for the shortest paths.
+    next_routing: Duration,
 }
 
 impl Transport {
@@ -41,6 +45,7 @@ impl Transport {
             offers: Offers::new(config),
             sequence: first_broadcast(config.first_version),
             doubted: None,
+            next_routing: Duration::ZERO,
         }
     }
 
@@ -82,7 +87,7 @@ impl Transport {
             core.counters.gossip_sent += 1;
             return self.flood(core, broadcast, None, now);
         };
-        match core.next_conn(to) {
+        match self.route(core, to, now) {
             Some(conn) if !core.muted => {
                 core.counters.gossip_sent += 1;
                 let payload = signed(core, Some(to), 0, channel, payload);
@@ -100,7 +105,13 @@ impl Transport {
     }
 
     /// Handles a message for one node.
-    pub(crate) fn parcel(core: &mut Core, conn: ConnId, mut parcel: Parcel, now: Duration) {
+    pub(crate) fn parcel(
+        &mut self,
+        core: &mut Core,
+        conn: ConnId,
+        mut parcel: Parcel,
+        now: Duration,
+    ) {
         if parcel.to == core.me() {
             let Parcel {
                 from, to, channel, ..
@@ -113,13 +124,25 @@ impl Transport {
         }
         parcel.hops = parcel.hops.min(MAX_HOPS).saturating_sub(1);
         // Never send it back: the two ends may briefly disagree about the route.
-        match core.next_conn(parcel.to).filter(|next| *next != conn) {
+        match self
+            .route(core, parcel.to, now)
+            .filter(|next| *next != conn)
+        {
             Some(next) if parcel.hops > 0 => {
                 core.counters.gossip_carried += 1;
                 forward(core, next, parcel, now);
             }
             _ => core.counters.gossip_undeliverable += 1,
         }
+    }
+
+    /// The connection that leads to a node.
+    fn route(&mut self, core: &mut Core, to: PeerId, now: Duration) -> Option<ConnId> {
+        if now >= self.next_routing && !core.neighbours.contains(to) && core.roster.shorten_paths()
+        {
+            self.next_routing = now + core.shared(ROUTING_INTERVAL);
+        }
+        core.next_conn(to)
     }
 
     /// Handles a broadcast.

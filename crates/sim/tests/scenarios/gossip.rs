@@ -152,7 +152,7 @@ fn nodes_get_no_records_that_they_have_and_others_once() {
     }
 }
 
-/// Prints the figures for docs/sizing.md.
+/// With 200 nodes, it also needs routes without loops. Prints the figures for docs/sizing.md.
 #[test]
 #[ignore = "slow: .ci/full"]
 fn an_unchanged_restart_stays_cheap_in_larger_clusters() {

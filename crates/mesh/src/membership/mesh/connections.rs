@@ -101,7 +101,7 @@ impl Mesh {
             }
             Message::Ask(ids) => Exchange::entries_requested(&mut self.core, conn, ids, now),
             Message::Need(need) => needs::told(&mut self.core, conn, need, now),
-            Message::Parcel(parcel) => Transport::parcel(&mut self.core, conn, parcel, now),
+            Message::Parcel(parcel) => self.transport.parcel(&mut self.core, conn, parcel, now),
             Message::Broadcast(broadcast) => {
                 self.transport
                     .broadcast(&mut self.core, conn, broadcast, now)

@@ -111,6 +111,11 @@ proptest! {
                 prop_assert!(roster.get(*id).unwrap().lost.is_none());
             }
         }
+        roster.shorten_paths();
+        for (id, steps) in search(&roster) {
+            prop_assert_eq!(roster.hops(id), Some(steps));
+        }
+        prop_assert!(!roster.shorten_paths());
     }
 
     /// Two rosters that received the same entries in another order are equal and have equal

@@ -3,7 +3,7 @@
 //! Two nodes are joined if each lists the other. This node is joined to its neighbours, whatever
 //! they list. A spanning tree with this node as root contains all reachable peers, and each has a
 //! parent one hop closer. A change repairs only the affected part of the tree, so its cost does not
-//! grow with the network.
+//! grow with the network. It may leave detours, which [`Roster::shorten_paths`] removes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,6 +39,29 @@ impl Roster {
     /// The neighbour that gossip for this peer is forwarded to.
     pub(crate) fn next_hop(&self, id: PeerId) -> Option<PeerId> {
         self.path(id).last()
+    }
+
+    /// Makes all paths the shortest. Only then does each hop bring a message closer: with detours,
+    /// two nodes may route through each other. Returns false if the tree has not changed since the
+    /// last call.
+    pub(crate) fn shorten_paths(&mut self) -> bool {
+        if !std::mem::take(&mut self.has_detours) {
+            return false;
+        }
+        let mut seen = foldhash::HashSet::from_iter([self.own.id]);
+        let mut queue = VecDeque::from([self.own.id]);
+        while let Some(at) = queue.pop_front() {
+            let first = queue.len();
+            let next = self.listed(at);
+            queue.extend(next.filter(|id| !seen.contains(id) && self.are_joined(at, *id)));
+            for id in queue.range(first..) {
+                seen.insert(*id);
+                if let Some(peer) = self.peers.get_mut(*id) {
+                    peer.parent = Some(at);
+                }
+            }
+        }
+        true
     }
 
     /// Number of connections on the route to this peer; None if it is unreachable.
@@ -165,6 +188,7 @@ impl Roster {
 
     /// Records which peers became reachable or unreachable.
     fn conclude(&mut self, touched: Touched, now: Duration) {
+        self.has_detours = true;
         for (id, before) in touched {
             let Some(peer) = self.peers.get_mut(id) else {
                 continue;
