@@ -16,7 +16,6 @@ use tempfile::TempDir;
 use crate::api::{ApiServer, objects};
 use crate::cluster::namespace;
 use crate::network::{Namespace, Network};
-use crate::outcome::number;
 use crate::peers::{Counts, PeerThread, Peers};
 use crate::router::Router;
 use crate::{Options, Outcome};
@@ -82,9 +81,8 @@ impl<'a> Bench<'a> {
 
     /// Adds a row to the table.
     pub(crate) fn note(&mut self, row: &str, value: impl Into<f64>) {
-        let (row, value) = (format!("{}: {row}", self.phase), value.into());
-        eprintln!("  {row} = {}", number(Some(value)));
-        self.outcome.figures.push((row, value));
+        let row = format!("{}: {row}", self.phase);
+        self.outcome.note(&row, value.into());
     }
 
     /// Makes the run fail at its end unless a condition holds.

@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Context;
+use hostnet::link::LinkStats;
 use hostnet::{NetNs, Netlink, Route, VethRequest};
 use ipnet::IpNet;
 
@@ -46,10 +47,10 @@ impl Network {
         Ok(Self { node, peers })
     }
 
-    /// The packets that the router's node has sent.
-    pub(crate) fn packets(&self) -> anyhow::Result<u64> {
+    /// What the router's node has sent and received.
+    pub(crate) fn traffic(&self) -> anyhow::Result<LinkStats> {
         let link = Netlink::open_in(&self.node)?.link(INTERFACE)?;
-        Ok(link.context("the underlay is gone")?.stats.tx_packets)
+        Ok(link.context("the underlay is gone")?.stats)
     }
 }
 

@@ -44,7 +44,7 @@ pub struct Options {
     /// Pause between the start and the other phases
     #[arg(long, value_name = "SECONDS", default_value_t = 20)]
     pub(crate) settle: u32,
-    /// Time limit for the start, and for taking over deleted Nodes
+    /// Time limit for a start, for links to return, and for taking over deleted Nodes
     #[arg(long, value_name = "SECONDS", default_value_t = 240)]
     pub(crate) patience: u32,
     /// Keep each run's log and state below this directory, which must be on a disk
@@ -79,6 +79,12 @@ pub(crate) enum Phase {
     Reload,
     /// UDP has 30 % loss, then fails, then is repaired
     Loss,
+    /// Every tenth node, up to 100, has traffic and answers datagrams up to 4 s late
+    Late,
+    /// All routers restart in 25 rounds, each a quarter of --seconds long
+    Update,
+    /// All routers restart together
+    Restart,
     /// Five nodes lose power, and their Nodes are deleted
     Delete,
 }
@@ -100,6 +106,15 @@ impl Options {
     /// The Nodes with the first names watch all others, and take over deleted ones.
     pub(crate) const fn router_name(&self) -> &'static str {
         if self.last { "worker-last" } else { "first" }
+    }
+
+    /// The log's name for the path of pods' frames. Encrypted ones never take the kernel path.
+    pub(crate) const fn path(&self) -> &'static str {
+        if self.encryption {
+            "link"
+        } else {
+            "kernel path"
+        }
     }
 
     pub(crate) fn runs(&self, phase: Phase) -> bool {

@@ -6,7 +6,7 @@ use lab::table::{Align, Table};
 /// The results of one run.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    pub(crate) figures: Vec<(String, f64)>,
+    figures: Vec<(String, f64)>,
     /// Controls that have failed, and the error that ended the run early.
     pub failures: Vec<String>,
     /// Set if the peers answered late. Then the times do not describe the router alone.
@@ -14,6 +14,12 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// Adds a row to the table, and shows it as progress.
+    pub fn note(&mut self, row: &str, value: f64) {
+        eprintln!("  {row} = {}", number(Some(value)));
+        self.figures.push((row.to_owned(), value));
+    }
+
     /// The value in the row with this title.
     pub fn figure(&self, title: &str) -> Option<f64> {
         let mut figures = self.figures.iter();
@@ -54,7 +60,7 @@ pub(crate) fn table(title: &str, routers: &[Vec<Outcome>]) -> String {
     table.render(0)
 }
 
-pub(crate) fn number(value: Option<f64>) -> String {
+fn number(value: Option<f64>) -> String {
     match value.filter(|value| value.is_finite()) {
         None => "-".to_owned(),
         Some(value) if value.abs() >= 100.0 || value.fract() == 0.0 => format!("{value:.0}"),

@@ -14,6 +14,7 @@ mod membership;
 mod packet;
 mod peer;
 mod pods;
+mod restarts;
 mod surveys;
 mod thread;
 mod underlay;
@@ -50,6 +51,8 @@ pub(crate) struct Peers {
     inbox: VecDeque<(Duration, ConnectionId, Message)>,
     router: Option<Hello>,
     router_entry: Option<Arc<EncodedEntry>>,
+    /// Whether the incarnation in `router` has stopped.
+    has_router_stopped: bool,
     /// The sequence number of the router's last broadcast.
     router_sequence: u64,
     surveys: Surveys,
@@ -88,6 +91,10 @@ enum Timer {
     Publish(usize),
     AskForPods(usize),
     RepeatPods(usize),
+    /// A peer that has restarted announces all its records.
+    AnnouncePods(usize),
+    /// A late peer reads its next datagram.
+    Delayed(usize),
     /// A peer answers the survey with this number.
     Report(usize, u64),
     HealthCheck(usize),
@@ -113,6 +120,7 @@ impl Peers {
             inbox: VecDeque::new(),
             router: None,
             router_entry: None,
+            has_router_stopped: false,
             router_sequence: 0,
             surveys: Surveys::default(),
             admitted: BTreeSet::new(),
@@ -173,6 +181,8 @@ impl Peers {
             Timer::Publish(index) => self.publish(index),
             Timer::AskForPods(index) => self.ask_for_pods(index),
             Timer::RepeatPods(index) => self.repeat_pods(index),
+            Timer::AnnouncePods(index) => self.announce_all(index),
+            Timer::Delayed(index) => self.read_delayed(index),
             Timer::Report(index, run) => self.report(index, run),
             Timer::HealthCheck(index) => self.check_health(index),
             Timer::Ping(id) => self.ping(id),

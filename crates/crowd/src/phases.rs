@@ -4,6 +4,7 @@ mod controls;
 mod load;
 mod outages;
 mod reload;
+mod restarts;
 mod start;
 mod views;
 
@@ -11,7 +12,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::ValueEnum;
 use hostnet::NetNs;
 use lab::interrupt::Interrupt;
@@ -43,10 +44,7 @@ pub fn measure(weft: &Path, options: &Options, interrupt: &Interrupt) -> anyhow:
 }
 
 fn run_all(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    bench.until(10 * SECOND, SECOND / 50, || {
-        Ok(bench.router.pid().is_some())
-    })?;
-    let mut pid = bench.router.pid().context("the router does not start")?;
+    let mut pid = bench.router.await_process()?;
     let (options, mut peak_kb) = (bench.options, 0.0);
     for &phase in Phase::value_variants()
         .iter()
@@ -63,7 +61,7 @@ fn run_all(bench: &mut Bench<'_>) -> anyhow::Result<()> {
             after.late - before.late,
             after.handled - before.handled,
         );
-        if phase == Phase::Reload {
+        if matches!(phase, Phase::Reload | Phase::Update | Phase::Restart) {
             pid = bench.router.pid().unwrap_or(pid);
         }
         ensure!(bench.router.pid() == Some(pid), "the router has ended");
@@ -90,6 +88,9 @@ fn run(bench: &mut Bench<'_>, phase: Phase) -> anyhow::Result<()> {
         Phase::Page => views::page(bench),
         Phase::Reload => reload::reload(bench),
         Phase::Loss => outages::loss(bench),
+        Phase::Late => restarts::late(bench),
+        Phase::Update => restarts::update(bench),
+        Phase::Restart => restarts::restart(bench),
         Phase::Delete => outages::delete(bench),
     }
 }

@@ -1,13 +1,16 @@
 //! The real router. It is observed through /proc and its log, which costs it nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use hostnet::NetNs;
+use lab::probe::PATIENCE;
 use lab::router::{Launch, SOCKET};
 use nix::sys::signal::{Signal, kill};
 use nix::time::ClockId;
@@ -17,13 +20,35 @@ use serde_json::Value;
 use crate::Options;
 use crate::cluster::SECRET;
 
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// `weft run` and its child. Both end when this is dropped.
-pub(crate) struct Router {
+#[derive(Debug)]
+pub struct Router {
     pub(crate) weft: PathBuf,
     supervisor: lab::router::Router,
+    command: Command,
+    restarts: u32,
+    /// The CPU time before the last restart.
+    earlier_cpu_ms: f64,
 }
 
+/// How often each thread of a router has been given a CPU.
+#[derive(Debug)]
+pub struct Wakeups(BTreeMap<PathBuf, u64>);
+
 impl Router {
+    /// Runs the command of a supervised [`Launch`] with this directory.
+    pub fn spawn(command: Command, dir: &Path, netns: &NetNs) -> anyhow::Result<Self> {
+        Ok(Self {
+            weft: command.get_program().into(),
+            supervisor: spawn(&command, dir, netns)?,
+            command,
+            restarts: 0,
+            earlier_cpu_ms: 0.0,
+        })
+    }
+
     /// Starts it with the settings of deploy/weft.yaml, but installs no plugin.
     pub(crate) fn start(
         weft: &Path,
@@ -43,12 +68,44 @@ impl Router {
             .env("WEFT_PASSWORD_SECRET", SECRET)
             .envs(options.encryption.then_some(("WEFT_ENCRYPTION", "on")))
             .args(&options.router_args);
-        launch.command = in_own_session(&launch.command);
-        let (child, dir) = (launch.spawn(netns)?, dir.to_owned());
-        Ok(Self {
-            weft: weft.to_owned(),
-            supervisor: lab::router::Router { child, dir },
-        })
+        Self::spawn(launch.command, dir, netns)
+    }
+
+    /// Asks it to stop, without a handover.
+    pub fn terminate(&mut self) -> anyhow::Result<()> {
+        self.earlier_cpu_ms = self.cpu_ms()?;
+        self.signal(Signal::SIGTERM)
+    }
+
+    /// Waits until it has stopped.
+    pub fn wait(&mut self) -> anyhow::Result<()> {
+        let end = Instant::now() + PATIENCE;
+        while self.supervisor.child.try_wait()?.is_none() {
+            ensure!(Instant::now() < end, "a router ignores SIGTERM");
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Starts it after [`Self::wait`], with its state and a new log.
+    pub fn start_again(&mut self, netns: &NetNs) -> anyhow::Result<()> {
+        self.restarts += 1;
+        let dir = &self.supervisor.dir;
+        fs::write(
+            dir.join(format!("router.{}.log", self.restarts)),
+            self.log(),
+        )?;
+        self.supervisor = spawn(&self.command, dir, netns)?;
+        Ok(())
+    }
+
+    /// Waits until the supervisor has started the process that does the work.
+    pub fn await_process(&self) -> anyhow::Result<u32> {
+        let end = Instant::now() + PATIENCE;
+        while self.pid().is_none() && Instant::now() < end {
+            thread::sleep(POLL_INTERVAL);
+        }
+        self.pid().context("the router does not start")
     }
 
     /// The process that does the work.
@@ -61,11 +118,16 @@ impl Router {
     }
 
     pub(crate) fn reload(&self) -> anyhow::Result<()> {
-        let pid = Pid::from_raw(self.supervisor.child.id().try_into()?);
-        Ok(kill(pid, Signal::SIGUSR2)?)
+        self.signal(Signal::SIGUSR2)
     }
 
-    pub(crate) fn socket(&self) -> PathBuf {
+    fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        let pid = Pid::from_raw(self.supervisor.child.id().try_into()?);
+        Ok(kill(pid, signal)?)
+    }
+
+    /// The API socket.
+    pub fn socket(&self) -> PathBuf {
         self.supervisor.dir.join(SOCKET)
     }
 
@@ -84,11 +146,24 @@ impl Router {
         command
     }
 
-    pub(crate) fn cpu_ms(&self) -> anyhow::Result<f64> {
-        self.sum(|pid| {
+    /// The CPU time of both processes, including that before [`Self::terminate`].
+    pub fn cpu_ms(&self) -> anyhow::Result<f64> {
+        let running = self.sum(|pid| {
             let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid.try_into().ok()?)).ok()?;
-            Some(std::time::Duration::from(clock.now().ok()?).as_secs_f64() * 1e3)
-        })
+            Some(Duration::from(clock.now().ok()?).as_secs_f64() * 1e3)
+        })?;
+        Ok(self.earlier_cpu_ms + running)
+    }
+
+    /// Reads the third field of each thread's `schedstat` (Documentation/scheduler/sched-stats.rst).
+    pub fn wakeups(&self) -> Wakeups {
+        let pids = [self.supervisor.child.id()].into_iter().chain(self.pid());
+        let threads = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")));
+        let counts = threads.flatten().flatten().filter_map(|thread| {
+            let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            Some((thread.path(), text.split_whitespace().nth(2)?.parse().ok()?))
+        });
+        Wakeups(counts.collect())
     }
 
     /// Reads a number from a file in /proc/PID.
@@ -100,8 +175,17 @@ impl Router {
         })
     }
 
-    pub(crate) fn log(&self) -> String {
+    /// The log since the last start.
+    pub fn log(&self) -> String {
         self.supervisor.log()
+    }
+
+    /// The peer of each link that it has reported as down since the last start, in order.
+    pub fn lost_links(&self) -> Vec<String> {
+        let log = self.log();
+        let fields = log.split("link down peer=").skip(1);
+        let peers = fields.filter_map(|fields| fields.split(' ').next());
+        peers.map(str::to_owned).collect()
     }
 
     /// The number of peers whose `link` or `kernel path` is up.
@@ -112,7 +196,7 @@ impl Router {
             let peer = fields.split(' ').next();
             if event.ends_with(&up) {
                 peers.insert(peer);
-            } else if event.ends_with(&down) {
+            } else if event.ends_with(&down) || (what == "link" && event.ends_with("peer left")) {
                 peers.remove(&peer);
             }
         }
@@ -124,6 +208,23 @@ impl Router {
         let sum: Option<f64> = both.into_iter().map(|pid| read(pid?)).sum();
         sum.context("the router has ended")
     }
+}
+
+impl Wakeups {
+    /// The wake-ups since an earlier reading. Those of threads that have ended are unknown.
+    pub fn since(&self, earlier: &Self) -> u64 {
+        let before = |thread| earlier.0.get(thread).copied().unwrap_or(0);
+        let each = self.0.iter();
+        each.map(|(thread, count)| count.saturating_sub(before(thread)))
+            .sum()
+    }
+}
+
+fn spawn(command: &Command, dir: &Path, netns: &NetNs) -> anyhow::Result<lab::router::Router> {
+    let mut launch = Launch::supervised(command.get_program(), dir, &[""; 0]);
+    launch.command = in_own_session(command);
+    let (child, dir) = (launch.spawn(netns)?, dir.to_owned());
+    Ok(lab::router::Router { child, dir })
 }
 
 /// A session has its own share of the CPUs, like a pod ("autogroup" in sched(7)). Otherwise the

@@ -33,9 +33,25 @@ fn counts_do_not_grow_from_100_to_1000_nodes() {
     check(&large, &[&limits(1000)[..], &same, &[SERIES]].concat());
 }
 
+const UPDATE: (&str, f64) = ("update: links lost to running peers", 0.0);
+
+#[test]
+fn an_update_of_1000_nodes_loses_no_link() {
+    let outcome = measure("--nodes 1000 --phases update --seconds 40 --settle 5");
+    check(&outcome, &[UPDATE]);
+}
+
+/// The run also fails unless all paths return after each phase.
+#[test]
+fn an_update_of_5000_nodes_loses_no_link() {
+    let outcome = measure("--nodes 5000 --phases late,update,restart");
+    check(&outcome, &[UPDATE, ("late: links lost to others", 0.0)]);
+}
+
 #[test]
 fn a_release_build_carries_5000_nodes() {
-    let outcome = measure("--nodes 5000");
+    let phases = "rest,trickle,churn,pod,join,scrape,status,page,reload,loss,delete";
+    let outcome = measure(&format!("--nodes 5000 --phases {phases}"));
     let more = [
         SERIES,
         ("start: links lost", 0.0),

@@ -15,8 +15,42 @@ use crate::cluster::{ROUTER, UNDERLAY_MTU, peer_index};
 
 /// A peer probes the kernel path whenever the router does. This pause keeps the two from looping.
 const OFFER_PAUSE: Duration = Duration::from_millis(100);
+/// Datagrams that a late peer holds. Like a socket, it drops further ones.
+const MAX_DELAYED: usize = 1024;
 
 impl Peers {
+    /// Makes a peer's router read each datagram this late. Its kernel stays on time.
+    pub(crate) fn set_delay(&mut self, index: usize, delay: Duration) {
+        self.all[index].delay = delay;
+    }
+
+    /// Handles a datagram now, or after the delay of its first hop.
+    pub(super) fn receive_datagram(&mut self, to: Ipv4Addr, port: Port, datagram: &mut [u8]) {
+        let is_late = |index: &usize| self.all.get(*index).is_some_and(|it| !it.delay.is_zero());
+        let Some(index) = peer_index(to).filter(|it| port != Port::Kernel && is_late(it)) else {
+            self.handle_datagram(to, port, datagram);
+            return;
+        };
+        let due = self.now() + self.all[index].delay;
+        let peer = &mut self.all[index];
+        if peer.is_up && peer.delayed.len() < MAX_DELAYED {
+            peer.delayed.push_back((due, port, datagram.to_vec()));
+            self.timers.bring_forward(Timer::Delayed(index), due);
+        }
+    }
+
+    pub(super) fn read_delayed(&mut self, index: usize) {
+        let now = self.now();
+        let peer = &mut self.all[index];
+        let next = peer.delayed.pop_front_if(|(due, ..)| *due <= now);
+        if let Some((due, ..)) = peer.delayed.front() {
+            self.timers.set(Timer::Delayed(index), *due);
+        }
+        if let Some((_, port, mut datagram)) = next {
+            self.handle_datagram(self.all[index].address, port, &mut datagram);
+        }
+    }
+
     /// The pods' MTU.
     pub(super) fn mtu(&self) -> u16 {
         let seal = u16::try_from(sleeve::SEAL_LEN).expect("a few bytes");
@@ -34,7 +68,7 @@ impl Peers {
         let Some(router) = self
             .router
             .as_ref()
-            .filter(|it| peer.is_up && run != Some(it.run))
+            .filter(|it| peer.is_up && !self.has_router_stopped && run != Some(it.run))
         else {
             return;
         };
@@ -61,12 +95,7 @@ impl Peers {
     }
 
     /// Returns `None` if the datagram is for no running peer.
-    pub(super) fn handle_datagram(
-        &mut self,
-        to: Ipv4Addr,
-        port: Port,
-        datagram: &mut [u8],
-    ) -> Option<()> {
+    fn handle_datagram(&mut self, to: Ipv4Addr, port: Port, datagram: &mut [u8]) -> Option<()> {
         let first_hop = peer_index(to)?;
         let index = match port {
             Port::Sleeve => *self

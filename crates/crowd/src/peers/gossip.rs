@@ -59,6 +59,13 @@ impl Peers {
         }
     }
 
+    pub(super) fn announce_all(&mut self, index: usize) {
+        if self.all[index].is_up {
+            self.all[index].quiet = 0;
+            self.broadcast(index, PODS, self.all[index].pods.announce_all());
+        }
+    }
+
     fn announce(&mut self, index: usize, changes: u64) {
         if changes > 0 {
             self.all[index].quiet = 0;

@@ -17,7 +17,7 @@ use mesh::noise::{
 use wire::sleeve::{self, Header, Kind};
 use wire::{Encapsulation, PeerId};
 
-use super::peer::{Peer, RUN};
+use super::peer::Peer;
 use super::underlay::{Port, Underlay};
 use super::{Counts, seed};
 use crate::Options;
@@ -63,14 +63,14 @@ impl Link {
             mtu: router.mtu,
             sealed: true,
             trusted: Vec::from_iter((!options.encryption).then(|| Ipv4Net::default().into())),
-            ..LinkConfig::new(peer.id, RUN, random.u64(..))
+            ..LinkConfig::new(peer.id, peer.run, random.u64(..))
         };
         config.timing.idle = config.timing.idle_interval(options.nodes);
         let links = Links::new(config);
         let config = SessionConfig {
             id: peer.id,
             secrets: peer.secrets.clone(),
-            start: RUN,
+            start: peer.run,
             ciphers: vec![CipherChoice::Aes256Gcm],
             features: false,
             allowed: None,

@@ -15,7 +15,7 @@ use crate::cluster::peer_index;
 
 /// The time in which a new entry reaches all nodes.
 const SPREAD: Duration = Duration::from_millis(500);
-const PUBLISH: Duration = Duration::from_secs(1);
+pub(super) const PUBLISH: Duration = Duration::from_secs(1);
 const REDIAL: Duration = Duration::from_secs(2);
 const PING: Duration = Duration::from_secs(10);
 const DIGEST: Duration = Duration::from_secs(30);
@@ -41,12 +41,16 @@ impl Peers {
             .collect()
     }
 
-    /// Renews a peer's entry, and advertises it.
     pub(super) fn publish(&mut self, index: usize) {
-        let peer = &self.all[index];
-        if !peer.is_up {
-            return;
+        if self.all[index].is_up {
+            self.renew_entry(index);
         }
+    }
+
+    /// Renews a peer's entry, and advertises it.
+    pub(super) fn renew_entry(&mut self, index: usize) {
+        self.all[index].published = self.now();
+        let peer = &self.all[index];
         let others = peer.neighbours.iter().map(|other| &self.all[*other]);
         let mut ids: BTreeSet<_> = others.filter(|it| it.is_up).map(|it| it.id).collect();
         let router = self.connection_of(index).and(self.router.as_ref());
@@ -172,7 +176,10 @@ impl Peers {
         let run = hello.run;
         match self.router.replace(hello) {
             None => self.discover(router),
-            Some(last) if last.run != run => (0..self.all.len()).for_each(|it| self.introduce(it)),
+            Some(last) if last.run != run => {
+                self.has_router_stopped = false;
+                (0..self.all.len()).for_each(|it| self.introduce(it));
+            }
             Some(_) => {}
         }
     }
@@ -200,6 +207,10 @@ impl Peers {
         let is_replaced = |other, it: &Connection| other != id && it.peer == index && it.is_open;
         self.connections
             .retain(|other, it| !is_replaced(*other, it));
+        // The entry must be of the incarnation in the Hello.
+        if self.all[index].entry.as_ref().is_some_and(|it| it.left) {
+            self.renew_entry(index);
+        }
         self.send_entries(id, &[self.all[index].id]);
         self.send(id, Message::Need(self.all[index].dials));
         self.within(PUBLISH, Timer::Publish(index));
@@ -212,7 +223,7 @@ impl Peers {
 
     fn bucket_sums(&self) -> [u64; 64] {
         let entries = self.entries().chain(self.router_entry.as_deref());
-        stand_in::bucket_sums(entries.map(EncodedEntry::stamp))
+        stand_in::bucket_sums(entries.filter(|it| !it.left).map(EncodedEntry::stamp))
     }
 
     fn digest(&self) -> u64 {
@@ -229,7 +240,7 @@ impl Peers {
         }
     }
 
-    fn send_entries(&mut self, id: ConnectionId, wanted: &[PeerId]) {
+    pub(super) fn send_entries(&mut self, id: ConnectionId, wanted: &[PeerId]) {
         for part in wanted.chunks(ENTRIES) {
             let update = |peer| {
                 let bytes = self.all[*self.by_id.get(peer)?]
@@ -244,7 +255,7 @@ impl Peers {
         }
     }
 
-    fn send(&mut self, id: ConnectionId, message: Message) {
+    pub(super) fn send(&mut self, id: ConnectionId, message: Message) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.queue(&stand_in::encode(message, None));
         }

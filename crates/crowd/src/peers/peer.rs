@@ -1,8 +1,9 @@
 //! One stand-in node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::anyhow;
 use argon2::{Algorithm, Argon2, Params, Version};
@@ -20,8 +21,6 @@ use super::seed;
 use super::underlay::Port;
 use crate::cluster::{APPS, PASSWORD, PODS_PER_PEER, peer_address, peer_name};
 
-/// Peers never restart.
-pub(super) const RUN: u64 = 1;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(super) struct Peer {
@@ -31,10 +30,18 @@ pub(super) struct Peer {
     pub(super) secrets: Secrets,
     pub(super) signer: Signer,
     pub(super) is_up: bool,
+    /// Its incarnation.
+    pub(super) run: u64,
+    /// How long datagrams for its router wait.
+    pub(super) delay: Duration,
+    /// These datagrams, and when each is read.
+    pub(super) delayed: VecDeque<(Duration, Port, Vec<u8>)>,
     pub(super) neighbours: BTreeSet<usize>,
     /// Whether it has chosen the router as a neighbour.
     pub(super) dials: bool,
     pub(super) entry: Option<Arc<EncodedEntry>>,
+    /// When it signed that entry.
+    pub(super) published: Duration,
     /// The sequence number of its last broadcast.
     pub(super) sequence: u64,
     pub(super) pods: Pods,
@@ -71,9 +78,13 @@ impl Peer {
             },
             signer,
             is_up: true,
+            run: 1,
+            delay: Duration::ZERO,
+            delayed: VecDeque::new(),
             neighbours: BTreeSet::new(),
             dials: false,
             entry: None,
+            published: Duration::ZERO,
             sequence: 0,
             pods,
             quiet: random.u32(..64),
@@ -88,7 +99,7 @@ impl Peer {
             id: self.id,
             name: self.name.clone(),
             public_key: self.secrets.public,
-            run: RUN,
+            run: self.run,
             control_port: mesh::DEFAULT_PORT,
             vxlan_port: Port::Vxlan.number(),
             vni: Vni::DEFAULT,
@@ -105,8 +116,8 @@ impl Peer {
         let entry = Entry {
             id: self.id,
             version,
-            run: RUN,
-            left: false,
+            run: self.run,
+            left: !self.is_up,
             permanent: false,
             access: Some(mesh::Access::default()),
             roaming: false,

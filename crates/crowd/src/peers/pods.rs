@@ -6,7 +6,6 @@ use std::net::Ipv4Addr;
 use ipam::Range;
 use prost::Message;
 
-use super::peer::RUN;
 use crate::cluster::{labels, namespace, peer_address};
 
 /// Offsets in a peer's range.
@@ -17,6 +16,8 @@ const FIRST_POD: u128 = 3;
 const NODE: u64 = 1;
 
 pub(super) struct Pods {
+    /// Changes with each start of the peer, as in weft 0.3.
+    pub(super) run: u64,
     peer: usize,
     range: Range,
     /// Address and application, by the number of the record.
@@ -54,6 +55,7 @@ struct Record {
 impl Pods {
     pub(super) const fn new(peer: usize, range: Range) -> Self {
         Self {
+            run: 1,
             peer,
             range,
             running: BTreeMap::new(),
@@ -97,8 +99,16 @@ impl Pods {
     /// Answers a message if it is a request.
     pub(super) fn answer(&self, payload: &[u8]) -> Option<Vec<u8>> {
         let request = Announcement::decode(payload).ok()?;
-        let known = if request.run == RUN { request.since } else { 0 };
+        let known = if request.run == self.run {
+            request.since
+        } else {
+            0
+        };
         (request.upto == 0).then(|| self.announce(self.last.saturating_sub(known)))
+    }
+
+    pub(super) fn announce_all(&self) -> Vec<u8> {
+        self.announce(self.last)
     }
 
     /// Announces this many of the latest changes.
@@ -107,7 +117,7 @@ impl Pods {
         let numbers = [NODE].into_iter().chain(self.running.keys().copied());
         let (kept, new): (Vec<_>, _) = numbers.partition(|number| *number <= since);
         let announcement = Announcement {
-            run: RUN,
+            run: self.run,
             since,
             upto: self.last,
             last: self.last,

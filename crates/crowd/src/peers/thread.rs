@@ -116,7 +116,7 @@ impl Peers {
         let arrival = self.underlay.receive(port, buffer)?;
         self.counts.note_delay(arrival.waited, LATE_DATAGRAM);
         if !self.underlay.loses() {
-            self.handle_datagram(arrival.to, port, &mut buffer[..arrival.len]);
+            self.receive_datagram(arrival.to, port, &mut buffer[..arrival.len]);
         }
         Some(())
     }

@@ -18,16 +18,21 @@ pub(super) fn rest(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     // The router stores the pods of the controls within this time.
     bench.sleep(5 * SECOND)?;
     bench.api.store().traffic.clear();
-    let packets = bench.network.packets()?;
+    let (before, wakeups) = (bench.network.traffic()?, bench.router.wakeups());
     let handshakes = bench.counts()?.handshakes_received;
     let usage = bench.usage(|bench| bench.sleep(bench.options.seconds * SECOND))?;
-    let packets = bench.network.packets()? - packets;
+    let after = bench.network.traffic()?;
+    let wakeups = bench.router.wakeups().since(&wakeups);
     let traffic = take(&mut bench.api.store().traffic);
 
     bench.resting = usage.cpu_ms / usage.seconds;
     bench.note("CPU ms/s", bench.resting);
     bench.note("disk kB/s", usage.written_kb / usage.seconds);
+    bench.note("wake-ups/s", wakeups as f64 / usage.seconds);
+    let packets = after.tx_packets - before.tx_packets;
     bench.note("packets sent/s", packets as f64 / usage.seconds);
+    let bytes = after.tx_bytes - before.tx_bytes;
+    bench.note("kB sent/s", bytes as f64 / 1e3 / usage.seconds);
     let handshakes = bench.counts()?.handshakes_received - handshakes;
     bench.note("handshakes/s", f64::from(handshakes) / usage.seconds);
     note_heap(bench)?;
@@ -76,13 +81,13 @@ pub(super) fn churn(bench: &mut Bench<'_>, per_second: u32) -> anyhow::Result<()
 }
 
 pub(super) fn own_pods(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    let (mut times, packets) = (Vec::new(), bench.network.packets()?);
+    let (mut times, packets) = (Vec::new(), bench.network.traffic()?.tx_packets);
     let usage = bench.repeat(OWN_PODS, SECOND / 4, |bench| {
         times.push(bench.add_pod()?.as_secs_f64() * 1e3);
         Ok(())
     })?;
     bench.note("CPU ms above rest", usage.extra_ms / f64::from(OWN_PODS));
-    let packets = bench.network.packets()? - packets;
+    let packets = bench.network.traffic()?.tx_packets - packets;
     bench.note("packets sent", packets as f64 / f64::from(OWN_PODS));
     bench.note("ADD, ms", median(times).unwrap_or_default());
     Ok(())

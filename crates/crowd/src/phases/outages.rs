@@ -7,7 +7,7 @@ use crate::bench::{Bench, SECOND};
 use crate::cluster::{DELETED, peer_name};
 
 pub(super) fn loss(bench: &mut Bench<'_>) -> anyhow::Result<()> {
-    let lost = |bench: &Bench<'_>| bench.router.log().matches("link down").count();
+    let lost = |bench: &Bench<'_>| bench.router.lost_links().len();
     let (before, half) = (lost(bench), bench.options.seconds * SECOND / 2);
     let usage = bench.usage(|bench| {
         for (percent, duration) in [(30, half), (100, half), (0, 15 * SECOND)] {

@@ -11,12 +11,7 @@ const PODS: usize = 15;
 pub(super) fn start(bench: &mut Bench<'_>) -> anyhow::Result<()> {
     let options = bench.options;
     let patience = options.patience * SECOND;
-    // Encrypted frames never take the kernel path.
-    let path = if options.encryption {
-        "link"
-    } else {
-        "kernel path"
-    };
+    let path = options.path();
     let has_paths = bench.until(patience, SECOND / 2, || {
         ensure!(bench.router.pid().is_some(), "the router has ended");
         Ok(bench.router.count_up(path) * 100 >= options.nodes * 95)
@@ -49,10 +44,7 @@ pub(super) fn start(bench: &mut Bench<'_>) -> anyhow::Result<()> {
         "handshake messages to each peer",
         per_peer(counts.handshakes_received),
     );
-    bench.note(
-        "links lost",
-        bench.router.log().matches("link down").count() as f64,
-    );
+    bench.note("links lost", bench.router.lost_links().len() as f64);
     bench.note("links lost by peers", counts.links_lost);
     bench.note("API kB", api as f64 / 1e3);
     note_heap(bench)?;
