@@ -18,10 +18,12 @@ mod ipam;
 mod latency;
 mod lookups;
 mod machine;
+mod many;
 mod mesh;
 mod mtu;
 mod names;
 mod node;
+mod nodes;
 mod overhead;
 mod packet;
 mod pair;
@@ -68,6 +70,8 @@ enum Verb {
     Mtu(mtu::Args),
     /// Measure the time until routers have links to each other
     Mesh(mesh::Args),
+    /// Measure the start, rest and restarts of up to 250 real routers with encryption
+    Many(many::Args),
     /// Measure what a Kubernetes cluster of up to 10,000 stand-in nodes costs one real router
     Crowd(crowd::Args),
     /// Measure ADD and DEL of weft-cni, compared with the plugins bridge and host-local
@@ -140,6 +144,7 @@ fn main() -> ExitCode {
             Verb::Overhead(args) => overhead::run(&args, &interrupt),
             Verb::Mtu(args) => mtu::run(&args, &interrupt),
             Verb::Mesh(args) => mesh::run(&args, &interrupt),
+            Verb::Many(args) => many::run(&args, &interrupt),
             Verb::Crowd(args) => crowd::run(&args, &interrupt),
             Verb::Cni(args) => cni::run(&args, &interrupt),
             Verb::Packet(args) => packet::run(&args, &interrupt),

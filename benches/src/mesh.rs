@@ -1,24 +1,19 @@
 //! `weft-bench mesh`: measures how long routers need to have links to all others, when all start at
 //! once and when another one joins.
 
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use hostnet::link::VethRequest;
-use hostnet::netlink::Netlink;
-use hostnet::netns::NetNs;
-use hostnet::{Route, sysctl};
-use ipnet::{IpNet, Ipv4Net};
 use lab::interrupt::Interrupt;
 use tempfile::TempDir;
 
 use crate::bar::Bar;
 use crate::binaries::Binaries;
 use crate::cpu::CpuTime;
+use crate::nodes::{Nodes, address};
 use crate::pods;
 use crate::record::{Bench, Case, Metric, Output, Record};
 use crate::testbed::weft;
@@ -115,61 +110,18 @@ fn push(record: &mut Record, routers: u8, metric: Metric, time: Duration) {
 #[derive(Debug)]
 struct Cluster {
     directory: TempDir,
-    /// The namespace of the network, then those of the nodes.
-    names: Vec<String>,
-    nodes: Vec<NetNs>,
+    nodes: Nodes,
     routers: Vec<Child>,
 }
 
 impl Cluster {
-    /// Creates the network and `size` nodes, without routers.
-    ///
-    /// The network is routed, like in a data centre where each node has its own link. On one
-    /// Ethernet, every node would need an entry for every other one in the kernel's neighbour
-    /// table. All namespaces share this table, and its default limit of 1024 (`gc_thresh3`) is too
-    /// low for fifty nodes.
+    /// Creates `size` nodes without routers.
     fn new(size: u8) -> anyhow::Result<Self> {
-        let mut cluster = Self {
+        Ok(Self {
             directory: TempDir::with_prefix(pods::name("mesh-")).context("make a directory")?,
-            names: Vec::new(),
-            nodes: Vec::new(),
+            nodes: Nodes::create(size)?,
             routers: Vec::new(),
-        };
-        let network = cluster.namespace("net")?;
-        network.run(|| sysctl::write("net/ipv4/ip_forward", "1"))??;
-        let mut netlink = Netlink::open_in(&network)?;
-        for number in 1..=size {
-            let node = cluster.namespace(&format!("n{number}"))?;
-            let outside = format!("n{number}");
-            netlink.add_veth(&VethRequest {
-                host_up: true,
-                peer_ns: Some(&node),
-                ..VethRequest::new(&outside, "eth0", 1500)
-            })?;
-            let oif = index(&mut netlink, &outside)?;
-            netlink.add_address(oif, alone(GATEWAY))?;
-            netlink.add_route(&Route {
-                oif: Some(oif),
-                ..Route::to(alone(address(number)))
-            })?;
-            let mut inside = Netlink::open_in(&node)?;
-            let eth0 = index(&mut inside, "eth0")?;
-            inside.add_address(eth0, alone(address(number)))?;
-            inside.set_up(eth0)?;
-            inside.add_route(&Route {
-                onlink: true,
-                ..Route::default_via(GATEWAY.into(), eth0)
-            })?;
-            cluster.nodes.push(node);
-        }
-        Ok(cluster)
-    }
-
-    fn namespace(&mut self, what: &str) -> anyhow::Result<NetNs> {
-        let name = pods::name(what);
-        let namespace = NetNs::create(&name)?;
-        self.names.push(name);
-        Ok(namespace)
+        })
     }
 
     /// Starts routers at the same time, and waits until each has a link to every other.
@@ -187,7 +139,7 @@ impl Cluster {
                 // All have the first one as peer. The first one ignores its own address.
                 format!("--peer={}", address(if number == 1 { 2 } else { 1 })),
             ];
-            let node = &self.nodes[usize::from(number) - 1];
+            let node = &self.nodes.all[usize::from(number) - 1];
             let router = weft::start(&binaries.weft, node, &self.router(number), &arguments)?;
             self.routers.push(router);
         }
@@ -223,26 +175,5 @@ impl Drop for Cluster {
             let _ = router.kill();
             let _ = router.wait();
         }
-        for name in &self.names {
-            if let Err(error) = NetNs::remove(name) {
-                eprintln!("weft-bench: {error}");
-            }
-        }
     }
-}
-
-/// The network's end of each node's link.
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
-
-fn alone(address: Ipv4Addr) -> IpNet {
-    Ipv4Net::from(address).into()
-}
-
-fn index(netlink: &mut Netlink, name: &str) -> anyhow::Result<u32> {
-    Ok(netlink.link(name)?.context("the veth is gone")?.index)
-}
-
-/// Only used inside the cluster's namespaces.
-const fn address(number: u8) -> Ipv4Addr {
-    Ipv4Addr::new(10, 98, 0, number)
 }

@@ -35,6 +35,12 @@ impl Pods {
         Ok(pods)
     }
 
+    /// Opens them, in order.
+    pub(crate) fn open(&self) -> anyhow::Result<Vec<NetNs>> {
+        let open = |name: &String| Ok(NetNs::open(&NetNs::path(name))?);
+        self.names.iter().map(open).collect()
+    }
+
     /// Their names, which are also used as container IDs.
     pub(crate) fn names(&self) -> &[String] {
         &self.names

@@ -170,3 +170,24 @@ fn idle_fills_most_of_the_shortcut() {
     assert!(admitted > Some(8000), "{text}");
     assert_eq!(left_behind(), [""; 0]);
 }
+
+#[test]
+#[ignore = "needs root: .ci/full"]
+fn many_measures_each_phase_of_two_builds() {
+    let beside = env!("CARGO_BIN_EXE_weft-bench");
+    let short = ["--nodes=3", "--seconds=2", "--settle=0", "--labels=120"];
+    let output = weft_bench(&[&["many", "--beside", beside], &short[..]].concat());
+    let text = String::from_utf8(output.stdout).unwrap();
+    for row in [
+        "start: s until all pods talk",
+        "start: links lost",
+        "rest: wake-ups/s, each",
+        "one: kB of all, above rest",
+        "restart: s until all pods talk",
+    ] {
+        let cells = text.lines().find_map(|line| line.strip_prefix(row));
+        let both = cells.unwrap_or("").split_whitespace().take(2);
+        assert_eq!(both.flat_map(str::parse::<f64>).count(), 2, "{row}: {text}");
+    }
+    assert_eq!(left_behind(), [""; 0]);
+}
