@@ -1,7 +1,7 @@
 //! `weft-bench many`: what it costs real routers to start, to rest and to restart.
 //!
-//! A hundred routers saturate two cores. So nothing here asks a router: the figures come from /proc,
-//! the logs, the network's counters and one datagram between each pair of pods.
+//! A hundred routers saturate two cores. So nothing here asks a router: the figures come from
+//! /proc, the logs, the network's counters and one echo between each pair of pods.
 
 mod cluster;
 mod pairs;

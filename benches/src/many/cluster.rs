@@ -171,6 +171,7 @@ impl Cluster {
             config: &configuration(&self.routers[index].socket(), labels),
         };
         let output = loop {
+            self.routers[index].await_process()?;
             match self.nodes.all[index].run(|| call.run())? {
                 Ok(output) => break output,
                 Err(error) if Instant::now() > end => return Err(error),

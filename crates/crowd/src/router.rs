@@ -105,7 +105,11 @@ impl Router {
         while self.pid().is_none() && Instant::now() < end {
             thread::sleep(POLL_INTERVAL);
         }
-        self.pid().context("the router does not start")
+        self.pid().with_context(|| {
+            let log = self.log();
+            let last = log.lines().last().unwrap_or_default();
+            format!("the router does not start: {last}")
+        })
     }
 
     /// The process that does the work.
@@ -155,7 +159,7 @@ impl Router {
         Ok(self.earlier_cpu_ms + running)
     }
 
-    /// Reads the third field of each thread's `schedstat` (Documentation/scheduler/sched-stats.rst).
+    /// Reads each thread's `schedstat` (Documentation/scheduler/sched-stats.rst).
     pub fn wakeups(&self) -> Wakeups {
         let pids = [self.supervisor.child.id()].into_iter().chain(self.pid());
         let threads = pids.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")));
