@@ -8,14 +8,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::runtime::watcher::Event;
 use kube::{Api, Resource as _, ResourceExt as _};
+use tokio::sync::Notify;
 
 use super::annotations::{ADDRESS, ADDRESSES, Place, mistakes};
 use super::api::{ApiFailure, Cluster, call};
 use super::{Notice, Watched};
 use crate::shared::Shared;
 
-/// Interval between checks for new mistakes.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// Time to gather changes before a check.
+const CHECK_DELAY: Duration = Duration::from_secs(2);
 /// Pause after a failed request.
 const RETRY: Duration = Duration::from_secs(30);
 
@@ -24,6 +25,7 @@ const RETRY: Duration = Duration::from_secs(30);
 pub struct Hints {
     pods: Shared<BTreeMap<(String, String), OfPod>>,
     namespaces: Shared<BTreeMap<String, OfNamespace>>,
+    changed: Notify,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -49,6 +51,7 @@ impl Hints {
     pub(crate) fn note_pod(&self, event: &Watched<Pod>) {
         let key = |pod: &Pod| (pod.namespace().unwrap_or_default(), pod.name_any());
         let mut pods = self.pods.lock();
+        self.changed.notify_one();
         match event {
             Watched::Event(Event::Init) => pods.clear(),
             Watched::Event(Event::Delete(pod)) => drop(pods.remove(&key(pod))),
@@ -69,6 +72,7 @@ impl Hints {
     /// Follows the watch of the Namespaces.
     pub(crate) fn note_namespace(&self, event: &Watched<DynamicObject>) {
         let mut namespaces = self.namespaces.lock();
+        self.changed.notify_one();
         match event {
             Watched::Event(Event::Init) => namespaces.clear(),
             Watched::Event(Event::Delete(object)) => drop(namespaces.remove(&object.name_any())),
@@ -85,14 +89,16 @@ impl Hints {
 
     /// Publishes the Events of the node with this name. Never returns.
     pub(crate) async fn publish(&self, cluster: &Cluster, node: &str) {
-        let mut pause = INTERVAL;
+        let mut pause = CHECK_DELAY;
         loop {
-            tokio::time::sleep(std::mem::replace(&mut pause, INTERVAL)).await;
+            self.changed.notified().await;
+            tokio::time::sleep(std::mem::replace(&mut pause, CHECK_DELAY)).await;
             let pods = self.pods.lock().clone();
             for (key, mut pod) in pods {
                 if let Err(error) = self.check(cluster, node, &key.0, &mut pod).await {
                     tracing::debug!(%error, "no Event about a pod's annotations");
                     pause = RETRY;
+                    self.changed.notify_one();
                 }
                 let is_same = |known: &&mut OfPod| known.reference == pod.reference;
                 if let Some(known) = self.pods.lock().get_mut(&key).filter(is_same) {
