@@ -1,6 +1,6 @@
 # Limits what routers can do beyond RBAC. A router may only change the status of its own Node, but
 # not its labels, which determine where pods are placed. It may only create the ConfigMap of its
-# network's record, and only write a password into a Secret that has none.
+# network's record, write its own Registration, and write a password into a Secret that has none.
 #
 # Needs Kubernetes 1.30: kubectl apply -f admission.yaml. The Helm chart installs its own copy.
 apiVersion: admissionregistration.k8s.io/v1
@@ -21,6 +21,10 @@ spec:
         apiVersions: [v1]
         operations: [CREATE]
         resources: [configmaps]
+      - apiGroups: ["*"]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        resources: [registrations]
   matchConditions:
     - name: by-a-router
       # An additional network has the account weft-NAME.
@@ -40,6 +44,8 @@ spec:
         object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({}) &&
         object.metadata.?annotations.orValue({}) == oldObject.metadata.?annotations.orValue({})
       message: a router may not change a node's labels or annotations
+    - expression: request.resource.resource != "registrations" || object.metadata.name == variables.node
+      message: a router may write no Registration but that of its node
     - expression: request.resource.resource != "configmaps" || object.metadata.name == variables.account
       messageExpression: '"a router may create no ConfigMap but " + variables.account'
     - expression: >-

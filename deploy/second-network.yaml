@@ -10,6 +10,26 @@ metadata:
   labels:
     app.kubernetes.io/name: weft-vms
 ---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: registrations.weft-vms.internal
+  labels:
+    app.kubernetes.io/name: weft-vms
+spec:
+  group: weft-vms.internal
+  scope: Namespaced
+  names: {kind: Registration, plural: registrations}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          properties:
+            spec: {type: object, additionalProperties: {type: string}}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -54,6 +74,9 @@ rules:
     resources: [configmaps]
     resourceNames: [weft-vms]
     verbs: [get, patch]
+  - apiGroups: [weft-vms.internal]
+    resources: [registrations]
+    verbs: [get, list, create, patch, delete]
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [weft-vms-password]

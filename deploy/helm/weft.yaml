@@ -11,6 +11,27 @@ metadata:
   labels:
     app.kubernetes.io/name: weft
 ---
+# Each router registers in its own object, so that a new node does not rewrite the ConfigMap weft.
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  name: registrations.weft.internal
+  labels:
+    app.kubernetes.io/name: weft
+spec:
+  group: weft.internal
+  scope: Namespaced
+  names: {kind: Registration, plural: registrations}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      schema:
+        openAPIV3Schema:
+          type: object
+          properties:
+            spec: {type: object, additionalProperties: {type: string}}
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -82,6 +103,9 @@ rules:
     resources: [configmaps]
     resourceNames: [weft]
     verbs: [get, patch]
+  - apiGroups: [weft.internal]
+    resources: [registrations]
+    verbs: [get, list, create, patch, delete]
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [weft-password]

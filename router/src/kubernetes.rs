@@ -8,6 +8,7 @@ mod proxy_check;
 mod range;
 pub(crate) mod range_choice;
 mod reconciler;
+mod registration;
 mod removals;
 mod takeover;
 #[cfg(test)]
@@ -24,7 +25,8 @@ use hostnet::netlink::Netlink;
 use ipam::{PeerSpace, RangeId};
 use ipnet::IpNet;
 use mesh::Target;
-use tokio::time::{sleep, timeout};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, sleep_until, timeout};
 use wire::{PeerName, Trouble};
 
 use crate::conditions::{Conditions, unix_now};
@@ -109,6 +111,7 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
         trouble: Shared::default(),
         node_labels: NodeLabels::default(),
         removals: RemovalWatch::default(),
+        changes: Mutex::new(handles.node.clone()),
     };
     let (node, conditions) = (handles.settings.name.as_str(), &handles.conditions);
     if settings.is_range_open && !fabric.confirm_range(&cluster).await {
@@ -134,7 +137,12 @@ async fn watch(handles: Handles, cluster: Cluster) -> Ended {
     };
     // Unoptimised code copies each future several times, which would overflow the stack.
     let of_pod_network = Box::pin(of_pod_network);
-    let nodes = Box::pin(keep(cluster.clone(), options, &fabric));
+    let nodes = Box::pin(keep(
+        cluster.clone(),
+        options,
+        &handles.reporter.loops,
+        &fabric,
+    ));
     let events = Box::pin(publish_events(node, &handles.reporter, &cluster));
     let all = async { tokio::join!(nodes, of_pod_network, events) };
     tokio::select! {
@@ -182,7 +190,9 @@ async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
     let mut has_warned = false;
     loop {
         // The status has all peers.
-        sleep((reporter.node.pace().await * 200).clamp(EVENTS, EVENTS * 8)).await;
+        let intervals = (reporter.node.pace().await * 200).as_secs() / EVENTS.as_secs();
+        let intervals = u32::try_from(intervals.clamp(1, 8)).unwrap_or(1);
+        sleep_until(reporter.loops.next(EVENTS * intervals)).await;
         let Ok(status) = reporter.status().await else {
             continue;
         };
@@ -272,6 +282,8 @@ struct NodeActions<'a> {
     handles: &'a Handles,
     node_labels: NodeLabels,
     removals: RemovalWatch,
+    /// A handle that remembers which changes were seen.
+    changes: Mutex<NodeHandle>,
     within: Option<Selection>,
     /// Since when the API server is unavailable, and the reason once the condition is raised.
     trouble: Shared<Option<(Instant, Option<String>)>>,
@@ -368,6 +380,23 @@ impl RouterActions for NodeActions<'_> {
             names.into_iter().filter(|name| !is_reached(name)).collect()
         });
         read.await.unwrap_or_default()
+    }
+
+    async fn updated_peers(&self) -> BTreeSet<String> {
+        let read = self.handles.node.read(|node, now| {
+            // Removals and Registrations came with the same release.
+            let updated = node
+                .mesh()
+                .peers(now)
+                .into_iter()
+                .filter(|peer| peer.can_remove);
+            updated.map(|peer| peer.name.to_string()).collect()
+        });
+        read.await.unwrap_or_default()
+    }
+
+    async fn changed(&self) {
+        self.changes.lock().await.changed().await;
     }
 
     async fn pace(&self) -> Duration {

@@ -16,6 +16,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ConfigMap, PodSpec, Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -93,6 +94,7 @@ fn every_object_is_valid() {
                 "Role" => drop(read::<Role>(&object)),
                 "RoleBinding" => drop(read::<RoleBinding>(&object)),
                 "ConfigMap" => drop(read::<ConfigMap>(&object)),
+                "CustomResourceDefinition" => drop(read::<CustomResourceDefinition>(&object)),
                 "DaemonSet" => drop(read::<DaemonSet>(&object)),
                 "NetworkAttachmentDefinition" => {
                     let config = object["spec"]["config"].as_str().unwrap();
@@ -113,7 +115,7 @@ fn every_object_is_valid() {
             kinds.insert(kind);
         }
     }
-    assert_eq!(kinds.len(), 11);
+    assert_eq!(kinds.len(), 12);
     let listed = objects("kustomization.yaml");
     assert_eq!(listed[0]["resources"], serde_json::json!(["weft.yaml"]));
 }
@@ -169,6 +171,11 @@ fn rbac_only_allows_what_is_used() {
                 "get configmaps weft",
                 "get configmaps kube-proxy,kubeadm-config",
                 "patch configmaps weft",
+                "get registrations",
+                "list registrations",
+                "create registrations",
+                "patch registrations",
+                "delete registrations",
                 "get secrets weft-password",
                 "patch secrets weft-password",
                 "get secrets weft.removed",

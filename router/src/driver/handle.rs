@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use control::{ApiError, IpamStatus, Left, RemoveRequest, Removed, Targets};
@@ -56,7 +54,7 @@ pub struct NodeHandle {
     /// The number of the last change of a peer.
     pub(super) revision: watch::Receiver<u64>,
     /// `weft rmpeer` has run, and the cluster's record does not say so yet.
-    pub(super) manual_removal: Arc<AtomicBool>,
+    pub(super) manual_removal: watch::Sender<bool>,
 }
 
 /// Reads the node at a time of its clock.
@@ -458,9 +456,20 @@ impl NodeHandle {
         !is_inside && self.read(summary).await.flatten().is_some_and(has_room)
     }
 
+    /// Returns when a peer or the owners of addresses have changed since this handle's last call,
+    /// or a manual removal is pending.
+    pub(crate) async fn changed(&mut self) {
+        let mut removal = self.manual_removal.subscribe();
+        tokio::select! {
+            _ = removal.wait_for(|is_pending| *is_pending) => {}
+            () = crate::reconcile::changed(&mut self.revision) => {}
+            () = crate::reconcile::changed(&mut self.owners) => {}
+        }
+    }
+
     /// Returns whether `weft rmpeer` has run since the last call.
     pub fn take_manual_removal(&self) -> bool {
-        self.manual_removal.swap(false, Relaxed)
+        self.manual_removal.send_replace(false)
     }
 
     /// Removes a node that is gone: this one takes over its part of the pool, and more if the
@@ -475,7 +484,7 @@ impl NodeHandle {
             false => node::Request::Remove { name, forget },
         };
         let removed: node::addresses::Removed = self.ask_pool(request).await?;
-        self.manual_removal.store(true, Relaxed);
+        self.manual_removal.send_replace(true);
         let reserved = removed.reserved.iter().map(ToString::to_string);
         let reserved_blocks: Vec<String> = reserved.collect();
         Ok(Removed {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Once};
 
 use control::Network;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition};
@@ -33,9 +33,11 @@ pub(crate) const FIRST_NODES: u16 = 100;
 pub struct Cluster {
     client: Client,
     /// Name of the network's record.
-    record: String,
+    pub(super) record: String,
     /// Whether the Secret has had a password.
     pub(super) has_password: Arc<AtomicBool>,
+    /// Logs that the manifest is outdated.
+    pub(super) lacks_registrations: Arc<Once>,
 }
 
 /// Why a request failed.
@@ -84,6 +86,9 @@ pub enum ApiFailure {
 pub(crate) struct Record {
     pub(crate) data: BTreeMap<String, String>,
     pub(crate) version: Option<String>,
+    pub(crate) uid: String,
+    /// Whether this node's keys in `data` come from its Registration.
+    pub(crate) has_registration: bool,
 }
 
 impl Cluster {
@@ -110,6 +115,7 @@ impl Cluster {
             client,
             record,
             has_password: Arc::default(),
+            lacks_registrations: Arc::new(Once::new()),
         })
     }
 
@@ -119,6 +125,7 @@ impl Cluster {
             client: connection::client(config).expect("valid test configuration"),
             record: record_of(&Network::default()),
             has_password: Arc::default(),
+            lacks_registrations: Arc::new(Once::new()),
         }
     }
 
@@ -194,6 +201,8 @@ impl Cluster {
         Ok(got.map(|found| Record {
             version: found.metadata.resource_version,
             data: found.data.unwrap_or_default(),
+            uid: found.metadata.uid.unwrap_or_default(),
+            has_registration: false,
         }))
     }
 

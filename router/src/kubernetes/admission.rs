@@ -6,7 +6,7 @@
 //! | removal | trace in the record |
 //! | --- | --- |
 //! | the Node is deleted or out of service | a successor is named first, and the registration ends with it |
-//! | `weft rmpeer` | each node that learns of it writes `no` |
+//! | `weft rmpeer` | each node that learns of it writes `no`, or recalls the Registration |
 //! | `weft rmpeer --reset-pool` | the range has another ID |
 //!
 //! Restoring an older etcd undoes a `no`. If the removed node then returns without peers, nobody
@@ -20,13 +20,16 @@ use wire::PeerName;
 
 use super::cluster::{is_gone, node_key, successor_key};
 use super::reconciler::{Members, Reconciler, RouterActions};
+use super::registration::self_registered;
 use crate::inventory::Nodes;
-use crate::kube::ApiFailure;
+use crate::kube::api::{ApiFailure, Record};
 
 /// Time for peers to answer first. They also notice a state directory that is out of date.
 const PEERS_FIRST: Duration = Duration::from_secs(5);
 pub(super) const YES: &str = "yes";
 pub(super) const NO: &str = "no";
+/// Like [`NO`], for a node whose Registration another node has moved into the ConfigMap.
+pub(super) const RECALLED: &str = "recalled";
 
 /// The key of a node's entry.
 pub(super) fn admitted_key(name: &str) -> String {
@@ -40,13 +43,13 @@ pub(super) struct AdmissionState {
     pub(super) is_recorded: bool,
     /// Whether the record has had `yes` for this admission. It must not get it again: the node may
     /// have been removed without hearing of it.
-    was_recorded: bool,
+    pub(super) was_recorded: bool,
     /// Whether the record was asked, or a peer has answered.
     pub(super) is_decided: bool,
     /// Whether `weft rmpeer` has run here. This router may not know the Node.
     pub(super) has_removed: bool,
     /// Removed nodes for which the record has no `yes`.
-    revoked: BTreeSet<PeerName>,
+    pub(super) revoked: BTreeSet<PeerName>,
 }
 
 impl<F: RouterActions> Reconciler<'_, F> {
@@ -67,7 +70,10 @@ impl<F: RouterActions> Reconciler<'_, F> {
             // The replaced router may be of weft 0.2, and may return.
             if !self.admission.was_recorded && !self.actions.is_on_trial() {
                 let changes = [(admitted_key(me), Some(YES)), (successor_key(uid), None)];
-                self.cluster.change_record(None, &changes).await?;
+                if self.write_own(uid, Some(YES), &changes).await? && self.range.is_small {
+                    // The keys may move now.
+                    self.range.settled = None;
+                }
                 (self.admission.is_recorded, self.admission.was_recorded) = (true, true);
             }
             return self.revoke(nodes, members).await;
@@ -77,9 +83,9 @@ impl<F: RouterActions> Reconciler<'_, F> {
             self.admission.is_recorded = false;
         }
         if !self.admission.is_decided && self.started.elapsed() >= PEERS_FIRST {
-            let record = self.cluster.record().await?.unwrap_or_default();
+            let record = self.own_record(nodes).await?.unwrap_or_default();
             let range = self.actions.range().await.range;
-            if range.is_some_and(|range| admits(&record.data, me, uid, range)) {
+            if range.is_some_and(|range| admits(&record, me, uid, range)) {
                 tracing::info!("admitted by the cluster's record");
                 self.actions.confirm_membership().await;
             }
@@ -88,8 +94,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
         Ok(())
     }
 
-    /// Writes `no` for nodes that were removed by hand.
-    async fn revoke(&mut self, nodes: &Nodes, members: &Members) -> Result<(), ApiFailure> {
+    /// Ends the admission of nodes that were removed by hand.
+    pub(super) async fn revoke(
+        &mut self,
+        nodes: &Nodes,
+        members: &Members,
+    ) -> Result<(), ApiFailure> {
         let removed = members
             .removed
             .iter()
@@ -97,6 +107,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let removed: BTreeSet<_> = removed.cloned().collect();
         if !removed.is_subset(&self.admission.revoked) {
             let record = self.cluster.record().await?.unwrap_or_default();
+            let new = Vec::from_iter(&removed - &self.admission.revoked);
+            self.recall(&record, &new, members).await?;
             let keys = removed.iter().map(|name| admitted_key(name.as_str()));
             let keys = keys.filter(|key| record.data.get(key).is_some_and(|value| value == YES));
             let changes: Vec<_> = keys.map(|key| (key, Some(NO))).collect();
@@ -117,12 +129,14 @@ pub(super) fn is_intact(record: &BTreeMap<String, String>, name: &str, uid: &str
         && !record.contains_key(&successor_key(uid))
 }
 
-fn admits(record: &BTreeMap<String, String>, me: &str, uid: &str, range: RangeId) -> bool {
-    let mut registered = record.keys().filter_map(|key| key.strip_prefix("node."));
-    is_intact(record, me, uid)
-        && record.get("id") == Some(&range.to_string())
-        // A node without an entry runs weft 0.2, which records no `weft rmpeer`.
-        && registered.all(|name| record.contains_key(&admitted_key(name)))
+fn admits(record: &Record, me: &str, uid: &str, range: RangeId) -> bool {
+    let mut others = self_registered(record).filter(|name| *name != me);
+    let has_entry = |name: &str| record.data.contains_key(&admitted_key(name));
+    is_intact(&record.data, me, uid)
+        && record.data.get("id") == Some(&range.to_string())
+        // A node without an entry runs weft 0.2, which records no `weft rmpeer`. weft 0.3.0 records
+        // none in a Registration.
+        && others.all(|name| !record.has_registration && has_entry(name))
 }
 
 #[cfg(test)]
@@ -141,9 +155,22 @@ mod tests {
             ("admitted.b", NO),
         ];
         let intact = BTreeMap::from(intact.map(|(key, value)| (key.to_owned(), value.to_owned())));
-        assert!(admits(&intact, "a", "1", range));
+        let admits = |data: &BTreeMap<_, _>, has_registration| {
+            let record = Record {
+                data: data.clone(),
+                has_registration,
+                ..Record::default()
+            };
+            admits(&record, "a", "1", range)
+        };
+        assert!(admits(&intact, false));
+        assert!(!admits(&intact, true), "b may run 0.3.0");
+        let mut recalled = intact.clone();
+        recalled.insert(admitted_key("b"), RECALLED.to_owned());
+        assert!(admits(&recalled, true));
         for (key, value) in [
             ("admitted.a", Some(NO)),
+            ("admitted.a", Some(RECALLED)),
             ("admitted.a", None),
             ("admitted.b", None),
             ("node.a", Some("0")),
@@ -154,7 +181,7 @@ mod tests {
             let mut record = intact.clone();
             record.remove(key);
             record.extend(value.map(|value| (key.to_owned(), value.to_owned())));
-            assert!(!admits(&record, "a", "1", range), "{key}: {value:?}");
+            assert!(!admits(&record, false), "{key}: {value:?}");
         }
     }
 }

@@ -166,8 +166,8 @@ impl Departures {
     }
 
     /// Whether a member is absent that is not deferred.
-    pub fn is_waiting(&self) -> bool {
-        self.since.len() > self.deferred.len()
+    pub fn is_waiting(&self, now: Duration) -> bool {
+        self.since.len() > self.deferred.values().filter(|until| now < **until).count()
     }
 
     /// A member is not due again before this time.

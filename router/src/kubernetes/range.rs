@@ -12,8 +12,10 @@ use wire::{PeerName, Trouble};
 
 use super::admission::{admitted_key, is_intact};
 use super::cluster::{
-    BlockTask, Search, block_tasks, deleted_key, freed_key, is_gone, node_key, registered,
+    BlockTask, MOST_TARGETS, Search, block_tasks, deleted_key, freed_key, is_gone, node_key,
+    registered,
 };
+use super::node_list::is_among_first;
 use super::reconciler::{Reconciler, RouterActions};
 use crate::inventory::Nodes;
 use crate::kube::api::{ApiFailure, FIRST_NODES, Record};
@@ -64,23 +66,36 @@ pub(crate) struct RangeState {
     pub(super) first_have_none: bool,
     /// When the record was last found to be correct.
     pub(super) settled: Option<Instant>,
-    /// The size of the record then, in pages of Nodes.
+    /// About the size of the ConfigMap then, in pages of Nodes. It is random, so that the nodes of
+    /// a rolling update do not leave a large ConfigMap together.
     pages: u32,
+    /// Whether that was less than one page.
+    pub(super) is_small: bool,
+    /// The first Nodes that may run weft 0.3.0, unless this one is in the ConfigMap too.
+    pub(super) listed: BTreeSet<String>,
 }
 
 impl RangeState {
-    fn note_routers(&mut self, record: &Record, nodes: &Nodes, me: &str) {
-        let (page, names) = (usize::from(FIRST_NODES), || {
-            registered(&record.data).map(|(name, _)| name)
-        });
-        let others = names().filter(|name| *name != me && nodes.contains_key(*name));
-        self.routers = others.take(page).map(str::to_owned).collect();
-        self.first_have_none = names().next().is_some()
-            && !nodes
-                .keys()
-                .take(page)
-                .any(|name| self.routers.contains(name));
-        self.pages = u32::try_from(names().count() / page).unwrap_or(1);
+    /// `sample` has the lowest names with a Registration.
+    fn note_routers(&mut self, record: &Record, sample: &[String], nodes: &Nodes, me: &str) {
+        let page = usize::from(FIRST_NODES);
+        let listed = || registered(&record.data).map(|(name, _)| name);
+        let names = || sample.iter().map(String::as_str).chain(listed());
+        let is_other = |name: &&str| *name != me && nodes.contains_key(*name);
+        self.routers = names()
+            .filter(is_other)
+            .take(page)
+            .map(str::to_owned)
+            .collect();
+        let is_listed = !record.has_registration && record.data.contains_key(&node_key(me));
+        let others = listed().filter(|name| !is_listed && is_other(name));
+        self.listed = others.take(page).map(str::to_owned).collect();
+        self.first_have_none = names()
+            .min()
+            .is_some_and(|name| !is_among_first(nodes, name));
+        let pages = u32::try_from(listed().count() / page).unwrap_or(1);
+        let random = u32::from_ne_bytes(random::bytes().unwrap_or_default());
+        (self.pages, self.is_small) = (pages.div_ceil(2) + random % pages.max(1), pages == 0);
     }
 }
 
@@ -111,10 +126,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if settled.is_some_and(|at| at.elapsed() < self.options.look * looks) {
             return Ok(());
         }
-        let mut record = self.cluster.record().await?;
+        let mut record = self.own_record(nodes).await?;
         let me = self.options.me.as_str();
         if let Some(record) = &record {
-            self.range.note_routers(record, nodes, me);
+            let limit = u32::try_from(MOST_TARGETS + 1).ok();
+            let sample = self.cluster.registered(limit).await?;
+            self.range.note_routers(record, &sample, nodes, me);
         }
         let own = record.as_ref().zip(nodes.get(me));
         self.admission.is_recorded =
@@ -171,6 +188,9 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if self.list.is_complete && (is_lowest || (is_current && self.rank(nodes) == 0)) {
             self.free_blocks(nodes, &view, &record).await?;
         }
+        if !view.awaits_record && (settled.is_some() || self.range.is_small) {
+            self.leave_config_map(nodes, &record).await?;
+        }
         // The node gets no block while it waits for the record.
         self.range.settled = (!view.awaits_record && !is_new).then(Instant::now);
         Ok(())
@@ -199,7 +219,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         self.range.is_read = true;
         // After registration, no node frees the block.
         self.register(nodes).await?;
-        let record = self.cluster.record().await?;
+        let record = self.own_record(nodes).await?;
         if known {
             let freed = record
                 .as_ref()

@@ -242,7 +242,7 @@ mod tests {
                 .into();
             let record = Record {
                 data,
-                version: None,
+                ..Record::default()
             };
             assert_eq!(recorded(&record, last.parse().ok()), taken.parse().ok());
         }

@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use ipam::RangeId;
 use ipnet::IpNet;
 use kube::runtime::watcher;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 use wire::PeerName;
 
 use super::admission::{AdmissionState, NO, admitted_key};
@@ -25,10 +25,14 @@ use crate::inventory::Nodes;
 use crate::kube::api::{ApiFailure, Cluster, FIRST_NODES};
 use crate::kube::slim_node::SlimNode;
 use crate::kube::{Watched, watched};
+use crate::reconcile::liveness::Loops;
 use crate::shared::random;
 
 /// [Pauses](node::pace) between two comparisons of Nodes and members while they agree.
 const PAUSES_AT_REST: u32 = 20;
+
+/// Intervals from one turn to the next at rest.
+const INTERVALS_AT_REST: u32 = 10;
 
 /// Grace periods without a router of the first page, after which this one does their work.
 const GRACES_ALONE: u32 = 6;
@@ -61,6 +65,12 @@ pub trait RouterActions: Send + Sync {
 
     /// Those of these nodes that the mesh does not reach.
     fn unreached(&self, names: Vec<String>) -> impl Future<Output = BTreeSet<String>> + Send;
+
+    /// The peers that are known to run a release with Registrations.
+    fn updated_peers(&self) -> impl Future<Output = BTreeSet<String>> + Send;
+
+    /// Returns when a peer or the address pool has changed. Has to be cancel safe.
+    fn changed(&self) -> impl Future<Output = ()> + Send;
 
     /// The [`node::pace`] of the mesh.
     fn pace(&self) -> impl Future<Output = Duration> + Send;
@@ -139,7 +149,7 @@ pub struct ReconcilerOptions {
     pub watch_secs: u32,
     /// First and longest pause after a failed watch. Up to the same time is added at random.
     pub pauses: [Duration; 2],
-    /// Interval between checks.
+    /// Interval between checks while something changes.
     pub turn: Duration,
     /// Interval between reads of the cluster's record while nothing changes.
     pub look: Duration,
@@ -148,7 +158,12 @@ pub struct ReconcilerOptions {
 }
 
 /// Never returns.
-pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions, actions: &F) {
+pub async fn keep<F: RouterActions>(
+    cluster: Cluster,
+    options: ReconcilerOptions,
+    loops: &Loops,
+    actions: &F,
+) {
     let departures = Departures::new(options.grace);
     let mut reconciler = Reconciler {
         cluster,
@@ -158,6 +173,7 @@ pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions
         started: Instant::now(),
         listed: Instant::now(),
         compared: None,
+        changed: Instant::now(),
         unreached: BTreeSet::new(),
         reaches_any: false,
         reached_first: Instant::now(),
@@ -173,13 +189,21 @@ pub async fn keep<F: RouterActions>(cluster: Cluster, options: ReconcilerOptions
         admission: AdmissionState::default(),
         taken_over: BTreeSet::new(),
     };
-    let mut turns = interval(reconciler.options.turn);
-    turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut stream = reconciler.watch();
+    let (mut stream, mut due) = (reconciler.watch(), None);
     loop {
+        let is_at_rest = reconciler.is_at_rest();
+        let intervals = if is_at_rest { INTERVALS_AT_REST } else { 1 };
+        let next = loops.next(reconciler.options.turn * intervals);
+        // Events must not delay a turn.
+        let next = *due.insert(due.map_or(next, |due| next.min(due)));
         let needs_other_watch = tokio::select! {
             Some(event) = stream.next() => reconciler.take(event),
-            _ = turns.tick() => {
+            () = actions.changed(), if is_at_rest => {
+                reconciler.changed = Instant::now();
+                false
+            }
+            () = sleep_until(next) => {
+                due = None;
                 reconciler.turn().await;
                 reconciler.lists_again()
             }
@@ -200,7 +224,9 @@ pub(crate) struct Reconciler<'a, F> {
     listed: Instant,
     /// When the Nodes were last compared with the mesh and the members. `None` if that is urgent.
     pub(super) compared: Option<Instant>,
-    /// The other Nodes that the mesh did not reach then.
+    /// When something last changed, failed or was pending.
+    changed: Instant,
+    /// The other Nodes that the mesh did not reach in the last comparison.
     pub(super) unreached: BTreeSet<String>,
     /// Whether it reached any.
     pub(super) reaches_any: bool,
@@ -289,22 +315,43 @@ impl<F: RouterActions> Reconciler<'_, F> {
         is_due
     }
 
-    /// The number of running nodes with a lower name.
+    /// The number of running nodes with a lower name. For a node with a Registration, those do not
+    /// count that may not know Registrations.
     pub(super) fn rank(&self, nodes: &Nodes) -> u32 {
         let lower = nodes
             .keys()
             .take_while(|name| name.as_str() < self.options.me.as_str());
         let running = lower.filter(|name| !self.unreached.contains(*name) && !is_gone(nodes, name));
+        let running = running.filter(|name| !self.range.listed.contains(*name));
         u32::try_from(running.count()).unwrap_or(u32::MAX)
+    }
+
+    /// Whether a comparison has followed the last change, and nothing is pending.
+    fn is_at_rest(&self) -> bool {
+        let dials_in_rounds = self.unreached.len() > MOST_TARGETS
+            && (self.list.is_complete || !self.connected.is_empty());
+        let is_recorded = self.range.settled.is_some() && self.admission.was_recorded;
+        self.compared
+            .is_some_and(|at| at > self.changed + self.options.turn)
+            && !self.list.has_changed
+            && self.failed.is_none()
+            && !dials_in_rounds
+            && !self.departures.is_waiting(self.started.elapsed())
+            && self.taken_over.is_empty()
+            && (is_recorded || !self.options.starts_range)
     }
 
     /// Whether to compare all Nodes with the mesh and the members in this turn.
     async fn compares(&mut self) -> bool {
         let is_settled = self.connected.is_empty()
-            && !self.departures.is_waiting()
+            && !self.departures.is_waiting(self.started.elapsed())
             && self.taken_over.is_empty()
             && self.admission.is_decided;
-        let pause = self.actions.pace().await * if is_settled { PAUSES_AT_REST } else { 2 };
+        let pause = match self.is_at_rest() {
+            // Keeps `reached_first` current.
+            true => self.options.grace * GRACES_ALONE / 3,
+            false => self.actions.pace().await * if is_settled { PAUSES_AT_REST } else { 2 },
+        };
         let is_due = self.compared.is_none_or(|at| at.elapsed() >= pause);
         if is_due {
             self.compared = Some(Instant::now());
@@ -316,6 +363,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let mut trouble = self.failed.clone();
         if let Some(nodes) = self.list.nodes.clone() {
             if std::mem::take(&mut self.list.has_changed) {
+                self.changed = Instant::now();
                 self.actions.nodes(&nodes, self.list.is_complete);
             }
             if std::mem::take(&mut self.list.is_urgent) {
@@ -340,6 +388,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
                 },
             ] {
                 if let Err(error) = result {
+                    self.changed = Instant::now();
                     trouble.get_or_insert_with(|| error.to_string());
                 }
             }
@@ -437,8 +486,9 @@ impl<F: RouterActions> Reconciler<'_, F> {
                 (!self.actions.is_on_trial()).then_some(NO),
             ));
         }
-        match self.cluster.change_record(None, &changes).await {
-            Ok(()) => self.registered = Some(own.uid.clone()),
+        let admitted = (!self.admission.is_recorded).then_some(NO);
+        match self.write_own(&own.uid, admitted, &changes).await {
+            Ok(_) => self.registered = Some(own.uid.clone()),
             // There is no record yet, or the range does not use one.
             Err(ApiFailure::NotFound { .. }) => {
                 self.registered = (!self.options.starts_range).then(|| own.uid.clone());
@@ -469,6 +519,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
             return Ok(());
         }
         if !self.actions.is_ready().await {
+            self.changed = Instant::now();
             return Ok(());
         }
         self.cluster.set_network_available(me).await?;
@@ -484,8 +535,6 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if !self.list.is_complete {
             return admission;
         }
-        self.take_over_gone(nodes, &members.others)
-            .await
-            .and(admission)
+        self.take_over_gone(nodes, &members).await.and(admission)
     }
 }

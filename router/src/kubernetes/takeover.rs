@@ -7,25 +7,25 @@ use wire::PeerName;
 
 use super::admission::admitted_key;
 use super::cluster::{Task, deleted_key, node_key, registered, successor_key, taken_over, task};
-use super::reconciler::{Reconciler, RouterActions};
+use super::reconciler::{Members, Reconciler, RouterActions};
 use crate::inventory::Nodes;
 use crate::kube::api::{ApiFailure, Record, facts};
 use crate::shared::clock::since_1970;
 
-/// Most nodes in one turn. Each costs a request.
+/// Most nodes in one turn. Each costs up to three requests.
 const BATCH: usize = 256;
 
 impl<F: RouterActions> Reconciler<'_, F> {
     pub(super) async fn take_over_gone(
         &mut self,
         nodes: &Nodes,
-        members: &[PeerName],
+        members: &Members,
     ) -> Result<(), ApiFailure> {
         let (now, me) = (self.started.elapsed(), self.options.me.clone());
-        let mut due = self
-            .departures
-            .due(me.as_str(), nodes, members, self.rank(nodes), now);
-        self.remove_finished(members).await?;
+        let mut due =
+            self.departures
+                .due(me.as_str(), nodes, &members.others, self.rank(nodes), now);
+        self.remove_finished(&members.others).await?;
         // A router runs until its pod is deleted, usually for most of a minute.
         let names = due.iter().map(PeerName::to_string).collect();
         let stopped = self.actions.unreached(names).await;
@@ -40,9 +40,13 @@ impl<F: RouterActions> Reconciler<'_, F> {
             return Ok(());
         }
         // The watch may be behind.
-        let record = self.cluster.record().await?.unwrap_or_default();
+        let mut record = self.cluster.record().await?.unwrap_or_default();
+        due.truncate(BATCH);
+        if self.recall(&record, &due, members).await? {
+            record = self.cluster.record().await?.unwrap_or_default();
+        }
         let (mut claims, mut ours) = (Vec::new(), Vec::new());
-        for name in due.into_iter().take(BATCH) {
+        for name in due {
             match task(&record.data, name.as_str(), me.as_str(), nodes) {
                 Task::NotOurs => self.departures.defer(name, now + self.options.look),
                 Task::Theirs(_) => self.departures.defer(name, now + self.options.grace),
@@ -124,19 +128,25 @@ impl<F: RouterActions> Reconciler<'_, F> {
             .members()
             .await
             .filter(|members| members.is_admitted && self.rank(nodes) == 0);
-        let Some(members) = members.map(|members| BTreeSet::from_iter(members.others)) else {
+        let Some(members) = members else {
             return Ok(());
         };
-        let all = registered(&record.data)
-            .filter_map(|(name, uid)| Some((name.parse::<PeerName>().ok()?, uid)));
-        let left =
-            all.filter(|(name, _)| !nodes.contains_key(name.as_str()) && !members.contains(name));
+        let others = BTreeSet::from_iter(members.others.iter().map(PeerName::as_str));
+        let unlisted = self.cluster.registered(None).await?;
+        let all = registered(&record.data).map(|(name, uid)| (name, Some(uid)));
+        let all = all.chain(unlisted.iter().map(|name| (name.as_str(), None)));
+        let left = all.filter(|(name, _)| !nodes.contains_key(*name) && !others.contains(name));
+        let left = left.filter_map(|(name, uid)| Some((name.parse::<PeerName>().ok()?, uid)));
+        let mut recalled = Vec::new();
         for (name, uid) in Vec::from_iter(left.take(BATCH)) {
             if self.cluster.node(name.as_str()).await?.is_none() {
-                self.taken_over.insert((name, uid.clone()));
+                match uid {
+                    Some(uid) => self.taken_over.extend([(name, uid.clone())]),
+                    None => recalled.push(name),
+                }
             }
         }
-        Ok(())
+        self.recall(record, &recalled, &members).await.map(drop)
     }
 
     /// Removes nodes from the record that have no addresses left.

@@ -2,6 +2,7 @@ mod apiserver;
 mod large;
 mod outages;
 mod password;
+mod registrations;
 mod secret;
 
 use std::collections::BTreeSet;
@@ -11,11 +12,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ipam::RangeId;
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use wire::PeerName;
 
 use super::{Members, RangeView, ReconcilerOptions, Refused, Report, RouterActions, keep};
 use crate::kube::*;
+use crate::reconcile::liveness::Loops;
 use crate::reconcile::tests::step_clock;
 use apiserver::{ApiServer, Fault};
 
@@ -44,6 +47,11 @@ struct Recorder {
     forgotten: Mutex<Vec<PeerName>>,
     report: Mutex<Option<Report>>,
     reached: Mutex<BTreeSet<String>>,
+    updated: Mutex<BTreeSet<String>>,
+    changed: Notify,
+    /// The numbers of turns, and of comparisons with the members.
+    turns: AtomicUsize,
+    comparisons: AtomicUsize,
     selects_nodes: AtomicBool,
     /// The numbers of known Nodes, and of calls that start a take-over.
     nodes: AtomicUsize,
@@ -60,6 +68,7 @@ impl RouterActions for Arc<Recorder> {
     }
 
     async fn members(&self) -> Option<Members> {
+        self.comparisons.fetch_add(1, Relaxed);
         Some(Members {
             others: self.members.lock().unwrap().iter().cloned().collect(),
             removed: self.removed.lock().unwrap().clone(),
@@ -96,6 +105,14 @@ impl RouterActions for Arc<Recorder> {
 
     async fn unreached(&self, names: Vec<String>) -> BTreeSet<String> {
         &BTreeSet::from_iter(names) - &self.reached.lock().unwrap()
+    }
+
+    async fn updated_peers(&self) -> BTreeSet<String> {
+        self.updated.lock().unwrap().clone()
+    }
+
+    async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     async fn pace(&self) -> Duration {
@@ -140,6 +157,7 @@ impl RouterActions for Arc<Recorder> {
     }
 
     fn report(&self, report: Report) {
+        self.turns.fetch_add(1, Relaxed);
         *self.report.lock().unwrap() = Some(report);
     }
 }
@@ -173,6 +191,16 @@ impl Running {
         view: RangeView,
         look: Duration,
     ) -> Self {
+        Self::start_as(client(server), me, members, view, look)
+    }
+
+    fn start_as(
+        cluster: Cluster,
+        me: &str,
+        members: &[&str],
+        view: RangeView,
+        look: Duration,
+    ) -> Self {
         let actions = Arc::new(Recorder::default());
         *actions.range.lock().unwrap() = view;
         *actions.members.lock().unwrap() = members.iter().map(|n| n.parse().unwrap()).collect();
@@ -190,8 +218,8 @@ impl Running {
             look,
             grace: GRACE,
         };
-        let (cluster, told) = (client(server), Arc::clone(&actions));
-        let task = tokio::spawn(async move { keep(cluster, options, &told).await });
+        let (loops, told) = (Loops::default(), Arc::clone(&actions));
+        let task = tokio::spawn(async move { keep(cluster, options, &loops, &told).await });
         Self { actions, task }
     }
 
@@ -236,9 +264,14 @@ fn three_nodes() -> ApiServer {
 }
 
 fn client(server: &ApiServer) -> Cluster {
+    client_with(server, None)
+}
+
+fn client_with(server: &ApiServer, token: Option<&str>) -> Cluster {
     let uri = format!("http://{}", server.address).parse().unwrap();
     let mut config = kube::Config::new(uri);
     config.default_namespace = "kube-system".to_owned();
+    config.auth_info.token = token.map(Into::into);
     Cluster::of(&config)
 }
 

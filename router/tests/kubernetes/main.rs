@@ -556,7 +556,7 @@ fn uninstall(commands: &str) {
         kubectl -n kube-system delete deployment coredns --ignore-not-found --cascade=foreground
         kubectl -n weft-test wait --for=delete pod -l app=pod --timeout=5m");
     sh(commands);
-    let kinds = "clusterroles,clusterrolebindings,roles,rolebindings,serviceaccounts,configmaps,secrets,daemonsets";
+    let kinds = "clusterroles,clusterrolebindings,roles,rolebindings,serviceaccounts,configmaps,secrets,daemonsets,crds";
     let objects = sh(&format!("kubectl -n kube-system get {kinds} -o name"));
     assert_no_weft(&objects);
 

@@ -201,6 +201,29 @@ fn place_of_server(world: &World) -> (Stranger, TcpListener) {
     (place, listener)
 }
 
+/// Only the image is updated at first.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn routers_leave_the_config_map_once_the_manifest_allows_it() {
+    let kube = Kubernetes::start();
+    kube.server.refuse_registrations(Some(403));
+    let [mut first, _second] = kube.pair("");
+    let is_yes = |value: Option<&String>| value.is_some_and(|value| value == "yes");
+    eventually("n1 is in the ConfigMap, and says why", || {
+        is_yes(kube.server.config_map().get("admitted.n1"))
+            && first.log().matches("cannot write a Registration").count() == 1
+    });
+    // A new admission makes it read the record at once, instead of after ten minutes.
+    first.process.kill().unwrap();
+    kube.server.refuse_registrations(None);
+    kube.server.write_record("admitted.n1", "no");
+    first.process = Member::spawn(&first.dir, "n1", &first.machine, &kube.kubeconfig);
+    eventually("n1 has moved", || {
+        !kube.server.config_map().contains_key("node.n1")
+            && is_yes(kube.server.record().get("admitted.n1"))
+    });
+}
+
 /// The API server's machine dies, and another one takes over its address, as with VRRP. The watch's
 /// connection stays open, but never receives anything again.
 #[test]
@@ -246,6 +269,9 @@ fn routers_connect_and_take_over_addresses() {
                 && member.conflist().is_file()
         })
     });
+
+    assert_eq!(server.registrations(), ["n1", "n2"]);
+    assert!(!server.config_map().contains_key("node.n1"));
 
     // They have generated a password, but do not encrypt frames.
     assert!(server.password().is_some());

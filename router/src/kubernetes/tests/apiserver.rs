@@ -13,9 +13,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodRouter, get};
+use axum::routing::{MethodRouter, any, get};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -33,12 +33,20 @@ pub(crate) enum Fault {
     Hang,
 }
 
+/// A client with this token has the permissions of weft 0.3.0.
+pub(crate) const OLD_TOKEN: &str = "0.3.0";
+
 #[derive(Default)]
 struct Data {
     version: u64,
     /// The objects of each collection, by their name and namespace.
     objects: BTreeMap<&'static str, BTreeMap<String, Value>>,
     record: Option<Value>,
+    registrations: BTreeMap<String, Value>,
+    /// The answer to all requests for Registrations.
+    registration_status: Option<u16>,
+    /// Bytes of the ConfigMap and of Registrations that were stored, and that were read.
+    bytes: [usize; 2],
     secret: Option<Value>,
     /// Kubernetes Events.
     published: Vec<Value>,
@@ -50,6 +58,21 @@ struct Data {
 }
 
 impl Data {
+    fn answer(&mut self, object: Option<Value>) -> Response {
+        let Some(text) = object.map(|object| object.to_string()) else {
+            return refusal(404, "NotFound");
+        };
+        self.bytes[1] += text.len();
+        text.into_response()
+    }
+
+    fn refuses_registrations(&self, headers: &HeaderMap) -> Option<Response> {
+        let token = headers.get("authorization");
+        let is_old = token.is_some_and(|token| token.as_bytes().ends_with(OLD_TOKEN.as_bytes()));
+        let status = self.registration_status.or(is_old.then_some(403))?;
+        Some(refusal(status, "Test"))
+    }
+
     /// Returns the new version.
     fn set(&mut self, collection: &'static str, mut object: Value) -> u64 {
         self.version += 1;
@@ -164,6 +187,14 @@ impl ApiServer {
                 get(record).patch(change),
             )
             .route(
+                "/apis/{group}/v1/namespaces/kube-system/registrations",
+                get(registrations),
+            )
+            .route(
+                "/apis/{group}/v1/namespaces/kube-system/registrations/{name}",
+                any(registration),
+            )
+            .route(
                 "/api/v1/namespaces/kube-system/secrets/weft-password",
                 get(secret).patch(fill),
             )
@@ -255,8 +286,50 @@ impl ApiServer {
             .count()
     }
 
-    /// The record's keys.
+    /// The ConfigMap's keys, and those that Registrations stand for.
     pub(crate) fn record(&self) -> BTreeMap<String, String> {
+        let mut all = self.config_map();
+        let data = self.data.lock().unwrap();
+        let uid = data
+            .record
+            .as_ref()
+            .map(|record| &record["metadata"]["uid"]);
+        for (name, one) in &data.registrations {
+            let (spec, key) = (&one["spec"], |field| format!("{field}.{name}"));
+            let overrides = |field| all.contains_key(&key(field));
+            if uid == Some(&spec["record"])
+                && !["node", "admitted", "deleted"].into_iter().any(overrides)
+            {
+                let entry = |field| (key(field), spec[field].as_str().unwrap().to_owned());
+                all.extend(["node", "admitted"].map(entry));
+            }
+        }
+        all
+    }
+
+    /// The names of all Registrations.
+    pub(crate) fn registrations(&self) -> Vec<String> {
+        self.data
+            .lock()
+            .unwrap()
+            .registrations
+            .keys()
+            .cloned()
+            .collect()
+    }
+
+    /// Answers requests for Registrations with this status: 403 without RBAC, 404 without the CRD.
+    pub(crate) fn refuse_registrations(&self, status: Option<u16>) {
+        self.data.lock().unwrap().registration_status = status;
+    }
+
+    /// The bytes of the record that were stored and read since the last call.
+    pub(crate) fn take_bytes(&self) -> [usize; 2] {
+        std::mem::take(&mut self.data.lock().unwrap().bytes)
+    }
+
+    /// The ConfigMap's keys.
+    pub(crate) fn config_map(&self) -> BTreeMap<String, String> {
         let data = self.data.lock().unwrap();
         let record = data.record.clone().unwrap_or_default();
         serde_json::from_value(record["data"].clone()).unwrap_or_default()
@@ -517,6 +590,7 @@ async fn create(State(shared): State<Shared>, body: String) -> Response {
     let mut record: Value = serde_json::from_str(&body).unwrap();
     data.version += 1;
     record["metadata"]["resourceVersion"] = json!(data.version.to_string());
+    record["metadata"]["uid"] = json!(format!("uid-{:08}", data.version));
     data.record = Some(record.clone());
     (StatusCode::CREATED, record.to_string()).into_response()
 }
@@ -525,10 +599,73 @@ async fn record(State(shared): State<Shared>) -> Response {
     if let Some(response) = faulty(shared.note("get")) {
         return response;
     }
-    match &shared.data.lock().unwrap().record {
-        Some(record) => record.to_string().into_response(),
-        None => refusal(404, "NotFound"),
+    let mut data = shared.data.lock().unwrap();
+    let record = data.record.clone();
+    data.answer(record)
+}
+
+async fn registrations(
+    State(shared): State<Shared>,
+    headers: HeaderMap,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let mut data = shared.data.lock().unwrap();
+    if let Some(response) = data.refuses_registrations(&headers) {
+        return response;
     }
+    let query = query.unwrap_or_default();
+    let limit = query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix("limit=")?.parse().ok());
+    let items = data
+        .registrations
+        .values()
+        .take(limit.unwrap_or(usize::MAX));
+    let items: Vec<_> = items
+        .map(|one| json!({"metadata": one["metadata"]}))
+        .collect();
+    data.answer(Some(json!({"metadata": {}, "items": items})))
+}
+
+/// Reads, applies or deletes a Registration.
+async fn registration(
+    State(shared): State<Shared>,
+    Path((_, name)): Path<(String, String)>,
+    method: Method,
+    headers: HeaderMap,
+    body: String,
+) -> Response {
+    let kind = if method == Method::PATCH {
+        "patch"
+    } else {
+        "registration"
+    };
+    if let Some(response) = shared.data.lock().unwrap().refuses_registrations(&headers) {
+        return response;
+    }
+    if let Some(response) = faulty(shared.note(kind)) {
+        return response;
+    }
+    let mut data = shared.data.lock().unwrap();
+    let mut body: Value = serde_json::from_str(&body).unwrap_or_default();
+    let found = data.registrations.get(&name).cloned();
+    match (method, &found) {
+        (Method::PATCH, _) => {
+            data.version += 1;
+            body["metadata"]["resourceVersion"] = json!(format!("{:08}", data.version));
+            data.bytes[0] += body.to_string().len();
+            data.registrations.insert(name, body.clone());
+            return data.answer(Some(body));
+        }
+        (Method::DELETE, Some(found)) => {
+            if body["preconditions"]["resourceVersion"] != found["metadata"]["resourceVersion"] {
+                return refusal(409, "Conflict");
+            }
+            data.registrations.remove(&name);
+        }
+        _ => {}
+    }
+    data.answer(found)
 }
 
 async fn secret(State(shared): State<Shared>) -> Response {
@@ -564,7 +701,9 @@ async fn change(State(shared): State<Shared>, body: String) -> Response {
     let Some(record) = &mut data.record else {
         return refusal(404, "NotFound");
     };
-    patched(record, &body, &version)
+    let (response, stored) = (patched(record, &body, &version), record.to_string().len());
+    data.bytes[0] += stored;
+    response
 }
 
 /// Applies a JSON merge patch (RFC 7386) to the data. Refuses one that names an old version.

@@ -127,18 +127,25 @@ async fn i1_running_node_leaves_the_trace_of_its_removal() {
 #[tokio::test(start_paused = true)]
 async fn router_on_trial_records_neither_its_ranges_nor_its_admission() {
     step_clock();
+    trial(None, Some("no")).await;
+    // A missing key shows that weft 0.2 may return.
+    trial(Some(403), None).await;
+}
+
+async fn trial(refusal: Option<u16>, on_trial: Option<&str>) {
     let server = three_nodes();
+    server.refuse_registrations(refusal);
     drop(admitted(&server, "a", &[]).await);
     server.write_record("ranges", "former");
     let running = Running::start(&server, "c", &[]);
     running.actions.on_trial.store(true, Relaxed);
     running.actions.admitted.store(true, Relaxed);
     let reads = server.requests("get");
-    eventually("it is read", || server.requests("get") > reads + 4).await;
+    eventually("it is read", || server.requests("get") > reads + 6).await;
     let written = || {
         [
             server.record()["ranges"] == "dual",
-            server.record().contains_key("admitted.c"),
+            server.record().get("admitted.c").map(String::as_str) != on_trial,
         ]
     };
     assert_eq!(written(), [false; 2]);
