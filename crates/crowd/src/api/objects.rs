@@ -13,19 +13,26 @@ use crate::cluster::{
 
 /// The name of the ConfigMap in which routers record the range and the nodes.
 pub(crate) const RECORD: &str = "weft";
+const RECORD_UID: &str = "00000000-0000-4000-8000-000000000001";
+pub(super) const REGISTRATIONS: &str = "registrations";
 const TIME: &str = "2026-01-01T00:00:00Z";
 
-pub(super) fn populate(store: &mut Store, options: &Options) {
+/// `is_old`: the peers register in the ConfigMap, as weft 0.3.0 does.
+pub(super) fn populate(store: &mut Store, options: &Options, is_old: bool) {
+    if !is_old {
+        store.define(REGISTRATIONS);
+    }
     let range = options.range();
     let mut data = json!({ "range": range, "id": range_id().to_string(), "password": "yes" });
     store.add("nodes", node(options.router_name(), ROUTER));
     for index in 0..options.nodes {
-        let (key, uid) = add_node(store, index);
-        data[key] = uid.into();
+        if let Some((key, uid)) = add_node(store, index) {
+            data[key] = uid.into();
+        }
     }
     store.add(
         "configmaps",
-        json!({ "metadata": { "name": RECORD }, "data": data }),
+        json!({ "metadata": { "name": RECORD, "uid": RECORD_UID }, "data": data }),
     );
     let data = json!({ "password": BASE64_STANDARD.encode(PASSWORD) });
     store.add(
@@ -46,9 +53,10 @@ pub(super) fn populate(store: &mut Store, options: &Options) {
 
 /// Adds the Node of a new peer, and its entry in the record.
 pub(crate) fn join(store: &mut Store, index: usize) {
-    let (key, uid) = add_node(store, index);
-    let patched = store.patch("configmaps", RECORD, json!({ "data": { key: uid } }));
-    patched.expect("the record exists");
+    if let Some((key, uid)) = add_node(store, index) {
+        let patched = store.patch("configmaps", RECORD, json!({ "data": { key: uid } }));
+        patched.expect("the record exists");
+    }
 }
 
 /// A pod on the router's node.
@@ -60,11 +68,19 @@ pub(crate) fn pod(name: &str, app: usize, node: &str) -> Value {
     })
 }
 
-/// Returns the key and value for the record.
-fn add_node(store: &mut Store, index: usize) -> (String, String) {
+/// Adds a Registration too, or else returns the key and value for the ConfigMap.
+fn add_node(store: &mut Store, index: usize) -> Option<(String, String)> {
     let (name, address) = (peer_name(index), peer_address(index));
     store.add("nodes", node(name.as_str(), address));
-    (format!("node.{name}"), uid(address))
+    if store.all(REGISTRATIONS).is_none() {
+        return Some((format!("node.{name}"), uid(address)));
+    }
+    let spec = json!({ "record": RECORD_UID, "node": uid(address), "admitted": "yes" });
+    store.add(
+        REGISTRATIONS,
+        json!({ "metadata": { "name": name.as_str() }, "spec": spec }),
+    );
+    None
 }
 
 fn uid(address: Ipv4Addr) -> String {

@@ -1,4 +1,4 @@
-//! Get, list, watch, create and patch, for whole objects or their metadata.
+//! Get, list, watch, create, patch and delete, for whole objects or their metadata.
 
 use std::convert::Infallible;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -13,6 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::Shared;
+use super::objects::REGISTRATIONS;
 use super::store::{Object, Store};
 
 #[derive(Deserialize)]
@@ -61,6 +62,15 @@ pub(super) async fn serve(
             ("get", object.map(show).ok_or(StatusCode::NOT_FOUND))
         }
         (Method::POST, None) => ("create", body.map(|new| show(store.add(resource, new)))),
+        // Routers use server-side apply for these.
+        (Method::PATCH, Some(_)) if resource == REGISTRATIONS => {
+            ("apply", body.map(|new| show(store.add(resource, new))))
+        }
+        (Method::DELETE, Some(name)) => {
+            let object = store.get(resource, name);
+            store.delete(resource, name);
+            ("delete", object.map(show).ok_or(StatusCode::NOT_FOUND))
+        }
         (Method::PATCH, Some(name)) => {
             let object = body.and_then(|patch| store.patch(resource, name, patch));
             ("patch", object.map(show))
