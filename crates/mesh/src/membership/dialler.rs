@@ -28,6 +28,9 @@ use table::DialTable;
 const TURN: usize = 8;
 /// More new peers than this between two choices of neighbours suggest that further ones follow.
 const ARRIVING: usize = 64;
+/// How long a neighbour that has stopped keeps its place, if this many others are connected.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(20);
+const MIN_NEIGHBOURS: usize = 7;
 
 /// Decides what to dial, and when.
 #[derive(Debug)]
@@ -35,6 +38,8 @@ pub(crate) struct Dialler {
     table: DialTable,
     /// The size of the mesh at the last attempt to choose neighbours.
     last_size: usize,
+    /// A neighbour that has stopped, and until when it keeps its place.
+    awaited: Option<(PeerId, Duration)>,
 }
 
 impl Dialler {
@@ -42,6 +47,7 @@ impl Dialler {
         Self {
             table: DialTable::new(me),
             last_size: 0,
+            awaited: None,
         }
     }
 
@@ -547,6 +553,12 @@ impl Dialler {
         if core.has_left() {
             return;
         }
+        self.awaited.take_if(|(id, until)| {
+            now >= *until || core.is_reachable(*id) || core.neighbours.len() < MIN_NEIGHBOURS
+        });
+        if let Some((_, until)) = self.awaited {
+            return core.timers.bring_forward(Timer::Choose, until);
+        }
         // While a large roster arrives, each choice would replace the last one.
         let (size, before) = (core.roster.size(), self.last_size);
         self.last_size = size;
@@ -569,6 +581,25 @@ impl Dialler {
             self.schedule_peer(core, id, now);
         }
         needs::update(core, now);
+    }
+
+    /// Keeps the place of a lost neighbour if it has said that it stops, and enough others remain.
+    /// It is probably restarting, and all nodes would hear of its replacement twice. Returns until
+    /// when.
+    pub(crate) fn await_return(
+        &mut self,
+        core: &Core,
+        id: PeerId,
+        now: Duration,
+    ) -> Option<Duration> {
+        let entry = core.roster.entry(id)?;
+        let has_stopped = !entry.permanent && (entry.left || entry.neighbours.is_empty());
+        if !has_stopped || core.neighbours.len() < MIN_NEIGHBOURS {
+            self.awaited = None;
+            return None;
+        }
+        let (_, until) = self.awaited.get_or_insert((id, now + RESTART_GRACE_PERIOD));
+        Some(*until)
     }
 
     /// A connection with this peer was established, by either side.

@@ -169,7 +169,8 @@ fn an_unchanged_restart_stays_cheap_in_larger_clusters() {
         let costs = world.costs().unwrap();
         let neighbours = 2.0 * cluster.held().len() as f64 / nodes as f64;
         println!("{nodes} nodes, {neighbours} neighbours, {start} bytes each to start: {costs:?}");
-        assert!(costs[1].1[0] < RECORDS_LEN);
+        let (_, [gossip, all], _) = costs[1];
+        assert!(gossip < RECORDS_LEN && all < 2 * RECORDS_LEN);
     }
 }
 

@@ -273,6 +273,9 @@ impl Mesh {
         }
         if spare && self.core.is_reachable(id) {
             self.own.changed(&mut self.core, now);
+        } else if let Some(until) = self.dialler.await_return(&self.core, id, now) {
+            // The peer's own entry has ended the routes through it.
+            self.core.timers.bring_forward(Timer::Publish, until);
         } else {
             self.own.changed_much(&mut self.core, now);
         }
