@@ -118,8 +118,11 @@ fn pure_parts_have_no_runtime() {
 fn links_and_noise_do_not_import_membership() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/mesh/src");
     for module in ["links", "noise", "stream"] {
-        let complaints =
-            imports_beyond(&src, module, &[module, "bucket", "rng", "stream", "timers"]);
+        let complaints = imports_beyond(
+            &src,
+            module,
+            &[module, "bucket", "rng", "slowdown", "stream", "timers"],
+        );
         assert!(complaints.is_empty(), "{}", complaints.join("\n"));
     }
 }

@@ -30,11 +30,13 @@ pub mod links;
 mod membership;
 pub mod noise;
 mod rng;
+mod slowdown;
 mod stream;
 mod timers;
 
 pub use membership::*;
 pub use rng::SplitMix64;
+pub use slowdown::Slowdown;
 pub use stream::{PREAMBLE_LEN, PreambleError, Refusal, RefusalCode, VERSION, preamble};
 pub use timers::Timers;
 

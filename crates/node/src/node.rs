@@ -9,7 +9,7 @@ use std::time::Duration;
 use ipam::{AllocationKey, NodeBlock};
 use mesh::links::{LinkChange, LinkConfig, LinkInput, LinkView, Links, ProbeToSend};
 use mesh::noise::{SessionConfig, SessionKeys};
-use mesh::{Entry, MemberChange, MemberError, Mesh};
+use mesh::{Entry, MemberChange, MemberError, Mesh, Slowdown};
 use wire::membership::Groups;
 use wire::{Link, Mac, OwnedRange, PathEnds, PeerId, PeerName};
 
@@ -127,6 +127,8 @@ pub enum Input {
     Stored(Result<(), RequestError>),
     /// The wall clock, in milliseconds since 1970. It may have been set.
     Clock(u64),
+    /// How late the caller handles this node's timers.
+    Slowdown(Slowdown),
     /// The time of [`Node::poll_timeout`] has come.
     Timeout,
 }
@@ -290,6 +292,15 @@ impl Node {
                 let dialled = self.mesh.targets(now).into_iter();
                 let dialled = dialled.map(|view| view.target).collect();
                 self.joining.stored(result, &dialled);
+            }
+            Input::Slowdown(slowdown) => {
+                self.mesh.set_slowdown(slowdown);
+                self.peer_links
+                    .iter_mut()
+                    .for_each(|links| links.set_slowdown(slowdown));
+                self.sessions
+                    .iter_mut()
+                    .for_each(|all| all.set_slowdown(slowdown));
             }
             Input::Timeout => {}
             Input::Announce(records) => self.with_announcements(|all| all.set_own(records)),

@@ -159,6 +159,10 @@ impl PeerSessions {
         }
     }
 
+    pub(crate) fn set_slowdown(&mut self, slowdown: mesh::Slowdown) {
+        self.sessions.set_slowdown(slowdown);
+    }
+
     /// Notes a peer's run ID.
     pub(crate) fn set_run(&mut self, peer: PeerId, id: u64, now: Duration) {
         let run = self.runs.entry(peer).or_insert(Run {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::PeerId;
 
+use crate::slowdown::Slowdown;
+
 /// Configuration of [`Links`](super::Links).
 #[derive(Debug, Clone)]
 pub struct LinkConfig {
@@ -102,6 +104,8 @@ pub struct LinkTiming {
     /// Probes per second on new and failing paths, and unanswered ones on paths under repair.
     /// Each of the three has this rate.
     pub urgent_rate: u32,
+    /// The factor that `busy`, `retry`, `answer`, `answer_min` and `dead` contain.
+    pub slowdown: Slowdown,
 }
 
 impl Default for LinkTiming {
@@ -120,9 +124,14 @@ impl Default for LinkTiming {
             idle_rate: 10,
             busy_rate: 50,
             urgent_rate: 200,
+            slowdown: Slowdown::NONE,
         }
     }
 }
+
+/// The time that each link adds to [`LinkTiming::first_answer_timeout`], and its limit.
+const FIRST_ANSWER_SPACING: Duration = Duration::from_millis(300);
+const MAX_FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Peers that may greet a starting router at once, and its time for each further one.
 const GREETED_AT_ONCE: usize = 32;
@@ -146,6 +155,14 @@ impl LinkTiming {
     /// started. `links` is the number of a node's working links.
     pub fn greeting_spread(links: usize) -> Duration {
         GREETING * u32::try_from(links.saturating_sub(GREETED_AT_ONCE)).unwrap_or(u32::MAX)
+    }
+
+    /// Shortest silence after which a link that has never been up is down. A peer answers only once
+    /// the mesh has told it of this node, and that takes longer when many nodes start together.
+    pub fn first_answer_timeout(&self, links: usize) -> Duration {
+        let spread = FIRST_ANSWER_SPACING * u32::try_from(links).unwrap_or(u32::MAX);
+        self.dead
+            .max(self.slowdown.scale(spread).min(MAX_FIRST_ANSWER_TIMEOUT))
     }
 
     /// Interval between probes on each idle link of a node with `links` links.

@@ -37,12 +37,13 @@ use super::facts::{Activity, Gone, PeerFacts, PeerUpdate};
 use super::input::LinkInput;
 use super::observed::Observed;
 use super::output::LinkOutput;
-use super::peer::{PathKind, Peer, Reported};
+use super::peer::{PathKind, Peer, Reported, Traffic};
 use super::probed_path::ProbedPath;
 use super::view::{LinkState, LinkView, PathView, Quality};
 use crate::bucket::Bucket;
 use crate::links::Reach;
 use crate::rng::SplitMix64;
+use crate::slowdown::Slowdown;
 use crate::timers::Timers;
 
 /// If a timer is handled this late, the router was not running, and pending probes are not lost.
@@ -158,6 +159,20 @@ impl Links {
             LinkInput::Timeout => {}
         }
         self.run_timers(now);
+    }
+
+    /// Follows this node's own delay.
+    pub fn set_slowdown(&mut self, new: Slowdown) {
+        let LinkTiming {
+            busy,
+            retry,
+            answer,
+            answer_min,
+            dead,
+            slowdown,
+            ..
+        } = &mut self.config.timing;
+        slowdown.change(new, [busy, retry, answer, answer_min, dead]);
     }
 
     /// Follows the mesh, and handles all timers that are due.
@@ -277,6 +292,12 @@ impl Links {
             .range((Excluded(id), Unbounded))
             .chain(self.peers.range(..=id));
         peers.map(|(id, peer)| (*id, peer.state))
+    }
+
+    /// Whether pods send frames to a peer.
+    pub fn is_in_use(&self, id: PeerId, now: Duration) -> bool {
+        let traffic = self.peers.get(&id).map(|peer| peer.traffic(now));
+        traffic.is_some_and(|traffic| traffic != Traffic::None)
     }
 
     /// The state of each link. Cheaper than [`Self::views`].

@@ -11,6 +11,7 @@ use super::config::LinkTiming;
 use super::meter::Meter;
 use super::pmtu::Pmtu;
 use super::view::{LinkState, Quality};
+use crate::slowdown::Slowdown;
 
 /// Pending and recently expired probes kept. The oldest that no MTU test waits for is evicted.
 const OUTSTANDING: usize = 96;
@@ -383,24 +384,25 @@ impl ProbedPath {
         if self.is_alive() {
             return Change::None;
         }
-        if self.state == LinkState::Down {
-            self.meter.forget_loss();
-        }
+        self.meter.forget_loss();
         self.enter(LinkState::Up, None, now);
         self.alive_since = now;
         self.streak = 1;
         Change::CameUp
     }
 
-    /// Handles a lost probe. `lost` is the reason if the path goes down.
+    /// Handles a lost probe. `lost` is the reason if the path goes down, after a silence of
+    /// `timeout`.
     pub(super) fn missed(
         &mut self,
         sent: &Sent,
         lost: &str,
         timing: &LinkTiming,
+        timeout: Duration,
         now: Duration,
     ) -> Change {
-        if self.misses < MISSES {
+        // A late node loses probes itself.
+        if self.misses < MISSES && timing.slowdown == Slowdown::NONE {
             self.meter.overdue(true);
         }
         self.streak = 0;
@@ -422,7 +424,7 @@ impl ProbedPath {
             self.reason = Some(self.error.take().unwrap_or_else(|| lost.to_owned()));
             return Change::None;
         }
-        if !self.is_silent() || silent < timing.dead {
+        if !self.is_silent() || silent < timeout {
             return Change::None;
         }
         self.held = self.is_alive() && self.heard_until > now;

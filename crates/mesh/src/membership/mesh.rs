@@ -30,7 +30,7 @@ use wire::membership::Groups;
 use wire::{PeerId, PeerName, Trouble};
 
 use super::condition::Condition;
-use super::config::{Config, KnownNode};
+use super::config::{Config, KnownNode, Timing};
 use super::connection::ConnId;
 use super::core::{Core, Timer};
 use super::counters::Counters;
@@ -46,6 +46,7 @@ use super::transport::Transport;
 use super::{names, refusals};
 use crate::links::{LinkChange, PeerUpdate, Reach};
 use crate::noise::ChannelError;
+use crate::slowdown::Slowdown;
 use admission::AdmissionState;
 pub use admission::{MemberChange, MemberError};
 
@@ -275,6 +276,7 @@ pub struct Mesh {
     dialler: Dialler,
     exchange: Exchange,
     transport: Transport,
+    slowdown: Slowdown,
     admission: AdmissionState,
 }
 
@@ -291,6 +293,7 @@ impl Mesh {
             core: Core::new(config, own.draft().clone()),
             own,
             admission: AdmissionState::default(),
+            slowdown: Slowdown::NONE,
         };
         for target in targets {
             mesh.dialler.connect(&mut mesh.core, target, now);
@@ -309,6 +312,27 @@ impl Mesh {
             mesh.leave(true, now);
         }
         mesh
+    }
+
+    /// Follows this node's own delay.
+    pub fn set_slowdown(&mut self, slowdown: Slowdown) {
+        let Timing {
+            handshake,
+            dead,
+            probe,
+            quiet,
+            settle,
+            flush,
+            answer,
+            publish,
+            spread,
+            ..
+        } = &mut self.core.config.timing;
+        // With the last four, it gathers more changes in each message.
+        let times = [
+            handshake, dead, probe, quiet, settle, flush, answer, publish, spread,
+        ];
+        self.slowdown.change(slowdown, times);
     }
 
     /// Handles an input and all timers that are due.

@@ -24,6 +24,7 @@ use super::random::Entropy;
 use super::secret::{Fingerprint, Psk, identity};
 use super::slots::Slots;
 use crate::bucket::Bucket;
+use crate::slowdown::Slowdown;
 use crate::timers::Timers;
 use attempts::Attempts;
 pub use config::{SessionConfig, SessionTiming};
@@ -34,6 +35,7 @@ pub use exchange::{Route, SessionInput, SessionOutput, SessionView};
 #[derive(Debug)]
 pub struct Sessions {
     config: SessionConfig,
+    slowdown: Slowdown,
     me: Addressee,
     offered: u8,
     peers: HashMap<PeerId, Peer>,
@@ -96,6 +98,7 @@ impl Sessions {
             offered
         };
         Self {
+            slowdown: Slowdown::NONE,
             me: Addressee::new(&config.secrets.public),
             offered,
             peers: HashMap::new(),
@@ -134,6 +137,14 @@ impl Sessions {
                 }
             }
         }
+    }
+
+    /// Follows this node's own delay.
+    pub fn set_slowdown(&mut self, slowdown: Slowdown) {
+        let SessionTiming {
+            retry, retry_max, ..
+        } = &mut self.config.timing;
+        self.slowdown.change(slowdown, [retry, retry_max]);
     }
 
     /// The next action.

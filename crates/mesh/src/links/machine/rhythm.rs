@@ -64,7 +64,10 @@ impl Links {
         let better = peer.chosen.is_none_or(|chosen| kind < chosen) || kind == PathKind::Trial;
         let may_fail = |in_use: &ProbedPath| in_use.wants_substitute(last);
         let (interval, urgency) = match path.state() {
-            LinkState::Connecting => return (last + timing.answer_min, trouble),
+            LinkState::Connecting => {
+                let backoff = last.saturating_sub(path.since().max(peer.since)) / 10;
+                return (last + timing.answer_min.max(backoff), trouble);
+            }
             _ if path.is_alive() && chosen => self.while_in_use(peer, kind, path, now),
             _ if path.is_alive() && better && !path.is_trusted() => (TRUST, Urgency::Repair),
             // Frames may need this path in a moment.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use wire::PeerId;
 
 use super::Links;
-use crate::links::peer::{PathKind, Peer};
+use crate::links::peer::{PathKind, Peer, Reported};
 use crate::links::probed_path::{Change, Purpose, Sent};
+use crate::links::view::LinkState;
 
 impl Links {
     /// Updates a peer's paths for probes that have expired.
@@ -33,6 +34,12 @@ impl Links {
     ) {
         let reason = lost(peer, kind);
         let timing = &self.config.timing;
+        let timeout = match peer.state {
+            LinkState::Connecting if peer.reported == Reported::Nothing => {
+                timing.first_answer_timeout(self.peers.len() + 1)
+            }
+            _ => timing.dead,
+        };
         let Some(path) = peer.path_mut(kind) else {
             return;
         };
@@ -49,7 +56,7 @@ impl Links {
             Purpose::Size(size) if sent.small_answered => path.pmtu.unanswered(size, now),
             Purpose::Size(size) => path.pmtu.postpone(size),
             Purpose::Alive => {
-                if path.missed(sent, &reason, timing, now) == Change::WentDown {
+                if path.missed(sent, &reason, timing, timeout, now) == Change::WentDown {
                     self.went_down(id, peer, kind, now);
                 }
             }

@@ -80,3 +80,43 @@ fn a_link_is_not_down_while_frames_arrive() {
             .unwrap();
     }
 }
+
+/// Each node runs for a moment, and then waits for a CPU.
+fn starve(net: &mut Net, seed: u64, span: Duration) {
+    let mut rng = crate::SplitMix64::new(seed);
+    for _ in 0..span.as_secs() / 4 {
+        for node in 0..net.nodes.len() {
+            net.run_node(node, false);
+            net.run(S(3) + rng.up_to(S(4)));
+            net.run_node(node, true);
+        }
+    }
+}
+
+#[test]
+fn a_late_node_keeps_its_links_to_late_peers_and_still_finds_a_cut() {
+    for seed in seeds(15) {
+        let drops_a_link = |slowdown| {
+            let mut net = Net::with(2, seed, |_, config| protect(config, seed));
+            net.join();
+            net.flow(0, 1);
+            net.run(S(20));
+            for node in &mut net.nodes {
+                node.links.set_slowdown(slowdown);
+            }
+            let began = net.now;
+            starve(&mut net, seed, S(20));
+            let changes = net.changes(0, 1, began);
+            net.run(S(20));
+            net.cut(0, 1, true);
+            net.run(S(90));
+            assert!(net.path(0, 1).starts_with("down"), "seed {seed}");
+            changes.iter().any(|change| change.starts_with("down"))
+        };
+        assert!(drops_a_link(crate::Slowdown::NONE), "seed {seed}");
+        assert!(
+            !drops_a_link(crate::Slowdown::for_delay(S(3))),
+            "seed {seed}"
+        );
+    }
+}
