@@ -6,6 +6,7 @@
 //! crashes at once again and again.
 
 mod attempts;
+mod deadline;
 mod ending;
 mod origin;
 pub(crate) mod trial;
@@ -21,6 +22,7 @@ use anyhow::Context as _;
 use hostnet::errors::ResultExt as _;
 use hostnet::poll::{PollFd, PollFlags, poll};
 use hostnet::process::{Side, fork};
+use hostnet::schedule::cpu_wait;
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -34,6 +36,7 @@ use crate::conditions::unix_now;
 use crate::handover::{self, Kit, Message, Supervisor, namespaces};
 use crate::settings::Settings;
 use attempts::Attempts;
+use deadline::Deadline;
 pub use ending::{CRASHED, LastError, RESTARTS};
 use ending::{Ending, ending};
 pub use origin::Origin;
@@ -50,6 +53,8 @@ const MOST: u32 = 5;
 const HANDOVER: Duration = Duration::from_secs(5);
 /// A router on trial hangs if it is silent for this long.
 const SILENCE: Duration = Duration::from_secs(8);
+/// How much longer it may be silent while it waits for a CPU.
+const MAX_STARVATION: Duration = Duration::from_secs(60);
 /// Time for a successor to say that it is one.
 const GREETING: Duration = Duration::from_secs(1);
 /// Signals for the router.
@@ -506,6 +511,7 @@ impl Parent {
 
     /// Serves a router until none of its threads runs.
     fn watch(&mut self, child: &mut Child) -> anyhow::Result<()> {
+        let mut deadline = Deadline::default();
         loop {
             let now = Instant::now();
             if self.held.has_started && now >= child.started + TRIAL_PERIOD {
@@ -515,7 +521,12 @@ impl Parent {
                 !self.held.has_passed && self.has_predecessor() || !self.held.fallback.is_empty();
             let silent = self.held.alive.map_or(child.started, |at| at + SILENCE);
             let trial = is_tried.then(|| silent.max(child.started + TRIAL_PERIOD));
-            let end = child.asked.map(|at| at + HANDOVER).or(trial);
+            let waited = || cpu_wait(child.pid.as_raw());
+            let end = match (child.asked, trial) {
+                // A successor waits four times as long.
+                (Some(at), _) => Some(deadline.extend(at + HANDOVER, 2 * HANDOVER, waited())),
+                (None, trial) => trial.map(|end| deadline.extend(end, MAX_STARVATION, waited())),
+            };
             let mut left = end.map(|end| end.saturating_duration_since(now));
             if left.take_if(|left| left.is_zero()).is_some() {
                 if child.asked.is_none() && child.status.is_none() {

@@ -36,6 +36,17 @@ pub fn batch(schedule: Schedule) -> io::Result<()> {
     })
 }
 
+/// How long the threads of a process have waited for a CPU, together. Zero if the process is gone,
+/// or the kernel lacks `CONFIG_SCHED_INFO`.
+pub fn cpu_wait(pid: i32) -> Duration {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter();
+    let waits = threads.flatten().flatten().filter_map(|thread| {
+        let fields = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        fields.split(' ').nth(1)?.parse().ok()
+    });
+    waits.map(Duration::from_nanos).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
