@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh::links::{LinkState, Links};
 use mesh::noise::Psk;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -24,6 +25,8 @@ use crate::state::StateDir;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the keys are derived again after a start, so that links come up first.
 const START_DELAY: Duration = Duration::from_secs(1);
+/// The same while peers are still coming, as when all restart together.
+const MAX_START_DELAY: Duration = Duration::from_secs(30);
 
 /// The passwords found at startup.
 #[derive(Default)]
@@ -159,6 +162,8 @@ pub(crate) fn follow(
         (None, Some(secret)) if start.of_cluster => format!("the Secret {secret}"),
         (None, _) => super::VARIABLE.to_owned(),
     };
+    // Without stored keys, the start has just derived them.
+    keys.is_checked = start.kept.is_none();
     keys.set_given(start.given);
     match cluster.filter(|_| start.of_cluster && file.is_none()) {
         Some(cluster) => tasks.keep(secret::Secret {
@@ -188,7 +193,14 @@ impl Reconciler for Given {
     }
 
     fn interval(&self) -> Duration {
-        self.file.as_ref().map_or(RARELY, |_| INTERVAL)
+        match self.file.is_some() || self.keys.is_check_due() {
+            true => INTERVAL,
+            false => RARELY,
+        }
+    }
+
+    fn may_rest(&self) -> bool {
+        !self.keys.is_check_due()
     }
 
     async fn run(&mut self) -> Findings {
@@ -209,6 +221,15 @@ impl Reconciler for Given {
         }
         Ok(Vec::new())
     }
+}
+
+/// Whether a node that has just started is gaining links with its stored keys.
+fn is_still_linking(node: &node::Node, now: Duration) -> bool {
+    let mut links = node.probed_links().into_iter().flat_map(Links::states);
+    now < MAX_START_DELAY
+        && node.mesh().password_refusal().is_none()
+        && (node.mesh().awaited().next().is_some()
+            || links.any(|(_, state)| state == LinkState::Connecting))
 }
 
 /// The keys that the node uses.
@@ -249,9 +270,16 @@ impl Keys {
     pub(super) async fn check(&mut self) -> anyhow::Result<()> {
         if let Some(given) = self.given.clone().filter(|_| !self.is_checked) {
             sleep(START_DELAY).await;
-            self.take_over(given).await?;
+            if self.node.read(is_still_linking).await != Some(true) {
+                self.take_over(given).await?;
+            }
         }
         Ok(())
+    }
+
+    /// Whether [`Self::check`] has work left.
+    pub(super) const fn is_check_due(&self) -> bool {
+        self.given.is_some() && !self.is_checked
     }
 
     /// Switches to these passwords if they differ from those in use.

@@ -90,8 +90,10 @@ impl Reconciler for Secret {
     const INHERITS: &[Trouble] = &[Trouble::PasswordMissing];
 
     fn interval(&self) -> Duration {
-        let given = self.keys.given.as_ref();
-        given.map_or(WAITING_INTERVAL, |_| INTERVAL)
+        match self.keys.given.is_none() || self.keys.is_check_due() {
+            true => WAITING_INTERVAL,
+            false => INTERVAL,
+        }
     }
 
     async fn run(&mut self) -> Findings {
