@@ -187,6 +187,17 @@ impl Counters {
         add(&self.group_messages_lost, messages);
     }
 
+    /// A number that grows with each frame of a pod, but not with probes and handshakes.
+    pub fn frames(&self) -> u64 {
+        let all = [
+            &self.tap_rx_frames,
+            &self.tap_tx_frames,
+            &self.relayed_datagrams,
+        ];
+        all.iter()
+            .fold(0, |sum, one| sum.wrapping_add(one.load(Relaxed)))
+    }
+
     /// Number of frames dropped for a reason.
     pub fn dropped(&self, reason: DropReason) -> u64 {
         self.drops.0[reason as usize].load(Relaxed)

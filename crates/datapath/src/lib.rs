@@ -153,6 +153,9 @@ struct Shared {
     resume: AtomicBool,
     /// The peers of these keys.
     keyed: Mutex<BTreeSet<PeerId>>,
+    /// Whether the next frame notifies `activity`.
+    awaits_frames: AtomicBool,
+    activity: Arc<Notify>,
     started: Instant,
 }
 
@@ -220,6 +223,8 @@ impl Datapath {
             use_segmentation: AtomicBool::new(config.offloads),
             resume: AtomicBool::new(false),
             keyed: Mutex::default(),
+            awaits_frames: AtomicBool::new(false),
+            activity: Arc::default(),
             conversations: Conversations::new(tap_capabilities.queues),
             spin,
             free_core: FreeCore::new(started),
@@ -453,6 +458,12 @@ impl Datapath {
         self.links.visit(visit);
     }
 
+    /// Returns a signal for the next frame, or the end of a worker.
+    pub fn await_frames(&self) -> Arc<Notify> {
+        self.shared.awaits_frames.store(true, Relaxed);
+        Arc::clone(&self.shared.activity)
+    }
+
     /// The traffic of links that are gone.
     pub fn gone_links(&self) -> BTreeMap<LinkKey, LinkTotals> {
         self.links.gone()
@@ -523,7 +534,8 @@ impl Datapath {
         self.workers.len() - usize::from(self.shared.conversations.is_needed())
     }
 
-    /// Time since the last loop iteration of the slowest worker. Normally at most a second.
+    /// Time since the last loop iteration of the slowest worker that has work. Normally at most a
+    /// second.
     pub fn stalled_for(&self) -> Duration {
         let now = self.shared.now();
         let oldest = self

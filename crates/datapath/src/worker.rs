@@ -47,8 +47,10 @@ const FULL: usize = 8 << 10;
 const READ_LEN: usize = VnetHdr::LEN + 65_536 + 22;
 /// With this many datagrams, a worker sends without waiting for more.
 const HALF_TRAIN: usize = 32;
-/// Maximum sleep, so that the tick shows that the worker is running.
-const SLEEP: Duration = Duration::from_secs(1);
+/// Longest sleep after work. The worker then counts the datagrams that the kernel has dropped.
+const SLEEP_AFTER_WORK: Duration = Duration::from_secs(1);
+/// The tick of a worker that sleeps until it has work.
+const ASLEEP: u32 = u32::MAX;
 
 /// The descriptors and queues of a worker.
 #[derive(Debug)]
@@ -108,6 +110,8 @@ pub(super) struct Worker {
     moderation: Moderation,
     /// The sockets' drop counters at the last reading.
     dropped: [u32; 2],
+    /// [`Counters::frames`] at the last look for [`Datapath::await_frames`](crate::Datapath::await_frames).
+    frames: u64,
     predictor: SpinPredictor,
 }
 
@@ -146,6 +150,13 @@ enum Spun {
     NotFound,
 }
 
+/// A worker also ends by a panic.
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.shared.activity.notify_one();
+    }
+}
+
 /// The TAP interface was deleted.
 #[derive(Debug)]
 struct TapGone;
@@ -179,6 +190,7 @@ impl Worker {
             full: false,
             moderation: Moderation::new(Instant::now()),
             dropped,
+            frames: 0,
             predictor: SpinPredictor::default(),
         }
     }
@@ -219,10 +231,13 @@ impl Worker {
             ready.vxlan = ready.vxlan && self.drain_underlay(Receiver::Vxlan);
             ready.sleeve = ready.sleeve && self.drain_underlay(Receiver::Sleeve);
             ready.spare = ready.spare && self.drain_underlay(Receiver::SparePorts);
+            if self.shared.awaits_frames.load(Relaxed) {
+                self.report_frames();
+            }
             if ready.any() {
                 // One direction has reached its limit. Without a `poll`, a flood there would starve
                 // the others.
-                ready = self.wait(Duration::ZERO)?;
+                ready = self.wait(Some(Duration::ZERO))?;
                 continue;
             }
             let began = Instant::now();
@@ -235,7 +250,7 @@ impl Worker {
                 (ready, waited) = (now, began.elapsed());
                 continue;
             }
-            ready = self.sleep()?;
+            ready = self.sleep(worked)?;
             waited = began.elapsed();
             self.predictor.waited(match spun {
                 Spun::NotFound => Wait::NotFound(waited),
@@ -243,6 +258,14 @@ impl Worker {
             });
         }
         Ok(())
+    }
+
+    fn report_frames(&mut self) {
+        let frames = self.counters.frames();
+        if std::mem::replace(&mut self.frames, frames) != frames {
+            self.shared.awaits_frames.store(false, Relaxed);
+            self.shared.activity.notify_one();
+        }
     }
 
     /// Counts the datagrams that the kernel dropped since the last call because a receive buffer
@@ -267,7 +290,7 @@ impl Worker {
         }
         loop {
             // The following sleep reports that the TAP is gone.
-            let Ok(ready) = self.wait(Duration::ZERO) else {
+            let Ok(ready) = self.wait(Some(Duration::ZERO)) else {
                 return Spun::NotFound;
             };
             let elapsed = began.elapsed();
@@ -285,12 +308,15 @@ impl Worker {
     }
 
     /// Sleeps until a descriptor is ready.
-    fn sleep(&self) -> Result<Ready, TapGone> {
-        self.wait(SLEEP)
+    fn sleep(&self, has_worked: bool) -> Result<Ready, TapGone> {
+        if !has_worked {
+            self.tick.store(ASLEEP, Relaxed);
+        }
+        self.wait(has_worked.then_some(SLEEP_AFTER_WORK))
     }
 
     /// Waits until a descriptor is ready, for at most `longest`.
-    fn wait(&self, longest: Duration) -> Result<Ready, TapGone> {
+    fn wait(&self, longest: Option<Duration>) -> Result<Ready, TapGone> {
         let Parts {
             queues,
             own,
@@ -307,7 +333,7 @@ impl Worker {
         ]
         .map(|descriptor| PollFd::new(descriptor, PollFlags::POLLIN));
         let count = polled.len() - usize::from(*own > 0);
-        if let Err(error) = poll(&mut polled[..count], Some(longest)) {
+        if let Err(error) = poll(&mut polled[..count], longest) {
             tracing::error!(%error, "poll failed");
         }
         let [tap, vxlan, sleeve, woken, spare] =
