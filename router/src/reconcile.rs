@@ -153,7 +153,8 @@ pub struct Tasks {
     running: JoinSet<Ended>,
     stop_lock: Arc<Mutex<()>>,
     conditions: Conditions,
-    loops: Loops,
+    /// The tasks' shared tick.
+    pub loops: Loops,
 }
 
 impl Tasks {
@@ -258,6 +259,11 @@ impl<R: Reconciler> Runner<R> {
                 return ended;
             }
             let (earliest, interval) = (Instant::now() + R::PAUSE, self.reconciler.interval());
+            // A starved router checks less often.
+            let interval = match R::SOURCE {
+                Source::Network => self.loops.slowdown().scale(interval),
+                _ => interval,
+            };
             let is_clean = self.raised.is_empty() && self.error.is_none();
             let source = match is_clean && self.reconciler.may_rest() {
                 true => self.source,
@@ -319,8 +325,11 @@ impl<R: Reconciler> Runner<R> {
             return result;
         };
         self.ticker.rest();
-        if let Ok(result) = timeout(STALL_TIMEOUT, &mut run).await {
-            return result;
+        let began = Instant::now();
+        while began.elapsed() < self.loops.slowdown().scale(STALL_TIMEOUT) {
+            if let Ok(result) = timeout(STALL_TIMEOUT, &mut run).await {
+                return result;
+            }
         }
         let message = format!(
             "{} has been waiting for a disk for more than {STALL_TIMEOUT:?}: check the kernel's log (dmesg)",

@@ -46,7 +46,8 @@ pub(super) async fn watch(
         if !predecessor.is_waiting() {
             losses.retain(|loss| !loss.is_of_peer);
         }
-        match trial.judge(&losses, predecessor.replaced.elapsed()) {
+        let slowdown = reporter.loops.slowdown();
+        match trial.judge(&losses, slowdown, predecessor.replaced.elapsed()) {
             None => tokio::time::sleep(INTERVAL.max(reporter.node.pace().await * 2)).await,
             Some(Ok(())) => break,
             Some(Err(Loss {

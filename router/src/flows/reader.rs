@@ -23,6 +23,7 @@ use super::{Sums, Table};
 use crate::inventory::Inventory;
 use crate::policies::lookups::Lookups;
 use crate::reconcile::changes::REST_INTERVAL;
+use crate::reconcile::liveness::Loops;
 use crate::reconcile::{Findings, Reconciler, Tasks, changed};
 use crate::rules::TableKind;
 use crate::rules::installed_tables::InstalledTables;
@@ -146,6 +147,7 @@ impl FlowReader {
             drops,
             sent: [None; 2],
             read: Instant::now(),
+            loops: tasks.loops.clone(),
             inventory,
             shortcut,
             keep_allowed: Arc::new(keep_allowed),
@@ -244,6 +246,7 @@ struct Readings {
     /// The results of [`packets_of_pods`] at the last two turns, and the time of the last reading.
     sent: [Option<u64>; 2],
     read: Instant,
+    loops: Loops,
     inventory: Inventory,
     shortcut: Shortcut,
     keep_allowed: Arc<KeepAllowed>,
@@ -282,7 +285,7 @@ impl Reconciler for Readings {
     const PAUSE: Duration = Duration::ZERO;
 
     fn interval(&self) -> Duration {
-        UNASKED.0
+        self.loops.slowdown().scale(UNASKED.0)
     }
 
     async fn woken(&mut self) {

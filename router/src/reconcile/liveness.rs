@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use mesh::Slowdown;
 use tokio::time::Instant;
+
+use crate::shared::Shared;
 
 /// A loop counts as stuck after this time: ten times the longest normal turn.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -15,6 +18,7 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Loops {
     started: Instant,
     loops: Arc<Mutex<Vec<Ticking>>>,
+    slowdown: Shared<Slowdown>,
 }
 
 /// A loop's name and the time of its last turn, in milliseconds since the start.
@@ -34,6 +38,7 @@ impl Default for Loops {
         Self {
             started: Instant::now(),
             loops: Arc::default(),
+            slowdown: Shared::default(),
         }
     }
 }
@@ -66,9 +71,20 @@ impl Loops {
         now + interval - Duration::from_nanos_u128(passed)
     }
 
-    /// Loops without a turn for longer than `patience`, with the time since their last one.
+    /// How much longer everything takes, because the router is short of CPU.
+    pub fn slowdown(&self) -> Slowdown {
+        *self.slowdown.lock()
+    }
+
+    /// Sets the slowdown. Returns whether it has changed.
+    pub fn set_slowdown(&self, slowdown: Slowdown) -> bool {
+        std::mem::replace(&mut *self.slowdown.lock(), slowdown) != slowdown
+    }
+
+    /// Loops without a turn for longer than `patience` and the slowdown allow, with the time since
+    /// their last one.
     pub fn stalled(&self, patience: Duration) -> Vec<(&'static str, Duration)> {
-        let now = self.started.elapsed();
+        let (now, patience) = (self.started.elapsed(), self.slowdown().scale(patience));
         let loops = self.loops.lock().unwrap_or_else(PoisonError::into_inner);
         loops
             .iter()
@@ -178,6 +194,17 @@ mod tests {
         }
         drop(ticker);
         assert!(!is_stuck_after(0).await, "it has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn loop_of_a_starved_router_is_stuck_later() {
+        let loops = Loops::default();
+        let _ticker = loops.register("a");
+        loops.set_slowdown(Slowdown::for_delay(Duration::from_secs(60)));
+        for (seconds, is_stuck) in [(89, false), (2, true)] {
+            sleep(Duration::from_secs(seconds)).await;
+            assert_eq!(loops.stalled(STALL_TIMEOUT).len(), usize::from(is_stuck));
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use control::{ApiError, IpamStatus, NotReady, Status};
+use mesh::Slowdown;
 use mesh::links::LinkState;
 
 use wire::Trouble;
@@ -32,7 +33,11 @@ impl Observed for Reporter {
         let mut reasons: Vec<String> = stuck
             .map(|(name, silence)| format!("{name} has been stuck for {silence:?}"))
             .collect();
-        reasons.extend(self.forwarder.with(stalled).flatten());
+        reasons.extend(self.stalled_worker().flatten());
+        // A starved node answers late, and its loop shows whether it works.
+        if self.loops.slowdown() > Slowdown::NONE {
+            return Health { reasons };
+        }
         if let Err(error) = reports::read(&self.node, |_, _| ()).await {
             reasons.push(error.message);
         }
@@ -102,9 +107,15 @@ impl Reporter {
         })
     }
 
+    /// `None` without a data path.
+    fn stalled_worker(&self) -> Option<Option<String>> {
+        let limit = self.loops.slowdown().scale(STALL_TIMEOUT);
+        self.forwarder.with(|datapath| stalled(datapath, limit))
+    }
+
     fn cannot_attach(&self, ipam: Result<&IpamStatus, &ApiError>) -> Vec<Reason> {
         let mut reasons = Vec::new();
-        match self.forwarder.with(stalled) {
+        match self.stalled_worker() {
             Some(stalled) => reasons.extend(stalled.map(other)),
             None => reasons.push(other("the data path is not running".to_owned())),
         }
@@ -175,9 +186,9 @@ fn isolated(mesh: &NodeView) -> Option<Reason> {
     Some(because(NotReady::NoLink, &why))
 }
 
-fn stalled(datapath: &Datapath) -> Option<String> {
+fn stalled(datapath: &Datapath, limit: Duration) -> Option<String> {
     let silence = datapath.stalled_for();
-    (silence > STALL_TIMEOUT).then(|| match silence {
+    (silence > limit).then(|| match silence {
         Duration::MAX => "a data path worker has died".to_owned(),
         silence => format!("a data path worker has been stuck for {silence:?}"),
     })

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use control::{PeerStatus, Status};
+use mesh::Slowdown;
 use node::timing::TRIAL_PERIOD;
 use wire::Trouble;
 
@@ -164,6 +165,7 @@ impl Trial {
     pub(crate) fn judge<'a>(
         &mut self,
         losses: &'a [Loss],
+        slowdown: Slowdown,
         now: Duration,
     ) -> Option<Result<(), &'a Loss>> {
         let Some(first) = losses.first() else {
@@ -172,7 +174,7 @@ impl Trial {
         };
         self.best.take_if(|(fewest, _)| losses.len() < *fewest);
         let (_, since) = *self.best.get_or_insert((losses.len(), now));
-        let lasting = (now >= TRIAL_PERIOD.max(since + PATIENCE)).then_some(first);
+        let lasting = (now >= TRIAL_PERIOD.max(since + slowdown.scale(PATIENCE))).then_some(first);
         losses
             .iter()
             .find(|loss| loss.is_final)
@@ -191,7 +193,9 @@ mod tests {
         let mut verdicts = (0..1000).filter_map(|second| {
             let losses: Vec<_> = (0..count(second)).map(|_| Loss::new("", "")).collect();
             Some((
-                trial.judge(&losses, Duration::from_secs(second))?.is_ok(),
+                trial
+                    .judge(&losses, Slowdown::NONE, Duration::from_secs(second))?
+                    .is_ok(),
                 second,
             ))
         });
