@@ -14,6 +14,7 @@ mod handle;
 pub mod ipam_store;
 mod keys;
 mod lateness;
+mod link_use;
 mod listener;
 pub(crate) mod members;
 pub(crate) mod mesh_config;
@@ -40,12 +41,12 @@ use hostnet::errors::ResultExt as _;
 use ipam::{NodeBlock, Notice, Universe};
 use mesh::ConnId;
 use mesh::links::LinkInput;
-use node::timing::TICK_INTERVAL;
+use node::timing::{IDLE_TICK_INTERVAL, TICK_INTERVAL};
 use node::{Node, Output, RequestError, SessionEvent, TargetChanges};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval_at, sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use wire::{OwnedRange, Trouble};
 
@@ -206,7 +207,7 @@ pub fn start(
     let driver = Driver {
         node,
         started,
-        connections: Connections::new(keys, reports.clone()),
+        connections: Connections::new(keys, reports.clone(), outlets.loops.clone()),
         reports,
         targets,
         state,
@@ -220,6 +221,7 @@ pub fn start(
         owners: owners_sender,
         blocks: block_sender,
         revision: revision_sender,
+        has_worked: true,
         outlets,
         gossip_dropped: 0,
         lateness: Lateness::default(),
@@ -242,6 +244,7 @@ pub fn start(
         owners,
         blocks,
         revision,
+        link_use: Default::default(),
         manual_removal: Default::default(),
     };
     Ok((handle, Opening(opening, store_check)))
@@ -289,6 +292,8 @@ struct Driver {
     owners: watch::Sender<Vec<OwnedRange>>,
     blocks: watch::Sender<Vec<NodeBlock>>,
     revision: watch::Sender<u64>,
+    /// Whether the node has had an input since the last turn.
+    has_worked: bool,
     outlets: Outlets,
     gossip_dropped: u64,
     lateness: Lateness,
@@ -301,11 +306,10 @@ struct Driver {
 impl Driver {
     async fn run(mut self, mut inboxes: Inboxes) {
         let ticker = self.outlets.loops.register("the node");
-        let mut turns = interval_at(self.outlets.loops.next(TICK_INTERVAL), TICK_INTERVAL);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut has_backlog = false;
+        let mut next_turn = self.outlets.loops.next(IDLE_TICK_INTERVAL);
+        let (mut has_backlog, mut deadline) = (false, Duration::ZERO);
         loop {
-            ticker.tick();
+            self.note_delay(self.now().saturating_sub(deadline));
             self.take_datagrams(&mut inboxes);
             if has_backlog != inboxes.has_backlog() {
                 has_backlog = !has_backlog;
@@ -321,9 +325,14 @@ impl Driver {
             .into_iter()
             .flatten()
             .min();
-            let wait = due.map_or(TICK_INTERVAL, |due| due.saturating_sub(self.now()));
+            if !self.is_at_rest() {
+                next_turn = next_turn.min(self.outlets.loops.next(TICK_INTERVAL));
+            }
+            let until_turn = next_turn.saturating_duration_since(tokio::time::Instant::now());
+            let wait = due.map_or(until_turn, |due| due.saturating_sub(self.now()));
+            deadline = self.now() + wait.min(until_turn);
             tokio::select! {
-                request = inboxes.requests.recv() => match request {
+                request = ticker.idle(inboxes.requests.recv()) => match request {
                     Some(request) => self.answer(request),
                     None => return,
                 },
@@ -342,8 +351,8 @@ impl Driver {
                 Some(event) = inboxes.seal_events.recv() => {
                     self.handle(node::Input::Session(keys::session_event(event)));
                 }
-                due = turns.tick() => {
-                    self.lateness.note(due.elapsed(), self.now());
+                () = sleep_until(next_turn) => {
+                    next_turn = self.outlets.loops.next(IDLE_TICK_INTERVAL);
                     if self.disk.as_ref().is_some_and(Disk::has_ended) {
                         tracing::error!("the thread for the disk has ended");
                         return;
@@ -353,7 +362,7 @@ impl Driver {
                     }
                     self.take_turn();
                 }
-                () = sleep(wait) => self.handle(node::Input::Timeout),
+                () = sleep(wait), if due.is_some() => self.handle(node::Input::Timeout),
             }
         }
     }
@@ -371,12 +380,29 @@ impl Driver {
         }
     }
 
+    fn note_delay(&mut self, delay: Duration) {
+        self.lateness.note(delay, self.now());
+        let slowdown = self.lateness.slowdown(self.now());
+        if self.outlets.loops.set_slowdown(slowdown) {
+            tracing::debug!(?slowdown, "timeouts follow the router's own delay");
+            self.handle(node::Input::Slowdown(slowdown));
+        }
+    }
+
+    /// Whether the next turn would find nothing new.
+    fn is_at_rest(&self) -> bool {
+        !(self.has_worked
+            || self.disk.as_ref().is_some_and(Disk::is_working)
+            || self.keys.as_ref().is_some_and(Keys::has_inherited))
+    }
+
     fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
     fn handle(&mut self, input: node::Input) {
         let now = self.now();
+        self.has_worked = true;
         // Otherwise nobody would release the addresses of callers that have given up.
         for ticket in self.callers.abandoned() {
             self.node.handle(node::Input::Cancelled(ticket), now);
@@ -394,7 +420,7 @@ impl Driver {
         }
     }
 
-    /// Reports once a second what has no event of its own.
+    /// Reports what has no event of its own: each second, unless the node is at rest.
     fn take_turn(&mut self) {
         self.handle(node::Input::Clock(unix_ms()));
         let disk = self.disk.as_mut();
@@ -418,6 +444,7 @@ impl Driver {
             let notices = deleted.chain(addresses.notices()).collect();
             self.outlets.update_notices(notices);
         }
+        self.has_worked = false;
     }
 
     fn answer(&mut self, request: Request) {
@@ -545,7 +572,9 @@ impl Driver {
                 let stored = stored.map_err(|error| RequestError::Targets(error.into()));
                 self.handle(node::Input::TargetsStored(stored));
             }
-            Report::Disk(DiskReport::Deleted(error)) => self.deleted = error,
+            Report::Disk(DiskReport::Deleted(error)) => {
+                (self.deleted, self.has_worked) = (error, true);
+            }
         }
     }
 

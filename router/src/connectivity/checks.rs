@@ -26,6 +26,8 @@ pub(crate) const DNS_PORT: u16 = 53;
 /// UDP port where endpoints return what they get (RFC 862). Firewalls and VPN clients often
 /// redirect DNS, so their node checks them on this port.
 pub const ECHO_PORT: u16 = 7;
+/// The data with which a node checks an endpoint or a host.
+pub const NODE_CHECK: &[u8] = b"weft";
 /// UDP port at which hosts answer "port unreachable". traceroute(8) uses it for the same reason.
 pub const CLOSED_PORT: u16 = 33_434;
 

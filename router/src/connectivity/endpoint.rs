@@ -9,7 +9,7 @@ use control::{TestCheck, TestResult};
 use node::kernel_path::offer::{self, Offer, Ping, ProbeKind};
 use wire::PeerName;
 
-use super::checks::{Checks, DNS_PORT, ECHO_PORT, Outcome, Probe, source_report};
+use super::checks::{Checks, DNS_PORT, ECHO_PORT, NODE_CHECK, Outcome, Probe, source_report};
 use super::fragments::Fragments;
 use super::message::Target;
 use super::packet::{Frame, Packet, Segment, Station, Transport, answer, read};
@@ -36,6 +36,20 @@ const TEST_PORT_OFFSETS: u16 = 192;
 /// before its turn comes again.
 const FLOWS: u64 = 32;
 const PORTS: u16 = 16 * TRIES;
+
+/// Whether a request is the first try of a permanent check. A repeated one shows a loss, and counts
+/// as traffic, so that both nodes examine the link.
+fn is_first_try(request: &Packet<'_>) -> bool {
+    match request.transport {
+        Transport::Echo {
+            identifier,
+            sequence,
+            ..
+        } => u64::from(identifier.wrapping_sub(IDENTIFIERS[1])) < FLOWS && sequence % TRIES == 0,
+        Transport::Tcp { source, .. } => source >= FIRST_PORTS[1] && source % TRIES == 0,
+        Transport::Udp { .. } => request.data == NODE_CHECK,
+    }
+}
 
 /// An endpoint with one address. Pure: frames and the time are the input, frames and results the
 /// output.
@@ -213,26 +227,33 @@ impl Endpoint {
         self.pings.pop_front()
     }
 
-    /// Handles a frame from the bridge.
-    pub fn receive(&mut self, frame: &[u8], now: Duration) {
+    /// Handles a frame from the bridge. Returns its source if it has answered a check's first try.
+    pub fn receive(&mut self, frame: &[u8], now: Duration) -> Option<IpAddr> {
         let whole = self.fragments.join(frame);
         match read(whole.as_deref().unwrap_or(frame)) {
             // Duplicate address detection of an IPv6 host.
             Some(Frame::Request { from, .. }) if from.ip == Ipv6Addr::UNSPECIFIED => {}
             Some(Frame::Request { from, target }) if target == self.me.ip => {
                 self.answers.push_back(answer(self.me, from));
+                return Some(from.ip);
             }
             Some(Frame::Neighbour(station)) => {
                 self.test.found(station, now);
                 self.watch.found(station, now);
             }
-            Some(Frame::Packet(packet)) if packet.to == self.me => self.handle_packet(&packet, now),
+            Some(Frame::Packet(packet)) if packet.to == self.me => {
+                let answers = self.answers.len();
+                self.handle_packet(&packet, now);
+                let is_answered = self.answers.len() > answers;
+                return (is_answered && is_first_try(&packet)).then_some(packet.from.ip);
+            }
             Some(Frame::Refused { by, transport, mtu }) if self.serves(by) => {
                 self.test.refused(by, transport, mtu, now);
                 self.watch.refused(by, transport, mtu, now);
             }
             _ => {}
         }
+        None
     }
 
     /// Repeats unanswered packets, or gives them up.

@@ -34,6 +34,7 @@ use crate::driver::questions::TestEvent;
 use crate::driver::{NodeHandle, reports};
 use crate::endpoints::Endpoints;
 use crate::inventory::Inventory;
+use crate::reconcile::changes::Changes;
 use crate::reconcile::liveness::Loops;
 use crate::rules::IpFamily;
 use crate::rules::packet_rules::{PacketRules, SLOW_COMMIT};
@@ -100,6 +101,7 @@ pub(crate) struct Handles {
     pub(crate) failed: broadcast::Sender<CutOff>,
     pub(crate) state: StateDir,
     pub(crate) shortcut: Shortcut,
+    pub(crate) changes: Changes,
     /// What the last run knew of the network card.
     pub(crate) broken: Option<Broken>,
 }
@@ -373,6 +375,7 @@ mod tests {
                 endpoints: endpoints(&machine, stuck_node()),
                 state: StateDir::new(&machine.settings.state_dir),
                 broken: None,
+                changes: Changes::default(),
                 settings: machine.settings,
                 id: PeerId([1; 8]),
                 conditions: Conditions::default(),

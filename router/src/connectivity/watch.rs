@@ -2,7 +2,8 @@
 //!
 //! Each turn checks this node, the way to other networks, one host outside of the overlay, and a
 //! few other nodes. So the traffic does not grow with the cluster. Nodes whose packets were lost
-//! come first.
+//! come first, then those that pods talk to. An idle link is checked rarely, unless something on
+//! this node has just changed.
 //!
 //! Before a node counts as cut off, its router confirms over the mesh that its endpoint is running.
 //! So a router that starts, stops, or has no permanent endpoint never looks like a fault.
@@ -15,20 +16,23 @@ use std::time::Duration;
 use control::TestCheck;
 use mesh::links::LinkView;
 use node::kernel_path::TestEndpoint;
+use node::timing::IDLE_TICK_INTERVAL;
 use wire::{Mac, PeerId, PeerName};
 
 use super::checks::{Outcome, Probe};
 use super::packet::Station;
 use super::patience::{TRIES, is_lossy, round_trip, works};
 
-/// Pause between turns.
+/// Pause between turns, unless the node is at rest.
 pub const TURN: Duration = Duration::from_secs(3);
 // A peer needs several turns to stop its own tunnel.
 const _: () = assert!(7 * TURN.as_millis() <= crate::shortcuts::TUNNEL_TRIAL.as_millis());
 /// Pause while packets get lost.
 const LOSING: Duration = Duration::from_secs(1);
 /// Other nodes that are checked in a turn.
-const NODES: usize = 4;
+pub const NODES: usize = 4;
+/// Turns after a change in which idle links are checked like the others.
+const TURNS_AFTER_CHANGE: u32 = 3;
 
 /// Working links that a turn reads. With this many, each check wakes an idle link, and costs a
 /// handshake. So a turn checks only one node while no packets are lost.
@@ -63,12 +67,14 @@ pub struct Linked {
     pub rtt: Duration,
     /// Whether the link loses packets at random.
     pub is_lossy: bool,
+    /// Whether pods use the link, and it is next among those.
+    pub is_in_use: bool,
 }
 
 impl Linked {
     /// The node at the other end of a link; `None` if the link does not work. Without `masquerade`,
     /// packets of pods do not leave the overlay.
-    pub fn of(link: &LinkView, masquerade: bool) -> Option<Self> {
+    pub fn of(link: &LinkView, masquerade: bool, is_in_use: bool) -> Option<Self> {
         if !works(link) {
             return None;
         }
@@ -81,6 +87,7 @@ impl Linked {
             underlay: endpoint.map(|at| at.ip()).filter(|_| masquerade),
             rtt: round_trip(link),
             is_lossy: is_lossy(link),
+            is_in_use,
         })
     }
 }
@@ -209,9 +216,14 @@ pub struct Watch {
     peers: BTreeMap<PeerId, Peer>,
     /// The nodes of this turn.
     chosen: Vec<PeerId>,
-    /// The node that was checked last, and the last one of those whose packets were lost before.
+    /// The node that was checked last, and the last of those with lost packets, and with traffic.
     last: Option<PeerId>,
     last_lossy: Option<PeerId>,
+    last_in_use: Option<PeerId>,
+    /// Turns since the last change.
+    calm_turns: u32,
+    /// When an idle link is checked next.
+    idle_check_due: Duration,
     /// The host outside that is checked in this turn, and its node.
     host: Option<(PeerId, IpAddr)>,
     /// Turns in a row whose host has answered neither the endpoint nor the node.
@@ -298,6 +310,7 @@ impl Watch {
             }
         }
         self.chosen = self.choose(now);
+        self.calm_turns = self.calm_turns.saturating_add(1);
         // Hosts take turns, so that one that never answers is passed over.
         let host = self.after(self.host.map(|(id, _)| id)).find_map(|id| {
             let peer = current.get(&id)?;
@@ -320,6 +333,16 @@ impl Watch {
             }
         }
         ask
+    }
+
+    /// Something has changed that may cut pods off: a rule, a route, an interface or a peer.
+    pub const fn note_change(&mut self) {
+        self.calm_turns = 0;
+    }
+
+    /// The node after which the next links in use are checked.
+    pub const fn last_in_use(&self) -> Option<PeerId> {
+        self.last_in_use
     }
 
     /// The node after which the next turn goes on, and those whose packets were lost. It needs their
@@ -497,9 +520,13 @@ impl Watch {
 
     /// Pause until the next turn.
     pub fn interval(&self) -> Duration {
-        match self.is_losing() {
-            true => LOSING,
-            false => TURN,
+        let is_wanted = |peer: &Peer| peer.link.is_in_use || peer.has_lost_segments;
+        if self.is_losing() {
+            LOSING
+        } else if self.calm_turns < TURNS_AFTER_CHANGE || self.peers.values().any(is_wanted) {
+            TURN
+        } else {
+            IDLE_TICK_INTERVAL
         }
     }
 
@@ -530,7 +557,8 @@ impl Watch {
         cut_off.map(|(id, _)| *id)
     }
 
-    /// The other nodes of this turn: first those whose packets were lost, then the next ones.
+    /// The other nodes of this turn: those whose packets were lost, the next ones of all, and the
+    /// next ones in use.
     fn choose(&mut self, now: Duration) -> Vec<PeerId> {
         let asks = |id: &PeerId| !self.peers[id].is_silent(now);
         let lossy = |id: &PeerId| self.peers[id].is_suspect();
@@ -538,17 +566,33 @@ impl Watch {
         let suspects = suspects.filter(|id| lossy(id) && asks(id));
         // Others get their turn even if many are cut off.
         let mut chosen: Vec<_> = suspects.take(NODES / 2).collect();
-        let others = self.after_last().filter(|id| !lossy(id) && asks(id));
-        let is_calm = self.peers.len() >= AHEAD && self.position().1.is_empty();
-        let others: Vec<_> = others
-            .take(if is_calm { 1 } else { NODES - chosen.len() })
-            .collect();
-        let last = others.last().or(chosen.last()).copied();
         let last_lossy = chosen.last().copied();
-        chosen.extend(others);
+        let has_losses = !self.position().1.is_empty();
+        let room = match self.peers.len() >= AHEAD && !has_losses {
+            true => 1,
+            false => NODES - chosen.len(),
+        };
+        let count = match has_losses || self.calm_turns < TURNS_AFTER_CHANGE {
+            true => room,
+            false => usize::from(now >= self.idle_check_due),
+        };
+        let is_free = |id: &PeerId| !lossy(id) && asks(id);
+        let next: Vec<_> = self.after_last().filter(is_free).take(count).collect();
+        chosen.extend(&next);
+        let in_use = self.after(self.last_in_use);
+        let in_use = in_use.filter(|id| is_free(id) && self.peers[id].link.is_in_use);
+        let in_use = in_use.filter(|id| !next.contains(id));
+        let in_use: Vec<_> = in_use.take(room.min(NODES - chosen.len())).collect();
+        chosen.extend(&in_use);
         self.last_lossy = last_lossy;
-        // Moves on although no node has to be checked, because the next links follow this one.
-        self.last = last.or_else(|| self.after_last().next());
+        self.last_in_use = in_use.last().copied().or(self.last_in_use);
+        if count > 0 {
+            // Moves on although no node has to be checked, because the next links follow this one.
+            let last = next.last().copied().or(last_lossy);
+            self.last = last.or_else(|| self.after_last().next());
+            // Turns do not begin at exact times.
+            self.idle_check_due = now + IDLE_TICK_INTERVAL - TURN / 2;
+        }
         chosen
     }
 

@@ -320,6 +320,7 @@ fn keep_checks(
         failed: kernel.failed,
         state: router.base.state.clone(),
         broken: kernel.broken,
+        changes: tasks.changes.clone(),
         shortcut: router.base.shortcut.clone(),
     };
     let (channels, endpoint) = connectivity::task::take_part(handles, requests);

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use hostnet::errors::ResultExt as _;
+use mesh::Slowdown;
 use mesh::noise::{RecordOpener, RecordSealer, Secured};
 use mesh::{ConnId, Input, MAX_MESSAGE, PREAMBLE_LEN};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -16,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Report;
+use crate::reconcile::liveness::Loops;
 
 /// Bytes read at a time.
 pub(super) const READ_LEN: usize = 16 << 10;
@@ -29,6 +31,8 @@ const BURST: f64 = 8e6;
 /// Bytes read per second from a peer that sends continuously. The rest waits on its side, so that
 /// other peers get their turn.
 const RATE: f64 = 2e6;
+/// How long a starved router gathers messages for one write, times its slowdown.
+const GATHERING_TIME: Duration = Duration::from_millis(25);
 /// Time limit for the kernel to accept a write. After that, the peer counts as stuck.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -109,6 +113,7 @@ pub(super) fn split(
     conn: ConnId,
     Transport { stream, encryption }: Transport,
     reports: mpsc::Sender<Report>,
+    loops: Loops,
 ) -> (Outgoing, JoinHandle<()>) {
     // Messages are small, and the peer waits for them.
     stream.set_nodelay(true).or_warn("cannot set TCP_NODELAY");
@@ -128,6 +133,7 @@ pub(super) fn split(
         queued,
         Arc::clone(&waiting),
         reports.clone(),
+        loops,
     ));
     let reader = tokio::spawn(read(conn, reading, (opener, heard), reports));
     (
@@ -167,7 +173,11 @@ async fn read(
             Ok(len) => {
                 let received = if early { &[] } else { &buffer[..len] };
                 early = false;
-                sleep(pace.take(received.len(), Instant::now())).await;
+                let pause = pace.take(received.len(), Instant::now());
+                // Even an empty sleep waits for the timer's next millisecond.
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
                 let bytes = match &mut opener {
                     None => received.to_vec(),
                     Some(opener) => match opener.open(received) {
@@ -199,9 +209,21 @@ async fn write(
     mut queue: mpsc::UnboundedReceiver<Vec<u8>>,
     waiting: Arc<AtomicUsize>,
     reports: mpsc::Sender<Report>,
+    loops: Loops,
 ) {
     while let Some(mut bytes) = queue.recv().await {
-        let cost = bytes.len() + MESSAGE_COST;
+        let slowdown = loops.slowdown();
+        if slowdown > Slowdown::NONE && waiting.load(Relaxed) < READ_LEN {
+            sleep(slowdown.scale(GATHERING_TIME)).await;
+        }
+        let mut cost = bytes.len() + MESSAGE_COST;
+        // The messages that have gathered share a packet, and the peer's wake-up.
+        while bytes.len() < READ_LEN
+            && let Ok(next) = queue.try_recv()
+        {
+            cost += next.len() + MESSAGE_COST;
+            bytes.extend(next);
+        }
         let bytes = match &mut sealer {
             None => {
                 // Every connection begins with the preamble, which the other side may already have.

@@ -17,6 +17,7 @@ use super::Report;
 use super::connection::{self, Encryption, Outgoing, Transport};
 use super::dial::Dial;
 use super::secure::{ControlKeys, MAX_HANDSHAKES, MAX_HANDSHAKES_PER_SOURCE, SecureError, admit};
+use crate::reconcile::liveness::Loops;
 
 /// All connections.
 pub(super) struct Connections {
@@ -25,6 +26,7 @@ pub(super) struct Connections {
     /// Tasks of incoming connections that are not admitted yet.
     unproven: ConnectionSlots<AbortHandle>,
     reports: mpsc::Sender<Report>,
+    loops: Loops,
     accepted: u64,
     dials: usize,
     counters: ConnectionCounters,
@@ -63,12 +65,17 @@ impl Drop for AbortOnDrop {
 }
 
 impl Connections {
-    pub(super) fn new(keys: Option<ControlKeys>, reports: mpsc::Sender<Report>) -> Self {
+    pub(super) fn new(
+        keys: Option<ControlKeys>,
+        reports: mpsc::Sender<Report>,
+        loops: Loops,
+    ) -> Self {
         Self {
             open: HashMap::new(),
             keys: keys.map(Arc::new),
             unproven: ConnectionSlots::new(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_SOURCE),
             reports,
+            loops,
             accepted: 0,
             dials: 0,
             counters: ConnectionCounters::default(),
@@ -152,7 +159,8 @@ impl Connections {
             .stream
             .local_addr()
             .or_warn("cannot read a connection's local address");
-        let (outgoing, reader) = connection::split(conn, transport, self.reports.clone());
+        let (outgoing, reader) =
+            connection::split(conn, transport, self.reports.clone(), self.loops.clone());
         let open = Open {
             outgoing: Some(outgoing),
             psk,

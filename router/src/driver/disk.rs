@@ -144,6 +144,11 @@ impl Disk {
         Some(failed)
     }
 
+    /// Whether a job can become [overdue](Self::overdue).
+    pub(super) const fn is_working(&self) -> bool {
+        matches!(self.progress, Progress::Loading(_) | Progress::Storing(_))
+    }
+
     /// Whether the thread has panicked.
     pub(super) fn has_ended(&self) -> bool {
         self.thread.is_finished()

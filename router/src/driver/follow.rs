@@ -65,6 +65,7 @@ pub(crate) async fn follow(
         node: node.clone(),
         by_kernel,
         traffic: Default::default(),
+        idle_passes: 0,
     });
     tasks.keep(Expiry {
         forwarder: handles.forwarder,

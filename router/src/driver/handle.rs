@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use control::{ApiError, IpamStatus, Left, RemoveRequest, Removed, Targets};
@@ -19,6 +20,7 @@ use tokio::time::timeout;
 use wire::{OwnedRange, PeerId, PeerName};
 
 use super::connections::ConnectionCounters;
+use super::link_use::LinkUse;
 use super::pool_status::{count, pool_status};
 use super::requests::{Content, Dialled, Reply, api_error};
 use crate::handover::Signs;
@@ -52,7 +54,8 @@ pub struct NodeHandle {
     pub(super) owners: watch::Receiver<Vec<OwnedRange>>,
     pub(super) blocks: watch::Receiver<Vec<NodeBlock>>,
     /// The number of the last change of a peer.
-    pub(super) revision: watch::Receiver<u64>,
+    pub(crate) revision: watch::Receiver<u64>,
+    pub(crate) link_use: Arc<LinkUse>,
     /// `weft rmpeer` has run, and the cluster's record does not say so yet.
     pub(super) manual_removal: watch::Sender<bool>,
 }

@@ -212,6 +212,11 @@ impl Keys {
         &self.handle
     }
 
+    /// Whether the last router's keys still have to end.
+    pub(super) const fn has_inherited(&self) -> bool {
+        self.inherited.is_some()
+    }
+
     /// The peers that have keys.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         self.peers.keys().copied()

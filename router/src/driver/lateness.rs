@@ -1,32 +1,51 @@
-//! Notices that the router waits for a processor again and again.
+//! Notices that the router waits for a CPU again and again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A shorter delay does no harm.
-const LATE: Duration = Duration::from_millis(500);
-/// The router is busy after this many delays within this time. One may be a paused machine.
-const OFTEN: usize = 3;
-const RECENT: Duration = Duration::from_secs(20);
+use mesh::Slowdown;
 
-/// The last delays, each with the time of its end.
+/// A router with shorter delays is not shown as busy.
+const BUSY_DELAY: Duration = Duration::from_millis(500);
+/// A delay counts if it has occurred this often within [`WINDOW`]. One may be a paused machine.
+const MIN_DELAYS: usize = 3;
+const WINDOW: Duration = Duration::from_secs(20);
+/// Most delays that are kept. A new one replaces the shortest.
+const MAX_DELAYS: usize = 16;
+
+/// The recent delays, longest first, each with the time of its end.
 #[derive(Debug, Default)]
 pub(super) struct Lateness(VecDeque<(Duration, Duration)>);
 
 impl Lateness {
     /// A timer was handled this late.
     pub(super) fn note(&mut self, delay: Duration, now: Duration) {
-        if delay >= LATE {
-            self.0.push_front((delay, now));
-            self.0.truncate(OFTEN);
+        self.0.retain(|(_, at)| now < *at + WINDOW);
+        if Slowdown::for_delay(delay) > Slowdown::NONE {
+            let place = self.0.partition_point(|(other, _)| *other > delay);
+            self.0.insert(place, (delay, now));
+            self.0.truncate(MAX_DELAYS);
         }
     }
 
-    /// The longest of the last delays, if the router is busy.
+    /// The longest of the recent delays, if the router is busy.
     pub(super) fn longest(&self, now: Duration) -> Option<Duration> {
-        let (_, first) = self.0.get(OFTEN - 1)?;
-        let delays = self.0.iter().map(|(delay, _)| *delay);
-        delays.max().filter(|_| now < *first + RECENT)
+        let is_busy = self.repeated(now) >= BUSY_DELAY;
+        self.recent(now).next().filter(|_| is_busy)
+    }
+
+    /// How much longer the node has to wait for its peers.
+    pub(super) fn slowdown(&self, now: Duration) -> Slowdown {
+        Slowdown::for_delay(self.repeated(now))
+    }
+
+    fn repeated(&self, now: Duration) -> Duration {
+        self.recent(now).nth(MIN_DELAYS - 1).unwrap_or_default()
+    }
+
+    fn recent(&self, now: Duration) -> impl Iterator<Item = Duration> {
+        let recent = self.0.iter().filter(move |(_, at)| now < *at + WINDOW);
+        recent.map(|(delay, _)| *delay)
     }
 }
 
@@ -50,6 +69,22 @@ mod tests {
                 is_busy.then_some(secs(9)),
                 "{at}"
             );
+            assert_eq!(
+                lateness.slowdown(secs(at)) > Slowdown::NONE,
+                is_busy,
+                "{at}"
+            );
         }
+    }
+
+    #[test]
+    fn short_delays_slow_the_node_before_it_is_shown_as_busy() {
+        let (mut lateness, ms) = (Lateness::default(), Duration::from_millis);
+        for at in 0..100 {
+            lateness.note(ms(250), ms(100 * at));
+        }
+        assert_eq!(lateness.longest(ms(10_000)), None);
+        assert_eq!(lateness.slowdown(ms(10_000)), Slowdown::for_delay(ms(250)));
+        assert_eq!(lateness.slowdown(ms(10_000) + WINDOW), Slowdown::NONE);
     }
 }

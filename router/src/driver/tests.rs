@@ -80,6 +80,7 @@ pub(crate) fn stuck_node() -> NodeHandle {
         owners: watch::channel(Vec::new()).1,
         blocks: watch::channel(Vec::new()).1,
         revision: watch::channel(0).1,
+        link_use: Default::default(),
         manual_removal: Default::default(),
     }
 }

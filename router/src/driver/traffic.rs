@@ -1,6 +1,7 @@
 //! Traffic on each link since the last call. The mesh sends more probes on links that carry
 //! traffic.
 
+use std::future::pending;
 use std::mem::take;
 use std::time::Duration;
 
@@ -13,7 +14,11 @@ use wire::{Link, PeerId};
 
 use super::NodeHandle;
 use super::forwarder::Forwarder;
-use crate::reconcile::{Ended, Findings, Reconciler};
+use super::link_use::LinkUse;
+use crate::reconcile::{Ended, Findings, RARELY, Reconciler};
+
+/// Passes without traffic after which the monitor waits for the next frame.
+const IDLE_PASSES: u32 = 2;
 
 /// Tells the node about the traffic, and ends the router if the data path has died.
 pub(super) struct TrafficMonitor<F> {
@@ -22,13 +27,30 @@ pub(super) struct TrafficMonitor<F> {
     /// What the kernel has sent to a peer, and received from it.
     pub(super) by_kernel: F,
     pub(super) traffic: Traffic,
+    pub(super) idle_passes: u32,
 }
 
 impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonitor<F> {
     const NAME: &str = "the traffic monitor";
 
     fn interval(&self) -> Duration {
-        node::timing::traffic_report_interval(self.traffic.seen.len())
+        match self.idle_passes < IDLE_PASSES {
+            true => node::timing::traffic_report_interval(self.traffic.seen.len()),
+            false => RARELY,
+        }
+    }
+
+    async fn woken(&mut self) {
+        let is_idle = self.idle_passes >= IDLE_PASSES;
+        let frames = is_idle.then(|| self.forwarder.with(Datapath::await_frames));
+        let Some(frames) = frames.flatten() else {
+            return pending().await;
+        };
+        tokio::select! {
+            () = frames.notified() => {}
+            () = self.node.link_use.counted.notified() => {}
+        }
+        self.idle_passes = 0;
     }
 
     async fn run(&mut self) -> Findings {
@@ -38,7 +60,12 @@ impl<F: Fn(PeerId) -> [Counted; 2] + Send + 'static> Reconciler for TrafficMonit
         self.forwarder.with(|datapath| {
             datapath.visit_links(|link, totals| self.traffic.note(link, totals, &self.by_kernel))
         });
-        for input in self.traffic.finish() {
+        let inputs = self.traffic.finish(&self.node.link_use);
+        self.idle_passes = match inputs.is_empty() {
+            true => self.idle_passes.saturating_add(1),
+            false => 0,
+        };
+        for input in inputs {
             self.node.tell_links(input).await;
         }
         Ok(Vec::new())
@@ -97,9 +124,15 @@ impl Traffic {
     }
 
     /// Ends a pass over all links, and returns what has happened since the last one.
-    fn finish(&mut self) -> Vec<LinkInput> {
+    fn finish(&mut self, link_use: &LinkUse) -> Vec<LinkInput> {
         self.seen.retain(|_, seen| take(&mut seen.is_noted));
-        let (activity, heard) = (take(&mut self.activity), take(&mut self.heard));
+        let (mut activity, heard) = (take(&mut self.activity), take(&mut self.heard));
+        for Activity { id, sent, .. } in &mut activity {
+            *sent = link_use.subtract_checks(*id, *sent);
+        }
+        if activity.iter().any(|link| link.sent > 0) {
+            link_use.used.send_replace(());
+        }
         let mut inputs = take(&mut self.too_big);
         inputs.extend((!activity.is_empty()).then_some(LinkInput::Activity(activity)));
         inputs.extend((!heard.is_empty()).then_some(LinkInput::Heard(heard)));
@@ -120,7 +153,7 @@ mod tests {
         let mut since = |totals, by_kernel: [u64; 2]| {
             let counted = by_kernel.map(|packets| Counted { packets, bytes: 0 });
             traffic.note(&link, totals, |_| counted);
-            traffic.finish()
+            traffic.finish(&LinkUse::default())
         };
         totals.tx_frames = 5;
         assert_eq!(since(totals, [0, 0]), [activity(5, 0)]);

@@ -302,8 +302,16 @@ impl Keeper<'_> {
             }
         }
         for (network, counted) in &carried {
-            if self.carried.get(network) != Some(counted)
+            let before = self.carried.get(network).copied().unwrap_or_default();
+            let [sent, received] =
+                [0, 1].map(|way| counted[way].packets.abs_diff(before[way].packets));
+            if before != *counted
                 && let Some(id) = self.owners.get(network)
+                && self
+                    .handles
+                    .node
+                    .link_use
+                    .has_frames_of_pods(*id, sent.max(received))
             {
                 self.handle(Event::Traffic(*id, *network));
             }

@@ -15,7 +15,7 @@ use node::Node;
 use node::kernel_path::vxlan::{
     Action, Event, HostState, Members, Transmit, VxlanController, VxlanPaths,
 };
-use node::timing::TICK_INTERVAL;
+use node::timing::IDLE_TICK_INTERVAL;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep_until;
 use wire::kernel_probe::{self, KernelProbe};
@@ -227,9 +227,9 @@ pub(crate) async fn keep(
     };
     let loops = handles.loops.clone();
     let ticker = loops.register_slow("the kernel path", SLOW_COMMIT);
-    let started = kernel.started;
+    let (started, mut revision) = (kernel.started, handles.node.revision.clone());
     let paths = VxlanPaths::new(kernel.me, kernel.port, kernel.members.admitted.clone());
-    let aligned_to = loops.next(TICK_INTERVAL).into_std() - started;
+    let aligned_to = loops.next(IDLE_TICK_INTERVAL).into_std() - started;
     let mut keeper = Keeper {
         controller: VxlanController::new(paths, aligned_to, started.elapsed()),
         handles,
@@ -248,14 +248,16 @@ pub(crate) async fn keep(
         links_mtu: 0,
     };
     loop {
-        ticker.tick();
         keeper.expire_routing().await;
         while let Some(action) = keeper.controller.poll_action(started.elapsed()) {
             keeper.perform(action).await;
         }
         let due = started + keeper.controller.poll_timeout();
         tokio::select! {
-            () = sleep_until(due.into()) => {}
+            () = ticker.idle(sleep_until(due.into())) => {}
+            Ok(()) = revision.changed(), if keeper.controller.is_at_rest() => {
+                keeper.handle(Event::PeersChanged);
+            }
             Some((source, probe)) = keeper.probes.recv() => keeper.received(source, probe),
             () = routes.wait() => {
                 while routes.get_mut().take() {
@@ -585,7 +587,12 @@ impl Keeper {
                 add_frames(self.carried.entry(*id).or_default(), &counted, extra);
                 // Only this counter leaves out floods, which would make all paths busy.
                 let [sent, _] = counted;
-                if sent.packets > 0 {
+                if self
+                    .handles
+                    .node
+                    .link_use
+                    .has_frames_of_pods(*id, sent.packets)
+                {
                     busy.push(*id);
                 }
             }

@@ -72,6 +72,12 @@ impl Changes {
         }
     }
 
+    /// Returns when the network has changed after this time.
+    pub async fn of_network_since(&self, since: Instant) {
+        let mut latest = self.0.subscribe();
+        drop(latest.wait_for(|it| it.network > Some(since)).await);
+    }
+
     /// Waits until the next run is due, of a task whose last one has `begun` then.
     pub async fn due(&self, source: Source, loops: &Loops, interval: Duration, begun: Instant) {
         if source == Source::Timer {

@@ -110,11 +110,11 @@ fn round_trip_is_that_of_the_network_although_a_router_is_late() {
         let (mut there, mut back) = (Vec::new(), Vec::<Vec<u8>>::new());
         for now in 0..6000 {
             back.drain(..)
-                .for_each(|frame| one.receive(&frame, at(now)));
+                .for_each(|frame| _ = one.receive(&frame, at(now)));
             if now >= late {
                 there
                     .drain(..)
-                    .for_each(|frame: Vec<u8>| two.receive(&frame, at(now)));
+                    .for_each(|frame: Vec<u8>| _ = two.receive(&frame, at(now)));
             }
             one.handle_timeout(at(now));
             there.extend(std::iter::from_fn(|| one.poll_frame()));

@@ -12,8 +12,8 @@ use ipnet::IpNet;
 use node::kernel_path::TestEndpoint;
 use node::kernel_path::offer::Ping;
 use tokio::sync::{mpsc, oneshot, watch as latest};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use wire::{Mac, NextHop, PeerName, ethernet};
+use tokio::time::{sleep, timeout};
+use wire::{Mac, NextHop, Owner, PeerName, ethernet};
 
 use super::{Command, Handles};
 use crate::connectivity::Endpoint;
@@ -37,8 +37,6 @@ const ATTACH: Duration = Duration::from_millis(2500);
 const _: () = assert!(ATTACH.as_millis() < GATHERING.as_millis());
 /// Pause after a failed attempt to attach the endpoint.
 const RETRY: Duration = Duration::from_secs(2);
-/// Interval between checks whether pods need the endpoint's address.
-const YIELD: Duration = Duration::from_secs(2);
 
 /// Why the endpoint is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -306,8 +304,6 @@ async fn serve(
         data: &[],
     };
     twin_tap.send(&greeting.frame());
-    let mut needed = interval(YIELD);
-    needed.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         for stack in &mut stacks {
             stack.flush([&mut tap, &mut twin_tap], pings);
@@ -341,6 +337,9 @@ async fn serve(
                     stacks.iter_mut().for_each(|stack| stack.start(&[], &BTreeMap::new(), started.elapsed()));
                 }
                 Some(Command::Watch(from, turn, reply)) => {
+                    if run.is_none() && let Some(end) = reason_to_end(handles, own.ready).await {
+                        return end;
+                    }
                     if let Some(stack) = stack_for(&mut stacks, from) {
                         stack.watching = Some(reply);
                         if let Some(beyond) = turn.beyond {
@@ -366,14 +365,18 @@ async fn serve(
             },
             frame = tap.receive() => match frame {
                 Some(frame) => {
-                    stacks.iter_mut().for_each(|stack| stack.main.receive(frame, started.elapsed()));
+                    for stack in &mut stacks {
+                        if let Some(source) = stack.main.receive(frame, started.elapsed()) {
+                            note_answer(handles, source);
+                        }
+                    }
                 }
                 None => return End::Renewed,
             },
             frame = twin_tap.receive() => match frame {
                 // The first port answers requests for their address.
                 Some(frame) if ethernet::dst(frame) == Some(twin) => {
-                    stacks.iter_mut().for_each(|stack| stack.twin.receive(frame, started.elapsed()));
+                    stacks.iter_mut().for_each(|stack| _ = stack.twin.receive(frame, started.elapsed()));
                 }
                 Some(_) => {}
                 None => return End::Renewed,
@@ -381,20 +384,35 @@ async fn serve(
             () = sleep(due.unwrap_or_default()), if due.is_some() => {
                 stacks.iter_mut().for_each(|stack| stack.handle_timeout(started.elapsed()));
             }
-            _ = needed.tick(), if run.is_none() => {
-                let ipam = reports::ipam(&handles.node).await;
-                if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(handles, &ipam))
-                    || handles.node.is_misplaced(own.ready.address).await
-                {
-                    return End::Yielded;
-                }
-                let gateways = handles.endpoints.gateways();
-                let mut others = gateways.iter().map(IpNet::addr);
-                if !gateways.is_empty() && others.all(|gateway| gateway != own.ready.host) {
-                    return End::Renewed;
-                }
-            }
         }
+    }
+}
+
+/// Why the endpoint has to give up its address or its gateway, if it has to.
+async fn reason_to_end(handles: &Handles, own: TestEndpoint) -> Option<End> {
+    let ipam = reports::ipam(&handles.node).await;
+    if ipam.is_ok_and(|ipam| ipam.free == 0 || is_lost(handles, &ipam))
+        || handles.node.is_misplaced(own.address).await
+    {
+        return Some(End::Yielded);
+    }
+    let gateways = handles.endpoints.gateways();
+    let mut others = gateways.iter().map(IpNet::addr);
+    (!gateways.is_empty() && others.all(|gateway| gateway != own.host)).then_some(End::Renewed)
+}
+
+/// Keeps the answer to a peer's check from making its link busy.
+fn note_answer(handles: &Handles, to: IpAddr) {
+    let Some(to) = handles.settings.ranges.ring_address(to) else {
+        return;
+    };
+    let owners = handles.node.owners();
+    let owners = owners.borrow();
+    let range = owners
+        .iter()
+        .find(|range| (range.first..=range.last).contains(&to));
+    if let Some(Owner::Peer(id)) = range.map(|range| range.owner) {
+        handles.node.link_use.note_check(id, 1);
     }
 }
 

@@ -14,16 +14,19 @@ use mesh::links::{LinkState, LinkView};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{mpsc, oneshot, watch as latest};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
-use wire::{PeerName, Trouble};
+use wire::{PeerId, PeerName, Trouble};
 
 use super::cause::{Dropped, Path, cause, clear_trace, ipsec_drops, trace, traced};
 use super::offload::{Broken, Trials};
 use super::{Command, CutOff, Found, Handles};
-use crate::connectivity::checks::{CLOSED_PORT, ECHO_PORT, Outcome};
+use crate::connectivity::checks::{CLOSED_PORT, ECHO_PORT, NODE_CHECK, Outcome};
 use crate::connectivity::message::{CHANNEL, Message};
 use crate::connectivity::packet::Station;
 use crate::connectivity::patience::{TRIES, mesh_delay, pause, strain};
-use crate::connectivity::watch::{AHEAD, Faults, Linked, Lost, Own, Seen, Turn, Watch};
+use crate::connectivity::watch::{
+    AHEAD, Faults, Linked, Lost, NODES, Own, Seen, TURN, Turn, Watch,
+};
+use crate::reconcile::changed;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, LOOPBACK_INDEX, probes};
 use crate::settings::Settings;
@@ -45,6 +48,22 @@ const CONDITIONS: [Trouble; 4] = [
 
 /// Most nodes that a condition names.
 const NAMED: usize = 3;
+
+/// The frames that the endpoint sends in a check that passes: ARP, two pings and TCP.
+const ENDPOINT_FRAMES: u64 = 4;
+
+/// Waits for the next turn. A change since the last one has `begun`, and pods' traffic, end a rest.
+async fn await_turn(handles: &Handles, watch: &mut Watch, begun: tokio::time::Instant) {
+    let (interval, mut used) = (watch.interval(), handles.node.link_use.used.subscribe());
+    sleep(handles.loops.slowdown().scale(interval.min(TURN))).await;
+    tokio::select! {
+        biased;
+        () = handles.changes.of_network_since(begun) => watch.note_change(),
+        () = std::future::ready(()), if interval <= TURN => {}
+        () = changed(&mut used) => {}
+        () = sleep_until(handles.loops.next(interval)) => {}
+    }
+}
 
 /// Makes the permanent checks in one of the overlay's networks.
 pub(super) async fn keep_watch(
@@ -71,8 +90,14 @@ pub(super) async fn keep_watch(
         .loops
         .register_slow("the check of connectivity", SLOW_COMMIT);
     clear_trace(handles, range.into()).await;
+    let mut begun = tokio::time::Instant::now();
     loop {
-        ticker.idle(sleep(watch.interval())).await;
+        if broken.is_some() {
+            // Its trials need the turns.
+            watch.note_change();
+        }
+        ticker.idle(await_turn(handles, &mut watch, begun)).await;
+        begun = tokio::time::Instant::now();
         let current = own.borrow().and_then(|own| {
             let ready = own.ready.for_family(range.addr())?;
             Some(Own { ready, ..own })
@@ -96,10 +121,11 @@ pub(super) async fn keep_watch(
             false => None,
         };
         let ipsec = is_tracing.then(ipsec_drops);
-        let links = next_links(handles, &watch).await;
+        let (links, in_use) = next_links(handles, &watch).await;
+        let masquerade = handles.settings.masquerade;
         let linked = links
             .iter()
-            .filter_map(|link| Linked::of(link, handles.settings.masquerade));
+            .filter_map(|link| Linked::of(link, masquerade, in_use.contains(&link.id)));
         let linked: Vec<_> = linked.collect();
         let asked = watch.begin(v4, &linked, started.elapsed());
         let delay = mesh_delay(links.iter().filter(|link| asked.contains(&link.id)));
@@ -121,6 +147,14 @@ pub(super) async fn keep_watch(
             }
         }
         let turn = watch.checks(own, me, beyond(handles, v4).await);
+        for peer in &linked {
+            if turn.endpoints.iter().any(|(name, _)| *name == peer.name) {
+                // The node adds a datagram, and ARP unless it has just checked this endpoint.
+                let of_node = u64::from(own.ready.has_host()) * (1 + u64::from(!peer.is_in_use));
+                let link_use = &handles.node.link_use;
+                link_use.note_check(peer.id, ENDPOINT_FRAMES + of_node);
+            }
+        }
         let seen = look(handles, turn, own, &commands).await;
         let dropped = Dropped {
             packets: traced(handles, trace, suspect.ready.address).await,
@@ -177,9 +211,11 @@ pub(super) async fn keep_watch(
     }
 }
 
-/// The links that the next turn may check. Each node of a large cluster begins at another place.
-async fn next_links(handles: &Handles, watch: &Watch) -> Vec<LinkView> {
+/// The links that the next turn may check, and those in use among them. Each node of a large cluster
+/// begins at another place.
+async fn next_links(handles: &Handles, watch: &Watch) -> (Vec<LinkView>, Vec<PeerId>) {
     let ((last, mut ids), me) = (watch.position(), handles.id);
+    let last_in_use = watch.last_in_use().unwrap_or(me);
     let read = handles.node.read(move |node, now| {
         let links = node.probed_links()?;
         let mut working = 0;
@@ -188,13 +224,15 @@ async fn next_links(handles: &Handles, watch: &Watch) -> Vec<LinkView> {
             working <= AHEAD
         });
         ids.extend(next.map(|(id, _)| id));
+        let in_use = links.after(last_in_use).filter(|(id, state)| {
+            matches!(state, LinkState::Up | LinkState::Degraded) && links.is_in_use(*id, now)
+        });
+        let in_use: Vec<_> = in_use.map(|(id, _)| id).take(NODES).collect();
+        ids.extend(&in_use);
         ids.sort_unstable();
         ids.dedup();
-        Some(
-            ids.into_iter()
-                .filter_map(|id| links.view(id, now))
-                .collect(),
-        )
+        let views = ids.into_iter().filter_map(|id| links.view(id, now));
+        Some((views.collect(), in_use))
     });
     read.await.flatten().unwrap_or_default()
 }
@@ -333,7 +371,7 @@ async fn answers(to: SocketAddr, rtt: Duration) -> bool {
         let asked = async {
             // Connected again, because the route may have changed.
             socket.connect(to).await?;
-            socket.send(b"weft").await?;
+            socket.send(NODE_CHECK).await?;
             socket.recv(&mut [0; 16]).await
         };
         match timeout_at(end, asked).await {

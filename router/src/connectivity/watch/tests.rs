@@ -36,6 +36,8 @@ fn ready(n: u16) -> TestEndpoint {
 struct Network {
     /// Nodes with a link, and whether each tells its endpoint.
     nodes: BTreeMap<u16, bool>,
+    /// Nodes that no pod talks to.
+    idle: BTreeSet<u16>,
     /// Nodes whose pods are cut off.
     cut_off: BTreeSet<u16>,
     /// Nodes whose TCP passes only after repeats.
@@ -61,6 +63,7 @@ impl Network {
     fn of(nodes: u16) -> Self {
         Self {
             nodes: (1..=nodes).map(|n| (n, true)).collect(),
+            idle: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             repeated: BTreeSet::new(),
             node: true,
@@ -83,6 +86,7 @@ impl Network {
             underlay: Some([192, 0, 2, 1].into()),
             rtt: Duration::ZERO,
             is_lossy: false,
+            is_in_use: !self.idle.contains(n),
         });
         let own = Own {
             ready: ready(ME),
@@ -214,6 +218,47 @@ fn a_node_that_does_not_confirm_its_endpoint_is_no_fault() {
     }
 }
 
+proptest! {
+    #[test]
+    fn idle_links_are_checked_rarely_and_those_in_use_in_each_turn(
+        nodes in 1..60_u16,
+        in_use in proptest::collection::btree_set(1..60_u16, 0..4),
+    ) {
+        let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+        let mut network = Network::of(nodes);
+        network.idle = (1..=nodes).filter(|n| !in_use.contains(n)).collect();
+        network.run(&mut watch, &mut now, 30);
+        let end = now + IDLE_TICK_INTERVAL * (u32::from(nodes) + 1);
+        let mut idle_checks = Vec::new();
+        while now < end {
+            now = network.turn(&mut watch, now).1;
+            let (idle, used): (Vec<_>, Vec<_>) = (1..=nodes)
+                .filter(|n| watch.chosen.contains(&id(*n)))
+                .partition(|n| network.idle.contains(n));
+            prop_assert_eq!(used.len() + network.idle.len(), usize::from(nodes));
+            idle_checks.extend(idle);
+        }
+        prop_assert!(idle_checks.len() <= network.idle.len() + 2);
+        prop_assert_eq!(BTreeSet::from_iter(idle_checks), network.idle);
+    }
+}
+
+#[test]
+fn a_change_ends_the_rest_for_a_few_turns() {
+    let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
+    let mut network = Network::of(8);
+    network.idle = (1..=8).collect();
+    network.run(&mut watch, &mut now, 60);
+    assert_eq!(watch.interval(), IDLE_TICK_INTERVAL);
+    network.cut_off = [5].into();
+    watch.note_change();
+    network.run(&mut watch, &mut now, 10);
+    assert_eq!(watch.faults().nodes, [(name(5), Lost::All)]);
+    network.cut_off.clear();
+    network.run(&mut watch, &mut now, 10);
+    assert_eq!(watch.interval(), IDLE_TICK_INTERVAL);
+}
+
 #[test]
 fn silent_hosts_outside_are_no_fault() {
     let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
@@ -290,6 +335,7 @@ fn node_whose_tcp_needs_repeats_is_checked_in_each_turn_until_it_needs_none() {
     for nodes in [30, 100, 300] {
         let (mut watch, mut now) = (Watch::default(), Duration::ZERO);
         let mut network = Network::of(nodes);
+        network.idle = (1..=nodes).collect();
         let mut is_checked = |network: &Network| {
             let (turn, end) = network.turn(&mut watch, now);
             now = end;
@@ -349,7 +395,7 @@ fn without_masquerading_nothing_outside_is_checked() {
     };
     for masquerade in [true, false] {
         let mut watch = Watch::default();
-        let linked = Vec::from_iter(Linked::of(&link, masquerade));
+        let linked = Vec::from_iter(Linked::of(&link, masquerade, false));
         watch.begin(true, &linked, Duration::ZERO);
         let checks = watch.checks(own, &name(ME), None);
         assert_eq!(checks.outside.is_some(), masquerade);

@@ -121,6 +121,7 @@ fn router_ends_a_second_after_its_data_path() {
     on_machine("traffic", &[], async |mut machine| {
         let forwarder = data_path(&machine).0;
         machine.bench.tasks.keep(TrafficMonitor {
+            idle_passes: 0,
             forwarder: forwarder.clone(),
             node: lone_node(),
             by_kernel: |_| Default::default(),

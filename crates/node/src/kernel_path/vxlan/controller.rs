@@ -28,7 +28,7 @@ use wire::{PeerId, PeerName};
 
 use super::{Change, HostState, Members, Transmit, VxlanPaths};
 use crate::kernel_path::{Reason, TICKS_PER_REFRESH};
-use crate::timing::{self, TICK_INTERVAL};
+use crate::timing::{self, IDLE_TICK_INTERVAL, TICK_INTERVAL};
 use crate::{ChangedPeers, LinkedPeers, Membership, PeerReader, Scope};
 
 /// Shortest pause between two flushes. Many peers change at once when nodes start.
@@ -103,6 +103,8 @@ pub enum Event {
     },
     /// The host's routes have changed. The devices use copies of them.
     RoutesChanged,
+    /// A peer has changed while the controller [is at rest](VxlanController::is_at_rest).
+    PeersChanged,
     /// The FDB may have wrong entries, or lack some.
     FdbDrifted,
     /// Health checks have lost pods' packets to these peers.
@@ -146,14 +148,18 @@ pub struct VxlanController {
     last_tick: Duration,
     next_tick: Duration,
     next_regular_tick: Duration,
+    /// A time of the shared slow tick, within the first [`IDLE_TICK_INTERVAL`].
+    aligned_to: Duration,
+    /// Whether no peer has changed since the last tick, as far as the caller has said.
+    is_current: bool,
     flush_began: Duration,
     earliest_flush: Duration,
     next_flush: Duration,
 }
 
 impl VxlanController {
-    /// Begins with a tick. The kernel must have the members of `paths`. Regular ticks follow from
-    /// `aligned_to` on, so that tasks can share their wake-ups.
+    /// Begins with a tick. The kernel must have the members of `paths`. Regular ticks are
+    /// aligned to a time, so that tasks can share their wake-ups.
     pub fn new(paths: VxlanPaths, aligned_to: Duration, now: Duration) -> Self {
         Self {
             installed: Arc::new(paths.members()),
@@ -169,7 +175,11 @@ impl VxlanController {
             ticks: 0,
             last_tick: now,
             next_tick: now,
-            next_regular_tick: aligned_to,
+            next_regular_tick: now,
+            aligned_to: Duration::from_nanos_u128(
+                aligned_to.as_nanos() % IDLE_TICK_INTERVAL.as_nanos(),
+            ),
+            is_current: false,
             flush_began: now,
             earliest_flush: now,
             next_flush: now,
@@ -184,6 +194,11 @@ impl VxlanController {
     /// When an idle controller has work again.
     pub fn poll_timeout(&self) -> Duration {
         self.next_tick.min(self.next_flush)
+    }
+
+    /// Whether it skips regular ticks, because no peer can have a path.
+    pub fn is_at_rest(&self) -> bool {
+        self.next_tick > self.next_regular_tick
     }
 
     /// Returns the next action. `None` ends a pass, even if another one is due, so that events get
@@ -235,6 +250,9 @@ impl VxlanController {
                 self.flush_soon();
             }
             Event::RoutesChanged => self.tick_soon(),
+            Event::PeersChanged => {
+                (self.next_tick, self.is_current) = (self.next_regular_tick, false);
+            }
             Event::FdbDrifted => self.flush_soon(),
             Event::ChecksFailed(peers) => {
                 for id in peers {
@@ -299,9 +317,8 @@ impl VxlanController {
 
     fn begin_tick(&mut self, now: Duration) {
         self.ticks = self.ticks.wrapping_add(1);
-        while self.next_regular_tick <= now {
-            self.next_regular_tick += TICK_INTERVAL;
-        }
+        self.next_regular_tick = self.next_aligned(TICK_INTERVAL, now);
+        self.is_current = true;
         (self.last_tick, self.next_tick) = (now, self.next_regular_tick);
         self.scope = None;
         self.flush_soon();
@@ -309,6 +326,11 @@ impl VxlanController {
 
     const fn is_refresh(&self) -> bool {
         self.ticks % TICKS_PER_REFRESH == 1
+    }
+
+    fn next_aligned(&self, interval: Duration, now: Duration) -> Duration {
+        let passed = (now + IDLE_TICK_INTERVAL - self.aligned_to).as_nanos() % interval.as_nanos();
+        now + interval - Duration::from_nanos_u128(passed)
     }
 
     fn counter_interval(&self) -> Duration {
@@ -380,6 +402,10 @@ impl VxlanController {
     fn end_flush(&mut self, now: Duration) {
         self.paths.sent(self.flush_began, now);
         self.earliest_flush = now + MIN_FLUSH_INTERVAL;
+        let has_no_path = !self.host.has_devices || self.paths.peers.is_empty();
+        if has_no_path && self.is_current && self.next_tick == self.next_regular_tick {
+            self.next_tick = self.next_aligned(IDLE_TICK_INTERVAL, now);
+        }
         let due = self.paths.poll_timeout().unwrap_or(self.next_tick);
         self.next_flush = due.max(self.earliest_flush);
     }

@@ -45,6 +45,7 @@ impl Pair {
 
     fn begin_turn(&mut self) {
         let linked = Linked {
+            is_in_use: true,
             id: id(1),
             name: name(1),
             underlay: None,
