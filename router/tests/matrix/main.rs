@@ -56,7 +56,7 @@ const SHORT_FORM: &[&str] = &[
     "kernel::host::masquerade::gateway::kill",
     "kernel::dual_manifest::docker::flat::encryption",
     "shortcut_direct::dual_manifest::docker::flat::conntrack",
-    "relayed::dual::clean::flat::none",
+    "relayed::dual::clean::flat::starve",
     "encrypted::dual_manifest::firewalld::flat::reload",
     "encrypted::dual_manifest::ufw::flat::crash",
 ];

@@ -1,10 +1,10 @@
 //! The values of four dimensions, one line each. The others are in [`crate::underlay`] and
 //! [`crate::traffic`].
 
-use std::env;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
+use std::{env, fs};
 
 use anyhow::{Result, ensure};
 use lab::inside::shell;
@@ -56,6 +56,7 @@ pub(crate) const EVENTS: &[Event] = &[
     Event { name: "restart",      happen: restart,      keeps: Keeps::Packets },
     Event { name: "kill",         happen: kill,         keeps: Keeps::Packets },
     Event { name: "pause",        happen: pause,        keeps: Keeps::Packets },
+    Event { name: "starve",       happen: starve,       keeps: Keeps::Packets },
     Event { name: "flush",        happen: flush,        keeps: Keeps::Connections },
     Event { name: "last_release", happen: last_release, keeps: Keeps::Packets },
     Event { name: "conntrack",    happen: conntrack,    keeps: Keeps::Packets },
@@ -308,6 +309,33 @@ fn pause(cluster: &mut Cluster) -> Result<()> {
         cluster.settle()?;
     }
     Ok(())
+}
+
+/// All routers get a CPU only for moments, and one of them then for none. The others are as late as
+/// on an overloaded machine, so they must not blame it.
+fn starve(cluster: &mut Cluster) -> Result<()> {
+    let lost = |cluster: &Cluster| {
+        let log = &cluster.world.nodes[CLIENTS].layout.log;
+        fs::read_to_string(log).map(|log| log.matches("link down").count())
+    };
+    let before = lost(cluster)?;
+    for turn in 0..12 {
+        for node in [CLIENTS, SERVERS, THIRD] {
+            cluster.signal(node, Signal::SIGSTOP)?;
+        }
+        sleep(Duration::from_millis(1100));
+        for node in [CLIENTS, SERVERS, THIRD] {
+            if node != SERVERS || !(6..11).contains(&turn) {
+                cluster.signal(node, Signal::SIGCONT)?;
+            }
+        }
+        sleep(Duration::from_millis(100));
+    }
+    ensure!(
+        lost(cluster)? == before,
+        "a starved router has dropped a link"
+    );
+    cluster.settle()
 }
 
 /// A reload of the firewall, which deletes all rules and then loads the host's own.

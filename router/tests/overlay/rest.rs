@@ -7,14 +7,19 @@ use std::time::{Duration, Instant};
 
 use lab::world::{Node, World};
 
-use crate::cluster::{eventually, sh, supervised};
+use crate::cluster::{counter, eventually, pings_soon, sh, supervised, v4};
 use crate::encrypted::Password;
 
 /// A new pod is announced for 50 s, and waits a minute for the shortcut.
 const SETTLING_TIME: Duration = Duration::from_secs(65);
 /// It has one slow tick.
 const WINDOW: Duration = Duration::from_secs(60);
-const MAX_WAKE_UPS_PER_SECOND: u64 = 30;
+/// The limits for one second, among three nodes. weft 0.3.0 has 72 wake-ups and 7,000 bytes.
+const MAX_WAKE_UPS: u64 = 30;
+const MAX_PACKETS: u64 = 5;
+const MAX_BYTES: u64 = 1000;
+/// A lone router of weft 0.3.0 has 33.
+const MAX_LONE_WAKE_UPS: u64 = 15;
 
 /// How often each thread of a router and its supervisor has gone to sleep, by its ID and name.
 /// Other programs' load causes only involuntary switches.
@@ -32,18 +37,37 @@ fn sleeps(node: &Node) -> BTreeMap<String, u64> {
     threads.collect()
 }
 
+/// The bytes and packets that a node has sent on the underlay.
+fn sent(node: &Node) -> [u64; 2] {
+    let counters = sh(&node.netns, "grep eth0: /proc/thread-self/net/dev");
+    let counters = Vec::from_iter(counters.split(':').nth(1).unwrap().split_whitespace());
+    [8, 9].map(|column| counters[column].parse().unwrap())
+}
+
 /// What a node has done within [`WINDOW`].
 #[derive(Debug)]
 struct Activity {
     /// By thread.
     wake_ups: BTreeMap<String, u64>,
+    bytes: u64,
+    packets: u64,
+}
+
+impl Activity {
+    fn assert_within(&self, [wake_ups, packets, bytes]: [u64; 3]) {
+        let total: u64 = self.wake_ups.values().sum();
+        println!("{total} wake-ups in {WINDOW:?}: {self:?}");
+        assert!((1..=wake_ups * WINDOW.as_secs()).contains(&total));
+        assert!(self.packets <= packets * WINDOW.as_secs());
+        assert!(self.bytes <= bytes * WINDOW.as_secs());
+    }
 }
 
 /// Lets the cluster come to rest, and watches its first node.
 fn activity_at_rest(world: &World) -> Activity {
     sleep(SETTLING_TIME);
     let (node, began) = (&world.nodes[0], Instant::now());
-    let before = sleeps(node);
+    let (before, sent_before) = (sleeps(node), sent(node));
     // Threads for blocking calls end after 10 s without work.
     let mut wake_ups = BTreeMap::new();
     while began.elapsed() < WINDOW {
@@ -53,7 +77,42 @@ fn activity_at_rest(world: &World) -> Activity {
     for (thread, count) in &mut wake_ups {
         *count -= before.get(thread).unwrap_or(&0);
     }
-    Activity { wake_ups }
+    let [bytes, packets] = sent(node);
+    Activity {
+        wake_ups,
+        bytes: bytes - sent_before[0],
+        packets: packets - sent_before[1],
+    }
+}
+
+/// Pods' packets end the rest of their link, and only then is it probed often.
+fn assert_traffic_is_probed(world: &World) {
+    let probes = || counter(&world.nodes[0].status().unwrap(), "link_requests_sent");
+    let (before, mut sent) = (probes(), 0);
+    // Two idle links get fewer probes in this time.
+    while probes() < before + 20 {
+        assert!(pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56));
+        sent += 1;
+        assert!(sent < 80, "{} probes", probes() - before);
+        sleep(Duration::from_millis(500));
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn encrypted_links_are_quiet_until_pods_use_them() {
+    let password = Password::new("a password that is long enough");
+    let world = supervised(3, &password.args());
+    activity_at_rest(&world).assert_within([MAX_WAKE_UPS, MAX_PACKETS, MAX_BYTES]);
+    assert_traffic_is_probed(&world);
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn kernel_paths_are_quiet_until_pods_use_them() {
+    let world = supervised(3, &["--datapath", "vxlan"]);
+    activity_at_rest(&world).assert_within([MAX_WAKE_UPS, MAX_PACKETS, MAX_BYTES]);
+    assert_traffic_is_probed(&world);
 }
 
 #[test]
@@ -61,11 +120,7 @@ fn activity_at_rest(world: &World) -> Activity {
 fn lone_router_rarely_wakes_and_still_repairs() {
     let password = Password::new("a password that is long enough");
     let world = supervised(1, &password.args());
-    let Activity { wake_ups } = activity_at_rest(&world);
-    let total: u64 = wake_ups.values().sum();
-    let limit = MAX_WAKE_UPS_PER_SECOND * WINDOW.as_secs();
-    println!("{total} wake-ups in {WINDOW:?}: {wake_ups:?}");
-    assert!((1..=limit).contains(&total));
+    activity_at_rest(&world).assert_within([MAX_LONE_WAKE_UPS, 1, 100]);
 
     let node = &world.nodes[0];
     let store = node.layout.state_dir.join("ipam.redb");
