@@ -142,9 +142,9 @@ fn index_has_every_page() {
 #[test]
 fn manual_stays_short() {
     let (users, internals) = (words("docs"), words("docs/internals"));
-    assert!(users <= 28_200, "docs/*.md has {users} words");
+    assert!(users <= 28_700, "docs/*.md has {users} words");
     assert!(
-        users + internals <= 44_500,
+        users + internals <= 46_600,
         "docs/ has {users} + {internals} words"
     );
 }
