@@ -24,6 +24,8 @@ const MISSES: u32 = 3;
 const FAILING: u32 = 5;
 /// The same on a path that has lost probes by chance.
 const FAILING_LOSSY: u32 = 15;
+/// How long such a loss counts. An idle path would need minutes to fill the meter with new probes.
+const LOSS_MEMORY: Duration = Duration::from_secs(30);
 /// Loss in percent from which a path is degraded. TCP slows down at much lower loss (RFC 3649 §1),
 /// but a few percent can be chance.
 const LOSSY: u8 = 20;
@@ -82,6 +84,9 @@ pub(super) struct ProbedPath {
     /// When the first of them was sent, and the one with which it began to fail.
     silent_from: Duration,
     failing_from: Duration,
+    /// When a probe was last lost, and whether that was recent when the current misses began.
+    lost_at: Duration,
+    is_loss_recent: bool,
     /// Consecutive answers.
     streak: u32,
     last_answer: Option<Duration>,
@@ -147,6 +152,8 @@ impl ProbedPath {
             misses: 0,
             silent_from: now,
             failing_from: now,
+            lost_at: now,
+            is_loss_recent: false,
             streak: 0,
             last_answer: None,
             last_answered: None,
@@ -235,7 +242,7 @@ impl ProbedPath {
     }
 
     const fn tolerance(&self) -> u32 {
-        if self.meter.has_lost() {
+        if self.meter.has_lost() && self.is_loss_recent {
             FAILING_LOSSY
         } else {
             FAILING
@@ -244,7 +251,7 @@ impl ProbedPath {
 
     /// Whether it is degraded by loss that may be over.
     pub(super) fn is_recovering(&self) -> bool {
-        self.streak >= TRUST && self.meter.loss() >= Some(LOSSY)
+        self.streak > 0 && self.meter.loss() >= Some(LOSSY)
     }
 
     /// Whether another path, which was last probed at this time, should be checked as a substitute.
@@ -406,12 +413,14 @@ impl ProbedPath {
             self.meter.overdue(true);
         }
         self.streak = 0;
+        let lost_before = std::mem::replace(&mut self.lost_at, now);
         // Later probes were answered, so this is ordinary loss.
         if self.last_answer.is_some_and(|at| at >= sent.at) {
             return Change::None;
         }
         if self.misses == 0 {
             self.silent_from = sent.at;
+            self.is_loss_recent = now < lost_before + LOSS_MEMORY;
         }
         if !self.is_failing() {
             self.failing_from = sent.at;

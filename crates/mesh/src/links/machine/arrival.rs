@@ -108,6 +108,18 @@ impl Links {
             nonce: probe.nonce,
             frame: answer.frame(),
         }));
+        let kind = match (arrived.relayed, vxlan) {
+            (true, _) => PathKind::Relay,
+            (false, true) => PathKind::Vxlan,
+            (false, false) => PathKind::Sleeve,
+        };
+        // The peer looks for a substitute, and this end may be idle because its frames are lost.
+        if let Some(chosen) = peer.chosen.filter(|chosen| *chosen < kind)
+            && let Some(path) = peer.path_mut(chosen)
+            && path.last_sent() < now.checked_sub(self.config.timing.busy)
+        {
+            path.hurry();
+        }
         if !arrived.relayed {
             let ends = PathEnds {
                 local: arrived.local,

@@ -123,3 +123,37 @@ fn peers_that_stay_absent_cost_few_probes() {
     let rate = (net.nodes[0].links.counters().requests_sent - before) / 100;
     assert!(rate < 20, "{rate} a second");
 }
+
+/// Only the sender knows of the traffic, because none of it arrives.
+#[test]
+fn both_ends_of_an_idle_link_fail_over_together() {
+    for seed in seeds(30) {
+        let mut net = Net::with(3, seed, |_, config| protect(config, seed));
+        net.join();
+        net.run(S(100));
+        // An earlier interruption must not count as loss for as long as the link is idle.
+        net.flow(0, 1);
+        net.cut(0, 1, true);
+        net.run(S(2));
+        net.cut(0, 1, false);
+        net.run(S(2));
+        net.end_flow(0, 1);
+        net.run(S(40) + MS(seed * 370));
+        net.cut(0, 1, true);
+        net.flow(0, 1);
+        let (began, mut relayed) = (net.now, [None; 2]);
+        while relayed.contains(&None) && net.now < began + S(20) {
+            net.run(MS(10));
+            for (end, at) in relayed.iter_mut().enumerate() {
+                if net.path(end, 1 - end).contains("via") {
+                    at.get_or_insert(net.now - began);
+                }
+            }
+        }
+        let [sender, receiver] = relayed.map(Option::unwrap);
+        assert!(
+            sender < MS(2500) && receiver < sender + S(2),
+            "seed {seed}: {relayed:?}"
+        );
+    }
+}
