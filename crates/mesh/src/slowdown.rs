@@ -23,10 +23,10 @@ impl Default for Slowdown {
 }
 
 impl Slowdown {
-    /// That of a node that is on time.
+    /// The node is on time.
     pub const NONE: Self = Self(1);
 
-    /// That of a node that handles its timers this late.
+    /// Returns the slowdown of a node that handles its timers this late.
     pub fn for_delay(delay: Duration) -> Self {
         if delay < MIN_DELAY {
             return Self::NONE;
@@ -35,13 +35,17 @@ impl Slowdown {
         Self(steps.map_or(MAX_FACTOR, |steps| steps.min(MAX_FACTOR - 1) + 1))
     }
 
-    /// A time limit of a node with this slowdown.
+    /// Multiplies a time by the factor.
     pub fn scale(self, time: Duration) -> Duration {
         time * self.0
     }
 
     /// Becomes `new`, and scales the times that contain this factor.
-    pub(crate) fn change<const N: usize>(&mut self, new: Self, times: [&mut Duration; N]) {
+    pub(crate) fn change<'a>(
+        &mut self,
+        new: Self,
+        times: impl IntoIterator<Item = &'a mut Duration>,
+    ) {
         for time in times {
             *time = new.scale(*time / self.0);
         }

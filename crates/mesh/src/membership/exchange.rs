@@ -33,7 +33,7 @@ const BURST: usize = 512 << 10;
 pub(crate) struct Exchange {
     /// Changed entries to announce, and the connections whose peers already have them.
     news: BTreeMap<PeerId, Vec<ConnId>>,
-    requests: PendingRequests<PeerId>,
+    pub(crate) requests: PendingRequests<PeerId>,
 }
 
 impl Exchange {

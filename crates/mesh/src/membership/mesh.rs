@@ -332,7 +332,12 @@ impl Mesh {
         let times = [
             handshake, dead, probe, quiet, settle, flush, answer, publish, spread,
         ];
-        self.slowdown.change(slowdown, times);
+        let requests = [
+            &mut self.exchange.requests.patience,
+            &mut self.transport.offers.fetches.patience,
+        ];
+        self.slowdown
+            .change(slowdown, times.into_iter().chain(requests));
     }
 
     /// Handles an input and all timers that are due.

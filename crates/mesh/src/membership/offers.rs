@@ -26,7 +26,7 @@ pub(crate) struct Offers {
     /// The oldest first.
     kept: VecDeque<Kept>,
     kept_len: usize,
-    fetches: PendingRequests<BroadcastId>,
+    pub(crate) fetches: PendingRequests<BroadcastId>,
 }
 
 #[derive(Debug)]

@@ -21,7 +21,7 @@ pub(crate) struct PendingRequests<K> {
     /// Limit for pending requests. Further ones are sent but not repeated.
     limit: usize,
     /// Time limit for an answer.
-    patience: Duration,
+    pub(crate) patience: Duration,
 }
 
 #[derive(Debug)]

@@ -15,6 +15,9 @@ use crate::membership::needs;
 use crate::membership::transport::Transport;
 use crate::stream::{PreambleError, Refusal, RefusalCode};
 
+/// How many times longer a handshake may take if the other side has proven the password.
+const PROVEN_HANDSHAKE_FACTOR: u32 = 4;
+
 impl Mesh {
     pub(super) fn received(&mut self, conn: ConnId, bytes: &[u8], now: Duration) {
         let Some(connection) = self.core.neighbours.get_mut(conn) else {
@@ -152,9 +155,17 @@ impl Mesh {
         let Some(connection) = self.core.neighbours.get_mut(conn) else {
             return;
         };
+        // A member that many nodes dial at once answers late, and another dial would only add work.
+        let limit = connection.since + timing.handshake * PROVEN_HANDSHAKE_FACTOR;
+        if connection.phase != Phase::Established && connection.proven.is_some() && now < limit {
+            return self.core.timers.set(Timer::Connection(conn), limit);
+        }
         if connection.phase != Phase::Established {
             self.core.counters.silent += 1;
-            let text = format!("no handshake within {} s", timing.handshake.as_secs());
+            let waited = connection
+                .proven
+                .map_or(timing.handshake, |_| limit - connection.since);
+            let text = format!("no handshake within {} s", waited.as_secs());
             return self.end(conn, &Refusal::new(RefusalCode::Silent, &text), now);
         }
         if now >= connection.heard + connection.patience {
