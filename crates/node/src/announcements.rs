@@ -31,7 +31,7 @@ const REPEAT: Duration = Duration::from_secs(30);
 const SHARE: Duration = Duration::from_millis(50);
 
 /// Most of these intervals between two repetitions.
-const QUIET: u32 = 64;
+const MAX_REPEAT_INTERVALS: u32 = 64;
 /// Intervals after a change in which a small, unsettled cluster gets each repetition.
 const UNSETTLED_INTERVALS: u32 = 8;
 /// Longest time from meeting a peer until it is asked, plus a part of [`SHARE`] for each peer.
@@ -80,7 +80,7 @@ pub fn left_out(records: &BTreeSet<Vec<u8>>) -> usize {
 /// Whether a node repeats its last number after this many intervals without a change. Every node
 /// verifies and forwards each repetition, so they become rarer.
 pub fn repeats_announcement(intervals: u32, peers: usize) -> bool {
-    peers > 0 && (intervals.is_power_of_two() || intervals.is_multiple_of(QUIET))
+    peers > 0 && (intervals.is_power_of_two() || intervals.is_multiple_of(MAX_REPEAT_INTERVALS))
 }
 
 /// The version of these records, and their numbers in the order of their content.
@@ -135,6 +135,8 @@ pub(crate) struct Announcements {
     unsent: u64,
     /// The number of questions for all records, while only their version has been broadcast.
     lacking: Option<usize>,
+    /// Until then, the broadcast that they have caused answers the questions for all records.
+    answered_until: Duration,
     /// The changes after this number go out again on the next connection.
     resend: Option<u64>,
     peers: BTreeMap<PeerId, Peer>,
@@ -248,6 +250,7 @@ impl Announcements {
             is_unsettled: false,
             unsent: 0,
             lacking: None,
+            answered_until: Duration::ZERO,
             resend: None,
             peers: BTreeMap::new(),
             named: BTreeSet::new(),
@@ -281,7 +284,8 @@ impl Announcements {
         if before == 0 && len > MAX_UNASKED_LEN {
             // Peers probably have the records. They ask until they know this run, so one
             // repetition is enough.
-            (self.unsent, self.lacking, self.quiet) = (self.last, Some(0), QUIET - 1);
+            (self.unsent, self.lacking, self.quiet) =
+                (self.last, Some(0), MAX_REPEAT_INTERVALS - 1);
             self.send(None, self.last);
         } else {
             self.quiet = 0;
@@ -537,12 +541,15 @@ impl Announcements {
         if question.version == self.version.0 {
             return self.send(Some(to), self.last);
         }
+        if !knows && now < self.answered_until {
+            return;
+        }
         self.send(Some(to), if knows { question.since } else { 0 });
         if !knows && let Some(lacking) = &mut self.lacking {
             *lacking += 1;
             // An answer crosses several connections, and a broadcast one for each node.
             if *lacking > (self.peers.len() / BROADCAST_PEER_RATIO).max(1) {
-                (self.lacking, self.quiet) = (None, 0);
+                (self.lacking, self.quiet, self.answered_until) = (None, 0, now + FIRST);
                 self.send(None, 0);
             }
         }

@@ -11,6 +11,9 @@ const PODS: usize = 30;
 const RECORD_LEN: usize = 288;
 const RECORDS_LEN: u64 = (PODS * RECORD_LEN) as u64;
 
+/// An event, its bytes for each node as [`World::cost`] counts them, and its limit for gossip.
+type Cost = (&'static str, [u64; 2], u64);
+
 struct World<'a> {
     cluster: &'a mut Cluster,
     /// The records of each machine.
@@ -90,7 +93,7 @@ impl<'a> World<'a> {
     }
 
     /// The costs of events in a cluster at rest. Each has its limit for gossip.
-    fn costs(&mut self) -> Result<Vec<(&'static str, [u64; 2], u64)>, String> {
+    fn costs(&mut self) -> Result<Vec<Cost>, String> {
         type Event = fn(&mut World<'_>);
         let events: [(&str, Event, u64); 6] = [
             ("ten seconds at rest", |_| (), 0),
@@ -134,8 +137,7 @@ impl<'a> World<'a> {
             ),
         ];
         // The repetitions after 32 intervals have ended, and the next ones are far.
-        let interval =
-            S(30) + Duration::from_millis(50) * u32::try_from(self.records.len()).unwrap();
+        let interval = S(30) + Duration::from_millis(50 * self.records.len() as u64);
         self.cluster.run_for(interval * 44);
         let cost =
             |(name, event, limit): (_, Event, _)| Ok((name, self.cost(S(10), event)?, limit));
