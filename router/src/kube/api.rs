@@ -38,6 +38,8 @@ pub struct Cluster {
     pub(super) has_password: Arc<AtomicBool>,
     /// Logs that the manifest is outdated.
     pub(super) lacks_registrations: Arc<Once>,
+    /// Whether the permission for Registrations has worked.
+    pub(super) has_registrations: Arc<AtomicBool>,
 }
 
 /// Why a request failed.
@@ -116,6 +118,7 @@ impl Cluster {
             record,
             has_password: Arc::default(),
             lacks_registrations: Arc::new(Once::new()),
+            has_registrations: Arc::default(),
         })
     }
 
@@ -126,6 +129,7 @@ impl Cluster {
             record: record_of(&Network::default()),
             has_password: Arc::default(),
             lacks_registrations: Arc::new(Once::new()),
+            has_registrations: Arc::default(),
         }
     }
 

@@ -2,6 +2,8 @@
 //!
 //! The manifest of 0.3.0 neither defines nor allows it. Routers then use only the ConfigMap.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use kube::Api;
 use kube::api::{
     ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams,
@@ -36,12 +38,23 @@ impl Cluster {
         Api::default_namespaced_with(self.client(), &self.registration_type())
     }
 
+    /// Reads a Registration. `is_revoking`: a permission that has worked before must not be missing.
     pub(crate) async fn registration(
         &self,
         name: &str,
+        is_revoking: bool,
     ) -> Result<Option<Registration>, ApiFailure> {
         let action = format!("read Registration {name}");
-        let found = if_present(call(action, self.registrations().get(name)).await)?;
+        let found = match call(action, self.registrations().get(name)).await {
+            // The Registration would go on admitting its node.
+            Err(error @ ApiFailure::Forbidden { .. })
+                if is_revoking && self.has_registrations.load(Relaxed) =>
+            {
+                return Err(error);
+            }
+            answer => if_present(answer)?,
+        };
+        self.has_registrations.fetch_or(found.is_some(), Relaxed);
         Ok(found.map(|found| Registration {
             version: found.metadata.resource_version,
             // An invalid one belongs to no record.
@@ -69,6 +82,7 @@ impl Cluster {
         let (all, params) = (self.registrations(), PatchParams::apply("weft").force());
         let action = format!("write Registration {name}");
         let written = if_present(call(action, all.patch(name, &params, &patch)).await)?;
+        self.has_registrations.store(written.is_some(), Relaxed);
         if written.is_none() {
             self.lacks_registrations.call_once(|| {
                 tracing::warn!(

@@ -132,6 +132,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
             let limit = u32::try_from(MOST_TARGETS + 1).ok();
             let sample = self.cluster.registered(limit).await?;
             self.range.note_routers(record, &sample, nodes, me);
+            if record.has_registration {
+                // So the cluster's requests per second do not grow either.
+                let members = self.actions.members().await;
+                let pages = members.map_or(0, |all| all.others.len() / usize::from(FIRST_NODES));
+                self.range.pages = u32::try_from(pages).unwrap_or(u32::MAX);
+            }
         }
         let own = record.as_ref().zip(nodes.get(me));
         self.admission.is_recorded =

@@ -23,7 +23,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
     pub(super) async fn own_record(&self, nodes: &Nodes) -> Result<Option<Record>, ApiFailure> {
         let (me, mut record) = (self.options.me.as_str(), self.cluster.record().await?);
         if let Some(record) = record.as_mut().filter(|record| !mentions(record, me))
-            && let Some(own) = self.cluster.registration(me).await?
+            && let Some(own) = self.cluster.registration(me, false).await?
             && own.record == record.uid
             // Routers of 0.3.0 may have freed the block of an earlier Node, and left this object.
             && nodes.get(me).is_some_and(|node| node.uid == own.node)
@@ -105,7 +105,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let mut found = Vec::new();
         let is_listed = |name: &PeerName| record.data.contains_key(&node_key(name.as_str()));
         for name in names.iter().filter(|name| !is_listed(name)) {
-            let registration = self.cluster.registration(name.as_str()).await?;
+            let registration = self.cluster.registration(name.as_str(), true).await?;
             found.extend(registration.map(|registration| (name, registration)));
         }
         let (blocks, mut changes) = (self.actions.range().await.blocks, Vec::new());

@@ -42,8 +42,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
         // The watch may be behind.
         let mut record = self.cluster.record().await?.unwrap_or_default();
         due.truncate(BATCH);
-        if self.recall(&record, &due, members).await? {
-            record = self.cluster.record().await?.unwrap_or_default();
+        match self.recall(&record, &due, members).await {
+            Ok(true) => record = self.cluster.record().await?.unwrap_or_default(),
+            Ok(false) => {}
+            // Another node changed the record first.
+            Err(ApiFailure::Conflict) => return Ok(()),
+            Err(error) => return Err(error),
         }
         let (mut claims, mut ours) = (Vec::new(), Vec::new());
         for name in due {

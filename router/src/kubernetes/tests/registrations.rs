@@ -115,6 +115,27 @@ async fn keys_move_once_the_manifest_and_all_routers_are_updated() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn brief_refusal_does_not_lose_a_removal() {
+    step_clock();
+    let server = three_nodes_with_record().await;
+    drop(join(&server, "c", RARELY).await);
+    let running = join(&server, "b", RARELY).await;
+    server.refuse_registrations(Some(403));
+    let removed = "c".parse::<PeerName>();
+    running.actions.removed.lock().unwrap().extend(removed);
+    running.actions.changed.notify_one();
+    eventually("the refusal is reported", || {
+        matches!(
+            *running.actions.report.lock().unwrap(),
+            Some(Report::Trouble(_))
+        )
+    })
+    .await;
+    server.refuse_registrations(None);
+    eventually("c is not admitted", || !is_admitted(&server.record(), "c")).await;
+}
+
 /// Each lower name would delay the takeover by half a grace period.
 #[tokio::test(start_paused = true)]
 async fn takeover_does_not_wait_for_routers_in_the_config_map() {
