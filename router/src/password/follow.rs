@@ -1,6 +1,8 @@
 //! The password while the router starts and runs.
 
-use std::path::PathBuf;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +21,13 @@ use crate::kube::Cluster;
 use crate::reconcile::{Findings, RARELY, Reconciler, Source, Tasks, found};
 use crate::settings::Settings;
 use crate::shared::random;
-use crate::state::StateDir;
+use crate::state::{StateDir, StateFile};
 
 /// Interval between reads of the password file.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the keys are derived again after a start, so that links come up first.
 const START_DELAY: Duration = Duration::from_secs(1);
-/// The same while peers are still coming, as when all restart together.
+/// Longest such delay while peers are still coming, if the password file is older than the keys.
 const MAX_START_DELAY: Duration = Duration::from_secs(30);
 
 /// The passwords found at startup.
@@ -34,6 +36,8 @@ pub(crate) struct StartPasswords {
     pub(crate) given: Option<Passwords>,
     /// Keys stored by an earlier start. The passwords may have changed since ([`follow`] checks).
     pub(crate) kept: Option<Vec<Psk>>,
+    /// Whether the password file is older than these keys, so that their check is not urgent.
+    pub(crate) is_file_older: bool,
     /// Why this node lacks the password that it should have.
     pub(crate) missing: Option<String>,
     /// Whether the password comes from the cluster's Secret.
@@ -67,6 +71,7 @@ impl StartPasswords {
                 return Ok(Self {
                     given: Some(given),
                     kept: kept.filter(|_| damage.is_none()),
+                    is_file_older: is_file_older(settings),
                     ..Self::default()
                 });
             }
@@ -121,6 +126,17 @@ impl StartPasswords {
     }
 }
 
+fn is_file_older(settings: &Settings) -> bool {
+    // Unlike the time of modification, no copy preserves this one.
+    let changed = |path: &Path| {
+        fs::metadata(path)
+            .ok()
+            .map(|it| (it.ctime(), it.ctime_nsec()))
+    };
+    let file = settings.password_file.as_deref().and_then(changed);
+    file.is_some() && file < changed(&StateFile::Keys.path(&settings.state_dir))
+}
+
 /// Follows changes of the password file or the cluster's Secret, so that a cluster can change its
 /// password without a restart. First replaces stored keys if the passwords have changed since.
 pub(crate) fn follow(
@@ -164,6 +180,7 @@ pub(crate) fn follow(
     };
     // Without stored keys, the start has just derived them.
     keys.is_checked = start.kept.is_none();
+    keys.may_defer_check = start.is_file_older;
     keys.set_given(start.given);
     match cluster.filter(|_| start.of_cluster && file.is_none()) {
         Some(cluster) => tasks.keep(secret::Secret {
@@ -193,14 +210,11 @@ impl Reconciler for Given {
     }
 
     fn interval(&self) -> Duration {
-        match self.file.is_some() || self.keys.is_check_due() {
-            true => INTERVAL,
-            false => RARELY,
-        }
+        self.file.as_ref().map_or(RARELY, |_| INTERVAL)
     }
 
     fn may_rest(&self) -> bool {
-        !self.keys.is_check_due()
+        self.keys.is_checked || !self.keys.may_defer_check
     }
 
     async fn run(&mut self) -> Findings {
@@ -240,6 +254,7 @@ pub(crate) struct Keys {
     pub(super) given: Option<Passwords>,
     /// Whether the keys are known to follow from `given`.
     is_checked: bool,
+    may_defer_check: bool,
     /// The source of `given`, for messages.
     place: String,
     conditions: Conditions,
@@ -253,6 +268,7 @@ impl Keys {
             in_use,
             given: None,
             is_checked: false,
+            may_defer_check: false,
             place: String::new(),
             conditions: Conditions::default(),
         }
@@ -270,16 +286,11 @@ impl Keys {
     pub(super) async fn check(&mut self) -> anyhow::Result<()> {
         if let Some(given) = self.given.clone().filter(|_| !self.is_checked) {
             sleep(START_DELAY).await;
-            if self.node.read(is_still_linking).await != Some(true) {
+            if !self.may_defer_check || self.node.read(is_still_linking).await != Some(true) {
                 self.take_over(given).await?;
             }
         }
         Ok(())
-    }
-
-    /// Whether [`Self::check`] has work left.
-    pub(super) const fn is_check_due(&self) -> bool {
-        self.given.is_some() && !self.is_checked
     }
 
     /// Switches to these passwords if they differ from those in use.
@@ -328,13 +339,13 @@ mod tests {
                     None,
                 );
                 assert_eq!(bench.kinds(), [Trouble::PasswordMissing]);
-                std::fs::write(&file, "# managed").unwrap();
+                fs::write(&file, "# managed").unwrap();
                 pass(1000).await;
                 assert_eq!(bench.kinds(), [Trouble::PasswordComment]);
-                std::fs::write(&file, "a password that is long enough").unwrap();
+                fs::write(&file, "a password that is long enough").unwrap();
                 pass(1000).await;
                 assert_eq!(bench.kinds(), []);
-                std::fs::remove_file(&file).unwrap();
+                fs::remove_file(&file).unwrap();
                 pass(1000).await;
                 assert_eq!(bench.kinds(), [Trouble::PasswordMissing]);
             },

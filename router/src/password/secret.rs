@@ -90,10 +90,8 @@ impl Reconciler for Secret {
     const INHERITS: &[Trouble] = &[Trouble::PasswordMissing];
 
     fn interval(&self) -> Duration {
-        match self.keys.given.is_none() || self.keys.is_check_due() {
-            true => WAITING_INTERVAL,
-            false => INTERVAL,
-        }
+        let given = self.keys.given.as_ref();
+        given.map_or(WAITING_INTERVAL, |_| INTERVAL)
     }
 
     async fn run(&mut self) -> Findings {
