@@ -51,7 +51,7 @@ pub struct PolicyFiles {
     pub(super) directory: PathBuf,
     files: BTreeMap<PathBuf, File>,
     /// Whether the manifests of these files apply.
-    pub(super) is_applied: bool,
+    is_applied: bool,
     /// Whether each file was valid once. Until then, the policies of the last run stay.
     was_complete: bool,
     /// The files with a condition.
@@ -82,6 +82,11 @@ impl PolicyFiles {
             was_complete: false,
             reported: BTreeSet::new(),
         }
+    }
+
+    /// Whether all files apply as they were last seen. One that has just changed is read next time.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_applied && self.files.values().all(|file| file.read == Some(file.seen))
     }
 
     /// Reads files that have changed. The manifests of an invalid file stay as they were.

@@ -91,7 +91,7 @@ impl Reconciler for Files {
     const SOURCE: Source = Source::Files;
 
     fn may_rest(&self) -> bool {
-        self.files.is_applied
+        self.files.is_settled()
     }
 
     fn files(&self) -> Vec<PathBuf> {
