@@ -174,7 +174,10 @@ pub(super) async fn cause(
     let settings = &handles.settings;
     let (bridge, tap) = (settings.bridge.clone(), settings.tap.clone());
     let (by_ipsec, mut dropped) = (dropped.by_ipsec, dropped.packets.iter());
-    let dropped = dropped.find(|packet| path.has(packet, own, range));
+    // No rule of weft drops a packet for its size, and the remedy would bypass a policy.
+    let is_own = |packet: &DroppedPacket| TableKind::is_of_weft(&bridge, &packet.chain.table);
+    let dropped = dropped
+        .find(|packet| path.has(packet, own, range) && !(path == Path::Large && is_own(packet)));
     let rule = dropped.map(|packet| dropped_by(packet, &bridge, &tap, range));
     let access = HostAccess::new(settings);
     let look = move || {
