@@ -37,17 +37,22 @@ const TEST_PORT_OFFSETS: u16 = 192;
 const FLOWS: u64 = 32;
 const PORTS: u16 = 16 * TRIES;
 
-/// Whether a request is the first try of a permanent check. A repeated one shows a loss, and counts
-/// as traffic, so that both nodes examine the link.
+/// Whether a request is a probe of a direct route, or the first try of a permanent check. A repeated
+/// one shows a loss, and counts as traffic, so that both nodes examine the link.
 fn is_first_try(request: &Packet<'_>) -> bool {
     match request.transport {
         Transport::Echo {
             identifier,
             sequence,
             ..
-        } => u64::from(identifier.wrapping_sub(IDENTIFIERS[1])) < FLOWS && sequence % TRIES == 0,
-        Transport::Tcp { source, .. } => source >= FIRST_PORTS[1] && source % TRIES == 0,
-        Transport::Udp { .. } => request.data == NODE_CHECK,
+        } => {
+            let is_check = u64::from(identifier.wrapping_sub(IDENTIFIERS[1])) < FLOWS;
+            identifier == probes::IDENTIFIER || (is_check && sequence % TRIES == 0)
+        }
+        Transport::Tcp { source, .. } => {
+            offer::is_port(source) || (source >= FIRST_PORTS[1] && source % TRIES == 0)
+        }
+        Transport::Udp { source, .. } => offer::is_port(source) || request.data == NODE_CHECK,
     }
 }
 

@@ -3,59 +3,79 @@
 //! Both take the same paths, so the same counters have them. The checks note their frames here
 //! before they send them, and the readers of the counters subtract them.
 
-use std::time::Duration;
+use std::collections::VecDeque;
 
-use foldhash::HashMap;
+use mesh::links::LinkTiming;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::PeerId;
 
 use crate::shared::Shared;
 
-/// How long a noted frame may take to appear in a counter. The largest clusters read the kernel's
-/// counters every 8 s.
-const NOTE_LIFETIME: Duration = Duration::from_secs(10);
+/// Most notes. A new one replaces the oldest, whose frames then make their link busy.
+const MAX_NOTES: usize = 1024;
 
 /// The use of the links.
 #[derive(Debug, Default)]
 pub(crate) struct LinkUse {
-    /// The noted frames that no counter has shown yet, and when they expire.
-    checks: Shared<HashMap<PeerId, (u64, Instant)>>,
+    /// Oldest first.
+    notes: Shared<VecDeque<Note>>,
     /// The kernel's counters have grown.
     pub(super) counted: Notify,
     /// Pods have sent frames to a peer.
     pub(crate) used: watch::Sender<()>,
 }
 
+/// Frames that no counter has shown yet.
+#[derive(Debug)]
+struct Note {
+    peer: PeerId,
+    frames: u64,
+    at: Instant,
+}
+
 impl LinkUse {
     /// A health check is about to send this many frames to a peer.
     pub(crate) fn note_check(&self, peer: PeerId, frames: u64) {
-        let (mut checks, now) = (self.checks.lock(), Instant::now());
-        checks.retain(|_, (frames, expiry)| *frames > 0 && now < *expiry);
-        let (noted, expiry) = checks.entry(peer).or_insert((0, now));
-        (*noted, *expiry) = (*noted + frames, now + NOTE_LIFETIME);
+        let (mut notes, at) = (self.notes.lock(), Instant::now());
+        if notes.len() == MAX_NOTES {
+            notes.pop_front();
+        }
+        notes.push_back(Note { peer, frames, at });
     }
 
     /// Whether pods have sent any of the frames that a kernel path has just counted.
-    pub(crate) fn has_frames_of_pods(&self, peer: PeerId, counted: u64) -> bool {
+    pub(crate) fn has_frames_of_pods(&self, peer: PeerId, counted: u64, links: usize) -> bool {
         self.counted.notify_one();
-        self.with_noted(peer, |noted| counted > *noted)
+        self.expire(links);
+        let notes = self.notes.lock();
+        let noted = notes.iter().filter(|note| note.peer == peer);
+        counted > noted.map(|note| note.frames).sum()
     }
 
     /// Returns how many of the frames that all paths have sent since the last call were of pods.
-    pub(super) fn subtract_checks(&self, peer: PeerId, sent: u64) -> u64 {
-        self.with_noted(peer, |noted| {
-            let checks = sent.min(*noted);
-            *noted -= checks;
-            sent - checks
-        })
+    pub(super) fn subtract_checks(&self, peer: PeerId, mut sent: u64, links: usize) -> u64 {
+        self.expire(links);
+        self.notes.lock().retain_mut(|note| {
+            let checks = if note.peer == peer {
+                sent.min(note.frames)
+            } else {
+                0
+            };
+            (sent, note.frames) = (sent - checks, note.frames - checks);
+            note.frames > 0
+        });
+        sent
     }
 
-    fn with_noted<T>(&self, peer: PeerId, call: impl FnOnce(&mut u64) -> T) -> T {
-        match self.checks.lock().get_mut(&peer) {
-            Some((noted, expiry)) if Instant::now() < *expiry => call(noted),
-            _ => call(&mut 0),
-        }
+    /// A frame that the counters have not shown by now was never sent, and must hide no other.
+    fn expire(&self, links: usize) {
+        let lifetime = LinkTiming::busy_hold_time(links);
+        let mut notes = self.notes.lock();
+        while notes
+            .pop_front_if(|note| note.at.elapsed() >= lifetime)
+            .is_some()
+        {}
     }
 }
 
@@ -79,13 +99,13 @@ mod tests {
                 link_use.note_check(PEER, checks);
                 (unread, of_pods) = (unread + checks + pods, of_pods + pods);
                 let read = read.min(unread);
-                let is_of_pods = link_use.has_frames_of_pods(PEER, read);
-                let remaining = link_use.subtract_checks(PEER, read);
+                let is_of_pods = link_use.has_frames_of_pods(PEER, read, 1);
+                let remaining = link_use.subtract_checks(PEER, read, 1);
                 prop_assert_eq!(is_of_pods, remaining > 0);
                 (unread, reported) = (unread - read, reported + remaining);
                 prop_assert!(reported <= of_pods);
             }
-            prop_assert_eq!(reported + link_use.subtract_checks(PEER, unread), of_pods);
+            prop_assert_eq!(reported + link_use.subtract_checks(PEER, unread, 1), of_pods);
         }
     }
 
@@ -93,9 +113,11 @@ mod tests {
     async fn a_frame_that_never_left_hides_no_later_traffic() {
         let link_use = LinkUse::default();
         link_use.note_check(PEER, 5);
-        assert_eq!(link_use.subtract_checks(PeerId([2; 8]), 1), 1);
-        assert_eq!(link_use.subtract_checks(PEER, 4), 0);
-        tokio::time::advance(NOTE_LIFETIME).await;
-        assert_eq!(link_use.subtract_checks(PEER, 1), 1);
+        assert_eq!(link_use.subtract_checks(PeerId([2; 8]), 1, 1), 1);
+        assert_eq!(link_use.subtract_checks(PEER, 4, 1), 0);
+        tokio::time::advance(LinkTiming::busy_hold_time(1) / 2).await;
+        link_use.note_check(PEER, 2);
+        tokio::time::advance(LinkTiming::busy_hold_time(1) / 2).await;
+        assert_eq!(link_use.subtract_checks(PEER, 3, 1), 1);
     }
 }

@@ -128,7 +128,7 @@ impl Traffic {
         self.seen.retain(|_, seen| take(&mut seen.is_noted));
         let (mut activity, heard) = (take(&mut self.activity), take(&mut self.heard));
         for Activity { id, sent, .. } in &mut activity {
-            *sent = link_use.subtract_checks(*id, *sent);
+            *sent = link_use.subtract_checks(*id, *sent, self.seen.len());
         }
         if activity.iter().any(|link| link.sent > 0) {
             link_use.used.send_replace(());

@@ -302,16 +302,12 @@ impl Keeper<'_> {
             }
         }
         for (network, counted) in &carried {
-            let before = self.carried.get(network).copied().unwrap_or_default();
-            let [sent, received] =
-                [0, 1].map(|way| counted[way].packets.abs_diff(before[way].packets));
-            if before != *counted
+            let [sent, _] = self.carried.get(network).copied().unwrap_or_default();
+            let sent = counted[0].packets.saturating_sub(sent.packets);
+            let link_use = &self.handles.node.link_use;
+            if sent > 0
                 && let Some(id) = self.owners.get(network)
-                && self
-                    .handles
-                    .node
-                    .link_use
-                    .has_frames_of_pods(*id, sent.max(received))
+                && link_use.has_frames_of_pods(*id, sent, carried.len())
             {
                 self.handle(Event::Traffic(*id, *network));
             }

@@ -587,12 +587,8 @@ impl Keeper {
                 add_frames(self.carried.entry(*id).or_default(), &counted, extra);
                 // Only this counter leaves out floods, which would make all paths busy.
                 let [sent, _] = counted;
-                if self
-                    .handles
-                    .node
-                    .link_use
-                    .has_frames_of_pods(*id, sent.packets)
-                {
+                let link_use = &self.handles.node.link_use;
+                if link_use.has_frames_of_pods(*id, sent.packets, kernel.by_source.len()) {
                     busy.push(*id);
                 }
             }

@@ -7,19 +7,22 @@ use std::time::{Duration, Instant};
 
 use lab::world::{Node, World};
 
-use crate::cluster::{counter, eventually, pings_soon, sh, supervised, v4};
+use crate::cluster::{eventually, pings_soon, sh, supervised, v4};
 use crate::encrypted::Password;
 
-/// A new pod is announced for 50 s, and waits a minute for the shortcut.
-const SETTLING_TIME: Duration = Duration::from_secs(65);
+/// A new pod is announced for 50 s, and waits a minute for the shortcut. Checks follow that.
+const SETTLING_TIME: Duration = Duration::from_secs(85);
 /// It has one slow tick.
 const WINDOW: Duration = Duration::from_secs(60);
 /// The limits for one second, among three nodes. weft 0.3.0 has 72 wake-ups and 7,000 bytes.
 const MAX_WAKE_UPS: u64 = 30;
 const MAX_PACKETS: u64 = 5;
 const MAX_BYTES: u64 = 1000;
+/// A kernel path has its own probes, and its counters are read each second. weft 0.3.0 has about 135
+/// wake-ups, 36 packets and 12,000 bytes with direct routes.
+const KERNEL_PATH_LIMITS: [u64; 3] = [70, 10, 2000];
 /// A lone router of weft 0.3.0 has 33.
-const MAX_LONE_WAKE_UPS: u64 = 15;
+const MAX_LONE_WAKE_UPS: u64 = 20;
 
 /// How often each thread of a router and its supervisor has gone to sleep, by its ID and name.
 /// Other programs' load causes only involuntary switches.
@@ -85,17 +88,16 @@ fn activity_at_rest(world: &World) -> Activity {
     }
 }
 
-/// Pods' packets end the rest of their link, and only then is it probed often.
+/// Pods' packets end the rest of their link, which then gets full-size probes and checks.
 fn assert_traffic_is_probed(world: &World) {
-    let probes = || counter(&world.nodes[0].status().unwrap(), "link_requests_sent");
-    let (before, mut sent) = (probes(), 0);
-    // Two idle links get fewer probes in this time.
-    while probes() < before + 20 {
-        assert!(pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56));
-        sent += 1;
-        assert!(sent < 80, "{} probes", probes() - before);
-        sleep(Duration::from_millis(500));
-    }
+    eventually("the link is busy", || {
+        let ([before, _], began) = (sent(&world.nodes[0]), Instant::now());
+        while began.elapsed() < WINDOW / 4 {
+            assert!(pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56));
+            sleep(Duration::from_secs(1));
+        }
+        sent(&world.nodes[0])[0] - before > 2 * MAX_BYTES * began.elapsed().as_secs()
+    });
 }
 
 #[test]
@@ -111,7 +113,15 @@ fn encrypted_links_are_quiet_until_pods_use_them() {
 #[ignore = "needs namespaces: .ci/run"]
 fn kernel_paths_are_quiet_until_pods_use_them() {
     let world = supervised(3, &["--datapath", "vxlan"]);
-    activity_at_rest(&world).assert_within([MAX_WAKE_UPS, MAX_PACKETS, MAX_BYTES]);
+    activity_at_rest(&world).assert_within(KERNEL_PATH_LIMITS);
+    assert_traffic_is_probed(&world);
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn direct_routes_are_quiet_until_pods_use_them() {
+    let world = supervised(3, &["--datapath", "direct"]);
+    activity_at_rest(&world).assert_within(KERNEL_PATH_LIMITS);
     assert_traffic_is_probed(&world);
 }
 

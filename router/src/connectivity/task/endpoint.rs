@@ -356,6 +356,7 @@ async fn serve(
                 }
                 Some(Command::Probe { to, via, kind, offer }) => {
                     if let Some(stack) = stack_for(&mut stacks, to) {
+                        note_frame(handles, to);
                         stack.main.probe(Station { mac: via, ip: to }, kind, offer);
                     }
                 }
@@ -367,7 +368,7 @@ async fn serve(
                 Some(frame) => {
                     for stack in &mut stacks {
                         if let Some(source) = stack.main.receive(frame, started.elapsed()) {
-                            note_answer(handles, source);
+                            note_frame(handles, source);
                         }
                     }
                 }
@@ -401,8 +402,8 @@ async fn reason_to_end(handles: &Handles, own: TestEndpoint) -> Option<End> {
     (!gateways.is_empty() && others.all(|gateway| gateway != own.host)).then_some(End::Renewed)
 }
 
-/// Keeps the answer to a peer's check from making its link busy.
-fn note_answer(handles: &Handles, to: IpAddr) {
+/// Keeps a probe, or the answer to a peer's check, from making a link busy.
+fn note_frame(handles: &Handles, to: IpAddr) {
     let Some(to) = handles.settings.ranges.ring_address(to) else {
         return;
     };

@@ -147,15 +147,23 @@ pub(super) async fn keep_watch(
             }
         }
         let turn = watch.checks(own, me, beyond(handles, v4).await);
-        for peer in &linked {
-            if turn.endpoints.iter().any(|(name, _)| *name == peer.name) {
-                // The node adds a datagram, and ARP unless it has just checked this endpoint.
+        let mut idle = Vec::new();
+        for (name, address) in &turn.endpoints {
+            if let Some(peer) = linked.iter().find(|peer| peer.name == *name) {
+                // The node adds a datagram, and ARP unless it has kept the last answer.
                 let of_node = u64::from(own.ready.has_host()) * (1 + u64::from(!peer.is_in_use));
                 let link_use = &handles.node.link_use;
                 link_use.note_check(peer.id, ENDPOINT_FRAMES + of_node);
+                idle.extend((!peer.is_in_use).then_some(*address));
             }
         }
         let seen = look(handles, turn, own, &commands).await;
+        for address in idle {
+            // Otherwise the kernel would confirm it 5 s after the next check, like a pod's packet.
+            forget_neighbour(handles, address)
+                .await
+                .or_warn("cannot delete a neighbour entry");
+        }
         let dropped = Dropped {
             packets: traced(handles, trace, suspect.ready.address).await,
             by_ipsec: ipsec.is_some_and(|before| before != ipsec_drops()),
