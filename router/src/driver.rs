@@ -389,9 +389,10 @@ impl Driver {
         }
     }
 
-    /// Whether the next turn would find nothing new.
+    /// Whether the next turn would find nothing new. After a delay, turns show whether it recurs.
     fn is_at_rest(&self) -> bool {
         !(self.has_worked
+            || self.lateness.has_recent(self.now())
             || self.disk.as_ref().is_some_and(Disk::is_working)
             || self.keys.as_ref().is_some_and(Keys::has_inherited))
     }

@@ -88,8 +88,9 @@ impl Shortcut {
 
     /// Says by which interfaces direct routes leave.
     pub fn set_routes(&self, interfaces: BTreeSet<String>) {
-        let before = std::mem::replace(&mut self.wanted.lock().underlay.routes, interfaces.clone());
-        self.is_busy.send_if_modified(|_| before != interfaces);
+        let routes = &mut self.wanted.lock().underlay.routes;
+        let has_changed = std::mem::replace(routes, interfaces) != *routes;
+        self.is_busy.send_if_modified(|_| has_changed);
     }
 
     /// Says by which interface the VXLAN devices reach each of some peers, and how many they have.

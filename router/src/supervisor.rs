@@ -532,6 +532,8 @@ impl Parent {
                 if child.asked.is_none() && child.status.is_none() {
                     tracing::error!("the new router hangs: killing it");
                     child.has_hung = true;
+                } else if child.status.is_none() {
+                    tracing::error!("the router has not handed over in time: killing it");
                 }
                 child.signal(Signal::SIGKILL);
             }

@@ -110,7 +110,7 @@ pub(super) struct Worker {
     moderation: Moderation,
     /// The sockets' drop counters at the last reading.
     dropped: [u32; 2],
-    /// [`Counters::frames`] at the last look for [`Datapath::await_frames`](crate::Datapath::await_frames).
+    /// [`Counters::frames`] at the last call of [`Self::report_frames`].
     frames: u64,
     predictor: SpinPredictor,
 }

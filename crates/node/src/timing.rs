@@ -8,7 +8,7 @@ use mesh::links::LinkTiming;
 
 /// Interval at which the node and the kernel paths follow the host and the traffic.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while nothing happens, and the interval of the health checks of idle links.
+/// Interval of that tick while nothing happens, and of the health checks of idle links.
 pub const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(15);
 /// How long the keys of the last router stand in for new ones. Links with traffic renew them at once.
 pub const INHERITED_KEY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -39,6 +39,11 @@ impl Lateness {
         Slowdown::for_delay(self.repeated(now))
     }
 
+    /// Whether a delay is recent enough to count with later ones.
+    pub(super) fn has_recent(&self, now: Duration) -> bool {
+        self.recent(now).next().is_some()
+    }
+
     fn repeated(&self, now: Duration) -> Duration {
         self.recent(now).nth(MIN_DELAYS - 1).unwrap_or_default()
     }

@@ -44,7 +44,7 @@ impl Default for Loops {
 }
 
 impl Loops {
-    /// Registers a loop. It has to call [`Ticker::tick`] every few seconds.
+    /// Registers a loop. It has to call [`Ticker::tick`] every few seconds, or rest.
     pub fn register(&self, name: &'static str) -> Ticker {
         self.register_slow(name, Duration::ZERO)
     }

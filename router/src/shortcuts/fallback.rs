@@ -14,7 +14,7 @@ use wire::PeerId;
 
 /// Segments that are lost in a row. A fault loses seven in the second that a recording lasts.
 const MAX_LOST: usize = 6;
-/// Seven turns of the health checks, in which a peer with the same card stops its own tunnel.
+/// Seven turns of the health checks of a link in use, in which a peer with the same card stops its own tunnel.
 pub const TUNNEL_TRIAL: Duration = Duration::from_secs(21);
 /// The first pause. Each later one is longer, because an attempt costs pods some seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(600);
