@@ -82,6 +82,8 @@ impl Cluster {
         let (all, params) = (self.registrations(), PatchParams::apply("weft").force());
         let action = format!("write Registration {name}");
         let written = if_present(call(action, all.patch(name, &params, &patch)).await)?;
+        // A server that has stored the object has given it a version.
+        let written = written.filter(|stored| stored.metadata.resource_version.is_some());
         self.has_registrations.store(written.is_some(), Relaxed);
         if written.is_none() {
             self.lacks_registrations.call_once(|| {
