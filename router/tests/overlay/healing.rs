@@ -127,6 +127,10 @@ fn frames_do_not_leave_a_deleted_vpn() {
         let world = cluster_in_a_vpn(datapath);
         assert_heals(&world);
         bypass_the_vpn_once(&world);
+        eventually("the kernel path's copy of the route has followed", || {
+            let bypass = format!("{} via", world.nodes[1].layout.address);
+            !sh(&world.nodes[0].netns, "ip route show table all").contains(&bypass)
+        });
         settle(&world, hop);
         assert_all_reach(&world);
         let client = udp(&world.pods[0].netns, (v4(&world.pods[0]), 0));

@@ -279,6 +279,9 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
         tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress; done";
     sh(&world.nodes[0].netns, limit);
     select_first(&world, "Ingress");
+    eventually("the pod's port is disabled", || {
+        sh(&world.nodes[0].netns, "bridge link show").contains("state disabled")
+    });
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
     let off = ["--range=dual", "--network-policy=off"].map(Into::into);
     world.end_router(0, Signal::SIGTERM).unwrap();
