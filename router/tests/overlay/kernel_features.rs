@@ -280,7 +280,11 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
     sh(&world.nodes[0].netns, limit);
     select_first(&world, "Ingress");
     eventually("the pod's port is disabled", || {
-        sh(&world.nodes[0].netns, "bridge link show").contains("state disabled")
+        let veths = sh(
+            &world.nodes[0].netns,
+            "ip -details link show master weft type veth",
+        );
+        veths.contains("state disabled")
     });
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
     let off = ["--range=dual", "--network-policy=off"].map(Into::into);
