@@ -10,9 +10,9 @@ use hostnet::errors::ResultExt as _;
 use hostnet::netns::NetNs;
 use lab::interrupt::Interrupt;
 
-const TICK: Duration = Duration::from_millis(50);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// 1,000 a second. So the 4,950 pairs of 100 pods take at least 5 s.
-const REQUESTS_PER_TICK: usize = 50;
+const REQUESTS_PER_INTERVAL: usize = 50;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A UDP socket in each pod.
@@ -54,14 +54,14 @@ impl Pairs {
                 now < end,
                 "{left} of {all} pairs of pods do not talk: raise --patience"
             );
-            for _ in 0..REQUESTS_PER_TICK {
+            for _ in 0..REQUESTS_PER_INTERVAL {
                 let Some((_, [from, to])) = queue.pop_front_if(|(due, _)| *due <= now) else {
                     break;
                 };
                 self.send(from, to, [wait, from, to]);
                 queue.push_back((now + RETRY_INTERVAL, [from, to]));
             }
-            interrupt.sleep(TICK)?;
+            interrupt.sleep(REQUEST_INTERVAL)?;
             self.receive(wait, &mut silent);
             queue.retain(|(_, pair)| silent.contains(pair));
             if silent.len() * 20 <= all {

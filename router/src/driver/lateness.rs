@@ -7,9 +7,10 @@ use mesh::Slowdown;
 
 /// A router with shorter delays is not shown as busy.
 const BUSY_DELAY: Duration = Duration::from_millis(500);
-/// A delay counts if it has occurred this often within [`WINDOW`]. One may be a paused machine.
+/// A delay counts if it has occurred this often within [`DELAY_MEMORY`]. One may be a paused machine.
 const MIN_DELAYS: usize = 3;
-const WINDOW: Duration = Duration::from_secs(20);
+/// Longer than the tick of a node at rest, so that one late tick counts with the next.
+const DELAY_MEMORY: Duration = Duration::from_secs(20);
 /// Most delays that are kept. A new one replaces the shortest.
 const MAX_DELAYS: usize = 16;
 
@@ -20,7 +21,7 @@ pub(super) struct Lateness(VecDeque<(Duration, Duration)>);
 impl Lateness {
     /// A timer was handled this late.
     pub(super) fn note(&mut self, delay: Duration, now: Duration) {
-        self.0.retain(|(_, at)| now < *at + WINDOW);
+        self.0.retain(|(_, at)| now < *at + DELAY_MEMORY);
         if Slowdown::for_delay(delay) > Slowdown::NONE {
             let place = self.0.partition_point(|(other, _)| *other > delay);
             self.0.insert(place, (delay, now));
@@ -49,7 +50,10 @@ impl Lateness {
     }
 
     fn recent(&self, now: Duration) -> impl Iterator<Item = Duration> {
-        let recent = self.0.iter().filter(move |(_, at)| now < *at + WINDOW);
+        let recent = self
+            .0
+            .iter()
+            .filter(move |(_, at)| now < *at + DELAY_MEMORY);
         recent.map(|(delay, _)| *delay)
     }
 }
@@ -90,6 +94,6 @@ mod tests {
         }
         assert_eq!(lateness.longest(ms(10_000)), None);
         assert_eq!(lateness.slowdown(ms(10_000)), Slowdown::for_delay(ms(250)));
-        assert_eq!(lateness.slowdown(ms(10_000) + WINDOW), Slowdown::NONE);
+        assert_eq!(lateness.slowdown(ms(10_000) + DELAY_MEMORY), Slowdown::NONE);
     }
 }

@@ -49,7 +49,7 @@ impl Transport {
         }
     }
 
-    /// Drops the state of nodes that are no longer known, and expired offers.
+    /// Drops the state of unknown nodes, and expired offers.
     pub(crate) fn sweep(&mut self, core: &Core, now: Duration) {
         self.offers.sweep(now);
         self.dedup.retain(|id| core.roster.get(id).is_some());
