@@ -290,33 +290,40 @@ impl Enforcement {
     /// # Errors
     /// There are policies, but the kernel does not enforce them.
     pub async fn enforce(&self) -> Result<(), String> {
-        let Some(keeper) = &self.keeper else {
-            return Ok(());
-        };
         if self.progress() < Progress::Enforcing {
             return Ok(());
         }
-        let own = self.clone();
-        let enforced = keeper.blocking(move |keeper| own.enforce_with(keeper));
-        self.report(enforced.await)
+        self.with_keeper(|own, keeper| own.report(own.enforce_with(keeper)))
+            .await
     }
 
     /// Enforces the saved policies, unless the kernel still has the rules of the last run.
     pub async fn enforce_saved(&self) {
-        let Some(keeper) = &self.keeper else {
-            return;
-        };
-        let own = self.clone();
-        let enforced = keeper.blocking(move |keeper| {
+        let enforce = |own: &Self, keeper: &mut PolicyKeeper| -> Result<(), NftError> {
             if keeper.has_rules()? {
                 return Ok(());
             }
             own.enforce_with(keeper)?;
             // If the policies are unchanged, only the kernel's rules are missing.
             keeper.restore().map(drop)
-        });
-        self.report(enforced.await)
+        };
+        self.with_keeper(move |own, keeper| own.report(enforce(own, keeper)))
+            .await
             .ignore("the condition says why it failed");
+    }
+
+    /// Runs work that [reports](Self::report) its result. The keeper is locked meanwhile, so that an
+    /// older result cannot replace a newer one.
+    async fn with_keeper(
+        &self,
+        work: impl FnOnce(&Self, &mut PolicyKeeper) -> Result<(), String> + Send + 'static,
+    ) -> Result<(), String> {
+        let Some(keeper) = &self.keeper else {
+            return Ok(());
+        };
+        let own = self.clone();
+        let worked = keeper.blocking(move |keeper| work(&own, keeper)).await;
+        worked.unwrap_or_else(|error| self.report(Err(error)))
     }
 
     /// The policies are read with the keeper locked, so that an older state cannot replace a newer
@@ -384,38 +391,32 @@ impl Enforcement {
 
     /// Restores the kernel's rules if another program has changed them.
     pub async fn restore(&self) {
-        if self.has_failed() {
-            self.enforce()
-                .await
-                .ignore("the condition says why it failed");
-        } else if let Some(keeper) = &self.keeper {
-            let restored = keeper.blocking(PolicyKeeper::restore).await;
-            let restored = restored.map(|restored| {
-                if let Ok(true) = restored {
-                    self.shortcut.invalidate();
-                    tracing::warn!(
-                        "rules of network policies restored after a change by another program"
-                    );
-                }
-                restored.map(drop)
-            });
-            self.report(restored)
-                .ignore("the condition says why it failed");
-        }
+        self.with_keeper(Self::restore_with)
+            .await
+            .ignore("the condition says why it failed");
     }
 
-    fn report<E: std::error::Error + Send + Sync + 'static>(
-        &self,
-        result: Result<Result<(), E>, tokio::task::JoinError>,
-    ) -> Result<(), String> {
-        let failed = match result {
-            Ok(Ok(())) => {
-                self.conditions.clear(Trouble::PoliciesNotEnforced);
-                return Ok(());
-            }
-            Ok(Err(error)) => format!("{:#}", anyhow::Error::from(error)),
-            Err(error) => error.to_string(),
+    fn restore_with(&self, keeper: &mut PolicyKeeper) -> Result<(), String> {
+        if self.has_failed() {
+            return match self.progress() < Progress::Enforcing {
+                true => Ok(()),
+                false => self.report(self.enforce_with(keeper)),
+            };
+        }
+        let restored = keeper.restore();
+        if let Ok(true) = restored {
+            self.shortcut.invalidate();
+            tracing::warn!("rules of network policies restored after a change by another program");
+        }
+        self.report(restored.map(drop))
+    }
+
+    fn report(&self, result: Result<(), impl Into<anyhow::Error>>) -> Result<(), String> {
+        let Err(error) = result else {
+            self.conditions.clear(Trouble::PoliciesNotEnforced);
+            return Ok(());
         };
+        let failed = format!("{:#}", error.into());
         *self.enforced.lock() = None;
         let message =
             format!("the kernel refuses the nftables rules of network policies: {failed}");

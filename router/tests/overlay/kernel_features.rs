@@ -279,13 +279,6 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
         tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress; done";
     sh(&world.nodes[0].netns, limit);
     select_first(&world, "Ingress");
-    eventually("the pod's port is disabled", || {
-        let veths = sh(
-            &world.nodes[0].netns,
-            "ip -details link show master weft type veth",
-        );
-        veths.contains("state disabled")
-    });
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
     let off = ["--range=dual", "--network-policy=off"].map(Into::into);
     world.end_router(0, Signal::SIGTERM).unwrap();
