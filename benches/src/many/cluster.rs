@@ -28,7 +28,7 @@ use crate::nodes::{Nodes, address};
 use crate::pods::{self, Pods};
 
 /// A tmpfs, because real nodes do not wait for each other's disk.
-const STATE_PARENT: &str = "/run";
+const STATE_PARENT: &str = "/dev/shm";
 /// Calls of the plugin at a time.
 const CONCURRENT_ADDS: usize = 8;
 const ADD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
