@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hostnet::kernel::Feature;
+use hostnet::nft::Passage;
 use hostnet::sysctl::{self, Family};
-use hostnet::{Link, LinkEvents, NetlinkError, iptables};
+use hostnet::{Link, LinkEvents, NeighbourTable, NetlinkError, iptables};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -64,8 +65,7 @@ impl Host {
         outer.collect()
     }
 
-    /// The state that the router keeps or checks, and whose changes the kernel does not announce.
-    fn unannounced(&mut self) -> Result<String, NetlinkError> {
+    fn unannounced(&mut self) -> Result<UnannouncedState, NetlinkError> {
         let mut names = Vec::from_iter(self.settings().into_iter().map(|(name, _)| name));
         names.push(sysctl::interface(
             Family::V4,
@@ -84,9 +84,24 @@ impl Host {
         for table in &mut tables {
             table.used = table.used * 8 / table.limit.max(1);
         }
-        let module = Feature::BridgeNetfilter.is_missing().ok();
-        Ok(format!("{settings:?} {legacy:?} {tables:?} {module:?}"))
+        Ok(UnannouncedState {
+            settings,
+            legacy,
+            tables,
+            lacks_br_netfilter: Feature::BridgeNetfilter.is_missing().ok(),
+        })
     }
+}
+
+/// The state that the router keeps or checks, and whose changes the kernel does not announce.
+/// `None` is unreadable. That is a change too, and the task that it wakes reports the error.
+#[derive(Debug, PartialEq, Eq)]
+struct UnannouncedState {
+    settings: Vec<Option<String>>,
+    legacy: Vec<Option<Passage>>,
+    /// With their use in eighths.
+    tables: Vec<NeighbourTable>,
+    lacks_br_netfilter: Option<bool>,
 }
 
 /// An interface that leads out of the overlay.
@@ -185,7 +200,7 @@ impl Reconciler for Notifications {
 /// Polls [`Host::unannounced`], which is much cheaper than the tasks that depend on it.
 struct Unannounced {
     host: Shared<Host>,
-    last: Option<String>,
+    last: Option<UnannouncedState>,
     changes: Changes,
 }
 
@@ -194,13 +209,10 @@ impl Reconciler for Unannounced {
 
     async fn run(&mut self) -> Findings {
         let now = self.host.blocking(Host::unannounced).await??;
-        if self
-            .last
-            .replace(now.clone())
-            .is_some_and(|last| last != now)
-        {
+        if self.last.as_ref().is_some_and(|last| *last != now) {
             self.changes.overdue();
         }
+        self.last = Some(now);
         Ok(Vec::new())
     }
 }
