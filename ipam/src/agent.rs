@@ -194,6 +194,8 @@ pub struct Agent {
     /// Number of blocks that this node gets in a small range, for tests.
     #[cfg(test)]
     block_limit: Option<usize>,
+    /// The factor for the waits for answers.
+    slowdown: u32,
     repeat_at: Option<Duration>,
     repair_at: Duration,
     started: Duration,
@@ -259,6 +261,7 @@ impl Agent {
             without: None,
             #[cfg(test)]
             block_limit: None,
+            slowdown: 1,
             repeat_at: Some(now + REPEAT),
             repair_at: now + first_repair,
             started: now,
@@ -295,6 +298,12 @@ impl Agent {
             },
             Input::Timeout => self.tick(now),
         }
+    }
+
+    /// Multiplies the waits for answers, because this node is late itself. Each node that it asks
+    /// meanwhile would tell all others.
+    pub const fn set_slowdown(&mut self, factor: u32) {
+        self.slowdown = factor;
     }
 
     /// When to call [`Agent::handle`] with [`Input::Timeout`].

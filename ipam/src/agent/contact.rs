@@ -146,7 +146,7 @@ impl Agent {
                 return;
             };
             self.sync(&next);
-            let until = now + REPEAT;
+            let until = now + REPEAT * self.slowdown;
             let asked = Asked {
                 until,
                 answered: false,

@@ -149,7 +149,7 @@ impl Agent {
 
     pub(super) fn request(&mut self, to: &PeerName, request: Request, now: Duration) {
         self.send(Some(to), &Message::Request(request.clone()));
-        self.wants.asked = Some((to.clone(), request, now + ANSWER));
+        self.wants.asked = Some((to.clone(), request, now + ANSWER * self.slowdown));
     }
 
     /// Removes windows whose callers have given up. The default subnet stays, to build a reserve.

@@ -416,3 +416,21 @@ fn node_without_a_block_asks_no_node_that_has_only_a_block() {
         "{asked:?}"
     );
 }
+
+#[test]
+fn a_late_node_gives_each_neighbour_longer_to_admit_it() {
+    for slowdown in 1..=9 {
+        let (ring, now) = (Ring::undecided(universe("10.32.0.0/12")), Duration::ZERO);
+        let allocator = Allocator::new(name("new"), ring, now);
+        let mut agent = Agent::start(allocator, &[], Default::default(), now).unwrap();
+        agent.set_slowdown(slowdown);
+        for neighbour in ["a", "b", "c"] {
+            agent.handle(Input::Neighbour(name(neighbour)), now);
+        }
+        for second in 1..20 {
+            agent.handle(Input::Timeout, Duration::from_secs(second));
+        }
+        let asked = std::iter::from_fn(|| agent.poll_output()).count();
+        assert_eq!(asked, 20_u32.div_ceil(slowdown) as usize, "{slowdown}");
+    }
+}
