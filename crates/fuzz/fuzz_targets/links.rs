@@ -40,6 +40,7 @@ fuzz_target!(|bytes: &[u8]| {
         sleeve_seen: None,
         mtu: 1450,
         reach: Reach::default(),
+        is_behind: false,
     });
     links.update_peer(PeerUpdate::Known { id: PEER, facts }, now);
     let frame = if how & 8 == 0 {

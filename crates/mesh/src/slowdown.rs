@@ -40,15 +40,8 @@ impl Slowdown {
         time * self.0
     }
 
-    /// Becomes `new`, and scales the times that contain this factor.
-    pub(crate) fn change<'a>(
-        &mut self,
-        new: Self,
-        times: impl IntoIterator<Item = &'a mut Duration>,
-    ) {
-        for time in times {
-            *time = new.scale(*time / self.0);
-        }
-        *self = new;
+    /// The factor, from 1.
+    pub const fn factor(self) -> u32 {
+        self.0
     }
 }

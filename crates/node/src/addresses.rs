@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use ipam::{Agent, AgentSettings, AllocationKey, Allocator, NodeBlock, RangeId, Ring, Universe};
 use ipnet::IpNet;
-use mesh::{SplitMix64, TargetView};
+use mesh::{Slowdown, SplitMix64, TargetView};
 use wire::{OwnedRange, PeerId, PeerName};
 
 use self::disk::Disk;
@@ -129,6 +129,7 @@ pub struct Addresses {
     peers: BTreeMap<PeerName, PeerId>,
     /// Other nodes that are often off.
     roaming: BTreeSet<PeerName>,
+    slowdown: Slowdown,
     inbox: Inbox,
     /// Requests that wait for an address, in order.
     waiting: Vec<Waiting>,
@@ -181,6 +182,7 @@ impl Addresses {
             agent: agent.map_err(RequestError::damaged)?,
             peers: BTreeMap::new(),
             roaming: BTreeSet::new(),
+            slowdown: Slowdown::NONE,
             inbox: Inbox::default(),
             waiting: Vec::new(),
             disk: Disk::Loading,
@@ -229,6 +231,11 @@ impl Addresses {
     /// Sets the other nodes that are often off.
     pub(crate) fn set_roaming(&mut self, names: BTreeSet<PeerName>) {
         self.roaming = names;
+    }
+
+    /// Follows this node's own delay.
+    pub(crate) const fn set_slowdown(&mut self, slowdown: Slowdown) {
+        self.slowdown = slowdown;
     }
 
     /// A node can be reached.
@@ -329,7 +336,8 @@ impl Addresses {
         self.process_if_idle(now);
         if self.owners_changed && self.owners_due <= now {
             self.owners_changed = false;
-            self.owners_due = now + OWNERS_PAUSE.max(crate::pace(self.peers.len()));
+            let pause = OWNERS_PAUSE.max(crate::pace(self.peers.len()));
+            self.owners_due = now + self.slowdown.scale(pause);
             self.outputs.push_back(Output::Owners(self.owners()));
         }
     }
@@ -367,6 +375,7 @@ impl Addresses {
         (self.processed, self.retry_due) = (now, now + RETRY_INTERVAL);
         self.agent.set_clock(self.clock.unix_ms(now));
         self.agent.set_roaming(self.roaming.clone());
+        self.agent.set_slowdown(self.slowdown.factor());
         let inbox = self.inbox.take();
         let peers = inbox.peers.into_iter();
         let (gone, here): (Vec<_>, Vec<_>) = peers.partition(|(_, id)| id.is_none());

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh::{MAX_GOSSIP, SplitMix64, Timers};
+use mesh::{MAX_GOSSIP, Slowdown, SplitMix64, Timers};
 use prost::Message as _;
 use ring::digest::{Context, SHA256};
 use wire::{PeerId, PeerName};
@@ -144,6 +144,7 @@ pub(crate) struct Announcements {
     named: BTreeSet<(PeerName, PeerId)>,
     /// Peers that were dropped because of [`MAX_PEERS`].
     evicted: u64,
+    slowdown: Slowdown,
     timers: Timers<Timer>,
     random: SplitMix64,
     outputs: VecDeque<Output>,
@@ -255,10 +256,16 @@ impl Announcements {
             peers: BTreeMap::new(),
             named: BTreeSet::new(),
             evicted: 0,
+            slowdown: Slowdown::NONE,
             timers,
             random,
             outputs: VecDeque::new(),
         }
+    }
+
+    /// Follows this node's own delay: it waits longer before it asks or repeats.
+    pub(crate) const fn set_slowdown(&mut self, slowdown: Slowdown) {
+        self.slowdown = slowdown;
     }
 
     /// Replaces this node's records. Those beyond the limits are left out.
@@ -335,7 +342,7 @@ impl Announcements {
         }
         self.is_unsettled = true;
         let wait = FIRST + SHARE * u32::try_from(self.peers.len()).unwrap_or(u32::MAX) / 20;
-        let at = now + FIRST / 2 + self.random.up_to(wait);
+        let at = now + self.slowdown.scale(FIRST / 2 + self.random.up_to(wait));
         let peer = self.peer(id, name, now);
         (peer.presence, peer.pause) = (Presence::Reachable, AGAIN[0]);
         self.timers.cancel(&Timer::Forget(id));
@@ -487,7 +494,8 @@ impl Announcements {
         match peer.update(message) {
             Update::Missed if has_restarted => {
                 let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-                let at = now + self.random.up_to(FIRST.min(RESTART_ASK_SPACING * count));
+                let wait = self.random.up_to(FIRST.min(RESTART_ASK_SPACING * count));
+                let at = now + self.slowdown.scale(wait);
                 return self.timers.bring_forward(Timer::Ask(from), at);
             }
             Update::Missed => return self.ask_soon(from, now),
@@ -556,7 +564,7 @@ impl Announcements {
     }
 
     fn ask_soon(&mut self, id: PeerId, now: Duration) {
-        let at = now + self.random.up_to(FIRST);
+        let at = now + self.slowdown.scale(self.random.up_to(FIRST));
         self.timers.bring_forward(Timer::Ask(id), at);
     }
 
@@ -593,7 +601,10 @@ impl Announcements {
         }
         self.inquire();
         let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        let next = now + self.random.around(REPEAT + SHARE * count);
+        let next = now
+            + self
+                .slowdown
+                .scale(self.random.around(REPEAT + SHARE * count));
         self.timers.set(Timer::Repeat, next);
     }
 
@@ -628,7 +639,7 @@ impl Announcements {
             sender_run: self.run,
             ..Message::default()
         };
-        let again = now + self.random.around(peer.pause);
+        let again = now + self.slowdown.scale(self.random.around(peer.pause));
         peer.pause = (peer.pause * 2).min(AGAIN[1]);
         self.outputs.push_back(Output::Gossip {
             to: Some(id),

@@ -295,6 +295,8 @@ impl Node {
             }
             Input::Slowdown(slowdown) => {
                 self.mesh.set_slowdown(slowdown);
+                self.with_addresses(|addresses| addresses.set_slowdown(slowdown));
+                self.with_announcements(|all| all.set_slowdown(slowdown));
                 self.peer_links
                     .iter_mut()
                     .for_each(|links| links.set_slowdown(slowdown));

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Report;
 use crate::reconcile::liveness::Loops;
@@ -31,8 +31,9 @@ const BURST: f64 = 8e6;
 /// Bytes read per second from a peer that sends continuously. The rest waits on its side, so that
 /// other peers get their turn.
 const RATE: f64 = 2e6;
-/// How long a starved router gathers messages for one write, times its slowdown.
-const GATHERING_TIME: Duration = Duration::from_millis(25);
+/// A starved router writes to all connections together at this interval, times its slowdown. With
+/// more than twice as much, a joint start waits for the round trips of IPAM.
+const GATHERING_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for the kernel to accept a write. After that, the peer counts as stuck.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -214,7 +215,7 @@ async fn write(
     while let Some(mut bytes) = queue.recv().await {
         let slowdown = loops.slowdown();
         if slowdown > Slowdown::NONE && waiting.load(Relaxed) < READ_LEN {
-            sleep(slowdown.scale(GATHERING_TIME)).await;
+            sleep_until(loops.next(slowdown.scale(GATHERING_INTERVAL))).await;
         }
         let mut cost = bytes.len() + MESSAGE_COST;
         // The messages that have gathered share a packet, and the peer's wake-up.

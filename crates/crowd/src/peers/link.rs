@@ -244,6 +244,7 @@ fn facts(router: &Hello) -> PeerFacts {
         sleeve_seen: None,
         mtu: router.mtu,
         reach: Reach::AllExcept(Vec::new()),
+        is_behind: false,
     }
 }
 

@@ -104,7 +104,7 @@ pub struct LinkTiming {
     /// Probes per second on new and failing paths, and unanswered ones on paths under repair.
     /// Each of the three has this rate.
     pub urgent_rate: u32,
-    /// The factor that `busy`, `retry`, `answer`, `answer_min` and `dead` contain.
+    /// The node's own delay, which the times here already contain.
     pub slowdown: Slowdown,
 }
 
@@ -129,15 +129,16 @@ impl Default for LinkTiming {
     }
 }
 
-/// The time that each link adds to [`LinkTiming::first_answer_timeout`], and its limit.
+/// The time that each link adds to [`LinkTiming::first_answer_timeout`].
 const FIRST_ANSWER_SPACING: Duration = Duration::from_millis(300);
-const MAX_FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Peers that may greet a starting router at once, and its time for each further one.
 const GREETED_AT_ONCE: usize = 32;
 const GREETING: Duration = Duration::from_millis(10);
 
 impl LinkTiming {
+    /// Longest wait for a peer that may not know this node yet.
+    pub(super) const MAX_FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
     /// Interval between new idle links during a backlog, so that a lasting one does not stop them.
     pub const BACKLOG_PROBE_SPACING: Duration = Duration::from_millis(100);
 
@@ -161,8 +162,21 @@ impl LinkTiming {
     /// the mesh has told it of this node, and that takes longer when many nodes start together.
     pub fn first_answer_timeout(&self, links: usize) -> Duration {
         let spread = FIRST_ANSWER_SPACING * u32::try_from(links).unwrap_or(u32::MAX);
-        self.dead
-            .max(self.slowdown.scale(spread).min(MAX_FIRST_ANSWER_TIMEOUT))
+        let spread = self.slowdown.scale(spread);
+        self.dead.max(spread.min(Self::MAX_FIRST_ANSWER_TIMEOUT))
+    }
+
+    /// The timing of a node that is late.
+    pub(super) fn slowed(&self, slowdown: Slowdown) -> Self {
+        Self {
+            busy: slowdown.scale(self.busy),
+            retry: slowdown.scale(self.retry),
+            answer: slowdown.scale(self.answer),
+            answer_min: slowdown.scale(self.answer_min),
+            dead: slowdown.scale(self.dead),
+            slowdown,
+            ..*self
+        }
     }
 
     /// Interval between probes on each idle link of a node with `links` links.

@@ -54,6 +54,9 @@ pub struct PeerFacts {
     pub mtu: u16,
     /// The peers that it reaches over sleeve.
     pub reach: Reach,
+    /// The peer is a neighbour, but its entry does not list this node yet. It may not know this
+    /// node's key either.
+    pub is_behind: bool,
 }
 
 /// Why a peer was removed.

@@ -82,6 +82,8 @@ enum Timer {
 pub struct Links {
     config: LinkConfig,
     rng: SplitMix64,
+    /// The timing without a slowdown.
+    usual_timing: LinkTiming,
     timers: Timers<Timer>,
     peers: BTreeMap<PeerId, Box<Peer>>,
     /// Peers with a relayed path, in use or on trial, and these relays.
@@ -120,6 +122,7 @@ impl Links {
         let timing = &config.timing;
         Self {
             rng: SplitMix64::new(config.seed),
+            usual_timing: timing.clone(),
             timers: Timers::default(),
             peers: BTreeMap::new(),
             relayed: BTreeMap::new(),
@@ -162,17 +165,8 @@ impl Links {
     }
 
     /// Follows this node's own delay.
-    pub fn set_slowdown(&mut self, new: Slowdown) {
-        let LinkTiming {
-            busy,
-            retry,
-            answer,
-            answer_min,
-            dead,
-            slowdown,
-            ..
-        } = &mut self.config.timing;
-        slowdown.change(new, [busy, retry, answer, answer_min, dead]);
+    pub fn set_slowdown(&mut self, slowdown: Slowdown) {
+        self.config.timing = self.usual_timing.slowed(slowdown);
     }
 
     /// Follows the mesh, and handles all timers that are due.
@@ -358,12 +352,16 @@ impl Links {
             peer.spared_until = now + self.rng.up_to(spread);
         }
         let back = std::mem::take(&mut peer.doubted);
+        let has_caught_up = peer.facts.is_behind && !facts.is_behind && peer.is_untried();
         for kind in PathKind::ALL {
             let Some(path) = peer.path_mut(kind) else {
                 continue;
             };
             if restarted {
                 path.forget_failures();
+            }
+            if has_caught_up && path.state() == LinkState::Connecting && path.is_suspect() {
+                path.reconnect(now);
             }
             // The peer is back on the control path. Idle paths that are down are probed rarely, so
             // probe them now.

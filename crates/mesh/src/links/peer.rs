@@ -123,6 +123,11 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    /// Whether its link has been neither up nor down yet.
+    pub(super) fn is_untried(&self) -> bool {
+        self.state == LinkState::Connecting && self.reported == Reported::Nothing
+    }
+
     pub(super) fn new(
         facts: Arc<PeerFacts>,
         vxlan: ProbedPath,

@@ -13,6 +13,7 @@ use super::hello::Hello;
 use super::members::Members;
 use super::signature::Signer;
 use super::target::Target;
+use crate::slowdown::Slowdown;
 
 /// A node that this one has met.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -195,6 +196,26 @@ pub struct Timing {
     pub departed: Duration,
     /// Time without observation after which a condition ends.
     pub condition: Duration,
+}
+
+impl Timing {
+    /// The timing of a node that is late.
+    pub(super) fn slowed(&self, slowdown: Slowdown) -> Self {
+        Self {
+            handshake: slowdown.scale(self.handshake),
+            dead: slowdown.scale(self.dead),
+            probe: slowdown.scale(self.probe),
+            quiet: slowdown.scale(self.quiet),
+            settle: slowdown.scale(self.settle),
+            ask: slowdown.scale(self.ask),
+            // With these, it gathers more changes in each message.
+            flush: slowdown.scale(self.flush),
+            answer: slowdown.scale(self.answer),
+            publish: slowdown.scale(self.publish),
+            spread: slowdown.scale(self.spread),
+            ..*self
+        }
+    }
 }
 
 impl Default for Timing {

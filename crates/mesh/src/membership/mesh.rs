@@ -276,7 +276,8 @@ pub struct Mesh {
     dialler: Dialler,
     exchange: Exchange,
     transport: Transport,
-    slowdown: Slowdown,
+    /// The timing without a slowdown.
+    usual_timing: Timing,
     admission: AdmissionState,
 }
 
@@ -290,10 +291,10 @@ impl Mesh {
             dialler: Dialler::new(config.me.id),
             exchange: Exchange::new(&config),
             transport: Transport::new(&config),
+            usual_timing: config.timing.clone(),
             core: Core::new(config, own.draft().clone()),
             own,
             admission: AdmissionState::default(),
-            slowdown: Slowdown::NONE,
         };
         for target in targets {
             mesh.dialler.connect(&mut mesh.core, target, now);
@@ -316,28 +317,10 @@ impl Mesh {
 
     /// Follows this node's own delay.
     pub fn set_slowdown(&mut self, slowdown: Slowdown) {
-        let Timing {
-            handshake,
-            dead,
-            probe,
-            quiet,
-            settle,
-            flush,
-            answer,
-            publish,
-            spread,
-            ..
-        } = &mut self.core.config.timing;
-        // With the last four, it gathers more changes in each message.
-        let times = [
-            handshake, dead, probe, quiet, settle, flush, answer, publish, spread,
-        ];
-        let requests = [
-            &mut self.exchange.requests.patience,
-            &mut self.transport.offers.fetches.patience,
-        ];
-        self.slowdown
-            .change(slowdown, times.into_iter().chain(requests));
+        let timing = self.usual_timing.slowed(slowdown);
+        self.exchange.requests.patience = timing.ask;
+        self.transport.offers.fetches.patience = timing.ask;
+        (self.core.config.timing, self.core.is_late) = (timing, slowdown > Slowdown::NONE);
     }
 
     /// Handles an input and all timers that are due.

@@ -43,6 +43,7 @@ pub(crate) fn facts_of(core: &Core, entry: &Entry) -> PeerFacts {
         sleeve_seen: entry.sleeve_seen,
         mtu: entry.mtu,
         reach: entry.reach.clone(),
+        is_behind: remote.is_some() && !entry.lists(core.me()),
     }
 }
 

@@ -140,11 +140,8 @@ impl Sessions {
     }
 
     /// Follows this node's own delay.
-    pub fn set_slowdown(&mut self, slowdown: Slowdown) {
-        let SessionTiming {
-            retry, retry_max, ..
-        } = &mut self.config.timing;
-        self.slowdown.change(slowdown, [retry, retry_max]);
+    pub const fn set_slowdown(&mut self, slowdown: Slowdown) {
+        self.slowdown = slowdown;
     }
 
     /// The next action.
@@ -259,7 +256,7 @@ impl Sessions {
             peer.heard = Some(now);
             // The peer is heard again, so repeat the initiation now. Otherwise the current session
             // might expire first.
-            let retry = self.config.timing.retry;
+            let retry = self.slowdown.scale(self.config.timing.retry);
             let slow = peer
                 .pending
                 .as_ref()

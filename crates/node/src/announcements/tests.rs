@@ -408,3 +408,21 @@ fn withdrawn_records_return_if_their_owner_answers() {
     pair.run(S(8), || false);
     assert_eq!(pair.known[0], records(&["pod"]));
 }
+
+#[test]
+fn a_late_node_asks_less_often() {
+    let questions = |slowdown| {
+        let (mut pair, mut count) = (Pair::new(), 0);
+        for node in &mut pair.nodes {
+            node.set_slowdown(slowdown);
+        }
+        // Nodes that do not know their records yet only ask.
+        pair.run(S(20), || {
+            count += 1;
+            true
+        });
+        count
+    };
+    let late = questions(Slowdown::for_delay(S(1)));
+    assert!(late > 0 && 2 * late <= questions(Slowdown::NONE), "{late}");
+}

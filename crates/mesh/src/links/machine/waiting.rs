@@ -5,9 +5,9 @@ use std::time::Duration;
 use wire::PeerId;
 
 use super::Links;
-use crate::links::peer::{PathKind, Peer, Reported};
+use crate::links::config::LinkTiming;
+use crate::links::peer::{PathKind, Peer};
 use crate::links::probed_path::{Change, Purpose, Sent};
-use crate::links::view::LinkState;
 
 impl Links {
     /// Updates a peer's paths for probes that have expired.
@@ -34,11 +34,12 @@ impl Links {
     ) {
         let reason = lost(peer, kind);
         let timing = &self.config.timing;
-        let timeout = match peer.state {
-            LinkState::Connecting if peer.reported == Reported::Nothing => {
-                timing.first_answer_timeout(self.peers.len() + 1)
-            }
-            _ => timing.dead,
+        let timeout = if !peer.is_untried() {
+            timing.dead
+        } else if peer.facts.is_behind && !peer.doubted {
+            LinkTiming::MAX_FIRST_ANSWER_TIMEOUT
+        } else {
+            timing.first_answer_timeout(self.peers.len() + 1)
         };
         let Some(path) = peer.path_mut(kind) else {
             return;

@@ -116,7 +116,9 @@ impl Mesh {
             self.dialler.retry_soon(&mut self.core, id, now);
         }
         // Most changes concern control connections only.
-        if before.is_none_or(|before| !entry.links_like(before)) {
+        let me = self.core.me();
+        let has_caught_up = |before: &Entry| entry.lists(me) && !before.lists(me);
+        if before.is_none_or(|before| !entry.links_like(before) || has_caught_up(before)) {
             reports::facts(&mut self.core, id);
         }
     }

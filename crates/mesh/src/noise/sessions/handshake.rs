@@ -75,6 +75,7 @@ impl Sessions {
 
         // Jitter separates two sides that started at once.
         let wait = timing.backoff(attempt) + timing.retry.mul_f64(fraction(&mut self.entropy)) / 4;
+        let wait = self.slowdown.scale(wait);
         peer.attempts.sent(index, now);
         peer.pending = Some(Box::new(Pending {
             index,

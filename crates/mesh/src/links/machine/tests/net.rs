@@ -222,6 +222,7 @@ impl Net {
                 sleeve_seen: None,
                 mtu: config.mtu,
                 reach: Reach::default(),
+                is_behind: false,
             };
             net.nodes.push(Node {
                 id,

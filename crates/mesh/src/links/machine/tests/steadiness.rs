@@ -122,3 +122,23 @@ fn a_late_node_keeps_its_links_to_late_peers_and_still_finds_a_cut() {
     }
     assert!(dropped_otherwise > 0);
 }
+
+#[test]
+fn a_new_link_waits_for_a_neighbour_that_is_behind() {
+    for seed in seeds(15) {
+        let mut net = Net::with(2, seed, |_, config| protect(config, seed));
+        let is_down = |net: &Net| net.path(0, 1).starts_with("down");
+        net.cut(0, 1, true);
+        net.nodes[1].facts.is_behind = true;
+        net.join();
+        net.run(S(10 + seed % 40));
+        assert!(!is_down(&net), "seed {seed}");
+        // Its time begins when it has caught up, and it cannot stay behind for ever.
+        let (is_behind, limit) = [(false, S(6)), (true, S(60))][usize::from(seed % 2 == 0)];
+        net.nodes[1].facts.is_behind = is_behind;
+        net.join();
+        net.run(S(2));
+        assert!(!is_down(&net), "seed {seed}");
+        assert!(net.until(limit, is_down).is_some(), "seed {seed}");
+    }
+}

@@ -302,3 +302,21 @@ fn an_ended_entry_is_accepted_again_when_its_node_has_returned() {
         assert_eq!(bench.view(8).is_none(), is_removed);
     }
 }
+
+#[test]
+fn a_neighbour_is_behind_until_its_entry_lists_this_node() {
+    let mut bench = Bench::new(&[]);
+    let conn = bench.accept(9);
+    bench.shake_hands(conn, &node(9, 1));
+    for (version, neighbours, expected) in [(100, &[][..], true), (101, &[5], false)] {
+        let mut news = entry(9, 1, neighbours);
+        news.version = version;
+        bench.tell(conn, [news]);
+        let mut outputs = bench.take().into_iter().rev();
+        let is_behind = outputs.find_map(|output| match output {
+            Output::Peer(PeerUpdate::Known { facts, .. }) => Some(facts.is_behind),
+            _ => None,
+        });
+        assert_eq!(is_behind, Some(expected));
+    }
+}
