@@ -195,7 +195,7 @@ impl Forwarding {
     }
 
     /// The resolver for address queries.
-    pub(crate) fn resolver(&self) -> &Resolver {
+    pub fn resolver(&self) -> &Resolver {
         &self.resolver
     }
 

@@ -110,6 +110,16 @@ impl Resolver {
         })
     }
 
+    /// Checks whether a frame that a local station has received answers its query. The router sees
+    /// no answers on the kernel path, and would flood the next query for that address.
+    pub fn observe_delivered(&self, frame: &[u8]) {
+        if let Some(plan) = &self.0
+            && let Some((asker, target)) = wire::ethernet::dst(frame).zip(answer_target(frame))
+        {
+            plan.pending.end(asker, target);
+        }
+    }
+
     /// Checks whether a frame received on a link answers a query.
     #[inline]
     pub(crate) fn observe(&self, frame: &[u8], slot: Slot, forwarding: &Forwarding, now: u32) {

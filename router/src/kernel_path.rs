@@ -31,6 +31,7 @@ use crate::conditions::Conditions;
 use crate::connectivity::task::CutOff;
 use crate::driver::NodeHandle;
 use crate::inventory::Inventory;
+use crate::reconcile::changes::Changes;
 use crate::reconcile::liveness::Loops;
 use crate::rules::IpFamily;
 use crate::rules::packet_rules::PacketRules;
@@ -42,6 +43,7 @@ pub(crate) struct Handles {
     pub(crate) settings: Arc<Settings>,
     pub(crate) conditions: Conditions,
     pub(crate) loops: Loops,
+    pub(crate) changes: Changes,
     pub(crate) node: NodeHandle,
     pub(crate) rules: PacketRules,
     pub(crate) inventory: Inventory,

@@ -423,6 +423,12 @@ impl Datapath {
         }
     }
 
+    /// See [`fastpath::Resolver::observe_delivered`].
+    pub fn observe_delivered(&self, frame: &[u8]) {
+        let forwarding = self.shared.forwarding.load();
+        forwarding.resolver().observe_delivered(frame);
+    }
+
     /// The interface for the session layer. `None` without encryption.
     pub fn seals(&self) -> Option<SealHandle> {
         Some(SealHandle {

@@ -52,9 +52,15 @@ pub(crate) fn counter_interval(pace: Duration) -> Duration {
     pace * 5
 }
 
+/// Longest time until the links learn of a frame on the kernel path. The first report after the
+/// reading may come before its result.
+pub fn counting_delay(links: usize) -> Duration {
+    counter_interval(pace(links)) + traffic_report_interval(links) * 2 + TICK_INTERVAL * 2
+}
+
 /// Shortest interval between reports of the sessions in use. Each waits for a tick.
 pub fn session_report_interval(peers: usize) -> Duration {
-    (pace(peers) * 2).min(Duration::from_millis(2500))
+    (pace(peers) * 8).min(Duration::from_millis(2500))
 }
 
 #[cfg(test)]
@@ -85,6 +91,14 @@ mod tests {
                 .next_multiple_of(TICK_INTERVAL.as_millis());
             let interval = reading.next_multiple_of(traffic_report_interval(nodes).as_millis());
             interval <= LinkTiming::busy_hold_time(nodes).as_millis()
+        });
+    }
+
+    #[test]
+    fn a_frame_of_a_check_is_counted_while_its_note_lasts() {
+        assert_at_each_size(|nodes| {
+            let reading = counter_interval(pace(nodes)) + TICK_INTERVAL;
+            reading + traffic_report_interval(nodes) < counting_delay(nodes)
         });
     }
 

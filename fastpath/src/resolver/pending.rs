@@ -137,12 +137,18 @@ impl PendingQueries {
         }
     }
 
-    /// Records an answer to a station, from the owner's node or from another.
-    pub(crate) fn answered(&self, asker: Mac, target: IpAddr, by_owner: bool, now: u32) {
+    /// Ends a station's query. Returns whether it was pending.
+    pub(crate) fn end(&self, asker: Mac, target: IpAddr) -> bool {
         let pending = self.find(Kind::Pending, asker, target);
         if let Some((slot, word)) = pending {
             let _ = slot.compare_exchange(word, 0, Relaxed, Relaxed);
         }
+        pending.is_some()
+    }
+
+    /// Records an answer to a station, from the owner's node or from another.
+    pub(crate) fn answered(&self, asker: Mac, target: IpAddr, by_owner: bool, now: u32) {
+        let was_pending = self.end(asker, target);
         match (self.find(Kind::Elsewhere, Mac::ZERO, target), by_owner) {
             (Some((slot, word)), true) => {
                 let _ = slot.compare_exchange(word, 0, Relaxed, Relaxed);
@@ -152,7 +158,7 @@ impl PendingQueries {
                 let _ = slot.compare_exchange(word, again, Relaxed, Relaxed);
             }
             // Ignore unsolicited answers.
-            (None, false) if pending.is_some() => {
+            (None, false) if was_pending => {
                 self.insert(Kind::Elsewhere, Mac::ZERO, target, now);
             }
             (None, _) => {}

@@ -30,6 +30,7 @@ use crate::connectivity::message::{CHANNEL, Message, Target};
 use crate::connectivity::patience::{mesh_delay, round_trip};
 use crate::connectivity::tester::{Candidate, Input, Output};
 use crate::connectivity::watch::{Own, Turn};
+use crate::driver::forwarder::Forwarder;
 use crate::driver::questions::TestEvent;
 use crate::driver::{NodeHandle, reports};
 use crate::endpoints::Endpoints;
@@ -95,6 +96,7 @@ pub(crate) struct Handles {
     pub(crate) conditions: Conditions,
     pub(crate) loops: Loops,
     pub(crate) node: NodeHandle,
+    pub(crate) forwarder: Forwarder,
     pub(crate) rules: PacketRules,
     pub(crate) endpoints: Arc<Endpoints>,
     pub(crate) inventory: Inventory,
@@ -370,6 +372,7 @@ mod tests {
     fn stuck_test_fails_the_liveness_probe_and_a_missing_address_does_not() {
         on_machine("stuck-test", &[], async |mut machine| {
             let handles = Handles {
+                forwarder: Forwarder::default(),
                 inventory: Inventory::new(&machine.settings, std::iter::empty()),
                 shortcut: Shortcut::default(),
                 endpoints: endpoints(&machine, stuck_node()),

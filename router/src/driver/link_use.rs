@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 
-use mesh::links::LinkTiming;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::PeerId;
@@ -70,7 +69,7 @@ impl LinkUse {
 
     /// A frame that the counters have not shown by now was never sent, and must hide no other.
     fn expire(&self, links: usize) {
-        let lifetime = LinkTiming::busy_hold_time(links);
+        let lifetime = node::timing::counting_delay(links);
         let mut notes = self.notes.lock();
         while notes
             .pop_front_if(|note| note.at.elapsed() >= lifetime)
@@ -115,9 +114,9 @@ mod tests {
         link_use.note_check(PEER, 5);
         assert_eq!(link_use.subtract_checks(PeerId([2; 8]), 1, 1), 1);
         assert_eq!(link_use.subtract_checks(PEER, 4, 1), 0);
-        tokio::time::advance(LinkTiming::busy_hold_time(1) / 2).await;
+        tokio::time::advance(node::timing::counting_delay(1) / 2).await;
         link_use.note_check(PEER, 2);
-        tokio::time::advance(LinkTiming::busy_hold_time(1) / 2).await;
+        tokio::time::advance(node::timing::counting_delay(1) / 2).await;
         assert_eq!(link_use.subtract_checks(PEER, 3, 1), 1);
     }
 }

@@ -430,6 +430,7 @@ mod tests {
     fn stuck_turn_fails_the_liveness_probe_and_a_missing_endpoint_does_not() {
         on_machine("stuck-routes", &[], async |machine| {
             let handles = Handles {
+                changes: Default::default(),
                 inventory: Inventory::new(&machine.settings, std::iter::empty()),
                 settings: machine.settings,
                 conditions: <_>::default(),

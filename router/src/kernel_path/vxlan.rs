@@ -321,6 +321,8 @@ impl Keeper {
                 })
                 .await;
             }
+            Action::RepairDevices { with_routes: false }
+                if self.handles.changes.is_network_settled() => {}
             Action::RepairDevices { with_routes } => self.keep_devices(with_routes).await,
             Action::SyncMacs { both_ways } => {
                 if both_ways {

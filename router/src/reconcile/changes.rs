@@ -72,6 +72,12 @@ impl Changes {
         }
     }
 
+    /// Whether the network has not changed for [`SETTLING_TIME`].
+    pub fn is_network_settled(&self) -> bool {
+        let latest = self.0.borrow().network;
+        latest.is_some_and(|at| at.elapsed() >= SETTLING_TIME)
+    }
+
     /// Returns when the network has changed after this time.
     pub async fn of_network_since(&self, since: Instant) {
         let mut latest = self.0.subscribe();

@@ -66,6 +66,7 @@ impl RuleSettings {
             STRANGER,
             STALE_ROUTE,
             OTHER_NETWORK,
+            super::switch::SWITCHED_TOTAL,
         ]
         .map(str::to_owned)
         .to_vec();

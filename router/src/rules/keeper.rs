@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use control::{AttachmentRef, PublishedPorts};
 use hostnet::errors::ResultExt as _;
 use hostnet::netlink::Netlink;
-use hostnet::nft::{ClosedChain, Family, Nft, NftError, Observed, Passage, Step, Table};
+use hostnet::nft::{ClosedChain, Counted, Family, Nft, NftError, Observed, Passage, Step, Table};
 use hostnet::{iptables, sysctl};
 use ipnet::IpNet;
 use shortcut::Routed;
@@ -22,7 +22,7 @@ use super::firewall::{Blocked, LegacyIptables, blocked, dropped};
 use super::installed_tables::{InstalledTables, lacks_bridge_tables, replace_elements};
 use super::leftovers::{Flows, clear_portmap, redirect_flows};
 use super::route_counters::{ByElement, RouteCounters, Totals};
-use crate::rules::switch::{ADMITTED, SWITCHED, USED};
+use crate::rules::switch::{ADMITTED, SWITCHED, SWITCHED_TOTAL, USED};
 use crate::rules::{
     ContainerRules, Edge, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces,
     PeerRoutes, PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, TableKind,
@@ -40,6 +40,8 @@ pub struct RulesKeeper {
     containers: ContainerRules,
     /// By [`NextHop`].
     carried: [RouteCounters; 2],
+    /// [`SWITCHED_TOTAL`] when the counters of the VXLAN devices were last read.
+    switched_total: Option<Counted>,
     /// See [`RuleSettings::tables`].
     knows_way_back: bool,
     /// Whether this run has installed the rules.
@@ -115,6 +117,7 @@ impl RulesKeeper {
             routes: PeerRoutes::default(),
             containers: ContainerRules::default(),
             carried: Default::default(),
+            switched_total: None,
             knows_way_back: true,
             is_installed: false,
             was_restored: false,
@@ -394,7 +397,10 @@ impl RulesKeeper {
     /// # Errors
     /// The kernel does not answer.
     pub fn carried(&mut self, hop: NextHop, bypassed: &Routed) -> Result<Totals, NftError> {
-        self.read_counters(hop)?;
+        match hop {
+            NextHop::Direct => self.read_counters(hop)?,
+            NextHop::Vxlan => self.read_switched_counters()?,
+        }
         let counters = &mut self.carried[hop as usize];
         Ok(match hop {
             NextHop::Direct => {
@@ -407,6 +413,17 @@ impl RulesKeeper {
                 std::mem::take(&mut counters.totals)
             }
         })
+    }
+
+    fn read_switched_counters(&mut self) -> Result<(), NftError> {
+        let table = self.settings.table();
+        let mut counters = self.installed.nft.counters(Family::Inet, &table)?;
+        let total = counters.remove(SWITCHED_TOTAL);
+        if total != self.switched_total {
+            self.read_counters(NextHop::Vxlan)?;
+            self.switched_total = total;
+        }
+        Ok(())
     }
 
     fn read_counters(&mut self, hop: NextHop) -> Result<(), NftError> {
@@ -521,7 +538,12 @@ impl RulesKeeper {
     pub fn dropped(&mut self) -> Result<BTreeMap<String, u64>, NftError> {
         let tables = TableKind::restored().flat_map(|kind| kind.tables(&self.settings.bridge));
         let mut counted = self.installed.counted(tables)?;
-        let others = [LEFT, super::QUERIES, super::refusals::COUNTER];
+        let others = [
+            LEFT,
+            SWITCHED_TOTAL,
+            super::QUERIES,
+            super::refusals::COUNTER,
+        ];
         counted.retain(|name, _| !others.iter().any(|other| name.starts_with(other)));
         Ok(counted)
     }

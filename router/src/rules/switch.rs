@@ -33,6 +33,8 @@ pub const ADMITTED: &str = "kernel_vteps";
 pub const USED: &str = "kernel_peers";
 /// The same addresses. Each element counts what is sent there, or received from there.
 pub const SWITCHED: [&str; 2] = ["to_vteps", "from_vteps"];
+/// The counter of all that these elements count. It is far cheaper to read.
+pub const SWITCHED_TOTAL: &str = "kernel_frames";
 /// The types of the frames that the TAP has just got.
 const FLOODED: &str = "flooded";
 /// Longer than the bridge needs to flood a frame, and than a tick of the kernel's clock.
@@ -185,7 +187,16 @@ impl RuleSettings {
         let no_arp = vec![load(Base::Transport, INNER_TYPE, 2), is_not(&[0x08, 0x06])];
         let of_peer = vec![underlay.load(side), lookup(&underlay.name(set), false)];
         let device = self.for_device();
-        [device, condition, no_arp, underlay.packets(), of_peer].concat()
+        let total = vec![Expr::Count(SWITCHED_TOTAL.to_owned())];
+        [
+            device,
+            condition,
+            no_arp,
+            underlay.packets(),
+            of_peer,
+            total,
+        ]
+        .concat()
     }
 
     /// The first rules for packets that this machine sends.

@@ -568,3 +568,26 @@ fn i4_with_a_password_nothing_takes_the_device() {
     });
     assert_eq!(sh(&world.nodes[0].netns, "ip link show type vxlan"), "");
 }
+
+/// The router sees no answer on the kernel path, and floods a request that is repeated.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn checks_of_a_link_in_use_flood_no_request() {
+    let world = cluster(2, 1, &["--datapath", "vxlan"]);
+    settle(&world, VXLAN);
+    let count = |name| counter(&world.nodes[0].status().unwrap(), name);
+    let await_requests = |requests| {
+        let before = count("asked_owner") + count("asked_all");
+        eventually("the node checks its peer", || {
+            assert!(pings_soon(&world.pods[0].netns, v4(&world.pods[1]), 56));
+            count("asked_owner") + count("asked_all") >= before + requests
+        });
+    };
+    // Until the link is in use, the node itself asks for each check too.
+    for _ in 0..4 {
+        await_requests(1);
+    }
+    let flooded = count("asked_all");
+    await_requests(3);
+    assert_eq!(count("asked_all"), flooded);
+}

@@ -366,6 +366,7 @@ async fn serve(
             },
             frame = tap.receive() => match frame {
                 Some(frame) => {
+                    handles.forwarder.with(|datapath| datapath.observe_delivered(frame));
                     for stack in &mut stacks {
                         if let Some(source) = stack.main.receive(frame, started.elapsed()) {
                             note_frame(handles, source);

@@ -51,6 +51,8 @@ const NAMED: usize = 3;
 
 /// The frames that the endpoint sends in a check that passes: ARP, two pings and TCP.
 const ENDPOINT_FRAMES: u64 = 4;
+/// The frames that the node adds: ARP and a datagram.
+const NODE_FRAMES: u64 = 2;
 
 /// Waits for the next turn. A change since the last one has `begun`, and pods' traffic, end a rest.
 async fn await_turn(handles: &Handles, watch: &mut Watch, begun: tokio::time::Instant) {
@@ -150,8 +152,7 @@ pub(super) async fn keep_watch(
         let mut idle = Vec::new();
         for (name, address) in &turn.endpoints {
             if let Some(peer) = linked.iter().find(|peer| peer.name == *name) {
-                // The node adds a datagram, and ARP unless it has kept the last answer.
-                let of_node = u64::from(own.ready.has_host()) * (1 + u64::from(!peer.is_in_use));
+                let of_node = u64::from(own.ready.has_host()) * NODE_FRAMES;
                 let link_use = &handles.node.link_use;
                 link_use.note_check(peer.id, ENDPOINT_FRAMES + of_node);
                 idle.extend((!peer.is_in_use).then_some(*address));
