@@ -41,8 +41,8 @@ pub struct Options {
     /// Length of each timed phase
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u32).range(2..=3600))]
     pub(crate) seconds: u32,
-    /// Pause between the start and the other phases
-    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
+    /// Pause between the start and the other phases. New pods are announced for 50 s
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     pub(crate) settle: u32,
     /// Time limit for a start, for links to return, and for taking over deleted Nodes
     #[arg(long, value_name = "SECONDS", default_value_t = 240)]

@@ -33,6 +33,13 @@ fn counts_do_not_grow_from_100_to_1000_nodes() {
     check(&large, &[&limits(1000)[..], &same, &[SERIES]].concat());
 }
 
+/// One flooded frame in the window would exceed the limit.
+#[test]
+fn a_router_among_1000_nodes_floods_nothing_at_rest() {
+    let outcome = measure("--nodes 1000 --phases rest --seconds 20");
+    check(&outcome, &[("rest: packets sent/s", 50.0)]);
+}
+
 const UPDATE: (&str, f64) = ("update: links lost to running peers", 0.0);
 
 #[test]

@@ -1,8 +1,8 @@
 //! The traffic of the peers' pods, and health checks in both directions.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
+use node::timing::IDLE_TICK_INTERVAL;
 use serde_json::{Value, json};
 use wire::Mac;
 use wire::arp::{self, Arp, Operation};
@@ -11,8 +11,6 @@ use super::gossip::HEALTH;
 use super::packet::{self, Flow, Received, mac};
 use super::{Peers, Timer};
 
-/// Each node checks four others in this time, or one of 100 and more. So each is checked as often.
-const TURN: Duration = Duration::from_secs(3);
 /// The length of a packet of ping(8).
 const SMALL: u16 = 84;
 
@@ -28,12 +26,10 @@ impl Peers {
         self.admitted.contains(&pod)
     }
 
+    /// Each idle node checks one other in a tick, so each is checked as often.
     pub(super) fn check_health(&mut self, index: usize) {
-        let checks = if self.all.len() < 100 { 4 } else { 1 };
-        self.after(
-            TURN / checks,
-            Timer::HealthCheck((index + 1) % self.all.len()),
-        );
+        let next = (index + 1) % self.all.len();
+        self.after(IDLE_TICK_INTERVAL, Timer::HealthCheck(next));
         let peer = &self.all[index];
         match peer.router_endpoint {
             Some(to) => self.ping_from(index, peer.pods.endpoint(), to),

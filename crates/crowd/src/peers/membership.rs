@@ -15,6 +15,7 @@ use crate::cluster::peer_index;
 
 /// The time in which a new entry reaches all nodes.
 const SPREAD: Duration = Duration::from_millis(500);
+/// The shortest interval between two entries of a node: `mesh::Timing::publish`.
 pub(super) const PUBLISH: Duration = Duration::from_secs(1);
 const REDIAL: Duration = Duration::from_secs(2);
 const PING: Duration = Duration::from_secs(10);
