@@ -66,8 +66,6 @@ pub(crate) struct Core {
     /// Whether another node with the same name takes precedence: this one neither sends nor
     /// delivers gossip, so that peers do not confuse the two.
     pub(crate) muted: bool,
-    /// Whether this node is short of CPU.
-    pub(crate) is_late: bool,
     pub(crate) conditions: Conditions,
     pub(crate) counters: Counters,
     pub(crate) outputs: VecDeque<Output>,
@@ -84,7 +82,6 @@ impl Core {
             observed: ObservedAddresses::default(),
             neighbours: Neighbours::new(&config.limits),
             muted: false,
-            is_late: false,
             conditions: Conditions::new(config.limits.conditions, config.timing.condition),
             counters: Counters::default(),
             outputs: VecDeque::new(),

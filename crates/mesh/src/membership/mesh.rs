@@ -320,7 +320,7 @@ impl Mesh {
         let timing = self.usual_timing.slowed(slowdown);
         self.exchange.requests.patience = timing.ask;
         self.transport.offers.fetches.patience = timing.ask;
-        (self.core.config.timing, self.core.is_late) = (timing, slowdown > Slowdown::NONE);
+        self.core.config.timing = timing;
     }
 
     /// Handles an input and all timers that are due.

@@ -213,9 +213,6 @@ impl Transport {
         }
         let to = core.neighbours.iter();
         let to = to.filter(|(id, conn)| *id != broadcast.origin && Some(*conn) != from);
-        // A node that all others have dialled would fall ever further behind.
-        let is_spared = |conn| core.is_late && core.neighbours.get(conn).is_some_and(|it| it.quiet);
-        let to = to.filter(|(_, conn)| !is_spared(*conn));
         let may_offer = from.is_some() && broadcast.payload.len() > MAX_PUSHED_LEN;
         let (offered, pushed): (Vec<_>, _) = to.map(|(_, conn)| conn).partition(|conn| {
             may_offer && core.neighbours.get(*conn).is_some_and(|it| it.takes_offers)

@@ -11,8 +11,8 @@ use crate::membership::dial::DialError;
 use crate::membership::exchange::Exchange;
 use crate::membership::frame::{FrameError, MAX_MESSAGE};
 use crate::membership::message::Message;
-use crate::membership::needs;
 use crate::membership::transport::Transport;
+use crate::membership::{needs, reports};
 use crate::stream::{PreambleError, Refusal, RefusalCode};
 
 /// How many times longer a handshake may take if the other side has proven the password.
@@ -292,6 +292,11 @@ impl Mesh {
         }
         self.core.schedule_choice(now);
         self.handle_reachability(now);
+        let (entry, me) = (self.core.roster.entry(id), self.core.me());
+        if entry.is_some_and(|entry| !entry.lists(me)) {
+            // It is no longer behind, though it will never list this node.
+            reports::facts(&mut self.core, id);
+        }
         self.dialler.schedule_peer(&mut self.core, id, now);
         self.dialler.retry_targets(&mut self.core, id, now);
     }

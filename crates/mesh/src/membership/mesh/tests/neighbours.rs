@@ -119,27 +119,6 @@ fn unneeded_connections_get_no_announcements() {
 }
 
 #[test]
-fn a_late_node_floods_only_the_connections_that_are_needed() {
-    let (mut bench, entry_point, answered) = new_node();
-    for (number, conn) in &answered {
-        bench.tell(*conn, [entry(*number, 2, &[5, ENTRY_POINT])]);
-    }
-    bench.wait(S(1));
-    for (delay, is_needed, expected) in [(0, false, true), (1, false, false), (1, true, true)] {
-        bench.mesh.set_slowdown(Slowdown::for_delay(S(delay)));
-        bench.say(entry_point, &Message::Need(is_needed));
-        bench.input(Input::SendGossip {
-            to: None,
-            channel: 3,
-            payload: b"ring".to_vec(),
-        });
-        let mut has_got = |conn| bench.messages(conn).iter().any(Message::is_cargo);
-        assert_eq!(has_got(entry_point), expected);
-        assert!(answered.iter().all(|(_, conn)| has_got(*conn)));
-    }
-}
-
-#[test]
 fn a_connection_that_is_the_only_route_to_a_node_is_kept() {
     let (mut bench, entry_point, answered) = new_node();
     // According to their entries, they reach other nodes only through this one.

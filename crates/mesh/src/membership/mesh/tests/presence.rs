@@ -304,19 +304,28 @@ fn an_ended_entry_is_accepted_again_when_its_node_has_returned() {
 }
 
 #[test]
-fn a_neighbour_is_behind_until_its_entry_lists_this_node() {
-    let mut bench = Bench::new(&[]);
-    let conn = bench.accept(9);
-    bench.shake_hands(conn, &node(9, 1));
-    for (version, neighbours, expected) in [(100, &[][..], true), (101, &[5], false)] {
-        let mut news = entry(9, 1, neighbours);
-        news.version = version;
-        bench.tell(conn, [news]);
+fn a_neighbour_is_behind_until_it_lists_this_node_or_hangs_up() {
+    let is_behind = |bench: &mut Bench| {
         let mut outputs = bench.take().into_iter().rev();
-        let is_behind = outputs.find_map(|output| match output {
+        outputs.find_map(|output| match output {
             Output::Peer(PeerUpdate::Known { facts, .. }) => Some(facts.is_behind),
             _ => None,
-        });
-        assert_eq!(is_behind, Some(expected));
+        })
+    };
+    for hangs_up in [false, true] {
+        let mut bench = Bench::new(&[]);
+        let (other, conn) = (bench.peer(&node(7, 1)), bench.accept(9));
+        bench.tell(other, [entry(7, 2, &[5, 9])]);
+        bench.shake_hands(conn, &node(9, 1));
+        bench.tell(conn, [entry(9, 1, &[7])]);
+        assert_eq!(is_behind(&mut bench), Some(true));
+        let mut news = entry(9, 1, &[5, 7]);
+        news.version += 1;
+        let reason = String::new();
+        match hangs_up {
+            true => bench.input(Input::Closed { conn, reason }),
+            false => bench.tell(conn, [news]),
+        }
+        assert_eq!(is_behind(&mut bench), Some(false), "{hangs_up}");
     }
 }
