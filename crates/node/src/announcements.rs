@@ -263,7 +263,7 @@ impl Announcements {
         }
     }
 
-    /// Follows this node's own delay: it waits longer before it asks or repeats.
+    /// Follows this node's own delay: it waits longer before it asks.
     pub(crate) const fn set_slowdown(&mut self, slowdown: Slowdown) {
         self.slowdown = slowdown;
     }
@@ -601,10 +601,7 @@ impl Announcements {
         }
         self.inquire();
         let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
-        let next = now
-            + self
-                .slowdown
-                .scale(self.random.around(REPEAT + SHARE * count));
+        let next = now + self.random.around(REPEAT + SHARE * count);
         self.timers.set(Timer::Repeat, next);
     }
 
@@ -639,7 +636,8 @@ impl Announcements {
             sender_run: self.run,
             ..Message::default()
         };
-        let again = now + self.slowdown.scale(self.random.around(peer.pause));
+        let pause = self.slowdown.scale(peer.pause).min(AGAIN[1]);
+        let again = now + self.random.around(pause);
         peer.pause = (peer.pause * 2).min(AGAIN[1]);
         self.outputs.push_back(Output::Gossip {
             to: Some(id),

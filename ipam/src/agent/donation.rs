@@ -24,6 +24,8 @@ const MOST: u128 = 1 << 16;
 pub(super) const LOW_WATER: u128 = 64;
 /// Timeout of a request. Then another peer is asked.
 const ANSWER: Duration = Duration::from_secs(2);
+/// Its limit on a late node while a container is waiting, which gives up after 8 s.
+const MAX_URGENT_ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a peer that had nothing to give is not asked again.
 const DENIED: Duration = Duration::from_secs(30);
 /// The same while a container is waiting.
@@ -149,7 +151,11 @@ impl Agent {
 
     pub(super) fn request(&mut self, to: &PeerName, request: Request, now: Duration) {
         self.send(Some(to), &Message::Request(request.clone()));
-        self.wants.asked = Some((to.clone(), request, now + ANSWER * self.slowdown));
+        let mut wait = ANSWER * self.slowdown;
+        if self.wants.windows.values().any(Option::is_some) {
+            wait = wait.min(MAX_URGENT_ANSWER_TIMEOUT);
+        }
+        self.wants.asked = Some((to.clone(), request, now + wait));
     }
 
     /// Removes windows whose callers have given up. The default subnet stays, to build a reserve.

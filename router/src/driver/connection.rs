@@ -31,9 +31,10 @@ const BURST: f64 = 8e6;
 /// Bytes read per second from a peer that sends continuously. The rest waits on its side, so that
 /// other peers get their turn.
 const RATE: f64 = 2e6;
-/// A starved router writes to all connections together at this interval, times its slowdown. With
-/// more than twice as much, a joint start waits for the round trips of IPAM.
+/// A starved router writes to all connections together at this interval, times its slowdown.
 const GATHERING_INTERVAL: Duration = Duration::from_millis(100);
+/// Half of the shortest time that peers wait for an answer.
+const MAX_GATHERING_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the kernel to accept a write. After that, the peer counts as stuck.
 const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -214,8 +215,9 @@ async fn write(
 ) {
     while let Some(mut bytes) = queue.recv().await {
         let slowdown = loops.slowdown();
-        if slowdown > Slowdown::NONE && waiting.load(Relaxed) < READ_LEN {
-            sleep_until(loops.next(slowdown.scale(GATHERING_INTERVAL))).await;
+        if slowdown > Slowdown::NONE && waiting.load(Relaxed) < READ_LEN && !queue.is_closed() {
+            let interval = slowdown.scale(GATHERING_INTERVAL);
+            sleep_until(loops.next(interval.min(MAX_GATHERING_INTERVAL))).await;
         }
         let mut cost = bytes.len() + MESSAGE_COST;
         // The messages that have gathered share a packet, and the peer's wake-up.
