@@ -419,7 +419,7 @@ impl RulesKeeper {
         let table = self.settings.table();
         let mut counters = self.installed.nft.counters(Family::Inet, &table)?;
         let total = counters.remove(SWITCHED_TOTAL);
-        if total != self.switched_total {
+        if total.is_none() || total != self.switched_total {
             self.read_counters(NextHop::Vxlan)?;
             self.switched_total = total;
         }
@@ -538,12 +538,7 @@ impl RulesKeeper {
     pub fn dropped(&mut self) -> Result<BTreeMap<String, u64>, NftError> {
         let tables = TableKind::restored().flat_map(|kind| kind.tables(&self.settings.bridge));
         let mut counted = self.installed.counted(tables)?;
-        let others = [
-            LEFT,
-            SWITCHED_TOTAL,
-            super::QUERIES,
-            super::refusals::COUNTER,
-        ];
+        let others = [LEFT, super::QUERIES, super::refusals::COUNTER];
         counted.retain(|name, _| !others.iter().any(|other| name.starts_with(other)));
         Ok(counted)
     }

@@ -51,7 +51,8 @@ const NAMED: usize = 3;
 
 /// The frames that the endpoint sends in a check that passes: ARP, two pings and TCP.
 const ENDPOINT_FRAMES: u64 = 4;
-/// The frames that the node adds: ARP and a datagram.
+/// The frames that the node adds: a datagram, and at times ARP. One too many hides a frame of a pod,
+/// while one too few would keep the link in use for ever.
 const NODE_FRAMES: u64 = 2;
 
 /// Waits for the next turn. A change since the last one has `begun`, and pods' traffic, end a rest.

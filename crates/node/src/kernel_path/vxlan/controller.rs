@@ -53,7 +53,8 @@ pub enum Action {
         /// The peers whose membership is needed, with their names if the mesh has known them.
         unlinked: BTreeMap<PeerId, Option<PeerName>>,
     },
-    /// Undo other programs' changes to the devices.
+    /// Undo other programs' changes to the devices. Without routes, only if the kernel has
+    /// announced a change.
     RepairDevices {
         /// Whether to copy the host's routes again.
         with_routes: bool,
