@@ -18,7 +18,7 @@ use crate::shared::readable::Readable;
 const MAX_PATHS: u32 = 512;
 /// The filesystems on which this kernel sees each change (statfs(2)): ext4, XFS, Btrfs, F2FS, ZFS,
 /// tmpfs and overlayfs.
-const LOCAL: [i128; 7] = [
+const LOCAL_FILESYSTEMS: [i128; 7] = [
     0xef53,
     0x5846_5342,
     0x9123_683e,
@@ -27,9 +27,9 @@ const LOCAL: [i128; 7] = [
     0x0102_1994,
     0x794c_7630,
 ];
-const GONE: WatchFlags = WatchFlags::DELETE_SELF.union(WatchFlags::MOVE_SELF);
-const NEW: WatchFlags = WatchFlags::CREATE.union(WatchFlags::MOVED_TO);
-const CONTENT: WatchFlags = NEW
+const REMOVAL_EVENTS: WatchFlags = WatchFlags::DELETE_SELF.union(WatchFlags::MOVE_SELF);
+const CREATION_EVENTS: WatchFlags = WatchFlags::CREATE.union(WatchFlags::MOVED_TO);
+const CONTENT_EVENTS: WatchFlags = CREATION_EVENTS
     .union(WatchFlags::DELETE)
     .union(WatchFlags::MOVED_FROM)
     .union(WatchFlags::MODIFY)
@@ -93,7 +93,7 @@ impl Walk<'_> {
             let (part, parent) = (pair[0], pair[1]);
             let data = match fs::symlink_metadata(part) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && may_miss => {
-                    self.add(parent, NEW)?;
+                    self.add(parent, CREATION_EVENTS)?;
                     // It may have appeared before the watch.
                     return fs::symlink_metadata(part).map_or(Ok(()), |_| Err(error));
                 }
@@ -101,14 +101,15 @@ impl Walk<'_> {
             };
             // An open file is not deleted yet, but its number of links changes. A directory would
             // report the attributes of its entries.
-            let mut events = GONE | WatchFlags::DONT_FOLLOW;
+            let mut events = REMOVAL_EVENTS | WatchFlags::DONT_FOLLOW;
             events.set(WatchFlags::ATTRIB, !data.is_dir());
             self.add(part, events)?;
             if data.is_symlink() {
                 self.names(&parent.join(fs::read_link(part)?), may_miss)?;
             }
         }
-        match path.exists() && !LOCAL.contains(&rustix::fs::statfs(path)?.f_type.into()) {
+        match path.exists() && !LOCAL_FILESYSTEMS.contains(&rustix::fs::statfs(path)?.f_type.into())
+        {
             true => Err(io::Error::other("the filesystem is not local")),
             false => Ok(()),
         }
@@ -116,7 +117,7 @@ impl Walk<'_> {
 
     /// Watches a file, or a directory with all but its hidden folders.
     fn content(&mut self, path: &Path) -> io::Result<()> {
-        self.add(path, CONTENT)?;
+        self.add(path, CONTENT_EVENTS)?;
         if !path.is_dir() {
             return Ok(());
         }
