@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh::links::{LinkState, Links};
 use mesh::noise::Psk;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -27,8 +26,8 @@ use crate::state::{StateDir, StateFile};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the keys are derived again after a start, so that links come up first.
 const START_DELAY: Duration = Duration::from_secs(1);
-/// Longest such delay while peers are still coming, if the password file is older than the keys.
-const MAX_START_DELAY: Duration = Duration::from_secs(30);
+/// The same if the password file is older than the keys, and no peer has refused them.
+const DEFERRED_START_DELAY: Duration = Duration::from_secs(30);
 
 /// The passwords found at startup.
 #[derive(Default)]
@@ -237,13 +236,10 @@ impl Reconciler for Given {
     }
 }
 
-/// Whether a node that has just started is gaining links with its stored keys.
-fn is_still_linking(node: &node::Node, now: Duration) -> bool {
-    let mut links = node.probed_links().into_iter().flat_map(Links::states);
-    now < MAX_START_DELAY
-        && node.mesh().password_refusal().is_none()
-        && (node.mesh().awaited().next().is_some()
-            || links.any(|(_, state)| state == LinkState::Connecting))
+/// Whether the check of stored keys can wait. It takes a quarter of a start's CPU time, which the
+/// sessions and the first traffic need.
+fn can_check_wait(node: &node::Node, now: Duration) -> bool {
+    now < DEFERRED_START_DELAY && node.mesh().password_refusal().is_none()
 }
 
 /// The keys that the node uses.
@@ -286,7 +282,7 @@ impl Keys {
     pub(super) async fn check(&mut self) -> anyhow::Result<()> {
         if let Some(given) = self.given.clone().filter(|_| !self.is_checked) {
             sleep(START_DELAY).await;
-            if !self.may_defer_check || self.node.read(is_still_linking).await != Some(true) {
+            if !self.may_defer_check || self.node.read(can_check_wait).await != Some(true) {
                 self.take_over(given).await?;
             }
         }
