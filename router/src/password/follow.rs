@@ -35,8 +35,8 @@ pub(crate) struct StartPasswords {
     pub(crate) given: Option<Passwords>,
     /// Keys stored by an earlier start. The passwords may have changed since ([`follow`] checks).
     pub(crate) kept: Option<Vec<Psk>>,
-    /// Whether the password file is older than these keys, so that their check is not urgent.
-    pub(crate) is_file_older: bool,
+    /// Whether the check of these keys is not urgent, because the password file is older.
+    pub(crate) may_defer_check: bool,
     /// Why this node lacks the password that it should have.
     pub(crate) missing: Option<String>,
     /// Whether the password comes from the cluster's Secret.
@@ -70,7 +70,7 @@ impl StartPasswords {
                 return Ok(Self {
                     given: Some(given),
                     kept: kept.filter(|_| damage.is_none()),
-                    is_file_older: is_file_older(settings),
+                    may_defer_check: is_file_older(settings),
                     ..Self::default()
                 });
             }
@@ -179,7 +179,7 @@ pub(crate) fn follow(
     };
     // Without stored keys, the start has just derived them.
     keys.is_checked = start.kept.is_none();
-    keys.may_defer_check = start.is_file_older;
+    keys.may_defer_check = start.may_defer_check;
     keys.set_given(start.given);
     match cluster.filter(|_| start.of_cluster && file.is_none()) {
         Some(cluster) => tasks.keep(secret::Secret {
