@@ -72,7 +72,7 @@ pub(super) fn differences(found: &State, fresh: &State) -> BTreeSet<String> {
         .keys()
         .chain(fresh.keys())
         .filter(counts)
-        .filter(|line| !is_ipv6_source(line))
+        .filter(|line| !is_ipv6_source(line) && !is_kept_on_purpose(line))
         .filter_map(describe)
         .collect()
 }
@@ -84,6 +84,14 @@ fn is_ipv6_source(line: &str) -> bool {
     let is_element = rest.contains("vteps6 ") || rest.contains("kernel_peers6 ");
     let is_route = rest.starts_with("node") && rest.ends_with("proto 67 metric 1024 pref medium");
     is_route || is_element && rest.contains(" node")
+}
+
+/// Whether a line is a counter, which outlives its rules, or belongs to the hook that follows DNAT
+/// for ten minutes after a dropped connection attempt.
+fn is_kept_on_purpose(line: &str) -> bool {
+    let (_, rest) = line.split_once(": ").unwrap_or_default();
+    let is_hook = rest.starts_with("rule chain translated ") || rest.contains(" name translated ");
+    rest.starts_with("counter ") || is_hook && rest.contains("weft_refusals")
 }
 
 /// The node of a line about the policy tables.
