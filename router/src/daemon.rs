@@ -147,10 +147,7 @@ fn run_checked(
     stop: Stop,
     last: (Succession, Option<String>),
 ) -> Result<(), Failure> {
-    let mut passwords = StartPasswords::find(&settings, password)?;
-    // A reload or an update may name another file, and a trial has to judge its password.
-    let (succession, _) = &last;
-    passwords.may_defer_check &= succession.resumed.is_none() && succession.predecessor.is_none();
+    let passwords = StartPasswords::find(&settings, password)?;
     settings.check_password(passwords.are_expected())?;
     // The cluster's password alone does not encrypt pods' frames.
     if passwords.of_cluster && settings.trusted_subnets.is_empty() {

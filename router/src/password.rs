@@ -10,6 +10,7 @@
 pub(crate) mod follow;
 pub(crate) mod host;
 mod mistake;
+mod origin;
 pub(crate) mod secret;
 pub(crate) mod sessions;
 pub(crate) mod snapshots;

@@ -1,8 +1,6 @@
 //! The password while the router starts and runs.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +11,7 @@ use zeroize::Zeroizing;
 
 use wire::Trouble;
 
+use super::origin::Origin;
 use super::{PasswordError, Passwords, host, secret};
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
@@ -20,14 +19,12 @@ use crate::kube::Cluster;
 use crate::reconcile::{Findings, RARELY, Reconciler, Source, Tasks, found};
 use crate::settings::Settings;
 use crate::shared::random;
-use crate::state::{StateDir, StateFile};
+use crate::state::StateDir;
 
 /// Interval between reads of the password file.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the keys are derived again after a start, so that links come up first.
 const START_DELAY: Duration = Duration::from_secs(1);
-/// The same if the password file is older than the keys, and no peer has refused them.
-const DEFERRED_START_DELAY: Duration = Duration::from_secs(30);
 
 /// The passwords found at startup.
 #[derive(Default)]
@@ -35,8 +32,10 @@ pub(crate) struct StartPasswords {
     pub(crate) given: Option<Passwords>,
     /// Keys stored by an earlier start. The passwords may have changed since ([`follow`] checks).
     pub(crate) kept: Option<Vec<Psk>>,
-    /// Whether the check of these keys is not urgent, because the password file is older.
-    pub(crate) may_defer_check: bool,
+    /// The version of the password file that `given` was read from.
+    pub(crate) origin: Option<Origin>,
+    /// Whether `kept` is known to follow from `given`.
+    pub(crate) is_checked: bool,
     /// Why this node lacks the password that it should have.
     pub(crate) missing: Option<String>,
     /// Whether the password comes from the cluster's Secret.
@@ -54,6 +53,7 @@ impl StartPasswords {
         settings: &Settings,
         variable: Option<Zeroizing<String>>,
     ) -> anyhow::Result<Self> {
+        let origin = settings.password_file.as_deref().and_then(Origin::of);
         let given = match (&settings.password_file, variable) {
             (Some(_), Some(_)) => return Err(PasswordError::Twice.into()),
             (Some(file), None) => Passwords::read(file).map(Some),
@@ -67,10 +67,14 @@ impl StartPasswords {
         };
         let why = match given {
             Ok(Some(given)) => {
+                let kept = kept.filter(|_| damage.is_none());
+                let both = origin.as_ref().zip(kept.as_ref());
                 return Ok(Self {
                     given: Some(given),
-                    kept: kept.filter(|_| damage.is_none()),
-                    may_defer_check: is_file_older(settings),
+                    is_checked: both
+                        .is_some_and(|(file, keys)| file.has_derived(keys, &settings.state_dir)),
+                    kept,
+                    origin,
                     ..Self::default()
                 });
             }
@@ -121,19 +125,11 @@ impl StartPasswords {
         let given = self.given.as_ref();
         let keys = given.map_or(Ok(Vec::new()), Passwords::stretch)?;
         super::store_keys(state, &keys);
+        if let Some(origin) = &self.origin {
+            origin.store(&keys, state);
+        }
         Ok(keys)
     }
-}
-
-fn is_file_older(settings: &Settings) -> bool {
-    // Unlike the time of modification, no copy preserves this one.
-    let changed = |path: &Path| {
-        fs::metadata(path)
-            .ok()
-            .map(|it| (it.ctime(), it.ctime_nsec()))
-    };
-    let file = settings.password_file.as_deref().and_then(changed);
-    file.is_some() && file < changed(&StateFile::Keys.path(&settings.state_dir))
 }
 
 /// Follows changes of the password file or the cluster's Secret, so that a cluster can change its
@@ -178,8 +174,8 @@ pub(crate) fn follow(
         (None, _) => super::VARIABLE.to_owned(),
     };
     // Without stored keys, the start has just derived them.
-    keys.is_checked = start.kept.is_none();
-    keys.may_defer_check = start.may_defer_check;
+    keys.is_checked = start.is_checked || start.kept.is_none();
+    keys.origin = start.origin;
     keys.set_given(start.given);
     match cluster.filter(|_| start.of_cluster && file.is_none()) {
         Some(cluster) => tasks.keep(secret::Secret {
@@ -212,10 +208,6 @@ impl Reconciler for Given {
         self.file.as_ref().map_or(RARELY, |_| INTERVAL)
     }
 
-    fn may_rest(&self) -> bool {
-        self.keys.is_checked || !self.keys.may_defer_check
-    }
-
     async fn run(&mut self) -> Findings {
         self.keys.check().await?;
         let Some(file) = self.file.clone() else {
@@ -236,12 +228,6 @@ impl Reconciler for Given {
     }
 }
 
-/// Whether the check of stored keys can wait. It takes a quarter of a start's CPU time, which the
-/// sessions and the first traffic need.
-fn can_check_wait(node: &node::Node, now: Duration) -> bool {
-    now < DEFERRED_START_DELAY && node.mesh().password_refusal().is_none()
-}
-
 /// The keys that the node uses.
 pub(crate) struct Keys {
     node: NodeHandle,
@@ -250,7 +236,8 @@ pub(crate) struct Keys {
     pub(super) given: Option<Passwords>,
     /// Whether the keys are known to follow from `given`.
     is_checked: bool,
-    may_defer_check: bool,
+    /// The password file at the start.
+    origin: Option<Origin>,
     /// The source of `given`, for messages.
     place: String,
     conditions: Conditions,
@@ -264,7 +251,7 @@ impl Keys {
             in_use,
             given: None,
             is_checked: false,
-            may_defer_check: false,
+            origin: None,
             place: String::new(),
             conditions: Conditions::default(),
         }
@@ -282,8 +269,9 @@ impl Keys {
     pub(super) async fn check(&mut self) -> anyhow::Result<()> {
         if let Some(given) = self.given.clone().filter(|_| !self.is_checked) {
             sleep(START_DELAY).await;
-            if !self.may_defer_check || self.node.read(can_check_wait).await != Some(true) {
-                self.take_over(given).await?;
+            self.take_over(given).await?;
+            if let Some(origin) = &self.origin {
+                origin.store(&self.in_use, &self.state);
             }
         }
         Ok(())
@@ -306,6 +294,8 @@ impl Keys {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::driver::tests::lone_node;
     use crate::host::tests::machine::{on_machine, pass};

@@ -20,6 +20,8 @@ pub enum StateFile {
     Settings,
     /// The keys derived from the passwords.
     Keys,
+    /// Tells whether the password file is still the one from which these keys were derived.
+    KeysOrigin,
     /// The passwords from the cluster's Secret.
     Secret,
     /// Empty. The network has the password of the host's default network.
@@ -60,13 +62,14 @@ pub enum StateFile {
 
 impl StateFile {
     /// All files.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
         Self::Starts,
         Self::Settings,
         Self::Keys,
+        Self::KeysOrigin,
         Self::Secret,
         Self::Inherited,
         Self::Attachments,
@@ -96,6 +99,7 @@ impl StateFile {
             Self::Starts => "starts",
             Self::Settings => "settings.toml",
             Self::Keys => "password.keys",
+            Self::KeysOrigin => "password-origin",
             Self::Secret => "password.secret",
             Self::Inherited => "inherited-password",
             Self::Attachments => "attachments.json",

@@ -83,6 +83,24 @@ fn wrong_password_is_reported_by_both_sides() {
     });
 }
 
+/// Both files are older than the stored keys, and no peer refuses those.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn a_restart_with_another_password_file_ends_the_former_password() {
+    let [former, next] = ["a long password for tests", "quite another password"].map(Password::new);
+    let mut world = cluster(2, 1, &[]);
+    for (node, password) in [(0, &former), (1, &former), (0, &next)] {
+        world.end_router(node, Signal::SIGTERM).unwrap();
+        world.start_router_again(node, &password.args()).unwrap();
+        eventually("the router answers", || world.nodes[node].status().is_ok());
+    }
+    eventually("the router has changed its keys", || {
+        let log = std::fs::read_to_string(&world.nodes[0].layout.log).unwrap();
+        log.contains("passwords reloaded")
+    });
+    eventually("the peer is shut out", || !is_up(&world, 0, 1));
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn http_on_the_mesh_port_raises_no_password_condition() {

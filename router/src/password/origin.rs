@@ -1,0 +1,84 @@
+//! Recognises the password file from which the stored keys were derived.
+//!
+//! Deriving them again takes a quarter of a start's CPU time, and 64 MiB. A hash of the password
+//! would spare that too, but would let its reader test guesses without Argon2.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use mesh::noise::Psk;
+use ring::digest::{Context, SHA256};
+
+use crate::state::identity::hex;
+use crate::state::{StateDir, StateFile};
+
+/// One version of a file: its device, inode and time of change. No write or copy preserves that.
+pub(crate) struct Origin(String);
+
+impl Origin {
+    /// Has to precede the read of the file, so that a change in between does not match.
+    pub(super) fn of(file: &Path) -> Option<Self> {
+        let file = fs::metadata(file).ok()?;
+        let version = (file.dev(), file.ino(), file.ctime(), file.ctime_nsec());
+        Some(Self(format!("{version:?}")))
+    }
+
+    /// Whether an earlier start has derived these keys from this version of the file.
+    pub(super) fn has_derived(&self, keys: &[Psk], state_dir: &Path) -> bool {
+        StateFile::KeysOrigin.read(state_dir) == Some(self.record(keys))
+    }
+
+    /// Notes that these keys are derived from this version of the file.
+    pub(super) fn store(&self, keys: &[Psk], state: &StateDir) {
+        state.store(StateFile::KeysOrigin, self.record(keys));
+    }
+
+    /// Covers the keys, because a running router replaces them, and so does an earlier release.
+    fn record(&self, keys: &[Psk]) -> Vec<u8> {
+        let mut hash = Context::new(&SHA256);
+        hash.update(self.0.as_bytes());
+        for key in keys {
+            hash.update(key.bytes());
+        }
+        hex(hash.finish().as_ref()).into_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_the_same_file_and_keys_match() {
+        let dir = tempfile::tempdir().unwrap();
+        let [older, file, link] = ["older", "file", "link"].map(|name| dir.path().join(name));
+        fs::write(&older, "one").unwrap();
+        fs::write(&file, "two").unwrap();
+        symlink(&file, &link).unwrap();
+        let (state, keys) = (StateDir::new(dir.path()), [Psk::new([1; 32])]);
+        let matches = |file, keys| Origin::of(file).unwrap().has_derived(keys, dir.path());
+        assert!(!matches(&link, &keys));
+        Origin::of(&link).unwrap().store(&keys, &state);
+        state.settle();
+        assert!(matches(&link, &keys) && matches(&file, &keys));
+        assert!(!matches(&older, &keys));
+        let other_keys = [Psk::new([2; 32])];
+        assert!(!matches(&file, &other_keys));
+
+        fs::remove_file(&link).unwrap();
+        symlink(&older, &link).unwrap();
+        assert!(!matches(&link, &keys));
+
+        // As `cp -p` does, after a tick of the filesystem's clock.
+        let modified = fs::metadata(&file).unwrap().modified().unwrap();
+        std::thread::sleep(Duration::from_millis(20));
+        fs::write(&file, "six").unwrap();
+        let written = fs::File::open(&file).unwrap();
+        written.set_modified(modified).unwrap();
+        assert!(!matches(&file, &keys));
+    }
+}
