@@ -352,6 +352,10 @@ impl Links {
             peer.spared_until = now + self.rng.up_to(spread);
         }
         let back = std::mem::take(&mut peer.doubted);
+        // That explains a failure of the idle link.
+        if restarted || back {
+            peer.keep_alive_until = Duration::ZERO;
+        }
         let has_caught_up = peer.facts.is_behind && !facts.is_behind && peer.is_untried();
         for kind in PathKind::ALL {
             let Some(path) = peer.path_mut(kind) else {

@@ -107,6 +107,8 @@ pub(super) struct Peer {
     busy_until: Duration,
     /// When frames were last reported as received.
     heard: Option<Duration>,
+    /// Until when direct sleeve gets keepalives, because it has failed while the link was idle.
+    pub(super) keep_alive_until: Duration,
     /// Whether the peer became unreachable over control connections.
     pub(super) doubted: bool,
     /// Its router has just started, and gets no probe before this time unless it sends one.
@@ -154,6 +156,7 @@ impl Peer {
             since: now,
             busy_until: Duration::ZERO,
             heard: None,
+            keep_alive_until: Duration::ZERO,
             doubted: false,
             spared_until: Duration::ZERO,
             inherited: false,

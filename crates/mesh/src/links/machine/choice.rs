@@ -10,12 +10,14 @@ use super::confinement::why_confined;
 use super::waiting::lost;
 use super::{Agreement, Links, Timer};
 use crate::links::change::{LinkChange, LinkReason};
-use crate::links::peer::{AddressConflict, PathKind, Peer, Reported};
+use crate::links::peer::{AddressConflict, PathKind, Peer, Reported, Traffic};
 use crate::links::probed_path::ProbedPath;
 use crate::links::view::LinkState;
 
 /// Time without VXLAN after two peers have last answered at one address.
 const CONFLICT_TIME: Duration = Duration::from_secs(60);
+/// How long a path gets keepalives after it has failed while idle. The cause may have been another.
+const KEEP_ALIVE_TIME: Duration = Duration::from_secs(24 * 3600);
 
 impl Links {
     /// Selects a peer's path and reports changes.
@@ -31,6 +33,12 @@ impl Links {
             if let Some(taken) = peer.path_mut(new) {
                 taken.hurry();
             }
+        }
+        // A stateful firewall forgets idle flows like a NAT, but no address reveals it.
+        let is_lost =
+            peer.chosen == Some(PathKind::Sleeve) && best.is_none_or(|new| new > PathKind::Sleeve);
+        if is_lost && !peer.doubted && peer.traffic(now) == Traffic::None {
+            peer.keep_alive_until = now + KEEP_ALIVE_TIME;
         }
         if best.is_some() {
             if peer.is_absent() {

@@ -113,12 +113,15 @@ impl Links {
         now: Duration,
     ) -> (Duration, Urgency) {
         let (timing, idle) = (&self.config.timing, self.idle_interval());
+        // The remaining tenth is for jitter.
+        let keep_alive = idle.min(timing.keep_alive * 9 / 10);
         let (interval, urgency) = match peer.traffic(now) {
             Traffic::BothWays => (timing.busy, Urgency::Busy),
             Traffic::OneWay => (timing.busy * 2, Urgency::Busy),
-            // The remaining tenth is for jitter.
-            Traffic::None if self.is_translated(kind, path) => {
-                (idle.min(timing.keep_alive * 9 / 10), Urgency::Busy)
+            Traffic::None if self.is_translated(kind, path) => (keep_alive, Urgency::Busy),
+            // After an outage, these may be all links. They must not delay those with traffic.
+            Traffic::None if kind == PathKind::Sleeve && now < peer.keep_alive_until => {
+                (keep_alive, Urgency::Idle)
             }
             // Only an agreement needs this path, and new traffic checks it at once.
             Traffic::None if peer.chosen != Some(kind) && idle > SESSION => {

@@ -358,6 +358,20 @@ impl Net {
         nat.next = first;
     }
 
+    /// Puts a node behind a stateful firewall: a NAT that changes neither address nor sleeve port.
+    pub(super) fn behind_firewall(&mut self, node: usize) {
+        let node = &mut self.nodes[node];
+        let mapping = Mapping {
+            port: node.facts.sleeve_port,
+            open: BTreeMap::new(),
+        };
+        node.nat = Nat {
+            outside: Some(node.ip),
+            mappings: BTreeMap::from([(mapping.port, mapping)]),
+            next: 20_000,
+        };
+    }
+
     /// Gives a node another address and publishes it.
     pub(super) fn renumber(&mut self, node: usize, ip: IpAddr) {
         self.move_silently(node, ip);

@@ -142,3 +142,22 @@ fn a_new_link_waits_for_a_neighbour_that_is_behind() {
         assert!(net.until(limit, is_down).is_some(), "seed {seed}");
     }
 }
+
+/// No address is translated, so only the failure tells that the path needs keepalives.
+#[test]
+fn an_idle_link_through_a_stateful_firewall_fails_only_once() {
+    for seed in seeds(20) {
+        let mut net = Net::with(3, seed, |_, config| config.timing.idle = S(45 + 10 * seed));
+        net.behind_firewall(1);
+        net.behind_firewall(2);
+        net.join();
+        net.run(S(20));
+        let since = net.now;
+        net.run(S(3600));
+        for (a, b) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
+            let changes = net.changes(a, b, since);
+            assert!(changes.len() <= 2, "seed {seed}: {a}, {b}: {changes:?}");
+            assert!(!net.path(a, b).contains("via"), "seed {seed}: {a}, {b}");
+        }
+    }
+}
