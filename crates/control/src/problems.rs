@@ -289,8 +289,8 @@ impl<'a> Nodes<'a> {
             count => format!("{} have busy routers", and_more_nodes(count - 1)),
         };
         let detail = format!(
-            "it runs up to {late_ms} ms late, which delays no packet that the kernel carries. Check \
-             the load of the node, and the router's CPU limit"
+            "it runs up to {late_ms} ms late, which can delay encrypted and relayed packets, but \
+             none that the kernel carries. Check the load of the node, and the router's CPU limit"
         );
         vec![Problem::of_node(node, text, detail)]
     }
