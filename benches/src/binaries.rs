@@ -39,8 +39,7 @@ impl Binaries {
 
     /// Finds them in the directory of this executable.
     pub(crate) fn find() -> anyhow::Result<Self> {
-        let this = env::current_exe().context("cannot tell where weft-bench is")?;
-        Self::beside(this.parent().unwrap_or(Path::new("/")))
+        Self::beside(&own_directory()?)
     }
 
     /// Uses this executable for both, which works under their names. Sufficient for benchmarks that
@@ -62,23 +61,34 @@ impl Binaries {
     }
 
     fn beside(directory: &Path) -> anyhow::Result<Self> {
-        let debug = directory.file_name().is_some_and(|name| name == "debug");
-        let find = |name: &str| {
-            let path = directory.join(name);
-            if !path.is_file() {
-                let release = if debug { "" } else { "--release " };
-                bail!(
-                    "{name} is not in {}: build it with `cargo build {release}-p weft -p cni-shim`",
-                    directory.display()
-                );
-            }
-            Ok(path)
-        };
         Ok(Self {
-            weft: find("weft")?,
-            weft_cni: find("weft-cni")?,
+            weft: find_in(directory, "weft")?,
+            weft_cni: find_in(directory, "weft-cni")?,
         })
     }
+}
+
+/// Finds the router in the directory of this executable.
+pub(crate) fn find_router() -> anyhow::Result<PathBuf> {
+    find_in(&own_directory()?, "weft")
+}
+
+fn own_directory() -> anyhow::Result<PathBuf> {
+    let this = env::current_exe().context("cannot tell where weft-bench is")?;
+    Ok(this.parent().unwrap_or(Path::new("/")).to_owned())
+}
+
+fn find_in(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    let path = directory.join(name);
+    if !path.is_file() {
+        let debug = directory.file_name().is_some_and(|name| name == "debug");
+        let release = if debug { "" } else { "--release " };
+        bail!(
+            "{name} is not in {}: build it with `cargo build {release}-p weft -p cni-shim`",
+            directory.display()
+        );
+    }
+    Ok(path)
 }
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
     pods::remove_leftovers()?;
     let own = Binaries::own()?.weft;
     let (weft, beside) = (args.weft.as_ref().unwrap_or(&own), args.beside.as_deref());
-    let title = format!("{} real routers, encrypted", args.nodes);
+    let title = format!("encrypted routers: {}", args.nodes);
     crowd::alternate(&title, weft, beside, args.rounds, |weft| {
         measure(weft, args, interrupt)
     })

@@ -191,3 +191,17 @@ fn many_measures_each_phase_of_two_builds() {
     }
     assert_eq!(left_behind(), [""; 0]);
 }
+
+#[test]
+#[ignore = "needs root: .ci/full"]
+fn many_names_an_argument_that_the_router_refuses() {
+    let output = Command::new(env!("CARGO_BIN_EXE_weft-bench"))
+        .args(["many", "--nodes=1", "--", "--bogus"])
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        !output.status.success() && text.contains("'--bogus'"),
+        "{text}"
+    );
+}

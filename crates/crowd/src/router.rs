@@ -13,6 +13,7 @@ use hostnet::NetNs;
 use lab::probe::PATIENCE;
 use lab::router::{Launch, SOCKET};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -102,14 +103,21 @@ impl Router {
     /// Waits until the supervisor has started the process that does the work.
     pub fn await_process(&self) -> anyhow::Result<u32> {
         let end = Instant::now() + PATIENCE;
-        while self.pid().is_none() && Instant::now() < end {
+        while self.pid().is_none() && !self.has_ended() && Instant::now() < end {
             thread::sleep(POLL_INTERVAL);
         }
         self.pid().with_context(|| {
             let log = self.log();
-            let last = log.lines().last().unwrap_or_default();
+            let error = log.lines().rfind(|line| line.starts_with("error:"));
+            let last = error.or_else(|| log.lines().last()).unwrap_or_default();
             format!("the router does not start: {last}")
         })
+    }
+
+    fn has_ended(&self) -> bool {
+        let pid = Pid::from_raw(self.supervisor.child.id().cast_signed());
+        let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(pid), peek) != Ok(WaitStatus::StillAlive)
     }
 
     /// The process that does the work.
