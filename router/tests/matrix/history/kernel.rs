@@ -86,12 +86,14 @@ fn is_ipv6_source(line: &str) -> bool {
     is_route || is_element && rest.contains(" node")
 }
 
-/// Whether a line is a counter, which outlives its rules, or belongs to the hook that follows DNAT
-/// for ten minutes after a dropped connection attempt.
+/// Whether a line is a counter, which outlives its rules, or belongs to a problem's running trace, or
+/// to the hook that follows DNAT for ten minutes after a dropped connection attempt.
 fn is_kept_on_purpose(line: &str) -> bool {
     let (_, rest) = line.split_once(": ").unwrap_or_default();
     let is_hook = rest.starts_with("rule chain translated ") || rest.contains(" name translated ");
-    rest.starts_with("counter ") || is_hook && rest.contains("weft_refusals")
+    rest.starts_with("counter ")
+        || rest.contains("weft_trace_")
+        || is_hook && rest.contains("weft_refusals")
 }
 
 /// The node of a line about the policy tables.
