@@ -316,7 +316,9 @@ impl Announcements {
             // Earlier releases keep what has ended since then, unless a message begins after it.
             self.send(None, self.last);
         }
-        if self.peers.get(&id).is_some_and(|peer| peer.is_current) {
+        // A new peer usually announces its records unasked. A longer pause means a lost question.
+        let may_be_outdated = |peer: &Peer| peer.is_current || peer.pause > AGAIN[0];
+        if self.peers.get(&id).is_some_and(may_be_outdated) {
             self.timers.bring_forward(Timer::Ask(id), now);
         }
     }

@@ -254,6 +254,12 @@ fn overlapping_incidents_end_in_the_same_network_for_many_seeds() {
     run(0..1000, incidents::incidents);
 }
 
+/// The questions to a paused node have become rare, and then its connection is replaced.
+#[test]
+fn a_new_connection_repeats_an_unanswered_question() {
+    run(672..673, incidents::incidents);
+}
+
 /// Late answers of a paused node slow its peer's handshakes, which its NAT then drops.
 #[test]
 fn crossing_handshakes_pass_a_nat() {
