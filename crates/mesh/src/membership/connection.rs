@@ -65,6 +65,8 @@ pub(crate) struct Connection {
     pub(crate) deframer: Deframer,
     /// The other side's static key, if the connection is encrypted.
     pub(crate) proven: Option<[u8; 32]>,
+    /// Whether the established connection with its peer has ended during its handshake.
+    pub(crate) is_in_doubt: bool,
     /// The other side's Hello.
     pub(crate) hello: Option<Box<Hello>>,
     /// Its Hello while this node holds handshakes. Nothing else is read meanwhile.
@@ -111,6 +113,7 @@ impl Connection {
             remote,
             deframer: Deframer::new(),
             proven: None,
+            is_in_doubt: false,
             hello: None,
             held: None,
             admissions: Vec::new(),
@@ -134,6 +137,12 @@ impl Connection {
             Phase::Established => Stage::Established,
             Phase::Dialling | Phase::Hello | Phase::Ready | Phase::Welcome => Stage::Handshake,
         }
+    }
+
+    /// Whether it is not established yet, and has the Hello of this peer.
+    pub(crate) fn is_handshake_with(&self, id: PeerId) -> bool {
+        let hello = self.hello.as_ref();
+        self.phase != Phase::Established && hello.is_some_and(|hello| hello.id == id)
     }
 
     /// Records that something arrived.

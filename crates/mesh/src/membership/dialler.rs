@@ -534,14 +534,14 @@ impl Dialler {
         match candidate {
             Candidate::Target(target) => self.table.target(target).is_some_and(|entry| {
                 let found = |id| {
-                    let near = core.neighbours.contains(id) || core.neighbours.is_pending(id);
+                    let near = core.neighbours.contains(id) || core.neighbours.is_connecting(id);
                     near || (core.config.discovery && core.is_reachable(id))
                 };
                 !entry.peer.is_some_and(found)
             }),
             Candidate::Peer(id) => {
                 !core.neighbours.contains(*id)
-                    && !core.neighbours.is_pending(*id)
+                    && !core.neighbours.is_connecting(*id)
                     && (core.neighbours.is_wanted(*id) || self.table.is_reviving(*id))
                     && core.is_known(*id)
             }

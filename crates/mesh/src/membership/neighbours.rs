@@ -137,10 +137,18 @@ impl Neighbours {
 
     /// Whether a handshake with this peer is in progress.
     pub(crate) fn is_pending(&self, id: PeerId) -> bool {
-        self.connections.values().any(|connection| {
-            let hello = connection.hello.as_ref();
-            connection.phase != Phase::Established && hello.is_some_and(|hello| hello.id == id)
-        })
+        self.handshakes_with(id).next().is_some()
+    }
+
+    /// The same, without handshakes that may have died with the peer's last connection.
+    pub(crate) fn is_connecting(&self, id: PeerId) -> bool {
+        self.handshakes_with(id).any(|one| !one.is_in_doubt)
+    }
+
+    fn handshakes_with(&self, id: PeerId) -> impl Iterator<Item = &Connection> {
+        self.connections
+            .values()
+            .filter(move |one| one.is_handshake_with(id))
     }
 
     /// Adds a connection that this node is dialling.
@@ -176,6 +184,9 @@ impl Neighbours {
     /// Removes a neighbour.
     pub(crate) fn disconnect(&mut self, id: PeerId) {
         self.established.remove(&id);
+        for connection in self.connections.values_mut() {
+            connection.is_in_doubt |= connection.is_handshake_with(id);
+        }
     }
 
     /// Adds a reachable peer to those to choose from.

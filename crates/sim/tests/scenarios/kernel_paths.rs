@@ -260,6 +260,12 @@ fn a_new_connection_repeats_an_unanswered_question() {
     run(672..673, incidents::incidents);
 }
 
+/// A node loses power during a second handshake, which its peer waits long for.
+#[test]
+fn a_dead_handshake_does_not_delay_the_next_dial() {
+    run(772..773, incidents::incidents);
+}
+
 /// Late answers of a paused node slow its peer's handshakes, which its NAT then drops.
 #[test]
 fn crossing_handshakes_pass_a_nat() {
