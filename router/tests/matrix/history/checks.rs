@@ -22,6 +22,8 @@ const MAX_OUTAGE: Duration = Duration::from_secs(15);
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for the status and the kernel's state to become normal once all traffic passes.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pods reach a node over the overlay only when its relay has lasted this long.
+const RELAY_HOLD_DOWN: Duration = Duration::from_secs(60);
 /// Shortest watch for a relapse.
 const MIN_WATCH_TIME: Duration = Duration::from_secs(10);
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -97,7 +99,7 @@ impl History {
         let end = (began + SETTLE_TIMEOUT).max(Instant::now() + MIN_WATCH_TIME);
         loop {
             sleep(WATCH_INTERVAL);
-            let is_late = Instant::now() > end;
+            let now = Instant::now();
             self.check_traffic()?;
             if began.elapsed() < MIN_WATCH_TIME {
                 continue;
@@ -107,6 +109,8 @@ impl History {
                 Some(twin) => differences(&self.kernel_state()?, &twin.kernel_state()?),
                 None => BTreeSet::new(),
             };
+            let is_held_down = leftovers.iter().any(|line| line.contains("overlay_nodes"));
+            let is_late = now > end + RELAY_HOLD_DOWN * u32::from(is_held_down);
             if is_late || alarms.is_empty() && leftovers.is_empty() {
                 self.story.report_all(Finding::Alarm, &alarms);
                 self.story.report_all(Finding::Leftover, &leftovers);
