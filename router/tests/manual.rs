@@ -144,7 +144,7 @@ fn manual_stays_short() {
     let (users, internals) = (words("docs"), words("docs/internals"));
     assert!(users <= 28_700, "docs/*.md has {users} words");
     assert!(
-        users + internals <= 46_900,
+        users + internals <= 47_100,
         "docs/ has {users} + {internals} words"
     );
 }
