@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::AttachmentRef;
-use hostnet::link::{Link, LinkKind};
+use hostnet::link::{Link, LinkKind, LinkOption};
 use hostnet::plan::{self, PortSpec};
 
 use super::Host;
+use crate::rules::installed_tables::lacks_bridge_tables;
 
 /// Ports are checked for this time after any change. A chained plugin may still set a pod's MTU,
 /// and the host gets no notification of that.
@@ -64,6 +65,10 @@ impl Host {
                 hairpin: self.hairpin.get(&port.index).copied().unwrap_or(first),
             };
             hairpin.insert(port.index, wanted.hairpin);
+            // Policies have cut this pod off. Any repair would enable its port again.
+            if is_on_it && port.changed.iter().any(LinkOption::is_state) && lacks_bridge_tables() {
+                continue;
+            }
             let plan = plan::port_plan(port, bridge, &wanted);
             match plan::apply(&mut self.netlink, &plan) {
                 Ok(()) => ports

@@ -280,6 +280,15 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
     sh(&world.nodes[0].netns, limit);
     select_first(&world, "Ingress");
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
+    // The repair of the ports must not reconnect the pod.
+    let veths = "ip -brief link show master weft type veth | cut -d@ -f1";
+    let damage = format!("for veth in $({veths}); do bridge link set dev $veth learning off; done");
+    sh(&world.nodes[0].netns, &damage);
+    eventually("the other pod's port is repaired", || {
+        let veths = "ip -details link show master weft type veth";
+        sh(&world.nodes[0].netns, veths).contains("learning on")
+    });
+    assert_blocked(&world.pods[1].netns, &world.pods[0]);
     let off = ["--range=dual", "--network-policy=off"].map(Into::into);
     world.end_router(0, Signal::SIGTERM).unwrap();
     world

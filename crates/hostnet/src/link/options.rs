@@ -172,7 +172,7 @@ fn changed<'a>(options: &'a [LinkOption], has: &'a [u8]) -> impl Iterator<Item =
 
 impl LinkOption {
     /// Whether it is the state of a port. That is settable only while the port has a carrier.
-    pub(super) fn is_state(&self) -> bool {
+    pub fn is_state(&self) -> bool {
         self.of_port && self.kind == PORT_STATE
     }
 
