@@ -15,7 +15,6 @@ use wire::Mac;
 
 use super::Enforcement;
 use super::answers::{DnsFacts, with_note};
-use super::learner::BATCH_INTERVAL;
 use super::strangers::Places;
 use crate::conditions::unix_now;
 use crate::inventory::workload;
@@ -255,12 +254,10 @@ fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
                 return Ok(());
             }
         };
-        // Without a queue, a packet may be here before its DNS answer is read.
-        if enforcement.learner.lock().is_needed {
-            thread::sleep(2 * BATCH_INTERVAL);
-        }
         let began = thread_time();
         packets.extend(log.waiting(4 * CAPACITY));
+        // A packet that has not waited in the queue may be here before its DNS answer is read.
+        enforcement.await_answers();
         let logged = packets.iter().filter_map(|packet| ip_packet(&packet.bytes));
         let ends = logged.flat_map(|(ends, ..)| ends).collect();
         let mut clusters = [None, None];

@@ -31,7 +31,9 @@ const GROUPS: std::ops::RangeInclusive<u16> = 6841..=6872;
 /// The prefix of the sockets' labels in a handover.
 const LABEL: &str = "lookups ";
 /// Answers gather for this long, unless a packet waits. Each transaction is work for others too.
-pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// Most of these intervals that others wait for the thread.
+const MAX_AWAITED_INTERVALS: u32 = 200;
 /// Answers that are read at once, and the most batches before the next transaction.
 const BATCH: usize = 64;
 const MAX_BATCHES: usize = 256;
@@ -57,6 +59,9 @@ pub(super) struct Learner {
     /// How often the log was full, and when it last was.
     pub(super) overflows: u64,
     pub(super) overflowed: u64,
+    /// The socket that has the unread answers, and the number of the thread's turns.
+    pub(super) log: Option<Arc<OwnedFd>>,
+    pub(super) turns: u64,
     /// `None` once the answers belong to the next router. The thread holds it during a turn.
     pub(super) packets: Shared<Option<Packets>>,
 }
@@ -116,6 +121,7 @@ impl Enforcement {
 
     fn learn(&self, mut sockets: Sockets) -> io::Result<()> {
         let shared = self.learner.lock().packets.clone();
+        self.learner.lock().log = Some(Arc::new(sockets.log.as_fd().try_clone_to_owned()?));
         loop {
             sockets.wait(true, None)?;
             let mut turn = shared.lock();
@@ -138,6 +144,7 @@ impl Enforcement {
                     .or_warn("cannot release the packets that wait for DNS answers");
             }
             let mut learner = self.learner.lock();
+            learner.turns += 1;
             learner.streams_evicted = packets.evicted;
             if std::mem::replace(&mut learner.overflows, sockets.log.overflows) < learner.overflows
             {
@@ -145,6 +152,28 @@ impl Enforcement {
             }
             drop((learner, turn));
             sockets.wait(false, Some(BATCH_INTERVAL))?;
+        }
+    }
+
+    /// Waits until the answers that have arrived so far are read, for a limited time.
+    pub(super) fn await_answers(&self) {
+        let learner = self.learner.lock();
+        let (log, shared, turns) = (learner.log.clone(), learner.packets.clone(), learner.turns);
+        drop(learner);
+        let Some(log) = log else {
+            return;
+        };
+        for _ in 0..MAX_AWAITED_INTERVALS {
+            let turn = shared.lock();
+            let unread = &mut [PollFd::new(log.as_fd(), PollFlags::POLLIN)];
+            let has_unread =
+                poll(unread, Some(Duration::ZERO)).is_ok() && unread[0].any() == Some(true);
+            // The first turn may have begun before this call.
+            if turn.is_none() || !has_unread || self.learner.lock().turns >= turns + 2 {
+                return;
+            }
+            drop(turn);
+            thread::sleep(BATCH_INTERVAL);
         }
     }
 
