@@ -21,11 +21,12 @@ const MAX_BYTES: u64 = 1000;
 /// A kernel path has its own probes, and its counters are read each second. weft 0.3.0 has about 135
 /// wake-ups, 36 packets and 12,000 bytes with direct routes.
 const KERNEL_PATH_LIMITS: [u64; 3] = [70, 10, 2000];
-/// A lone router of weft 0.3.0 has 33.
-const MAX_LONE_WAKE_UPS: u64 = 20;
+/// A lone router has 9, and one of weft 0.3.0 has 33. Beside other tests it also waits for the
+/// kernel's locks, which can double that.
+const MAX_LONE_WAKE_UPS: u64 = 28;
 
 /// How often each thread of a router and its supervisor has gone to sleep, by its ID and name.
-/// Other programs' load causes only involuntary switches.
+/// Other programs' use of the CPU causes only involuntary switches.
 fn sleeps(node: &Node) -> BTreeMap<String, u64> {
     let processes = [node.router_pid(), node.supervised_pid()].map(Option::unwrap);
     let threads = processes.map(|pid| fs::read_dir(format!("/proc/{pid}/task")).unwrap());
