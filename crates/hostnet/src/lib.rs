@@ -76,7 +76,7 @@ pub mod udp;
 
 pub use conntrack::Conntrack;
 pub use link::{BridgeOptions, Link, LinkKind, LinkStats, VethPair, VethRequest, VxlanOptions};
-pub use link_events::LinkEvents;
+pub use link_events::{ConfigurationEvents, LinkEvents};
 pub use neigh::{Neighbour, NeighbourState};
 pub use neigh_table::NeighbourTable;
 pub use netlink::{Netlink, NetlinkError};

@@ -1,14 +1,16 @@
 //! The kernel's notifications about interfaces and their addresses.
 
+mod configuration;
+
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
-use socket2::{SockFilter, SockRef};
 
 use crate::Netlink;
 use crate::netlink::socket::Socket;
+pub use configuration::ConfigurationEvents;
 
 /// Most notifications that are read at once. The others stay queued.
 const BATCH: usize = 10_000;
@@ -33,33 +35,6 @@ impl LinkEvents {
         let events = Self::open()?;
         events.0.join(libc::RTNLGRP_NEIGH)?;
         events.with_routes()
-    }
-
-    /// Interfaces, addresses, routes, routing rules, permanent neighbours, and the settings that the
-    /// kernel announces, such as forwarding. Traffic causes none of these.
-    pub fn of_configuration() -> io::Result<Self> {
-        // Classic BPF, which loads in network byte order (linux/filter.h).
-        const LOAD_HALF: u16 = 0x28;
-        const JUMP_IF_EQUAL: u16 = 0x15;
-        const RETURN: u16 = 0x06;
-        let jump = |value: u16, equal, other| {
-            SockFilter::new(JUMP_IF_EQUAL, equal, other, value.to_be().into())
-        };
-        let events = Self::with_paths()?;
-        SockRef::from(&events.0).attach_filter(&[
-            // `nlmsg_type`.
-            SockFilter::new(LOAD_HALF, 0, 0, 4),
-            jump(libc::RTM_NEWNEIGH, 1, 0),
-            jump(libc::RTM_DELNEIGH, 0, 2),
-            // `ndm_state`.
-            SockFilter::new(LOAD_HALF, 0, 0, 24),
-            jump(libc::NUD_PERMANENT, 0, 1),
-            SockFilter::new(RETURN, 0, 0, u32::MAX),
-            SockFilter::new(RETURN, 0, 0, 0),
-        ])?;
-        events.0.join(libc::RTNLGRP_IPV4_NETCONF)?;
-        events.0.join(libc::RTNLGRP_IPV6_NETCONF)?;
-        Ok(events)
     }
 
     /// Adds qdiscs and their filters.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hostnet::kernel::Feature;
 use hostnet::nft::Passage;
 use hostnet::sysctl::{self, Family};
-use hostnet::{Link, LinkEvents, NeighbourTable, NetlinkError, iptables};
+use hostnet::{ConfigurationEvents, Link, LinkEvents, NeighbourTable, NetlinkError, iptables};
 use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -165,7 +165,9 @@ impl Reconciler for Monitor {
 
 /// Lets the tasks rest that follow the network, in the calling thread's network namespace.
 pub(super) fn announce_changes(tasks: &mut Tasks, host: &Shared<Host>) -> io::Result<()> {
-    let events = Readable::new(LinkEvents::of_configuration()?)?;
+    let events = Readable::new(ConfigurationEvents::open()?)?;
+    // Earlier changes were not announced.
+    tasks.changes.of_network();
     tasks.keep(Notifications(events, tasks.changes.clone()));
     tasks.keep(Unannounced {
         host: host.clone(),
@@ -176,7 +178,7 @@ pub(super) fn announce_changes(tasks: &mut Tasks, host: &Shared<Host>) -> io::Re
 }
 
 /// Passes the kernel's notifications on. An overflow of their queue counts as one.
-struct Notifications(Readable<LinkEvents>, Changes);
+struct Notifications(Readable<ConfigurationEvents>, Changes);
 
 impl Reconciler for Notifications {
     const NAME: &str = "the network monitor";
@@ -191,8 +193,9 @@ impl Reconciler for Notifications {
     }
 
     async fn run(&mut self) -> Findings {
-        self.0.get_mut().take();
-        self.1.of_network();
+        if self.0.get_mut().take() {
+            self.1.of_network();
+        }
         Ok(Vec::new())
     }
 }

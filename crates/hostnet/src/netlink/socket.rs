@@ -58,6 +58,11 @@ impl Socket {
         Self { inner, datagram }
     }
 
+    /// Changes the length of the longest datagram that it receives.
+    pub(crate) fn resize(&mut self, len: usize) {
+        self.datagram.resize(len, 0);
+    }
+
     /// Sends a datagram that gets no reply.
     pub(crate) fn send(&self, request: &[u8]) -> io::Result<()> {
         retry(|| self.inner.send(request, 0)).map(drop)

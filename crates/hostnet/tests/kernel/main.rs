@@ -6,6 +6,7 @@
 )]
 
 mod connections;
+mod events;
 mod links;
 mod namespaces;
 mod nft;
