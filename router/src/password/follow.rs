@@ -53,12 +53,11 @@ impl StartPasswords {
         settings: &Settings,
         variable: Option<Zeroizing<String>>,
     ) -> anyhow::Result<Self> {
-        let origin = settings.password_file.as_deref().and_then(Origin::of);
-        let given = match (&settings.password_file, variable) {
+        let (given, origin) = match (&settings.password_file, variable) {
             (Some(_), Some(_)) => return Err(PasswordError::Twice.into()),
-            (Some(file), None) => Passwords::read(file).map(Some),
-            (None, Some(text)) => Passwords::parse(&text, super::VARIABLE).map(Some),
-            (None, None) => Ok(None),
+            (Some(file), None) => Origin::during(file, || Passwords::read(file).map(Some)),
+            (None, Some(text)) => (Passwords::parse(&text, super::VARIABLE).map(Some), None),
+            (None, None) => (Ok(None), None),
         };
         let (kept, damage) = match super::stored_keys(&settings.state_dir) {
             Ok(kept) => (kept, None),
@@ -299,6 +298,25 @@ mod tests {
     use super::*;
     use crate::driver::tests::lone_node;
     use crate::host::tests::machine::{on_machine, pass};
+    use crate::host::tests::settings;
+
+    #[test]
+    fn stored_keys_are_trusted_only_for_their_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, older] = ["given", "older"].map(|name| dir.path().join(name));
+        fs::write(&older, "another password of tests").unwrap();
+        fs::write(&file, "one password of tests").unwrap();
+        let mut settings = settings(&[]);
+        (settings.password_file, settings.state_dir) = (Some(file.clone()), dir.path().into());
+        let find = || StartPasswords::find(&settings, None).unwrap();
+        let (state, keys) = (StateDir::new(dir.path()), [Psk::new([1; 32])]);
+        crate::password::store_keys(&state, &keys);
+        find().origin.unwrap().store(&keys, &state);
+        state.settle();
+        assert!(find().is_checked);
+        fs::rename(&older, &file).unwrap();
+        assert!(!find().is_checked);
+    }
 
     #[test]
     #[ignore = "needs namespaces: .ci/test"]

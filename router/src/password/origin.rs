@@ -14,12 +14,22 @@ use crate::state::identity::hex;
 use crate::state::{StateDir, StateFile};
 
 /// One version of a file: its device, inode and time of change. No write or copy preserves that.
+#[derive(PartialEq, Eq)]
 pub(crate) struct Origin(String);
 
 impl Origin {
-    /// Has to precede the read of the file, so that a change in between does not match.
-    pub(super) fn of(file: &Path) -> Option<Self> {
-        let file = fs::metadata(file).ok()?;
+    /// Calls `read`, and returns the version of the file that it has seen, if that is certain.
+    pub(super) fn during<T>(file: &Path, read: impl FnOnce() -> T) -> (T, Option<Self>) {
+        let (before, result, after) = (Self::of(file), read(), Self::of(file));
+        (
+            result,
+            before.filter(|before| after.as_ref() == Some(before)),
+        )
+    }
+
+    /// `None` for a time in whole seconds. Two builds of an image, such as squashfs, may share that.
+    fn of(file: &Path) -> Option<Self> {
+        let file = fs::metadata(file).ok().filter(|it| it.ctime_nsec() != 0)?;
         let version = (file.dev(), file.ino(), file.ctime(), file.ctime_nsec());
         Some(Self(format!("{version:?}")))
     }
@@ -80,5 +90,16 @@ mod tests {
         let written = fs::File::open(&file).unwrap();
         written.set_modified(modified).unwrap();
         assert!(!matches(&file, &keys));
+    }
+
+    #[test]
+    fn a_file_that_is_replaced_during_its_read_has_no_origin() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, next] = ["file", "next"].map(|name| dir.path().join(name));
+        fs::write(&file, "one").unwrap();
+        fs::write(&next, "two").unwrap();
+        assert!(Origin::during(&file, || ()).1.is_some());
+        let replace = || fs::rename(&next, &file).unwrap();
+        assert!(Origin::during(&file, replace).1.is_none());
     }
 }

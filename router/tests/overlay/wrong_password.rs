@@ -89,11 +89,15 @@ fn wrong_password_is_reported_by_both_sides() {
 fn a_restart_with_another_password_file_ends_the_former_password() {
     let [former, next] = ["a long password for tests", "quite another password"].map(Password::new);
     let mut world = cluster(2, 1, &[]);
-    for (node, password) in [(0, &former), (1, &former), (0, &next)] {
+    let restart = |world: &mut World, node: usize, password: &Password| {
         world.end_router(node, Signal::SIGTERM).unwrap();
         world.start_router_again(node, &password.args()).unwrap();
         eventually("the router answers", || world.nodes[node].status().is_ok());
-    }
+    };
+    restart(&mut world, 0, &former);
+    restart(&mut world, 1, &former);
+    eventually("the former password works", || is_up(&world, 0, 1));
+    restart(&mut world, 0, &next);
     eventually("the router has changed its keys", || {
         let log = std::fs::read_to_string(&world.nodes[0].layout.log).unwrap();
         log.contains("passwords reloaded")
