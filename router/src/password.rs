@@ -75,6 +75,7 @@ pub fn stored_keys(state_dir: &Path) -> Result<Option<Vec<Psk>>, PasswordError> 
 /// Stores the derived keys for the next start, or removes them if there is no password.
 pub fn store_keys(state: &StateDir, keys: &[Psk]) {
     if keys.is_empty() {
+        state.remove(StateFile::KeysOrigin);
         return state.remove(StateFile::Keys);
     }
     let mut text = Zeroizing::new(HEADER.to_owned());
@@ -108,9 +109,10 @@ pub fn store_text(state: &StateDir, passwords: Option<&Passwords>) {
 /// # Errors
 /// A file cannot be removed.
 pub fn forget(state_dir: &Path) -> Result<(), PasswordError> {
-    for path in
-        [StateFile::Keys, StateFile::Secret, StateFile::Inherited].map(|file| file.path(state_dir))
-    {
+    let files = StateFile::OF_PASSWORD
+        .into_iter()
+        .chain([StateFile::Inherited]);
+    for path in files.map(|file| file.path(state_dir)) {
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(PasswordError::Forget { path, error });

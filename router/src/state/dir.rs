@@ -213,7 +213,7 @@ impl StateDir {
             is_lost = is_open(StateFile::Identity) && !names.contains(StateFile::Identity.name());
             for file in StateFile::ALL {
                 // `weft cni uninstall --forget-password` deletes these on purpose.
-                let may_go = matches!(file, StateFile::Keys | StateFile::Secret) && !is_lost;
+                let may_go = StateFile::OF_PASSWORD.contains(&file) && !is_lost;
                 match (names.contains(file.name()), is_open(file)) {
                     (false, true) if may_go => {}
                     (false, true) | (true, false) => self.request(file, Some(Change::Keep)),

@@ -61,6 +61,9 @@ pub enum StateFile {
 }
 
 impl StateFile {
+    /// The files that follow from the password.
+    pub const OF_PASSWORD: [Self; 3] = [Self::Keys, Self::KeysOrigin, Self::Secret];
+
     /// All files.
     pub const ALL: [Self; 25] = [
         Self::Identity,

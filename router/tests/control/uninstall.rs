@@ -13,7 +13,8 @@ fn uninstalling_removes_the_password() {
     let router = place.start(&[&file]);
     stop(router);
     let state = place.dir.path().join("state");
-    assert!(state.join("password.keys").exists());
+    let files = ["password.keys", "password-origin"].map(|name| state.join(name));
+    assert!(files.iter().all(|file| file.exists()));
     let uninstall = || {
         let mut command = Command::new(WEFT);
         command
@@ -31,7 +32,7 @@ fn uninstalling_removes_the_password() {
     for _ in 0..2 {
         let output = place.netns.run(uninstall).unwrap();
         assert!(output.status.success(), "{output:?}");
-        assert!(!state.join("password.keys").exists());
+        assert!(!files.iter().any(|file| file.exists()));
     }
 }
 

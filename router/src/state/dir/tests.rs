@@ -189,7 +189,7 @@ proptest! {
                     _ => {
                         watched.state.saved(file, PATIENCE).await.unwrap();
                         fs::write(file.draft(dir.path()), "a longer half").unwrap();
-                        if !matches!(file, StateFile::Keys | StateFile::Secret) {
+                        if !StateFile::OF_PASSWORD.contains(&file) {
                             drop(fs::remove_file(file.path(dir.path())));
                         }
                     }
