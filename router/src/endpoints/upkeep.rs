@@ -45,7 +45,9 @@ fn restore(host: &mut Host, endpoints: &Endpoints, last: &mut [Option<String>; 2
     });
     let [ports, taken] = last;
     let mut restored = bridge.unwrap_or_default();
-    if let Some(now) = checked(host.restore_ports(|pod| endpoints.mac(pod).is_some())) {
+    let may_cut_off = || endpoints.enforcement.may_cut_off_pods();
+    if let Some(now) = checked(host.restore_ports(|pod| endpoints.mac(pod).is_some(), may_cut_off))
+    {
         *ports = lost_ports(&now.lost);
         restored.extend(now.restored);
     }

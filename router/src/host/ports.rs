@@ -9,7 +9,6 @@ use hostnet::link::{Link, LinkKind, LinkOption};
 use hostnet::plan::{self, PortSpec};
 
 use super::Host;
-use crate::rules::installed_tables::lacks_bridge_tables;
 
 /// Ports are checked for this time after any change. A chained plugin may still set a pod's MTU,
 /// and the host gets no notification of that.
@@ -27,12 +26,14 @@ pub struct Ports {
 impl Host {
     /// Restores the pods' ports after another program has changed them or taken them off the
     /// bridge. `is_known` tells this node's pods from those of another router on this machine.
+    /// `may_cut_off` says whether policies disable ports. Then they also enable the other ones.
     ///
     /// # Errors
     /// The kernel does not answer.
     pub fn restore_ports(
         &mut self,
         is_known: impl Fn(&AttachmentRef) -> bool,
+        may_cut_off: impl Fn() -> bool,
     ) -> anyhow::Result<Ports> {
         let mut ports = Ports::default();
         let links = self.links()?;
@@ -65,8 +66,8 @@ impl Host {
                 hairpin: self.hairpin.get(&port.index).copied().unwrap_or(first),
             };
             hairpin.insert(port.index, wanted.hairpin);
-            // Policies have cut this pod off. Any repair would enable its port again.
-            if is_on_it && port.changed.iter().any(LinkOption::is_state) && lacks_bridge_tables() {
+            // Any repair would enable the port again.
+            if is_on_it && port.changed.iter().any(LinkOption::is_state) && may_cut_off() {
                 continue;
             }
             let plan = plan::port_plan(port, bridge, &wanted);

@@ -33,6 +33,7 @@ use crate::policies::keeper::PolicyKeeper;
 use crate::policies::lookups::Lookups;
 use crate::policies::rules::{Enforced, PolicyRules};
 use crate::rules::TableKind;
+use crate::rules::installed_tables::lacks_bridge_tables;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
@@ -207,6 +208,13 @@ impl Enforcement {
         let has_labels =
             self.progress() > Progress::Reading || !self.inventory.snapshot().awaits_labels();
         has_labels && self.has_checked_pods.load(Relaxed)
+    }
+
+    /// Whether [`super::veth_filters`] may have disabled a port. Without bridge tables, the
+    /// enforcement stays incomplete while a policy applies to a pod.
+    pub fn may_cut_off_pods(&self) -> bool {
+        let change = *self.changes().borrow();
+        self.is_on() && lacks_bridge_tables() && *self.enforced.lock() != Some(change)
     }
 
     /// Whether the kernel has refused the last rules.

@@ -274,6 +274,20 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
         assert_eq!(evading(&world), [ALL; 2]);
     }
 
+    let veths = "ip -brief link show master weft type veth | cut -d@ -f1";
+    let set_ports = |option: &str| {
+        let all = format!("for veth in $({veths}); do bridge link set dev $veth {option}; done");
+        sh(&world.nodes[0].netns, &all);
+    };
+    let ports_with = |option: &str| {
+        let ports = "ip -details link show master weft type veth";
+        sh(&world.nodes[0].netns, ports).matches(option).count()
+    };
+    set_ports("state 0");
+    eventually("ports without a policy are enabled again", || {
+        ports_with("state forwarding") == 2
+    });
+
     // The plugin `bandwidth` adds this qdisc.
     let limit = "for veth in $(ip -brief link show master weft type veth | cut -d@ -f1); do
         tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress; done";
@@ -281,14 +295,12 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
     select_first(&world, "Ingress");
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
     // The repair of the ports must not reconnect the pod.
-    let veths = "ip -brief link show master weft type veth | cut -d@ -f1";
-    let damage = format!("for veth in $({veths}); do bridge link set dev $veth learning off; done");
-    sh(&world.nodes[0].netns, &damage);
+    set_ports("learning off");
     eventually("the other pod's port is repaired", || {
-        let veths = "ip -details link show master weft type veth";
-        sh(&world.nodes[0].netns, veths).contains("learning on")
+        ports_with("learning on") > 0
     });
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
+    assert_eq!(ports_with("learning off"), 1);
     let off = ["--range=dual", "--network-policy=off"].map(Into::into);
     world.end_router(0, Signal::SIGTERM).unwrap();
     world

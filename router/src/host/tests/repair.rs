@@ -151,7 +151,9 @@ fn with_pod(name: &str, address: &str, test: impl FnOnce(&mut Host, &str) + Send
 
 fn restore(host: &mut Host) {
     host.restore_bridge().unwrap();
-    let ports = host.restore_ports(|pod| pod.container_id == "one").unwrap();
+    let ports = host
+        .restore_ports(|pod| pod.container_id == "one", || false)
+        .unwrap();
     assert!(ports.lost.is_empty(), "{ports:?}");
 }
 
