@@ -72,15 +72,18 @@ impl ConfigurationEvents {
                 },
             };
             match announced {
-                Some((key, value)) if self.last.get(&key) == Some(&value) => continue,
+                Some((key, value)) if self.last.get(&key) == Some(&value) => {}
                 Some((key, value)) if self.last.len() < MAX_REMEMBERED => {
                     self.last.insert(key, value);
+                    has_changed = true;
                 }
-                // Routes vanish without a notification, for example when their interface goes down.
-                _ => self.last.clear(),
+                _ => break,
             }
-            has_changed = true;
         }
+        // Routes vanish without a notification, for example when their interface goes down. After an
+        // overflow, the queued notifications are older than the lost ones.
+        self.events.take();
+        self.last.clear();
         true
     }
 }

@@ -82,3 +82,20 @@ fn renewed_lifetimes_are_no_change() {
     assert_eq!(shown.matches("expires").count(), 3, "{shown}");
     assert_eq!(shown.matches("dynamic").count(), 3, "{shown}");
 }
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn a_route_whose_deletion_was_lost_is_new_again() {
+    const ADD: &str = "route add 198.51.100.0/24 dev lo";
+    let world = World::new();
+    ip(&world, "link set lo up", 0);
+    let mut events = world.run(ConfigurationEvents::open).unwrap();
+    ip(&world, ADD, 0);
+    let overflow = "yes 'address replace 192.0.2.7/32 dev lo' | head -20000 | ip -batch -";
+    let flooded = world.run(|| Command::new("sh").args(["-c", overflow]).status());
+    assert!(flooded.unwrap().success());
+    ip(&world, &ADD.replace("add", "delete"), 0);
+    assert!(events.take());
+    ip(&world, ADD, 0);
+    assert!(events.take());
+}
