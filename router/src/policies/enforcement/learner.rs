@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::Context as _;
@@ -32,8 +32,8 @@ const GROUPS: std::ops::RangeInclusive<u16> = 6841..=6872;
 const LABEL: &str = "lookups ";
 /// Answers gather for this long, unless a packet waits. Each transaction is work for others too.
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
-/// Most of these intervals that others wait for the thread.
-const MAX_AWAITED_INTERVALS: u32 = 200;
+/// Longest wait for the thread to begin the turn that reads an answer.
+const MAX_ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Answers that are read at once, and the most batches before the next transaction.
 const BATCH: usize = 64;
 const MAX_BATCHES: usize = 256;
@@ -113,7 +113,8 @@ impl Enforcement {
             .name("lookups".to_owned())
             .spawn(move || {
                 if let Err(error) = own.learn(sockets) {
-                    own.learner.lock().started = Some(Err(error.to_string()));
+                    let mut learner = own.learner.lock();
+                    (learner.started, learner.log) = (Some(Err(error.to_string())), None);
                 }
             })?;
         Ok(started)
@@ -155,7 +156,7 @@ impl Enforcement {
         }
     }
 
-    /// Waits until the answers that have arrived so far are read, for a limited time.
+    /// Waits until the answers that have arrived so far are read. A turn may include a slow commit.
     pub(super) fn await_answers(&self) {
         let learner = self.learner.lock();
         let (log, shared, turns) = (learner.log.clone(), learner.packets.clone(), learner.turns);
@@ -163,7 +164,8 @@ impl Enforcement {
         let Some(log) = log else {
             return;
         };
-        for _ in 0..MAX_AWAITED_INTERVALS {
+        let began = Instant::now();
+        while began.elapsed() < MAX_ANSWER_WAIT {
             let turn = shared.lock();
             let unread = &mut [PollFd::new(log.as_fd(), PollFlags::POLLIN)];
             let has_unread =
