@@ -352,7 +352,7 @@ impl Links {
             peer.spared_until = now + self.rng.up_to(spread);
         }
         let back = std::mem::take(&mut peer.doubted);
-        // That explains a failure of the idle link.
+        // A restart or outage explains a failure of the idle link, so no firewall is assumed.
         if restarted || back {
             peer.keep_alive_until = Duration::ZERO;
         }

@@ -16,8 +16,9 @@ use crate::links::view::LinkState;
 
 /// Time without VXLAN after two peers have last answered at one address.
 const CONFLICT_TIME: Duration = Duration::from_secs(60);
-/// How long a path gets keepalives after it has failed while idle. The cause may have been another.
-const KEEP_ALIVE_TIME: Duration = Duration::from_secs(24 * 3600);
+/// How long a path gets keepalives after it has failed while idle. It is limited, because an outage
+/// causes the same failure.
+const FIREWALL_KEEP_ALIVE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 impl Links {
     /// Selects a peer's path and reports changes.
@@ -38,7 +39,7 @@ impl Links {
         let is_lost =
             peer.chosen == Some(PathKind::Sleeve) && best.is_none_or(|new| new > PathKind::Sleeve);
         if is_lost && !peer.doubted && peer.traffic(now) == Traffic::None {
-            peer.keep_alive_until = now + KEEP_ALIVE_TIME;
+            peer.keep_alive_until = now + FIREWALL_KEEP_ALIVE_PERIOD;
         }
         if best.is_some() {
             if peer.is_absent() {
