@@ -66,7 +66,7 @@ pub(crate) struct Connection {
     /// The other side's static key, if the connection is encrypted.
     pub(crate) proven: Option<[u8; 32]>,
     /// Whether the established connection with its peer has ended during its handshake.
-    pub(crate) is_in_doubt: bool,
+    pub(crate) may_be_dead: bool,
     /// The other side's Hello.
     pub(crate) hello: Option<Box<Hello>>,
     /// Its Hello while this node holds handshakes. Nothing else is read meanwhile.
@@ -113,7 +113,7 @@ impl Connection {
             remote,
             deframer: Deframer::new(),
             proven: None,
-            is_in_doubt: false,
+            may_be_dead: false,
             hello: None,
             held: None,
             admissions: Vec::new(),

@@ -140,9 +140,9 @@ impl Neighbours {
         self.handshakes_with(id).next().is_some()
     }
 
-    /// The same, without handshakes that may have died with the peer's last connection.
+    /// Like [`Self::is_pending`], but ignores handshakes that may have died with the last connection.
     pub(crate) fn is_connecting(&self, id: PeerId) -> bool {
-        self.handshakes_with(id).any(|one| !one.is_in_doubt)
+        self.handshakes_with(id).any(|one| !one.may_be_dead)
     }
 
     fn handshakes_with(&self, id: PeerId) -> impl Iterator<Item = &Connection> {
@@ -185,7 +185,7 @@ impl Neighbours {
     pub(crate) fn disconnect(&mut self, id: PeerId) {
         self.established.remove(&id);
         for connection in self.connections.values_mut() {
-            connection.is_in_doubt |= connection.is_handshake_with(id);
+            connection.may_be_dead |= connection.is_handshake_with(id);
         }
     }
 
