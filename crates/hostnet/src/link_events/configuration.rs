@@ -16,8 +16,8 @@ use crate::netlink::socket::Wait;
 
 /// A longer notification counts as a change.
 const NOTIFICATION_LEN: usize = 4096;
-/// Most addresses and routes that are remembered. A notification about another one is a change.
-const MAX_REMEMBERED: usize = 256;
+/// Most addresses and routes that are remembered. One more clears them all, and counts as a change.
+const MAX_CACHED_NOTIFICATIONS: usize = 256;
 /// The lifetime that a request gives to a route (linux/rtnetlink.h).
 const RTA_EXPIRES: u16 = 23;
 
@@ -41,7 +41,7 @@ impl ConfigurationEvents {
             SockFilter::new(JUMP_IF_EQUAL, equal, other, value.to_be().into())
         };
         let mut events = LinkEvents::with_paths()?;
-        events.0.resize(NOTIFICATION_LEN);
+        events.0.set_datagram_len(NOTIFICATION_LEN);
         SockRef::from(&events.0).attach_filter(&[
             // `nlmsg_type`.
             SockFilter::new(LOAD_HALF, 0, 0, 4),
@@ -73,7 +73,7 @@ impl ConfigurationEvents {
             };
             match announced {
                 Some((key, value)) if self.last.get(&key) == Some(&value) => {}
-                Some((key, value)) if self.last.len() < MAX_REMEMBERED => {
+                Some((key, value)) if self.last.len() < MAX_CACHED_NOTIFICATIONS => {
                     self.last.insert(key, value);
                     has_changed = true;
                 }

@@ -59,7 +59,7 @@ impl Socket {
     }
 
     /// Changes the length of the longest datagram that it receives.
-    pub(crate) fn resize(&mut self, len: usize) {
+    pub(crate) fn set_datagram_len(&mut self, len: usize) {
         self.datagram.resize(len, 0);
     }
 
