@@ -274,28 +274,26 @@ fn no_frame_evades_a_policy_without_bridge_tables() {
         assert_eq!(evading(&world), [ALL; 2]);
     }
 
-    let veths = "ip -brief link show master weft type veth | cut -d@ -f1";
-    let set_ports = |option: &str| {
-        let all = format!("for veth in $({veths}); do bridge link set dev $veth {option}; done");
+    let for_each_veth = |command: &str| {
+        let veths = "ip -brief link show master weft type veth | cut -d@ -f1";
+        let all = format!("for veth in $({veths}); do {command}; done");
         sh(&world.nodes[0].netns, &all);
     };
     let ports_with = |option: &str| {
         let ports = "ip -details link show master weft type veth";
         sh(&world.nodes[0].netns, ports).matches(option).count()
     };
-    set_ports("state 0");
+    for_each_veth("bridge link set dev $veth state 0");
     eventually("ports without a policy are enabled again", || {
         ports_with("state forwarding") == 2
     });
 
     // The plugin `bandwidth` adds this qdisc.
-    let limit = "for veth in $(ip -brief link show master weft type veth | cut -d@ -f1); do
-        tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress; done";
-    sh(&world.nodes[0].netns, limit);
+    for_each_veth("tc qdisc delete dev $veth clsact || true; tc qdisc add dev $veth ingress");
     select_first(&world, "Ingress");
     assert_blocked(&world.pods[1].netns, &world.pods[0]);
     // The repair of the ports must not reconnect the pod.
-    set_ports("learning off");
+    for_each_veth("bridge link set dev $veth learning off");
     eventually("the other pod's port is repaired", || {
         ports_with("learning on") > 0
     });
