@@ -166,7 +166,7 @@ impl Reconciler for Monitor {
 /// Lets the tasks rest that follow the network, in the calling thread's network namespace.
 pub(super) fn announce_changes(tasks: &mut Tasks, host: &Shared<Host>) -> io::Result<()> {
     let events = Readable::new(ConfigurationEvents::open()?)?;
-    // Earlier changes were not announced.
+    // The socket misses the changes before its opening.
     tasks.changes.of_network();
     tasks.keep(Notifications(events, tasks.changes.clone()));
     tasks.keep(Unannounced {

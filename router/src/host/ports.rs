@@ -26,7 +26,7 @@ pub struct Ports {
 impl Host {
     /// Restores the pods' ports after another program has changed them or taken them off the
     /// bridge. `is_known` tells this node's pods from those of another router on this machine.
-    /// `may_cut_off` says whether policies disable ports. Then they also enable the other ones.
+    /// While `may_cut_off` is true, policies set the state of each port, and a disabled one is skipped.
     ///
     /// # Errors
     /// The kernel does not answer.
@@ -66,7 +66,7 @@ impl Host {
                 hairpin: self.hairpin.get(&port.index).copied().unwrap_or(first),
             };
             hairpin.insert(port.index, wanted.hairpin);
-            // Any repair would enable the port again.
+            // The kernel enables a disabled port when one of its options is repaired.
             if is_on_it && port.changed.iter().any(LinkOption::is_state) && may_cut_off() {
                 continue;
             }

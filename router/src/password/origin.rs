@@ -27,7 +27,7 @@ impl Origin {
         )
     }
 
-    /// `None` for a time in whole seconds. Two builds of an image, such as squashfs, may share that.
+    /// `None` if the time has whole seconds, as in squashfs. Two builds of an image may share it.
     fn of(file: &Path) -> Option<Self> {
         let file = fs::metadata(file).ok().filter(|it| it.ctime_nsec() != 0)?;
         let version = (file.dev(), file.ino(), file.ctime(), file.ctime_nsec());
