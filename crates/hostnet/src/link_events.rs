@@ -16,7 +16,8 @@ pub use configuration::ConfigurationEvents;
 const BATCH: usize = 10_000;
 
 /// Becomes readable when an interface or an address changes in the namespace of the thread that
-/// opened it. The kernel queues a notification before it acknowledges the change.
+/// opened it. The kernel queues a notification before it acknowledges the change, except for a
+/// carrier and for a new IPv6 address without duplicate address detection. Those follow later.
 #[derive(Debug)]
 pub struct LinkEvents(Socket);
 

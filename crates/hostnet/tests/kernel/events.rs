@@ -4,7 +4,7 @@ use hostnet::ConfigurationEvents;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::world::{World, pair};
+use crate::world::{World, pair, wait_for};
 
 /// Requests that also renew what they have created, if they are repeated with another lifetime.
 const RENEWALS: [&str; 9] = [
@@ -34,12 +34,10 @@ fn ip(world: &World, arguments: &str, lifetime: usize) -> String {
     String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
-/// Without the lifetimes, and without the link-local addresses, which change by themselves.
+/// Without the lifetimes.
 fn configuration(world: &World) -> Vec<String> {
     let all = ip(world, "-o address", 0) + &ip(world, "route show table all", 0);
-    let lines = all.lines().filter(|line| !line.contains("fe80:"));
-    let words = lines.flat_map(str::split_whitespace);
-    let words = words.filter(|word| !word.ends_with("sec"));
+    let words = all.split_whitespace().filter(|word| !word.ends_with("sec"));
     words.map(str::to_owned).collect()
 }
 
@@ -52,13 +50,18 @@ proptest! {
         commands in prop::collection::vec(select([&RENEWALS[..], &OTHERS].concat()), 60),
     ) {
         let (a, _b, _) = pair(&[], &[]);
+        // The link-local address changes by itself, and its report would hide a missing one.
+        ip(&a, "address flush dev a0", 0);
         let mut events = a.run(ConfigurationEvents::open).unwrap();
-        let mut before = configuration(&a);
         for (step, command) in commands.iter().enumerate() {
+            events.take();
+            let before = configuration(&a);
             ip(&a, command, step);
-            let (is_reported, after) = (events.take(), configuration(&a));
-            prop_assert!(is_reported || after == before, "step {step}: {command}");
-            before = after;
+            if configuration(&a) != before {
+                // A kernel worker announces a new IPv6 address, some time after the request.
+                let what = format!("the report of step {step}: {command}");
+                wait_for(&what, || events.take().then_some(()));
+            }
         }
     }
 }
@@ -77,7 +80,7 @@ fn renewed_lifetimes_are_no_change() {
     };
     assert!(renew());
     // The link-local address is still being checked for duplicates.
-    crate::world::wait_for("renewals that change nothing", || (!renew()).then_some(()));
+    wait_for("renewals that change nothing", || (!renew()).then_some(()));
     let shown = ip(&a, "-6 route show table all", 0) + &ip(&a, "address show dev a0", 0);
     assert_eq!(shown.matches("expires").count(), 3, "{shown}");
     assert_eq!(shown.matches("dynamic").count(), 3, "{shown}");
