@@ -134,6 +134,7 @@ pub(super) async fn start(
 }
 
 fn reporter(
+    tasks: &Tasks,
     router: &Router,
     underlay: watch::Receiver<Underlay>,
     kernel_paths: watch::Receiver<Arc<Report>>,
@@ -143,6 +144,7 @@ fn reporter(
         facts: router.facts.clone(),
         conditions: router.base.conditions.clone(),
         loops: router.base.loops.clone(),
+        changes: tasks.changes.clone(),
         node: router.node.clone(),
         forwarder: router.base.forwarder.clone(),
         underlay,
@@ -183,7 +185,8 @@ async fn keep_paths(
     let Router { base, node, .. } = router;
     let (settings, host, rules) = (&base.settings, &base.host, &router.rules);
     let (underlay, report) = (watch::Sender::new(paths.underlay), watch::Sender::default());
-    let reporter = Arc::new(reporter(router, underlay.subscribe(), report.subscribe()));
+    let reporter = reporter(tasks, router, underlay.subscribe(), report.subscribe());
+    let reporter = Arc::new(reporter);
     let handles = kernel_path::Handles {
         settings: Arc::clone(settings),
         conditions: base.conditions.clone(),

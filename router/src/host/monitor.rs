@@ -193,8 +193,9 @@ impl Reconciler for Notifications {
     }
 
     async fn run(&mut self) -> Findings {
-        if self.0.get_mut().take() {
-            self.1.of_network();
+        let events = self.0.get_mut();
+        if events.take() {
+            self.1.of_notifications(events.overflows);
         }
         Ok(Vec::new())
     }

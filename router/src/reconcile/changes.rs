@@ -31,13 +31,14 @@ pub enum Source {
     FileNames,
 }
 
-/// The times of the last changes.
+/// The last changes.
 #[derive(Debug, Default)]
 struct Latest {
     network: Option<Instant>,
     files: Option<Instant>,
     /// The last change that a periodic check has found.
     overdue: Option<Instant>,
+    network_overflows: u64,
 }
 
 /// Passes changes from their sources to the tasks. Clones share them.
@@ -49,6 +50,18 @@ impl Changes {
     pub fn of_network(&self) {
         let now = Some(Instant::now());
         self.0.send_modify(|latest| latest.network = now);
+    }
+
+    /// Like [`Self::of_network`], with the total overflows of the kernel's notifications.
+    pub fn of_notifications(&self, overflows: u64) {
+        let now = Some(Instant::now());
+        self.0
+            .send_modify(|latest| (latest.network, latest.network_overflows) = (now, overflows));
+    }
+
+    /// How often the kernel's notifications have exceeded their queue or cache.
+    pub fn network_overflows(&self) -> u64 {
+        self.0.borrow().network_overflows
     }
 
     /// Like [`Self::of_network`] for a change that has waited for a tick already. Tasks run at once.

@@ -26,6 +26,7 @@ use crate::inventory::Inventory;
 use crate::kernel_path;
 use crate::policies::enforcement::Enforcement;
 use crate::policies::rules::{ANSWERS_SKIPPED, UNRECORDED};
+use crate::reconcile::changes::Changes;
 use crate::reconcile::liveness::Loops;
 use crate::rules::UNTRACKED;
 use crate::rules::packet_rules::PacketRules;
@@ -42,6 +43,7 @@ pub struct Reporter {
     pub(crate) facts: Facts,
     pub(crate) conditions: Conditions,
     pub(crate) loops: Loops,
+    pub(crate) changes: Changes,
     pub(crate) node: NodeHandle,
     pub(crate) forwarder: Forwarder,
     pub(crate) underlay: watch::Receiver<Underlay>,
@@ -223,6 +225,7 @@ impl Reporter {
             ("mesh_cargo_dropped", node.connections.cargo_dropped),
             ("mesh_gossip_dropped", node.gossip_dropped),
             ("announcements_evicted", node.announcements_evicted),
+            ("netlink_overflows", self.changes.network_overflows()),
             ("surveys_refused", self.surveys_refused.load(Relaxed)),
             ("failures_omitted", self.flows.omitted()),
             ("http_connections_dropped", self.http_dropped.load(Relaxed)),

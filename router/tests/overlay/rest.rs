@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use lab::world::{Node, World};
 
-use crate::cluster::{eventually, pings_soon, sh, supervised, v4};
+use crate::cluster::{cluster, counter, eventually, pings_soon, sh, supervised, v4};
 use crate::encrypted::Password;
 
 /// A new pod is announced for 50 s, and waits a minute for the shortcut. Checks follow that.
@@ -141,5 +141,19 @@ fn lone_router_rarely_wakes_and_still_repairs() {
     sh(&node.netns, &format!("ip link set {bridge} down"));
     eventually("the bridge is up again", || {
         sh(&node.netns, "ip link show up type bridge").contains(&bridge)
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn a_storm_of_routes_is_counted() {
+    let world = cluster(1, 0, &[]);
+    let (node, mut tables) = (&world.nodes[0], 1000..);
+    // After another change, the router discards the queue without counting it.
+    eventually("the status has an overflow", || {
+        let table = tables.next().unwrap();
+        let route = format!("route add blackhole 198.51.100.0/24 table {table} metric %g");
+        sh(&node.netns, &format!("seq -f '{route}' 300 | ip -batch -"));
+        counter(&node.status().unwrap(), "netlink_overflows") > 0
     });
 }

@@ -12,7 +12,7 @@ use socket2::{SockFilter, SockRef};
 
 use super::{BATCH, LinkEvents};
 use crate::netlink::Answer;
-use crate::netlink::socket::Wait;
+use crate::netlink::socket::{Wait, is_overflow};
 
 /// A longer notification counts as a change.
 const NOTIFICATION_LEN: usize = 4096;
@@ -28,6 +28,8 @@ pub struct ConfigurationEvents {
     events: LinkEvents,
     /// The last notification about each address and route, without the lifetimes.
     last: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// How often the socket's queue or the cache of notifications was full.
+    pub overflows: u64,
 }
 
 impl ConfigurationEvents {
@@ -55,8 +57,11 @@ impl ConfigurationEvents {
         ])?;
         events.0.join(libc::RTNLGRP_IPV4_NETCONF)?;
         events.0.join(libc::RTNLGRP_IPV6_NETCONF)?;
-        let last = BTreeMap::new();
-        Ok(Self { events, last })
+        Ok(Self {
+            events,
+            last: BTreeMap::new(),
+            overflows: 0,
+        })
     }
 
     /// Discards the queued notifications. Returns whether more than a lifetime may have changed.
@@ -65,7 +70,10 @@ impl ConfigurationEvents {
         for _ in 0..BATCH {
             let announced = match self.events.0.receive(Wait::No) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return has_changed,
-                Err(_) => None,
+                Err(error) => {
+                    self.overflows += u64::from(is_overflow(&error));
+                    None
+                }
                 Ok(mut messages) => match (messages.next(), messages.next()) {
                     (Some(Ok(only)), None) => address_or_route(&only),
                     _ => None,
@@ -77,11 +85,15 @@ impl ConfigurationEvents {
                     self.last.insert(key, value);
                     has_changed = true;
                 }
-                _ => break,
+                Some(_) => {
+                    self.overflows += 1;
+                    break;
+                }
+                None => break,
             }
         }
-        // Routes vanish without a notification, for example when their interface goes down. After an
-        // overflow, the queued notifications are older than the lost ones.
+        // The cache may be stale: routes vanish without a notification when their interface goes
+        // down. The queue must not refill it, because an overflow loses the newest notifications.
         self.events.take();
         self.last.clear();
         true

@@ -102,3 +102,18 @@ fn a_route_whose_deletion_was_lost_is_new_again() {
     ip(&world, ADD, 0);
     assert!(events.take());
 }
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn a_full_cache_is_counted() {
+    let world = World::new();
+    let mut events = world.run(ConfigurationEvents::open).unwrap();
+    let mut add = |metric: usize| {
+        let route = format!("route add blackhole 198.51.100.0/24 metric {metric}");
+        ip(&world, &route, 0);
+        assert!(events.take());
+        events.overflows
+    };
+    assert!((0..200).all(|metric| add(metric) == 0));
+    assert!((200..300).any(|metric| add(metric) == 1));
+}
