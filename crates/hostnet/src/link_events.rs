@@ -16,8 +16,9 @@ pub use configuration::ConfigurationEvents;
 const BATCH: usize = 10_000;
 
 /// Becomes readable when an interface or an address changes in the namespace of the thread that
-/// opened it. The kernel queues a notification before it acknowledges the change, except for a
-/// carrier and for a new IPv6 address without duplicate address detection. Those follow later.
+/// opened it. The kernel queues a notification before it acknowledges the change. Two
+/// notifications come later, from a work queue: a change of the carrier, and a new IPv6 address
+/// without duplicate address detection.
 #[derive(Debug)]
 pub struct LinkEvents(Socket);
 

@@ -26,7 +26,8 @@ pub struct Ports {
 impl Host {
     /// Restores the pods' ports after another program has changed them or taken them off the
     /// bridge. `is_known` tells this node's pods from those of another router on this machine.
-    /// While `may_cut_off` is true, policies set the state of each port, and a disabled one is skipped.
+    /// While `may_cut_off` is true, policies set the state of each port, so a disabled port is
+    /// skipped.
     ///
     /// # Errors
     /// The kernel does not answer.

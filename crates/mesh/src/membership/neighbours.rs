@@ -140,7 +140,8 @@ impl Neighbours {
         self.handshakes_with(id).next().is_some()
     }
 
-    /// Like [`Self::is_pending`], but ignores handshakes that may have died with the last connection.
+    /// Like [`Self::is_pending`], but ignores handshakes that may have died with the last
+    /// connection.
     pub(crate) fn is_connecting(&self, id: PeerId) -> bool {
         self.handshakes_with(id).any(|one| !one.may_be_dead)
     }

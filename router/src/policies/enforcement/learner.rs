@@ -156,7 +156,8 @@ impl Enforcement {
         }
     }
 
-    /// Waits until the answers that have arrived so far are read. A turn may include a slow commit.
+    /// Waits until the answers that have arrived so far are read, up to [`MAX_ANSWER_WAIT`].
+    /// A commit in progress can prolong the wait.
     pub(super) fn await_answers(&self) {
         let learner = self.learner.lock();
         let (log, shared, turns) = (learner.log.clone(), learner.packets.clone(), learner.turns);

@@ -18,7 +18,7 @@ use crate::links::view::LinkState;
 const CONFLICT_TIME: Duration = Duration::from_secs(60);
 /// How long a path gets keepalives after it has failed while idle. It is limited, because an outage
 /// causes the same failure.
-const FIREWALL_KEEP_ALIVE_PERIOD: Duration = Duration::from_secs(24 * 3600);
+const FIREWALL_KEEP_ALIVE_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 impl Links {
     /// Selects a peer's path and reports changes.
@@ -39,7 +39,7 @@ impl Links {
         let is_lost =
             peer.chosen == Some(PathKind::Sleeve) && best.is_none_or(|new| new > PathKind::Sleeve);
         if is_lost && !peer.doubted && peer.traffic(now) == Traffic::None {
-            peer.keep_alive_until = now + FIREWALL_KEEP_ALIVE_PERIOD;
+            peer.keep_alive_until = now + FIREWALL_KEEP_ALIVE_DURATION;
         }
         if best.is_some() {
             if peer.is_absent() {
