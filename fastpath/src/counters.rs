@@ -24,7 +24,7 @@ macro_rules! drop_reasons {
                 match self { $(Self::$name => $title,)* }
             }
 
-            /// The meaning, and the remedy if there is one. For docs/troubleshooting.md, too.
+            /// The meaning, and the remedy if there is one. For docs/drop-reasons.md, too.
             pub const fn meaning(self) -> &'static str {
                 match self { $(Self::$name => concat!($($doc),*),)* }
             }

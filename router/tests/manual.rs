@@ -237,24 +237,23 @@ fn api_reference_has_every_route() {
     assert_eq!(&documented[0] | &documented[1], served);
 }
 
-/// The tables are generated. The rest of the page is written by hand.
+/// The tables are generated. The rest of each page is written by hand.
 #[test]
 fn every_condition_and_drop_reason_is_listed() {
-    let text = read("docs/troubleshooting.md");
-
     let mut drops: Vec<_> = drop_texts().map(|one| (one.reason, one.meaning)).collect();
     drops.sort_unstable();
-    let conditions = Trouble::ALL.iter().map(|one| (one.name(), one.meaning()));
-    let page = with_table(&text, "| reason |", drops);
-    let page = with_table(&page, "| condition |", conditions);
-
-    if text != page {
-        let new = std::env::temp_dir().join("weft-troubleshooting.md");
-        fs::write(&new, page).unwrap();
-        panic!(
-            "docs/troubleshooting.md is out of date: copy {} over it",
-            new.display()
-        );
+    let conditions = Vec::from_iter(Trouble::ALL.iter().map(|one| (one.name(), one.meaning())));
+    for (file, header, rows) in [
+        ("conditions.md", "| condition |", conditions),
+        ("drop-reasons.md", "| reason |", drops),
+    ] {
+        let text = read(format!("docs/{file}"));
+        let page = with_table(&text, header, rows);
+        if text != page {
+            let new = std::env::temp_dir().join(format!("weft-{file}"));
+            fs::write(&new, page).unwrap();
+            panic!("docs/{file} is out of date: copy {} over it", new.display());
+        }
     }
 }
 

@@ -317,7 +317,7 @@ fn faults(query: &str, metrics: &BTreeMap<&str, Metric>) -> Vec<String> {
     faults
 }
 
-/// The values in docs/troubleshooting.md, which a router has only when they occur.
+/// The values in docs/conditions.md and docs/drop-reasons.md. A router has only those that occur.
 fn documented(label: &str) -> Vec<&'static str> {
     match label {
         "condition" => Trouble::ALL.iter().map(|one| one.name()).collect(),

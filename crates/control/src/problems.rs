@@ -528,7 +528,7 @@ fn drops(reports: &[NodeReport]) -> Vec<Problem> {
                 "the pod that sends most on {} is {}: limit or move it",
                 worst.node, pod.pod
             ),
-            None => format!("look up {reason} in docs/troubleshooting.md"),
+            None => format!("look up {reason} in docs/drop-reasons.md"),
         };
         let text = format!("{verb} {rate:.0} packets a second: {title}");
         Some((rate, Problem::of_node(&worst.node, text, detail)))

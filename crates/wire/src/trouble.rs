@@ -1,6 +1,6 @@
 //! Troubles: what keeps a node from serving its pods, or soon may. This is the only list of them.
 //!
-//! `weft status`, the metrics and docs/troubleshooting.md show them as conditions.
+//! `weft status`, the metrics and docs/conditions.md show them as conditions.
 
 macro_rules! troubles {
     ($($variant:ident, $name:literal, $harm:literal, $meaning:literal;)*) => {

@@ -196,7 +196,7 @@ fn drops_are_one_problem_for_each_reason() {
     let expected = [
         "node-01 and 1 more node drop 400 packets a second: tap queue full: the pod that sends \
          most on node-01 is shop/on-node-01: limit or move it",
-        "node-00 drops 50 packets a second: no peer: look up no_peer in docs/troubleshooting.md",
+        "node-00 drops 50 packets a second: no peer: look up no_peer in docs/drop-reasons.md",
     ];
     assert_eq!(texts(&problems(&survey)), expected);
 }
