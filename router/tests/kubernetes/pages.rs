@@ -25,7 +25,25 @@ pub(crate) fn documented_in(page: &str, (section, block): (&str, usize)) -> Stri
         .split_once(&start)
         .unwrap_or_else(|| panic!("no {start}"));
     let text = text.split("\n## ").next().unwrap();
-    text.split("\n```").nth(2 * block + 1).unwrap().to_owned()
+    let block = text.split("\n```").nth(2 * block + 1).unwrap();
+    match block.strip_prefix("console") {
+        Some(transcript) => commands(transcript),
+        None => block.to_owned(),
+    }
+}
+
+/// Drops prompts and output. The first line is empty, as that of a block without a language.
+fn commands(transcript: &str) -> String {
+    let mut script = String::new();
+    for line in transcript.lines() {
+        let prompt = if script.ends_with('\\') { "" } else { "$ " };
+        if let Some(command) = line.strip_prefix(prompt) {
+            script.push('\n');
+            script.push_str(command);
+        }
+    }
+    assert!(!script.is_empty(), "no command in {transcript}");
+    script
 }
 
 #[test]
