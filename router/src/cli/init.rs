@@ -11,7 +11,7 @@ use super::setup::{Setup, change, token};
 use crate::settings::{Draft, Options, Settings};
 
 /// Time limit for the router to become ready.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Flags of `weft init`.
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     };
     change::apply(&setup, |change| {
         // The token is needed most while other hosts are missing.
-        let status = change.wait(TIMEOUT, |status| {
+        let status = change.wait(READINESS_TIMEOUT, |status| {
             if status.node.left {
                 bail!(
                     "this host has left its network: return with weft join, or run weft \

@@ -31,7 +31,7 @@ use super::{
 const UNCONFIRMED: &str = "unconfirmed";
 const TRANSLATED: &str = "unconfirmed_to";
 /// An element outlasts two pauses between readings.
-const TIMEOUT: Duration = Duration::from_secs(25);
+const ELEMENT_TIMEOUT: Duration = Duration::from_secs(25);
 /// Attempts that are followed in a second. This bounds the sets.
 const LIMIT: u32 = 200;
 /// The counter of the attempts beyond that limit.
@@ -93,7 +93,7 @@ pub(super) fn sets() -> Vec<Set> {
         [(UNCONFIRMED, Field::Protocol), (TRANSLATED, address)].map(|(name, last)| {
             let key = [port, port, address, address, last];
             Set {
-                timeout: Some(TIMEOUT),
+                timeout: Some(ELEMENT_TIMEOUT),
                 ..set(&family.name(name), &key, BTreeSet::new())
             }
         })
@@ -262,7 +262,7 @@ pub fn read(nft: &mut Nft, table: &str) -> Result<Vec<Unconfirmed>, NftError> {
                 server: *servers.get(&(client, asked.ip())).unwrap_or(&asked),
                 asked: asked.ip(),
                 protocol: *protocol.first()?,
-                age: TIMEOUT.saturating_sub(*left),
+                age: ELEMENT_TIMEOUT.saturating_sub(*left),
             })
         }));
     }

@@ -12,7 +12,7 @@ use nix::fcntl::OFlag;
 use zeroize::Zeroizing;
 
 /// Time limit for reading a pipe. The program behind it may have to ask a vault.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const PIPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of reads from an empty pipe.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -29,7 +29,7 @@ pub fn read(path: &Path, most: usize) -> io::Result<Zeroizing<String>> {
 /// # Errors
 /// The file cannot be read, is too long, or does not end in time.
 pub fn bytes(path: &Path, most: usize) -> io::Result<Zeroizing<Vec<u8>>> {
-    read_within(path, most, TIMEOUT)
+    read_within(path, most, PIPE_TIMEOUT)
 }
 
 fn read_within(path: &Path, most: usize, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {

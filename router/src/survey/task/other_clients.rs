@@ -12,7 +12,7 @@ use super::{Running, Surveys};
 use crate::shared::random;
 
 /// How long the second round may delay a survey.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const SECOND_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Surveys {
     /// Fills [`control::NodeReport::other_clients`]. `ids` has the other nodes by name.
@@ -42,7 +42,7 @@ impl Surveys {
         }
         let (sender, mut answers) = mpsc::channel(ids.len().max(1));
         self.running.lock().insert(run, sender);
-        let (_running, until) = (Running(self, run), Instant::now() + TIMEOUT);
+        let (_running, until) = (Running(self, run), Instant::now() + SECOND_ROUND_TIMEOUT);
         self.ask(run, &request).await;
         if let Some(own) = own {
             let clients = self.handles.flows.other_clients(&request.failing);
