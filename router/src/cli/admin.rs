@@ -9,7 +9,7 @@ use super::router::RouterArgs;
 /// Flags of `weft admin`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Make this member the admin. That holds only here, so run it on each host
+    /// The new admin. Each host decides for itself, so run the command on all of them
     #[arg(value_name = "NAME")]
     name: Option<PeerName>,
 

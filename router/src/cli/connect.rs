@@ -14,7 +14,7 @@ pub(super) struct Args {
     #[arg(required = true, value_name = "HOST[:PORT]")]
     addresses: Vec<String>,
 
-    /// Remove all other targets, including those of the settings; existing connections stay
+    /// Forget all other addresses, including those of --peer; existing connections stay
     #[arg(long)]
     replace: bool,
 

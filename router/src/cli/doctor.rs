@@ -52,7 +52,7 @@ pub(super) struct Args {
     #[arg(long, env = "WEFT_CONTROL_PORT", value_name = "PORT")]
     control_port: Option<u16>,
 
-    /// UDP port of the data path [default: 6784, or the network's setting]
+    /// UDP port of VXLAN [default: 6784, or the network's setting]
     #[arg(long, env = "WEFT_VXLAN_PORT", value_name = "PORT")]
     vxlan_port: Option<u16>,
 

@@ -50,7 +50,7 @@ pub(super) struct Args {
     #[arg(long)]
     port: Option<u16>,
 
-    /// Only flows from or to this node and its pods. With two, those between them
+    /// Only flows from or to this node and its pods. Given twice, only those between the two nodes
     #[arg(long = "node", value_name = "NODE")]
     nodes: Vec<PeerName>,
 
@@ -66,7 +66,7 @@ pub(super) struct Args {
     #[arg(long)]
     pods: bool,
 
-    /// Show namespaces
+    /// Show each namespace as a whole, not its workloads
     #[arg(long, conflicts_with = "pods")]
     namespaces: bool,
 

@@ -10,7 +10,7 @@ use super::router::RouterArgs;
 /// Flags of `weft forget`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Addresses as in `weft status targets`; nodes found there stay in the network
+    /// Addresses as in weft status targets; the nodes at these addresses stay in the network
     #[arg(required = true, value_name = "HOST[:PORT]")]
     addresses: Vec<String>,
 

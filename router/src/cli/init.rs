@@ -16,7 +16,7 @@ const READINESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flags of `weft init`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The containers' addresses, which no host may use otherwise; dual adds IPv6
+    /// The containers' addresses, which must not overlap a LAN or VPN; the value dual adds IPv6
     /// [default: 10.32.0.0/12, or the network's setting]
     #[arg(long, value_name = "CIDR")]
     range: Option<String>,
@@ -25,7 +25,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME")]
     name: Option<PeerName>,
 
-    /// The network's name, for an additional one
+    /// The network's name. Another name starts an additional network beside the first
     #[arg(long, env = "WEFT_NETWORK", value_name = "NAME", default_value_t)]
     network: Network,
 

@@ -58,10 +58,15 @@ use terminal::{print_error, shown};
 /// Exit status for an invalid command line or configuration (`EX_USAGE`).
 pub const EXIT_USAGE: u8 = 64;
 
+const ORIENTATION: &str = "\
+A node or host is a machine, and its router is weft's daemon. Any container counts as a pod.
+To try weft, run weft lab. To start a network, run weft init. If something fails, run weft doctor.
+The manual is the folder docs, in /usr/share/doc/weft or in the source.";
+
 /// A network for containers: connects the pods of all nodes as if they were on one Ethernet switch.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version, max_term_width = 100)]
-#[command(after_help = "The manual is the folder docs, in /usr/share/doc/weft or in the source.")]
+#[command(after_help = ORIENTATION)]
 struct Cli {
     #[command(subcommand)]
     verb: Verb,
@@ -75,11 +80,11 @@ enum Verb {
     Join(join::Args),
     /// Print the secret token that weft join needs, or replace it
     Token(token::Args),
-    /// Take a host's access away: bar it on all hosts, and free its addresses
+    /// Remove a host from the network, keep it out, and free its addresses. Run it on the admin
     Remove(remove::Args),
-    /// Show or change the host that may remove others
+    /// Show or change the admin, the only host that may remove others
     Admin(admin::Args),
-    /// Run the router of this node
+    /// Run this node's router, the daemon that connects its pods to the network
     #[command(
         before_help = run::INTRODUCTION,
         help_template = "{about}\n\n{before-help}{usage-heading} {usage}\n\n{all-args}"
@@ -89,9 +94,9 @@ enum Verb {
     Status(status::Args),
     /// Connect to other nodes, now and after every restart
     Connect(connect::Args),
-    /// Remove addresses of other nodes from the list that this node connects to
+    /// Stop dialling addresses that came from weft connect, weft join or --peer
     Forget(forget::Args),
-    /// Take this node out of the network and give its free addresses to other nodes
+    /// Take this node out of the network until weft connect, and give away its free addresses
     Leave(leave::Args),
     /// List the containers of this node and their addresses
     Ps(ps::Args),
@@ -108,7 +113,7 @@ enum Verb {
     /// Print what a removal from a Kubernetes cluster has to record
     #[command(hide = true)]
     PlanRemoval(plan_removal::Args),
-    /// Take over the addresses of a node that is gone; unlike weft remove, it may return
+    /// Free the addresses of a node that is gone. Unlike weft remove, this does not keep it out
     Rmpeer(rmpeer::Args),
     /// Check that pods and nodes reach each other, between all nodes of the cluster
     Test(test::Args),
@@ -120,13 +125,13 @@ enum Verb {
     Report(report::Args),
     /// Install the CNI plugin and its configuration
     InstallCni(cni::InstallArgs),
-    /// Remove the CNI plugin, its configuration, and what routers have left on this machine
+    /// Remove the CNI plugin and its configuration, and weft's interfaces, routes and rules
     UninstallCni(cni::UninstallArgs),
     /// Keep the unpublished ports of Docker's containers closed after a boot without a router
     ProtectDocker(protect_docker::Args),
     /// Take this host out of the network and remove weft from it
     Uninstall(uninstall::Args),
-    /// Install the manual pages, and completions for bash, fish and zsh
+    /// Install the man pages, and completions for bash, fish and zsh
     InstallManual(manual::Args),
     /// Try weft on this machine: nodes, pods and traffic in network namespaces
     Lab(lab::Args),

@@ -20,7 +20,7 @@ pub(super) struct Args {
     #[arg(long)]
     now: bool,
 
-    /// Before weft is removed: delete its unused networks in Docker, and the units that none needs
+    /// Delete weft's unused networks in Docker and their systemd units, before you remove weft
     #[arg(long, conflicts_with = "now")]
     prune: bool,
 

@@ -24,7 +24,8 @@ pub(super) struct Args {
     #[arg(required = true, value_name = "NAME")]
     names: Vec<PeerName>,
 
-    /// Also take over the nodes' own blocks. Only for machines that are wiped or scrapped
+    /// Also free the blocks of addresses that the nodes keep for their return. Only for machines
+    /// that are wiped or scrapped
     #[arg(long)]
     forget: bool,
 

@@ -75,7 +75,8 @@ pub(super) struct Args {
     #[command(flatten)]
     lifetime: super::terminal::Lifetime,
 
-    /// Exit with the health: 0 good, 2 attention or starting, 3 bad, 1 the router cannot be asked
+    /// Set the exit status by the health: 0 good, 2 attention or starting, 3 bad, 1 if the router
+    /// does not answer
     #[arg(long, conflicts_with = "watch")]
     check: bool,
 }

@@ -10,7 +10,7 @@ use super::setup::Setup;
 /// Flags of `weft token`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// First end all former tokens, so that they admit nobody new. Members stay
+    /// Revoke all existing tokens, and print a new one. The hosts in weft status stay
     #[arg(long)]
     rotate: bool,
 

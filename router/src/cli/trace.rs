@@ -45,7 +45,7 @@ pub(super) struct Args {
     #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = secs)]
     secs: u64,
 
-    /// Serve the kernel's drop reasons to all traces of this node, until stopped. Needs root
+    /// Run as a helper that adds the kernel's drop reasons to all traces on this node. Needs root
     #[arg(long, conflicts_with_all = ["from", "to"])]
     serve: bool,
 

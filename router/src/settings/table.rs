@@ -120,9 +120,17 @@ const NODES: &[Setting] = &[
         "(the host name)",
         "this node's name, unique in the cluster",
     ),
-    list("peer", "HOST[:PORT]", "another node, which names the rest"),
+    list(
+        "peer",
+        "HOST[:PORT]",
+        "another node to connect to; one is enough, because the rest are discovered",
+    ),
     flag("no_discovery", "connect only to the nodes in --peer"),
-    flag("roaming", "this host is often off"),
+    flag(
+        "roaming",
+        "this host is often off, like a laptop: other nodes do not wait for it, and its absence \
+         is no fault",
+    ),
     list(
         "vtep",
         "HOST[:PORT]",
@@ -143,7 +151,8 @@ const NODES: &[Setting] = &[
         "node_address",
         "CIDR|INTERFACE",
         "(the InternalIP)",
-        "selects a Kubernetes node's address by subnet or interface",
+        "which address of each Kubernetes Node to use: the one in this subnet, or in the network \
+         of this interface",
     ),
 ];
 
@@ -154,15 +163,17 @@ const ADDRESSES: &[Setting] = &[
         ..list(
             "range",
             "CIDR",
-            "the pod CIDR, the same on all nodes; for dual-stack an IPv4 and an IPv6 range, or dual \
-             to add fd32::/48 to the default; in Kubernetes, the default is the cluster's own",
+            "the pods' addresses, the same on all nodes; for dual-stack, give an IPv4 and an IPv6 \
+             range, or the word dual to add fd32::/48 to the default; in Kubernetes, the default \
+             is the cluster's pod CIDR",
         )
     },
     one(
         "ipam_default_subnet",
         "CIDR",
         "(the range)",
-        "subnet for pods' addresses, unless the CNI configuration has one",
+        "the part of the range from which pods get addresses, unless the CNI configuration names \
+         a subnet",
     ),
     one(
         "ipam_hold_down",
@@ -176,8 +187,8 @@ const ADDRESSES: &[Setting] = &[
             "ipam_init",
             "seed=NAME,..|cluster",
             "(the first node; with --kubernetes, cluster)",
-            "the nodes that may initialise IPAM in a new cluster; cluster elects one through \
-             Kubernetes",
+            "which node starts to allocate addresses in a new cluster: one of those after seed=, \
+             or with cluster, one that Kubernetes elects",
         ),
     ),
 ];
@@ -189,8 +200,8 @@ const SECURITY: &[Setting] = &[
             "password_file",
             "FILE",
             "(none)",
-            "the cluster's password, without which no node joins; a second line is accepted too; \
-             WEFT_PASSWORD holds the password itself",
+            "file with the password that a node needs to join; a second line holds another \
+             accepted password during a rotation; instead of a file, you can set WEFT_PASSWORD",
         ),
     ),
     see(
@@ -228,7 +239,8 @@ const SECURITY: &[Setting] = &[
         list(
             "trusted_subnets",
             "CIDR",
-            "networks in which pods' frames are not encrypted, if both sides list each other",
+            "skip encryption towards nodes in these networks, if each of the two nodes trusts the \
+             other's address",
         ),
     ),
     see(
@@ -267,7 +279,7 @@ const SECURITY: &[Setting] = &[
         list(
             "policy_resolvers",
             "ADDRESS",
-            "DNS servers whose answers count for policies by DNS name, in place of the cluster's and the node's",
+            "DNS servers that policies by DNS name trust, instead of the cluster's and the node's",
         ),
     ),
     see(
@@ -291,15 +303,22 @@ const PACKETS: &[Setting] = &[
         "mtu",
         "BYTES|auto",
         "auto",
-        "the pods' MTU; auto is the narrowest route's to a peer, minus the encapsulation",
+        "the pods' MTU; auto takes the smallest MTU of the routes to other nodes, and subtracts \
+         the encapsulation",
     ),
     one(
         "vxlan_port",
         "PORT",
         "6784",
-        "UDP port of VXLAN, the same on all nodes; Linux and flannel use 8472",
+        "UDP port of VXLAN, the same on all nodes; the kernel path uses this port plus 2; Linux \
+         and flannel use 8472",
     ),
-    one("vni", "NUMBER", "1", "VXLAN network identifier"),
+    one(
+        "vni",
+        "NUMBER",
+        "1",
+        "VXLAN network identifier, the same on all nodes",
+    ),
     one(
         "sleeve_port",
         "PORT",
@@ -316,8 +335,8 @@ const PACKETS: &[Setting] = &[
         list(
             "masquerade_except",
             "CIDR",
-            "networks that route the range: pods keep their addresses towards them, and are reached \
-             from them",
+            "networks that have a route to the range, such as your LAN: they see pods' own \
+             addresses, and can connect to pods",
         ),
     ),
     see(
@@ -325,7 +344,8 @@ const PACKETS: &[Setting] = &[
         list(
             "egress_addresses",
             "CIDR",
-            "addresses that Namespaces may name in weft/egress; a node that has one is their gateway",
+            "source addresses that a Namespace may choose in its annotation weft/egress; a node \
+             that has one becomes its gateway",
         ),
     ),
     see(
@@ -375,8 +395,8 @@ const SPEED: &[Setting] = &[
             "datapath",
             "auto|vxlan|direct|userspace",
             "auto",
-            "how pods' packets cross nodes: kernel VXLAN (auto, vxlan), routes without \
-             encapsulation, or the router",
+            "how unencrypted packets cross nodes: by the kernel's VXLAN (auto, vxlan), by routes \
+             without encapsulation (direct), or through the router (userspace)",
         ),
     ),
     see(
@@ -385,16 +405,16 @@ const SPEED: &[Setting] = &[
             "shortcut",
             "auto|on|off",
             "auto",
-            "forward in BPF, past the bridge and netfilter; auto does unless a rule must see each \
-             packet",
+            "forward established connections in BPF, bypassing the bridge and netfilter; auto \
+             does so unless another program's rule must see each packet",
         ),
     ),
     one(
         "queues",
         "NUMBER|auto",
         "auto",
-        "worker threads, each with a TAP queue; auto is one per CPU, up to 8; several get an extra \
-         one for light flows",
+        "threads that forward packets, each with a TAP queue; auto is one per CPU, up to 8; with \
+         two or more, an extra thread serves light flows",
     ),
     switch(
         "offloads",
@@ -407,7 +427,7 @@ const SPEED: &[Setting] = &[
             "spin",
             "off|auto|DURATION",
             "auto",
-            "how long a worker busy-polls before it sleeps",
+            "how long a forwarding thread busy-polls before it sleeps",
         ),
     ),
     see(
@@ -416,10 +436,10 @@ const SPEED: &[Setting] = &[
             "worker_nice",
             "NUMBER|off",
             "-10",
-            "the workers' nice value; off keeps the router's",
+            "nice value of the forwarding threads; off keeps the router's",
         ),
     ),
-    switch("pin_workers", "off", "pin each worker to a CPU"),
+    switch("pin_workers", "off", "pin each forwarding thread to a CPU"),
 ];
 
 const MACHINE: &[Setting] = &[
@@ -429,9 +449,9 @@ const MACHINE: &[Setting] = &[
             "network",
             "NAME",
             "weft",
-            "the network's name; an additional network has its own default range, ports, \
-             interfaces and directories; with --kubernetes it lacks masquerading, policies and \
-             spoof guard",
+            "the network's name; another name makes an additional network, with its own default \
+             range, ports, interfaces and directories; with --kubernetes, that has no \
+             masquerading, policies or spoof guard",
         ),
     ),
     see(
@@ -440,7 +460,8 @@ const MACHINE: &[Setting] = &[
             "docker",
             "auto|off|SOCKET",
             "(auto; with --kubernetes, off)",
-            "whether the router creates its network in Docker; auto: whenever Docker runs",
+            "create the network in Docker: whenever Docker runs (auto), never (off), or in the \
+             Docker at this socket",
         ),
     ),
     one(
@@ -463,14 +484,15 @@ const MACHINE: &[Setting] = &[
     ),
     flag(
         "metrics_all_peers",
-        "export every link's series, even above 100 peers",
+        "export the metrics of each link, even with more than 100 peers",
     ),
     see(
         "observe.md#muting",
         list(
             "mute",
             "NAME[:PORT]",
-            "clients and servers whose failed connections leave health good",
+            "do not count failed connections from or to these workloads or addresses against \
+             health",
         ),
     ),
     one(
@@ -510,13 +532,13 @@ const MACHINE: &[Setting] = &[
         "cni_bin_dir",
         "DIR",
         "(none)",
-        "where the plugin is installed, such as /opt/cni/bin",
+        "directory in which the router installs the CNI plugin, such as /opt/cni/bin",
     ),
     one(
         "cni_conf_dir",
         "DIR",
         "(none)",
-        "where the network's configuration is installed, such as /etc/cni/net.d",
+        "directory in which the router installs the CNI configuration, such as /etc/cni/net.d",
     ),
     one(
         "log_level",

@@ -17,7 +17,7 @@ use crate::old_networks::{OldNetwork, k3s_runs_flannel};
 /// Flags of `weft migrate node`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The nodes, unless you write --all
+    /// Names of the nodes to switch
     #[arg(
         value_name = "NAME|--all",
         required_unless_present = "all",
@@ -27,7 +27,7 @@ pub(super) struct Args {
     /// Switch all nodes, then move their pods node by node
     #[arg(long)]
     all: bool,
-    /// Return to the old network
+    /// Switch the nodes back to the old network
     #[arg(long)]
     back: bool,
     /// Go on although weft reports problems, or pods were not ready before
