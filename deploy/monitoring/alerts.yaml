@@ -115,7 +115,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: kubernetes api'
-            description: 'the API server has failed for 30 s, so new and deleted Nodes go unnoticed; or a new cluster awaits kube-proxy. `weft status` on the node has the details.'
+            description: 'requests to the API server have failed for 30 s, so new and deleted Nodes go unnoticed. In a new cluster, the router may be waiting for kube-proxy. `weft status` on the node has the details.'
         - alert: WeftPacketRules
           expr: weft_conditions{condition="packet_rules"} > 0
           for: 5m
@@ -131,7 +131,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: kernel feature'
-            description: 'the kernel lacks a feature, so a function of weft is off. `weft status` on the node has the details.'
+            description: 'the kernel lacks a feature, so a function of weft is off. See docs/kernel.md. `weft status` on the node has the details.'
         - alert: WeftHostDisplaced
           expr: weft_conditions{condition="host_displaced"} > 0
           for: 5m
@@ -139,7 +139,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: host displaced'
-            description: 'weft has displaced something that this machine used before. `weft status` on the node has the details.'
+            description: 'weft hides or replaces something that this machine uses, such as a name server inside the range, a route or a port. `weft status` on the node has the details.'
         - alert: WeftForwardingBlocked
           expr: weft_conditions{condition="forwarding_blocked"} > 0
           for: 5m
@@ -155,7 +155,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: input blocked'
-            description: 'a host firewall drops pods'' packets to their own node. `weft status` on the node has the details.'
+            description: 'a host firewall drops pods'' packets to their own node, such as DNS queries. `weft status` on the node has the details.'
         - alert: WeftForwardingOff
           expr: weft_conditions{condition="forwarding_off"} > 0
           for: 5m
@@ -163,7 +163,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: this machine does not forward packets of pods'
-            description: 'IP forwarding is off. `weft status` on the node has the details.'
+            description: 'IP forwarding is off, and the router cannot turn it on. `weft status` on the node has the details.'
         - alert: WeftBridgeLost
           expr: weft_conditions{condition="bridge_lost"} > 0
           for: 5m
@@ -171,7 +171,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods are cut off from the bridge'
-            description: 'the router cannot restore the bridge. `weft status` on the node has the details.'
+            description: 'another program has changed or removed the bridge, and the router cannot restore it. `weft status` on the node has the details.'
         - alert: WeftPortLost
           expr: weft_conditions{condition="port_lost"} > 0
           for: 5m
@@ -179,7 +179,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: a pod is cut off from the bridge'
-            description: 'the router cannot restore a pod''s bridge port. `weft status` on the node has the details.'
+            description: 'another program has changed a pod''s bridge port, and the router cannot restore it. `weft status` on the node has the details.'
         - alert: WeftRouteTaken
           expr: weft_conditions{condition="route_taken"} > 0
           for: 5m
@@ -187,7 +187,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: this node and its pods do not reach each other'
-            description: 'another program, such as a VPN client, diverts the range. `weft status` on the node has the details.'
+            description: 'another program, such as a VPN client, routes the range away from the bridge. `weft status` on the node has the details.'
         - alert: WeftRouteTable
           expr: weft_conditions{condition="route_table"} > 0
           for: 5m
@@ -211,7 +211,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods of this node are cut off'
-            description: 'health checks fail within this node. `weft status` on the node has the details.'
+            description: 'health checks fail between this node and its pods, or among its pods. `weft status` on the node has the details.'
         - alert: WeftOutsideCutOff
           expr: weft_conditions{condition="outside_cut_off"} > 0
           for: 5m
@@ -219,7 +219,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach other machines'
-            description: 'health checks to other machines fail. `weft status` on the node has the details.'
+            description: 'health checks from this node''s pods to machines outside the overlay fail. `weft status` on the node has the details.'
         - alert: WeftEgressStopped
           expr: weft_conditions{condition="egress_stopped"} > 0
           for: 5m
@@ -227,7 +227,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods of a Namespace cannot reach the outside'
-            description: 'its `weft/egress` is invalid, or no gateway works. Run `weft status egress`. `weft status` on the node has the details.'
+            description: 'a Namespace''s annotation `weft/egress` is invalid, or none of its gateways works. Run `weft status egress`. `weft status` on the node has the details.'
         - alert: WeftEgressIgnored
           expr: weft_conditions{condition="egress_ignored"} > 0
           for: 5m
@@ -235,7 +235,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: egress ignored'
-            description: 'pods on nodes with weft 0.3 ignore `weft/egress`, and leave under their node''s address. `weft status` on the node has the details.'
+            description: 'pods on nodes with weft 0.3 ignore `weft/egress`, and leave under their node''s address. Update those nodes. `weft status` on the node has the details.'
         - alert: WeftEgressRoutes
           expr: weft_conditions{condition="egress_routes"} > 0
           for: 5m
@@ -259,7 +259,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: path mtu'
-            description: 'the underlay to a peer is too narrow. Raise its MTU, or lower `WEFT_MTU` everywhere. `weft status` on the node has the details.'
+            description: 'the network to a peer cannot carry full-size packets. Raise its MTU, or lower `WEFT_MTU` on all nodes. `weft status` on the node has the details.'
         - alert: WeftPodUnknown
           expr: weft_conditions{condition="pod_unknown"} > 0
           for: 5m
@@ -267,7 +267,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: a pod is isolated'
-            description: 'a pod''s record is lost, so policies isolate it. Outside Kubernetes, recreate it. `weft status` on the node has the details.'
+            description: 'a pod''s record in the state directory is lost, so policies isolate the pod. Recreate it. `weft status` on the node has the details.'
         - alert: WeftBridgeNetfilter
           expr: weft_conditions{condition="bridge_netfilter"} > 0
           for: 5m
@@ -275,7 +275,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods cannot use Services'
-            description: 'Services and policies need the kernel module `br_netfilter`. `weft status` on the node has the details.'
+            description: 'the kernel module `br_netfilter` is missing. Services between pods fail, and pods that a policy selects are cut off. `weft status` on the node has the details.'
         - alert: WeftConntrackNearlyFull
           expr: weft_conditions{condition="conntrack_nearly_full"} > 0
           for: 5m
@@ -299,7 +299,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: conntrack clashes'
-            description: 'conntrack has room, but drops first packets (`insert_failed` in `conntrack -S`). `weft status` on the node has the details.'
+            description: 'conntrack has room, but keeps dropping new connections, as when source NAT gives two of them one port (`insert_failed` in `conntrack -S`). `weft status` on the node has the details.'
         - alert: WeftBridgeNearlyFull
           expr: weft_conditions{condition="bridge_nearly_full"} > 0
           for: 5m
@@ -323,7 +323,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: neighbours nearly full'
-            description: 'the neighbour table is nearly full, or too small for the cluster. `weft status` on the node has the details.'
+            description: 'the neighbour table is nearly full, or too small for the cluster, and the router has not enlarged it. `weft status` on the node has the details.'
         - alert: WeftNeighboursFull
           expr: weft_conditions{condition="neighbours_full"} > 0
           for: 5m
@@ -331,7 +331,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: some packets are lost'
-            description: 'the neighbour table is full. `weft status` on the node has the details.'
+            description: 'the neighbour table has refused entries, so packets were lost. `weft status` on the node has the details.'
         - alert: WeftIpamBlocks
           expr: weft_conditions{condition="ipam_blocks"} > 0
           for: 5m
@@ -347,7 +347,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: network policies are not enforced'
-            description: 'the kernel refuses new policy rules. The last ones apply, and pods cannot start. `weft status` on the node has the details.'
+            description: 'the kernel refuses the rules of network policies, or lacks a feature that they need. The last rules stay, and new pods cannot start. `weft status` on the node has the details.'
         - alert: WeftPoliciesUnreadable
           expr: weft_conditions{condition="policies_unreadable"} > 0
           for: 5m
@@ -363,7 +363,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: network policies are not enforced yet'
-            description: 'a new node waits for its peers'' pod labels. Update all nodes. `weft status` on the node has the details.'
+            description: 'a new node enforces no policies until its peers have announced their pods. Run `weft status` on the peers that the message names. `weft status` on the node has the details.'
         - alert: WeftPoliciesWithoutLabels
           expr: weft_conditions{condition="policies_without_labels"} > 0
           for: 5m
@@ -395,7 +395,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: policy problem'
-            description: 'a policy does not apply as written. `weft status` on the node has the details.'
+            description: 'a policy does not apply as written. The message says which part. `weft status` on the node has the details.'
         - alert: WeftPolicyTooLarge
           expr: weft_conditions{condition="policy_too_large"} > 0
           for: 5m
@@ -403,7 +403,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: a network policy is too large to be enforced'
-            description: 'a policy''s rules cannot be computed in time. `weft status` on the node has the details.'
+            description: 'a policy has too many address blocks or ports, so it allows nothing. `weft status` on the node has the details.'
         - alert: WeftPolicyLookups
           expr: weft_conditions{condition="policy_lookups"} > 0
           for: 5m
@@ -411,7 +411,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: pods cannot reach the DNS names that policies allow'
-            description: 'the router cannot read DNS answers, knows no resolver, or has no room for a pod''s answers. `weft status` on the node has the details.'
+            description: 'policies by DNS name deny too much: the router cannot read DNS answers, knows no resolver, or has no room for a pod''s answers. `weft status` on the node has the details.'
         - alert: WeftPolicyFiles
           expr: weft_conditions{condition="policy_files"} > 0
           for: 5m
@@ -427,7 +427,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: pods not announced'
-            description: 'this node has too many pods or labels for its peers'' policies. `weft status` on the node has the details.'
+            description: 'this node has too many pods or labels to announce, so its peers'' policies do not know some pods. `weft status` on the node has the details.'
         - alert: WeftForwardingUnclear
           expr: weft_conditions{condition="forwarding_unclear"} > 0
           for: 5m
@@ -435,7 +435,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: forwarding unclear'
-            description: 'a host firewall with unreadable rules may drop pods'' packets. `weft status` on the node has the details.'
+            description: 'a host firewall may drop pods'' packets: the router cannot read its rules, or cannot add an exception. `weft status` on the node has the details.'
         - alert: WeftRangeInUse
           expr: weft_conditions{condition="range_in_use"} > 0
           for: 5m
@@ -483,7 +483,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: the CNI plugin cannot be installed'
-            description: 'a CNI directory is full, read-only or hangs. If the plugin was removed, restart the router''s pod. `weft status` on the node has the details.'
+            description: 'a CNI directory is full, read-only or hangs, or another network''s configuration sorts first. If the plugin was removed, restart the router''s pod. `weft status` on the node has the details.'
         - alert: WeftCniChain
           expr: weft_conditions{condition="cni_chain"} > 0
           for: 5m
@@ -507,7 +507,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: migration'
-            description: 'a migration cannot go on, or pods use another network without one. `weft status` on the node has the details.'
+            description: 'a migration from another pod network is stuck, or pods use another network outside of a migration. `weft status` on the node has the details.'
         - alert: WeftHostPorts
           expr: weft_conditions{condition="host_ports"} > 0
           for: 5m
@@ -539,7 +539,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: docker outdated'
-            description: 'Docker''s network has another MTU, lacks `weft protect-docker`, or weft did not create it. `weft status` on the node has the details.'
+            description: 'Docker''s network has another MTU than weft, was not created by weft, or needs `weft protect-docker`. `weft status` on the node has the details.'
         - alert: WeftDockerFull
           expr: weft_conditions{condition="docker_full"} > 0
           for: 5m
@@ -555,7 +555,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: a container is cut off'
-            description: 'a container has lost its interface, or has a forbidden address. `weft status` on the node has the details.'
+            description: 'a container has lost its interface, or has an address that it may not use. `weft status` on the node has the details.'
         - alert: WeftNames
           expr: weft_conditions{condition="names"} > 0
           for: 5m
@@ -563,7 +563,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: containers do not find each other by name'
-            description: 'the router cannot answer DNS queries. `weft status` on the node has the details.'
+            description: 'the router cannot answer DNS queries: another program has its port, or the kernel refuses its rules. `weft status` on the node has the details.'
         - alert: WeftNameAmbiguous
           expr: weft_conditions{condition="name_ambiguous"} > 0
           for: 5m
@@ -611,7 +611,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: some pods lose large packets'
-            description: '`WEFT_MTU` has changed. Recreate the older pods. `weft status` on the node has the details.'
+            description: 'the MTU of new pods has changed, and older pods still have the former one. Recreate them. `weft status` on the node has the details.'
         - alert: WeftTunnelOffload
           expr: weft_conditions{condition="tunnel_offload"} > 0
           for: 5m
@@ -619,7 +619,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: tunnel offload'
-            description: 'the network card does not complete checksums inside VXLAN. `weft status` on the node has the details.'
+            description: 'the network card does not complete checksums inside VXLAN, so the router carries the traffic. Run the `ethtool` command in the message. `weft status` on the node has the details.'
         - alert: WeftSettingsInvalid
           expr: weft_conditions{condition="settings_invalid"} > 0
           for: 5m
@@ -627,7 +627,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: settings invalid'
-            description: 'the router keeps its last valid settings, and is not ready. `weft status` on the node has the details.'
+            description: 'the settings are invalid. The router runs with its last valid ones, and is not ready. `weft status` on the node has the details.'
         - alert: WeftIpamDisk
           expr: weft_conditions{condition="ipam_disk"} > 0
           for: 5m
@@ -667,7 +667,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: other nodes do not find this one'
-            description: 'no Node''s address matches `WEFT_NODE_ADDRESS`. `weft status` on the node has the details.'
+            description: 'this Node, or every other one, has no address in the network that `WEFT_NODE_ADDRESS` selects. `weft status` on the node has the details.'
         - alert: WeftNodeInterface
           expr: weft_conditions{condition="node_interface"} > 0
           for: 5m
@@ -723,7 +723,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: ipam unconfirmed'
-            description: 'a removed node''s addresses await other nodes'' confirmation. Remove those that are permanently gone. `weft status` on the node has the details.'
+            description: 'a removed node''s addresses stay unused until the other nodes confirm the removal. Start those nodes, or remove them too. `weft status` on the node has the details.'
         - alert: WeftIpamRange
           expr: weft_conditions{condition="ipam_range"} > 0
           for: 5m
@@ -755,7 +755,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: not allowed'
-            description: 'one node''s `--allow-identity` or member list excludes the other. `weft status` on the node has the details.'
+            description: 'one node''s `--allow-identity` or member list excludes the other, or the two disagree about the admin. `weft status` on the node has the details.'
         - alert: WeftNotMember
           expr: weft_conditions{condition="not_member"} > 0
           for: 5m
@@ -819,7 +819,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: other nodes refuse this node''s password'
-            description: 'no peer accepts this node''s password. Correct it and restart, without `weft rmpeer`. `weft status` on the node has the details.'
+            description: 'no peer accepts this node''s password. Give it theirs, or run `weft join` with a new token. It keeps its addresses, so do not run `weft rmpeer`. `weft status` on the node has the details.'
         - alert: WeftNetworkOpen
           expr: weft_conditions{condition="network_open"} > 0
           for: 5m
@@ -851,7 +851,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: two nodes have the same name'
-            description: 'two nodes share a name. `weft status` on the node has the details.'
+            description: 'two nodes share a name. Give one another `--name`. `weft status` on the node has the details.'
         - alert: WeftDuplicateIdentity
           expr: weft_conditions{condition="duplicate_identity"} > 0
           for: 5m
@@ -859,4 +859,4 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: two nodes have the same identity'
-            description: 'one node is a copy of another. At most one allocates addresses. `weft status` on the node has the details.'
+            description: 'one node is a copy of another, so at most one allocates addresses. On the copy, stop weft and delete its state directory. `weft status` on the node has the details.'

@@ -291,7 +291,7 @@ impl Setup {
         ensure!(
             !has_peers,
             "this host is in a network without a password, and would lose its peers: add a \
-             password in two steps (docs/hosts.md), or leave with weft uninstall{}",
+             password in two steps (docs/hosts.md#encrypt), or leave with weft uninstall{}",
             network.flag()
         );
         ensure!(

@@ -94,8 +94,8 @@ impl Reconciler for Open {
         let has_password = spawn_blocking(HostPassword::read).await? != HostPassword::None;
         let message = format!(
             "this network has no password, although the host has one, so anyone can join it: add \
-            password_file to {} in two steps (docs/install.md), or password_transition = true to \
-            leave it open",
+            password_file to {} in two steps (docs/hosts.md#encrypt), or password_transition = \
+            true to leave it open",
             self.0.display()
         );
         Ok(found([(

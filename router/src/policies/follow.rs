@@ -253,7 +253,7 @@ impl Meeting {
         (has_policies && enforcement.is_on() && time >= PATIENCE).then(|| {
             format!(
                 "network policies are not enforced yet, because {} other nodes have not announced their pods: {}. \
-                Update those that run an older release",
+                Run weft status there, and update any that has weft 0.1.0",
                 unannounced.len(),
                 names.join(", ")
             )
@@ -321,14 +321,14 @@ impl Upkeep {
     }
 
     /// Without the module `br_netfilter`, the answer to a pod comes from the wrong address, and
-    /// policies do not see its packets.
+    /// policies cut off the pods whose packets they cannot see.
     fn unfiltered(&self, has_policies: bool) -> Option<String> {
         let is_needed = self.settings.is_pod_network() || has_policies;
         if !is_needed || sysctl::read("net/bridge/bridge-nf-call-iptables").is_ok() {
             return None;
         }
         let harm = match has_policies {
-            true => "network policies are not enforced, and pods cannot use Services",
+            true => "pods cannot use Services, and those that network policies select are cut off",
             false => "pods cannot reach other pods through Services",
         };
         Some(format!(
