@@ -57,13 +57,13 @@ drop_reasons! {
     VxlanTruncated = "vxlan_truncated" "VXLAN datagram too short",
     /// The VXLAN header's I flag is clear.
     VxlanNoVni = "vxlan_no_vni" "Datagram that is not VXLAN",
-    /// The VNI differs.
+    /// The sender has another VXLAN network identifier (`--vni`).
     VxlanForeignVni = "vxlan_foreign_vni" "Datagram of another VXLAN network",
     /// The sleeve header is truncated.
     SleeveTruncated = "sleeve_truncated" "Sleeve datagram too short",
     /// The sleeve datagram's kind is unknown.
     SleeveUnknownKind = "sleeve_unknown_kind" "Sleeve datagram of an unknown kind",
-    /// The sender has no link.
+    /// This node has no link to the sender.
     SleeveUnknownPeer = "sleeve_unknown_peer" "Sleeve datagram from an unknown node",
     /// A datagram was relayed too often.
     HopLimit = "hop_limit" "Relayed too often",
@@ -73,7 +73,7 @@ drop_reasons! {
     RouteBack = "route_back" "Relayed back to its sender",
     /// Probes arrive too fast.
     ProbeQueueFull = "probe_queue_full" "Queue for probes full",
-    /// The sender's address is unknown.
+    /// A datagram came from an address that belongs to no peer.
     UnknownSource = "unknown_source" "Datagram from an unknown address",
     /// A peer's Ethernet header is truncated.
     PeerRunt = "peer_runt" "Frame from a node too short",
@@ -81,7 +81,7 @@ drop_reasons! {
     PeerBadSource = "peer_bad_source" "Frame from a node without a valid sender",
     /// A member sent a malformed aggregate of frames. Please report it.
     PeerBadAggregate = "peer_bad_aggregate" "Damaged aggregate of frames",
-    /// A frame waited in vain for a handshake.
+    /// A frame could not be encrypted, because the handshake with the peer took too long.
     SealNoKey = "seal_no_key" "Waited too long for a key",
     /// A handshake is damaged, or meant for another key.
     HandshakeForged = "handshake_forged" "Invalid handshake",

@@ -90,8 +90,8 @@ const RULES: &[(&str, &str, &str)] = &[
     (
         ROUTER_PORT,
         "Packet to a port of weft's routers",
-        "A pod addressed weft's ports outside the overlay, or an outside machine addressed UDP \
-        6786.",
+        "A pod addressed weft's ports outside the overlay, or a machine without a kernel path to \
+         this node addressed UDP 6786. Peers cause a few while their path changes.",
     ),
     (
         OUTSIDE_SOURCE,
@@ -129,7 +129,8 @@ const RULES: &[(&str, &str, &str)] = &[
     (
         NO_GATEWAY,
         "Packet without an egress gateway",
-        "It would have left under a wrong address. New pods cause a few. Run `weft status egress`.",
+        "A packet needs an egress gateway, and has none. New pods cause a few. Run `weft status \
+         egress`.",
     ),
     (
         DENIED_EGRESS,
@@ -144,7 +145,7 @@ const RULES: &[(&str, &str, &str)] = &[
     (
         DENIED_STRAY,
         "Late answer at an isolated pod",
-        "An isolated pod's packet belongs to no connection.",
+        "A packet of a pod that a policy isolates belongs to no known connection.",
     ),
     (
         DENIED_FRAME,
