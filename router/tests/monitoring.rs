@@ -1,4 +1,4 @@
-//! Checks `deploy/monitoring` and docs/monitoring.md against the metrics of running routers.
+//! Checks `deploy/monitoring` and docs/metrics.md against the metrics of running routers.
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
@@ -372,7 +372,7 @@ fn alert(condition: Trouble) -> String {
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
 fn metrics_are_documented() {
-    const PAGE: &str = "docs/monitoring.md";
+    const PAGE: &str = "docs/metrics.md";
     let metrics = metrics();
     let (old, others): (Vec<_>, Vec<_>) = metrics
         .iter()
