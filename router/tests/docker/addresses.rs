@@ -2,16 +2,15 @@
 
 use crate::forbidden::Forbidden;
 use crate::hosts::{Host, Lan};
-use crate::pair;
+use crate::{pages, pair};
 
-/// Types the commands of a section, and writes the files whose first line says where. `weft run`
-/// replaces the host's router, and gets `flags` too.
-fn follow(page: &str, section: &str, hosts: &[Host<'_>], flags: &str) {
+/// Types the commands of a section, and writes the files whose first line says where. The tests
+/// check for themselves what the machine `client` reaches.
+fn follow(page: &str, section: &str, hosts: &[Host<'_>]) {
     let (_, text) = page.split_once(&format!("\n## {section}\n")).unwrap();
     let text = text.split("\n## ").next().unwrap();
     let named = || hosts.iter().zip(["host1", "host2", "router"]);
-    for block in text.split("```").skip(1).step_by(2) {
-        let (kind, text) = block.split_once('\n').unwrap();
+    for (kind, text) in pages::blocks(text) {
         if kind != "console" {
             let (names, path) = text.lines().next().unwrap().split_once(": ").unwrap();
             for (host, _) in named().filter(|(_, name)| names.contains(name)) {
@@ -19,14 +18,11 @@ fn follow(page: &str, section: &str, hosts: &[Host<'_>], flags: &str) {
             }
             continue;
         }
-        for line in text.lines() {
-            let (prompt, command) = line.split_once(' ').unwrap();
-            let (host, _) = named().find(|(_, name)| prompt.starts_with(name)).unwrap();
-            if command.starts_with("weft run") {
-                host.run(&format!(
-                    "systemctl stop typed || :; systemd-run --collect --unit typed {command} {flags}
-                    weft status --wait"
-                ));
+        for (machine, command) in pages::commands(text).filter(|(name, _)| *name != "client") {
+            let (host, _) = named().find(|(_, name)| *name == machine).unwrap();
+            if command == "systemctl reload weft" {
+                host.hand_over(command);
+                host.until("weft status --wait");
             } else if command.contains(" ping ") || command.contains(" show ") {
                 // Nobody types as fast as this test.
                 host.until(command);
@@ -46,7 +42,7 @@ fn fixed_addresses_move_and_fail_over() {
     for host in &hosts {
         host.add_official_images("docker");
     }
-    follow(page, "Docker", &hosts, "");
+    follow(page, "Docker", &hosts);
     let [one, two] = &hosts;
     // Such a client never checks a neighbour again, so only an announcement moves the address.
     let stops_probing = |name| {
@@ -173,13 +169,14 @@ fn routing_page_is_followed() {
     for host in [one, two] {
         host.run(
             "ip route add 198.51.100.0/24 via 192.0.2.3; ip route add 2001:db8:1::/64 via 2001:db8:2::3
-            iptables -I FORWARD -m conntrack --ctstate INVALID -j DROP; echo a-long-secret >/root/password
-            mkdir -p /usr/lib/netavark; ln -sf /usr/local/bin/weft /usr/lib/netavark/weft-netavark",
+            iptables -I FORWARD -m conntrack --ctstate INVALID -j DROP
+            mkdir -p /etc/weft; echo a-long-secret >/etc/weft/password",
         );
+        host.start_weft("range = \"dual\"\npassword_file = \"/etc/weft/password\"");
     }
-    let page = include_str!("../../../docs/routing.md");
-    let flags = "--range dual --password-file /root/password --masquerade-except 2001:db8:1::/64";
-    follow(page, "One static route", &hosts, flags);
+    let clients = r#"["198.51.100.0/24", "2001:db8:1::/64"]"#;
+    let page = include_str!("../../../docs/routing.md").replace(r#""198.51.100.0/24""#, clients);
+    follow(&page, "One static route", &hosts);
     let is_routed = |host: &Host<'_>, exec: &str, pod: &str, client: &str| {
         let url = |address: &str| match address.contains(':') {
             true => format!("http://[{address}]/"),
@@ -209,7 +206,7 @@ fn routing_page_is_followed() {
     router.run(&format!(
         "ip route del 10.32.0.0/12; echo '{BIRD_OF_ROUTER}' >/etc/bird/bird.conf; systemctl start bird"
     ));
-    follow(page, "BGP", &hosts, flags);
+    follow(&page, "BGP", &hosts);
     all_are_routed();
     for (number, host) in [(1, one), (2, two)] {
         host.run("podman run -d --network weft --name mail --ip 10.32.0.50 box");

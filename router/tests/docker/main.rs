@@ -15,6 +15,7 @@ mod forbidden;
 mod hosts;
 mod members;
 mod names;
+mod pages;
 mod protection;
 mod proxies;
 mod quick_start;
@@ -65,9 +66,8 @@ fn documentation_is_followed() {
         host.add_official_images("docker podman");
     }
     let page = include_str!("../../../docs/docker.md");
-    let mut commands = 0;
-    for block in page.split("```").skip(1).step_by(2) {
-        let (kind, text) = block.split_once('\n').unwrap();
+    let (mut commands, mut token) = (0, String::new());
+    for (kind, text) in pages::blocks(page) {
         if kind != "console" {
             let (names, path) = text.lines().next().unwrap().split_once(": ").unwrap();
             let named = hosts
@@ -77,23 +77,19 @@ fn documentation_is_followed() {
             named.for_each(|(host, _)| drop(host.run(&format!("cat >{path} <<'END'\n{text}END"))));
             continue;
         }
-        for line in text.lines() {
-            let (prompt, command) = line.split_once(' ').unwrap();
-            let host = &hosts[usize::from(prompt.starts_with("host2"))];
+        for (name, command) in pages::commands(text) {
+            let host = &hosts[usize::from(name == "host2")];
             commands += 1;
-            if command.starts_with("weft run") {
-                host.run(&format!(
-                    "systemd-run {command}; weft status --wait --network shop"
-                ));
-            } else if command.ends_with("TOKEN") {
-                host.run(&command.replace("TOKEN", &hosts[0].run("weft token")));
-            } else if command.ends_with("ping db") {
-                host.until(&format!("grep -m 1 'bytes from' <({command})"));
-            } else if command.contains(" --rm ") || command.contains(" exec ") {
+            if command.starts_with("weft init") {
+                let said = host.run(command);
+                pages::printed_token(&said).unwrap().clone_into(&mut token);
+            } else if command.starts_with("weft policy why") {
+                host.until(&format!("grep '^denied' <({command})"));
+            } else if command.contains(" --rm ") || command.contains("getent ") {
                 // Nobody types as fast as this test.
                 host.until(command);
             } else {
-                host.run(command);
+                host.run(&command.replace("TOKEN", &token));
             }
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::forbidden::Forbidden;
 use crate::hosts::{Host, Lan, PATIENCE};
-use crate::{check_during, quick_start};
+use crate::{check_during, pages, quick_start};
 
 const PAGES: [&str; 2] = [
     include_str!("../../../docs/home-server.md"),
@@ -37,9 +37,8 @@ fn installed<'a>(lans: &'a [Lan; 3], name: &str) -> Host<'a> {
 fn commands(heading: &str) -> Vec<(&'static str, &'static str)> {
     let mut sections = PAGES.iter().flat_map(|page| page.split("\n## "));
     let section = sections.find(|section| section.lines().next() == Some(heading));
-    let blocks = section.expect(heading).split("```console\n").skip(1);
-    let lines = blocks.flat_map(|block| block.split_once("```").unwrap().0.lines());
-    lines.map(|line| line.split_once("# ").unwrap()).collect()
+    let blocks = pages::blocks(section.expect(heading));
+    blocks.flat_map(|(_, text)| pages::commands(text)).collect()
 }
 
 struct Hosts<'a> {
@@ -83,8 +82,8 @@ impl<'a> Hosts<'a> {
             assert!(!said.contains("kubectl"), "{said}");
             if command.starts_with("weft token") {
                 token = said;
-            } else if let Some((_, advice)) = said.split_once("run:  echo ") {
-                advice.split(' ').next().unwrap().clone_into(&mut token);
+            } else if let Some(printed) = pages::printed_token(&said) {
+                printed.clone_into(&mut token);
             }
         }
         token

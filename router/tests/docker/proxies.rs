@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::hosts::{Host, Lan};
-use crate::{check_during, quick_start};
+use crate::{check_during, pages, quick_start};
 
 /// Makes images of the host's programs, with the paths and users of the official images.
 const IMAGES: &str = r#"
@@ -73,9 +73,8 @@ fn two_projects_are_served_through_a_reload_an_update_and_a_reboot() {
     }
     quick_start::join(&lan, &hosts);
     let page = include_str!("../../../docs/reverse-proxies.md");
-    for block in page.split("```").skip(1).step_by(2) {
-        let (_, text) = block.split_once("\n# ").unwrap();
-        let (file, text) = text.split_once('\n').unwrap();
+    for (_, text) in pages::blocks(page).filter(|(kind, _)| *kind != "console") {
+        let (file, text) = text.strip_prefix("# ").unwrap().split_once('\n').unwrap();
         hosts[0].run(&format!("cat >{file} <<'END'\n{text}END"));
     }
     for name in ["caddy", "traefik"] {
