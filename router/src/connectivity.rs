@@ -25,7 +25,6 @@ pub(crate) mod task;
 pub mod tester;
 pub mod watch;
 
-pub(crate) use checks::DNS_PORT;
 pub use endpoint::Endpoint;
 pub use message::{Message, Target};
 pub use tap::{first_port, twin_mac};

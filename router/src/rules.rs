@@ -212,9 +212,11 @@ pub(crate) const SCTP: u8 = 132;
 pub(crate) const DNS_PORT: u16 = 53;
 /// Flags of TCP (RFC 9293 §3.1).
 pub(crate) const SYN: u8 = 2;
+pub(crate) const RST: u8 = 4;
 pub(crate) const ACK: u8 = 16;
 pub(crate) const ICMPV6: u8 = 58;
-/// RFC 4861 §4.4.
+/// RFC 4861 §4.3 and §4.4.
+pub(crate) const NEIGHBOUR_SOLICIT: u8 = 135;
 pub(crate) const NEIGHBOUR_ADVERT: u8 = 136;
 
 pub(crate) fn set(name: &str, key: &[Field], elements: BTreeSet<Element>) -> Set {

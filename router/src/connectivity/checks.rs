@@ -11,6 +11,7 @@ use wire::{Mac, PeerName};
 
 use super::packet::{Packet, Segment, Station, Transport, request};
 use super::patience::{TRIES, pause};
+use crate::rules::DNS_PORT;
 
 /// After the bridge has answered a broadcast, it is asked directly for this time. A broadcast costs
 /// each pod of the node some work.
@@ -22,7 +23,6 @@ const SAMPLED: Duration = Duration::from_millis(500);
 const PING_DATA: usize = 56;
 /// Data of a DNS message over UDP without EDNS (RFC 1035 §2.3.4).
 const DNS_DATA: usize = 512;
-pub(crate) const DNS_PORT: u16 = 53;
 /// UDP port where endpoints return what they get (RFC 862). Firewalls and VPN clients often
 /// redirect DNS, so their node checks them on this port.
 pub const ECHO_PORT: u16 = 7;

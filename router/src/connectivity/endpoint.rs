@@ -9,11 +9,12 @@ use control::{TestCheck, TestResult};
 use node::kernel_path::offer::{self, Offer, Ping, ProbeKind};
 use wire::PeerName;
 
-use super::checks::{Checks, DNS_PORT, ECHO_PORT, NODE_CHECK, Outcome, Probe, source_report};
+use super::checks::{Checks, ECHO_PORT, NODE_CHECK, Outcome, Probe, source_report};
 use super::fragments::Fragments;
 use super::message::Target;
 use super::packet::{Frame, Packet, Segment, Station, Transport, answer, read};
 use super::patience::TRIES;
+use crate::rules::DNS_PORT;
 use crate::rules::probes::{self, LEAVING_SEQUENCE};
 
 /// Source port, destination port and sequence number of [`Endpoint::leave`]. Firewalls that let

@@ -26,10 +26,9 @@ use super::resolutions::Resolutions;
 use super::stalls::{STALL_TIMEOUT, Stalls, lacks_segments};
 use super::window::{LASTING, PATIENCE, Secs, secs};
 use super::{Key, MOST_ENTRIES, RESOLUTION, packets};
-use crate::connectivity::DNS_PORT;
 use crate::rules::refusals::Logged;
 use crate::rules::unconfirmed::Unconfirmed;
-use crate::rules::{ICMP, ICMPV6, SCTP, TCP, UDP};
+use crate::rules::{DNS_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
 
 /// TCP retransmits after this time at the latest (`TCP_RTO_MAX`). Conntrack keeps an attempt as long.
 pub(super) const MAX_RTO: Secs = 125;

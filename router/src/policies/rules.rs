@@ -44,8 +44,8 @@ use self::recovery::{RECORD, RECOVER, RESET_UNKNOWN};
 use self::roles::{End, Roles};
 use crate::rules::{
     ACK, ANSWERED, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
-    PodInterface, SYN, Side, TCP, TableKind, accept, chain, drop_as, flags, goto, is, is_not, jump,
-    load, lookup, rule,
+    NEIGHBOUR_SOLICIT, PodInterface, SYN, Side, TCP, TableKind, accept, chain, drop_as, flags,
+    goto, is, is_not, jump, load, lookup, rule,
 };
 
 /// The group of logged packets for [`PacketLog`](hostnet::nft::PacketLog).
@@ -197,9 +197,6 @@ const BEFORE_FILTER: i32 = -10;
 const NO_CONNECTION: u32 = 1 | 1 << 6;
 /// The bit of `IP_CT_NEW`.
 const NEW_CONNECTION: u32 = 1 << 3;
-/// RFC 9293, section 3.1.
-const RST: u8 = 4;
-pub(super) const NEIGHBOUR_SOLICIT: u8 = 135;
 
 impl PolicyRules {
     /// The name of both tables.

@@ -15,9 +15,9 @@ use nix::libc::{
     ETH_P_IP, ETH_P_IPV6, SKF_AD_OFF, SKF_AD_VLAN_TAG_PRESENT, sock_filter,
 };
 
-use super::rules::{Enforced, NEIGHBOUR_SOLICIT};
+use super::rules::Enforced;
 use crate::rules::installed_tables::lacks_bridge_tables;
-use crate::rules::{ICMPV6, IpFamily, NEIGHBOUR_ADVERT, Side, octets};
+use crate::rules::{ICMPV6, IpFamily, NEIGHBOUR_ADVERT, NEIGHBOUR_SOLICIT, Side, octets};
 
 /// Before the shortcut, and before filters with the default priority of `tc`.
 const FILTER: Filter = Filter {

@@ -22,14 +22,13 @@ use hostnet::nft::{
 };
 
 use super::{
-    ICMPV6, LOOPBACK, NEIGHBOUR_ADVERT, PRIORITY_TAG, PeerRoutes, PodInterface,
+    ICMPV6, LOOPBACK, NEIGHBOUR_ADVERT, NEIGHBOUR_SOLICIT, PRIORITY_TAG, PeerRoutes, PodInterface,
     ROUTER_ADVERTISEMENT, RuleSettings, SECOND, SPOOFED_ADDRESS, SPOOFED_MAC, VETH_PREFIX, accept,
     chain, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, load, lookup, rule, set,
 };
 
 /// RFC 4861 §4.
 const ROUTER_ADVERT: u8 = 134;
-const NEIGHBOUR_SOLICIT: u8 = 135;
 /// IEEE 802.1Q: the types of customer and service tags.
 const ETHERTYPE_CTAG: [u8; 2] = [0x81, 0x00];
 const ETHERTYPE_STAG: [u8; 2] = [0x88, 0xa8];

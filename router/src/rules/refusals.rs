@@ -18,8 +18,9 @@ use hostnet::nft::{
 };
 
 use super::{
-    ACK, DST_NAT, ICMP, ICMPV6, IpFamily, SYN, Side, TCP, TableKind, UDP, accept, address_of,
-    chain, filter, flags, goto, is, is_ipv6, is_not, load, rule, set, transport_bits, unconfirmed,
+    ACK, DST_NAT, ICMP, ICMPV6, IpFamily, NEIGHBOUR_SOLICIT, RST, SYN, Side, TCP, TableKind, UDP,
+    accept, address_of, chain, filter, flags, goto, is, is_ipv6, is_not, load, rule, set,
+    transport_bits, unconfirmed,
 };
 
 /// Bytes of a packet that are logged: two IPv6 headers, ICMPv6, and TCP up to its flags.
@@ -32,10 +33,8 @@ const LIMIT: u32 = 300;
 const LIMIT_OF_CLIENT: u32 = 50;
 /// Before an answer gets the address of a Service, and after it has got that of a masqueraded pod.
 const BEFORE_TRANSLATION: i32 = 50;
-const RST: u8 = 4;
 /// The state of an ICMP error about a tracked connection.
 const RELATED: u32 = 1 << 2;
-const NEIGHBOUR_SOLICITATION: u8 = 135;
 const CLOSED_PORT: &str = "port unreachable";
 /// The texts of logged packets. ARP requests have no IP header.
 const ARP: &str = "arp";
@@ -159,7 +158,7 @@ pub fn tables(bridge: &str, group: u16, follows_nat: bool) -> [Table; 2] {
     let log = |prefix| [Expr::Limit(LIMIT), log(prefix)];
     let is_arp = [Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
     let is_request = [load(Base::Network, 6, 2), is(&[0, 1])];
-    let is_solicitation = with(ICMPV6, 0, &[NEIGHBOUR_SOLICITATION]);
+    let is_solicitation = with(ICMPV6, 0, &[NEIGHBOUR_SOLICIT]);
     let asked = vec![
         rule([&is_arp[..], &is_request, &log(ARP)].concat()),
         rule([&is_ipv6()[..], &is_solicitation, &log("")].concat()),
@@ -299,7 +298,7 @@ impl Logged {
                 let [server, client] = ends(addresses, payload)?;
                 (client, server, TCP, None)
             }
-            (ICMPV6, &[NEIGHBOUR_SOLICITATION, ..]) => {
+            (ICMPV6, &[NEIGHBOUR_SOLICIT, ..]) => {
                 let target = Ipv6Addr::from(*payload.get(8..)?.first_chunk::<16>()?);
                 return search(addresses[0], target.into());
             }

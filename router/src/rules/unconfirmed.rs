@@ -21,8 +21,8 @@ use hostnet::nft::{
 };
 
 use super::{
-    ACK, DST_NAT, ICMP, ICMPV6, IpFamily, SYN, Side, TCP, UDP, address_of, chain, filter, flags,
-    goto, is, is_not, jump, load, lookup, rule, set, transport_bits,
+    ACK, DNS_PORT, DST_NAT, ICMP, ICMPV6, IpFamily, SYN, Side, TCP, UDP, address_of, chain, filter,
+    flags, goto, is, is_not, jump, load, lookup, rule, set, transport_bits,
 };
 
 /// The sets. Each key begins with the client's port and a port of the server, and then has the
@@ -42,7 +42,6 @@ const MIN_DROP_AGE: Duration = Duration::from_millis(200);
 const FOLLOW_NAT_FOR: Duration = Duration::from_secs(600);
 const BEFORE_RAW: i32 = -301;
 const AFTER_DNAT: i32 = -99;
-const DNS_PORT: u16 = 53;
 
 /// The first packet of a connection that has entered this node, and has not passed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

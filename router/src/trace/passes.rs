@@ -14,7 +14,7 @@ use super::gaps::Gaps;
 use super::{Ends, Kind, MAX_PASSES};
 use crate::rules::refusals::meaning;
 use crate::rules::trace::{Direction, Filter, Stage};
-use crate::rules::{ICMP, ICMPV6, SYN, TCP};
+use crate::rules::{ICMP, ICMPV6, RST, SYN, TCP};
 
 /// A packet has left the node after this time. The kernel waits 3 s for a MAC address.
 const MAX_PASS_MILLIS: u32 = 3500;
@@ -26,7 +26,6 @@ const MAX_TWINS: usize = 16;
 /// Smaller payloads fit nearly all links, in bytes.
 const LARGE_PAYLOAD: u16 = 1000;
 const FIN: u8 = 1;
-const RST: u8 = 4;
 
 /// An interface of the node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,9 +9,8 @@ use control::{StepState, TraceReport, TraceStep};
 use super::connection::{Connection, Step};
 use super::question::Owners;
 use super::{Ends, Kind, Outcome, Pass, Watched};
-use crate::connectivity::DNS_PORT;
 use crate::rules::trace::{Class, Direction, Filter};
-use crate::rules::{TCP, UDP};
+use crate::rules::{DNS_PORT, TCP, UDP};
 
 /// A packet reaches the next node within this time, and nodes agree on a moment this closely.
 const TRANSIT_MILLIS: i64 = 250;

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use hostnet::kernel::{Feature, Features};
 use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Set, Table, Verdict, padded};
 
-use super::{Enforced, NEIGHBOUR_SOLICIT, PolicyRules, is_icmpv6, jump};
+use super::{Enforced, PolicyRules, is_icmpv6, jump};
 use crate::rules::{
-    DENIED_FRAME, IpFamily, NEIGHBOUR_ADVERT, PodInterface, SECOND, Side, chain, drop_as, filter,
-    is, is_ipv6, is_not, load, lookup, octets, rule, set, vxlan_device_of,
+    DENIED_FRAME, IpFamily, NEIGHBOUR_ADVERT, NEIGHBOUR_SOLICIT, PodInterface, SECOND, Side, chain,
+    drop_as, filter, is, is_ipv6, is_not, load, lookup, octets, rule, set, vxlan_device_of,
 };
 
 /// Names of the sets.

@@ -17,11 +17,11 @@ use hostnet::nft::{Base, Chain, Expr, Field, Register, Rule, Set, Tracked, Verdi
 use super::node::TO_NODE;
 use super::roles::{End, Roles};
 use super::{
-    ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, RESET, RST, UNRECORDED,
+    ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, RESET, UNRECORDED,
     goto, has_state, is_original, is_protocol, jump, logged, of_isolated_pods, tcp_flags, tracked,
 };
 use crate::rules::{
-    ACK, DENIED_STRAY, DST_NAT, ICMP, ICMPV6, IpFamily, SYN, TCP, UDP, accept, chain, drop_as,
+    ACK, DENIED_STRAY, DST_NAT, ICMP, ICMPV6, IpFamily, RST, SYN, TCP, UDP, accept, chain, drop_as,
     flags, is, is_not, is_reply, load, lookup, rule, set, transport_bits,
 };
 
