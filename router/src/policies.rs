@@ -116,7 +116,7 @@ impl Policies {
 
     /// Everything that verdicts depend on. Policies that are only audited are left out.
     pub fn cluster(&self) -> Cluster {
-        self.cluster_of(&self.inventory.snapshot(), &self.manifests, false)
+        self.cluster_of(&self.manifests)
     }
 
     /// What the verdicts between these addresses depend on.
@@ -130,8 +130,9 @@ impl Policies {
         )
     }
 
-    fn cluster_of(&self, inventory: &Snapshot, manifests: &Manifests, audited: bool) -> Cluster {
-        self.complete(inventory.cluster(), inventory, manifests, audited)
+    fn cluster_of(&self, manifests: &Manifests) -> Cluster {
+        let inventory = self.inventory.snapshot();
+        self.complete(inventory.cluster(), &inventory, manifests, false)
     }
 
     /// Adds the policies to pods and nodes of the inventory.
@@ -191,10 +192,7 @@ impl Policies {
         let problems = all.problems().into_iter();
         let problems = problems.filter(|(name, _)| names.contains(name));
         let problems = problems.map(|(name, why)| format!("{name}: {why}"));
-        (
-            self.cluster_of(&self.inventory.snapshot(), &all, false),
-            problems.collect(),
-        )
+        (self.cluster_of(&all), problems.collect())
     }
 }
 

@@ -210,9 +210,9 @@ impl NodeHandle {
             .unwrap_or_default()
     }
 
-    /// The peers and their links; `None` if the node has stopped.
-    pub async fn linked_peers(&self, scope: Scope) -> Option<LinkedPeers> {
-        self.read(move |node, now| node.linked_peers(&scope, now))
+    /// All peers and their links; `None` if the node has stopped.
+    pub async fn linked_peers(&self) -> Option<LinkedPeers> {
+        self.read(|node, now| node.linked_peers(&Scope::All, now))
             .await
     }
 

@@ -10,7 +10,6 @@ use std::time::Instant;
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Family, Nft};
 use ipnet::IpNet;
-use node::Scope;
 use node::kernel_path::Reason;
 use node::kernel_path::direct::{Action, DirectController, Event, Table, Transmit};
 use node::kernel_path::offer::ProbeKind;
@@ -186,7 +185,7 @@ impl Keeper<'_> {
     async fn perform(&mut self, action: Action) {
         match action {
             Action::ReadPeers => {
-                if let Some(peers) = self.handles.node.linked_peers(Scope::All).await {
+                if let Some(peers) = self.handles.node.linked_peers().await {
                     let mut host = hops::host_state(self.handles);
                     if self.controller.has_adopted_routes() {
                         hops::add_removed_blocks(self.handles, &mut host).await;

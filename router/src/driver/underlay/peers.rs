@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use node::{LinkedPeers, PeerReader, Scope};
+use node::{LinkedPeers, PeerReader};
 use tokio::sync::watch;
 use wire::ethernet::IPV6_MIN_MTU;
 use wire::{Encapsulation, Link, NextHop, PeerId, Protection, Trouble, vxlan};
@@ -92,7 +92,7 @@ impl Reconciler for PeerMonitor {
         {
             return Ok(Vec::new());
         }
-        let Some(view) = self.node.linked_peers(Scope::All).await else {
+        let Some(view) = self.node.linked_peers().await else {
             return Ok(Vec::new());
         };
         let has_new_peer = self.record(&view).await?;
