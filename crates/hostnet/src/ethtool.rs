@@ -15,8 +15,6 @@ pub enum Feature {
     TxChecksum = 0x17,
     /// TCP segmentation offload.
     Tso = 0x1f,
-    /// Generic segmentation offload.
-    Gso = 0x24,
     /// Generic receive offload.
     Gro = 0x2c,
 }

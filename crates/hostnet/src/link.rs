@@ -91,9 +91,6 @@ pub struct LinkStats {
     pub tx_packets: u64,
     pub rx_bytes: u64,
     pub tx_bytes: u64,
-    pub rx_errors: u64,
-    pub tx_errors: u64,
-    pub rx_dropped: u64,
     pub tx_dropped: u64,
 }
 
@@ -383,7 +380,7 @@ impl LinkKind {
     }
 }
 
-/// The first eight counters of `struct rtnl_link_stats64`.
+/// Reads counters by their place in `struct rtnl_link_stats64`.
 fn stats(value: &[u8]) -> Option<LinkStats> {
     let counter = |place: usize| field(value, place * 8).map(u64::from_ne_bytes);
     Some(LinkStats {
@@ -391,9 +388,6 @@ fn stats(value: &[u8]) -> Option<LinkStats> {
         tx_packets: counter(1)?,
         rx_bytes: counter(2)?,
         tx_bytes: counter(3)?,
-        rx_errors: counter(4)?,
-        tx_errors: counter(5)?,
-        rx_dropped: counter(6)?,
         tx_dropped: counter(7)?,
     })
 }

@@ -23,13 +23,6 @@ mod batch;
 
 pub use batch::{Received, ReceivedMut, RecvBatch};
 
-/// Maximum number of datagrams in a train: `UDP_MAX_SEGMENTS` of kernels before 6.9. Newer kernels
-/// allow more.
-pub const MAX_SEGMENTS: usize = 64;
-
-/// Maximum payload of one send: 65,535 bytes minus the IPv4 and UDP headers.
-pub const MAX_TRAIN: usize = 65_507;
-
 /// Options of a socket.
 #[derive(Debug, Clone, Copy)]
 pub struct UdpOptions {
@@ -225,7 +218,7 @@ impl UdpSocket {
 
     /// Sends bytes to one destination, split into datagrams of `segment` bytes. The last may be
     /// shorter. If `segment` is 0 or at least the total length, one datagram is sent. The limits
-    /// are [`MAX_SEGMENTS`] and [`MAX_TRAIN`].
+    /// are 65,507 bytes, and 64 datagrams before Linux 6.9 (`UDP_MAX_SEGMENTS`).
     ///
     /// An error means that nothing was sent, so a retry does not duplicate datagrams. `WouldBlock`
     /// means that the send buffer is full. For EIO (no checksum offload) and EINVAL or EMSGSIZE

@@ -257,15 +257,6 @@ impl Netlink {
         self.set(format_args!("rename interface {index} to {name}"), message)
     }
 
-    /// Moves an interface to another namespace, where its index may change.
-    pub fn move_to_ns(&mut self, index: u32, ns: &NetNs) -> Result<(), NetlinkError> {
-        let message = with(index, namespace(ns));
-        self.set(
-            format_args!("move interface {index} to another namespace"),
-            message,
-        )
-    }
-
     /// Sets whether the bridge may send frames back through the port they came from.
     pub fn set_hairpin(&mut self, index: u32, on: bool) -> Result<(), NetlinkError> {
         let message = RouteNetlinkMessage::NewLink(with(index, hairpin(on)));

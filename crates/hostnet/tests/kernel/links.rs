@@ -174,8 +174,8 @@ fn a_bridge_keeps_its_address_and_mtu_when_ports_join() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
-fn a_link_is_changed_and_moved() {
-    let (a, b, made) = pair(&[], &[]);
+fn a_link_is_changed() {
+    let (a, _b, made) = pair(&[], &[]);
     let mut netlink = a.netlink();
     let bridge = netlink.add_bridge("br", &BridgeOptions::default()).unwrap();
     netlink.set_master(made.host, Some(bridge)).unwrap();
@@ -198,16 +198,6 @@ fn a_link_is_changed_and_moved() {
     netlink.rename(made.host, "a1").unwrap();
     let link = netlink.link("a1").unwrap().unwrap();
     assert_eq!((link.master, link.alias, link.up), (None, None, false));
-    netlink.move_to_ns(made.host, &b.ns).unwrap();
-    assert_eq!(netlink.link("a1").unwrap(), None);
-    let names: Vec<_> = b
-        .netlink()
-        .links()
-        .unwrap()
-        .into_iter()
-        .map(|link| link.name)
-        .collect();
-    assert!(names.contains(&"a1".to_owned()), "{names:?}");
 }
 
 #[test]

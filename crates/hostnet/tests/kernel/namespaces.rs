@@ -132,7 +132,6 @@ fn sysctls_are_those_of_the_namespace() {
 #[ignore = "needs namespaces: .ci/test"]
 fn tests_run_with_the_capabilities_they_need() {
     assert!(caps::has_net_admin());
-    assert!(caps::has_sys_admin());
     Netlink::open().unwrap();
 }
 
