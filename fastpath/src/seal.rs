@@ -144,11 +144,6 @@ impl SealKey {
         self.epoch
     }
 
-    /// The cipher.
-    pub fn cipher(&self) -> Cipher {
-        self.cipher
-    }
-
     /// Number of datagrams sealed so far.
     pub fn sealed(&self) -> u64 {
         let counters = self.state[..Self::WORDS].iter().step_by(STRIDE);
