@@ -115,11 +115,6 @@ impl Delta {
         self.universe
     }
 
-    /// The roster entries.
-    pub fn roster(&self) -> &Roster {
-        &self.roster
-    }
-
     /// The claims, ordered by address.
     pub fn segments(&self) -> &[Segment] {
         &self.segments
