@@ -10,7 +10,7 @@ pub(crate) const HELM: (&str, usize) = ("Helm", 0);
 pub(crate) const INSTALL: (&str, usize) = ("The manifest", 0);
 pub(crate) const ENCRYPTION: (&str, usize) = ("Encryption", 0);
 pub(crate) const DUAL_STACK: (&str, usize) = ("Dual-stack", 0);
-pub(crate) const SURGE: (&str, usize) = ("Updating", 0);
+pub(crate) const SURGE: (&str, usize) = ("Updating", 1);
 pub(crate) const REMOVE: (&str, usize) = ("Uninstall", 0);
 pub(crate) const CLEAN_NODE: (&str, usize) = ("Uninstall", 1);
 
