@@ -100,10 +100,10 @@ struct BuildArgs {
     /// Give the routers a password, so that they encrypt what pods send to other nodes
     #[arg(long)]
     encrypt: bool,
-    /// Enforce the network policies in this file, and show who reaches whom. Pods in the file
-    /// replace those of the lab
+    /// Enforce the network policies in this file, and show who reaches whom. The lab gets the pods
+    /// of the file's Deployments and other workloads, or else of its selectors. Can be repeated
     #[arg(long, value_name = "FILE")]
-    policy: Option<PathBuf>,
+    policy: Vec<PathBuf>,
     /// Log level of the routers, as in `weft run`; the ends of their logs are shown after a failure
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<String>,
@@ -483,11 +483,16 @@ impl BuildArgs {
     }
 
     fn options(&self, detached: bool) -> anyhow::Result<WorldOptions> {
-        let policies = self.policy.as_deref().map(PolicyFile::read).transpose()?;
+        let policies = (!self.policy.is_empty()).then(|| PolicyFile::read(&self.policy));
+        let policies = policies.transpose()?;
         let named = policies.as_ref().map_or(0, |policies| policies.pods.len());
         let pods = match u16::try_from(named.div_ceil(usize::from(self.nodes))) {
-            Ok(0) | Err(_) => self.pods,
-            Ok(pods) => pods,
+            Ok(0) => self.pods,
+            Ok(pods @ ..=MAX_PODS) => pods,
+            _ => bail!(
+                "--policy has {named} pods, and a node takes {MAX_PODS}: use --nodes {}",
+                named.div_ceil(usize::from(MAX_PODS))
+            ),
         };
         Ok(WorldOptions {
             layout: Layout {

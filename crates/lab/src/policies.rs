@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use control::{PORT_LABEL, PolicyQuestion};
-use policy::MAX_TEXT;
+use policy::{MAX_TEXT, Protocol};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use self::examples::Policies;
 use super::layout::{Layout, MAX_NODES, MAX_PODS, PodLayout};
 use super::probe::arrivals::{self, Attempt};
 use super::probe::reach::{self, Service};
@@ -19,12 +20,24 @@ use super::progress::Progress;
 use super::table::{Align, Table};
 use super::world::{Pod, World};
 
-/// A file with policies, and perhaps pods.
+mod examples;
+#[cfg(test)]
+mod tests;
+mod workloads;
+
+/// The namespace of the lab's usual pods.
+const NAMESPACE: &str = "lab";
+/// The port of a pod whose manifest names none.
+const DEFAULT_PORT: u16 = 80;
+/// The most pods of a lab.
+const MAX_IDENTITIES: usize = MAX_NODES as usize * MAX_PODS as usize;
+
+/// Manifests with policies, and perhaps workloads.
 #[derive(Debug, Clone)]
 pub struct PolicyFile {
     /// The pods of the lab. Without any, it has its usual ones.
     pub pods: Vec<Identity>,
-    /// Everything else.
+    /// The policies and namespaces.
     manifests: Vec<Value>,
 }
 
@@ -101,38 +114,28 @@ impl PolicyFile {
     /// Reads manifests as `kubectl apply` takes them.
     ///
     /// # Errors
-    /// The file cannot be read, is too large, is not YAML, or has too many pods.
-    pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let mut text = Vec::new();
-        fs::File::open(path)
-            .and_then(|file| file.take(MAX_TEXT as u64 + 1).read_to_end(&mut text))
-            .with_context(|| format!("cannot read {}", path.display()))?;
-        if text.len() > MAX_TEXT {
-            bail!(
-                "{} has more than {MAX_TEXT} bytes: use a smaller file",
-                path.display()
-            );
+    /// A file cannot be read, is too large or is not YAML, or a workload is invalid.
+    pub fn read(paths: &[impl AsRef<Path>]) -> anyhow::Result<Self> {
+        let mut manifests = Vec::new();
+        for path in paths {
+            manifests.extend(documents(path.as_ref())?);
         }
-        let documents = policy::documents(&policy::text(&text))
-            .with_context(|| format!("{} is not valid YAML", path.display()))?;
-        let (pods, manifests): (Vec<_>, Vec<_>) = documents
-            .into_iter()
-            .partition(|document| document["kind"] == "Pod");
-        let most = usize::from(MAX_NODES * MAX_PODS);
-        if pods.len() > most {
-            bail!(
-                "{} has {} pods: a lab has at most {most}",
-                path.display(),
-                pods.len()
-            );
+        Self::of(manifests)
+    }
+
+    fn of(mut manifests: Vec<Value>) -> anyhow::Result<Self> {
+        let mut pods = workloads::pods(&manifests)?;
+        manifests.retain(|manifest| !policy::is_unrelated(manifest));
+        let policies = Policies::of(&manifests);
+        if pods.is_empty() && !policies.cover(NAMESPACE) {
+            pods = policies.examples(&mut manifests);
         }
-        let pods = pods.iter().map(Identity::of);
-        Ok(Self {
-            pods: pods
-                .collect::<Result<_, _>>()
-                .with_context(|| path.display().to_string())?,
-            manifests,
-        })
+        if pods.iter().all(|pod| pod.ports.is_empty()) {
+            for pod in &mut pods {
+                policies.add_ports(pod);
+            }
+        }
+        Ok(Self { pods, manifests })
     }
 
     /// Writes the policies where routers read them. Returns the directory.
@@ -167,68 +170,69 @@ impl Identity {
             ("node", format!("node{}", pod.node)),
         ];
         Self {
-            namespace: "lab".to_owned(),
+            namespace: NAMESPACE.to_owned(),
             name: pod.name.clone(),
             labels: labels.map(|(key, value)| (key.to_owned(), value)).into(),
             ports: vec![Port {
                 udp: false,
-                number: 80,
+                number: DEFAULT_PORT,
             }],
         }
     }
 
-    fn of(manifest: &Value) -> anyhow::Result<Self> {
-        let metadata = &manifest["metadata"];
-        let name = metadata["name"]
-            .as_str()
-            .context("a Pod has no metadata.name")?;
-        let mut labels: BTreeMap<String, String> = match &metadata["labels"] {
-            Value::Null => BTreeMap::new(),
-            labels => serde_json::from_value(labels.clone()).with_context(|| {
-                format!("invalid labels {labels} of Pod {name}: write each value in quotes")
-            })?,
-        };
-        let containers = manifest["spec"]["containers"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        let listed = containers
-            .filter_map(|container| container["ports"].as_array())
-            .flatten();
-        let mut ports = Vec::new();
-        for port in listed {
-            let number = &port["containerPort"];
-            let valid = number
-                .as_u64()
-                .and_then(|number| u16::try_from(number).ok());
-            let valid = valid.filter(|number| *number > 0).with_context(|| {
-                format!("invalid containerPort {number} of Pod {name}: must be from 1 to 65535")
-            })?;
-            let protocol = port["protocol"].as_str().unwrap_or("TCP");
-            // Without Kubernetes, routers know the names of ports from labels.
-            if let Some(port) = port["name"].as_str() {
-                labels.insert(format!("{PORT_LABEL}{port}"), format!("{protocol}/{valid}"));
-            }
-            match protocol {
-                "TCP" | "UDP" => ports.push(Port {
-                    udp: protocol == "UDP",
-                    number: valid,
-                }),
-                // Policies may name the port, but the lab cannot try it.
-                "SCTP" => {}
-                _ => bail!("invalid protocol {protocol} of Pod {name}: must be TCP, UDP or SCTP"),
-            }
-        }
-        Ok(Self {
-            namespace: metadata["namespace"]
-                .as_str()
-                .unwrap_or("default")
-                .to_owned(),
-            name: name.to_owned(),
-            labels,
-            ports,
-        })
+    fn label(&mut self, key: &str, value: String) {
+        self.labels.insert(key.to_owned(), value);
     }
+
+    fn serve(&mut self, name: Option<&str>, protocol: Protocol, number: u16) {
+        // Without Kubernetes, routers know the names of ports from labels.
+        if let Some(name) = name {
+            self.label(
+                &format!("{PORT_LABEL}{name}"),
+                format!("{protocol}/{number}"),
+            );
+        }
+        let udp = protocol == Protocol::Udp;
+        let port = Port { udp, number };
+        // Policies may name an SCTP port, but the lab cannot try it.
+        if (udp || protocol == Protocol::Tcp) && !self.ports.contains(&port) {
+            self.ports.push(port);
+        }
+    }
+
+    /// Appends the pod, under a name that no other has.
+    fn add_to(mut self, pods: &mut Vec<Self>) {
+        self.name = unused_name(&self.name, |name| {
+            let mut pods = pods.iter();
+            pods.any(|pod| pod.namespace == self.namespace && pod.name == name)
+        });
+        pods.push(self);
+    }
+}
+
+/// `base`, or else `base-2`, `base-3` and so on.
+fn unused_name(base: &str, is_used: impl Fn(&str) -> bool) -> String {
+    let (mut name, mut number) = (base.to_owned(), 1);
+    while is_used(&name) {
+        number += 1;
+        name = format!("{base}-{number}");
+    }
+    name
+}
+
+fn documents(path: &Path) -> anyhow::Result<Vec<Value>> {
+    let mut text = Vec::new();
+    fs::File::open(path)
+        .and_then(|file| file.take(MAX_TEXT as u64 + 1).read_to_end(&mut text))
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    if text.len() > MAX_TEXT {
+        bail!(
+            "{} has more than {MAX_TEXT} bytes: use a smaller file",
+            path.display()
+        );
+    }
+    policy::documents(&policy::text(&text))
+        .with_context(|| format!("{} is not valid YAML", path.display()))
 }
 
 impl std::fmt::Display for Identity {
@@ -416,9 +420,9 @@ pub(super) fn render(matrix: &Matrix) -> String {
         text += &format!("\nPROBLEM: {problem}\n");
     }
     if matrix.connections.is_empty() {
-        text += "\nNo pod in the file has a containerPort, so there is nothing to connect to.\n";
+        text += "\nThere is nothing to connect to: add a second workload, or a Service.\n";
     } else if matrix.connections.iter().all(|one| one.no_policy) {
-        text += "\nNo policy applies to these pods. Without Pods in the file, their namespace is lab.\n";
+        text += "\nNo policy applies to these pods: compare its namespace and podSelector with theirs.\n";
     } else if matrix.ok {
         text += "\nOK: the kernel did what the policies say.\n";
     }

@@ -39,7 +39,8 @@ impl Selector {
             .all(|requirement| requirement.operator.accepts(labels.get(&requirement.key)))
     }
 
-    pub(crate) fn requirements(&self) -> impl Iterator<Item = &Requirement> {
+    /// What it requires, in the order of the keys.
+    pub fn requirements(&self) -> impl Iterator<Item = &Requirement> {
         self.0.iter()
     }
 

@@ -393,6 +393,35 @@ fn running_lab_can_be_used_and_removed() {
     assert!(!gone.status.success() && text(&gone.stderr).contains("weft lab up"));
 }
 
+/// The application and its policy are in two files, and neither names a namespace.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn policies_are_tried_with_the_manifests_of_a_tutorial() {
+    let turn = Turn::take();
+    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
+    let [app, policy] = ["app", "db-policy"].map(|name| format!("{examples}/{name}.yaml"));
+    let denied = |files: &[&str]| {
+        let output = weft(&[&["lab", "--json", "--nodes", "2"], files].concat());
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        let matrix: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let connections = matrix["connections"].as_array().unwrap().iter();
+        let denied = connections.filter(|one| one["reached"] == false);
+        let words = |one: &Value| ["from", "to", "port"].map(|key| one[key].to_string());
+        Vec::from_iter(denied.map(|one| words(one).join(" ").replace('"', "")))
+    };
+
+    assert_eq!(
+        denied(&["--policy", &app, "--policy", &policy]),
+        ["default/web default/db tcp/5432"]
+    );
+    let alone = denied(&["--policy", &policy]);
+    let is_denied = |connection: &str| alone.iter().any(|one| one == connection);
+    assert!(is_denied("default/other default/db tcp/5432"), "{alone:?}");
+    assert!(is_denied("default/api default/db tcp/80"), "{alone:?}");
+    assert!(!is_denied("default/api default/db tcp/5432"), "{alone:?}");
+    turn.assert_nothing_left();
+}
+
 /// Each pod gives the name `http` to another port. A rule with this name opens the receiver's.
 #[test]
 #[ignore = "needs namespaces: .ci/run"]

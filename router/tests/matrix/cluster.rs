@@ -350,7 +350,7 @@ impl Cluster {
 fn policy() -> Result<PolicyFile> {
     let file = tempfile::NamedTempFile::new()?;
     fs::write(&file, POLICY)?;
-    PolicyFile::read(file.path())
+    PolicyFile::read(&[file.path()])
 }
 
 /// The router's arguments. The world adds the password and the policies, which turn the guard on.

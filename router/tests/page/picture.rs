@@ -106,7 +106,7 @@ fn lab() -> World {
         cni: None,
         detached: false,
         supervised: false,
-        policies: Some(PolicyFile::read(file.path()).unwrap()),
+        policies: Some(PolicyFile::read(&[file.path()]).unwrap()),
         encrypted: false,
         router_args: Vec::new(),
     };

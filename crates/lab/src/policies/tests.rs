@@ -1,0 +1,209 @@
+use policy::{Labels, NAMESPACE_NAME, Namespaces, NetworkPolicy, Peer, PodSelector};
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+use proptest::sample::select;
+use serde_json::json;
+
+use super::*;
+
+fn read(text: &str) -> anyhow::Result<PolicyFile> {
+    PolicyFile::of(policy::documents(text).unwrap())
+}
+
+/// Each pod with its ports.
+fn pods(text: &str) -> Vec<String> {
+    let pods = read(text).unwrap().pods.into_iter();
+    pods.map(|pod| {
+        let ports = pod.ports.iter().map(|port| format!(" {port}"));
+        format!("{pod}{}", String::from_iter(ports))
+    })
+    .collect()
+}
+
+fn workload(kind: &str, name: &str, spec: &str) -> String {
+    format!(
+        "{{kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec} template: {{metadata: \
+         {{labels: {{app: {name}}}}}, spec: {{containers: [{{ports: [{{containerPort: 1}}]}}]}}}}}}}}\n---\n"
+    )
+}
+
+#[test]
+fn workloads_get_the_pods_that_policies_can_tell_apart() {
+    for (kind, spec, expected) in [
+        ("Deployment", "", &["a"][..]),
+        ("Deployment", "replicas: 500,", &["a", "a-2"]),
+        ("ReplicaSet", "replicas: 2,", &["a", "a-2"]),
+        ("ReplicationController", "replicas: 1,", &["a"]),
+        ("Deployment", "replicas: 0,", &[]),
+        ("DaemonSet", "", &["a", "a-2"]),
+        ("StatefulSet", "replicas: 3,", &["a-0", "a-1", "a-2"]),
+        ("Job", "", &["a"]),
+    ] {
+        let expected = expected.iter().map(|name| format!("default/{name} tcp/1"));
+        let found = pods(&workload(kind, "a", spec));
+        assert_eq!(found, Vec::from_iter(expected), "{kind} {spec}");
+    }
+    let set = read(&workload("StatefulSet", "db", "replicas: 2,")).unwrap();
+    let labels = &set.pods[1].labels;
+    assert_eq!(labels["statefulset.kubernetes.io/pod-name"], "db-1");
+    assert_eq!(labels["app"], "db");
+}
+
+#[test]
+fn pods_are_in_the_namespace_of_their_workload() {
+    let text = "
+kind: CronJob
+metadata: {name: backup, namespace: shop}
+spec: {jobTemplate: {spec: {template: {metadata: {creationTimestamp: null}}}}}
+---
+{kind: Pod, metadata: {name: agent}, spec: {hostNetwork: true}}
+---
+{kind: Pod, metadata: {generateName: once-, namespace: ''}}
+---
+{kind: ConfigMap, metadata: {name: settings}}";
+    assert_eq!(pods(text), ["shop/backup tcp/80", "default/once tcp/80"]);
+}
+
+#[test]
+fn names_stay_unique() {
+    let twice = workload("Deployment", "a", "").repeat(2);
+    assert_eq!(pods(&twice), ["default/a tcp/1"]);
+    let kinds = twice + &workload("Job", "a", "");
+    assert_eq!(pods(&kinds), ["default/a tcp/1", "default/a-2 tcp/1"]);
+}
+
+#[test]
+fn services_add_ports_to_the_pods_that_they_select() {
+    let service = |metadata: &str, spec: &str| {
+        format!("{{kind: Service, metadata: {{name: s, {metadata}}}, spec: {{{spec}}}}}\n---\n")
+    };
+    let text = [
+        service(
+            "",
+            "selector: {app: a}, ports: [{port: 1}, {port: 2, targetPort: 3}, \
+             {port: 4, targetPort: http}, {port: 5, protocol: UDP}, {port: 6, protocol: SCTP}]",
+        ),
+        service("namespace: x", "selector: {app: a}, ports: [{port: 7}]"),
+        service("", "ports: [{port: 8}]"),
+        workload("Deployment", "a", ""),
+        workload("Deployment", "b", ""),
+    ];
+    assert_eq!(
+        pods(&text.concat()),
+        ["default/a tcp/1 tcp/3 udp/5", "default/b tcp/1"]
+    );
+}
+
+#[test]
+fn errors_name_the_workload_and_the_field() {
+    let good = workload("Deployment", "a", "");
+    for (text, expected) in [
+        (
+            good.replace("template", "templat"),
+            "Deployment a has no spec.template",
+        ),
+        (
+            good.replace("Port: 1", "Port: 70000"),
+            "Deployment a: invalid containerPort 70000",
+        ),
+        (
+            good.replace("app: a", "version: 1"),
+            "Deployment a: invalid labels {\"version\":1}",
+        ),
+        (
+            good.replace("name: a", r#"name: "a;\e""#),
+            r#"invalid Deployment: metadata.name is "a;\u001b""#,
+        ),
+        (
+            workload("Deployment", "a", "replicas: two,"),
+            "Deployment a: invalid replicas \"two\"",
+        ),
+        (
+            workload("StatefulSet", "a", "replicas: 4000000000,"),
+            "a lab has at most 1024 pods",
+        ),
+    ] {
+        let error = format!("{:#}", read(&text).unwrap_err());
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn policies_for_the_usual_pods_keep_them() {
+    for text in [
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+         metadata: {name: a, namespace: lab}, spec: {podSelector: {}}}",
+        "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, \
+         metadata: {name: a}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}}}}",
+    ] {
+        let file = read(text).unwrap();
+        assert!(Policies::of(&file.manifests).cover(NAMESPACE), "{text}");
+        assert_eq!(file.pods, []);
+    }
+}
+
+fn selector() -> impl Strategy<Value = Value> {
+    let values = select(&["web", "DB", "true", "a.b"][..]);
+    let labels = btree_map(select(&["app", "example.com/role"][..]), values, 0..3);
+    let expression = select(vec![
+        json!({ "key": "tier", "operator": "In", "values": ["x", "y"] }),
+        json!({ "key": "tier", "operator": "NotIn", "values": ["x"] }),
+        json!({ "key": "tier", "operator": "Exists" }),
+        json!({ "key": "tier", "operator": "DoesNotExist" }),
+    ]);
+    (labels, vec(expression, 0..2))
+        .prop_map(|(labels, more)| json!({ "matchLabels": labels, "matchExpressions": more }))
+}
+
+fn peer() -> impl Strategy<Value = Value> {
+    let named = json!({ "matchLabels": { NAMESPACE_NAME: "ops" } });
+    let namespaces = proptest::option::of(prop_oneof![selector(), Just(named)]);
+    (selector(), namespaces).prop_map(|(pods, namespaces)| match namespaces {
+        Some(namespaces) => json!({ "podSelector": pods, "namespaceSelector": namespaces }),
+        None => json!({ "podSelector": pods }),
+    })
+}
+
+/// Whether the selector matches one of the pods.
+fn selects(selector: &PodSelector, file: &PolicyFile) -> bool {
+    file.pods.iter().any(|pod| {
+        let mut manifests = file.manifests.iter();
+        let declared = manifests
+            .find(|one| one["kind"] == "Namespace" && one["metadata"]["name"] == pod.namespace);
+        let labels = declared.map_or_else(Labels::new, |one| policy::namespace(one).0);
+        let is_inside = match &selector.namespaces {
+            Namespaces::Named(name) => *name == pod.namespace,
+            Namespaces::Labelled(selector) => selector.matches(&labels),
+        };
+        is_inside && selector.pods.matches(&pod.labels)
+    })
+}
+
+proptest! {
+    #[test]
+    fn a_policy_without_workloads_gets_a_pod_for_each_selector(
+        subject in selector(),
+        peers in vec(peer(), 1..4),
+    ) {
+        let manifest = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "a" },
+            "spec": { "podSelector": subject, "ingress": [{ "from": peers, "ports": [{ "port": 5432 }] }] },
+        });
+        let policy = NetworkPolicy::try_from(manifest.clone()).unwrap();
+        let file = PolicyFile::of(vec![manifest]).unwrap();
+
+        let subject = PodSelector { namespaces: Namespaces::Named(policy.namespace), pods: policy.pods };
+        prop_assert!(selects(&subject, &file), "{file:?}");
+        for peer in &policy.ingress.unwrap()[0].peers {
+            prop_assert!(matches!(peer, Peer::Pods(peer) if selects(peer, &file)), "{peer:?} {file:?}");
+        }
+        let names: HashSet<_> = file.pods.iter().map(ToString::to_string).collect();
+        prop_assert_eq!(names.len(), file.pods.len());
+        for namespace in &file.manifests[1..] {
+            prop_assert_eq!(policy::namespace(namespace).1, []);
+        }
+        for pod in &file.pods {
+            prop_assert_eq!(Vec::from_iter(pod.ports.iter().map(|port| port.number)), [80, 5432]);
+        }
+    }
+}
