@@ -167,6 +167,7 @@ fn signatures(c: &mut Criterion) {
         version: "0.1.0".to_owned(),
         sleeve_port: 6783,
         seen: None,
+        is_target: false,
     };
     let mesh = Mesh::new(Config::new(me, 1), Duration::ZERO);
     let own = mesh.entries().next().expect("a node has an entry");

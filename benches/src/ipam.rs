@@ -80,6 +80,7 @@ fn config() -> anyhow::Result<::node::Config> {
         version: "bench".to_owned(),
         sleeve_port: 0,
         seen: None,
+        is_target: false,
     };
     let addresses = AddressConfig {
         start: RangeStart::IfNone { named: true },

@@ -263,6 +263,7 @@ fn mesh() -> Mesh {
         version: "0.1.0".to_owned(),
         sleeve_port: 6783,
         seen: None,
+        is_target: false,
     };
     let mut config = Config::new(me, 1);
     config.signer = Some(signer());

@@ -40,6 +40,7 @@ fn hello(n: usize) -> Hello {
         version: String::new(),
         sleeve_port: 6783,
         seen: None,
+        is_target: false,
     }
 }
 

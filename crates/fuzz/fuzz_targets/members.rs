@@ -28,6 +28,7 @@ static SIGNED: LazyLock<Members> = LazyLock::new(|| {
         version: String::new(),
         sleeve_port: 6783,
         seen: None,
+        is_target: false,
     };
     let mut config = Config::new(me, 1);
     config.signer = Some(signer);

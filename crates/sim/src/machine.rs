@@ -203,6 +203,7 @@ pub fn hello(number: usize, key: u64) -> Hello {
         version: "sim".to_owned(),
         sleeve_port: SLEEVE_PORT,
         seen: None,
+        is_target: false,
     }
 }
 

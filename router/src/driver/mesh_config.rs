@@ -30,6 +30,7 @@ pub(crate) fn mesh_config(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         sleeve_port: settings.sleeve_port,
         seen: None,
+        is_target: false,
     };
     let mut config = Config::new(me, random::number()?);
     config.signer = Some(Signer::new(identity.private, random::bytes()?));

@@ -45,6 +45,7 @@ fn hello(number: u8) -> Hello {
         version: "test".into(),
         sleeve_port: 0,
         seen: None,
+        is_target: false,
     }
 }
 

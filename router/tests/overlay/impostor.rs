@@ -70,6 +70,7 @@ impl Member {
             version: "hostile".to_owned(),
             sleeve_port: 6783,
             seen: None,
+            is_target: false,
         };
         let mut config = Config::new(me, 1);
         config.signer = Some(Signer::new(private, [1; 32]));

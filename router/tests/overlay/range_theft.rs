@@ -63,6 +63,7 @@ async fn take_part(target: SocketAddr, payload: Vec<u8>, stop: &AtomicBool) {
         version: "evil".to_owned(),
         sleeve_port: 0,
         seen: None,
+        is_target: false,
     };
     let mut config = mesh::Config::new(me, 1);
     config.targets = vec![target.to_string().parse().unwrap()];

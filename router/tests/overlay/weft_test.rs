@@ -319,6 +319,7 @@ fn i6_tests_work_during_a_flood_of_test_messages() {
                 version: "test".into(),
                 sleeve_port: 0,
                 seen: None,
+                is_target: false,
             };
             let mut config = mesh::Config::new(me, 1);
             config.signer = Some(signer);

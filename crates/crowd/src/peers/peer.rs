@@ -107,6 +107,7 @@ impl Peer {
             version: VERSION.to_owned(),
             sleeve_port: Port::Sleeve.number(),
             seen,
+            is_target: false,
         }
     }
 

@@ -157,9 +157,14 @@ impl Core {
 
     /// Sends the preamble, any credentials, and the Hello, which includes the observed address of
     /// the other side.
-    pub(crate) fn send_hello(&mut self, conn: ConnId, remote: std::net::SocketAddr) {
+    pub(crate) fn send_hello(
+        &mut self,
+        conn: ConnId,
+        remote: std::net::SocketAddr,
+        is_target: bool,
+    ) {
         let mut hello = self.config.me.clone();
-        hello.seen = Some(remote);
+        (hello.seen, hello.is_target) = (Some(remote), is_target);
         let mut bytes = preamble().to_vec();
         if let Some(credentials) = self.config.members.credentials(self.me()) {
             emit(&Message::Credentials(Box::new(credentials)), &mut bytes);

@@ -86,6 +86,13 @@ impl Dialler {
         targets.filter_map(|(target, entry)| (!entry.remembered).then_some(target))
     }
 
+    /// Whether this connection, which is still in its handshake, leads to one of them.
+    pub(crate) fn has_dialled_target(&self, core: &Core, conn: ConnId) -> bool {
+        let dialled = core.neighbours.get(conn).and_then(|c| c.dialled.as_ref());
+        let entry = dialled.and_then(|target| self.table.target(target));
+        entry.is_some_and(|entry| !entry.remembered)
+    }
+
     /// The node that has answered at a target last, also before the restart.
     pub(crate) fn peer_at(&self, core: &Core, target: &Target) -> Option<PeerId> {
         let stored = || core.config.target_peers.get(target).copied();
@@ -305,7 +312,7 @@ impl Dialler {
         self.table.end();
         core.timers
             .set(Timer::Connection(conn), now + core.config.timing.handshake);
-        core.send_hello(conn, remote);
+        core.send_hello(conn, remote, self.has_dialled_target(core, conn));
         self.dial_waiting(core, now);
     }
 

@@ -40,6 +40,8 @@ pub struct Hello {
     pub sleeve_port: u16,
     /// The receiver's address as observed by the sender: the dialled address or the source address.
     pub seen: Option<SocketAddr>,
+    /// Whether the sender has dialled a target that its operator named, not an address from gossip.
+    pub is_target: bool,
 }
 
 /// Why a Hello is invalid.
@@ -82,6 +84,7 @@ impl Hello {
             version: printable(&self.version, MAX_VERSION_TEXT),
             sleeve_port: self.sleeve_port.into(),
             seen: self.seen.as_ref().map(Address::new),
+            is_target: self.is_target,
         }
     }
 
@@ -108,6 +111,7 @@ impl Hello {
             version: printable(&hello.version, MAX_VERSION_TEXT),
             sleeve_port: port("sleeve_port", hello.sleeve_port)?,
             seen: hello.seen.as_ref().and_then(Address::read),
+            is_target: hello.is_target,
         })
     }
 }

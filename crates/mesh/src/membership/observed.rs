@@ -18,6 +18,8 @@ pub(crate) struct ObservedAddresses {
     own: Vec<IpAddr>,
     /// Those in the network that the operator has chosen, if that is known.
     pub(crate) preferred: Vec<IpAddr>,
+    /// This node's address on the first connection to a target, whichever side has dialled.
+    at_target: Option<IpAddr>,
 }
 
 #[derive(Debug)]
@@ -46,9 +48,19 @@ impl ObservedAddresses {
         self.own.contains(&ip)
     }
 
-    /// Interface addresses for control connections on `port`, with the preferred ones first. Otherwise
-    /// the first observations stand for the operator's choice, which counts more than the default
-    /// route. Empty until an address was observed, and if the only address was observed.
+    /// Records this node's address on a connection to a target. Returns whether it is the first.
+    pub(crate) fn note_target(&mut self, ip: IpAddr) -> bool {
+        let is_first = self.at_target.is_none() && !is_local(ip);
+        if is_first {
+            self.at_target = Some(ip);
+        }
+        is_first
+    }
+
+    /// Interface addresses for control connections on `port`, with the preferred ones first. Then
+    /// comes the family of the targets, because peers that redial a node try all its addresses.
+    /// Observed addresses count more than the default route. Empty until an address was observed,
+    /// and if the only address was observed.
     pub(crate) fn interfaces(&self, port: u16) -> Vec<SocketAddr> {
         if self.seen.is_empty() || port == 0 {
             return Vec::new();
@@ -64,12 +76,12 @@ impl ObservedAddresses {
         if all.len() == 1 && known == 1 {
             return Vec::new();
         }
-        let has_first_family =
-            |address: &SocketAddr| address.is_ipv4() == self.seen[0].address.is_ipv4();
+        // Routers of 0.3 do not say what they have dialled.
+        let first = self.at_target.unwrap_or(self.seen[0].address.ip());
         all.sort_by_key(|address| {
             (
                 !self.preferred.contains(&address.ip()),
-                !has_first_family(address),
+                address.is_ipv4() != first.is_ipv4(),
             )
         });
         all.truncate(MAX_ADDRESSES);

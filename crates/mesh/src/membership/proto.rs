@@ -30,6 +30,8 @@ pub(crate) struct Hello {
     pub(crate) sleeve_port: u32,
     #[prost(message, optional, tag = "11")]
     pub(crate) seen: Option<Address>,
+    #[prost(bool, tag = "12")]
+    pub(crate) is_target: bool,
 }
 
 /// The part of an entry after identity, version and run ID.

@@ -167,6 +167,7 @@ mod tests {
             version: "test".to_owned(),
             sleeve_port: 6783,
             seen: None,
+            is_target: false,
         };
         let mut config = Config::new(me, 1);
         config.signer = Some(signer);

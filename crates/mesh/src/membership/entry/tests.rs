@@ -60,6 +60,7 @@ pub(crate) fn node(number: u8, run: u64) -> Hello {
         version: "test".into(),
         sleeve_port: 6783,
         seen: None,
+        is_target: false,
     }
 }
 

@@ -38,6 +38,7 @@ fn hello() -> impl Strategy<Value = Hello> {
             version,
             sleeve_port: sleeve,
             seen,
+            is_target: run % 2 == 1,
         },
     )
 }

@@ -50,7 +50,7 @@ impl Objection {
 impl Mesh {
     pub(super) fn accepted(&mut self, conn: ConnId, remote: SocketAddr, now: Duration) {
         self.core.counters.accepted += 1;
-        self.core.send_hello(conn, remote);
+        self.core.send_hello(conn, remote, false);
         if self.core.has_left() {
             // The connection was never stored, so closing it needs nothing else.
             let refusal = Refusal::new(RefusalCode::Leaving, "this node has left the network");
@@ -249,7 +249,9 @@ impl Mesh {
                 (SocketAddr::new(seen.ip(), port), false)
             }
         };
-        if self.core.observed.note(address, reached, now) {
+        let is_target = hello.is_target || self.dialler.has_dialled_target(&self.core, conn);
+        let has_new_family = is_target && self.core.observed.note_target(address.ip());
+        if self.core.observed.note(address, reached, now) || has_new_family {
             if self.core.roster.own().addresses.is_empty() {
                 // Only neighbours know this node's address so far.
                 self.own.changed_much(&mut self.core, now);

@@ -296,3 +296,47 @@ fn node_dials_at_once_from_a_new_address() {
         assert!(bench.next_dial(S(1) / 10).is_some(), "{tenths}");
     }
 }
+
+/// Peers redial a reinstalled node at any of its addresses, and at their target.
+#[test]
+fn the_family_of_targets_comes_first_in_any_order_of_connections() {
+    let own: [SocketAddr; 2] = [address(5), "[fd00::5]:6783".parse().unwrap()];
+    for (target, other) in [(own[0], own[1]), (own[1], own[0])] {
+        for order in [[target, other], [other, target]] {
+            let mut bench = Bench::new(&[]);
+            bench.input(Input::Addresses(own.map(|one| one.ip()).into()));
+            // The second time, the address is known already.
+            let dials = order.map(|seen| (seen, false)).into_iter();
+            for (number, (seen, is_target)) in (1..).zip(dials.chain([(target, true)])) {
+                bench.peer(&Hello {
+                    seen: Some(seen),
+                    is_target,
+                    ..node(number, 1)
+                });
+                bench.wait(S(2));
+            }
+            let published = &bench.mesh.core.roster.own().interfaces;
+            assert_eq!(published[..], [target, other], "{order:?}");
+        }
+    }
+}
+
+#[test]
+fn a_hello_says_whether_a_target_was_dialled() {
+    let says = |bench: &mut Bench, conn| {
+        let remote = address(2);
+        bench.input(Input::Dialled { conn, remote });
+        let mut messages = bench.messages(conn).into_iter();
+        messages.any(|message| matches!(message, Message::Hello(hello) if hello.is_target))
+    };
+    let mut bench = Bench::new(&["seed"]);
+    let (conn, _) = bench.next_dial(S(5)).unwrap();
+    assert!(says(&mut bench, conn));
+
+    let mut bench = Bench::new(&[]);
+    let (conn, mut known) = (bench.peer(&node(7, 1)), entry(2, 1, &[]));
+    known.addresses = vec![address(2)];
+    bench.tell(conn, [known]);
+    let (conn, _) = bench.next_dial(S(120)).unwrap();
+    assert!(!says(&mut bench, conn));
+}
