@@ -73,8 +73,8 @@ pub struct PeerSessions {
 #[derive(Debug)]
 struct Run {
     id: u64,
-    /// When the mesh has reported it, if it has replaced another. It may lack older sessions.
-    restarted_at: Option<Duration>,
+    /// When it has replaced another, or has returned to the mesh. It may lack older sessions.
+    returned_at: Option<Duration>,
 }
 
 impl PeerSessions {
@@ -167,15 +167,22 @@ impl PeerSessions {
     pub(crate) fn set_run(&mut self, peer: PeerId, id: u64, now: Duration) {
         let run = self.runs.entry(peer).or_insert(Run {
             id,
-            restarted_at: None,
+            returned_at: None,
         });
         if std::mem::replace(&mut run.id, id) != id {
-            run.restarted_at = Some(now);
+            run.returned_at = Some(now);
+        }
+    }
+
+    /// Notes that the mesh reaches a peer again. Meanwhile, it may have removed this node.
+    pub(crate) fn returned(&mut self, peer: PeerId, now: Duration) {
+        if let Some(run) = self.runs.get_mut(&peer) {
+            run.returned_at = Some(now);
         }
     }
 
     /// Requests a session if a probe has none, or one that the peer has lost. The handshake takes the
-    /// probe's path. A restarted peer may know no path to this node, so it cannot begin one itself.
+    /// probe's path. Such a peer may know no path to this node, so it cannot begin one itself.
     pub(crate) fn probing(
         &mut self,
         id: PeerId,
@@ -183,8 +190,8 @@ impl PeerSessions {
         is_unanswered: bool,
         now: Duration,
     ) {
-        let restarted_at = self.runs.get(&id).and_then(|run| run.restarted_at);
-        let input = match (self.sessions.view(id, now), restarted_at) {
+        let returned_at = self.runs.get(&id).and_then(|run| run.returned_at);
+        let input = match (self.sessions.view(id, now), returned_at) {
             (None, _) => SessionInput::Want(id),
             (Some(session), Some(at)) if is_unanswered && at + session.age > now => {
                 SessionInput::Lost(id)

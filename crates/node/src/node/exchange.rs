@@ -203,6 +203,7 @@ impl Node {
                 return self.with_announcements(|all| all.withdraw(&name, &running, now));
             }
             mesh::Output::Connected { id, name } => {
+                self.peer_returned(id, now);
                 self.with_announcements(|all| all.connected(id, now));
                 return self.with_addresses(|addresses| addresses.neighbour(name));
             }
@@ -223,6 +224,7 @@ impl Node {
                 return announcements.gossip(from, name, &payload, now);
             }
             mesh::Output::Reachable { id, ref name } => {
+                self.peer_returned(id, now);
                 self.with_addresses(|addresses| addresses.reachable(name.clone(), id));
                 self.with_announcements(|all| all.reachable(id, name.clone(), now));
             }
@@ -254,6 +256,12 @@ impl Node {
             | mesh::Output::Condition(_) => {}
         }
         self.outputs.push_back(Output::Mesh(output));
+    }
+
+    fn peer_returned(&mut self, id: PeerId, now: Duration) {
+        if let Some(sessions) = &mut self.sessions {
+            sessions.returned(id, now);
+        }
     }
 
     /// Hands what the mesh knows of a peer to the parts that reach it.

@@ -177,6 +177,27 @@ fn removed_node_returns_only_with_a_new_token() {
     });
 }
 
+/// The members have dropped its sessions, and cannot begin new ones through its NAT.
+#[test]
+fn removed_node_behind_a_nat_returns_without_a_restart() {
+    run(0..40, |cluster| {
+        let mut members = start(cluster)?;
+        let laptop = take_one(cluster, &mut members);
+        let is_symmetric = cluster.below(4) > 0;
+        cluster.translate(&[laptop], is_symmetric);
+        cluster.run_for(S(60));
+        let all = [&members[..], &[laptop]].concat();
+        all_talk(cluster, &all)?;
+        sign(cluster, ADMIN, &[laptop])?;
+        cluster.run_for(S(5));
+        let absence = MS(cluster.below(30_000) as u64);
+        stays_out(cluster, laptop, &members, absence)?;
+        join(cluster, laptop, ADMIN, token(cluster, ADMIN))?;
+        cluster.run_for(S(25));
+        all_talk(cluster, &all)
+    });
+}
+
 #[test]
 fn member_that_was_off_learns_of_the_removal_first() {
     run(0..200, |cluster| {
