@@ -74,8 +74,9 @@ pub struct Linked {
 impl Linked {
     /// The node at the other end of a link; `None` if the link does not work. Without `masquerade`,
     /// packets of pods do not leave the overlay.
-    pub fn of(link: &LinkView, masquerade: bool, is_in_use: bool) -> Option<Self> {
-        if !works(link) {
+    pub fn of(link: &LinkView, me: &PeerName, masquerade: bool, is_in_use: bool) -> Option<Self> {
+        // Results go by name, so the losses to a namesake would count as this node's own.
+        if !works(link) || link.name == *me {
             return None;
         }
         let mut paths = link.paths.iter();

@@ -128,7 +128,7 @@ pub(super) async fn keep_watch(
         let masquerade = handles.settings.masquerade;
         let linked = links
             .iter()
-            .filter_map(|link| Linked::of(link, masquerade, in_use.contains(&link.id)));
+            .filter_map(|link| Linked::of(link, me, masquerade, in_use.contains(&link.id)));
         let linked: Vec<_> = linked.collect();
         let asked = watch.begin(v4, &linked, started.elapsed());
         let delay = mesh_delay(links.iter().filter(|link| asked.contains(&link.id)));

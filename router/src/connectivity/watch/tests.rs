@@ -364,9 +364,8 @@ fn nodes_that_recover_are_no_fault_beside_others_that_do_not() {
     assert_eq!(faults.collect::<Vec<_>>(), [name(1), name(2)]);
 }
 
-/// The host may not forward then, and weft leaves that alone.
-#[test]
-fn without_masquerading_nothing_outside_is_checked() {
+/// A direct link to node 1.
+fn working_link() -> LinkView {
     let path = PathView {
         encapsulation: Encapsulation::Vxlan,
         relay: None,
@@ -379,7 +378,7 @@ fn without_masquerading_nothing_outside_is_checked() {
         since: Duration::ZERO,
         quality: Quality::default(),
     };
-    let link = LinkView {
+    LinkView {
         id: id(1),
         name: name(1),
         hops: Some(1),
@@ -388,14 +387,27 @@ fn without_masquerading_nothing_outside_is_checked() {
         since: Duration::ZERO,
         quality: Quality::default(),
         paths: vec![path],
-    };
+    }
+}
+
+#[test]
+fn a_namesake_is_not_checked() {
+    let link = working_link();
+    assert!(Linked::of(&link, &name(ME), true, false).is_some());
+    assert!(Linked::of(&link, &link.name, true, false).is_none());
+}
+
+/// The host may not forward then, and weft leaves that alone.
+#[test]
+fn without_masquerading_nothing_outside_is_checked() {
+    let link = working_link();
     let own = Own {
         ready: ready(ME),
         twin: Mac([2; 6]),
     };
     for masquerade in [true, false] {
         let mut watch = Watch::default();
-        let linked = Vec::from_iter(Linked::of(&link, masquerade, false));
+        let linked = Vec::from_iter(Linked::of(&link, &name(ME), masquerade, false));
         watch.begin(true, &linked, Duration::ZERO);
         let checks = watch.checks(own, &name(ME), None);
         assert_eq!(checks.outside.is_some(), masquerade);
