@@ -1,5 +1,6 @@
 //! Keeps the pods' ports on the bridge.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,29 +72,44 @@ impl Host {
             if is_on_it && port.changed.iter().any(LinkOption::is_state) && may_cut_off() {
                 continue;
             }
-            let plan = plan::port_plan(port, bridge, &wanted);
-            match plan::apply(&mut self.netlink, &plan) {
-                Ok(()) => ports
-                    .restored
-                    .extend(plan.steps.iter().map(ToString::to_string)),
+            match self.restore_port(port, &pod.host_veth(), bridge, &wanted) {
+                Ok(steps) => ports.restored.extend(steps),
                 // The pod has ended.
                 Err(_) if self.netlink.link_by_index(port.index)?.is_none() => {}
-                Err(error) => {
-                    let error = anyhow::Error::from(error);
-                    ports
-                        .lost
-                        .push(format!("{} of container {pod}: {error:#}", port.name));
-                }
+                Err(error) => ports
+                    .lost
+                    .push(format!("{} of container {pod}: {error:#}", port.name)),
             }
         }
         self.hairpin = hairpin;
         self.checked = ports.lost.is_empty().then_some(links);
         Ok(ports)
     }
+
+    /// Returns the changes.
+    fn restore_port(
+        &mut self,
+        port: &Link,
+        name: &str,
+        bridge: &Link,
+        wanted: &PortSpec,
+    ) -> anyhow::Result<Vec<String>> {
+        let (mut port, mut steps) = (Cow::Borrowed(port), Vec::new());
+        // The spoof guard knows ports by their names. Before Linux 6.2, one that is up keeps its name.
+        if port.name != name {
+            self.netlink.rename(port.index, name)?;
+            steps.push(format!("rename {} to {name}", port.name));
+            name.clone_into(&mut port.to_mut().name);
+        }
+        let plan = plan::port_plan(&port, bridge, wanted);
+        plan::apply(&mut self.netlink, &plan)?;
+        steps.extend(plan.steps.iter().map(ToString::to_string));
+        Ok(steps)
+    }
 }
 
 /// The pod of the host's end of a veth pair that the plugin created.
 fn pod_of(port: &Link) -> Option<AttachmentRef> {
     let pod = AttachmentRef::of_alias(port.alias.as_deref()?)?;
-    (port.kind == Some(LinkKind::Veth) && port.name == pod.host_veth()).then_some(pod)
+    (port.kind == Some(LinkKind::Veth)).then_some(pod)
 }
