@@ -114,7 +114,7 @@ troubles! {
     PoliciesUnguarded, "policies_unguarded", "",
         "pods can evade policies with forged addresses. Set `WEFT_SPOOF_GUARD=on`";
     PoliciesIgnored, "policies_ignored", "some network policies are not enforced",
-        "an AdminNetworkPolicy or BaselineAdminNetworkPolicy is not enforced. Use ClusterNetworkPolicy";
+        "an AdminNetworkPolicy or BaselineAdminNetworkPolicy is not enforced, or kube-proxy runs in IPVS mode, in which egress rules miss connections to Services";
     PolicyProblem, "policy_problem", "",
         "a policy does not apply as written. The message says which part";
     PolicyTooLarge, "policy_too_large", "a network policy is too large to be enforced",

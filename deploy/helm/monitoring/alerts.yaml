@@ -387,7 +387,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: some network policies are not enforced'
-            description: 'an AdminNetworkPolicy or BaselineAdminNetworkPolicy is not enforced. Use ClusterNetworkPolicy. `weft status` on the node has the details.'
+            description: 'an AdminNetworkPolicy or BaselineAdminNetworkPolicy is not enforced, or kube-proxy runs in IPVS mode, in which egress rules miss connections to Services. `weft status` on the node has the details.'
         - alert: WeftPolicyProblem
           expr: weft_conditions{condition="policy_problem"} > 0
           for: 5m

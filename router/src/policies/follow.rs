@@ -9,6 +9,7 @@ use datapath::Datapath;
 use hostnet::errors::ResultExt as _;
 use hostnet::sysctl;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use wire::Trouble;
 
@@ -17,6 +18,7 @@ use super::files::PolicyFiles;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
+use crate::host::local::has_ipvs_services;
 use crate::inventory::{Inventory, Snapshot};
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Source, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
@@ -300,6 +302,7 @@ impl Reconciler for Upkeep {
         });
         Ok(found([
             (Trouble::PoliciesUnguarded, unguarded),
+            (Trouble::PoliciesIgnored, self.bypassed().await?),
             (Trouble::PoliciesWithoutLabels, self.unknown()),
             (Trouble::BridgeNetfilter, self.unfiltered(has_policies)),
         ]))
@@ -307,6 +310,19 @@ impl Reconciler for Upkeep {
 }
 
 impl Upkeep {
+    /// IPVS takes a Service's packets at the input hook, so they miss the rules for forwarding.
+    async fn bypassed(&self) -> anyhow::Result<Option<String>> {
+        let enforcement = &self.enforcement;
+        let has_egress = enforcement.read(|policies| policies.manifests().has_egress());
+        let is_bypassed =
+            enforcement.is_on() && has_egress && spawn_blocking(has_ipvs_services).await??;
+        Ok(is_bypassed.then(|| {
+            "egress rules do not apply to connections to Services, because kube-proxy runs in IPVS \
+             mode: set its mode to iptables or nftables, and reboot the node"
+                .to_owned()
+        }))
+    }
+
     fn unknown(&self) -> Option<String> {
         if !self.enforcement.is_on() || self.started.elapsed() < SOUGHT {
             return None;
@@ -416,6 +432,18 @@ mod tests {
             pass(300).await;
             assert!(is_enforced());
             assert!(bench.kinds().contains(&Trouble::PoliciesUnguarded));
+
+            shell("ip link add kube-ipvs0 type bridge");
+            shell("ip address add 10.96.0.1/32 dev kube-ipvs0");
+            pass(6000).await;
+            assert!(!bench.kinds().contains(&Trouble::PoliciesIgnored));
+            let egress = policy.replace("spec: {", "spec: {policyTypes: [Egress], ");
+            std::fs::write(&file, egress).unwrap();
+            pass(10_000).await;
+            assert!(bench.kinds().contains(&Trouble::PoliciesIgnored));
+            shell("ip link delete kube-ipvs0");
+            pass(6000).await;
+            assert!(!bench.kinds().contains(&Trouble::PoliciesIgnored));
         });
     }
 }

@@ -332,6 +332,12 @@ impl Manifests {
         })
     }
 
+    /// Whether an enforced policy limits the connections that pods open.
+    pub(super) fn has_egress(&self) -> bool {
+        let (mut own, mut cluster) = (self.network_policies(false), self.cluster_policies(false));
+        own.any(|policy| policy.egress.is_some()) || cluster.any(|policy| !policy.egress.is_empty())
+    }
+
     /// Whether some policies are only audited.
     pub fn has_audited(&self) -> bool {
         self.0.values().any(|manifest| manifest.is_audited)
