@@ -1,6 +1,7 @@
 //! `weft policy`: explains network policies.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -8,8 +9,8 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use control::{
-    Client, ClientError, DeniedConnections, ErrorCode, PolicyAnswer, PolicyChange, PolicyQuestion,
-    PolicyTrial, PolicyTrialResult, SurveyRequest,
+    Client, ClientError, DeniedConnection, DeniedConnections, ErrorCode, PolicyAnswer,
+    PolicyChange, PolicyQuestion, PolicyTrial, PolicyTrialResult, SurveyRequest,
 };
 use lab::format::FormatArgs;
 use policy::MAX_TEXT;
@@ -145,12 +146,19 @@ fn denied_anywhere(client: &Client) -> Result<DeniedConnections, ClientError> {
         ));
     }
     let denied = survey.reports.into_iter().flat_map(|report| report.denied);
-    let mut connections: Vec<_> = denied.collect();
-    connections.sort_by_key(|denied| denied.last);
+    let mut connections = latest_first(denied.collect());
     for denied in &mut connections {
         denied.last = unix_now().saturating_sub(denied.last);
     }
     Ok(DeniedConnections { connections })
+}
+
+/// Sorts by age. An audited connection passes, so the nodes at both of its ends may report it.
+fn latest_first(mut all: Vec<DeniedConnection>) -> Vec<DeniedConnection> {
+    all.sort_by_key(|one| one.last);
+    let mut audited = BTreeSet::new();
+    all.retain(|one| !one.audited || audited.insert(one.connection.clone()));
+    all
 }
 
 /// Prints what can be translated. Fails if something cannot.
@@ -433,4 +441,31 @@ fn show_trial(result: &PolicyTrialResult, file: &Path) -> String {
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_audited_connection_is_listed_once() {
+        let denied = |port: &str, age: u64, audited: bool| {
+            let [client, server] = ["10.32.0.1", "10.32.1.1"];
+            serde_json::from_value(serde_json::json!({
+                "connection": {
+                    "client": { "address": client }, "server": { "address": server }, "port": port
+                },
+                "last": age, "count": 1, "reason": "", "audited": audited,
+            }))
+            .unwrap()
+        };
+        let all = vec![
+            denied("TCP 1", 4, true),
+            denied("TCP 1", 3, false),
+            denied("TCP 2", 2, true),
+            denied("TCP 1", 1, true),
+        ];
+        let ages = latest_first(all).into_iter().map(|one| one.last);
+        assert_eq!(Vec::from_iter(ages), [1, 2, 3]);
+    }
 }
