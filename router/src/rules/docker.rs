@@ -159,10 +159,10 @@ impl RuleSettings {
             is_new,
         ]
         .concat();
-        let protocol =
-            |compare: fn(&[u8]) -> Expr| vec![Expr::Meta(Meta::L4Proto), compare(&[TCP])];
-        let opens = [protocol(is), transport_bits(12, [0, ACK, 0, 0], is)].concat();
+        let is_not_tcp = vec![Expr::Meta(Meta::L4Proto), is_not(&[TCP])];
+        // Only TCP gets to this rule.
+        let opens = transport_bits(12, [0, ACK, 0, 0], is);
         let dropped = |kind| rule([leaves.clone(), kind, drop_as(NO_GATEWAY)].concat());
-        [protocol(is_not), opens].map(dropped).into()
+        [is_not_tcp, opens].map(dropped).into()
     }
 }
