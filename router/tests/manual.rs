@@ -43,15 +43,6 @@ fn read(file: impl AsRef<Path>) -> String {
     fs::read_to_string(root().join(file)).unwrap()
 }
 
-/// The words of the pages in a folder, as `wc -w` counts them.
-fn words(folder: &str) -> usize {
-    let pages = pages().into_iter().map(|(page, _)| page);
-    let pages = pages.filter(|page| page.parent() == Some(&root().join(folder)));
-    pages
-        .map(|page| read(page).split_whitespace().count())
-        .sum()
-}
-
 /// Every page, with its lines outside of code blocks.
 fn pages() -> Vec<(PathBuf, Vec<String>)> {
     let folders = ["", "docs", "docs/internals"].map(|folder| root().join(folder));
@@ -139,14 +130,23 @@ fn index_has_every_page() {
     }
 }
 
+/// Tables are for looking up, so their rows do not count.
 #[test]
-fn manual_stays_short() {
-    let (users, internals) = (words("docs"), words("docs/internals"));
-    assert!(users <= 28_700, "docs/*.md has {users} words");
-    assert!(
-        users + internals <= 47_100,
-        "docs/ has {users} + {internals} words"
-    );
+fn each_task_fits_on_two_screens() {
+    const MAX_LINES: usize = 80;
+    let pages = pages().into_iter().map(|(page, _)| page);
+    for page in pages.filter(|page| page.parent() == Some(&root().join("docs"))) {
+        let text = read(&page);
+        let (mut is_code, mut heading, mut lines) = (false, "", 0);
+        for line in text.lines().filter(|line| !line.starts_with('|')) {
+            is_code ^= line.trim_start().starts_with("```");
+            if !is_code && line.starts_with('#') {
+                (heading, lines) = (line, 0);
+            }
+            lines += 1;
+            assert!(lines <= MAX_LINES, "{}: {heading}", page.display());
+        }
+    }
 }
 
 #[test]
