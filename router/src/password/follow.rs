@@ -101,7 +101,7 @@ impl StartPasswords {
         let damage = damage.map_or_else(String::new, |damage| format!("; {damage}"));
         let why = format!(
             "{why}{damage}. This node keeps using its previous password. Set the password again. \
-             docs/install.md describes how all nodes stop using one"
+             docs/install.md#stop-using-a-password describes how all nodes stop using one"
         );
         Ok(Self {
             kept,

@@ -1,4 +1,4 @@
-//! The metrics that follow from a status. docs/monitoring.md lists those with a meaning of their
+//! The metrics that follow from a status. docs/metrics.md lists those with a meaning of their
 //! own, in the words of this file.
 
 use std::cmp::Reverse;
